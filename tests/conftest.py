@@ -14,7 +14,7 @@ from hydra._internal import defaults_list
 from hydra._internal.config_repository import ConfigRepository
 from hypothesis import settings
 
-from tests.preloaded import PRELOADED
+from tests.support.preloaded import PRELOADED
 
 EXAMPLES = int(os.environ.get("GOSSIP_EXAMPLES", 25))  # for each property; `make test-all` uses more
 settings.register_profile("suite", deadline=None, max_examples=EXAMPLES, derandomize=True)

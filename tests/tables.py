@@ -31,5 +31,5 @@ def write(guide: Path, tables: dict[str, Callable[[], str]]) -> None:
 
 if __name__ == "__main__":
     for name in GUIDES:
-        made = importlib.import_module(f"tests.tables_{name}")
+        made = importlib.import_module(f"tests.docs.tables_{name}")
         write(made.GUIDE, made.TABLES)

@@ -23,8 +23,8 @@ import graphs
 from gossip.clocks.rounds import Rounds
 from gossip.state import tree
 from gossip.state.heap import keep_freed_memory
-from tests.placed import needed
-from tests.variants import ALGORITHMS, accepts, fields
+from tests.support.placed import needed
+from tests.support.variants import ALGORITHMS, accepts, fields
 
 from .harness import Row, at_most, seconds, side_by_side
 

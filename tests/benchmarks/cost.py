@@ -20,7 +20,8 @@ import gossip
 from experiments import calibrate
 from experiments.runners.trainer import build
 from gossip.network.placement import Placement
-from tests import configs, netlab
+from tests import netlab
+from tests.support import configs
 
 from .harness import Row
 

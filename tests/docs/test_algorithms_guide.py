@@ -1,0 +1,56 @@
+"""The guide of algorithms: its table is that of the code, its examples print what they say."""
+
+import math
+from dataclasses import fields
+
+import pytest
+
+import gossip
+from gossip import attacks
+from tests.docs.tables_algorithms import ALGORITHMS, GUIDE, TABLES, D, N, message
+from tests.support.guides import blocks, lines, ran
+from tests.support.placed import needed
+from tests.tables import filled
+
+TEXT = GUIDE.read_text(encoding="utf-8")
+
+
+def test_the_table_is_that_of_the_code():
+    assert filled(TEXT, TABLES) == TEXT, "run python -m tests.tables"
+    assert all(f"[`{cls.__name__}`]" in TEXT for cls in ALGORITHMS)
+    assert sum(not line.startswith("|") for line in TEXT.splitlines()) <= 110
+
+
+def test_a_message_has_the_bits_of_the_formula():
+    """Of float32, uncompressed: models and single numbers as the formulas say; one model for all that are not named here."""
+    ring, gather, half = 2 * (N - 1) / N, N - 1, math.isqrt(D)
+    numbers = {
+        **dict.fromkeys(("AllReduce", "DiLoCo", "SlowMo"), ring * D),  # a ring all-reduce
+        **dict.fromkeys(("BEER", "DAMSGrad", "DIGing", "GradientTracking", "KGT", "MomentumTracking"), 2 * D),
+        **dict.fromkeys(("CompressedPushSum", "RelaySGD", "SGP"), D + 1),  # and a weight, or a count
+        "PushDIGing": 2 * D + 1,
+        "SparseLoCo": gather * D,  # to each of the others
+        "DeMo": gather * -(-D // 64) * 64,  # in whole chunks
+        "MoniquaSGD": (8 * D + 32 + 64) / 32,  # 8 bits a number, the unit in float32 and the check in float64
+        "PowerGossip": half + D % half,  # X p for X folded into a square, and the rest of the row
+    }
+    for cls in ALGORITHMS:
+        plain = {"compressor": gossip.Identity()} if "compressor" in {f.name for f in fields(cls)} else {}
+        assert message(cls(**needed(cls), **plain)) == 32 * numbers.get(cls.__name__, D), cls.__name__
+
+
+def test_the_python_prints_what_it_says():
+    _, said = ran(*blocks(TEXT))
+    reached, probed, unstable, limits, *robust = lines(said)
+    assert (reached, unstable) == ("True", "True")
+    assert f"# {probed}\n" in TEXT
+    assert f"# {limits}\n" in TEXT
+    assert all(f"# {line}\n" in TEXT for line in robust)
+
+
+def test_no_algorithm_or_attack_takes_nan_for_a_number():
+    for cls in (*ALGORITHMS, *attacks.Attack.__subclasses__()):
+        for field in fields(cls):
+            if "float" in str(field.type):
+                with pytest.raises((ValueError, TypeError)):  # TypeError: others have no default
+                    cls(**{field.name: math.nan})

@@ -1,0 +1,208 @@
+"""What the guide of gossip shows a newcomer: the way of one step through the files, and an algorithm of one's own."""
+
+import re
+import sys
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+import torch
+
+import gossip
+import graphs
+from gossip import Live
+from tests.support import launch, values
+from tests.support.guides import blocks, ran
+
+GUIDE = Path(gossip.__file__).parent / "README.md"
+TEXT = GUIDE.read_text(encoding="utf-8")
+ALGORITHM, SIMULATION, SCRIPT = blocks(TEXT)
+WALK = TEXT.partition("## One step of D-PSGD")[2].partition("\n## ")[0]
+SIZE, ROUNDS, BETA = 3, 100, 0.3
+
+
+def shown(*more: str) -> dict:
+    """What the algorithm's block and more of them define."""
+    return ran(ALGORITHM, *more)[0]
+
+
+# -- the walk ------------------------------------------------------------------------------------------------------------
+
+
+class Trace:
+    """Inside, the functions of gossip that are run, by file, in the order of their first calls."""
+
+    def __init__(self) -> None:
+        self.calls: dict[tuple[str, str], None] = {}
+
+    def __call__(self, frame, event, arg) -> None:
+        code = frame.f_code
+        if Path(code.co_filename).is_relative_to(GUIDE.parent):
+            name = Path(code.co_filename).relative_to(GUIDE.parent).as_posix()
+            self.calls[name, code.co_qualname] = None
+
+    def __enter__(self) -> "Trace":
+        sys.settrace(self)
+        return self
+
+    def __exit__(self, *_) -> None:
+        sys.settrace(None)
+
+
+def column(which: int) -> list[tuple[str, str]]:
+    """File and function of each row of the table."""
+    rows = [line.split("|") for line in WALK.splitlines() if line.startswith("| ") and "](" in line]
+    return [(found[1], found[2]) for row in rows if (found := re.search(r"\]\((.*?)\) `(.*?)`", row[which]))]
+
+
+def check_walk(walk: list[tuple[str, str]], calls: list[tuple[str, str]]) -> None:
+    """The step runs these functions in this order, and no other file that the guide does not name."""
+    assert [call for call in calls if call in walk] == walk
+    others = {Path(file).name for file, _ in calls if file not in dict(walk)}
+    assert {name for name in others if f"`{name}`" not in WALK} == set()
+
+
+def test_the_guide_is_short():
+    assert sum(not line.startswith("|") for line in TEXT.splitlines()) <= 120  # besides the tables
+    assert all((GUIDE.parent / path).exists() for path in re.findall(r"\]\(([^)]*)\)", TEXT))
+
+
+def test_the_walk_in_a_simulation():
+    gradient = lambda x, workers, step: x - 1  # noqa: E731
+    records = gossip.simulate(gradient, gossip.DPSGD(), graphs.ring(8), 3, x0=torch.zeros(3))
+    next(records)
+    with Trace() as trace:
+        next(records)
+    walk = column(2)
+    assert len(walk) == 7
+    check_walk(walk, list(trace.calls))
+
+
+def _traced_step(rank, size, store):
+    transport = gossip.connect(rank, size, store)
+    model = torch.nn.Linear(3, 1)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    optimizer = gossip.wrap(optimizer, gossip.DPSGD(), graphs.ring(size), transport=transport)
+    for _ in range(3):
+        optimizer.zero_grad()
+        model(torch.ones(2, 3)).sum().backward()
+        with Trace() as trace:
+            optimizer.step()
+    gossip.disconnect()
+    return list(trace.calls)
+
+
+def test_the_walk_under_wrap(tmp_path):
+    walk = column(3)
+    assert len(walk) == 9
+    for calls in values(launch(_traced_step, SIZE, tmp_path)):
+        check_walk(walk, calls)
+
+
+# -- an algorithm of one's own ---------------------------------------------------------------------------------------------
+
+
+def by_hand(x: torch.Tensor, W: torch.Tensor, rounds: int, gradient) -> torch.Tensor:
+    """x ← y + (W − I) y + β W-weighted D, D kept for every pair of workers."""
+    n = len(x)
+    D = x.new_zeros(n, n, x.shape[1])
+    off = (W - torch.diag(W.diagonal()))[..., None]
+    for _ in range(rounds):
+        y = x - 0.1 * gradient(x)
+        D = y[None, :] - y[:, None] + BETA * D
+        x = y + (off * D).sum(1)
+    return x
+
+
+def test_it_is_short():
+    assert len(ALGORITHM.splitlines()) < 40
+
+
+@pytest.mark.parametrize("topology", [graphs.ring(8), graphs.star(8)], ids=["ring", "star"])
+def test_in_a_simulation_it_is_the_formula(topology):
+    b = torch.randn(8, 4, dtype=torch.float64, generator=torch.Generator().manual_seed(0))
+    gradient = lambda x, workers, step: x - b[workers]  # noqa: E731
+    x0 = torch.zeros(4, dtype=torch.float64)
+    *_, last = gossip.simulate(gradient, shown()["HeavyBall"](), topology, 30, x0=x0)
+    W = graphs.metropolis(topology).to_dense()
+    assert (last.x - by_hand(x0.expand(8, 4), W, 30, lambda x: x - b)).abs().max() < 1e-12
+    assert last.bits == 30 * topology.messages * 4 * 64
+
+
+def test_without_gradients_it_agrees_faster_than_gossip_on_the_same_mean():
+    zero, x0 = lambda x, *_: torch.zeros_like(x), torch.randn(8, 4, dtype=torch.float64)  # noqa: E731
+    ends = {}
+    for algorithm in (shown()["HeavyBall"](), gossip.DPSGD()):
+        *_, ends[algorithm] = gossip.simulate(zero, algorithm, graphs.ring(8), 40, x0=x0)
+    fast, plain = ends.values()
+    assert fast.consensus < 1e-3 * plain.consensus
+    assert (fast.x.mean(0) - x0.mean(0)).abs().max() < 1e-14
+
+
+def test_in_virtual_time_the_mean_is_kept_and_all_agree():
+    zero, x0 = lambda x, *_: torch.zeros_like(x), torch.randn(8, 4, dtype=torch.float64)  # noqa: E731
+    ring, clock = graphs.ring(8), gossip.Asynchronous()
+    *_, last = gossip.simulate(zero, shown()["HeavyBall"](), ring, 40, x0=x0, clock=clock)
+    assert last.consensus < 1e-6 * gossip.simulation.consensus_distance(x0)
+    assert (last.x.mean(0) - x0.mean(0)).abs().max() < 1e-14
+
+
+def test_the_simulation_of_the_guide_runs():
+    _, said = ran(ALGORITHM, SIMULATION)
+    assert [words[0] for words in said] == [20, 40, 60, 80, 100]
+    assert said[-1][2] == 100 * 16 * 10 * 32
+
+
+def _script(rank, size, store, options):
+    gossip.connect(rank, size, store)  # stands for what torchrun says
+    torch.manual_seed(0)
+    weight, report = shown(SCRIPT)["worker"](**options)
+    gossip.disconnect()
+    return weight, report
+
+
+def test_in_real_processes_it_is_the_same(tmp_path):
+    said = values(launch(_script, SIZE, tmp_path, {}))
+    torch.manual_seed(0)
+    x0 = torch.nn.Linear(10, 1, bias=False).double().weight.detach()[0]
+    gradient = lambda x, workers, step: 2 * (x - workers[:, None])  # noqa: E731
+    *_, last = gossip.simulate(gradient, shown()["HeavyBall"](), graphs.path(SIZE), ROUNDS, x0=x0, every=ROUNDS)
+    for rank, (weight, report) in enumerate(said):
+        assert (weight - last.x[rank]).abs().max() < 1e-10
+        assert report["rounds"] == ROUNDS
+
+
+def test_live_all_end_at_one_model(tmp_path):
+    said = values(launch(_script, SIZE, tmp_path, {"clock": "live"}))
+    first = said[0][0]
+    assert all(torch.equal(weight, first) for weight, _ in said)
+    assert 0 < float(first.min()) <= float(first.max()) < SIZE - 1
+    assert all(report["steps"] == ROUNDS and report["exchanges"] + report["answers"] > 0 for _, report in said)
+
+
+def test_live_an_exchange_is_the_formula(tmp_path):
+    """Two workers at 0 and 2 meet twice: ±1 each way, and then β times that."""
+    barrier = threading.Barrier(2)
+
+    def work(rank):
+        x = torch.full((1, 2), 2.0 * rank, dtype=torch.float64)
+        live = Live(shown()["HeavyBall"](), x, graphs.path(2), rank, str(tmp_path / "store"), timeout=20)
+        seen = []
+        for count in (1, 2):
+            deadline = time.monotonic() + 20
+            while rank == 0 and not live.exchange():  # the last message may still be leaving
+                assert time.monotonic() < deadline
+                time.sleep(0.01)
+            with live.lock:
+                assert live.lock.wait_for(lambda count=count: live.exchanges + live.answers == count, 20)
+                seen.append(float(live.x[0, 0]))
+            barrier.wait(20)
+        live.finish(rounds=0)
+        return seen
+
+    with ThreadPoolExecutor(2) as pool:
+        zero, two = pool.map(work, range(2))
+    assert zero == pytest.approx([1.0, 1.0 + BETA], abs=1e-12)
+    assert two == pytest.approx([1.0, 1.0 - BETA], abs=1e-12)

@@ -1,0 +1,604 @@
+"""Figures and tables say what was measured: seeds are averaged, everything else is told apart or reported."""
+
+import contextlib
+import io
+import json
+import math
+import os
+import sys
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+from experiments import compare as command
+from experiments.compare import Stat, compare
+from experiments.comparison import statistics
+from experiments.comparison.table import best, latex
+from experiments.record import records, writing
+from tests.support import launch, values
+
+ROOT = Path(__file__).parents[3]
+KEYS = "eval/average/accuracy,eval/mean/accuracy,eval/worst/accuracy,consensus/distance"
+
+
+def config(seed=0, algorithm="DPSGD", topology="ring", **more) -> dict:
+    settings = {"_target_": f"gossip.{algorithm}", "optimizer": {"lr": 0.1}, **more}
+    graph = {"_target_": f"graphs.{topology}", "n": 16}
+    return {"n": 16, "seed": seed, "algorithm": settings, "topology": graph, "task": {"seed": seed}, "track": "off"}
+
+
+def write(
+    folder: Path, setting: dict, rounds: int = 50, stop: int | None = None, gain=0.0, cost=1e6, choices=None, **odd
+) -> Path:
+    """A run whose accuracy climbs with the round to 0.8 + gain + seed/100, and which sends `cost` bits a round."""
+    record = writing.Writer(folder, writing.header(setting, choices=choices or {}), planned=rounds)
+    for k in range(0, (stop or rounds) + 1, 10):
+        reached = (0.8 + gain + setting["seed"] / 100) * k / rounds
+        row = {"round": k, "bits": cost * k, "megabytes": cost * k / 8e6, "seconds": k * (1 + setting["seed"])}
+        row |= {
+            "eval/average/accuracy": reached,
+            "eval/mean/accuracy": reached * 0.9,
+            "eval/worst/accuracy": reached / 2,
+        }
+        record.log(row | {"eval/average/loss": 2 - reached, "consensus/distance": 0.0 if k == 0 else 10 / k**3} | odd)
+    if stop is None:
+        record.finish()
+    return folder
+
+
+@pytest.fixture
+def sweep(tmp_path):
+    number = 0
+    for algorithm, cost, gain in (("DPSGD", 1e6, 0.1), ("Choco", 2e4, 0.05), ("AllReduce", 9e5, 0.12)):
+        for topology in ("ring", "torus"):
+            for seed in (0, 1, 2):
+                more = {"compressor": {"_target_": "gossip.TopK", "ratio": 0.01}} if algorithm == "Choco" else {}
+                extra = 0.02 * (topology == "torus")
+                write(tmp_path / str(number), config(seed, algorithm, topology, **more), gain=gain + extra, cost=cost)
+                number += 1
+    return tmp_path
+
+
+def test_seeds_are_averaged_and_settings_are_told_apart(sweep):
+    result = compare(sweep, x="megabytes,round", y=KEYS, by="algorithm,topology", target=0.9)
+    names = [row["label"] for row in result.rows]
+    assert names == [f"{a} {t}" for a in ("DPSGD", "Choco", "AllReduce") for t in ("ring", "torus")]
+    first = result.rows[0]
+    assert first["runs"] == 3
+    assert first["eval/average/accuracy"] == Stat(pytest.approx(0.91), pytest.approx(0.01 / math.sqrt(3)), 3, 3)
+    assert first["eval/worst/accuracy"].mean == pytest.approx(0.455)
+    assert first["best eval/average/accuracy"].mean == pytest.approx(0.91)
+    assert first["megabytes"].mean == pytest.approx(6.25)
+    assert first["round to 0.9"] == Stat(50, 0, 3, 3)
+    assert result.rows[2]["megabytes to 0.9"].n == 0
+    assert result.notes == []
+    curve = result.curves["DPSGD ring"]["round", "eval/average/accuracy"]
+    assert curve.x == [0, 10, 20, 30, 40, 50]
+    assert curve.y[-1] == pytest.approx(0.91)
+    assert curve.error[-1] == pytest.approx(0.01 / math.sqrt(3))
+
+
+@pytest.mark.parametrize(
+    ("there", "names"), [(0, ["Choco TopK", "Choco Sign"]), (1, ["Choco TopK TopK", "Choco Sign Sign"])]
+)
+def test_a_compressor_is_named_once_unless_the_algorithm_has_another(tmp_path, there, names):
+    for kind in ("TopK", "Sign"):
+        own = {"_target_": f"gossip.{kind}", "ratio": 0.1}
+        setting = config(algorithm="Choco", compressor=own) | {"compressor": own | {"ratio": 0.1 + there}}
+        write(tmp_path / kind, setting)
+    assert sorted(row["label"] for row in compare(tmp_path, by="algorithm,compressor").rows) == sorted(names)
+
+
+def test_one_algorithm_on_several_graphs_has_several_colours(sweep):
+    figure = compare(sweep, where={"algorithm": "Choco"}, by="algorithm,topology").figure
+    assert len({line.get_color() for line in figure.axes[0].get_lines()}) == 2
+
+
+def test_the_target_counts_the_runs_that_reach_it(tmp_path):
+    for seed in (0, 5):
+        write(tmp_path / str(seed), config(seed))
+    row = compare(tmp_path, x="bits", target=0.82).rows[0]
+    assert str(row["round to 0.82"]) == "50 (1/2)"
+    assert row["bits to 0.82"].mean == 5e7
+    sure = [{"round to 0.82": Stat.reached([rounds] * 2)} for rounds in (75.0, 100.0)]
+    assert best([row, *sure], "round to 0.82") == {1}  # not the one that got there half of the time
+    row = compare(tmp_path, x="bits", y="eval/average/loss", target=1.5, figure=False).rows[0]
+    assert row["round to 1.5"].mean == 35
+    assert row["best eval/average/loss"].mean == pytest.approx(1.175)
+
+
+def test_an_average_over_more_than_seeds_is_reported(sweep):
+    result = compare(sweep, by="algorithm", figure=False)
+    (note, *_) = result.notes
+    assert str(result).startswith(result.table())
+    assert note in str(result)
+    assert note.startswith("DPSGD averages runs that differ in more than the seed (topology._target_: ")
+    assert "ring, torus). Name such a key in by=" in note
+
+
+def test_settings_of_one_algorithm_are_never_merged(tmp_path):
+    for k, (name, ratio) in enumerate((("TopK", 0.01), ("TopK", 0.1), ("Sign", None))):
+        inner = {"_target_": f"gossip.{name}"} | ({"ratio": ratio} if ratio else {})
+        write(tmp_path / str(k), config(0, "Choco", compressor=inner))
+    write(tmp_path / "9", config(0))
+    labels = [row["label"] for row in compare(tmp_path, figure=False).rows]
+    assert labels == ["Choco TopK ratio=0.01", "Choco TopK ratio=0.1", "Choco Sign", "DPSGD"]
+    write(tmp_path / "8", config(0, "Choco", compressor={"_target_": "gossip.RandK", "ratio": 0.5}, gamma=0.3))
+    labels = [
+        row["label"] for row in compare(tmp_path, where={"algorithm.compressor": "sign,randk"}, figure=False).rows
+    ]
+    assert labels == ["Choco Sign", "Choco RandK"]
+    labels = [row["label"] for row in compare(tmp_path, by="algorithm.compressor.ratio", figure=False).rows]
+    assert labels == [f"algorithm.compressor.ratio={v}" for v in ("0.01", "0.1", "None", "0.5")]
+
+
+def test_a_learning_rate_in_by_is_named_once(tmp_path):
+    for k, (algorithm, lr) in enumerate((a, lr) for a in ("DPSGD", "Choco") for lr in (0.1, 0.2)):
+        optimizer = {"_target_": "torch.optim.SGD", "lr": lr}
+        write(
+            tmp_path / str(k),
+            config(0, algorithm)
+            | {"optimizer": optimizer, "algorithm": {"_target_": f"gossip.{algorithm}", "optimizer": optimizer}},
+        )
+    labels = [row["label"] for row in compare(tmp_path, by="algorithm,optimizer.lr", figure=False).rows]
+    assert labels == [f"{a} optimizer.lr={lr}" for a in ("DPSGD", "Choco") for lr in (0.1, 0.2)]
+    labels = [row["label"] for row in compare(tmp_path, by="algorithm,algorithm.optimizer.lr", figure=False).rows]
+    assert labels == [f"{a} algorithm.optimizer.lr={lr}" for a in ("DPSGD", "Choco") for lr in (0.1, 0.2)]
+
+
+def test_components_are_called_what_they_were_chosen_as(tmp_path):
+    """Several files of a group make one class; only what differs between runs of one choice is told besides."""
+    clock = {"_target_": "gossip.Asynchronous", "geometric": False, "wait": True, "bound": None}
+    swarm, topk = clock | {"geometric": True, "wait": False}, {"_target_": "gossip.TopK", "ratio": 0.1}
+    runs = [({}, "lockstep"), (clock, "asynchronous"), (swarm, "swarm"), (swarm | {"bound": 3}, "swarm")]
+    for k, (value, name) in enumerate(runs):
+        setting = config(0, "Choco", compressor=topk) | {"clock": value, "compressor": topk}
+        write(tmp_path / str(k), setting, choices={"clock": name, "compressor": "topk", "algorithm": "choco"})
+    labels = ["lockstep", "asynchronous", "swarm", "swarm bound=3"]
+    assert [row["label"] for row in compare(tmp_path, by="clock", figure=False).rows] == labels
+    (row,) = compare(tmp_path, by="clock", where={"clock": "lockstep"}, figure=False).rows
+    assert (row["label"], row["runs"]) == ("lockstep", 1)
+    assert compare(tmp_path, where={"clock": "swarm"}, figure=False).rows[0]["runs"] == 2
+    with pytest.raises(ValueError, match="clock=swam. The runs have clock=lockstep, asynchronous, swarm"):
+        compare(tmp_path, where={"clock": "swam"})
+    (note,) = compare(tmp_path, by="algorithm", figure=False).notes
+    assert "(clock: asynchronous, lockstep, swarm; clock.bound: 3, None). Name such a key" in note
+    write(tmp_path / "9", config(0, "Choco", compressor={"_target_": "gossip.Sign"}) | {"clock": {}})
+    labels = [row["label"] for row in compare(tmp_path, by="algorithm.compressor", figure=False).rows]
+    assert labels == ["topk", "Sign"]  # of a record that does not tell, the class
+    assert compare(tmp_path, where={"clock": "lockstep"}, figure=False).rows[0]["runs"] == 1
+
+
+def test_runs_are_selected_by_config(sweep):
+    rows = compare(sweep, where={"topology": "torus", "seed": "0,2"}, figure=False).rows
+    assert [r["runs"] for r in rows] == [2, 2, 2]
+    with pytest.raises(ValueError, match="No run has topology=star. The runs have topology=ring, torus"):
+        compare(sweep, where={"topology": "star"})
+    with pytest.raises(ValueError, match="'tagret' is neither an option nor a config key. Did you mean target"):
+        compare(sweep, where={"tagret": "0.9"})
+
+
+def test_incomplete_runs_are_named_and_left_out(tmp_path):
+    write(tmp_path / "a", config(0))
+    write(tmp_path / "b", config(1), stop=10)
+    write(tmp_path / "c", config(0, "Choco"), stop=20)
+    writing.write_status(tmp_path / "d", {"status": "incompatible", "reason": "row 3 of W(0) sums to 1.2, not 1"})
+    result = compare(tmp_path)
+    assert [(r["label"], r["runs"]) for r in result.rows] == [("DPSGD", 1), ("Choco (round 20/50)", 1)]
+    text = "\n".join(result.notes)
+    assert f"{tmp_path / 'd'}: incompatible, left out: row 3 of W(0) sums to 1.2, not 1" in text
+    assert f"DPSGD: {tmp_path / 'b'} is running, round 10/50, left out" in text
+    assert f"Choco: {tmp_path / 'c'} is running, round 20/50, shown as far as it came" in text
+    assert result.figure is not None
+    assert "2 incomplete" in result.figure.get_suptitle()
+
+
+def test_a_metric_that_no_finished_run_has_is_an_error_and_one_that_a_group_lacks_is_a_note(tmp_path):
+    write(tmp_path / "a", config(0))
+    write(tmp_path / "b", config(1), stop=20, **{"idle/mean": 0.5})
+    with pytest.raises(ValueError, match="No finished run has 'idle/mean'. Only runs that are running have it"):
+        compare(tmp_path, y="idle/mean")
+    write(tmp_path / "d", config(0, "SGP"), stop=20, **{"idle/worst": 0.5})  # alone under its name
+    with pytest.raises(ValueError, match="No finished run has 'idle/worst'. Only runs that are running have it"):
+        compare(tmp_path, y="idle/worst")
+    write(tmp_path / "c", config(0, "Choco"), **{"idle/mean": 0.5})
+    assert "DPSGD has no idle/mean over round" in compare(tmp_path, y="idle/mean").notes
+
+
+def test_a_run_done_twice_is_no_second_seed(tmp_path):
+    for name, gain in (("a", 0.0), ("b", 0.1)):
+        write(tmp_path / name, config(0), gain=gain)
+        lines = (tmp_path / name / records.METRICS).read_text().splitlines()
+        head = json.loads(lines[0]) | {"started": f"2026-01-0{1 + (name == 'b')}"}
+        (tmp_path / name / records.METRICS).write_text("\n".join([json.dumps(head), *lines[1:]]) + "\n")
+        writing.write_status(tmp_path / name, {"status": "done", "done": 50, "planned": 50})
+    result = compare(tmp_path, figure=False)
+    assert result.rows[0]["runs"] == 1
+    assert result.rows[0]["eval/average/accuracy"].mean == pytest.approx(0.9)
+    assert result.notes == [f"{tmp_path / 'b'}: 1 older run with the same config and seed left out"]
+
+
+@pytest.mark.slow
+def test_names_that_are_formulas_links_or_commands_of_a_terminal_are_text(tmp_path, capsys):
+    folder = tmp_path / "\x1b[31m<b>"
+    for k, name in enumerate(("=cmd()", "x;=cmd()", "<script>", "[a](javascript:b)", "\x1b[2J", "https://a.b")):
+        write(folder / str(k), config(0, name))
+    shown = {}
+    for form in ("csv", "markdown", "text"):
+        assert command.main([str(folder), f"format={form}", f"out={folder}/a.svg"]) == 0
+        said = capsys.readouterr()
+        shown[form] = said.out + said.err
+        assert "\x1b" not in shown[form]
+    assert "'=cmd()" in shown["csv"]
+    assert ";'=cmd()" in shown["csv"]
+    assert not [part for part in ("<script>", "<b>", "[a](", "https://") if part in shown["markdown"]]
+
+
+def test_a_broken_record_does_not_hide_the_others(tmp_path):
+    write(tmp_path / "a", config(0))
+    broken = write(tmp_path / "b", config(1)) / records.METRICS
+    broken.write_text(broken.read_text().replace('"round": 20', '"round" 20'))
+    result = compare(tmp_path, figure=False)
+    assert result.rows[0]["runs"] == 1
+    assert "line 4 is no JSON object" in result.notes[0]
+
+
+def test_unknown_keys_name_what_is_near_and_what_there_is(sweep):
+    with pytest.raises(
+        ValueError, match=r"No run has 'eval/averge/accuracy'. Did you mean eval/average/accuracy.*consensus/distance"
+    ):
+        compare(sweep, y="eval/averge/accuracy")
+    with pytest.raises(ValueError, match=r"No run has 'byts'. Did you mean bits"):
+        compare(sweep, x="byts")
+    with pytest.raises(
+        ValueError, match=r"no run's config has the key 'algoritm'. Did you mean algorithm.* Keys: n, seed"
+    ):
+        compare(sweep, by="algoritm")
+    with pytest.raises(ValueError, match="no runs in .*metrics.jsonl"):
+        compare(
+            sweep.parent / "test_compare_empty" if (sweep.parent / "test_compare_empty").mkdir() else ROOT / "graphs"
+        )
+    with pytest.raises(ValueError, match="does not exist. Give folders"):
+        compare(sweep / "none")
+
+
+def test_eval_name_is_short_for_the_average_model(sweep):
+    assert "eval/average/accuracy" in compare(sweep, y="eval/accuracy", figure=False).rows[0]
+
+
+def test_links_are_followed_once(sweep, tmp_path_factory):
+    home = tmp_path_factory.mktemp("runs")
+    (home / "latest").symlink_to(sweep)
+    (home / "today").symlink_to(sweep)
+    assert len(command.find([home / "latest", home / "today"])[0]) == 18
+
+
+def test_tables_in_text_markdown_and_csv(sweep):
+    result = compare(sweep, x="megabytes", y=KEYS, by="algorithm,topology", target=0.9, figure=False)
+    text = result.table().splitlines()
+    assert len({len(line) for line in text if "─" in line}) == 1
+    assert text[3].split()[:5] == ["DPSGD", "ring", "3", "0.9100", "±"]
+    assert max(map(len, text)) < 170
+    markdown = result.table("markdown").splitlines()
+    assert markdown[0].startswith("| algorithm,topology | runs | eval/average/accuracy |")
+    assert {line.count("|") for line in markdown} == {markdown[0].count("|")}
+    csv = result.table("csv").splitlines()
+    assert csv[0].startswith("label,runs,eval/average/accuracy,eval/average/accuracy error,eval/average/accuracy n,")
+    assert csv[1].split(",")[:2] == ["DPSGD ring", "3"]
+    assert float(csv[1].split(",")[2]) == pytest.approx(0.91)
+    with pytest.raises(ValueError, match="format=html"):
+        result.table("html")
+
+
+def test_curves_of_unequal_seconds_average_both_axes(tmp_path):
+    for seed in (0, 1):
+        write(tmp_path / str(seed), config(seed))
+    curve = compare(tmp_path, x="seconds", figure=False).curves["DPSGD"]["seconds", "eval/average/accuracy"]
+    assert curve.x == [0, 15, 30, 45, 60, 75]
+
+
+def panels(result):
+    assert result.figure is not None
+    return [axes for axes in result.figure.axes if axes.get_xlabel()]
+
+
+def test_axes_are_logarithmic_where_it_helps_and_zeros_are_marked(sweep):
+    result = compare(sweep, x="megabytes,round", y="eval/average/accuracy,consensus/distance", by="algorithm")
+    accuracy_mb, accuracy_round, consensus_mb, _ = panels(result)
+    assert (accuracy_mb.get_xscale(), accuracy_round.get_xscale()) == ("log", "linear")
+    assert (accuracy_mb.get_yscale(), consensus_mb.get_yscale()) == ("linear", "log")
+    assert "without 0" in accuracy_mb.get_xlabel()
+    assert "zeros at the lower edge" in consensus_mb.get_xlabel()
+    assert all(v > 0 for line in consensus_mb.lines for v in line.get_ydata())
+    linear = panels(compare(sweep, x="megabytes", y="consensus/distance", xscale="linear", yscale="linear"))[0]
+    assert (linear.get_xscale(), linear.get_yscale()) == ("linear", "linear")
+    with pytest.raises(ValueError, match="scale 'cubic'"):
+        compare(sweep, xscale="cubic")
+
+
+def test_all_zeros_and_what_diverged_can_be_drawn(tmp_path):
+    write(tmp_path / "a", config(0), **{"consensus/distance": 0.0})
+    write(tmp_path / "b", config(0, "Choco"), **{"consensus/distance": math.nan, "eval/average/loss": math.inf})
+    result = compare(tmp_path, y="consensus/distance,eval/average/loss", yscale="log")
+    assert panels(result)[0].get_yscale() == "linear"
+    assert str(result.rows[1]["consensus/distance"]) == "nan"
+    assert str(result.rows[1]["best consensus/distance"]) == "–"
+    result.figure.savefig(tmp_path / "x.png")
+
+
+def test_a_target_that_no_run_has_reached_is_in_sight(tmp_path):
+    write(tmp_path, config())
+    (panel,) = panels(compare(tmp_path, target=3.0))
+    assert panel.get_ylim()[1] >= 3
+
+
+def test_curves_differ_in_color_and_dash(tmp_path):
+    for k in range(12):
+        write(tmp_path / str(k), config(0, name=f"name {k}"), gain=-0.01 * k)
+    (panel,) = panels(compare(tmp_path, by="algorithm.name"))
+    assert len({(line.get_color(), str(line._dash_pattern)) for line in panel.lines}) == 12
+
+
+def test_a_metric_may_have_a_comma_in_its_name(tmp_path):
+    record = writing.Writer(tmp_path, writing.header(config()), planned=1)
+    record.log({"round": 1, "eval/average/hits, %": 50.0})
+    record.finish()
+    assert "eval/average/hits, %" in compare(tmp_path, figure=False).rows[0]
+
+
+def test_equal_curves_are_one_line_with_both_names(tmp_path):
+    for k in range(3):
+        write(tmp_path / str(k), config(0, name=f"name {k}"), gain=0.1 * (k == 2))
+    figure = compare(tmp_path, by="algorithm.name").figure
+    assert [text.get_text() for text in figure.legends[0].get_texts()] == ["name 0 = name 1", "name 2"]
+    assert len(figure.axes[0].lines) == 2
+
+
+def test_a_numeric_key_is_a_colour_scale_and_a_panel_of_its_own(tmp_path):
+    for k in range(5):
+        for seed in (0, 1):
+            write(tmp_path / f"{k}-{seed}", config(seed, gamma=10.0**-k), gain=-0.1 * k)
+    curves, ends, *_ = panels(compare(tmp_path, by="algorithm.gamma"))
+    assert len({line.get_color() for line in curves.lines}) == 5
+    assert not curves.get_legend()
+    assert ends.get_xscale() == "log"
+    assert ends.lines[0].get_xdata() == pytest.approx([1e-4, 1e-3, 1e-2, 0.1, 1])
+    assert ends.lines[0].get_ydata() == pytest.approx([0.405, 0.505, 0.605, 0.705, 0.805])
+
+
+def test_of_many_curves_the_best_and_the_worst_are_named(tmp_path):
+    for k in range(14):
+        write(tmp_path / str(k), config(0, name=f"name {k:02}"), gain=-0.01 * k)
+    result = compare(tmp_path, by="algorithm.name")
+    (legend,) = result.figure.legends
+    names = [text.get_text() for text in legend.get_texts()]
+    assert names == [f"name {k:02}" for k in (0, 1, 2, 3, 4, 5, 11, 12, 13)]
+    assert result.notes == [
+        "the figure names the best 6 and the worst 3 of 14 curves by eval/average/accuracy, the others are grey"
+    ]
+
+
+def test_within_a_budget_every_run_counts_as_if_it_had_ended_there(sweep):
+    result = compare(sweep, x="megabytes", where={"topology": "ring"}, at=("megabytes", 4), figure=False)
+    has = {row["label"]: row["eval/average/accuracy at 4 megabytes"].mean for row in result.rows}
+    assert has == pytest.approx({"DPSGD": 0.91 * 3 / 5, "Choco": 0.86, "AllReduce": 0.93 * 3 / 5})
+    assert result.rows[0]["megabytes"].mean == pytest.approx(3.75)
+    spent = next(row["megabytes"].mean for row in result.rows if row["label"] == "Choco")
+    assert f"Choco ended at {spent:.4g} megabytes, with some of the 4 left" in result.notes
+    assert not any(note.startswith("DPSGD ended") for note in result.notes)
+
+
+def test_a_target_costs_nothing_known_on_an_axis_that_a_run_does_not_have(tmp_path):
+    write(tmp_path / "0", config(0))
+    write(tmp_path / "1", config(0, "Choco"), simulated=5.0)
+    rows = compare(tmp_path, x="simulated", target=0.4, figure=False).rows
+    assert [str(row["simulated to 0.4"]) for row in rows] == ["–", "5"]
+
+
+def test_a_target_that_is_reached_beyond_the_budget_is_not_reached(sweep):
+    """DPSGD on the ring has 0.9 · k / 50 or more after k rounds, which cost 0.125 MB each."""
+    options: dict = {
+        "x": "megabytes",
+        "where": {"topology": "ring"},
+        "target": 0.7,
+        "baseline": "choco",
+        "figure": False,
+    }
+    within, beyond = (compare(sweep, at=("megabytes", budget), **options).rows[0] for budget in (5, 4))
+    assert (within["label"], within["megabytes to 0.7"].mean) == ("DPSGD", 5)
+    assert str(beyond["megabytes to 0.7"]) == "never"
+    assert beyond["speed-up in megabytes"].n == 0
+
+
+def test_numbers_select_runs_however_they_are_written_and_missing_values_are_named(tmp_path):
+    for k, alpha in enumerate((0.001, 1000000, None, 0.12345678)):
+        write(tmp_path / str(k), config(alpha=alpha))
+    found = compare(
+        tmp_path, by="algorithm.alpha", where={"algorithm.alpha": "1e-3,1e6,null,0.12345678,3"}, figure=False
+    )
+    assert len(found.rows) == 4
+    assert "no run has algorithm.alpha=3" in found.notes
+    assert len(compare(tmp_path, where={"algorithm.alpha": 0.001}, figure=False).rows) == 1
+    write(tmp_path / "list", config(alpha=[64, 32]))
+    assert len(compare(tmp_path, where={"algorithm.alpha": "[64,32]"}, figure=False).rows) == 1
+
+
+def test_against_a_baseline_only_what_holds_is_called_better(tmp_path):
+    """Seeds move all settings alike, so paired differences are certain where the means' own intervals overlap."""
+    for seed in range(4):
+        write(tmp_path / f"a{seed}", config(seed, "DPSGD"))
+        write(tmp_path / f"b{seed}", config(seed, "Choco"), gain=0.004 + 0.001 * (seed % 2), cost=2.5e5)
+        write(tmp_path / f"c{seed}", config(seed, "SGP"), gain=0.01 * (-1) ** seed)
+    result = compare(tmp_path, x="megabytes", baseline="dpsgd", target=0.45, figure=False)
+    rows = {row["label"]: row for row in result.rows}
+    assert rows["Choco"]["difference"].mean == pytest.approx(0.0045)
+    error = 3.182446 * math.sqrt(0.001**2 / 3) / 2  # t(3) at 97.5 %, s = 0.001 / √3
+    assert rows["Choco"]["difference"].error == pytest.approx(error, rel=1e-4)
+    assert rows["Choco"]["speed-up in megabytes"].mean == pytest.approx(4)
+    assert any(note.endswith("better: Choco; no difference shown: SGP") for note in result.notes)
+    with pytest.raises(ValueError, match="baseline=ring: no row begins with it. The rows are: DPSGD, Choco, SGP"):
+        compare(tmp_path, baseline="ring", figure=False)
+
+
+def test_the_pareto_front_is_drawn_and_told(sweep):
+    result = compare(sweep, x="megabytes", by="algorithm", where={"topology": "ring"}, plot="pareto")
+    (note,) = result.notes
+    assert note.startswith("Pareto front of eval/average/accuracy over megabytes: AllReduce from 0, Choco from 0.025")
+    assert note.endswith("AllReduce from 5.62")
+
+
+@pytest.mark.parametrize("interval", ["se", "t", "bootstrap"])
+def test_equal_values_have_no_interval(interval):
+    for m in (3, 6, 7, 11):  # whose sums round
+        for value in (0.1, 0.7, 0.9):
+            assert [float(part[0]) for part in statistics.spread(np.full((m, 1), value), interval)] == [value] * 3
+
+
+def test_the_median_s_interval_of_any_number_of_runs():
+    centre, low, high = (float(part[0]) for part in statistics.spread(np.arange(1201.0)[:, None], "median"))
+    assert centre == 600
+    assert (high - low) / 2 == pytest.approx(1.96 * 1201**0.5 / 2, abs=1)  # the binomial is about normal
+
+
+def test_ratios_of_any_size_are_numbers():
+    for a, b in ((1e-300, 1e300), (1e300, 1e-300)):
+        assert statistics.ratio({0: a, 1: 1.0}, {0: b, 1: 1.0}).n == 2
+
+
+def test_a_numeric_key_with_an_infinity_has_curves_as_any_other(tmp_path):
+    for k, alpha in enumerate((0.1, 1.0, 10.0, math.inf)):
+        write(tmp_path / str(k), config(alpha=alpha))
+    assert compare(tmp_path, by="algorithm.alpha").look.scale is None
+
+
+def test_no_budget_and_long_lists_of_values(sweep, capsys):
+    seeds = ",".join(map(str, range(100)))  # longer than a file's name may be
+    assert command.main([str(sweep), "at=null", "out=null", f"seed={seeds}"]) == 0
+    assert "DPSGD" in capsys.readouterr().out
+
+
+def test_latex_has_bold_bests_and_escaped_names(tmp_path):
+    write(tmp_path / "a", config(0, "Top_K"))
+    write(tmp_path / "b", config(0, "50%"), gain=0.1)
+    assert latex("[1] *") == "{[}1] {*}"  # a row's first letter is no option of the line break before it
+    text = compare(tmp_path, figure=False).table("latex")
+    assert r"Top\_K & 1 & $0.8$" in text
+    assert r"50\% & 1 & $\mathbf{0.9}$" in text
+    assert text.count(r"\\") == 3
+    assert [word for word in ("toprule", "midrule", "bottomrule") if word not in text] == []
+
+
+def test_a_notebook_gets_a_table_and_a_picture(sweep):
+    import experiments
+
+    page = experiments.compare(sweep, where={"topology": "ring"})._repr_html_()
+    assert page.count("<tr>") == 4
+    assert '<img src="data:image/png;base64,' in page
+
+
+def test_with_two_keys_colour_is_the_first_and_dash_the_second(sweep):
+    (panel,) = panels(compare(sweep, by="algorithm,topology"))
+    assert len({line.get_color() for line in panel.lines}) == 3
+    assert len({line.get_linestyle() for line in panel.lines}) == 2
+
+
+def drawn(rank, size, store, *words):
+    for name in ("DISPLAY", "MPLBACKEND"):
+        os.environ.pop(name, None)
+    with contextlib.redirect_stdout(io.StringIO()) as said:
+        status = command.main(list(words))
+    return status, said.getvalue(), "matplotlib.pyplot" in sys.modules
+
+
+def test_the_command_prints_the_table_and_writes_the_figure_without_a_display(sweep, tmp_path):
+    words = ("x=bits,round", f"y={KEYS}", "by=algorithm", "topology=ring", "target=0.9")
+    ((status, said, shows),) = values(launch(drawn, 1, tmp_path, str(sweep), *words))
+    assert (status, shows) == (0, False)
+    assert f"figure: {sweep / 'compare.png'}" in said
+    assert (sweep / "compare.png").read_bytes()[:4] == b"\x89PNG"
+
+
+@pytest.mark.parametrize(
+    ("arguments", "words"),
+    [
+        (["x=bits"], "No folder is given"),
+        (["{}", "target=high"], "target=high is no number"),
+        (["{}", "out=figure.gif"], "out=figure.gif ends in .gif. Use .png, .svg or .pdf"),
+        (["{}", "format=html"], "format=html is not one of text"),
+        (["{}", "at=megabytes:much"], "at=much is no number"),
+        (["{}", "interval=sd"], "interval=sd is not one of se, t"),
+        (["{}", "--verbose"], "--verbose is no option"),
+        (["{}/none"], "does not exist"),
+        (["{}", "seed=0", "seed=1"], "seed= is given twice. Separate several values by commas, seed=0,1"),
+        (["{}", "y="], "y= is empty"),
+        (["{}", "x=,"], "x=, is empty"),
+        (["{}", "target=nan"], "target=nan is no number"),
+        (["{}", "topology=ring", "width=1e300"], "a figure is from 1 to 100 inches wide"),
+        (["{}", "topology=ring", "out=/dev/null/figure.png"], "The figure cannot be written"),
+    ],
+)
+def test_bad_arguments_are_one_line(sweep, capsys, arguments, words):
+    assert command.main([a.format(sweep) for a in arguments]) == 2
+    error = capsys.readouterr().err
+    assert error.startswith("error: ")
+    assert words in error
+    assert error.count("\n") == 1
+
+
+def test_a_list_without_keys_is_refused(sweep):
+    for name in ("x", "y", "by", "plot"):
+        with pytest.raises(ValueError, match=rf"{name}=\[\] names no key"):
+            compare(sweep, **{name: []})
+
+
+def test_help_listing_and_vector_figures(sweep, capsys):
+    assert command.main(["--help"]) == 0
+    assert "key=value" in capsys.readouterr().out
+    assert command.main([]) == 2
+    capsys.readouterr()
+    assert command.main([str(sweep), "--list"]) == 0
+    out = capsys.readouterr().out
+    assert out.startswith("18 runs\naxes:    round, bits, megabytes, seconds\nmetrics: eval/average/accuracy")
+    assert "seed (3 values)" in out
+    for ending in ("svg", "pdf"):
+        assert command.main([str(sweep), "topology=ring", f"out={sweep}/figures/a.{ending}", "format=markdown"]) == 0
+        assert (sweep / "figures" / f"a.{ending}").stat().st_size > 1000
+    capsys.readouterr()
+    assert command.main([str(sweep), "topology=ring", "out=null", "format=csv"]) == 0
+    assert "figure:" not in capsys.readouterr().out
+
+
+def test_one_tidy_table_of_all_evaluations(sweep, capsys):
+    import experiments
+
+    table = experiments.load(sweep)
+    assert len(table) == 18 * 6
+    last = table.groupby("run", observed=True).tail(1)
+    has = last[last.algorithm == "DPSGD"].groupby("topology", observed=True)["eval/average/accuracy"].mean()
+    assert dict(has) == pytest.approx({"ring": 0.91, "torus": 0.93})
+    assert set(table.seed) == {0, 1, 2}
+    assert command.main([str(sweep), "topology=ring", "out=null", "format=parquet"]) == 0
+    import pandas
+
+    kept = pandas.read_parquet(sweep / "compare.parquet")
+    assert kept["eval/average/accuracy"].tolist() == pytest.approx([0.91, 0.86, 0.93])
+
+
+def test_without_pandas_the_extra_is_named(sweep, monkeypatch, capsys):
+    import experiments
+
+    monkeypatch.setitem(sys.modules, "pandas", None)
+    with pytest.raises(ImportError, match=r"pandas is not installed.*pip install 'gossip-sgd\[lab\]'"):
+        experiments.load(sweep)
+    assert command.main([str(sweep), "topology=ring", "out=null", "format=parquet"]) == 2
+    assert capsys.readouterr().err.startswith("error: pandas is not installed.")
+
+
+def test_a_page_of_a_numeric_key_without_a_figure(tmp_path):
+    for k in range(14):
+        write(tmp_path / str(k), config(0, gamma=0.1 * k))
+    assert command.main([str(tmp_path), "by=algorithm.gamma", "out=null", f"html={tmp_path}/a/page.html"]) == 0
+    text = (tmp_path / "a" / "page.html").read_text()
+    assert text.count("<span data-row=") == 14
+    assert "show all curves" in text

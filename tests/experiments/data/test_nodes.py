@@ -1,0 +1,86 @@
+"""Nodes of a graph that is cut among the workers: the cut is even, the halo makes gradients exact, the quotient connects."""
+
+import os
+from functools import partial
+
+import pytest
+import torch
+from torch.nn import functional
+
+import graphs
+from experiments.data import graph_models
+from experiments.data.cut import cut, quotient
+from experiments.data.tasks.named_graphs import folder, load
+from experiments.data.tasks.nodes import Nodes
+from experiments.runners.building import build
+from tests.support.configs import config
+
+
+def test_the_cut_is_even_finds_the_bridge_and_keeps_the_quotient_connected():
+    clique = [(a, b) for a in range(5) for b in range(a)]
+    pairs = [*clique, *((a + 5, b + 5) for a, b in clique), (0, 5), (10, 11), (12, 13)]
+    graph = graphs.from_edges([(7 * a % 15, 7 * b % 15) for a, b in pairs], n=15)  # shuffled; one node has no edge
+    part = cut(graph, 2)
+    assert int((part[graph.source] != part[graph.target]).sum()) == 2  # the bridge, in both directions
+    assert sorted(torch.bincount(part).tolist()) == [7, 8]
+    assert quotient(graph, part) == graphs.path(2)
+    with pytest.raises(ValueError, match="largest component has 10 nodes"):
+        cut(graph, 11)
+
+
+@pytest.mark.parametrize("name", ["gcn", "sage", "gat"])
+def test_with_a_full_halo_the_mean_gradient_is_that_of_the_whole_graph(name):
+    data, model = load("KarateClub"), partial(getattr(graph_models, name), dropout=0.0)
+    full, none = (Nodes(data, 5, model, halo, dtype="float64") for halo in (3, 0))
+    module = full.model.eval()
+    outputs = module(data.x.double(), data.edge_index)
+    functional.cross_entropy(outputs[data.train_mask], data.y[data.train_mask]).backward()
+    whole = torch.cat([p.grad.flatten() for p in module.parameters()])
+    x = full.initial().repeat(5, 1)  # five parts, four training nodes: somebody has none
+    torch.testing.assert_close(full.gradient(x, torch.arange(5), 0)[0].mean(0), whole)
+    assert (none.gradient(x, torch.arange(5), 0)[0].mean(0) - whole).norm() > 0.01 * whole.norm()
+    right = (outputs.argmax(1) == data.y)[~data.train_mask].double().mean()
+    assert full.evaluate(x[:1])["accuracy"].tolist() == none.evaluate(x[:1])["accuracy"].tolist() == [float(right)]
+
+
+def test_citations_have_a_direction_classes_a_column_and_masks_one_split():
+    data = load("KarateClub").clone()
+    data.edge_index = data.edge_index[:, data.edge_index[0] < data.edge_index[1]]
+    data.y = data.y[:, None]
+    model = partial(graph_models.gcn, dropout=0.0)
+    whole, parts = Nodes(data, 1, model, 0, dtype="float64"), Nodes(data, 5, model, 3, dtype="float64")
+    assert not parts.topology.directed
+    g, _ = parts.gradient(parts.initial().repeat(5, 1), torch.arange(5), 0)
+    torch.testing.assert_close(g.mean(0), whole.gradient(whole.initial()[None], torch.arange(1), 0)[0][0])
+    data.train_mask = data.train_mask[:, None].repeat(1, 10)
+    with pytest.raises(ValueError, match=r"train_mask is of the shape \(34, 10\).*train_mask\[:, 0\]"):
+        Nodes(data, 4)
+
+
+def test_dropout_depends_on_worker_and_step_alone():
+    task = Nodes(load("KarateClub"), 4)
+    x, workers = task.initial().repeat(4, 1), torch.arange(4)
+    g, _ = task.gradient(x, workers, 7)
+    assert torch.equal(task.gradient(x[:2], torch.tensor([3, 1]), torch.tensor([7, 7]))[0], g[[3, 1]])
+    assert not torch.equal(task.gradient(x, workers, 8)[0], g)
+
+
+def test_the_command_connects_parts_that_share_edges():
+    setup = build(config("task=karate", "topology=quotient", "n=4"))
+    assert setup.topology == setup.task.topology
+    with pytest.raises(Exception, match="data of this task are no graph"):
+        build(config("task=digits", "topology=quotient", "n=4"))
+
+
+def test_missing_files_are_named_with_the_command_that_loads_them(tmp_path, monkeypatch):
+    monkeypatch.setenv("GOSSIP_DATA", str(tmp_path))
+    monkeypatch.setenv("HOME", str(tmp_path))
+    with pytest.raises(FileNotFoundError, match=r"Planetoid\('.*planetoid', 'Cora'\)"):
+        folder("Cora")
+
+
+@pytest.mark.skipif("GOSSIP_DATA" not in os.environ, reason="needs the files of Cora")
+def test_cora_is_the_published_one():
+    data = load("Cora")
+    assert (*data.x.shape, int(data.y.max()) + 1) == (2708, 1433, 7)
+    assert [int(mask.sum()) for mask in (data.train_mask, data.val_mask, data.test_mask)] == [140, 500, 1000]

@@ -1,0 +1,332 @@
+"""The family that compresses: each is its formula, stays together where it starts together, and sends what the formula says."""
+
+import dataclasses
+import functools
+from dataclasses import dataclass
+
+import pytest
+import torch
+from sklearn.datasets import load_digits
+
+import gossip
+import graphs
+from gossip import BEER, ECDPSGD, EFDPSGD, Choco, Network, PowerGossip, Sign, TopK
+from gossip.compress.compressor import compress, memory_of
+from gossip.compress.difference import compress_difference
+from gossip.network.payload import Dense
+from gossip.state.optimizer import clipped
+from tests.laws.test_identities import recursion, same, trajectory
+from tests.support import in_threads
+from tests.support.placed import D, N, Problem, needed, sgd, start
+from tests.support.variants import ALGORITHMS, RING, choices, final, schedule_for
+
+W, I = RING(0).to_dense(), torch.eye(N, dtype=torch.float64)
+LR, GAMMA = 0.05, 0.3
+
+
+@dataclass(frozen=True)
+class Grid:
+    """Multiples of 1/100, as an unbiased quantiser that draws nothing: for formulas only."""
+
+    gamma = 1.0
+    unbiased = True
+
+    def __call__(self, x, key=None):
+        return Dense((100 * x).round() / 100)
+
+    def delta(self, d):
+        return 1.0
+
+
+class Same:
+    """C(x) = x without a copy: the payload lies where the rows do."""
+
+    gamma = 1.0
+    delta = staticmethod(lambda d: 1.0)
+
+    def __call__(self, x, key=None):
+        return Dense(x)
+
+
+@pytest.mark.parametrize("compressor", [TopK(0.01), Sign(), gossip.RandK(0.01), gossip.WarmUp(), Same()])
+def test_differences_of_long_rows_are_compressed_one_by_one_with_the_same_result(compressor):
+    """Their memory is that of one row."""
+    net, again = (Network(graphs.as_schedule(graphs.ring(3))) for _ in range(2))
+    x, hat = torch.randn(2, 3, 300_000, generator=torch.Generator().manual_seed(0))
+    own, other = memory_of(compressor, x), memory_of(compressor, x)
+    q = compress_difference(compressor, x, hat, net, own)
+    assert torch.equal(q.dense(), compress(compressor, x - hat, again.keys(), other).dense())
+    assert net.room(x[:1]).nbytes == net.nbytes == x[:1].nbytes
+    x[2, 5] = torch.nan
+    if isinstance(compressor, TopK):
+        with pytest.raises(gossip.NotFinite, match="Row 2 holds"):
+            compress_difference(compressor, x, hat, net, own)
+
+
+@pytest.mark.parametrize("cls", [gossip.Choco, gossip.BEER, gossip.DeepSqueeze])
+def test_a_payload_may_lie_in_the_rows_that_it_was_made_of(cls):
+    """Algorithms write there before the message is read."""
+    b = torch.arange(4.0)[:, None]
+    same, copied = (
+        [
+            r.x.clone()
+            for r in gossip.simulate(lambda x, *_: x - b, cls(compressor=c), graphs.ring(4), 3, x0=torch.zeros(1))
+        ]
+        for c in (Same(), gossip.Identity())
+    )
+    assert torch.equal(torch.stack(same), torch.stack(copied))
+
+
+def zeros():
+    return torch.zeros(N, D, dtype=torch.float64)
+
+
+# -- each is its formula -------------------------------------------------------------------------------------------------
+
+
+def tracking(C, alpha, lam):
+    """V += γ (W − I) Ĝ + λ (∇F − M), X += γ (W − I) Ĥ − η V, and the copies H and G."""
+    H, G, V, M, mixed_x, mixed_v = (zeros() for _ in range(6))
+
+    def step(k, x, g):
+        nonlocal H, G, V, M, mixed_x, mixed_v
+        new = lam if k else 1.0
+        V, M = V + GAMMA * mixed_v + new * (g - M), (1 - new) * M + new * g
+        x = x + GAMMA * mixed_x - LR * V
+        q, p = C(x - H).dense(), C(V - G).dense()
+        mixed_x, mixed_v = (W - I) @ (H + q), (W - I) @ (G + p)
+        H, G = H + alpha * q, G + alpha * p
+        return x
+
+    return step
+
+
+def extrapolation(C):
+    """x⁺ = W x̂ − η g, z = (1 − s/2) x + s/2 x⁺, x̂ ← (1 − 2/s) x̂ + 2/s C(z)."""
+    hat = zeros()
+
+    def step(k, x, g):
+        nonlocal hat
+        new, s = W @ hat - LR * g, k + 1
+        hat = (1 - 2 / s) * hat + 2 / s * C((1 - s / 2) * x + s / 2 * new).dense()
+        return new
+
+    return step
+
+
+def difference(C):
+    """DCD-PSGD: x ← x + C(W x − η g − x), which the neighbours know."""
+    return lambda k, x, g: x + C(W @ x - LR * g - x).dense()
+
+
+def order_b(C):
+    """x ← x − η g + γ (W − I) x̂ with the copies of before, then x̂ ← x̂ + C(x − x̂)."""
+    hat = zeros()
+
+    def step(k, x, g):
+        nonlocal hat
+        x = x - LR * g + GAMMA * (W @ hat - hat)
+        hat = hat + C(x - hat).dense()
+        return x
+
+    return step
+
+
+def deep_gradient_compression(C, clip):
+    """u ← m u + clip(g), v ← v + u, q = C(v), v ← v − q, x ← x − η (1/n) Σ q."""
+    u, v = zeros(), zeros()
+
+    def step(k, x, g):
+        nonlocal u, v
+        u = 0.9 * u + g * (clip / g.norm(dim=1, keepdim=True)).clamp(max=1)
+        q = C(v + u).dense()
+        v = v + u - q
+        return x - LR * q.mean(0)
+
+    return step
+
+
+ALL = {"outer": sgd(1.0), "beta": 1.0, "over_senders": False}  # the mean over all workers of what they have left
+CLIPPED = clipped(sgd(LR, momentum=0.9), 4.0)
+FORMULAS = {
+    "DGC": (gossip.SparseLoCo(CLIPPED, TopK(0.25), **ALL), deep_gradient_compression(TopK(0.25), 4.0)),
+    "1-bit SGD": (gossip.SparseLoCo(CLIPPED, gossip.OneBit(), **ALL), deep_gradient_compression(gossip.OneBit(), 4.0)),
+    "BEER": (BEER(sgd(LR), TopK(0.25), GAMMA), tracking(TopK(0.25), 1, 1)),
+    "MoTEF": (BEER(sgd(LR), Sign(), GAMMA, momentum=0.3), tracking(Sign(), 1, 0.3)),
+    "C-GT": (BEER(sgd(LR), Grid(), GAMMA, alpha=0.4), tracking(Grid(), 0.4, 1)),
+    "ECD-PSGD": (ECDPSGD(sgd(LR), Grid()), extrapolation(Grid())),
+    "DCD-PSGD": (EFDPSGD(sgd(LR), Grid(), 1.0, discount=0.0), difference(Grid())),
+    "CHOCO, order B": (Choco(sgd(LR), TopK(0.25), GAMMA), order_b(TopK(0.25))),
+}
+
+
+@pytest.mark.parametrize("name", FORMULAS)
+def test_it_is_its_formula(name):
+    algorithm, step = FORMULAS[name]
+    assert same(trajectory(algorithm, RING, overlap="order B" in name), recursion(step))
+
+
+@pytest.mark.parametrize("algorithm", [ECDPSGD(sgd(LR)), EFDPSGD(sgd(LR), gamma=1.0, discount=0.0)], ids=["ECD", "DCD"])
+def test_without_compression_it_is_the_original_dpsgd(algorithm):
+    assert same(trajectory(algorithm, RING), trajectory(gossip.DPSGD(sgd(LR)), RING, overlap=True))
+
+
+@pytest.mark.parametrize(("algorithm", "rows"), [(BEER(compressor=Sign()), 2), (ECDPSGD(compressor=gossip.LInf(8)), 1)])
+def test_a_message_is_so_many_compressed_rows(algorithm, rows):
+    *_, last = gossip.simulate(lambda x, *_: x, algorithm, RING, 3, x0=torch.ones(1000))
+    assert (
+        last.bits == 3 * 16 * rows * algorithm.compressor(torch.ones(1, 1000), torch.zeros(1, dtype=torch.int64)).bits
+    )
+
+
+# -- where it is stable --------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(("lr", "stable"), [(0.215, True), (0.23, False)])
+def test_beer_without_compression_is_stable_as_diging_is(lr, stable):
+    """η h < (1 + λ_n)² / 2 = 2/9 on an even ring (algorithms.md 1.7)."""
+    x = final(BEER(sgd(lr)), RING, Problem.drawn(noise=0.0, curvature=1.0), 500)
+    assert bool(x.abs().max() < 100) == stable
+
+
+@pytest.mark.parametrize(("alpha", "stable"), [(1.0, False), (0.2, True)])
+def test_slower_copies_stand_a_quantiser_that_is_no_contraction(alpha, stable):
+    """QSGD with one level has ω = √13: α ≤ 1 / (1 + ω) = 0.217."""
+    algorithm = BEER(sgd(0.05), gossip.QSGD(levels=1), 0.1, alpha=alpha)
+    x = final(algorithm, RING, Problem.drawn(noise=0.0), 150)
+    assert bool(x.abs().max() < 10) == stable
+
+
+# -- PowerGossip ---------------------------------------------------------------------------------------------------------
+
+SHAPES = ((20, 30), (30,), (10, 5))
+
+
+def test_power_gossip_sends_a_side_of_each_matrix_and_vectors_whole():
+    x = torch.randn(N, 680, generator=torch.Generator().manual_seed(0))
+    rounds = gossip.simulate(lambda x, *_: 0 * x, PowerGossip(rank=2, layout=SHAPES), RING, 4, x0=x)
+    bits = [record.bits for record in rounds]
+    sent = [32 * 16 * size for size in (2 * (20 + 10) + 30, 2 * (30 + 5) + 30)]  # float32 on 16 directed edges
+    assert [after - before for before, after in zip([0, *bits], bits)] == 2 * sent
+
+
+def test_power_gossip_averages_two_models_that_differ_by_rank_one_in_two_rounds():
+    """The first round learns the direction on one side, the second sends the other: what is left is nothing."""
+    draw = torch.Generator().manual_seed(1)
+    u, v, c = (torch.randn(n, generator=draw, dtype=torch.float64) for n in (20, 30, 600))
+    x = torch.stack([c, c + torch.outer(u, v).flatten()])
+    algorithm = PowerGossip(layout=((20, 30),))
+    one, two = (r.x.clone() for r in gossip.simulate(lambda x, *_: 0 * x, algorithm, graphs.complete(2), 2, x0=x))
+    assert (one - x.mean(0)).abs().max() > 0.1
+    assert (two - x.mean(0)).abs().max() < 1e-12
+
+
+def test_power_gossip_gets_the_shapes_of_the_model():
+    model = torch.nn.Linear(4, 3)
+    prepared = gossip.prepare(PowerGossip(), RING, 15, gossip.Layout.of(model))
+    assert prepared.layout.shapes == ((3, 4), (3,))
+    with pytest.raises(ValueError, match="row of 16 numbers does not fit the layout of 15"):
+        prepared.init(torch.zeros(N, 16), Network(RING))
+
+
+@pytest.mark.parametrize("compressor", [gossip.TopK(), gossip.RandK(), gossip.BlockTopK(), gossip.LowRank()], ids=repr)
+def test_a_model_without_parameters_is_exchanged_like_any_other(compressor):
+    algorithm = gossip.Choco(compressor=compressor, gamma="auto")
+    *_, last = gossip.simulate(lambda x, *_: x, algorithm, RING, 2, x0=torch.zeros(0))
+    assert last.x.shape == (N, 0)
+
+
+# -- who starts together stays together ----------------------------------------------------------------------------------
+
+COMPRESSING = [cls for cls in ALGORITHMS if "compressor" in choices(cls)]
+
+
+@pytest.mark.parametrize("cls", COMPRESSING, ids=lambda cls: cls.__name__)
+def test_no_algorithm_knows_where_zero_is(cls):
+    """A pretrained start is no worse than 0: moved by 1000 with its data, a run is the same run. Public copies start there."""
+    algorithm = cls(**needed(cls), compressor=choices(cls)["compressor"][1])
+    algorithm = dataclasses.replace(algorithm, **({"gamma": 0.1} if hasattr(algorithm, "gamma") else {}))
+    schedule, problem, far = schedule_for(algorithm, "ring"), Problem.drawn(), 1000.0
+    moved = dataclasses.replace(problem, b=problem.b + far)
+    here, there = (
+        trajectory(algorithm, schedule, 20),
+        trajectory(algorithm, schedule, 20, moved, torch.full((D,), far).double()),
+    )
+    assert (there - far - here).abs().max() < 1e-8
+
+
+def test_a_common_start_is_known_in_all_processes():
+    """Equal models are it; others have 0 in common, or after a restart their average, which is metered."""
+
+    def known(placement, transport):
+        net = Network(RING, placement, transport)
+        x = torch.ones(N, 3, dtype=torch.float64)[net.workers]
+        found = [net.common(x), net.common(x * net.workers[:, None])]
+        free = int(net.meter.bits.sum())
+        net.goes_on = True
+        return [*found, net.common(x * net.workers[:, None])], free, int(net.meter.bits.sum()) > 0
+
+    for blocks in ([range(N)], [range(5), range(5, N)]):
+        for rows, free, metered in in_threads(blocks, known):
+            assert [row.unique().tolist() for row in rows] == [[1.0], [0.0], [3.5]]
+            assert free == 0
+            assert metered
+
+
+def test_after_a_restart_copies_start_near_the_models():
+    """Three workers that go on at 100 ± 0.1 have messages of the size of what they differ by."""
+    x = 100 + 0.1 * start(3)
+    net = Network(graphs.as_schedule(graphs.ring(3)))
+    algorithm = Choco(compressor=TopK(0.25), gamma=0.1)
+    state = algorithm.restart(algorithm.init(x.clone(), net), x, torch.arange(3), net)
+    assert algorithm.unsent(state).abs().max() < 0.1
+
+
+# -- published behaviour on real data (algorithms.md 6.7) ----------------------------------------------------------------
+
+
+@functools.cache
+def digits(algorithm) -> float:
+    """Distance from the optimum .41167 of logistic regression after 10 epochs of single examples, shuffled, on a ring of 9.
+
+    (1/m) Σ log(1 + exp(−y a·x)) + ‖x‖² / 2m, rows a of norm 1, y = 1 for the digits from 5 on, η = 0.3 m / (t + d).
+    """
+    data, draw = load_digits(), torch.Generator().manual_seed(1)
+    A, y = torch.tensor(data.data), torch.where(torch.tensor(data.target) < 5, -1.0, 1.0).double()
+    A, (m, d) = A / A.norm(dim=1, keepdim=True), A.shape
+    shards = torch.randperm(m, generator=draw)[: m // 9 * 9].view(9, -1)
+    picks = torch.randint(m // 9, (10 * (m // 9), 9), generator=draw)
+
+    def gradient(x, workers, step):
+        i = shards[workers, picks[step, workers]]
+        return -(y[i] * torch.sigmoid(-y[i] * (A[i] * x).sum(1)))[:, None] * A[i] + x / m
+
+    decayed = functools.partial(torch.optim.lr_scheduler.LambdaLR, lr_lambda=lambda t: 0.3 * m / (t + d))
+    algorithm = dataclasses.replace(algorithm, optimizer=gossip.scheduled(sgd(1.0), decayed))
+    x0 = torch.zeros(d, dtype=torch.float64)
+    *_, last = gossip.simulate(gradient, algorithm, graphs.ring(9), len(picks), x0=x0, every=len(picks))
+    x = last.x.mean(0)
+    return float(torch.nn.functional.softplus(-y * (A @ x)).mean() + x.square().sum() / (2 * m)) - 0.4116724563226499
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "algorithm",
+    [
+        Choco(compressor=TopK(6 / 64), gamma=0.2),
+        Choco(compressor=gossip.QSGD(16, rescaled=True), gamma=0.5),
+        Choco(compressor=Sign(), gamma=0.4),
+        EFDPSGD(compressor=gossip.QSGD(16), gamma=1.0, discount=0.0),
+    ],
+    ids=["top-6", "QSGD", "sign", "DCD"],
+)
+def test_on_shuffled_data_compression_costs_nothing(algorithm):
+    """2.07e-3 without, and 2.06e-3 to 2.31e-3 with it."""
+    assert digits(gossip.DPSGD()) == pytest.approx(2.07e-3, rel=0.2)
+    assert digits(algorithm) == pytest.approx(digits(gossip.DPSGD()), rel=0.2)
+
+
+@pytest.mark.slow
+def test_extrapolations_diverge_where_differences_do_not():
+    """ECD-PSGD ends at 3e3 with the quantiser that costs DCD-PSGD nothing."""
+    assert not digits(ECDPSGD(compressor=gossip.QSGD(16))) < 1

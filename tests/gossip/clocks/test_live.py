@@ -1,0 +1,674 @@
+"""The live clock: sums conserved to rounding while everybody moves, at any speed, with pauses, deaths and returns."""
+
+import os
+import signal
+import tempfile
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any, NamedTuple
+
+import pytest
+import torch
+import torch.distributed as dist
+
+import gossip
+import graphs
+from gossip.clocks.live.checks import edges_of
+from gossip.clocks.live.clock import Live
+from gossip.clocks.live.edge import BODY, HEADER, Edge
+from gossip.clocks.live.pair import refuse_unless_pairwise
+from gossip.clocks.live.protocol import MODEL, STATUSES
+from tests.support import launch, script, slow_unless, values
+
+PAUSES = (0.1, 0.002, 0.001, 0.0)  # seconds after each step
+NONE = (0.0, 0.0, 0.0, 0.0)
+
+
+@dataclass(frozen=True)
+class Pairs(gossip.Algorithm):
+    """A user's own, with a message for each neighbour: x_i += ½ (m_ji − m_ij), m_ij = x_i at the moment of sending.
+
+    With `overlap` the two snapshots are used.
+    """
+
+    optimizer: Any = partial(torch.optim.SGD, lr=0.1)
+
+    requires = frozenset({"symmetric", "contractive"})
+    overlaps = True
+
+    def init(self, x, net):
+        sent = x.new_zeros(*net.neighbours.shape, x.shape[1])
+        return PairsState(x, sent, gossip.LocalOptimizer(self.optimizer, x))
+
+    def compute(self, state, grad):
+        state.opt.step(state.x, grad(state.x))
+        return state
+
+    def send(self, state, net):
+        net.send_each(state.sent.copy_(state.x[:, None].expand_as(state.sent)))
+
+    def receive(self, state, net):
+        (m,) = net.receive_each()
+        state.x.add_(((m - state.sent) * net.weights[..., None].to(m)).sum(1))
+        return state
+
+
+class PairsState(NamedTuple):
+    x: torch.Tensor
+    sent: torch.Tensor
+    opt: object
+
+
+def together(topology, act, x=None, algorithm=None, **options):
+    """Workers in threads of one process: what each returned, and the rows (n, d)."""
+    place = f"{tempfile.mkdtemp()}/store"
+    x = start(topology.n) if x is None else x
+
+    def run(rank):
+        row = x[rank : rank + 1].clone()
+        worker = Live(algorithm or gossip.DPSGD(), row, topology, rank, place, timeout=30, **options)
+        return act(worker), worker.x
+
+    with ThreadPoolExecutor(topology.n) as pool:
+        said, rows = zip(*pool.map(run, range(topology.n)))
+    return said, torch.cat(rows)
+
+
+def start(n, d=7):
+    return torch.randn(n, d, dtype=torch.float64, generator=torch.Generator().manual_seed(5))
+
+
+def chat(worker, steps, seconds=0.0, patience=0.0):
+    """Step with zero gradients and exchange, until all workers together have stepped often enough.
+
+    `patience`: seconds to wait at most until an exchange can begin, so that a busy machine leaves none out.
+    """
+    while worker.total < steps:
+        with worker.hold():
+            worker.stepped()
+        until = time.monotonic() + patience
+        while not worker.exchange() and time.monotonic() < until:
+            time.sleep(0.001)
+        time.sleep(seconds)
+
+
+@pytest.mark.parametrize(
+    ("topology", "compressor"),
+    [
+        (graphs.star(4), None),
+        (graphs.complete(4), gossip.TopK(0.4)),
+        slow_unless(False, graphs.complete(4), None),
+        slow_unless(False, graphs.star(4), gossip.Sign()),
+    ],
+    ids=["star", "complete, top-k", "complete", "star, signs"],
+)
+def test_the_sum_is_conserved_and_the_models_meet(topology, compressor):
+    def act(worker):
+        chat(worker, 100, patience=1.0)
+        return worker.finish(rounds=0)
+
+    algorithm = gossip.DPSGD() if compressor is None else gossip.Choco(compressor=compressor)
+    reports, x = together(topology, act, algorithm=algorithm)
+    before = start(topology.n)
+    assert torch.allclose(x.sum(0), before.sum(0), rtol=0, atol=1e-12)
+    assert gossip.consensus_distance(x) < 0.5 * gossip.consensus_distance(before)
+    assert sum(r["exchanges"] for r in reports) == sum(r["answers"] for r in reports) > 20
+    assert all(r["lost"] == {} for r in reports)
+    bits = 7 * 64 if compressor is None else compressor(before[:1], torch.zeros(1, dtype=torch.int64)).bits
+    assert sum(r["bits"] for r in reports) == bits * 2 * sum(r["exchanges"] for r in reports)
+
+
+def test_both_ends_use_the_two_snapshots_although_they_move_meanwhile():
+    """x_i and x_j move while the answer is on its way; each still gets half the difference of the snapshots 0 and 8."""
+    asked = threading.Event()
+
+    def act(worker):
+        if worker.rank == 0:
+            with worker.hold() as x:  # the thread that would apply the answer has to wait
+                worker.exchange()
+                x.add_(100.0)
+            asked.set()
+        else:
+            asked.wait(10)
+            worker._await(lambda: worker.answers == 1, 10)
+            with worker.hold() as x:
+                x.sub_(50.0)
+        return worker.finish(rounds=0)
+
+    _, x = together(graphs.path(2), act, x=torch.tensor([[0.0], [8.0]], dtype=torch.float64))
+    assert x.tolist() == [[104.0], [-46.0]]
+
+
+def test_the_last_rounds_bring_the_exact_average_of_a_small_graph_near():
+    _, x = together(graphs.ring(5), lambda worker: worker.finish())
+    before = start(5)
+    assert torch.allclose(x.sum(0), before.sum(0), rtol=0, atol=1e-12)
+    assert 0 < gossip.consensus_distance(x) < 1.1e-4 * gossip.consensus_distance(before)
+    _, x = together(graphs.ring(5), lambda worker: worker.finish(rounds=3))
+    W = graphs.metropolis(graphs.ring(5)).to_dense()
+    assert torch.allclose(x, W @ W @ W @ before, rtol=0, atol=1e-12)
+
+
+def test_lost_exchanges_touch_neither_end():
+    def act(worker):
+        chat(worker, 400, 0.0005)
+        return worker.finish(rounds=0)
+
+    reports, x = together(graphs.ring(4), act, drop=0.5)
+    assert torch.allclose(x.sum(0), start(4).sum(0), rtol=0, atol=1e-12)
+    lost, kept = (sum(r[name] for r in reports) for name in ("dropped", "exchanges"))
+    assert 0.3 < lost / (lost + kept) < 0.7
+
+
+def test_a_late_answer_is_awaited_in_proportion_to_the_mean_time_of_an_exchange():
+    def act(worker):
+        begun = None
+        if worker.rank == 0:
+            with worker.hold():  # 1,000 exchanges took 10 s, and worker 1 has not answered for 2 s
+                worker.exchanges, worker._reply_seconds = 1000, 10.0
+                worker.edges[1].pending, worker.edges[1].begun = True, time.monotonic() - 2
+                begun = worker.exchange()
+                worker.edges[1].pending = False
+        worker.finish(rounds=0)
+        return begun
+
+    begun, _ = together(graphs.star(3), act)
+    assert begun[0]
+
+
+def test_a_link_that_is_cut_carries_nothing():
+    def act(worker):
+        chat(worker, 200)
+        return worker.finish(rounds=0)
+
+    x = torch.tensor([[0.0], [0.0], [3.0]], dtype=torch.float64)
+    reports, x = together(graphs.path(3), act, x=x, cut=lambda: frozenset({(1, 2)}))
+    assert x.tolist() == [[0.0], [0.0], [3.0]]
+    assert reports[2]["exchanges"] == reports[2]["answers"] == 0
+
+
+def test_everybody_knows_everybodys_steps_in_the_end_and_waits_for_the_slow():
+    def act(worker):
+        for _ in range(10 * (worker.rank + 1)):
+            with worker.hold():
+                worker.stepped()
+            worker.exchange()
+            time.sleep(0.002)
+        return worker.finish(rounds=0)
+
+    reports, _ = together(graphs.path(4), act)
+    assert [r["steps"] for r in reports] == [10, 20, 30, 40]
+    assert all(r["share"] == [0.1, 0.2, 0.3, 0.4] for r in reports)
+    assert all(r["staleness/gradient/max"] >= r["staleness/gradient/mean"] >= 0 for r in reports)
+
+
+def test_steps_are_scaled_by_how_rare_they_are():
+    worker = object.__new__(Live)
+    worker.rank, worker.step_counts = 1, torch.tensor([10, 30, 20])
+    assert worker.scale() == pytest.approx(20 / 30)
+    worker.step_counts = torch.tensor([1000, 1, 999])
+    assert worker.scale() == 8.0  # 666 without the bound
+    worker.step_counts = torch.tensor([0, 0, 0])
+    assert worker.scale() == 1.0
+
+
+def in_processes(rank, size, store, folder, exchanges, trouble, pauses):
+    """Zero gradients, each step followed by a pause; `trouble` befalls worker 3."""
+    torch.set_num_threads(1)
+    place = Path(folder, "live")
+    Path(folder, f"{rank}.pid").write_text(str(os.getpid()))
+    worker = Live(gossip.DPSGD(), start(size)[rank : rank + 1], graphs.complete(size), rank, str(place), timeout=20)
+    gap, seen = 0.0, time.monotonic()
+    done = 0
+    while worker.total < exchanges:
+        with worker.hold():
+            worker.stepped()
+        while not worker.exchange() and time.monotonic() < seen + 2:
+            time.sleep(1e-3)
+        gap, seen = max(gap, time.monotonic() - seen), time.monotonic()
+        done += 1
+        if trouble and rank == 0 and done == 20:
+            threading.Thread(target=befall, args=(int(Path(folder, "3.pid").read_text()), trouble), daemon=True).start()
+        time.sleep(pauses[rank])
+    report = worker.finish(rounds=10 if trouble == "death" else 0)
+    return report, worker.x, gap
+
+
+def befall(pid, trouble):
+    if trouble == "death":
+        os.kill(pid, signal.SIGKILL)
+    else:
+        os.kill(pid, signal.SIGSTOP)
+        time.sleep(trouble)
+        os.kill(pid, signal.SIGCONT)
+
+
+@pytest.mark.parametrize("exchanges", [400, pytest.param(10_000, marks=pytest.mark.slow)])
+def test_processes_of_any_speed_conserve_the_sum(tmp_path, exchanges):
+    outcomes = values(launch(in_processes, 4, tmp_path, str(tmp_path), exchanges, None, PAUSES, timeout=120))
+    x = torch.cat([row for _, row, _ in outcomes])
+    total = start(4).sum(0)
+    assert float((x.sum(0) - total).abs().max() / total.abs().max()) < 1e-6
+    done = sum(r["exchanges"] for r, _, _ in outcomes)
+    assert done == sum(r["answers"] for r, _, _ in outcomes) >= 0.6 * exchanges  # two that begin at once are one
+    steps = [r["steps"] for r, _, _ in outcomes]
+    assert 1.5 * steps[0] < min(steps[1:])  # the slow one holds nobody up, also on a busy machine
+    assert gossip.consensus_distance(x) < 1e-12
+
+
+@pytest.mark.parametrize("seconds", [1.5, pytest.param(5.0, marks=pytest.mark.slow)])
+def test_while_one_is_paused_the_others_go_on(tmp_path, seconds):
+    outcomes = values(launch(in_processes, 4, tmp_path, str(tmp_path), 600, seconds, NONE, timeout=60))
+    x, total = torch.cat([row for _, row, _ in outcomes]), start(4).sum(0)
+    assert float((x.sum(0) - total).abs().max() / total.abs().max()) < 1e-6
+    gaps = [gap for _, _, gap in outcomes]
+    assert (
+        gaps[3] > 0.9 * seconds or outcomes[3][0]["seconds waited"] > 0.5 * seconds
+    )  # it slept, in its loop or after it
+    assert all(r["lost"] == {} for r, _, _ in outcomes)
+    assert sum(r["exchanges"] for r, _, _ in outcomes[:3]) > 300
+
+
+@pytest.mark.slow  # tests/experiments/runners/test_faults.py has a death in a live run, and the next test
+def test_a_death_costs_its_edges_and_not_the_run(tmp_path):
+    outcomes = launch(in_processes, 4, tmp_path, str(tmp_path), 600, "death", NONE, timeout=60)
+    assert outcomes[3].exitcode == -signal.SIGKILL
+    survivors = values(outcomes[:3])
+    assert all(list(report["lost"]) == [3] for report, _, _ in survivors)
+    x = torch.cat([row for _, row, _ in survivors])
+    assert gossip.consensus_distance(x) < 1e-6  # 600 exchanges and 10 rounds among three
+    assert bool((x.abs() < start(4).abs().max()).all())
+
+
+def restarted(rank, size, store, folder):
+    """Worker 2 kills itself and comes back as the process of rank 3, from far away."""
+    torch.set_num_threads(1)
+    place, back = str(Path(folder, "live")), rank == 3
+    while back and not Path(folder, "2.pid").exists():
+        time.sleep(0.01)
+    x = torch.tensor([[(0.0, 3.0, 9.0, 1e6)[rank]]], dtype=torch.float64)
+    options = {"timeout": 20, "returning": frozenset({2}), "restarts": int(back)}
+    worker = Live(gossip.DPSGD(), x, graphs.ring(3), rank - back, place, **options)
+    with worker.hold():
+        taken = float(worker.x)
+    if rank == 2:
+        Path(folder, "2.pid").touch()
+        time.sleep(0.3)
+        os.kill(os.getpid(), signal.SIGKILL)
+    chat(worker, 600, 0.004)
+    return worker.finish(), worker.x, taken
+
+
+def test_a_restarted_worker_takes_a_neighbours_model_and_is_back(tmp_path):
+    outcomes = launch(restarted, 4, tmp_path, str(tmp_path), timeout=60)
+    assert outcomes.pop(2).exitcode == -signal.SIGKILL
+    said = values(outcomes)
+    assert said[2][2] < 10  # a neighbour's, not its own
+    rows = torch.cat([row for _, row, _ in said])
+    assert gossip.consensus_distance(rows) < 1e-3
+    assert all(r["lost"] == {} for r, _, _ in said)
+    assert said[2][0]["exchanges"] + said[2][0]["answers"] > 10
+
+
+def wrapped(rank, size, store, shares, choco, reweight):
+    """Least squares whose workers disagree: worker i pulls its model to b_i = i, and takes at most shares[i] of all steps."""
+    torch.set_num_threads(1)
+    transport = gossip.connect(rank, size, store, timeout=30)
+    torch.manual_seed(rank)
+    model = torch.nn.Linear(1, 2).double()
+    inner = torch.optim.SGD(model.parameters(), lr=0.03)
+    algorithm = gossip.Choco(compressor=gossip.TopK(0.5), gamma=0.7) if choco else gossip.DPSGD()
+    options = {"transport": transport, "clock": "live", "reweight": reweight}
+    optimizer = gossip.wrap(inner, algorithm, graphs.complete(size), **options)
+    scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 10**9)
+    target = torch.full((1, 2), float(rank), dtype=torch.float64)
+    ones = torch.ones(1, 1, dtype=torch.float64)
+    while optimizer.total < 530:
+        optimizer.zero_grad()
+        loss = (model(ones) - target).square().sum() / 4
+        loss.backward()
+        optimizer.step()
+        scheduler.step()
+        until = time.monotonic() + 0.1  # the others may have ended
+        while optimizer.steps > shares[rank] * optimizer.total and time.monotonic() < until:
+            time.sleep(1e-3)
+    saved = optimizer.state_dict()
+    report = optimizer.finish()
+    with pytest.raises(RuntimeError, match=r"step\(\) was called after finish\(\)"):
+        optimizer.step()
+    distance = optimizer.consensus_distance()
+    reached = float(model(ones).detach().mean())
+    optimizer.load_state_dict(saved)
+    assert torch.equal(optimizer.live.algorithm.params(optimizer.live.state), saved["live"]["leaves"]["x"])
+    assert optimizer.param_groups[0]["lr"] == 0.03
+    gossip.disconnect()
+    return reached, distance, report
+
+
+@pytest.mark.parametrize("choco", [pytest.param(False, marks=pytest.mark.slow), True], ids=["dense", "top-k"])
+def test_wrap_trains_live_and_ends_with_one_model(tmp_path, choco):
+    outcomes = values(launch(wrapped, 3, tmp_path, (0.4, 0.4, 0.4), choco, False))
+    assert all(distance < 1e-20 for _, distance, _ in outcomes)
+    reached = {x for x, _, _ in outcomes}
+    assert max(reached) - min(reached) < 1e-12
+    expected = sum(i * share for i, share in enumerate(outcomes[0][2]["share"]))  # 1 if all step equally often
+    assert abs(reached.pop() - expected) < 0.3
+    assert all(r["averaged"] and sum(r["share"]) == pytest.approx(1) for _, _, r in outcomes)
+
+
+LOOP = """
+import os, sys, time, torch, torch._dynamo, gossip, graphs
+trouble, folder = sys.argv[1:]
+child = os.fork()
+rank = int(child == 0)
+said = os.open(f"{folder}/said {rank}", os.O_CREAT | os.O_WRONLY)
+os.dup2(said, 1)
+os.dup2(said, 2)
+transport = gossip.connect(rank, 2, f"file://{folder}/store", timeout=20)
+model = torch.nn.Linear(1, 2)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+optimizer = gossip.wrap(optimizer, gossip.DPSGD(), graphs.path(2), clock="live", transport=transport)
+for step in range(40):
+    model(torch.full((1, 1), float(rank))).square().sum().backward()
+    optimizer.step()
+    time.sleep(0.005)
+    if trouble == "a mistake" and rank == 1 and step == 10:
+        raise ValueError("a mistake in the loop")
+if trouble == "a mistake":
+    print("lost", list(optimizer.finish()["lost"]))
+gossip.disconnect()
+print("model", model.weight.flatten().tolist(), optimizer.live.whole)  # its former name
+if child:
+    print("exit code", os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]))
+"""
+
+
+@pytest.mark.parametrize("trouble", [pytest.param("none", marks=pytest.mark.slow), "a mistake"])
+def test_scripts_end_with_their_exit_codes(tmp_path, trouble):
+    """In an interpreter of its own, and one forked from it, whose finalization aborts while a thread waits for a message."""
+    exitcode, _ = script(LOOP, tmp_path, trouble, str(tmp_path))
+    one, two = ((tmp_path / f"said {rank}").read_text() for rank in range(2))
+    assert (exitcode, one.splitlines()[-1]) == (0, f"exit code {int(trouble == 'a mistake')}"), (one, two)
+    assert "terminate" not in one + two
+    if trouble == "none":
+        assert one.splitlines()[0] == two.strip()  # the average
+        assert "True" in one
+    else:
+        assert "ValueError: a mistake in the loop" in two
+        assert one.startswith("lost [1]")
+        assert "False" in one
+
+
+def unfinished(rank, size, store):
+    torch.set_num_threads(1)
+    transport = gossip.connect(rank, size, store, timeout=30)
+    model = torch.nn.Linear(1, 2)
+    with torch.no_grad():
+        model.bias.fill_(rank)
+    inner = torch.optim.SGD(model.parameters(), lr=0.1)
+    gossip.wrap(inner, gossip.DPSGD(), graphs.ring(size), clock="live", transport=transport, broadcast=False)
+    time.sleep(0.2 * rank)
+    gossip.disconnect()
+    return model.bias.tolist(), [thread.name for thread in threading.enumerate() if "gossip with" in thread.name]
+
+
+def test_disconnect_finishes_a_live_run_that_nobody_holds_any_more(tmp_path):
+    assert values(launch(unfinished, 3, tmp_path)) == [([1.0, 1.0], [])] * 3
+
+
+def automatic(rank, size, store):
+    """γ by the probe, of a compressor that needs the layout of the model."""
+    torch.set_num_threads(1)
+    transport = gossip.connect(rank, size, store, timeout=30)
+    torch.manual_seed(rank)
+    model = torch.nn.Linear(8, 10)
+    algorithm = gossip.Choco(compressor=gossip.PerLayer(gossip.TopK(0.7)), gamma="auto")
+    options = {"transport": transport, "clock": "live", "broadcast": False}
+    optimizer = gossip.wrap(
+        torch.optim.SGD(model.parameters(), lr=0.0), algorithm, graphs.path(size), model=model, **options
+    )
+    with pytest.raises(RuntimeError, match="before its finish"), optimizer.average_model():
+        pass
+    before = optimizer.consensus_distance()
+    while optimizer.total < 600:
+        optimizer.step()
+        time.sleep(0.001)
+    after = optimizer.consensus_distance()
+    report = optimizer.finish()
+    assert optimizer.finish()["averaged"] == report["averaged"]
+    with optimizer.average_model():
+        assert torch.equal(model.weight.detach().flatten(), optimizer.live.x[0, :80])
+    algorithm = optimizer.live.algorithm
+    layout = algorithm.compressor.layout
+    gossip.disconnect()
+    return algorithm.step, after / before, layout is not None
+
+
+def test_gamma_is_found_and_layers_are_bound_before_a_live_run(tmp_path):
+    for gamma, shrunk, bound in values(launch(automatic, 2, tmp_path)):
+        assert 0.05 < gamma <= 1
+        assert shrunk < 0.1
+        assert bound
+
+
+@pytest.mark.slow  # on a busy machine no worker is faster
+def test_fast_workers_pull_the_model_to_their_data_and_reweighting_mends_it(tmp_path):
+    """Worker 0 steps most often, so that D-PSGD ends near Σ share_i b_i; with `reweight` nearer to the mean 1."""
+    biased = values(launch(wrapped, 3, tmp_path, (1, 0.2, 0.2), False, False))[0]
+    mended = values(launch(wrapped, 3, tmp_path, (1, 0.2, 0.2), False, True))[0]
+    share = biased[2]["share"]
+    expected = sum(i * s for i, s in enumerate(share))
+    assert share[0] > 0.5
+    assert abs(biased[0] - expected) < 0.3
+    assert abs(mended[0] - 1) < 0.5 * abs(biased[0] - 1)
+
+
+def test_what_cannot_be_live_is_refused():
+    with pytest.raises(gossip.Incompatible, match="AllReduce averages over all workers"):
+        refuse_unless_pairwise(gossip.AllReduce())
+    with pytest.raises(gossip.Incompatible, match="GradientTracking has no overlapped form"):
+        refuse_unless_pairwise(gossip.GradientTracking())
+    with pytest.raises(gossip.Incompatible, match="W that is static"):
+        edges_of(graphs.one_peer_exponential(4))
+    with pytest.raises(gossip.Incompatible, match="directed topology"):
+        Live(gossip.DPSGD(), torch.zeros(1, 2), graphs.exponential(8), 0, "nowhere")
+    with pytest.raises(gossip.Incompatible, match="2 parts"):
+        Live(gossip.DPSGD(), torch.zeros(1, 2), graphs.from_edges([(0, 1), (2, 3)]), 0, "nowhere")
+    with pytest.raises(ValueError, match=r"drop=1\.5"):
+        Live(gossip.DPSGD(), torch.zeros(1, 2), graphs.ring(3), 0, "nowhere", drop=1.5)
+    with pytest.raises(ValueError, match="outside 0…2"):
+        Live(gossip.DPSGD(), torch.zeros(1, 2), graphs.ring(3), 3, "nowhere")
+    model = torch.nn.Linear(1, 1)
+    inner = torch.optim.SGD(model.parameters(), lr=0.1)
+    with pytest.raises(ValueError, match="clock='sundial'"):
+        gossip.wrap(inner, gossip.DPSGD(), graphs.ring(3), clock="sundial")
+    with pytest.raises(ValueError, match="without a live clock"):
+        gossip.wrap(inner, gossip.DPSGD(), graphs.ring(3), reweight=True)
+    with pytest.raises(gossip.Incompatible, match="always overlap"):
+        gossip.wrap(inner, gossip.DPSGD(), graphs.ring(3), clock="live", overlap=True)
+
+
+def test_edges_are_those_of_w():
+    topology = edges_of(graphs.static(graphs.metropolis(graphs.star(5))))
+    assert torch.equal(topology.edge_index, graphs.star(5).edge_index)
+
+
+# -- any algorithm, by its own maps --------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    "algorithm",
+    [
+        slow_unless(False, gossip.Choco(compressor=gossip.TopK(0.4), gamma=0.5)),  # the first test above has it, too
+        slow_unless(False, gossip.DeepSqueeze(compressor=gossip.QSGD(levels=7), gamma=0.5)),
+        slow_unless(False, gossip.MoniquaSGD(theta=8.0)),
+        slow_unless(False, gossip.SGP()),
+        Pairs(),
+    ],
+    ids=lambda algorithm: type(algorithm).__name__,
+)
+def test_every_algorithm_with_an_overlapped_form_runs_live(algorithm):
+    def act(worker):
+        chat(worker, 100, patience=1.0)
+        return worker.finish(rounds=0)
+
+    reports, x = together(graphs.ring(4), act, algorithm=algorithm)
+    before = start(4)
+    assert torch.allclose(x.sum(0), before.sum(0), rtol=0, atol=1e-12)
+    assert gossip.consensus_distance(x) < 0.2 * gossip.consensus_distance(before)
+    assert sum(r["exchanges"] for r in reports) > 20
+
+
+def test_choco_keeps_a_public_copy_for_each_edge():
+    """x̂ at one end is what the other end has summed up of it."""
+    copies = {}
+
+    def act(worker):
+        chat(worker, 100, patience=1.0)
+        report = worker.finish(rounds=0)
+        copies[worker.rank] = {peer: (edge.memory["hat"], edge.memory["lag"]) for peer, edge in worker.edges.items()}
+        return report
+
+    together(graphs.ring(3), act, algorithm=gossip.Choco(compressor=gossip.TopK(0.4), gamma=0.5))
+    for i, j in [(0, 1), (1, 2), (2, 0)]:
+        (hat_i, lag_i), (hat_j, lag_j) = copies[i][j], copies[j][i]
+        assert hat_i.abs().max() > 0
+        assert torch.allclose(lag_i, (hat_j - hat_i) / 2, rtol=0, atol=1e-12)
+        assert torch.allclose(lag_j, -lag_i, rtol=0, atol=1e-12)
+
+
+def test_a_worker_whose_model_is_not_finite_sends_nothing_and_is_named():
+    def act(worker):
+        if worker.rank == 1:
+            with worker.hold() as x:
+                x.fill_(torch.nan)
+            with pytest.raises(ValueError, match=r"Rank 1 \(worker 1\) at step 0 has NaN"):
+                worker.exchange()
+            worker.leave()
+            return None
+        return worker.finish(rounds=0)
+
+    (report, _), x = together(graphs.path(2), act)
+    assert x[0].isfinite().all()
+    assert list(report["lost"]) == [1]
+
+
+FORGED = {
+    "another sender": "sent a header that says that it comes from worker 2",
+    "an unknown kind": "sent a header that has the unknown kind 77",
+    "2^50 steps": f"sent a header that claims {2**50} steps of worker 2",
+    "steps below zero": "sent a header that claims -1 steps of worker 2",
+    "an unknown state": "sent a header that gives worker 2 the unknown state -5",
+    "a restart that was not announced": "sent a header that gives worker 2 the unknown state 3",
+    "a jump": "sent its message of exchange 1000000",
+}
+
+
+@pytest.mark.parametrize("wrong", FORGED)
+def test_a_header_that_cannot_be_true_closes_the_edge_and_nothing_else(wrong):
+    """Worker 1 of a path of three speaks nonsense to 0 once; these part, and 1 and 2 go on."""
+
+    def act(worker):
+        chat(worker, 30, 0.001)
+        if worker.rank == 1:
+            with worker.lock:
+                forge(worker, worker.edges[0])
+            worker._await(lambda: 0 in worker.lost, 10)
+        elif worker.rank == 0:
+            worker._await(lambda: 1 in worker.lost, 10)
+        met = worker.exchanges + worker.answers
+        chat(worker, worker.total + 100, 0.002)
+        report = worker.finish(rounds=0)
+        return report, worker.step_counts.tolist(), report["exchanges"] + report["answers"] - met
+
+    def forge(worker, edge):
+        header = worker.progress.header(MODEL, 10**6)
+        place, value = {
+            "another sender": (1, 2),
+            "an unknown kind": (0, 77),
+            "2^50 steps": (3 + 2, 2**50),
+            "steps below zero": (3 + 2, -1),
+            "an unknown state": (3 + 3 + 2, -5),
+            "a restart that was not announced": (3 + 3 + 2, STATUSES),
+            "a jump": (2, 10**6),
+        }[wrong]
+        header[place] = value
+        edge.notes.append((header, None, [edge.send(header, HEADER)]))
+        if wrong == "a jump":
+            edge.notes.append((header, None, [edge.send(edge.net.link.incoming, BODY)]))
+
+    said, x = together(graphs.path(3), act)
+    reports, known, exchanges = zip(*said)
+    assert f"worker 1 {FORGED[wrong]}" in reports[0]["lost"][1]
+    assert [list(report["lost"]) for report in reports] == [[1], [0], []]
+    assert max(map(max, known)) < 1000  # nothing of it was believed
+    assert exchanges[0] == 0
+    assert exchanges[2] > 0
+    assert x.isfinite().all()
+
+
+def test_a_worker_that_is_not_finite_ends_alone_and_the_last_rounds_mix_nothing_of_it():
+    def act(worker):
+        chat(worker, 30, 0.001)
+        if worker.rank != 1:
+            return worker.finish()
+        with worker.hold() as x:
+            x.fill_(torch.inf)
+        with pytest.raises(ValueError, match=r"Rank 1 \(worker 1\) at step \d+ has NaN"):
+            worker.finish()
+        return worker.finish()
+
+    reports, x = together(graphs.ring(3), act)
+    assert x[[0, 2]].isfinite().all()
+    assert torch.allclose(x[0], x[2])
+    assert [list(reports[i]["lost"]) for i in (0, 2)] == [[1], [1]]
+    assert not any(report["averaged"] for report in reports)
+
+
+def test_an_exchange_that_could_not_be_sent_has_not_begun():
+    """The worker leaves the step out, and goes on with all neighbours."""
+    mended = threading.Event()  # no message may arrive before, as its answer would be refused in a thread
+
+    def act(worker):
+        before = worker.x.clone()
+        if worker.rank == 1:
+            with worker.hold() as x:
+                x.fill_(torch.nan)
+            with pytest.raises(ValueError, match="Rank 1"):
+                worker.exchange()
+            with worker.hold() as x:
+                x.copy_(before)
+            mended.set()
+        assert mended.wait(30)
+        chat(worker, 100, 0.001)
+        return worker.finish(rounds=0)
+
+    reports, x = together(graphs.path(2), act)
+    assert torch.allclose(x.sum(0), start(2).sum(0), rtol=0, atol=1e-12)
+    assert sum(r["exchanges"] for r in reports) == sum(r["answers"] for r in reports) > 0
+    assert all(r["lost"] == {} for r in reports)
+
+
+def test_a_neighbour_that_comes_late_keeps_no_other_waiting(monkeypatch):
+    """The edges of a worker share the connection to the store, and each waits there for its neighbour."""
+    monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
+    host = dist.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
+    stores = [dist.TCPStore("127.0.0.1", host.port, is_master=False) for _ in range(3)]
+    net: Any = SimpleNamespace(forget=lambda: None)
+
+    def connect(own, peer):
+        edge = Edge(own, peer, net, {})
+        edge.connect(dist.PrefixStore("live", stores[own]), "0-0", 5.0)
+        return edge  # else its connection is closed
+
+    with ThreadPoolExecutor(3) as pool:
+        waits = pool.submit(connect, 0, 1)
+        met = [*pool.map(connect, (0, 2), (2, 0))]
+        assert not waits.done()
+        met += [connect(1, 0), waits.result()]
+    assert [edge.group.size() for edge in met] == [2] * 4

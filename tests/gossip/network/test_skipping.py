@@ -1,0 +1,177 @@
+"""`nonfinite="skip"`: a worker whose model is not finite is left out of an exchange, and goes on from its neighbours' average."""
+
+from functools import partial
+
+import pytest
+import torch
+from torch.optim import SGD
+
+import gossip
+import graphs
+from experiments.data.tasks.quadratic import Quadratic
+from experiments.record import records
+from experiments.train import run
+from gossip.network.skipping import SkippingNetwork
+from tests.experiments.runners.test_trainer import config
+from tests.support import in_threads, launch, values
+
+N, D, SICK = 6, 50, [1, 2]
+RING = graphs.as_schedule(graphs.ring(N))
+PUSH = graphs.static(graphs.uniform(graphs.exponential(N)))
+
+
+def start(dtype=torch.float64):
+    x = torch.randn(N, D, dtype=dtype, generator=torch.Generator().manual_seed(0))
+    x[SICK[0], 3], x[SICK[1]] = torch.inf, torch.nan
+    return x
+
+
+def expected(x, W, push):
+    """The formula, row by row."""
+    well = torch.ones(N, dtype=torch.bool)
+    well[SICK] = False
+    mixed = W[:, well] @ x[well]
+    for i in range(N):
+        if well[i] and not push:
+            mixed[i] += W[i, ~well].sum() * x[i]
+        elif not well[i] and not push:
+            mixed[i] /= W[i, well].sum()
+    return mixed
+
+
+@pytest.mark.parametrize("push", [False, True])
+@pytest.mark.parametrize("blocks", [[range(N)], [[0, 1], [2, 3, 4], [5]], [[i] for i in range(N)]], ids=len)
+@pytest.mark.parametrize("chunk", [1 << 20, 16], ids=["staged", "in chunks from where it lies"])
+def test_the_formula_in_any_placement(push, blocks, chunk):
+    schedule = PUSH if push else RING
+    want = expected(start(), schedule(0).to_dense(), push)
+
+    def rank(placement, transport):
+        net = SkippingNetwork(schedule, placement, transport, chunk=chunk, push=push)
+        x = start()[net.workers]
+        net.begin(0)
+        net.mix(x)
+        assert net.healed == any(int(i) in SICK for i in net.workers)
+        y = start()[net.workers]
+        net.begin(1)
+        net.send(y)
+        net.receive(y)
+        w, net.background = start()[net.workers], True  # as with overlap: a thread sums up what is cut into many chunks
+        net.begin(2)
+        net.send(w)
+        net.receive(w)
+        z = torch.ones(len(net.workers), D, dtype=torch.float64) * net.workers[:, None]  # nobody is left out now
+        net.background = False
+        net.begin(3)
+        net.mix(z)
+        return x, y, w, z, net.left_out
+
+    got = in_threads(blocks, rank)
+    for i in range(3):
+        torch.testing.assert_close(torch.cat([each[i] for each in got]), want)
+    plain = schedule(0).to_dense() @ (torch.ones(N, D, dtype=torch.float64) * torch.arange(N)[:, None])
+    torch.testing.assert_close(torch.cat([each[3] for each in got]), plain)
+    assert torch.cat([each[4] for each in got]).tolist() == [3 * (i in SICK) for i in range(N)]
+
+
+def test_who_hears_nobody_waits():
+    net, x = SkippingNetwork(graphs.as_schedule(graphs.path(3))), torch.tensor([[torch.nan], [torch.nan], [1.0]])
+    net.mix(x)
+    assert x.isfinite().squeeze(-1).tolist() == [False, True, True]
+    net.mix(x)
+    assert x.squeeze(-1).tolist() == [1.0, 1.0, 1.0]
+
+
+def test_an_average_over_all_is_one_over_the_others():
+    net, x = SkippingNetwork(RING), start()
+    net.average(x)
+    torch.testing.assert_close(x, start()[[0, 3, 4, 5]].mean(0).expand(N, D))
+    with pytest.raises(gossip.NotFinite):
+        net.average(torch.full((N, 1), torch.nan))
+
+
+CASES = {
+    "dpsgd": (gossip.DPSGD(), {}),
+    "overlap": (gossip.DPSGD(), {"overlap": True}),
+    "sgp": (gossip.SGP(), {}),
+    "allreduce": (gossip.AllReduce(), {}),
+    "local steps": (gossip.DPSGD(), {"local_steps": 2}),
+    "buffers": (gossip.DPSGD(), {"buffers": "mix"}),
+}
+
+
+def sick(rank, size, store):
+    transport = gossip.connect(rank, size, store, timeout=30)
+    said = {}
+    for name, (algorithm, options) in CASES.items():
+        x, norm = torch.nn.Parameter(torch.zeros(3)), torch.nn.BatchNorm1d(1, affine=False)
+        optimizer = gossip.wrap(
+            SGD([x], lr=0.1, momentum=0.5),
+            algorithm,
+            graphs.ring(size),
+            transport=transport,
+            nonfinite="skip",
+            model=norm,
+            **options,
+        )
+        for step in range(40):
+            optimizer.zero_grad()
+            loss = (x - rank).square().sum()
+            factor = torch.nan if (rank, step) == (1, 5) else 1.0
+            (loss * factor).backward()
+            norm(torch.tensor([[0.0], [factor]]))
+            optimizer.step()
+        optimizer.finish()
+        assert norm.running_mean.isfinite().all()
+        said[name] = x.detach().clone(), optimizer.report()["left out, not finite"]
+    gossip.disconnect()
+    return said
+
+
+def test_a_wrapped_loop_goes_on_and_counts_it(tmp_path):
+    said = values(launch(sick, 3, tmp_path))
+    for name in CASES:
+        assert [each[name][1] for each in said] == [0, 1, 0], name
+        for each in said:
+            torch.testing.assert_close(each[name][0], torch.ones(3), rtol=0, atol=0.35)
+
+
+class OnceNaN(Quadratic):
+    """Worker 1 has a gradient that is not finite at step 5."""
+
+    def gradient(self, x, workers, step):
+        g, losses = super().gradient(x, workers, step)
+        return g.masked_fill((workers == 1)[:, None], torch.nan) if step == 5 else g, losses
+
+
+def once_nan(n):
+    return OnceNaN(torch.arange(n, dtype=torch.float64)[:, None])
+
+
+def test_the_command_stops_with_the_workers_name_or_goes_on_and_counts(tmp_path):
+    sick = {"task": {"_target_": f"{__name__}.once_nan", "n": 4}}
+    run(config("rounds=40", "optimizer.lr=0.1") | sick, tmp_path / "stop")
+    status = records.read(tmp_path / "stop").status
+    assert status["status"] == "diverged"
+    assert "row of worker 1" in status["reason"]
+    run(config("rounds=40", "optimizer.lr=0.1", "nonfinite=skip") | sick, tmp_path / "skip")
+    record = records.read(tmp_path / "skip")
+    assert record.status["status"] == "done"
+    assert record.rows[-1]["nonfinite/left_out"] == 1
+    with pytest.raises(gossip.Incompatible, match="with Choco"):
+        run(config("nonfinite=skip", "algorithm=choco"), tmp_path / "choco")
+
+
+def test_it_is_refused_where_others_remember(tmp_path):
+    transport = gossip.connect(0, 1, f"file://{tmp_path / 'store'}")
+    wrap = partial(gossip.wrap, mixing=graphs.complete(1), transport=transport)
+    for algorithm, options, told in (
+        (gossip.Choco(), {}, "with Choco"),
+        (gossip.DPSGD(), {"buckets": 2}, "with buckets, faults"),
+        (gossip.DPSGD(), {"clock": "live"}, "with buckets, faults"),
+    ):
+        with pytest.raises(gossip.Incompatible, match=f'nonfinite="skip" {told}'):
+            wrap(SGD([torch.nn.Parameter(torch.zeros(1))]), algorithm, nonfinite="skip", **options)
+    with pytest.raises(ValueError, match="nonfinite=\"ignore\" is not|nonfinite='ignore' is not"):
+        wrap(SGD([torch.nn.Parameter(torch.zeros(1))]), gossip.DPSGD(), nonfinite="ignore")
+    gossip.disconnect()

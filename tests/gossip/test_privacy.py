@@ -1,0 +1,178 @@
+"""Private gossip: what noise costs and what it buys, against closed forms."""
+
+import itertools
+import math
+
+import pytest
+import torch
+
+import gossip
+import graphs
+from experiments.runners.building import build
+from gossip import DPSGD, Decor, Network, PrivateSGD, lockstep
+from gossip.privacy import epsilon, epsilon_renyi, pairwise_loss
+from tests.support import in_threads
+from tests.support.placed import SCHEDULES, D, N, Problem, sgd, start
+
+PROBLEM, RING = Problem.drawn(), SCHEDULES["ring"]
+
+
+def noise(algorithm, d=20_000, rounds=1, mixed=False) -> torch.Tensor:
+    """(n, d): what a step without gradient adds to the models of a ring of 8, before or after the exchange."""
+    net = Network(RING)
+    state = algorithm.init(torch.zeros(N, d, dtype=torch.float64), net)
+    for k in range(rounds):
+        net.begin(k)
+        state = algorithm.compute(state, torch.zeros_like)
+        state = algorithm.communicate(state, net) if mixed else state
+    return state.x
+
+
+# -- what noise buys -------------------------------------------------------------------------------------------------------
+
+
+def test_epsilon_gives_the_known_numbers_and_the_exact_one_is_smaller():
+    """algorithms_more.md E: by Rényi divergences, δ = 1e−5."""
+    for (sigma, steps), known in {(10, 100): 5.298525912, (4, 10): 4.106067823}.items():
+        assert epsilon_renyi(sigma, steps) == pytest.approx(known, abs=1e-9)
+        assert 0.7 * known < epsilon(sigma, steps) < known
+
+
+@pytest.mark.parametrize("sigma", [0.5, 1.0, 8.0])
+def test_epsilon_is_that_of_the_worst_event(sigma):
+    """δ = max over events of P(S | x) − e^ε P(S | x′), which for two normal densities is an integral of their difference."""
+    e, mu = epsilon(sigma, 4, 1e-3), 2 / sigma
+    z = torch.linspace(-12, 12 + mu, 400_001, dtype=torch.float64)
+    p, q = (torch.exp(-((z - m) ** 2) / 2) / math.sqrt(2 * math.pi) for m in (mu, 0.0))
+    assert float(torch.trapezoid((p - math.exp(e) * q).clamp(min=0), z)) == pytest.approx(1e-3, rel=1e-3)
+
+
+def test_muffliato_tells_far_workers_less():
+    known = [2.6866864512, 1.0515370021, 0.2102395447]
+    assert pairwise_loss(graphs.ring(8), 5)[0, 1:4].tolist() == pytest.approx(known, abs=1e-9)
+
+
+# -- what it costs ---------------------------------------------------------------------------------------------------------
+
+
+def test_gradients_are_clipped_and_the_noise_has_the_stated_size():
+    lr, clip = 0.5, 3.0
+    x = noise(PrivateSGD(sgd(lr), clip=clip, sigma=2.0, batch=4))
+    assert x.std(1).tolist() == pytest.approx([lr * 2.0 * clip / 4] * N, rel=0.03)
+    assert x.corrcoef().triu(1).abs().max() < 0.04
+    net, big = Network(RING), 100 * start()
+    state = PrivateSGD(sgd(1.0), clip=clip, sigma=0.0).init(torch.zeros_like(big), net)
+    step = PrivateSGD(sgd(1.0), clip=clip, sigma=0.0).compute(state, lambda x: big).x
+    assert torch.allclose(step, -clip * big / big.norm(dim=1, keepdim=True))
+
+
+def test_several_exchanges_are_a_power_of_the_mixing_matrix():
+    W = RING(0).to_dense()
+    options = {"x0": start(), "rounds": 5}
+    *_, last = gossip.simulate(PROBLEM.gradient, PrivateSGD(sgd(), math.inf, 0.0, exchanges=3), RING, **options)
+    *_, power = gossip.simulate(PROBLEM.gradient, DPSGD(sgd()), W @ W @ W, **options)
+    assert (last.x - power.x).abs().max() < 1e-13
+    assert last.messages == 3 * 5 * 2 * N
+
+
+def test_correlated_noise_cancels_over_all_and_by_the_closed_form_after_one_exchange():
+    """algorithms_more.md E: on a ring of 8 its variance is 2 σ_c² at each worker, and 2/9 after one exchange."""
+    algorithm = Decor(sgd(1.0), clip=1.0, sigma=0.0, correlated=1.0)
+    assert noise(algorithm).var(1).tolist() == pytest.approx([2.0] * N, rel=0.05)
+    assert noise(algorithm, mixed=True).var(1).tolist() == pytest.approx([2 / 9] * N, rel=0.05)
+    assert noise(algorithm, rounds=5, mixed=True).sum(0).abs().max() < 1e-12
+
+
+@pytest.mark.parametrize(
+    "algorithm", [PrivateSGD(sgd(), 1.0, 1.0), Decor(sgd(), 1.0, 1.0)], ids=["PrivateSGD", "Decor"]
+)
+def test_noise_is_new_in_every_step_also_after_a_restart_and_the_same_in_any_placement(algorithm):
+    def run(placement, transport):
+        net = Network(RING, placement, transport, seed=3)
+        first = algorithm.init(torch.zeros(len(net.workers), D, dtype=torch.float64), net)
+        *_, (_, state) = lockstep(algorithm, lambda x, t: torch.zeros_like(x), net, first, 4)
+        return state.x.clone()
+
+    (here,) = in_threads([range(N)], run)
+    assert (torch.cat(in_threads([(0, 1, 2), (3,), (4, 5, 6, 7)], run)) - here).abs().max() < 1e-13
+    net = Network(RING)
+    state, drawn = algorithm.init(torch.zeros(N, 50), net), []
+    for _ in range(3):
+        for _ in range(2):
+            drawn.append(algorithm.compute(state, torch.zeros_like).g.clone())
+        state = algorithm.restart(state, state.x, torch.arange(N), net)
+    assert all((a - b).abs().max() > 1 for a, b in itertools.combinations(drawn, 2))
+
+
+@pytest.mark.parametrize(
+    "algorithm", [PrivateSGD(sgd(), 1.0, 1.0), Decor(sgd(), 1.0, 1.0)], ids=["PrivateSGD", "Decor"]
+)
+def test_a_worker_that_returns_draws_with_the_others_what_nobody_has_drawn(algorithm):
+    """One that was restarted begins to count anew; keys of an edge must be drawn from at both ends alike."""
+    net = Network(RING)
+    state = algorithm.init(torch.zeros(N, D), net)
+    state.t.copy_(torch.tensor([5] * (N - 2) + [0, 6]))
+    assert algorithm.restart(state, state.x, torch.arange(N), net).t.tolist() == [6] * N
+
+
+def test_noise_goes_on_after_an_average_or_a_loss_in_a_loop_of_ones_own(tmp_path):
+    transport = gossip.connect(0, 1, f"file://{tmp_path / 'store'}")
+    x = torch.nn.Parameter(torch.zeros(D))
+    optimizer = gossip.wrap(
+        torch.optim.SGD([x], lr=1.0),
+        PrivateSGD(clip=1.0, sigma=1.0),
+        graphs.complete(1),
+        transport=transport,
+        on_loss="continue",
+    )
+    steps = []
+    for between in (lambda: gossip.average_(optimizer), lambda: optimizer._surviving._restart(), lambda: None):
+        before, x.grad = x.detach().clone(), torch.zeros(D)
+        optimizer.step()
+        steps.append(x.detach() - before)
+        between()
+    gossip.disconnect()
+    assert all((a - b).abs().max() > 0.1 for a, b in itertools.combinations(steps, 2))
+
+
+@pytest.mark.parametrize("cls", [PrivateSGD, Decor])
+def test_what_has_no_value_for_all_must_be_given(cls):
+    for options, said in [
+        ({}, "clip=None"),
+        ({"clip": 1.0}, "sigma=None"),
+        ({"clip": -1.0, "sigma": 1.0}, "clip=-1.0"),
+        ({"clip": math.inf, "sigma": 1.0}, "with clip=inf"),
+    ]:
+        with pytest.raises(ValueError, match=said):
+            cls(**options)
+    with pytest.raises(ValueError, match="Without noise there is none"):
+        epsilon(0.0, 10)
+
+
+def test_the_oracle_clips_the_gradient_of_each_example():
+    """One example cannot move the mean by more than C/B, whatever it is."""
+    torch.manual_seed(0)
+    model, loss = torch.nn.Linear(3, 2).double(), torch.nn.functional.mse_loss
+    oracle = gossip.Oracle(model, loss, clip=0.5)
+    x, (inputs, targets) = torch.randn(4, 8).double(), torch.randn(2, 4, 5, 3).double()
+    targets = targets[..., :2]
+    found, losses = oracle(x, inputs, targets)
+    expected, plain = torch.zeros_like(x), gossip.Oracle(model, loss)
+    for b in range(5):
+        g = plain(x, inputs[:, b : b + 1], targets[:, b : b + 1])[0]
+        expected += g * (0.5 / g.norm(dim=1, keepdim=True)).clamp(max=1) / 5
+    assert torch.allclose(found, expected, rtol=0, atol=1e-14)
+    assert torch.allclose(losses, plain(x, inputs, targets)[1])
+    inputs[:, 0], targets[:, 0] = 1e6, -1e6
+    assert (oracle(x, inputs, targets)[0] - found).norm(dim=1).max() <= 2 * 0.5 / 5
+
+
+def test_the_command_clips_examples_where_the_noise_is_for_a_batch(tmp_path):
+    from tests.experiments.runners.test_trainer import config
+
+    options = ("algorithm=private_sgd", "algorithm.clip=0.3", "algorithm.sigma=1.0", "task=digits", "batch=4")
+    task = build(config(*options, "algorithm.batch=${batch}")).task
+    g, _ = task.gradient(task.initial().expand(4, -1), torch.arange(4), 0)
+    assert g.norm(dim=1).max() <= 0.3
+    with pytest.raises(ValueError, match="algorithm.batch=5 with task=Supervised and batches of 4"):
+        build(config(*options, "algorithm.batch=5"))

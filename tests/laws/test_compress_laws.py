@@ -1,0 +1,458 @@
+"""The laws of compressors, over every one that there is: constants, rows, the round trip over the wire, awkward rows."""
+
+import dataclasses
+import importlib
+import math
+import sys
+
+import pytest
+import torch
+from hydra.utils import instantiate
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+import gossip
+import graphs
+from gossip.compress.coding.tiles import TILE
+from gossip.compress.compressor import compress, memory_of, unbiased
+from gossip.network.block import Block
+from gossip.network.message import row_bits, spec
+from gossip.network.payload import NotFinite
+from tests.support import slow_unless
+from tests.support.compressors import ALL, CLASSES, configured, keys, randomised
+
+few = settings(settings.get_profile("few"))  # for each of the forms of a compressor, which are many
+EVERY = [*ALL, gossip.Moniqua(1e3)]  # which is no contraction
+each = pytest.mark.parametrize("compressor", ALL, ids=repr)
+each_payload = pytest.mark.parametrize("compressor", EVERY, ids=repr)
+# The quick suite draws rows for one compressor of each class. The others have fixed rows in the same laws.
+DRAWN = [slow_unless(c == type(c)(), c) for c in ALL]
+each_drawn = pytest.mark.parametrize("compressor", DRAWN, ids=repr)
+each_payload_drawn = pytest.mark.parametrize("compressor", [*DRAWN, gossip.Moniqua(1e3)], ids=repr)
+RANDOM = [c for c in ALL if randomised(c)]
+TINY = 2.0**-1060  # a denormal in float64
+numbers = st.one_of(
+    st.sampled_from([0.0, -0.0, 1.0, -1.0, TINY, -TINY, 1e-300, 1e30]), st.floats(-1e6, 1e6, allow_subnormal=True)
+)
+
+
+@st.composite
+def stacks(draw):
+    """Rows with zeros, ties, one element, one non-zero, denormals, and lengths that are no multiple of 8."""
+    m, d = draw(st.integers(1, 4)), draw(st.integers(1, 21))
+    kind = draw(st.sampled_from(["any", "equal", "one", "zero"]))
+    if kind == "any":
+        return torch.tensor(draw(st.lists(numbers, min_size=m * d, max_size=m * d)), dtype=torch.float64).view(m, d)
+    if kind == "equal":
+        signs = torch.tensor(draw(st.lists(st.sampled_from([1.0, -1.0]), min_size=m * d, max_size=m * d)))
+        return signs.double().view(m, d) * draw(st.sampled_from([1.0, 1e-12, 3.7]))
+    x = torch.zeros(m, d, dtype=torch.float64)
+    if kind == "one":
+        x[torch.arange(m), draw(st.integers(0, d - 1))] = draw(st.sampled_from([1.0, -2.5, 1e-160]))
+    return x
+
+
+def rows_of(d: int) -> dict[str, torch.Tensor]:
+    """Rows of d numbers that have broken compressors elsewhere."""
+    some = torch.randn(d, generator=torch.Generator().manual_seed(d)).double()
+    return {
+        "gaussian": some,
+        "equal": torch.full((d,), 0.3).double(),
+        "ties": some.sign(),
+        "heavy tail": some.pow(5),
+        "offset": some + 100,
+        "tiny": some * 1e-30,
+        "huge": some * 1e30,
+        "one large": torch.full((d,), 1 / (1 + math.sqrt(d))).double().index_fill(0, torch.tensor(0), 1),
+    }
+
+
+def draws(compressor, x, count=3000) -> torch.Tensor:
+    return compressor(x.expand(count, -1).contiguous(), keys(count)).dense().double()
+
+
+# -- constants -----------------------------------------------------------------------------------------------------------
+
+
+@each_drawn
+@few
+@given(data=st.data())
+def test_contraction_with_the_stated_delta(compressor, data):
+    """‖C(x) − x‖² ≤ (1 − δ) ‖x‖² for each row; for a random one on average over keys."""
+    x = data.draw(stacks())
+    m, d = x.shape
+    delta = compressor.delta(d)
+    assert delta <= 1
+    unit = x.abs().amax(1, keepdim=True)
+    unit[unit == 0] = 1  # squares of denormals would vanish
+    square = (x / unit).square().sum(1)
+    slack = 1e-12 + 1e-2 * (unit[:, 0] < 1e-290).double()  # a denormal has few digits
+    if compressor in RANDOM:
+        error = ((draws(compressor, x[:1], 400) - x[:1]) / unit[:1]).square().sum(1)
+        if float(unit[0]) < 1e-307:
+            return  # denormals are rounded to what there is
+        mean, spread = error.mean(), error.std() / math.sqrt(len(error))
+        assert float(mean) <= float(((1 - delta) * (1 + slack[0]) + 1e-28) * square[0] + 5 * spread)
+    else:
+        error = ((compressor(x, keys(m)).dense() - x) / unit).square().sum(1)
+        assert bool((error <= (1 - delta) * square * (1 + slack))[unit[:, 0] > 1e-307].all())
+
+
+@each
+@pytest.mark.parametrize("d", [1, 21])
+def test_constants_on_rows_that_broke_others(compressor, d):
+    """The mean over keys is within δ; of an unbiased compressor it is x, with a variance of at most ω ‖x‖²."""
+    for name, x in rows_of(d).items():
+        unit = float(x.abs().max()) or 1.0
+        q = draws(compressor, x, 3000 if compressor in RANDOM else 1)
+        error, rare = (
+            (q - x) / unit,
+            8 * float(q.abs().max()) / unit / len(q),
+        )  # a level of probability 1/n may not occur
+        square, norm = error.square().sum(1), float((x / unit).square().sum())
+        slack = 6 * float(square.std(correction=0)) / math.sqrt(len(error)) + 1e-9
+        if unbiased(compressor):
+            assert (
+                error.mean(0).abs() <= 6 * error.std(0, correction=0) / math.sqrt(len(error)) + rare + 1e-9
+            ).all(), name
+            assert float(square.mean()) <= compressor.omega(d) * norm * (1 + 1e-5) + slack, name
+        assert float(square.mean()) <= (1 - compressor.delta(d)) * norm * (1 + 1e-5) + slack, name
+
+
+WORST = [  # a row on which the constant is reached: delta, or omega if that is the name
+    (gossip.Identity(), "delta", torch.ones(40)),
+    (gossip.TopK(0.3), "delta", torch.ones(40)),
+    (gossip.RandK(0.3), "delta", torch.ones(40)),
+    (gossip.BlockTopK(0.25, block=4), "delta", torch.ones(64)),
+    (gossip.Sign(), "delta", torch.eye(40)[3]),
+    (gossip.LowRank(1, shape=(4, 4)), "delta", torch.eye(4).flatten()),
+    (gossip.LowRank(2, shape=(3, 6)), "delta", torch.eye(3, 6).flatten()),
+    (gossip.RandK(0.25, unbiased=True), "omega", torch.ones(20)),
+    (gossip.QSGD(2), "omega", torch.ones(100)),  # √d / s − 1 = 4
+    (gossip.QSGD(4), "omega", torch.ones(64) * 3),  # √d = 2 s: both cases meet at ω = 1
+    (gossip.QSGD(7, "linf"), "omega", torch.full((50,), 1 / 7 / (1 + math.sqrt(2))).index_fill(0, torch.tensor(0), 1.0)),
+    (gossip.TernGrad(), "omega", torch.full((25,), 1 / 6).index_fill(0, torch.tensor(3), 1.0)),
+    (gossip.StochasticRounding(1), "omega", torch.eye(400)[0] - torch.eye(400)[1]),
+    (gossip.Natural(), "omega", torch.full((30,), 4 / 3)),
+]  # fmt: skip
+
+
+@pytest.mark.parametrize(
+    ("compressor", "constant", "worst"), WORST, ids=lambda v: "" if isinstance(v, torch.Tensor) else repr(v)
+)
+def test_the_constant_is_the_best_one(compressor, constant, worst):
+    x = worst.double()
+    found = float((draws(compressor, x, 20_000) - x).square().sum(1).mean() / x.square().sum())
+    stated = compressor.omega(len(x)) if constant == "omega" else 1 - compressor.delta(len(x))
+    assert found == pytest.approx(stated, rel=0.03, abs=1e-9)
+
+
+@each
+def test_a_start_value_of_gamma_is_a_step_size_or_refused_by_name(compressor):
+    if hasattr(compressor, "gamma"):
+        assert 0 < compressor.gamma <= 1
+        assert gossip.Choco(compressor=compressor).step == compressor.gamma
+    else:
+        with pytest.raises(ValueError, match="gamma=None, but .* names no start value"):
+            gossip.Choco(compressor=compressor)
+
+
+# -- the round trip ------------------------------------------------------------------------------------------------------
+
+
+def over_the_wire(part: torch.Tensor) -> torch.Tensor:
+    octets = bytearray(part.contiguous().view(torch.uint8).numpy().tobytes())
+    return torch.frombuffer(octets, dtype=part.dtype).view(part.shape)
+
+
+def fixed_rows() -> torch.Tensor:
+    """(8, 21): rows with ties, zeros, one large number and a heavy tail."""
+    x = torch.stack([*rows_of(21).values()]).clamp(-1e3, 1e3)
+    x[0, 5:] = 0
+    return x
+
+
+@each_payload
+def test_payloads_of_fixed_rows_travel_and_are_added(compressor):
+    x = fixed_rows()
+    assert travels(compressor, x)
+    weights = torch.tensor([0.0, 0.5, -1.0, 0.3]).double().repeat(3 * len(x) // 4).view(3, -1)
+    assert is_added(compressor, x, weights)
+
+
+@each_payload_drawn
+@few
+@given(data=st.data())
+def test_payloads_travel_as_their_parts(compressor, data):
+    dtype = data.draw(st.sampled_from([torch.float64, torch.float32, torch.float16, torch.bfloat16]))
+    assert travels(compressor, data.draw(stacks()).clamp(-1e3, 1e3).to(dtype))
+
+
+def travels(compressor, x: torch.Tensor) -> bool:
+    """Whether dense ∘ like ∘ parts = dense; bits are the bytes of the parts; rows are independent; the input stays as it was."""
+    dtype, before, m, d = x.dtype, x.clone(), *x.shape
+    payload = compressor(x, keys(m))
+    assert torch.equal(x, before)
+    parts = payload.parts()
+    assert all(len(p) == m for p in parts)
+    dense = payload.dense()
+    assert (dense.dtype, dense.shape) == (dtype, (m, d))
+    assert dense.isfinite().all()
+    arrived, used = list(map(over_the_wire, parts)), payload.used
+    if used is not None:  # of the last part only so many bytes travel; what lies behind them is stale
+        assert (arrived[-1].dtype, arrived[-1].ndim) == (torch.uint8, 2)
+        assert bool((used <= arrived[-1].shape[1]).all())
+        assert parts[-1].shape == compressor(torch.zeros_like(x), keys(m)).parts()[-1].shape  # whatever the data
+        arrived[-1][torch.arange(arrived[-1].shape[1]) >= used[:, None]] = 0xAA
+        assert torch.equal(payload.like(tuple(arrived)).used, used)
+    assert torch.equal(payload.like(tuple(arrived)).dense(), dense)
+    octets = sum(p.numel() * p.element_size() for p in (parts if used is None else parts[:-1]))
+    assert payload.bits == math.ceil(8 * (octets + (0 if used is None else int(used.sum()))) / m)
+    assert used is not None or payload.bits == row_bits(spec(parts))
+    return all(torch.equal(compressor(x[i : i + 1], keys(m)[i : i + 1]).dense(), dense[i : i + 1]) for i in range(m))
+
+
+@each_payload_drawn
+@few
+@given(data=st.data())
+def test_adding_a_payload_is_adding_its_dense_form(compressor, data):
+    x = data.draw(stacks()).clamp(-1e6, 1e6)
+    rows, some = data.draw(st.integers(1, 4)), st.sampled_from([0.0, 0.5, -1.0, 0.3])
+    weights = torch.tensor(data.draw(st.lists(some, min_size=rows * len(x), max_size=rows * len(x)))).double()
+    assert is_added(compressor, x, weights.view(rows, -1))
+
+
+def is_added(compressor, x: torch.Tensor, weights: torch.Tensor) -> bool:
+    """Whether a payload is added as its dense form is, to the same rows and by weights (rows, m) to others."""
+    (m, d), rows = x.shape, len(weights)
+    payload = compressor(x, keys(m))
+    q = payload.dense().clone()
+    into = torch.linspace(-1, 1, m * d, dtype=torch.float64).view(m, d)
+    expected, half = into + q, into + 0.5 * q
+    payload.add_to(into)
+    assert torch.allclose(into, expected, rtol=1e-14, atol=1e-14)
+    payload.add_to(into, -0.5)
+    assert torch.allclose(into, half, rtol=1e-12, atol=1e-9)
+    dst, src = weights.nonzero().T
+    into = torch.linspace(-1, 1, rows * d, dtype=torch.float64).view(rows, d)
+    expected = into + 0.25 * weights @ q
+    payload.add_into(into, Block(dst, src, weights[dst, src], (rows, m)), 0.25)
+    return torch.allclose(into, expected, rtol=1e-12, atol=1e-9)
+
+
+# -- rows ----------------------------------------------------------------------------------------------------------------
+
+
+@each_payload
+@pytest.mark.parametrize("d", [100, TILE + 1])
+def test_a_message_does_not_depend_on_the_rows_beside_it(compressor, d):
+    """To the bit, also where rows of odd length begin at other alignments, and where they are zero."""
+    x = torch.randn(3, d, generator=torch.Generator().manual_seed(d))
+    x[1, : d // 2] = 0
+    x[0, 1:] = 0
+    together = compressor(x, keys(3))
+    for i in range(3):
+        alone = compressor(x[i : i + 1].clone(), keys(3)[i : i + 1])
+        for one, all_of_them in zip(alone.parts(), together.parts()):
+            one, same = one[0].contiguous(), all_of_them[i].contiguous()
+            if hasattr(compressor, "shaped"):  # products of matrices, whose sums have an order of their own
+                assert torch.allclose(one, same, rtol=1e-4, atol=1e-5)
+            else:
+                assert torch.equal(one.view(torch.uint8), same.view(torch.uint8))
+
+
+@pytest.mark.parametrize("compressor", [gossip.QSGD(), gossip.Sign(), gossip.OneBit()], ids=str)
+@pytest.mark.parametrize("d", [40_000, 50_000])
+def test_a_message_does_not_depend_on_the_number_of_threads(compressor, d):
+    """Random rounding would amplify a norm that differs in its last digit."""
+    x, threads, messages = torch.randn(1, d, generator=torch.Generator().manual_seed(1)), torch.get_num_threads(), []
+    try:
+        for number in (1, 2, 3):
+            torch.set_num_threads(number)
+            messages.append(compressor(x, keys(1)).dense())
+    finally:
+        torch.set_num_threads(threads)
+    assert torch.equal(messages[0], messages[1])
+    assert torch.equal(messages[0], messages[2])
+
+
+@each
+def test_long_rows_keep_the_constant_and_are_added_as_they_are_read(compressor):
+    """Rows longer than a tile."""
+    d = TILE + 1001
+    x = torch.randn(2, d, generator=torch.Generator().manual_seed(0))
+    payload = compressor(x, keys(2))
+    dense = payload.dense()
+    ratio = (dense - x).square().sum(1) / x.square().sum(1)
+    assert (ratio <= (1 - compressor.delta(d)) * 1.05).all()
+    into = torch.ones(2, d)
+    payload.add_to(into)
+    close = {"rtol": 1e-5, "atol": 1e-5 * max(1.0, float(dense.abs().max()))}
+    assert torch.allclose(into, 1 + dense, **close)
+    block = Block(torch.tensor([0, 0, 1]), torch.tensor([0, 1, 1]), torch.tensor([0.5, -1.0, 0.25]), (2, 2))
+    payload.add_into(into.zero_(), block, 2.0)
+    assert torch.allclose(into, torch.stack((dense[0] - 2 * dense[1], 0.5 * dense[1])), **close)
+
+
+@each_payload
+def test_no_nan_from_nothing(compressor):
+    """Zeros, one number, a constant, an empty row, no rows (grace 14, hivemind 202)."""
+    some = (
+        torch.zeros(1, 4),
+        torch.zeros(2, 1),
+        torch.full((1, 8), 0.3),
+        torch.ones(1, 1),
+        torch.empty(1, 0),
+        torch.empty(0, 9),
+    )
+    for x in (*some, *(torch.zeros(2, d) for d in (7, 8, 9))):
+        payload = compressor(x, keys(len(x)))
+        assert payload.dense().shape == x.shape
+        assert payload.dense().isfinite().all()
+        if not x.any():
+            assert torch.equal(payload.dense(), torch.zeros_like(x))
+
+
+@each_payload
+def test_a_private_copy_of_strided_rows_without_their_graph(compressor):
+    """The payload stays what it was when x changes: the network keeps it until it is received."""
+    x = torch.arange(1.0, 17).view(8, 2).T
+    payload = compressor(x.clone().requires_grad_(), keys(2))
+    dense = payload.dense().clone()
+    assert not dense.requires_grad
+    payload = compressor(x, keys(2))
+    assert torch.equal(payload.dense(), compressor(x.contiguous(), keys(2)).dense())
+    x.zero_()
+    assert torch.equal(payload.dense(), dense)
+
+
+@each_payload
+def test_what_is_no_stack_of_rows_is_refused(compressor):
+    for x in (torch.ones(8), torch.ones(2, 2, 2), torch.ones(2, 4, dtype=torch.int64)):
+        with pytest.raises(ValueError, match=r"A compressor got \(.*It takes rows \(m, d\)"):
+            compress(compressor, x, keys(2), None)
+
+
+@each
+def test_every_dtype_keeps_its_own(compressor):
+    for dtype in (torch.float16, torch.bfloat16, torch.float32, torch.float64):
+        x = torch.randn(3, 77, generator=torch.Generator().manual_seed(0)).to(dtype)
+        q, exact = compressor(x, keys(3)).dense(), compressor(x.double(), keys(3)).dense()
+        assert q.dtype == dtype
+        close = ((q.double() - exact).abs() <= 1e-2 * exact.abs().max() + 1e-12).double().mean()
+        assert close > 0.9, dtype  # a level may tip over, no more
+
+
+@each
+def test_rows_of_any_magnitude(compressor):
+    """Squares of 1e-30 and 1e30 do not exist in float32, those of 1e300 not in float64; C(2^e x) = 2^e C(x) all the same."""
+    if not compressor.delta(9):
+        return  # an absolute threshold
+    for dtype, largest in ((torch.float32, 90), (torch.float64, 990)):
+        x = torch.randn(2, 33, generator=torch.Generator().manual_seed(0)).to(dtype)
+        plain = compressor(x, keys(2)).dense().double()
+        for exponent in (-largest, largest):
+            scaled = compressor(x * 2.0**exponent, keys(2)).dense().double()
+            assert torch.allclose(scaled * 2.0**-exponent, plain, rtol=1e-5, atol=1e-5), (dtype, exponent)
+
+
+@each_payload
+@pytest.mark.parametrize("d", [1, 13, TILE + 9])
+def test_a_diverged_row_is_refused_by_name_or_passed_on_but_never_garbled(compressor, d):
+    """Not a complaint about shapes from inside: the row is named, or what is not finite stays so, as with the identity."""
+    for bad in (math.nan, math.inf, -math.inf):
+        for place in (d // 2, slice(None)):  # one number may not be drawn
+            x, refused = torch.ones(3, d), []
+            x[1, place] = bad
+            try:
+                dense = compressor(x, keys(3)).dense()
+            except NotFinite as error:
+                refused = [error.row, str(error)]
+                break
+            assert dense[0].isfinite().all()
+        if refused:
+            assert refused[0] == 1
+            assert "Row 1 holds NaN or an infinity" in refused[1]
+        else:
+            assert not dense[1].isfinite().any()
+
+
+@each_payload
+def test_inference_mode_leaves_nothing_behind(compressor):
+    """Buffers that were made inside it cannot be written outside."""
+    x, into = torch.ones(1, TILE + 9), torch.zeros(1, TILE + 9)
+    block = Block(torch.tensor([0]), torch.tensor([0]), torch.tensor([0.5]).double(), (1, 1))
+    with torch.inference_mode():
+        inside = compressor(x, keys(1)).dense()
+    outside = compressor(x, keys(1))
+    outside.add_into(into, block)
+    assert torch.equal(outside.dense(), inside)
+
+
+# -- randomness and memory -----------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("compressor", RANDOM, ids=repr)
+def test_a_key_for_every_row_decides_what_is_drawn(compressor):
+    x = torch.randn(3, 500, generator=torch.Generator().manual_seed(0))
+    for key, found in ((None, "None"), (keys(2), r"\(2,\) keys for 3 rows")):
+        with pytest.raises(ValueError, match=rf"draws at random, but got key={found}"):
+            compressor(x, key)
+    again = compressor(x, keys(3)).dense()
+    assert torch.equal(compressor(x.clone(), keys(3)).dense(), again)
+    assert not torch.equal(compressor(x, keys(3, 1)).dense(), again)
+
+
+@each
+def test_memory_is_rows_and_belongs_to_the_caller(compressor):
+    """Two messages with a memory of one's own each: the same, whatever was sent with the other."""
+    x = torch.randn(3, 36, generator=torch.Generator().manual_seed(0))
+    one, two = memory_of(compressor, x), memory_of(compressor, x)
+    first = compress(compressor, x, keys(3), one).dense()
+    compress(compressor, x, keys(3), one)
+    assert torch.equal(compress(compressor, x, keys(3), two).dense(), first)
+
+
+# -- files ---------------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("cls", CLASSES, ids=lambda c: c.__name__)
+def test_every_compressor_is_public_frozen_and_has_a_file_in_the_config(cls):
+    assert getattr(gossip, cls.__name__) is cls
+    assert cls.__dataclass_params__.frozen
+    assert cls in {type(c) for whole in configured().values() for c in (whole, *vars(whole).values())}
+
+
+def test_a_new_compressor_is_two_files(tmp_path, monkeypatch):
+    """Its own, and its YAML: the flat name, the probe, an algorithm and the tests find it without another line."""
+    (tmp_path / "halved.py").write_text(
+        "from dataclasses import dataclass\nfrom gossip.network.payload import Dense\n\n\n@dataclass(frozen=True)\n"
+        "class Halved:\n    gamma = 0.5\n\n    def __call__(self, x, key=None):\n        return Dense(x / 2)\n\n"
+        "    def delta(self, d):\n        return 0.75\n"
+    )
+    monkeypatch.setattr(gossip.compress, "__path__", [*gossip.compress.__path__, str(tmp_path)])
+    monkeypatch.setitem(sys.modules, "gossip.compress.halved", importlib.import_module("gossip.compress.halved"))
+    made = instantiate({"_target_": "gossip.Halved"})
+    assert dataclasses.is_dataclass(made)
+    assert gossip.Choco(compressor=made).step == 0.5
+    assert not gossip.gamma_is_unstable(gossip.Choco(compressor=made), graphs.ring(8), 500)
+
+
+def test_keys_of_another_type_are_refused():
+    for key, found in ((7, "7"), (keys(3).int(), ".*int32")):
+        with pytest.raises(ValueError, match=f"got key={found}.*one int64 key per row"):
+            gossip.QSGD()(torch.ones(3, 8), key)
+
+
+def test_an_inner_compressor_without_brackets_is_refused():
+    with pytest.raises(ValueError, match="TopK'> is no compressor"):
+        gossip.Choco(compressor=gossip.Compose(gossip.TopK, gossip.Sign()))
+
+
+@pytest.mark.parametrize("cls", [c for c in CLASSES if "ratio" in {f.name for f in dataclasses.fields(c)}])
+def test_a_ratio_outside_zero_to_one_is_refused(cls):
+    for ratio in (0, 0.0, -0.1, 1.0001, 100, float("nan"), "0.1", None, True):
+        with pytest.raises(ValueError, match=r"is not in \(0, 1\].*fraction of coordinates that is kept") as caught:
+            cls(ratio=ratio)
+        assert repr(ratio) in str(caught.value)
+        assert ("write 0.01" in str(caught.value)) == (ratio == 100)

@@ -1,0 +1,289 @@
+"""Identities (algorithms.md, section 2) and published points: each algorithm is its formula, and others' special case."""
+
+import functools
+
+import pytest
+import torch
+
+import gossip
+import graphs
+from gossip import Incompatible, Network, lockstep
+from tests.support.placed import SCHEDULES, D, N, Problem, pushed, sgd, start
+from tests.support.variants import (
+    ALGORITHMS,
+    OPTIMIZERS,
+    RING,
+    VARIANTS,
+    J,
+    accepts,
+    final,
+    is_mini_batch_sgd,
+    with_optimizer,
+)
+
+
+def trajectory(algorithm, schedule, rounds=12, problem=None, x0=None, **options) -> torch.Tensor:
+    problem = problem or Problem.drawn()
+    x0 = torch.zeros(D, dtype=torch.float64) if x0 is None else x0
+    records = gossip.simulate(problem.gradient, algorithm, schedule, rounds, x0=x0, **options)
+    return torch.stack([r.x.clone() for r in records])
+
+
+def recursion(step, rounds=12, problem=None) -> torch.Tensor:
+    """x_{k+1} = step(k, x_k, g_k) in plain matrix algebra."""
+    problem = problem or Problem.drawn()
+    x, out = torch.zeros(N, D, dtype=torch.float64), []
+    for k in range(rounds):
+        x = step(k, x, problem.gradient(x, torch.arange(N), k))
+        out.append(x)
+    return torch.stack(out)
+
+
+def same(a, b) -> bool:
+    return torch.allclose(a, b, rtol=0, atol=1e-12)
+
+
+@pytest.mark.parametrize("schedule", [s for s in SCHEDULES if SCHEDULES[s].doubly_stochastic])
+def test_dpsgd_is_its_formula_in_both_orders(schedule):
+    schedule, lr = SCHEDULES[schedule], 0.05
+    W = [schedule(k).to_dense() for k in range(12)]
+    assert same(trajectory(gossip.DPSGD(sgd(lr)), schedule), recursion(lambda k, x, g: W[k] @ (x - lr * g)))
+    assert same(trajectory(gossip.DPSGD(sgd(lr)), schedule, overlap=True), recursion(lambda k, x, g: W[k] @ x - lr * g))
+
+
+@pytest.mark.parametrize("overlap", [False, True])
+@pytest.mark.parametrize("optimizer", OPTIMIZERS)
+def test_choco_with_identity_and_gamma_one_is_dpsgd(overlap, optimizer):
+    a = gossip.Choco(OPTIMIZERS[optimizer], gossip.Identity(), 1.0)
+    b = gossip.DPSGD(OPTIMIZERS[optimizer])
+    assert same(trajectory(a, RING, overlap=overlap), trajectory(b, RING, overlap=overlap))
+
+
+@pytest.mark.parametrize("compressor", [gossip.TopK(0.25), gossip.Sign(), gossip.Identity()], ids=repr)
+@pytest.mark.parametrize("overlap", [False, True])
+def test_choco_is_its_replica_form(compressor, overlap):
+    """With x̂ written out: q_i = C(x_i − x̂_i), x̂_i += q_i, x_i += γ Σ_j W_ij (x̂_j − x̂_i)."""
+    W, lr, gamma = RING(0).to_dense(), 0.05, 0.3
+    hat = torch.zeros(N, D, dtype=torch.float64)
+
+    def step(k, x, g):
+        nonlocal hat
+        stepped = x - lr * g
+        hat = hat + compressor((x if overlap else stepped) - hat).dense()
+        return stepped + gamma * (W @ hat - hat)
+
+    assert same(trajectory(gossip.Choco(sgd(lr), compressor, gamma), RING, overlap=overlap), recursion(step))
+
+
+@pytest.mark.parametrize("overlap", [False, True])
+@pytest.mark.parametrize("schedule", ["ring", "directed", "one peer", "idle"])
+def test_sgp_on_doubly_stochastic_weights_is_dpsgd(schedule, overlap):
+    schedule = SCHEDULES[schedule]
+    for optimizer in OPTIMIZERS.values():
+        a, b = gossip.SGP(optimizer), gossip.DPSGD(optimizer)
+        assert same(trajectory(a, schedule, overlap=overlap), trajectory(b, schedule, overlap=overlap))
+    net = Network(schedule)
+    first = gossip.SGP().init(start(), net)
+    for _, state in lockstep(gossip.SGP(), lambda x, step: x, net, first, 20):
+        assert (state.w - 1).abs().max() < 1e-13
+
+
+@pytest.mark.parametrize("overlap", [False, True])
+def test_sgp_is_its_formula_on_an_irregular_digraph(overlap):
+    P, lr, problem = pushed(), 0.05, Problem.drawn()
+    x, w, out = torch.zeros(N, D, dtype=torch.float64), torch.ones(N, 1, dtype=torch.float64), []
+    for k in range(12):
+        g = problem.gradient(x / w, torch.arange(N), k)
+        x, w = (P @ x - lr * g if overlap else P @ (x - lr * g)), P @ w
+        out.append(x / w)
+    assert same(trajectory(gossip.SGP(sgd(lr)), SCHEDULES["push"], overlap=overlap), torch.stack(out))
+    assert (w - 1).abs().max() > 0.1
+
+
+def test_push_sum_finds_the_average_where_plain_mixing_does_not():
+    """Digraph 0→1, 0→2, 1→2, 2→0 with self loops, x = (0, 3, 6): raw limit (3, 2, 4), weights (1, 2/3, 4/3), truth 3."""
+    P = torch.tensor([[1 / 3, 0, 1 / 2], [1 / 3, 1 / 2, 0], [1 / 3, 1 / 2, 1 / 2]], dtype=torch.float64)
+    net = Network(graphs.static(P))
+    first = gossip.SGP().init(torch.tensor([[0.0], [3.0], [6.0]], dtype=torch.float64), net)
+    *_, (_, state) = lockstep(gossip.SGP(), lambda x, step: torch.zeros_like(x), net, first, 100)
+    assert state.x[:, 0].tolist() == pytest.approx([3, 2, 4])
+    assert state.w[:, 0].tolist() == pytest.approx([1, 2 / 3, 4 / 3])
+    assert gossip.SGP().params(state)[:, 0].tolist() == pytest.approx([3, 3, 3])
+
+
+@pytest.mark.parametrize("lazy", [False, True])
+def test_exact_diffusion_is_its_two_term_form(lazy):
+    """x^{t+1} = W̄ (2x^t − x^{t−1} − η g^t + η g^{t−1}), first W̄ (x^0 − η g^0)."""
+    schedule, lr = SCHEDULES["dense"], 0.05
+    W = schedule(0).to_dense()
+    W = (W + torch.eye(N, dtype=torch.float64)) / 2 if lazy else W
+    before: list = []
+
+    def step(k, x, g):
+        past = 2 * x - before[0] + lr * before[1] if before else x
+        before[:] = x, g
+        return W @ (past - lr * g)
+
+    assert same(trajectory(gossip.ExactDiffusion(sgd(lr), lazy), schedule), recursion(step))
+
+
+@pytest.mark.parametrize("schedule", ["ring", "directed", "one peer"])
+def test_gradient_tracking_is_its_formula(schedule):
+    """y^k = W y^{k−1} + g^k − g^{k−1}, x^{k+1} = W (x^k − η y^k)."""
+    schedule, lr = SCHEDULES[schedule], 0.05
+    y = past = torch.zeros(N, D, dtype=torch.float64)
+
+    def step(k, x, g):
+        nonlocal y, past
+        y = (schedule(k - 1).to_dense() @ y if k else y) + g - past
+        past = g
+        return schedule(k).to_dense() @ (x - lr * y)
+
+    assert same(trajectory(gossip.GradientTracking(sgd(lr)), schedule), recursion(step))
+
+
+def test_local_steps_at_complete_averaging_are_local_sgd():
+    problem, lr = Problem.drawn(), 0.05
+    x = torch.zeros(N, D, dtype=torch.float64)
+    for k in range(5):
+        for t in range(3):
+            x = x - lr * problem.gradient(x, torch.arange(N), 3 * k + t)
+        x = x.mean(0).expand(N, D)
+    assert same(final(gossip.DPSGD(sgd(lr)), graphs.static(J), problem, 5, local_steps=3), x)
+
+
+def test_adapt_then_combine_and_while_combine_stop_at_the_published_points():
+    """Two workers, f_i = a_i (x − b_i)² / 2, a = (1, 3), b = (0, 4), W = 1/2, η = 0.1 (Bluefog PR 63)."""
+    problem = Problem(torch.tensor([[1.0], [3.0]]).double(), torch.tensor([[0.0], [4.0]]).double())
+    W = torch.full((2, 2), 0.5, dtype=torch.float64)
+    algorithm, x0 = gossip.DPSGD(sgd(0.1)), torch.zeros(1, dtype=torch.float64)
+    then = final(algorithm, graphs.static(W), problem, 150, x0)
+    meanwhile = final(algorithm, graphs.static(W), problem, 150, x0, overlap=True)
+    assert then[:, 0].tolist() == pytest.approx([3, 3], abs=1e-6)
+    assert meanwhile[:, 0].tolist() == pytest.approx([2.6087, 3.1304], abs=1e-4)
+
+
+def test_exact_diffusion_is_its_correction_form_when_the_learning_rate_changes():
+    """x^{t+1} = W̄ (x^t − η_t g + c), c ← c + x^{t+1} − (x^t − η_t g + c), and it still finds the exact optimum."""
+    W = (RING(0).to_dense() + torch.eye(N, dtype=torch.float64)) / 2
+    c = torch.zeros(N, D, dtype=torch.float64)
+    decay = functools.partial(torch.optim.lr_scheduler.StepLR, step_size=5, gamma=0.5)
+
+    def step(k, x, g):
+        nonlocal c
+        phi = x - 0.2 * 0.5 ** (k // 5) * g + c
+        c = c + W @ phi - phi
+        return W @ phi
+
+    assert same(trajectory(gossip.ExactDiffusion(gossip.scheduled(sgd(0.2), decay)), RING), recursion(step))
+    problem, once = Problem.drawn(noise=0.0), functools.partial(torch.optim.lr_scheduler.MultiStepLR, milestones=[20])
+    x = final(gossip.ExactDiffusion(gossip.scheduled(sgd(0.8), once)), RING, problem, 350)
+    assert (x - problem.optimum).abs().max() < 1e-6
+
+
+@pytest.mark.parametrize(
+    ("algorithm", "optimizer", "local_steps", "exact"),
+    [
+        (gossip.GradientTracking, sgd(0.05, momentum=0.5, nesterov=True), 1, True),
+        (gossip.ExactDiffusion, sgd(0.05, momentum=0.5, nesterov=True), 1, True),
+        (gossip.GradientTracking, sgd(0.03), 3, True),
+        (gossip.ExactDiffusion, sgd(0.03), 3, True),  # local exact diffusion
+        (gossip.GradientTracking, functools.partial(torch.optim.Adam, lr=0.02), 1, True),
+        (
+            gossip.ExactDiffusion,
+            functools.partial(torch.optim.Adam, lr=0.02),
+            1,
+            False,
+        ),  # Σ c = 0 balances steps, not gradients
+    ],
+)
+def test_where_exactness_ends(algorithm, optimizer, local_steps, exact):
+    problem = Problem.drawn(noise=0.0)
+    x = final(algorithm(optimizer), SCHEDULES["ring"], problem, 400, local_steps=local_steps)
+    error = float((x - problem.optimum).abs().max())
+    assert error < 1e-6 if exact else error > 1e-3
+
+
+@pytest.mark.parametrize(("lr", "overlap", "stable"), [
+    (0.65, True, True), (0.68, True, False), (1.95, False, True), (2.05, False, False),
+])  # fmt: skip
+def test_overlap_is_stable_below_one_plus_the_smallest_eigenvalue(lr, overlap, stable):
+    """η h < 1 + λ_n = 2/3 on an even ring with overlap, and η h < 2 without (algorithms.md 1.0)."""
+    problem = Problem.drawn(noise=0.0, curvature=1.0)
+    x = final(gossip.DPSGD(optimizer=sgd(lr)), RING, problem, 600, overlap=overlap)
+    assert bool(x.abs().max() < 100) == stable
+
+
+def test_local_momentum_amplifies_the_bias():
+    """The fixed point of momentum (η, β) is that of plain steps with η / (1 − β)."""
+    problem = Problem.drawn(noise=0.0)
+    slow = final(gossip.DPSGD(optimizer=sgd(0.05, momentum=0.5)), RING, problem, 600)
+    plain = final(gossip.DPSGD(optimizer=sgd(0.1)), RING, problem, 600)
+    assert torch.allclose(slow, plain, rtol=0, atol=1e-10)
+
+
+def test_is_declared_by_the_algorithms_that_are_known_to_have_it():
+    known = {gossip.DPSGD, gossip.GradientTracking, gossip.Choco, gossip.SGP, gossip.AllReduce, gossip.ExactDiffusion}
+    assert {type(a) for a in VARIANTS.values() if is_mini_batch_sgd(a)} >= known & set(ALGORITHMS)
+
+
+def test_d2_refuses_an_eigenvalue_at_or_below_a_third():
+    """Even rings have λ_n = −1/3 exactly; a 2×4 torus −0.384 (Bluefog issue 26). Exact diffusion stands both."""
+    for topology, smallest in ((graphs.ring(8), -1 / 3), (graphs.from_edges([(0, 1), (1, 2), (2, 3), (4, 5), (5, 6),
+                               (6, 7), (0, 4), (1, 5), (2, 6), (3, 7)]), None)):  # fmt: skip
+        W = graphs.metropolis(topology)
+        lowest = float(torch.linalg.eigvalsh(W.to_dense())[0])
+        if smallest is not None:
+            assert lowest == pytest.approx(smallest)
+        if lowest <= -1 / 3 + 1e-9:
+            with pytest.raises(Incompatible, match=f"λ_min = {lowest:.6f}.*lazy=True"):
+                gossip.check(gossip.ExactDiffusion(lazy=False), graphs.static(W))
+        problem = Problem.drawn(noise=0.0)
+        x = final(gossip.ExactDiffusion(optimizer=sgd(0.1)), graphs.static(W), problem, 600)
+        assert (x - problem.optimum).abs().max() < 1e-6
+
+
+@pytest.mark.parametrize("optimizer", [*OPTIMIZERS, "foreach"])
+@pytest.mark.parametrize(
+    "algorithm", [gossip.GradientTracking(), gossip.ExactDiffusion(), gossip.ExactDiffusion(lazy=False)], ids=repr
+)
+def test_the_mean_of_a_tracked_gradient_is_the_mean_gradient(algorithm, optimizer):
+    """Mean(y) is mean(g), and the correction c of exact diffusion has mean zero."""
+    foreach = sgd(0.02, momentum=0.9, nesterov=True, foreach=True)
+    algorithm = with_optimizer(algorithm, OPTIMIZERS.get(optimizer, foreach))
+    problem = Problem.drawn()
+    for schedule in (s for s in SCHEDULES.values() if accepts(algorithm, s)):
+        net = Network(schedule)
+        last = {}
+
+        def oracle(x, step, net=net, last=last):
+            last["g"] = problem.gradient(x, net.workers, step)
+            return last["g"]
+
+        first = algorithm.init(torch.zeros(N, D, dtype=torch.float64), net)
+        for _, state in lockstep(algorithm, oracle, net, first, 8):
+            if "y" in state._fields:
+                assert (state.y.mean(0) - last["g"].mean(0)).abs().max() < 1e-12
+            if "c" in state._fields:
+                assert state.c.mean(0).abs().max() < 1e-12
+            assert state.x.isfinite().all()
+
+
+def test_on_a_complete_graph_only_linear_optimizers_step_as_on_one_batch():
+    b, h = torch.tensor([[1.0], [5.0], [-2.0]]).double(), torch.tensor([[1.0], [10.0], [0.1]]).double()
+    momentum, adam = (
+        functools.partial(torch.optim.SGD, lr=0.05, momentum=0.9),
+        functools.partial(torch.optim.Adam, lr=0.1),
+    )
+    for make, same in ((momentum, True), (adam, False)):
+        x = torch.zeros(1, dtype=torch.float64)
+        optimizer = make([x])
+        for _ in range(20):
+            x.grad = (h * (x - b)).mean(0)
+            optimizer.step()
+        for algorithm, equal in ((gossip.DPSGD(make), same), (gossip.AllReduce(make), True)):
+            gradient = lambda x, workers, step: h[workers] * (x - b[workers])  # noqa: E731
+            *_, last = gossip.simulate(
+                gradient, algorithm, graphs.complete(3), 20, x0=torch.zeros(1).double(), every=20
+            )
+            assert torch.allclose(last.x[0], x) == equal

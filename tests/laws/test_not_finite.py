@@ -1,0 +1,96 @@
+"""A message that is not finite is never mixed in, under any algorithm and in any placement: its worker is named."""
+
+import pytest
+import torch
+from torch.optim import SGD
+
+import gossip
+import graphs
+from gossip import NotFinite
+from gossip.clocks.rounds import LOOKED_AT, Rounds
+from tests.support import launch, values
+from tests.support.placed import start
+from tests.support.variants import VARIANTS, quick, schedule_for, walks
+
+MIXING = {name: a for name, a in VARIANTS.items() if not a.averages_all}
+
+
+@pytest.mark.parametrize("name", quick(MIXING))
+def test_a_simulation_stops_and_names_the_worker(name):
+    algorithm, x = MIXING[name], start()
+    x[3] = torch.nan  # some compressors send a random part
+    run = gossip.simulate(lambda x, *_: torch.zeros_like(x), algorithm, schedule_for(algorithm), 3, x0=x)
+    who = "[0-7]" if walks(algorithm) else "3"  # a token begins at the average, which is NaN then
+    with pytest.raises(NotFinite, match=rf"row of worker {who} holds NaN or an infinity.*at local step"):
+        for _ in run:
+            pass
+
+
+def test_an_average_over_all_is_of_finite_gradients():
+    gradient = lambda x, workers, step: torch.zeros_like(x).masked_fill(workers[:, None] == 2, torch.inf)  # noqa: E731
+    with pytest.raises(NotFinite, match=r"row of worker 2"):
+        next(gossip.simulate(gradient, gossip.AllReduce(), graphs.ring(8), 3, x0=start()))
+
+
+@pytest.mark.parametrize("overlap", [False, True])
+def test_a_worker_without_others_sends_nothing_and_is_refused_all_the_same(overlap):
+    gradient = lambda x, workers, step: torch.full_like(x, torch.nan if step == 2 else 0.0)  # noqa: E731
+    for algorithm in (gossip.DPSGD(), gossip.SGP()) if overlap else (gossip.DPSGD(), gossip.SGP(), gossip.RelaySGD()):
+        run = gossip.simulate(gradient, algorithm, graphs.complete(1), 4, x0=start()[0], overlap=overlap)
+        with pytest.raises(NotFinite, match=r"row of worker 0 .* at local step 3"):
+            list(run)
+
+
+def test_of_a_large_model_without_others_a_part_is_looked_at_after_each_round():
+    x, last = torch.zeros(2 * LOOKED_AT + 1), torch.arange(2 * LOOKED_AT + 1) == 2 * LOOKED_AT
+    gradient = lambda x, *_: torch.zeros_like(x).masked_fill(last, torch.inf)  # noqa: E731
+    run = gossip.simulate(gradient, gossip.DPSGD(), graphs.complete(1), 4, x0=x)
+    with pytest.raises(NotFinite, match=r"row of worker 0 .* at local step [1-3]\b"):
+        list(run)
+
+
+def test_and_all_of_it_at_the_end():
+    net, x = gossip.Network(graphs.as_schedule(graphs.complete(1))), torch.zeros(1, 2 * LOOKED_AT)
+    rounds = Rounds(gossip.DPSGD(), net, gossip.DPSGD().init(x, net))
+    rounds.step(lambda x: torch.zeros_like(x))
+    rounds.models[0, 0] = torch.nan  # in the part that the first round did not look at
+    with pytest.raises(NotFinite, match=r"row of worker 0 .* at local step 1"):
+        rounds.flush()
+
+
+@pytest.mark.parametrize("shape", [(), (4,), (2, 2)], ids=str)
+def test_rows_of_any_shape_are_named_and_counted(shape):
+    x = torch.ones(3, *shape)
+    for row, says in ((1, "Row 1 holds NaN or an infinity. It"), (0, "Row 0 .* and so do 1 of the other 2 rows")):
+        x[row] = torch.nan
+        with pytest.raises(NotFinite, match=says):
+            gossip.Network(graphs.as_schedule(graphs.ring(3))).send(x)
+
+
+def wrapped(rank, size, store, large):
+    transport = gossip.connect(rank, size, store, timeout=20)
+    model = torch.nn.Linear(3, 400_000 if large else 2)
+    optimizer = gossip.wrap(SGD(model.parameters(), lr=0.1), gossip.DPSGD(), graphs.ring(size), transport=transport)
+    before = model.weight.detach().clone()
+    if rank == 1:
+        with torch.no_grad():
+            model.bias[-1] = torch.inf
+    model.weight.grad, model.bias.grad = torch.zeros_like(model.weight), torch.zeros_like(model.bias)
+    said = ""
+    try:
+        optimizer.step()
+    except ValueError as error:
+        said = str(error)
+    except gossip.PeerError:
+        said = "lost a peer"
+    clean = bool(model.weight.isfinite().all()) and (rank == 1 or bool(model.bias.isfinite().all()))
+    gossip.network.transport_join.abandon()
+    return said, clean, before.shape[0]
+
+
+@pytest.mark.parametrize("large", [False, True], ids=["staged", "in chunks from where it lies"])
+def test_wrap_stops_and_names_the_worker_the_step_and_the_parameter(tmp_path, large):
+    outcomes = values(launch(wrapped, 3, tmp_path, large))
+    assert all(clean for _, clean, _ in outcomes)
+    assert "The row of worker 1 holds NaN or an infinity at local step 1" in outcomes[1][0]
+    assert {said for said, _, _ in (outcomes[0], outcomes[2])} == {"lost a peer"}

@@ -1,0 +1,241 @@
+"""Runs tests on several ranks, in processes or in threads. All waits have a time limit, and remaining processes are killed."""
+
+import contextlib
+import copy
+import ctypes
+import fcntl
+import gc
+import io
+import multiprocessing
+import os
+import pickle
+import queue
+import socket
+import sys
+import time
+import traceback
+import warnings
+from collections import deque
+from concurrent.futures import ThreadPoolExecutor
+from multiprocessing.connection import wait
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import pytest
+import torch
+
+from gossip import Placement
+from tests.support.preloaded import PRELOADED
+
+
+def slow_unless(soon: bool, *values):
+    """Parameters of a test. It is marked as slow, so that only `make test-all` runs it, unless `soon` is true."""
+    return pytest.param(*values, marks=() if soon else pytest.mark.slow)
+
+
+class Outcome(NamedTuple):
+    """The result of one process: its value or its traceback. Both are None if it died without a message."""
+
+    value: Any
+    error: str | None
+    exitcode: int | None
+
+
+def launch(function, size: int, folder: Path, *args, timeout: float = 60.0) -> list[Outcome]:
+    """Call `function(rank, size, store, *args)` in `size` processes and return their outcomes by rank.
+
+    `store` is a `file://` rendezvous for `gossip.connect`. The test fails if a process has not ended after `timeout` seconds.
+    """
+    context = multiprocessing.get_context("forkserver")
+    context.set_forkserver_preload(PRELOADED)
+    store = f"file://{folder / f'store-{time.monotonic_ns()}'}"
+    pipes = [context.Pipe(duplex=False) for _ in range(size)]
+    processes = [
+        context.Process(target=_child, args=(function, rank, size, store, args, pipes[rank][1]), daemon=True)
+        for rank in range(size)
+    ]
+    outcomes: dict[int, Outcome] = {}
+    try:
+        for process, (_, writer) in zip(processes, pipes):
+            process.start()
+            writer.close()
+        deadline = time.monotonic() + timeout
+        while len(outcomes) < size and (left := deadline - time.monotonic()) > 0:
+            readers = {pipes[rank][0]: rank for rank in range(size) if rank not in outcomes}
+            for reader in wait(list(readers), left):
+                rank = readers[reader]
+                try:
+                    value, error = pickle.loads(reader.recv_bytes())
+                except EOFError:
+                    value, error = None, None
+                processes[rank].join(max(0.0, deadline - time.monotonic()))
+                outcomes[rank] = Outcome(value, error, processes[rank].exitcode)
+    finally:
+        for process in processes:
+            if process.is_alive():
+                process.kill()
+            if process.pid is not None:
+                process.join(10)
+    assert len(outcomes) == size, f"ranks {sorted(set(range(size)) - set(outcomes))} did not end within {timeout:g} s"
+    return [outcomes[rank] for rank in range(size)]
+
+
+def made_once(factory: pytest.TempPathFactory, name: str, make) -> Any:
+    """What `make()` returns; only one worker of xdist computes it, and the others read its file."""
+    folder = factory.getbasetemp()
+    folder = folder.parent if "PYTEST_XDIST_WORKER" in os.environ else folder
+    file = folder / f"{name}.pickle"
+    with (folder / f"{name}.lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if not file.exists():
+            file.write_bytes(pickle.dumps(make()))
+    return pickle.loads(file.read_bytes())
+
+
+def values(outcomes: list[Outcome]) -> list[Any]:
+    """The values of all processes. The test fails if one of them has failed."""
+    for rank, outcome in enumerate(outcomes):
+        assert outcome.error is None, f"rank {rank}:\n{outcome.error}"
+        assert outcome.exitcode == 0, f"rank {rank} exited with {outcome.exitcode}"
+    return [outcome.value for outcome in outcomes]
+
+
+def _child(function, rank, size, store, args, writer) -> None:
+    gc.freeze()  # as in the processes of a run
+    os.environ["GLOO_SOCKET_IFNAME"] = "lo"
+    torch.set_num_threads(1)
+    warnings.simplefilter("error")
+    failed = False
+    try:
+        result = function(rank, size, store, *args), None
+    except BaseException:
+        result, failed = (None, traceback.format_exc()), True
+    writer.send_bytes(pickle.dumps(result))
+    writer.close()
+    os._exit(int(failed))  # without destructors, which might wait for a dead peer
+
+
+def under_torchrun(size: int, folder: Path, function, *args) -> list[str]:
+    """What `function(*args)` prints in each of `size` processes with the environment variables of torchrun.
+
+    It takes 1 s. Torchrun itself takes 14 s, because it starts interpreters that import everything again.
+    """
+    with socket.socket() as free:
+        free.bind(("127.0.0.1", 0))
+        port = free.getsockname()[1]
+    return values(launch(_torchrun, size, folder, port, folder, function, args, timeout=110))
+
+
+def _torchrun(rank, size, store, port, folder, function, args) -> str:
+    variables = {
+        "RANK": rank,
+        "WORLD_SIZE": size,
+        "LOCAL_WORLD_SIZE": size,
+        "MASTER_ADDR": "127.0.0.1",
+        "MASTER_PORT": port,
+    }
+    os.environ.update({name: str(value) for name, value in variables.items()})
+    os.chdir(folder)
+    sys.path.insert(0, str(folder))
+    with contextlib.redirect_stdout(io.StringIO()) as output:
+        function(*args)
+    return output.getvalue()
+
+
+def script(code: str, folder: Path, *words: str) -> tuple[int | None, str]:
+    """The exit code and the output of a Python script. It ends like an interpreter, but does not import torch again."""
+    ((_, error, exitcode),) = launch(_script, 1, folder, code, folder / "output", words, timeout=100)
+    assert error is None, error
+    return exitcode, (folder / "output").read_text()
+
+
+def _script(rank, size, store, code, path, words) -> None:
+    output = os.open(path, os.O_CREAT | os.O_WRONLY | os.O_APPEND)
+    os.dup2(output, 1)
+    os.dup2(output, 2)
+    warnings.resetwarnings()
+    sys.argv, status = ["-c", *words], 0
+    try:
+        exec(compile(code, "<script>", "exec"), {"__name__": "__main__"})
+    except SystemExit as end:
+        status = end.code if isinstance(end.code, int) else int(end.code is not None)
+    except BaseException:
+        traceback.print_exc()
+        status = 1
+    ctypes.pythonapi.Py_Exit(status)
+
+
+class Post:
+    """Replaces `gossip.Transport` if the ranks are threads of one process: a queue for each pair, and a limit for all waits.
+
+    `handed` counts the bytes that were sent, and `buffers` has the addresses of the buffers.
+    """
+
+    staged = stretches = True
+
+    def __init__(self, rank: int, queues: dict[tuple, queue.Queue], size: int) -> None:
+        self.rank, self.size = rank, size
+        self.handed, self.buffers = 0, set()
+        self._queues, self._incoming = queues, deque()
+
+    def prepare(self, outgoing, incoming, headers=True):
+        return outgoing, incoming
+
+    def start(self, batch, round) -> None:
+        outgoing, incoming = batch
+        for peer, buffers in outgoing.items():
+            for buffer in buffers:
+                assert buffer.dtype == torch.uint8
+                self.handed += buffer.numel()
+                self.buffers.add(buffer.data_ptr())
+                self._queues["message", self.rank, peer].put(buffer.clone())
+        self.buffers |= {buffer.data_ptr() for buffers in incoming.values() for buffer in buffers}
+        self._incoming.append(incoming)
+
+    def finish(self, background=False, on_header=None) -> None:
+        for peer, buffers in self._incoming.popleft().items():
+            for buffer in buffers:
+                got = self._queues["message", peer, self.rank].get(timeout=20)
+                assert len(got) <= len(buffer), (
+                    f"rank {self.rank} expects {len(buffer)} bytes from {peer}, which sent {len(got)}"
+                )
+                buffer[: len(got)].copy_(got)
+            if on_header is not None:
+                on_header(peer)
+
+    def wait(self, future, round) -> None:
+        future.result(timeout=20)
+
+    def gather(self, item, what: str = "gather") -> list:
+        for peer in range(self.size):
+            self._queues["item", self.rank, peer].put(copy.deepcopy(item))
+        return [self._queues["item", peer, self.rank].get(timeout=20) for peer in range(self.size)]
+
+    def sum_(self, x: torch.Tensor, what: str = "sum", *, checked: bool = True) -> torch.Tensor:
+        return x.copy_(sum(self.gather(x)))
+
+    def sum_later(self, x: torch.Tensor, what: str, round: int):
+        self.sum_(x)
+        return lambda: x
+
+
+def in_threads(blocks, function) -> list:
+    """Run `function(placement, transport)` for each block, each in its own thread, and return the results by rank."""
+    size = len(blocks)
+    queues = {(kind, i, j): queue.Queue() for kind in ("message", "item") for i in range(size) for j in range(size)}
+    with ThreadPoolExecutor(size) as pool:
+        futures = [
+            pool.submit(
+                function, Placement(tuple(map(tuple, blocks)), rank), Post(rank, queues, size) if size > 1 else None
+            )
+            for rank in range(size)
+        ]
+        return [future.result(timeout=30) for future in futures]
+
+
+def until(condition, within: float = 60.0) -> None:
+    """Wait until `condition()` is true, such as that another process has written a file. Otherwise, the test fails."""
+    deadline = time.monotonic() + within
+    while not condition():
+        assert time.monotonic() < deadline, f"nothing happened within {within:g} s"
+        time.sleep(0.01)
