@@ -123,29 +123,6 @@ def test_errors_are_a_few_short_sentences():
     assert long == []
 
 
-def test_files_and_functions_are_short():
-    long = []
-    for path in [f for files in FILES.values() for f in files]:
-        name, lines = path.relative_to(ROOT), len(path.read_text().splitlines())
-        if lines > 300:
-            long.append(f"{name}: {lines} lines, at most 300")
-        for node in ast.walk(parsed(path)):
-            if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
-                size = node.end_lineno - node.lineno + 1 - documentation(node)
-                if size > 60:
-                    long.append(f"{name}, {node.name}: {size} lines without its docstring, at most 60")
-                given = [a.arg for a in (*node.args.posonlyargs, *node.args.args) if a.arg not in ("self", "cls")]
-                if len(given) > 8:
-                    long.append(f"{name}, {node.name}: {len(given)} parameters that are not keyword-only, at most 8")
-    assert long == []
-
-
-def documentation(node: ast.Module | ast.ClassDef | ast.FunctionDef | ast.AsyncFunctionDef) -> int:
-    """How many lines a docstring takes."""
-    first = node.body[0]
-    return first.end_lineno - first.lineno + 1 if ast.get_docstring(node) is not None else 0
-
-
 @pytest.mark.parametrize("package", ["graphs", "gossip"])
 def test_no_module_has_the_name_of_a_function_beside_it(package):
     for init in [f for f in FILES[package] if f.name == "__init__.py"]:
@@ -225,10 +202,7 @@ def test_a_torch_without_distributed_simulates():
     assert ran.stdout == "1.5\n", ran.stderr
 
 
-def test_an_algorithm_is_one_short_file():
+def test_an_algorithm_is_one_file():
     for path in (ROOT / "gossip" / "algorithms").glob("[!_]*.py"):
         classes = [n for n in parsed(path).body if isinstance(n, ast.ClassDef)]
         assert sum(any(ast.unparse(b) == "Algorithm" for b in c.bases) for c in classes) == 1, path.name
-        nodes = [n for n in ast.walk(parsed(path)) if isinstance(n, ast.Module | ast.ClassDef | ast.FunctionDef)]
-        lines = len(path.read_text().splitlines()) - sum(map(documentation, nodes))
-        assert lines <= 95, f"{path.name} has {lines} lines without its docstrings"

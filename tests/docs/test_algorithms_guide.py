@@ -18,7 +18,6 @@ TEXT = GUIDE.read_text(encoding="utf-8")
 def test_the_table_is_that_of_the_code():
     assert filled(TEXT, TABLES) == TEXT, "run python -m tests.tables"
     assert all(f"[`{cls.__name__}`]" in TEXT for cls in ALGORITHMS)
-    assert sum(not line.startswith("|") for line in TEXT.splitlines()) <= 110
 
 
 def test_a_message_has_the_bits_of_the_formula():

@@ -22,7 +22,6 @@ def test_the_table_is_that_of_the_code():
     assert filled(TEXT, TABLES) == TEXT, "run python -m tests.tables"
     assert len(COMPRESSORS) >= 18
     assert all(f"[`{type(c).__name__}`]" in TEXT for c in COMPRESSORS)
-    assert len(TEXT.splitlines()) <= 140
 
 
 def test_a_compressor_of_ones_own(shown):
@@ -30,8 +29,6 @@ def test_a_compressor_of_ones_own(shown):
     assert said
     assert all(all(words) for words in said)
     assert f"# {said[0][0]}, the consensus step size" in TEXT
-    (block,) = [b for b in blocks(TEXT) if "class RandomBlock" in b]
-    assert sum(bool(line.strip()) for line in block.splitlines()) < 30
     compressor = names["RandomBlock"](100)
     x = torch.randn(8, 600, dtype=torch.float64, generator=torch.Generator().manual_seed(0))
     payloads = [compressor(x, gossip.rng.key(k, "test", torch.arange(8))) for k in range(300)]

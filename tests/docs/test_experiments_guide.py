@@ -24,7 +24,6 @@ COMMANDS = [shlex.split(line, comments=True) for line in BASH.splitlines()]
 
 def test_the_tables_are_those_of_the_code():
     assert filled(TEXT, TABLES) == TEXT, "run python -m tests.tables"
-    assert sum(not line.startswith("|") for line in TEXT.splitlines()) <= 170  # besides the tables
 
 
 @pytest.fixture

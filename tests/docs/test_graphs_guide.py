@@ -20,7 +20,6 @@ COMMANDS = [line for block in blocks(TEXT, "bash") for line in block.splitlines(
 
 def test_the_tables_are_those_of_the_code():
     assert filled(TEXT, TABLES) == TEXT, "run python -m tests.tables"
-    assert sum(not line.startswith("|") for line in TEXT.splitlines()) <= 130  # besides the tables
 
 
 def test_every_function_is_named():

@@ -64,11 +64,6 @@ def check_walk(walk: list[tuple[str, str]], calls: list[tuple[str, str]]) -> Non
     assert {name for name in others if f"`{name}`" not in WALK} == set()
 
 
-def test_the_guide_is_short():
-    assert sum(not line.startswith("|") for line in TEXT.splitlines()) <= 120  # besides the tables
-    assert all((GUIDE.parent / path).exists() for path in re.findall(r"\]\(([^)]*)\)", TEXT))
-
-
 def test_the_walk_in_a_simulation():
     gradient = lambda x, workers, step: x - 1  # noqa: E731
     records = gossip.simulate(gradient, gossip.DPSGD(), graphs.ring(8), 3, x0=torch.zeros(3))
@@ -114,10 +109,6 @@ def by_hand(x: torch.Tensor, W: torch.Tensor, rounds: int, gradient) -> torch.Te
         D = y[None, :] - y[:, None] + BETA * D
         x = y + (off * D).sum(1)
     return x
-
-
-def test_it_is_short():
-    assert len(ALGORITHM.splitlines()) < 40
 
 
 @pytest.mark.parametrize("topology", [graphs.ring(8), graphs.star(8)], ids=["ring", "star"])

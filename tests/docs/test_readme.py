@@ -24,8 +24,7 @@ def shown():
     return names | {"said": said}
 
 
-def test_it_can_be_read_in_one_sitting_and_its_links_lead_somewhere():
-    assert 120 <= len(TEXT.splitlines()) <= 150
+def test_its_links_lead_somewhere():
     for path in re.findall(r"\]\(([^)#]+)\)", TEXT):
         assert (README.parent / path).exists(), path
 

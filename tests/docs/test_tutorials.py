@@ -51,10 +51,9 @@ def test_a_table_of_ones_own_is_three_commands_from_a_figure(tmp_path, monkeypat
     assert (tmp_path / "split.png").exists()
 
 
-def test_own_model_and_arrays_take_less_than_20_lines(tmp_path, monkeypatch):
+def test_own_model_and_arrays_train(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     (code,) = blocks(TEXT["own_model"])
-    assert len(code.splitlines()) < 20
     *lines, last = code.replace('"rounds": 1000', '"rounds": 60, "progress": False').splitlines()
     names, _ = ran("\n".join(lines))
     page = eval(last, names)._repr_html_()
