@@ -1,29 +1,34 @@
 """The only object through which rows exchange data: everything else in an algorithm is row-wise."""
 
+import hashlib
 import math
 from collections import OrderedDict
+from collections.abc import Callable, Iterator
+from functools import cached_property
 from typing import Any, cast
 
 import torch
 from torch import Tensor
 
-from gossip.network.collectives import Collectives
-from gossip.network.crossing import Crossing
-from gossip.network.message import CHUNK, Message, spec
-from gossip.network.meter import Meter
-from gossip.network.neighbourhood import Neighbourhood
+from gossip import rng
+from gossip.network.block import Block
+from gossip.network.crossing import Crossing, Use
+from gossip.network.message import CHUNK, Message, row_bits, spec
+from gossip.network.meter import Meter, ring_edges, server_edges
 from gossip.network.parcel import Parcel, Sent, versions
-from gossip.network.payload import Payload
+from gossip.network.payload import Payload, refuse_in
 from gossip.network.placement import Placement
 from gossip.network.refusals import refuse_count, refuse_parts, refuse_rows, refuse_second
-from gossip.network.routing import Plan
-from gossip.network.slotted import Slotted, place
+from gossip.network.routing import Addressed, Edges, Plan, Slots, in_degree
+from gossip.network.slotted import Places, Slotted, place
 from gossip.network.staging import WINDOW, Route, Staging, Step, addressed_rows
 from gossip.network.transport import Transport
 from graphs import Schedule
 
+_PLANS = 64  # compiled rounds in memory: more than the period of usual schedules
 
-class Network(Neighbourhood, Collectives):
+
+class Network:
     """Messages between workers by W of the current round, in any placement.
 
     A message is any mixture of tensors and compressed payloads whose first axis is the hosted workers. It is either the same
@@ -63,7 +68,12 @@ class Network(Neighbourhood, Collectives):
     [1.0, 3.0, 5.0]
     """
 
-    channel, healed = 0, False
+    plan: Plan
+    round: int
+    channel, healed, at_once = 0, False, False
+    _averaged: tuple[Tensor, Callable[[], Tensor]] | None = None  # rows in flight, and a wait for their sum
+    _gathered: tuple[Payload, list[tuple[Tensor, ...]]] | None = None  # the own payload, and the parts of all processes
+    goes_on = False  # whether this network replaces one that has lost workers or links, see `common`
 
     def __init__(
         self,
@@ -101,6 +111,64 @@ class Network(Neighbourhood, Collectives):
     def settle(self) -> None:
         """Wait for the checks that all sent rows are finite. Without an accelerator, they are immediate."""
         self._crossing.late.settle()
+
+    # -- the round ---------------------------------------------------------------------------------------------------
+
+    @property
+    def meter(self) -> Meter:
+        return self._crossing.meter
+
+    @meter.setter
+    def meter(self, meter: Meter) -> None:
+        self._crossing.meter = meter
+
+    def begin(self, round: int) -> None:
+        """Begin a round, with its W and its random numbers."""
+        self.round, self._draws, self.at_once = round, 0, False
+        self._crossing.begin(round, 1000 * self.channel)
+        self._use(self.schedule(round))
+
+    def follow(self, W: Tensor) -> None:
+        """Use this W in this round, in place of the schedule's. It must be the same in every process.
+
+        >>> import graphs, gossip
+        >>> net, x = gossip.Network(graphs.as_schedule(graphs.ring(3))), torch.tensor([[1.0], [2.0], [3.0]])
+        >>> net.follow(torch.tensor([[1.0, 0.0, 0.0], [1.0, 0.0, 0.0], [0.0, 0.0, 1.0]]))       # 0 sends to 1
+        >>> net.mix(x)
+        >>> x.flatten().tolist(), int(net.meter.messages.sum())
+        ([1.0, 1.0, 3.0], 1)
+        """
+        self._use(W)
+
+    def _use(self, W: Tensor) -> None:
+        plan = self._plans.get(id(W))
+        if plan is None:
+            plan = self._plans[id(W)] = Plan(W, self.placement)
+            if len(self._plans) > _PLANS:
+                self._plans.popitem(last=False)
+        self.plan = plan
+
+    @property
+    def neighbours(self) -> Tensor:
+        """(m, K) int64: the workers that send to each hosted worker in this round, ascending, then −1.
+
+        K is their largest number in any round of the schedule and for any worker, so it is the same in every process.
+        """
+        return self._slots.neighbours
+
+    @property
+    def weights(self) -> Tensor:
+        """(m, K) float64: W[i, j] of the round for worker i and neighbour j = `neighbours[i, k]`; 0 in empty slots."""
+        return self._slots.weights
+
+    @cached_property
+    def _width(self) -> int:
+        return in_degree(self.schedule)
+
+    @property
+    def _slots(self) -> Slots:
+        """With more slots than K if a schedule without a period has more neighbours than in its first rounds."""
+        return self.plan.slots(max(self._width, self.plan.degree))
 
     # -- sending ---------------------------------------------------------------------------------------------------
 
@@ -263,6 +331,77 @@ class Network(Neighbourhood, Collectives):
             self.receive(*rows)
             self.at_once = before
 
+    def _summing(self, into: tuple[Tensor, ...], scale: float) -> tuple[Use, Use]:
+        """Functions that add the columns of a step, weighted by W − I: those of the hosted rows, and the received ones."""
+
+        def own(step: Step) -> None:
+            local, _ = self._blocks()
+            for piece, part in step.own:
+                local.add(piece.of(into), part, scale)
+
+        def others(step: Step) -> None:
+            _, remote = self._blocks()
+            for q, piece, part in step.others:
+                remote[q].add(piece.of(into), part, scale)
+
+        return own, others
+
+    def _mix_here(self, rows: tuple[Tensor, ...]) -> None:
+        """`mix` if all rows are in this process, so that no message is needed."""
+        plan = self.plan
+        if any(not x.ndim or x.shape[0] != plan.m for x in rows):
+            refuse_rows(rows, plan.m, None)
+        refuse_parts(rows, plan.m, self._crossing.refuse)
+        self.meter.record(plan.edges, row_bits(spec(rows)))
+        for x in rows:
+            plan.local.add(x, x)
+
+    def _mix_only_row(self, rows: tuple[Tensor, ...], route: Route | None) -> None:
+        """`mix` for the only hosted row; without a route, it has no neighbours in this round."""
+        if route is None:
+            for r in rows:
+                self._keep_share(r)
+            return
+        self.meter.record(self.plan.edges, route.bits)
+        lying = cast("Message", route.own)
+        for piece, room in zip(lying.small, lying.lead.parts):
+            room.copy_(rows[piece.part])
+        self._crossing.depart(route)
+        self._crossing.cross(*self._summing(rows, 1.0), first_wait=True)
+
+    def _blocks(self) -> tuple[Block, dict[int, Block]]:
+        """The blocks of W − I for the hosted rows and for those of each other process, after the messages have arrived."""
+        return self.plan.local, self.plan.remote
+
+    def _keep_share(self, x: Tensor) -> None:
+        """x ← W_ii x for the only hosted row."""
+        own = 1 + sum(w for _, _, w in self._blocks()[0].entries)
+        if own != 1:
+            x.mul_(own) if own else x.zero_()
+
+    def _heard(self, sent: Any) -> dict[int | None, Places]:
+        """Process → (flat places, rows of its message; None for all in order)."""
+        slots = self._slots
+        if not sent.addressed:
+            return {**slots.heard}
+        places = self.plan.addressed(slots.neighbours.shape[1])
+        inside: Any = (places.inside[1], places.inside[0] if sent.parcel is not None else None)
+        return {None: inside} | {q: (place, None) for q, place in places.into.items()}
+
+    def _record(self, specs: Any, used: Tensor | None, places: Addressed | None) -> None:
+        """Count one message on each edge from a hosted worker."""
+        edges = self.plan.edges
+        if used is None:
+            self.meter.record(edges, row_bits(specs))
+            return
+        if places is None:
+            row = torch.full((self.n,), -1)  # a subset has different rows each time
+            row[self.workers] = torch.arange(len(self.workers))
+            used = used[row[edges.src]]
+        else:
+            used = used[places.leaves]
+        self.meter.record(Edges(edges.src, edges.dst, row_bits(specs[:-1]) + 8 * used), 1)
+
     def _take(self) -> Sent:
         sent, self._sent = self._sent, None
         if sent is None:
@@ -287,3 +426,123 @@ class Network(Neighbourhood, Collectives):
     def nbytes(self) -> int:
         """Bytes of all message buffers, and of the room."""
         return self._staging.nbytes + self._slotted.nbytes
+
+    # -- all workers -------------------------------------------------------------------------------------------------
+
+    def average(self, x: Tensor, served: bool = False) -> None:
+        """Replace every row by the exact average over all workers.
+
+        It is metered as a ring all-reduce; with `served`, as rows that are sent to worker 0 and back.
+        """
+        self.start_average(x, served)
+        self.finish_average(x)
+
+    def start_average(self, x: Tensor, served: bool = False) -> None:
+        """Start an average, so that the caller can compute meanwhile. Do not use the rows until `finish_average`."""
+        refuse_second(self._averaged, self.round)
+        if self._replayed is not None:
+            (x,), self._replayed = self._replayed, None
+        if x.device.type == "cpu":  # a third of the time of x.sum(0)
+            total = (x.new_ones(1, len(x)) @ x.reshape(len(x), -1)).view(1, *x.shape[1:])
+        else:  # a product may round its factors (TF32)
+            total = x.sum(0, keepdim=True)
+        if not total.sum().isfinite():  # the sum is one row, so it is faster to check than all rows
+            refuse_in(x)
+        if served:
+            self.meter.record(server_edges(self.workers, self.n, x[0].numel()), 8 * x.element_size())
+        elif self.n > 1:
+            edges = ring_edges(self.workers, self.n, x[0].numel())
+            self.meter.record(edges, 8 * x.element_size(), messages=2 * (self.n - 1))
+        if self.transport is None or self.placement.alone:
+            self._averaged = x, lambda: total
+        else:
+            self._averaged = x, self.transport.sum_later(total, "average over all workers", self.round)
+
+    def finish_average(self, into: Tensor) -> None:
+        """Write the average that `start_average` began into every row."""
+        if self._averaged is None:
+            raise RuntimeError(
+                f"No average was started in round {self.round}, so none can be finished. Call net.start_average first."
+            )
+        (_, wait), self._averaged = self._averaged, None
+        into.copy_(wait().div_(self.n).expand_as(into))
+
+    def send_to_all(self, payload: Payload) -> None:
+        """Send a compressed message to all workers, independent of the graph; metered as a ring all-gather."""
+        refuse_second(self._gathered, self.round)
+        parts, used = payload.parts(), payload.used
+        if self.n > 1:
+            bits = row_bits(spec(parts if used is None else parts[:-1])) + (0 if used is None else 8 * used)
+            sizes = (self.n - 1) * torch.as_tensor(bits).expand(len(self.workers))
+            self.meter.record(Edges(self.workers, (self.workers + 1) % self.n, sizes), 1, messages=self.n - 1)
+        if self.transport is None or self.placement.alone:
+            self._gathered = payload, [parts]
+        else:
+            self._gathered = payload, self.transport.gather(parts, "send to all")
+
+    def receive_from_all(self) -> Iterator[Tensor]:
+        """The decompressed message (1, d) of each worker in order, the same in every process."""
+        if self._gathered is None:
+            raise RuntimeError(
+                f"Nothing was sent to all in round {self.round}, so nothing can be received. Call net.send_to_all first."
+            )
+        (payload, processes), self._gathered = self._gathered, None
+        place = {worker: (q, i) for q, block in enumerate(self.placement.blocks) for i, worker in enumerate(block)}
+        device, read, rows = payload.parts()[0].device, -1, torch.empty(0)
+        for worker in range(self.n):
+            q, i = place[worker]
+            if q != read:  # one process at a time, as all may need too much memory
+                read, rows = q, payload.like(tuple(part.to(device) for part in processes[q])).dense()
+            yield rows[i : i + 1]
+
+    def together(self, x: Tensor) -> bool:
+        """Whether the rows (m, d) of all workers are equal, to the last bit; not metered."""
+        equal = bool((x == x[:1]).all())
+        if self.transport is None or self.placement.alone:
+            return equal
+        digest = hashlib.blake2b(x[0].cpu().numpy().tobytes()).digest() if equal else None
+        digests = self.transport.gather(digest, "compare the models at the start")
+        return None not in digests and len(set(digests)) == 1
+
+    def common(self, x: Tensor) -> Tensor:
+        """The common start (m, d) of public copies x̂, which all workers know: the models x (m, d) if they are equal, else 0.
+
+        After a loss of workers, it is the average of their models, by an all-reduce.
+
+        >>> import gossip, graphs
+        >>> net = gossip.Network(graphs.as_schedule(graphs.ring(3)))
+        >>> net.common(torch.ones(3, 1)).tolist(), net.common(torch.arange(3.0)[:, None]).tolist()
+        ([[1.0], [1.0], [1.0]], [[0.0], [0.0], [0.0]])
+        """
+        start = x.clone()
+        if not self.together(x):
+            self.average(start) if self.goes_on else start.zero_()
+        return start
+
+    def mean(self, x: Tensor, checked: bool = True) -> Tensor:
+        """The average row (1, …) over all workers; not metered, for metrics. `checked`: see `Transport.sum_`."""
+        total = x.sum(0, keepdim=True)
+        if self.transport is not None and not self.placement.alone:
+            self.transport.sum_(total, "average over all workers", checked=checked)
+        return total.div_(self.n)
+
+    def gather(self, values: Tensor) -> Tensor:
+        """Gather the entries (m, …) of the hosted workers to those (n, …) of all, in every process; not metered, for metrics."""
+        parts = [values] if self.transport is None or self.placement.alone else self.transport.gather(values)
+        entries = values.new_empty((self.n, *values.shape[1:]))
+        for block, part in zip(self.placement.blocks, parts):
+            entries[list(block)] = part.to(entries.device)
+        return entries
+
+    def keys(self, shared: bool = False) -> Tensor:
+        """(m,) int64: a new key per hosted row, from (seed, round, number of the draw, worker).
+
+        `shared`: without the worker, so that all workers get the same key.
+        """
+        self._draws += 1
+        workers = torch.full_like(self.workers, -1) if shared else self.workers
+        return rng.key(self.seed, "network", self.round, self._draws, workers)
+
+    def uniform(self, d: int, dtype: torch.dtype = torch.float64) -> Tensor:
+        """(m, d) random numbers in [0, 1), which do not depend on the placement."""
+        return rng.uniform(self.keys(), d, dtype)
