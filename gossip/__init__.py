@@ -11,6 +11,7 @@ import gossip.loading  # noqa: F401  must come first
 from gossip import algorithms, compress, links, rng, work
 from gossip.algorithm import Algorithm, Gradient, ModelState, State, check
 from gossip.algorithms import *  # noqa: F403  one name per file
+from gossip.checkpoint.schema import CheckpointError
 from gossip.clocks.asynchronous.options import Asynchronous
 from gossip.clocks.live.clock import Live
 from gossip.clocks.rounds import lockstep
@@ -51,15 +52,13 @@ from gossip.network.transport import PeerError, Transport
 from gossip.network.transport_join import connect, disconnect
 from gossip.oracle import Oracle
 from gossip.planning import Planned, plan
-from gossip.schema import CheckpointError
 from gossip.simulation import Record, Task, consensus, consensus_distance, simulate
 from gossip.state.layout import Layout
 from gossip.state.optimizer import LocalOptimizer, OptimizerFactory, clipped, scheduled, sgd
 from gossip.step_size.search import Probe, gamma_is_unstable, prepare, probe
 from gossip.wrapping.build import wrap
 from gossip.wrapping.live import LiveOptimizer
-from gossip.wrapping.resuming import average_
-from gossip.wrapping.rounds import GossipOptimizer
+from gossip.wrapping.rounds import GossipOptimizer, average_
 from gossip.wrapping.saving import load, save
 from graphs import Incompatible
 

@@ -33,8 +33,6 @@ ROOMS = (
     "attacked",
 )
 ROOMS += (
-    "schema",
-    "checkpoint_file",
     "checkpoint",
     "oracle",
     "local_steps",

@@ -103,9 +103,9 @@ def refuse_another_run(table: Mapping[str, Any], config: Mapping[str, Any]) -> N
 
     >>> refuse_another_run({"run": {"seed": 0}}, {"seed": 1, "resume": "runs/a"})  # doctest: +ELLIPSIS
     Traceback (most recent call last):
-    gossip.schema.CheckpointError: The checkpoint in runs/a is of a run with seed=0, and this one has seed=1. ...
+    gossip.checkpoint.schema.CheckpointError: The checkpoint in runs/a is of a run with seed=0, and this one has seed=1. ...
     """
-    from gossip.schema import CheckpointError  # here, as it imports torch, which --help does not need
+    from gossip.checkpoint.schema import CheckpointError  # here, as it imports torch, which --help does not need
 
     for key, (saved, current) in differences(table["run"], config).items() if "run" in table else ():
         if key.partition(".")[0] in _IDENTITY and key.rpartition(".")[2] != "n":

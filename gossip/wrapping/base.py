@@ -13,8 +13,8 @@ import torch
 from torch import Tensor, nn
 
 from gossip.algorithm import Algorithm
+from gossip.checkpoint.schema import seal
 from gossip.network.transport import Transport
-from gossip.schema import seal
 from gossip.wrapping.buckets import release
 from gossip.wrapping.buffers import MixedBuffers, mixable
 from gossip.wrapping.model_row import DIGESTED, ModelRow

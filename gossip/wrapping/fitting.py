@@ -5,7 +5,7 @@ from typing import Any
 
 from torch import Tensor
 
-from gossip.schema import without_room
+from gossip.checkpoint.schema import without_room
 from gossip.wrapping.model_row import ModelRow
 
 log = logging.getLogger("gossip")

@@ -11,8 +11,8 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from gossip.checkpoint.schema import seal
 from gossip.network.network import Network
-from gossip.schema import seal
 from gossip.state import tree
 from gossip.state.layout import Layout
 from gossip.state.optimizer import RowOptimizer, refuse_momentum

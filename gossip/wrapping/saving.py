@@ -10,10 +10,10 @@ import torch
 from torch import Tensor
 
 from gossip import checkpoint
+from gossip.checkpoint.schema import CheckpointError, readable, refuse_malformed
 from gossip.network.network import Network
 from gossip.network.plain import encode
 from gossip.network.transport import Transport
-from gossip.schema import CheckpointError, readable, refuse_malformed
 from gossip.state import tree
 from gossip.wrapping.buffers import averaged as average_buffers
 from gossip.wrapping.model_row import ModelRow

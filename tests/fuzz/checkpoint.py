@@ -19,7 +19,7 @@ from torch import Tensor, nn
 import gossip
 import graphs
 from gossip import checkpoint
-from gossip.schema import seal
+from gossip.checkpoint.schema import seal
 from gossip.state import tree
 from tests.fuzz.folder import alter_bytes
 

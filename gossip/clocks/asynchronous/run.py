@@ -9,6 +9,7 @@ from torch import Tensor
 
 from gossip import checkpoint
 from gossip.algorithm import Algorithm
+from gossip.checkpoint.schema import readable
 from gossip.clocks.asynchronous.event import Event
 from gossip.clocks.asynchronous.events import EventQueue
 from gossip.clocks.asynchronous.server import Server, fetch, push_gradient
@@ -26,7 +27,6 @@ from gossip.clocks.asynchronous.waves import Waves
 from gossip.clocks.rounds import checked_gradient
 from gossip.network.payload import NotFinite, naming, refuse_in
 from gossip.network.subset import HALF, PUSH, SubsetNetwork
-from gossip.schema import readable
 from gossip.state import tree
 from gossip.state.optimizer import OptimizerFactory
 

@@ -25,7 +25,7 @@ def readable(what: str) -> Generator[None]:
     >>> with readable("opt"):  # doctest: +ELLIPSIS
     ...     {}["lr"]
     Traceback (most recent call last):
-    gossip.schema.CheckpointError: The checkpoint's opt cannot be loaded (KeyError: 'lr'). ...
+    gossip.checkpoint.schema.CheckpointError: The checkpoint's opt cannot be loaded (KeyError: 'lr'). ...
     """
     try:
         yield
@@ -81,9 +81,9 @@ def refuse_malformed(table: Mapping[str, Any], **more: Callable[[Any], bool]) ->
     Args:
         more: other required fields: name → whether a value is valid.
 
-    >>> refuse_malformed({"n": -4})
+    >>> refuse_malformed({"n": -4})  # doctest: +ELLIPSIS
     Traceback (most recent call last):
-    gossip.schema.CheckpointError: The checkpoint has n=-4. It must be a whole number of at least 1. Resume from another file.
+    gossip.checkpoint.schema.CheckpointError: The checkpoint has n=-4. It must be a whole number of at least 1. ...
     """
     n = table.get("n")
     fields: dict[str, tuple[Callable[[Any], bool], str]] = {

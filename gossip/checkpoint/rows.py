@@ -7,14 +7,12 @@ import torch
 from torch import Tensor
 
 from gossip.algorithm import Algorithm, State
-from gossip.checkpoint_file import VERSION, read, write
+from gossip.checkpoint.schema import CheckpointError, readable, refuse_malformed, without_room
+from gossip.checkpoint.storage import VERSION
 from gossip.network.network import Network
-from gossip.schema import CheckpointError, readable, refuse_malformed, without_room
 from gossip.state import tree
 from gossip.state.optimizer import LocalOptimizer, RowOptimizer
 from graphs import Schedule, static
-
-__all__ = ["CheckpointError", "compare_graphs", "mean", "read", "reshard", "restore", "stacked", "table", "write"]
 
 
 def table(state: State, net: Network, round: int) -> dict[str, Any]:

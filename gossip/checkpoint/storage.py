@@ -9,7 +9,7 @@ from typing import Any
 
 import torch
 
-from gossip.schema import CheckpointError, refuse_unless_sealed, seal
+from gossip.checkpoint.schema import CheckpointError, refuse_unless_sealed, seal
 
 VERSION = 2
 
