@@ -1,21 +1,68 @@
 """`wrap(optimizer, algorithm, mixing)` makes any torch optimizer decentralized, in an ordinary training loop under torchrun."""
 
 import inspect
-from typing import Any
+from typing import Any, Literal, TypedDict, Unpack, overload
 
 import torch
 from torch import Tensor, nn
 
-from gossip.algorithm import Algorithm, check, refuse_to_skip
+from gossip.algorithm import Algorithm
 from gossip.network.transport import Transport
 from gossip.network.transport_join import connect
-from gossip.wrapping.buckets import refuse_whole_rows
 from gossip.wrapping.live import LiveOptimizer
+from gossip.wrapping.options import WrapOptions
 from gossip.wrapping.rounds import GossipOptimizer
 from graphs import Incompatible, Schedule, Topology, as_schedule
-from graphs.numbers import WHOLE, whole
 
 
+class WrapKeywords(TypedDict, total=False):
+    """The keywords of `wrap` besides `clock`, which selects its return type."""
+
+    local_steps: int
+    overlap: bool | int
+    interval: float
+    buckets: int
+    model: nn.Module | None
+    buffers: str
+    transport: Transport | None
+    process_group: Any
+    timeout: float | None
+    seed: int
+    broadcast: bool
+    nonfinite: str
+    integrity: bool
+    force: bool
+    reweight: bool
+    on_loss: str
+
+
+@overload
+def wrap(
+    optimizer: torch.optim.Optimizer,
+    algorithm: Algorithm,
+    mixing: Schedule | Tensor | Topology,
+    *,
+    clock: Literal["lockstep"] = "lockstep",
+    **options: Unpack[WrapKeywords],
+) -> GossipOptimizer: ...
+@overload
+def wrap(
+    optimizer: torch.optim.Optimizer,
+    algorithm: Algorithm,
+    mixing: Schedule | Tensor | Topology,
+    *,
+    clock: Literal["live"],
+    **options: Unpack[WrapKeywords],
+) -> LiveOptimizer: ...
+@overload
+def wrap(
+    optimizer: torch.optim.Optimizer,
+    algorithm: Algorithm,
+    mixing: Schedule | Tensor | Topology,
+    *,
+    clock: str,
+    **options: Unpack[WrapKeywords],
+) -> GossipOptimizer | LiveOptimizer: ...
 def wrap(
     optimizer: torch.optim.Optimizer,
     algorithm: Algorithm,
@@ -38,7 +85,7 @@ def wrap(
     clock: str = "lockstep",
     reweight: bool = False,
     on_loss: str = "stop",
-) -> Any:
+) -> GossipOptimizer | LiveOptimizer:
     """Make an optimizer decentralized: this process is one worker, and each `step` ends with an exchange.
 
     The parameters become views of one flat row, so mixing needs no copies. Frozen parameters stay local. For parameters in half
@@ -107,42 +154,27 @@ def wrap(
     >>> gossip.disconnect()
     """
     _refuse_kinds(optimizer, algorithm, model)
-    _refuse_options(buffers, buckets, model)
-    _refuse_clock(clock, reweight, bool(overlap) or buckets > 1 or buffers == "mix")
-    _refuse_on_loss(on_loss, bool(overlap) or bool(interval) or buckets > 1 or process_group is not None)
+    options = WrapOptions(
+        local_steps=local_steps,
+        overlap=overlap,
+        interval=interval,
+        buckets=buckets,
+        buffers=buffers,
+        seed=seed,
+        broadcast=broadcast,
+        nonfinite=nonfinite,
+        integrity=integrity,
+        force=force,
+        clock=clock,
+        reweight=reweight,
+        on_loss=on_loss,
+    )
     schedule = as_schedule(mixing)
-    check(algorithm, schedule, overlap=overlap, local_steps=local_steps, force=force)
-    if interval:
-        _refuse_interval(interval, algorithm, local_steps > 1 or buckets > 1 or clock == "live")
-    _refuse_buckets(buckets, algorithm, local_steps, overlap, model)
-    refuse_to_skip(nonfinite, algorithm, clock == "live" or buckets > 1 or on_loss != "stop")
-    if integrity and (clock == "live" or on_loss != "stop"):
-        raise Incompatible(
-            'integrity=True excludes clock="live" and on_loss="continue". Their messages have no checksums. Leave it out.'
-        )
+    options.check(algorithm, schedule, model, process_group)
     transport = _connected(transport, process_group, timeout)
-    if schedule.n != transport.size:
-        raise ValueError(
-            f"The mixing has {schedule.n} workers and there are {transport.size} processes. There is one worker per "
-            f"process. Start {schedule.n} processes, or use a graph of {transport.size} workers."
-        )
-    if integrity and not transport.staged:
-        raise ValueError(
-            "integrity=True cannot check messages in GPU memory. Checksums need main memory. Use gloo, or leave it out."
-        )
-    options: dict[str, Any] = {
-        "transport": transport,
-        "model": model,
-        "seed": whole("seed", seed),
-        "broadcast": broadcast,
-        "local_steps": int(local_steps),
-    }
-    if clock == "live":
-        return LiveOptimizer(optimizer, algorithm, schedule, reweight=reweight, **options)
-    options["on_loss"] = on_loss
-    options |= {"overlap": overlap, "interval": interval, "buckets": buckets, "mix_buffers": buffers == "mix"}
-    options |= {"nonfinite": nonfinite, "integrity": integrity}
-    return GossipOptimizer(optimizer, algorithm, schedule, **options)
+    options.check_transport(transport, schedule)
+    kind = LiveOptimizer if options.clock == "live" else GossipOptimizer
+    return kind(optimizer, algorithm, schedule, transport=transport, model=model, **options.optimizer_arguments())
 
 
 def _connected(transport: Transport | None, group: Any, timeout: float | None) -> Transport:
@@ -155,67 +187,6 @@ def _connected(transport: Transport | None, group: Any, timeout: float | None) -
             "already. Give these two to gossip.connect(group=…, timeout=…), or leave out transport."
         )
     return transport
-
-
-def _refuse_options(buffers: str, buckets: int, model: nn.Module | None) -> None:
-    if buffers not in ("local", "mix"):
-        raise ValueError(
-            f'buffers={buffers!r} is not "local" (each worker keeps its own) or "mix" (mixed by W). Give one of the '
-            "two."
-        )
-    if buffers == "mix" and model is None:
-        raise ValueError(
-            'buffers="mix" needs the model. The optimizer does not know the module\'s buffers. Pass model=….'
-        )
-    if not isinstance(buckets, WHOLE) or buckets < 1:
-        raise ValueError(
-            f"buckets={buckets!r} is no whole number of at least 1. It is the number of parts in which a model is sent. "
-            "Start at 4 for a large model."
-        )
-
-
-def _refuse_interval(interval: float, algorithm: Algorithm, conflicts: bool) -> None:
-    if not interval > 0 or conflicts:
-        raise ValueError(
-            f"interval={interval} is no positive number of seconds, or is used with local_steps, buckets or a live clock. "
-            "Each of these defines when to exchange. Leave out one of the two."
-        )
-    if not algorithm.steps_locally:
-        raise Incompatible(
-            f"interval={interval}, but {type(algorithm).__name__} {algorithm.one_step}. It has no local steps. Leave out "
-            "interval, or use DPSGD."
-        )
-
-
-def _refuse_buckets(
-    buckets: int, algorithm: Algorithm, local_steps: int, overlap: bool | int, model: nn.Module | None
-) -> None:
-    if buckets == 1:
-        return
-    refuse_whole_rows(algorithm)
-    if overlap or local_steps > 1:
-        raise Incompatible(
-            f"buckets={buckets} cannot be used with {f'overlap={overlap}' if overlap else f'local_steps={local_steps}'}. "
-            "Buckets are sent in each backward pass. Leave out one of the two."
-        )
-    if isinstance(model, nn.parallel.DistributedDataParallel):
-        raise Incompatible(
-            f"buckets={buckets} cannot be used with a model under DDP. Its gradients are averaged after the backward pass, in "
-            "which buckets are sent. Leave buckets out."
-        )
-
-
-def _refuse_on_loss(on_loss: str, conflicts: bool) -> None:
-    if on_loss not in ("stop", "continue"):
-        raise ValueError(
-            f'on_loss={on_loss!r} is not "stop" (an error) or "continue" (with the remaining workers). Give one '
-            "of the two."
-        )
-    if conflicts and on_loss == "continue":
-        raise Incompatible(
-            'on_loss="continue" cannot be used with overlap, interval, buckets or process_group. An exchange that fails is left '
-            "out as a whole, and all ranks connect again. Leave them out."
-        )
 
 
 def _refuse_kinds(optimizer: Any, algorithm: Any, model: Any) -> None:
@@ -247,19 +218,3 @@ def _refuse_kinds(optimizer: Any, algorithm: Any, model: Any) -> None:
         )
     if not isinstance(algorithm, Algorithm):
         raise TypeError(f"wrap got {algorithm!r} for an algorithm. It takes an instance. Pass gossip.DPSGD(), say.")
-
-
-def _refuse_clock(clock: str, reweight: bool, conflicts: bool) -> None:
-    if clock not in ("lockstep", "live"):
-        raise ValueError(
-            f'clock={clock!r} is not "lockstep" (rounds) or "live" (pairs, without rounds). Give one of the two.'
-        )
-    if reweight and clock != "live":
-        raise ValueError(
-            "reweight=True has no effect without a live clock. In lockstep, all workers take equally many steps. Leave it out."
-        )
-    if conflicts and clock == "live":
-        raise Incompatible(
-            'clock="live" cannot be used with overlap, buckets or mixed buffers. Live exchanges always overlap, and buffers are '
-            "local. Leave these out."
-        )

@@ -120,5 +120,5 @@ def test_what_cannot_go_on_is_refused_at_wrap():
 
     with pytest.raises(ValueError, match="on_loss='hope' is not"):
         wrap(on_loss="hope")
-    with pytest.raises(gossip.Incompatible, match="with overlap, interval, buckets or process_group"):
-        wrap(on_loss="continue", overlap=True)
+    with pytest.raises(gossip.Incompatible, match="cannot be used with buckets=4"):
+        wrap(on_loss="continue", buckets=4)

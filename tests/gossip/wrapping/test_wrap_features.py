@@ -1094,7 +1094,7 @@ def test_buckets_refuse_what_would_come_too_late(alone):
         ({"buckets": 0}, r"buckets=0 is no whole number of at least 1"),
         ({"buckets": "2"}, r"buckets='2' is no whole number of at least 1"),
         ({"local_steps": 2.5}, r"local_steps=2.5 is not a whole number"),
-        ({"clock": "live"}, r"with overlap, buckets or mixed buffers"),
+        ({"clock": "live"}, r"cannot be used with buckets=2"),
     ],
 )
 def test_buckets_are_refused_where_they_have_no_meaning(alone, options, message):

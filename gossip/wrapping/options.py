@@ -1,0 +1,141 @@
+"""The options of `wrap`: their valid values, and the combinations that are refused."""
+
+from dataclasses import dataclass
+from typing import Any
+
+from torch import nn
+
+from gossip.algorithm import Algorithm, check, refuse_to_skip
+from gossip.network.transport import Transport
+from gossip.wrapping.buckets import refuse_whole_rows
+from graphs import Incompatible, Schedule
+from graphs.numbers import WHOLE, whole
+
+CHOICES = {
+    "buffers": {"local": "each worker keeps its own", "mix": "mixed by W"},
+    "clock": {"lockstep": "rounds", "live": "pairs, without rounds"},
+    "on_loss": {"stop": "an error", "continue": "with the remaining workers"},
+}
+# (option, other option, reason): at most one of the two may differ from its default.
+CONFLICTS = (
+    ("clock", "overlap", "live exchanges always overlap"),
+    ("clock", "buckets", "live exchanges always overlap"),
+    ("clock", "buffers", "buffers are local under the live clock"),
+    ("clock", "interval", "live workers never wait for each other"),
+    ("clock", "integrity", "live messages have no checksums"),
+    ("on_loss", "overlap", "a failed exchange is dropped whole"),
+    ("on_loss", "buckets", "a failed exchange is dropped whole"),
+    ("on_loss", "interval", "the remaining workers must take equally many steps"),
+    ("on_loss", "integrity", "a damaged message would count as a lost worker"),
+    ("interval", "local_steps", "both define when to exchange"),
+    ("interval", "buckets", "buckets are sent in each backward pass"),
+    ("buckets", "overlap", "buckets are sent in each backward pass"),
+    ("buckets", "local_steps", "buckets are sent in each backward pass"),
+)
+
+
+@dataclass(frozen=True, kw_only=True)
+class WrapOptions:
+    """The plain options of `wrap`, which documents them. An invalid value or combination is refused at construction.
+
+    >>> WrapOptions(on_loss="continue", buckets=4)  # doctest: +ELLIPSIS
+    Traceback (most recent call last):
+    graphs.properties.Incompatible: on_loss="continue" cannot be used with buckets=4: ... Set buckets=1.
+    """
+
+    local_steps: int = 1
+    overlap: bool | int = False
+    interval: float = 0.0
+    buckets: int = 1
+    buffers: str = "local"
+    seed: int = 0
+    broadcast: bool = True
+    nonfinite: str = "stop"
+    integrity: bool = False
+    force: bool = False
+    clock: str = "lockstep"
+    reweight: bool = False
+    on_loss: str = "stop"
+
+    def __post_init__(self) -> None:
+        for name, choices in CHOICES.items():
+            if getattr(self, name) not in tuple(choices):
+                valid = " or ".join(f'"{value}" ({meaning})' for value, meaning in choices.items())
+                raise ValueError(f"{name}={getattr(self, name)!r} is not {valid}. Give one of the two.")
+        if not isinstance(self.buckets, WHOLE) or self.buckets < 1:
+            raise ValueError(
+                f"buckets={self.buckets!r} is no whole number of at least 1. It is the number of parts in which a model is "
+                "sent. Start at 4 for a large model."
+            )
+        if self.interval and not self.interval > 0:
+            raise ValueError(f"interval={self.interval} is no positive number of seconds. Give one, or leave it out.")
+        if self.reweight and self.clock != "live":
+            raise ValueError(
+                "reweight=True has no effect without a live clock. In lockstep, all workers take equally many steps. Leave it out."
+            )
+        whole("seed", self.seed)
+        for name, other, reason in CONFLICTS:
+            if self._is_set(name) and self._is_set(other):
+                raise Incompatible(
+                    f"{_keyword(self, name)} cannot be used with {_keyword(self, other)}: {reason}. "
+                    f"Set {_keyword(WrapOptions, other)}."
+                )
+
+    def _is_set(self, name: str) -> bool:
+        value = getattr(self, name)
+        if name == "local_steps" and not isinstance(value, WHOLE):  # `check` has the better message
+            return False
+        return bool(value) and value != getattr(WrapOptions, name)
+
+    def check(
+        self, algorithm: Algorithm, schedule: Schedule, model: nn.Module | None = None, process_group: Any = None
+    ) -> None:
+        """Refuse options that do not fit the algorithm, the schedule, the model or the process group."""
+        if self.buffers == "mix" and model is None:
+            raise ValueError(
+                'buffers="mix" needs the model. The optimizer does not know the module\'s buffers. Pass model=….'
+            )
+        if self.on_loss == "continue" and process_group is not None:
+            raise Incompatible(
+                'on_loss="continue" cannot be used with process_group: all ranks connect again after a loss. Leave one out.'
+            )
+        check(algorithm, schedule, overlap=self.overlap, local_steps=self.local_steps, force=self.force)
+        if self.interval and not algorithm.steps_locally:
+            raise Incompatible(
+                f"interval={self.interval}, but {type(algorithm).__name__} {algorithm.one_step}. It has no local steps. Leave "
+                "out interval, or use DPSGD."
+            )
+        if self.buckets > 1:
+            refuse_whole_rows(algorithm)
+            if isinstance(model, nn.parallel.DistributedDataParallel):
+                raise Incompatible(
+                    f"buckets={self.buckets} cannot be used with a model under DDP. Its gradients are averaged after the "
+                    "backward pass, in which buckets are sent. Leave buckets out."
+                )
+        refuse_to_skip(self.nonfinite, algorithm, self.clock == "live" or self.buckets > 1 or self.on_loss != "stop")
+
+    def check_transport(self, transport: Transport, schedule: Schedule) -> None:
+        """Refuse options that do not fit the connected processes."""
+        if schedule.n != transport.size:
+            raise ValueError(
+                f"The mixing has {schedule.n} workers and there are {transport.size} processes. There is one worker per "
+                f"process. Start {schedule.n} processes, or use a graph of {transport.size} workers."
+            )
+        if self.integrity and not transport.staged:
+            raise ValueError(
+                "integrity=True cannot check messages in GPU memory. Checksums need main memory. Use gloo, or leave it out."
+            )
+
+    def optimizer_arguments(self) -> dict[str, Any]:
+        """The keyword arguments of the clock's optimizer, `GossipOptimizer` or `LiveOptimizer`."""
+        common = {"seed": whole("seed", self.seed), "broadcast": self.broadcast, "local_steps": int(self.local_steps)}
+        if self.clock == "live":
+            return common | {"reweight": self.reweight}
+        names = ("overlap", "interval", "buckets", "on_loss", "nonfinite", "integrity")
+        return common | {name: getattr(self, name) for name in names} | {"mix_buffers": self.buffers == "mix"}
+
+
+def _keyword(options: WrapOptions | type[WrapOptions], name: str) -> str:
+    """An option as it is written in a call; its default, if `options` is the class."""
+    value = getattr(options, name)
+    return f'{name}="{value}"' if isinstance(value, str) else f"{name}={value}"
