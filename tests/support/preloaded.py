@@ -1,4 +1,4 @@
-"""The modules that the fork server imports. This is a separate file because the first process of xdist needs nothing else."""
+"""The modules that the fork server imports."""
 
 # All processes that tests start have these modules. The import of sklearn takes seconds, and so does that of torch._dynamo, which
 # torch.optim needs for the first optimizer.
