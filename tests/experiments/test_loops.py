@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from experiments.data.tasks import fashion
 from experiments.examples import fashion_loop
+from tests.support import outside
 
 ROOT = fashion_loop.__file__.rpartition("/experiments/")[0]
 
@@ -39,11 +39,9 @@ def curve(out):
 
 
 @pytest.mark.slow
+@pytest.mark.data
 def test_killed_and_started_again_the_curve_is_that_of_an_unbroken_run(tmp_path):
-    try:
-        fashion.folder()
-    except FileNotFoundError as missing:
-        pytest.skip(str(missing))
+    outside.require("fashion")
     killed, unbroken = tmp_path / "killed", tmp_path / "unbroken"
     process = start(killed)
     try:

@@ -1,6 +1,5 @@
 """Nodes of a graph that is cut among the workers: the cut is even, the halo makes gradients exact, the quotient connects."""
 
-import os
 from functools import partial
 
 import pytest
@@ -13,6 +12,7 @@ from experiments.data.cut import cut, quotient
 from experiments.data.tasks.named_graphs import folder, load
 from experiments.data.tasks.nodes import Nodes
 from experiments.runners.building import build
+from tests.support import outside
 from tests.support.configs import config
 
 
@@ -79,8 +79,9 @@ def test_missing_files_are_named_with_the_command_that_loads_them(tmp_path, monk
         folder("Cora")
 
 
-@pytest.mark.skipif("GOSSIP_DATA" not in os.environ, reason="needs the files of Cora")
+@pytest.mark.data
 def test_cora_is_the_published_one():
+    outside.require("cora")
     data = load("Cora")
     assert (*data.x.shape, int(data.y.max()) + 1) == (2708, 1433, 7)
     assert [int(mask.sum()) for mask in (data.train_mask, data.val_mask, data.test_mask)] == [140, 500, 1000]
