@@ -12,7 +12,11 @@ import pytest
 
 ROOT = Path(__file__).parent.parent
 FILES = {package: sorted((ROOT / package).rglob("*.py")) for package in ("graphs", "gossip", "experiments")}
-DOORS = ("gossip/network/transport", "gossip/clocks/live/")  # the only places that know torch.distributed
+DOORS = (
+    "gossip/network/transport",
+    "gossip/clocks/live/",
+    "gossip/membership/",
+)  # the only places that know torch.distributed
 # Inside gossip a room imports from rooms further up in this list, and from itself.
 ROOMS = (
     "rng",
@@ -36,6 +40,7 @@ ROOMS += (
     "checkpoint",
     "oracle",
     "local_steps",
+    "membership",
     "clocks",
     "simulation",
     "planning",

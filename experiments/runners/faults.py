@@ -12,7 +12,7 @@ import graphs
 from experiments.runners.supervisor import Member, align_optimizers, neighbour
 from experiments.runners.synchronous import SynchronousRun
 from gossip.faults import Kill, Remains, remains
-from gossip.network.transport_fault_tolerant import listed
+from gossip.membership.transport import listed
 from gossip.network.transport_join import abandon
 from gossip.state import tree
 

@@ -16,9 +16,9 @@ from torch import Tensor
 import gossip
 from experiments.runners.outcome import WorkerError
 from gossip.faults import Remains
-from gossip.network.transport_fault_tolerant import listed
+from gossip.membership.rendezvous import Incidents, Survivors
+from gossip.membership.transport import listed
 from gossip.network.transport_join import abandon
-from gossip.network.transport_survivors import Incidents, Survivors
 from gossip.state import tree
 
 log = logging.getLogger(__name__)

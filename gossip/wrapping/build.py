@@ -36,8 +36,9 @@ class WrapKeywords(TypedDict, total=False):
     on_loss: str
 
 
+# The checker takes a TypedDict to allow further keys, which `wrap` does not accept.
 @overload
-def wrap(
+def wrap(  # pyrefly: ignore[inconsistent-overload]
     optimizer: torch.optim.Optimizer,
     algorithm: Algorithm,
     mixing: Schedule | Tensor | Topology,
@@ -46,7 +47,7 @@ def wrap(
     **options: Unpack[WrapKeywords],
 ) -> GossipOptimizer: ...
 @overload
-def wrap(
+def wrap(  # pyrefly: ignore[inconsistent-overload]
     optimizer: torch.optim.Optimizer,
     algorithm: Algorithm,
     mixing: Schedule | Tensor | Topology,
@@ -55,7 +56,7 @@ def wrap(
     **options: Unpack[WrapKeywords],
 ) -> LiveOptimizer: ...
 @overload
-def wrap(
+def wrap(  # pyrefly: ignore[inconsistent-overload]
     optimizer: torch.optim.Optimizer,
     algorithm: Algorithm,
     mixing: Schedule | Tensor | Topology,

@@ -71,7 +71,7 @@ class WrapOptions:
             raise ValueError(f"interval={self.interval} is no positive number of seconds. Give one, or leave it out.")
         if self.reweight and self.clock != "live":
             raise ValueError(
-                "reweight=True has no effect without a live clock. In lockstep, all workers take equally many steps. Leave it out."
+                "reweight=True has no effect without a live clock. In lockstep, all take equally many steps. Leave it out."
             )
         whole("seed", self.seed)
         for name, other, reason in CONFLICTS:

@@ -8,10 +8,10 @@ from torch import Tensor
 
 from gossip.algorithm import Algorithm
 from gossip.faults import Faults, Kill, remains
+from gossip.membership.transport import FaultTolerantTransport
 from gossip.network.network import Network
 from gossip.network.placement import Placement
 from gossip.network.transport import PeerError, Transport
-from gossip.network.transport_fault_tolerant import FaultTolerantTransport
 from gossip.state import tree
 from gossip.state.optimizer import RowOptimizer
 from gossip.wrapping.resuming import Resumable

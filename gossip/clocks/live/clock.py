@@ -21,11 +21,11 @@ from gossip.clocks.live.edge import BODY, HEADER, Closed, Edge, serve, start_thr
 from gossip.clocks.live.last_rounds import mix, rounds_needed
 from gossip.clocks.live.pair import PairNetwork, kept_until_receive, refuse_unless_pairwise
 from gossip.clocks.live.protocol import ANSWER, COPY, END, MODEL, NOTE, REQUEST, Progress
+from gossip.membership.rendezvous import Incidents
 from gossip.network.meter import Meter
 from gossip.network.payload import naming
 from gossip.network.transport import TIMEOUT, PeerError
 from gossip.network.transport_join import as_store
-from gossip.network.transport_survivors import Incidents
 from gossip.state import tree
 from gossip.state.optimizer import LocalOptimizer
 from graphs import Topology

@@ -12,7 +12,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from gossip.clocks.live.pair import PairNetwork
-from gossip.network.transport_survivors import CONNECT, Watched
+from gossip.membership.rendezvous import CONNECT, Watched
 
 HEADER, BODY, MIX, UNUSED = range(4)  # tags: a header, the data after it, the last rounds, and a tag that nobody sends
 

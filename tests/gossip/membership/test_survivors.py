@@ -11,8 +11,8 @@ import torch
 import torch.distributed as dist
 
 import gossip
+from gossip.membership.rendezvous import Survivors, Watched
 from gossip.network import transport_join
-from gossip.network.transport_survivors import Survivors, Watched
 from tests.support import launch
 
 

@@ -6,10 +6,10 @@ from typing import Any
 
 from torch import Tensor
 
-from gossip.network.liveness import Liveness
+from gossip.membership.detectors import Liveness
+from gossip.membership.rendezvous import Survivors
 from gossip.network.transport import PeerError, Transport
 from gossip.network.transport_join import BEFORE_DISCONNECT, abandon, address
-from gossip.network.transport_survivors import Survivors
 
 log = logging.getLogger("gossip")
 TRIES = 5  # attempts of the same workers to connect

@@ -1,0 +1,1 @@
+"""Who is in a run: detection of losses, agreement on the members, admission of newcomers, and recovery."""
