@@ -6,11 +6,14 @@
 import importlib
 from typing import TYPE_CHECKING, Any
 
+from experiments import deprecated
+
 if TYPE_CHECKING:
     from experiments import compare
     from experiments.comparison.frame import load
     from experiments.notebook import run
 
+__version__ = "0.2.0"
 __all__ = ["compare", "load", "run"]
 # imported when first used: the commands start without
 _FROM = {"run": "experiments.notebook", "load": "experiments.comparison.frame"}
@@ -22,3 +25,6 @@ def __getattr__(name: str) -> Any:
     if name not in _FROM:
         raise AttributeError(f"module 'experiments' has no attribute {name!r}")
     return getattr(importlib.import_module(_FROM[name]), name)
+
+
+deprecated.install()

@@ -8,7 +8,7 @@ from pkgutil import iter_modules
 from typing import TYPE_CHECKING
 
 import gossip.loading  # noqa: F401  must come first
-from gossip import algorithms, compress, links, rng, work
+from gossip import algorithms, compress, deprecated, links, rng, work
 from gossip.algorithm import Algorithm, Gradient, ModelState, State, check
 from gossip.algorithms import *  # noqa: F403  one name per file
 from gossip.checkpoint.schema import CheckpointError
@@ -75,6 +75,7 @@ if not TYPE_CHECKING:
         raise AttributeError(f"module 'gossip' has no attribute {name!r}")
 
 
+__version__ = "0.2.0"
 __all__ = [
     *algorithms.__all__,
     "QSGD",
@@ -154,3 +155,5 @@ __all__ = [
     "work",
     "wrap",
 ]
+
+deprecated.install()

@@ -8,7 +8,7 @@
 .. include:: README.md
 """
 
-from graphs import design
+from graphs import deprecated, design
 from graphs.advice import advise
 from graphs.clustered_weights import two_level
 from graphs.connectivity import algebraic_connectivity, fiedler_vector, laplacian
@@ -222,3 +222,5 @@ __all__ = [
     "uniform",
     "watts_strogatz",
 ]
+
+deprecated.install()

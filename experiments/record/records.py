@@ -21,6 +21,7 @@ from typing import Any
 from experiments.record.columns import Columns
 from experiments.record.files import PLAIN, contents, folders, json_object
 from experiments.record.settings import decode, dump, setting
+from experiments.record.upgrade import upgraded
 
 METRICS, RUN = "metrics.jsonl", "run.json"
 STATUSES = ("running", "done", "failed", "incompatible", "diverged", "interrupted")
@@ -52,9 +53,10 @@ class Run:
         """A text that is equal for runs whose configs differ only in their seeds."""
         return dump(setting(self.config))
 
-    @property
+    @cached_property
     def config(self) -> dict[str, Any]:
-        return self.header.get("config", {})
+        """The config in today's terms, with the defaults of newer keys; `header` has it as it was stored."""
+        return upgraded(self.header.get("config", {}), self.header.get("choices"))
 
     @property
     def complete(self) -> bool:

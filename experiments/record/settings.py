@@ -6,6 +6,8 @@ import re
 from collections.abc import Mapping
 from typing import Any
 
+from experiments.record.upgrade import upgraded
+
 _SPECIAL = {"NaN": math.nan, "Infinity": math.inf, "-Infinity": -math.inf}
 _OUTPUT = {"track", "progress", "resume", "resume_average", "checkpoint_every"}  # without influence on the results
 
@@ -78,12 +80,13 @@ def setting(config: Any, seeds: bool = False) -> Any:
 def differences(one: Mapping[str, Any], other: Mapping[str, Any]) -> dict[str, tuple[Any, Any]]:
     """The options in which two configs differ: {dotted key: (value in one, value in other)}.
 
-    Copies of an option, such as n in the topology, are listed once, under the shortest key.
+    Copies of an option, such as n in the topology, are listed once, under the shortest key. A key that an older config lacks
+    counts as its default.
 
     >>> differences({"n": 4, "seed": 0, "task": {"n": 4}}, {"n": 8, "seed": 0, "task": {"n": 8, "d": 3}, "track": "off"})
     {'n': (4, 8), 'task.d': (None, 3)}
     """
-    options = [flat(decode(encode(setting(config, seeds=True)))) for config in (one, other)]
+    options = [flat(decode(encode(setting(upgraded(config), seeds=True)))) for config in (one, other)]
     pairs: dict[str, tuple[Any, Any]] = {}
     for key in sorted(options[0].keys() | options[1].keys(), key=lambda key: (key.count("."), key)):
         pair = options[0].get(key), options[1].get(key)

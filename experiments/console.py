@@ -1,0 +1,53 @@
+"""The console command `gossip-sgd`. Each subcommand runs a module, as `python -m` does."""
+
+import os
+import runpy
+import sys
+from pathlib import Path
+
+from experiments import __version__
+
+# subcommand: (module, summary)
+COMMANDS = {
+    "train": ("experiments.train", "train once, or run a sweep with -m"),
+    "compare": ("experiments.compare", "tables and figures of recorded runs"),
+    "tune": ("experiments.tune", "search learning rates and other options"),
+    "plan": ("experiments.plan", "choose a method and a graph for a network"),
+    "data": ("experiments.data", "show or save how data are split among workers"),
+    "watch": ("experiments.watch", "follow a run or a sweep"),
+    "calibrate": ("experiments.calibrate", "measure compute and link times for simulations"),
+    "graphs": ("graphs", "inspect, draw and design communication graphs"),
+    "studies": ("experiments.studies", "check published results"),
+}
+
+
+def usage() -> str:
+    """The text of --help."""
+    rows = "\n".join(f"  {name:<11}{summary}" for name, (_, summary) in COMMANDS.items())
+    return (
+        f"usage: gossip-sgd COMMAND [key=value ...]\n       gossip-sgd --version\n\n{rows}\n\n"
+        "gossip-sgd COMMAND --help lists the options of a command."
+    )
+
+
+def main() -> int:
+    """Run the subcommand that `sys.argv` names; returns the exit code."""
+    name = sys.argv[1] if sys.argv[1:] else None
+    if name in (None, "-h", "--help"):
+        print(usage())
+        return 0 if name else 2
+    if name == "--version":
+        print(f"gossip-sgd {__version__}")
+        return 0
+    if name not in COMMANDS:
+        print(f"error: {name!r} is not a command. Choose from {', '.join(COMMANDS)}.", file=sys.stderr)
+        return 2
+    # The user's own modules can be named, as under `python -m`, but come last: they may include a `graphs` or `experiments`.
+    sys.path += [folder for folder in (str(Path(__file__).parent.parent), os.getcwd()) if folder not in sys.path]
+    del sys.argv[1]
+    runpy.run_module(COMMANDS[name][0], run_name="__main__", alter_sys=True)
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

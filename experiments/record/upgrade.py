@@ -1,0 +1,125 @@
+"""Brings a stored config up to date: former `_target_`s get their present names, and newer keys their defaults.
+
+The defaults are read from `experiments/conf`, so a new key needs no entry here. Its default must be the behaviour from before
+the key existed. Nothing that a config names is imported, and no stored file is changed.
+"""
+
+import copy
+import re
+from collections.abc import Mapping
+from functools import cache
+from pathlib import Path
+from typing import Any
+
+from omegaconf import OmegaConf
+
+from experiments import deprecated
+
+CONF = Path(__file__).parent.parent / "conf"
+
+
+def upgraded(config: Mapping[str, Any], choices: Mapping[str, str] | None = None) -> dict[str, Any]:
+    """A copy of a resolved config, as the same command would compose it today.
+
+    `choices` names the file that was chosen in each group. Without it, files are recognised by their `_target_` or `kind`.
+
+    >>> stored = {"algorithm": {"_target_": "gossip.ExactDiffusion"}, "task": {}, "launch": {"kind": "here"}}
+    >>> config = upgraded(stored)
+    >>> config["algorithm"]["nids"], config["objective"], config["attack"]
+    (False, 'workers', {})
+    """
+    root = _renamed(config)
+    if not {"algorithm", "task", "launch"} <= root.keys():  # not a config of `experiments.train`
+        return root
+    _share_copies(root, {key: node for key, node in root.items() if isinstance(node, dict) and _kind(node)})
+    added: list[tuple[dict[str, Any], str]] = []
+    _complete(root, _file("", "train"), "", choices or {}, added)
+    for node, key in added:
+        node[key] = _resolved(node[key], root)
+    return _renamed(root)  # a copy in which no two keys share a node
+
+
+def _renamed(node: Any, key: str = "") -> Any:
+    if isinstance(node, Mapping):
+        return {key: _renamed(value, key) for key, value in node.items()}
+    if isinstance(node, list):
+        return [_renamed(value) for value in node]
+    return deprecated.present(node) if key in ("_target_", "kind") and isinstance(node, str) else node
+
+
+def _kind(node: Mapping[str, Any]) -> Any:
+    return node.get("_target_", node.get("kind"))
+
+
+def _share_copies(node: dict[str, Any], groups: Mapping[str, dict[str, Any]]) -> None:
+    """Replace each copy of a group, such as `algorithm.compressor`, by the group itself, so that both are completed."""
+    for key, value in node.items():
+        if isinstance(value, dict):
+            _share_copies(value, groups)
+            if value is not groups.get(key):
+                node[key] = next((group for group in groups.values() if group == value), value)
+
+
+def _complete(
+    node: dict[str, Any],
+    file: Mapping[str, Any],
+    group: str,
+    choices: Mapping[str, str],
+    added: list[tuple[dict[str, Any], str]],
+) -> None:
+    """Add the keys and groups of a file that a node lacks; `added` collects their places."""
+    for key, default in file.items():
+        if key in ("defaults", "hydra") or default == "???":
+            continue
+        if key not in node:
+            node[key] = copy.deepcopy(default)
+            added.append((node, key))
+        elif isinstance(default, dict) and isinstance(node[key], dict) and _kind(default) == _kind(node[key]):
+            _complete(node[key], default, group, choices, added)
+    for key, default in file.get("defaults", {}).items():
+        inner = f"{group}/{key}".lstrip("/")
+        if key not in node and default is None:
+            node[key] = None
+        elif key not in node:
+            _complete(node.setdefault(key, {}), _file(inner, default), inner, choices, added)
+        elif isinstance(node[key], dict):
+            _complete(node[key], _source(node[key], inner, choices.get(inner)), inner, choices, added)
+
+
+def _source(node: Mapping[str, Any], group: str, choice: str | None) -> dict[str, Any]:
+    """What all files agree on that a node may have come from; nothing for a user's own file."""
+    files = [_file(group, name) for name in _names(group) if choice in (None, name)]
+    files = [file for file in files if _kind(file) == _kind(node)]
+    files = [file for file in files if node.keys() <= {*file, *file["defaults"]}] or files
+    return {k: v for file in files[:1] for k, v in file.items() if all(k in other and other[k] == v for other in files)}
+
+
+@cache
+def _names(group: str) -> list[str]:
+    return sorted(path.stem for path in (CONF / group).glob("*.yaml"))
+
+
+@cache
+def _file(group: str, name: str) -> dict[str, Any]:
+    """A config file merged with those it extends; its "defaults" are {group inside it: default choice}."""
+    own: Any = OmegaConf.to_container(OmegaConf.load(CONF / group / f"{name}.yaml"))
+    inherited, groups = {}, {}
+    for entry in own.get("defaults", ()):
+        if isinstance(entry, dict):
+            groups |= {key.removeprefix("override "): choice for key, choice in entry.items()}
+        elif entry in _names(group):
+            inherited |= _file(group, entry)
+            groups |= inherited["defaults"]
+    return inherited | own | {"defaults": {key: choice for key, choice in groups.items() if key.isidentifier()}}
+
+
+def _resolved(value: Any, root: Mapping[str, Any]) -> Any:
+    """A default with its references, such as ${seed}, replaced by the config's values."""
+    if isinstance(value, dict):
+        return {key: _resolved(inner, root) for key, inner in value.items()}
+    if not isinstance(value, str) or not (reference := re.fullmatch(r"\$\{([\w.]+)\}", value)):
+        return value
+    value = root
+    for key in reference[1].split("."):
+        value = value.get(key) if isinstance(value, Mapping) else None
+    return _renamed(value)
