@@ -1,4 +1,8 @@
-"""Data augmentation: images are shifted by up to 4 pixels and mirrored, at random (He et al. 2016, arXiv 1512.03385)."""
+"""The usual preprocessing of images: a random crop and flip (He et al. 2016, arXiv 1512.03385), and standardised channels."""
+
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -9,11 +13,11 @@ import gossip
 SHIFT = 4  # pixels
 
 
-def shifted_and_mirrored(images: Tensor, keys: Tensor) -> Tensor:
+def shifted_and_mirrored(images: Tensor, keys: Tensor, shift: int = SHIFT, mirror: bool = True) -> Tensor:
     """(m, b, c, h, w) images of m workers -> the same shape.
 
-    Each image is shifted by −4 … 4 pixels in both directions and filled up with zeros; half of them are mirrored. The keys (m,)
-    determine the random numbers, see `gossip.rng`.
+    Each image is shifted by up to `shift` pixels in both directions and filled up with zeros; half of them are mirrored.
+    The keys (m,) determine the random numbers, see `gossip.rng`.
 
     >>> images = torch.arange(16.0).view(1, 1, 1, 4, 4) + 1
     >>> one, again = (shifted_and_mirrored(images, gossip.rng.key(0, "doc", torch.arange(1))) for _ in range(2))
@@ -22,11 +26,61 @@ def shifted_and_mirrored(images: Tensor, keys: Tensor) -> Tensor:
     """
     m, b, channels, height, width = images.shape
     chance = gossip.rng.uniform(keys, 3 * b).view(m * b, 3).to(images.device)
-    down, right = (chance[:, :2] * (2 * SHIFT + 1)).long().T
+    down, right = (chance[:, :2] * (2 * shift + 1)).long().T
     rows = down[:, None] + torch.arange(height, device=images.device)
     columns = right[:, None] + torch.arange(width, device=images.device)
-    columns = torch.where(chance[:, 2:] < 0.5, columns.flip(1), columns)
-    padded = functional.pad(images.reshape(m * b, channels, height, width), [SHIFT] * 4)
+    if mirror:
+        columns = torch.where(chance[:, 2:] < 0.5, columns.flip(1), columns)
+    padded = functional.pad(images.reshape(m * b, channels, height, width), [shift] * 4)
     image = torch.arange(m * b, device=images.device)[:, None, None, None]
     channel = torch.arange(channels, device=images.device)[:, None, None]
     return padded[image, channel, rows[:, None, :, None], columns[:, None, None, :]].view(images.shape)
+
+
+@dataclass(frozen=True)
+class Standardise:
+    """x -> (x − mean) / deviation in each channel of a batch of images, (b, c, h, w) or flat.
+
+    >>> images = torch.tensor([[0.0, 10.0], [2.0, 30.0]]).view(2, 2, 1, 1)
+    >>> Standardise.of(images)(images).flatten().tolist()
+    [-1.0, -1.0, 1.0, 1.0]
+    """
+
+    mean: tuple[float, ...]
+    deviation: tuple[float, ...]
+
+    @classmethod
+    def of(cls, images: Tensor, scale: float = 1.0) -> "Standardise":
+        """With the statistics of (N, c, h, w) images times `scale`. A constant channel is only centred."""
+        sums = torch.zeros(2, images.shape[1], dtype=torch.float64)
+        for block in images.split(max(1, 2**18 // images[0].numel())):
+            pixels = block.double()
+            sums += torch.stack((pixels.sum((0, 2, 3)), pixels.square().sum((0, 2, 3))))
+        mean, square = sums / images[:, 0].numel()
+        deviation = (square - mean.square()).clamp(min=0).sqrt() * scale
+        return cls(tuple((mean * scale).tolist()), tuple(value or 1.0 for value in deviation.tolist()))
+
+    def __call__(self, images: Tensor) -> Tensor:
+        channels = images.reshape(len(images), len(self.mean), -1).unbind(1)
+        # Python's numbers, as tensors of them would be copied to the device in each step
+        scaled = [(x - mean) / deviation for x, mean, deviation in zip(channels, self.mean, self.deviation)]
+        return torch.stack(scaled, 1).view(images.shape)
+
+
+def preprocessing(
+    images: Tensor, standardise: bool, augment: bool, scale: float = 1 / 255, mirror: bool = True
+) -> dict[str, Any]:
+    """The arguments `scale`, `normalise` and `augment` of `Supervised` for (N, c, h, w) training images; batches may be flat.
+
+    Images are shifted by up to an eighth of their side: 4 pixels for CIFAR and MNIST.
+    """
+    return {
+        "scale": scale,
+        "normalise": Standardise.of(images, scale) if standardise else None,
+        "augment": partial(_augmented, images.shape[1:], mirror) if augment else None,
+    }
+
+
+def _augmented(shape: torch.Size, mirror: bool, inputs: Tensor, keys: Tensor) -> Tensor:
+    images = inputs.view(*inputs.shape[:2], *shape)
+    return shifted_and_mirrored(images, keys, (min(shape[1:]) + 4) // 8, mirror).view(inputs.shape)

@@ -2,6 +2,7 @@
 
 import random
 from collections.abc import Callable, Sequence
+from functools import partial
 from threading import RLock
 from typing import TypeVar
 
@@ -62,8 +63,8 @@ def cnn(inputs: int, classes: int, channels: Sequence[int] = (16, 32), groups: i
     """A small CNN for square images, `inputs` = side² pixels in grey or 3 · side² in colour.
 
     For each number in `channels` it has a 3×3 convolution, GroupNorm, ReLU and 2×2 max-pooling, then one linear layer. That makes
-    20,586 parameters for 28×28 and 10 classes. GroupNorm and not BatchNorm, because the running statistics of BatchNorm cannot be
-    averaged like parameters (Hsieh et al. 2020, arXiv 1910.00189).
+    20,586 parameters for 28×28 and 10 classes. GroupNorm and not BatchNorm, which loses accuracy if the workers' data
+    differ (Hsieh et al. 2020, arXiv 1910.00189).
     Raises ValueError if `inputs` is no square, or `groups` does not divide the channels.
 
     >>> sum(p.numel() for p in cnn(784, 10).parameters())
@@ -93,49 +94,151 @@ def _square(inputs: int) -> tuple[int, int]:
     return colours, side
 
 
-def resnet(inputs: int, classes: int, depth: int = 20, width: int = 16, groups: int = 4) -> nn.Module:
+def lenet(inputs: int, classes: int) -> nn.Module:
+    """LeNet-5 (LeCun et al. 1998) with ReLU and max-pooling: 5×5 convolutions of 6 and 16 channels, then 120 and 84 units.
+
+    Images of fewer than 32×32 pixels are padded to that size.
+
+    >>> [sum(p.numel() for p in lenet(inputs, 10).parameters()) for inputs in (28 * 28, 3 * 32 * 32)]
+    [61706, 62006]
+    """
+    colours, side = _square(inputs)
+    padding = max(0, 33 - side) // 2
+    last = ((side + 2 * padding - 4) // 2 - 4) // 2
+    layers: list[nn.Module] = [nn.Flatten(), nn.Unflatten(-1, (colours, side, side))]
+    layers += [nn.Conv2d(colours, 6, 5, padding=padding), nn.ReLU(), nn.MaxPool2d(2)]
+    layers += [nn.Conv2d(6, 16, 5), nn.ReLU(), nn.MaxPool2d(2)]
+    return nn.Sequential(*layers, *mlp(16 * last * last, classes, (120, 84)).children())
+
+
+def resnet(
+    inputs: int, classes: int, depth: int = 20, width: int = 16, groups: int = 4, norm: str = "group", stride: int = 1
+) -> nn.Module:
     """The residual network for small images (He et al. 2016, arXiv 1512.03385, section 4.2): 3 stages of (depth − 2) / 6 blocks
     with `width`, 2 `width` and 4 `width` channels, shortcuts without parameters, global average pooling, one linear layer.
 
-    With `groups=0` it has BatchNorm, as in the paper, but uses the statistics of the batch in tests, too. Else it has GroupNorm,
-    which averages of models need, see `cnn`.
+    Args:
+        groups: of GroupNorm; 0 is BatchNorm without running statistics.
+        norm: "group", or "batch" for BatchNorm with running statistics, as in the paper.
+        stride: of the first convolution; 2 takes a quarter of the arithmetic.
 
     >>> sum(p.numel() for p in resnet(3 * 32 * 32, 10).parameters())
     269722
     """
-    colours, side = _square(inputs)
     if depth < 8 or (depth - 2) % 6:
         raise ValueError(f"depth = {depth} is not 6 k + 2. Three stages have k blocks of two layers. Use 20, 32 or 44.")
-    if groups < 0 or width < 1 or (groups and width % groups):
-        raise ValueError(f"groups = {groups} does not divide {width} channels. Use groups=1, or 0 for BatchNorm.")
+    return _resnet(inputs, classes, [(depth - 2) // 6] * 3, width, groups, norm, stride, projection=False)
+
+
+def resnet20(inputs: int, classes: int, norm: str = "batch", groups: int = 2) -> nn.Module:
+    """ResNet-20 as in the experiments of CHOCO-SGD: `resnet` with 1×1 convolutions as shortcuts and He's initialisation.
+
+    >>> sum(p.numel() for p in resnet20(3 * 32 * 32, 10).parameters())
+    272474
+    """
+    return _resnet(inputs, classes, [3] * 3, 16, groups, norm).apply(_he_initialise)
+
+
+def resnet18(inputs: int, classes: int, norm: str = "batch", groups: int = 2, stride: int = 1) -> nn.Module:
+    """ResNet-18 in its usual form for CIFAR: a 3×3 convolution without max-pooling, then 4 stages of 2 blocks.
+
+    >>> sum(p.numel() for p in resnet18(3 * 32 * 32, 10).parameters())
+    11173962
+    """
+    return _resnet(inputs, classes, [2] * 4, 64, groups, norm, stride).apply(_he_initialise)
+
+
+def _resnet(
+    inputs: int,
+    outputs: int,
+    stages: Sequence[int],
+    width: int,
+    groups: int,
+    norm: str,
+    stride: int = 1,
+    projection: bool = True,
+) -> nn.Module:
+    """A ResNet with so many blocks in each stage; the channels double from stage to stage."""
+    colours, side = _square(inputs)
+    if min(width, stride) < 1:
+        raise ValueError(f"width = {width}, stride = {stride}. Both are at least 1. Use width=16 stride=1.")
     blocks: list[nn.Module] = [nn.Flatten(), nn.Unflatten(-1, (colours, side, side))]
-    blocks += [nn.Conv2d(colours, width, 3, padding=1, bias=False), _norm(width, groups), nn.ReLU()]
+    blocks += [nn.Conv2d(colours, width, 3, stride, padding=1, bias=False), norm_layer(width, groups, norm), nn.ReLU()]
     before = width
-    for stage in range(3):
-        for _ in range((depth - 2) // 6):
-            blocks.append(Residual(before, width << stage, groups))
+    for stage, count in enumerate(stages):
+        for _ in range(count):
+            blocks.append(Residual(before, width << stage, groups, norm, projection))
             before = width << stage
-    return nn.Sequential(*blocks, nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Linear(before, classes))
+    return nn.Sequential(*blocks, nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Linear(before, outputs))
 
 
-def _norm(channels: int, groups: int) -> nn.Module:
+def _he_initialise(module: nn.Module) -> None:
+    if isinstance(module, nn.Conv2d):
+        nn.init.kaiming_normal_(module.weight, mode="fan_out", nonlinearity="relu")
+
+
+def norm_layer(channels: int, groups: int, norm: str) -> nn.Module:
+    """The normalisation of images with so many channels, for the options `groups` and `norm` of `resnet`."""
+    if norm == "batch":
+        return nn.BatchNorm2d(channels)
+    if norm != "group":
+        raise ValueError(f"norm = {norm} is no known normalisation. Use task.model.norm=batch or group.")
+    if groups < 0 or (groups and channels % groups):
+        raise ValueError(f"groups = {groups} does not divide {channels} channels. Use groups=1, or norm=batch.")
     return nn.GroupNorm(groups, channels) if groups else nn.BatchNorm2d(channels, track_running_stats=False)
 
 
 class Residual(nn.Module):
-    """relu(x + f(x)), f being two 3×3 convolutions with norms. Where channels grow, sides are halved and x is zero-padded."""
+    """relu(x + f(x)), f being two 3×3 convolutions with norms.
 
-    def __init__(self, before: int, after: int, groups: int) -> None:
+    Where channels grow, sides are halved and x is zero-padded, or with `projection` passes a 1×1 convolution and a norm.
+    """
+
+    def __init__(self, before: int, after: int, groups: int, norm: str = "group", projection: bool = False) -> None:
         super().__init__()
         self.stride, self.more = 1 + (after > before), after - before
+        normalise = partial(norm_layer, after, groups, norm)
         self.f = nn.Sequential(
             nn.Conv2d(before, after, 3, self.stride, padding=1, bias=False),
-            _norm(after, groups),
+            normalise(),
             nn.ReLU(),
             nn.Conv2d(after, after, 3, padding=1, bias=False),
-            _norm(after, groups),
+            normalise(),
         )
+        projects = projection and self.more
+        self.projection = nn.Sequential(nn.Conv2d(before, after, 1, bias=False), normalise()) if projects else None
 
     def forward(self, x: torch.Tensor) -> torch.Tensor:
         shortcut = x[..., :: self.stride, :: self.stride]
-        return torch.relu(nn.functional.pad(shortcut, (0, 0, 0, 0, 0, self.more)) + self.f(x))
+        if self.projection is not None:
+            shortcut = self.projection(shortcut)
+        elif self.more:
+            shortcut = nn.functional.pad(shortcut, (0, 0, 0, 0, 0, self.more))
+        return torch.relu(shortcut + self.f(x))
+
+
+def lstm(classes: int, width: int = 200, layers: int = 2, dropout: float = 0.2, tied: bool = True) -> nn.Module:
+    """An LSTM language model (Zaremba et al. 2014, arXiv 1409.2329): (b, t) tokens -> (b, t, classes) scores of the next one.
+
+    The hidden state starts at zero in every sample. With `tied`, the output layer has the weights of the embedding.
+
+    >>> lstm(50, width=8)(torch.zeros(2, 7, dtype=int)).shape
+    torch.Size([2, 7, 50])
+    """
+    return _LanguageModel(classes, width, layers, dropout, tied)
+
+
+class _LanguageModel(nn.Module):
+    def __init__(self, vocabulary: int, width: int, layers: int, dropout: float, tied: bool) -> None:
+        super().__init__()
+        self.embedding, self.dropout = nn.Embedding(vocabulary, width), nn.Dropout(dropout)
+        self.lstm = nn.LSTM(width, width, layers, batch_first=True, dropout=dropout if layers > 1 else 0.0)
+        self.head = nn.Linear(width, vocabulary)
+        nn.init.uniform_(self.embedding.weight, -0.1, 0.1)
+        nn.init.zeros_(self.head.bias)
+        if tied:
+            self.head.weight = self.embedding.weight
+
+    def forward(self, tokens: torch.Tensor) -> torch.Tensor:
+        hidden, _ = self.lstm(self.dropout(self.embedding(tokens)))
+        return self.head(self.dropout(hidden))

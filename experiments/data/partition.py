@@ -6,7 +6,7 @@ once.
 """
 
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Any
 
@@ -31,6 +31,7 @@ class Partition(Sequence):
     parts: tuple[Tensor, ...]
     labels: Tensor
     note: str = ""
+    reshuffle: bool = False  # batches are drawn from all parts, see `reshuffled`
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "labels", _integers(self.labels))
@@ -197,6 +198,15 @@ def iid(labels: Tensor, n: int, seed: int = 0) -> Partition:
     """
     y, rng = checked(labels, n, seed)
     return Partition(tuple(torch.as_tensor(p) for p in np.array_split(rng.permutation(len(y)), n)), torch.from_numpy(y))
+
+
+def reshuffled(labels: Tensor, n: int, seed: int = 0) -> Partition:
+    """Like `iid`, but all samples are dealt anew in each epoch, as by torch's `DistributedSampler` with `set_epoch`.
+
+    >>> reshuffled(torch.arange(10), n=2).sizes.tolist()
+    [5, 5]
+    """
+    return replace(iid(labels, n, seed), note="all samples are dealt anew in each epoch", reshuffle=True)
 
 
 def dirichlet(labels: Tensor, n: int, alpha: float, seed: int = 0, min_size: int = 1) -> Partition:

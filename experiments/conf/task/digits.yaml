@@ -2,6 +2,8 @@ defaults:
   - model: mlp
   - _self_
 _target_: experiments.data.tasks.digits.digits
+standardise: false  # each channel to mean 0 and deviation 1
+augment: false  # shift the training images at random
 n: ${n}
 partition: ${partition}
 batch: ${batch}

@@ -11,6 +11,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from experiments.data.partition import Partition
 from gossip import rng
 from graphs.numbers import whole
 
@@ -124,3 +125,27 @@ class Batches:
                 target[position >= length] = len(self._stream) - 1
             self._stream[target] = self._samples.take(packed, mode="clip")
         self._blocks[workers, block & 1] = block
+
+
+class Reshuffled(Batches):
+    """Batches of samples that are dealt anew in each epoch: step t deals the next n · b samples of one common stream.
+
+    >>> batches = Reshuffled(torch.arange(8).split(4), batch=2, seed=0)
+    >>> torch.cat([batches(torch.arange(2), step) for step in (0, 1)]).flatten().sort().values.tolist()
+    [0, 1, 2, 3, 4, 5, 6, 7]
+    """
+
+    def __init__(self, parts: Sequence[Tensor], batch: int, seed: int) -> None:
+        super().__init__([torch.cat(list(parts))], batch, seed)
+        self._n = len(parts)
+
+    def __call__(self, workers: Tensor, step: int | Tensor) -> Tensor:
+        stream, draw = torch.zeros(1, dtype=torch.int64), super().__call__
+        return torch.cat([draw(stream, place) for place in (step * self._n + workers).tolist()])
+
+
+def batches_of(partition: Partition, batch: int | None, seed: int) -> Batches:
+    """The batches of a partition's workers."""
+    if not partition.reshuffle:
+        return Batches(partition.parts, batch, seed)
+    return Reshuffled(partition.parts, int(partition.sizes.max()) if batch is None else batch, seed)

@@ -8,6 +8,7 @@ import torch
 from torch import Tensor, nn
 
 from experiments.data import models
+from experiments.data.augment import preprocessing
 from experiments.data.kept import kept
 from experiments.data.own_model import maker
 from experiments.data.partition import iid
@@ -44,8 +45,12 @@ def digits(
     split_seed: int = 0,
     dtype: str = "float32",
     device: str = "cpu",
+    *,
+    standardise: bool = False,
+    augment: bool = False,
 ) -> Supervised:
     """The task: `model(inputs=64, classes=10)`, by default the MLP 64-128-10 with 9,610 parameters."""
     train, test = load(split_seed)
     make = maker(model, (64,), 10)
-    return Supervised(make, train, test, partition, n, batch, seed, dtype=dtype, device=device)
+    pixels = preprocessing(train[0].reshape(-1, 1, 8, 8), standardise, augment, scale=1.0, mirror=False)
+    return Supervised(make, train, test, partition, n, batch, seed, **pixels, dtype=dtype, device=device)

@@ -13,6 +13,7 @@ import torch
 from torch import Tensor, nn
 
 from experiments.data import models
+from experiments.data.augment import preprocessing
 from experiments.data.own_model import maker
 from experiments.data.partition import iid
 from experiments.data.tasks.supervised import Supervised
@@ -87,6 +88,9 @@ def fashion(
     test_samples: int | None = None,
     dtype: str = "float32",
     device: str = "cpu",
+    *,
+    standardise: bool = False,
+    augment: bool = False,
 ) -> Supervised:
     """The task: `model(inputs=784, classes=10)`, pixels in [0, 1]. Images stay uint8 (47 MB per process) until they are in a
     batch.
@@ -97,4 +101,5 @@ def fashion(
     train, test = load()
     test = (test[0][:test_samples], test[1][:test_samples])
     make = maker(model, (784,), 10)
-    return Supervised(make, train, test, partition, n, batch, seed, scale=1 / 255, dtype=dtype, device=device)
+    pixels = preprocessing(train[0].view(-1, 1, 28, 28), standardise, augment)
+    return Supervised(make, train, test, partition, n, batch, seed, **pixels, dtype=dtype, device=device)

@@ -12,7 +12,7 @@ from experiments.data import samples
 from experiments.data.kept import kept
 from experiments.data.partition import iid
 from experiments.data.rows import Dense, Sparse
-from experiments.data.tasks.batches import Batches
+from experiments.data.tasks.batches import batches_of
 from experiments.data.tasks.libsvm import read
 from experiments.data.tasks.supervised import split
 
@@ -66,7 +66,7 @@ class Linear:
         self.partition = split(
             partition, labels, n, seed, torch.as_tensor(a) if isinstance(a, np.ndarray) else None, columns
         )
-        self.batches = Batches(self.partition.parts, batch, seed)
+        self.batches = batches_of(self.partition, batch, seed)
         self.size = int(self.partition.sizes.sum())
         self.batch_size = batch if batch is not None else self.size / n
         weight = torch.zeros(len(y), dtype=torch.float64)

@@ -14,7 +14,7 @@ import gossip
 from experiments.data.models import seeded
 from experiments.data.partition import Partition
 from experiments.data.tasks import losses
-from experiments.data.tasks.batches import BLANK, Batches
+from experiments.data.tasks.batches import BLANK, batches_of
 
 
 class Supervised:
@@ -39,6 +39,7 @@ class Supervised:
         columns: {name: (N,) array} of the training samples, for a partition by user, role or time.
         scale: factor of the converted inputs, for example 1/255.
         augment: (inputs (m, b, …), keys (m,)) -> inputs for a step, such as `experiments.data.augment.shifted_and_mirrored`.
+        normalise: inputs (b, …) -> new inputs, the last step for training and test samples, such as `Standardise` there.
         about: a description of the data for the report.
         dtype: "float32" or "float64". The initial parameters of both agree to float32.
 
@@ -71,6 +72,7 @@ class Supervised:
         columns: Mapping[str, Any] | None = None,
         scale: float = 1.0,
         augment: Callable[[Tensor, Tensor], Tensor] | None = None,
+        normalise: Callable[[Tensor], Tensor] | None = None,
         about: str = "",
         dtype: str = "float32",
         device: str = "cpu",
@@ -83,6 +85,7 @@ class Supervised:
         default_loss, default_metrics = losses.default(train[1], test[1])
         self.loss, self.metrics = loss or default_loss, default_metrics if metrics is None else metrics
         self.n, self.about, self._seed, self._augment = n, about, seed, augment
+        self.normalise = normalise
         module = copy.deepcopy(model) if isinstance(model, nn.Module) else seeded(seed, model)
         module = module.to(self.device, self.dtype)
         self.layout = gossip.Layout.of(module)
@@ -101,7 +104,7 @@ class Supervised:
                 f"the partition is of {len(self.partition.labels)} samples, and train has {len(self.targets)}. Give `labels` of "
                 "all training samples, and only of these."
             )
-        self.batches = Batches(self.partition.parts, batch, seed)
+        self.batches = batches_of(self.partition, batch, seed)
         uneven = batch is None and len(self.partition.sizes.unique()) > 1
         self.oracle = gossip.Oracle(module, losses.without_blanks(self.loss) if uneven else self.loss)
         self.size = int(self.partition.sizes.sum())
@@ -135,7 +138,7 @@ class Supervised:
     def flip_labels(self, workers: Sequence[int]) -> None:
         """Change the labels c of these workers' samples to C − 1 − c, for C classes; −100 stays."""
         samples = torch.cat([torch.as_tensor(self.partition.parts[i]) for i in workers]).to(self.device)
-        if int(self.partition.sizes.sum()) > len(self.targets) or self.targets.is_floating_point():
+        if self.partition.reshuffle or self.targets.is_floating_point():
             raise ValueError(
                 "attack=label_flip of samples that several workers have, or that have no classes. Labels are flipped for the "
                 "attackers alone. Take a partition without copies, or another attack."
@@ -169,6 +172,8 @@ class Supervised:
         inputs = inputs.view(*index.shape, *inputs.shape[1:])
         if self._augment is not None:
             inputs = self._augment(inputs, gossip.rng.key(self._seed, "augment", workers, step))
+        if self.normalise is not None:
+            inputs = self.normalise(inputs.flatten(0, 1)).unflatten(0, index.shape)
         return inputs, targets
 
     def gradient(self, x: Tensor, workers: Tensor, step: int | Tensor) -> tuple[Tensor, Tensor]:
@@ -181,7 +186,8 @@ class Supervised:
 
     def tested(self, begin: int, end: int) -> tuple[Tensor, Tensor]:
         """Inputs and targets of these test samples, valid until the next call."""
-        return self._converted(self.test_inputs[begin:end], "test"), self.test_targets[begin:end]
+        inputs = self._converted(self.test_inputs[begin:end], "test")
+        return inputs if self.normalise is None else self.normalise(inputs), self.test_targets[begin:end]
 
     @torch.no_grad()
     def evaluate(self, x: Tensor) -> dict[str, Tensor]:

@@ -1,6 +1,8 @@
-# ResNet-20 for 32×32 pixels; groups=0: BatchNorm
+# A ResNet of any depth 6k + 2 for small images, with shortcuts that have no parameters
 _target_: experiments.data.models.resnet
 _partial_: true
 depth: 20
 width: 16
 groups: 4
+norm: group  # or batch
+stride: 1  # of the first convolution

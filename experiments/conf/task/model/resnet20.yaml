@@ -1,0 +1,5 @@
+# ResNet-20 as in the experiments of CHOCO-SGD
+_target_: experiments.data.models.resnet20
+_partial_: true
+norm: batch  # or group
+groups: 2
