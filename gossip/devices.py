@@ -1,0 +1,144 @@
+"""What lives in main memory, how it reaches an accelerator, and which accelerator a process uses.
+
+Rows, the state of algorithms and payloads live on the device of the model. Everything that steers a round lives in main
+memory: worker ids, neighbours, W, random keys, meters and message headers. The host therefore never waits for the device to
+learn what to do next. A kernel that needs such a tensor gets it through `upload`.
+"""
+
+import os
+import socket
+from functools import cache
+
+import torch
+from torch import Tensor
+
+CPU = torch.device("cpu")
+# The number of a process on its host under torchrun, Open MPI, MPICH, MVAPICH and srun. The others may run inside srun.
+LOCAL_RANKS = (
+    "LOCAL_RANK",
+    "OMPI_COMM_WORLD_LOCAL_RANK",
+    "MPI_LOCALRANKID",
+    "MV2_COMM_WORLD_LOCAL_RANK",
+    "SLURM_LOCALID",
+)
+
+
+@cache
+def widest(device: torch.device | str) -> torch.dtype:
+    """The dtype for accurate sums on a device: float64, or float32 where there is none (Apple's MPS).
+
+    >>> widest("cpu")
+    torch.float64
+    """
+    try:
+        torch.empty(1, dtype=torch.float64, device=device)
+    except TypeError:
+        return torch.float32
+    return torch.float64
+
+
+def widen(x: Tensor) -> Tensor:
+    """`x.double()`, or `x.float()` on a device without float64."""
+    return x.to(widest(x.device))
+
+
+def as_double(x: Tensor) -> Tensor:
+    """`x.double()`, in main memory if its device has no float64. For results that float32 would spoil."""
+    return (x if widest(x.device) == torch.float64 else x.cpu()).double()
+
+
+@cache
+def pins(device: torch.device) -> bool:
+    """Whether copies to and from a device can use pinned memory, which lets the host go on meanwhile."""
+    if device.type in ("cpu", "meta", "mps"):  # MPS shares the host's memory
+        return False
+    try:
+        return torch.empty(1, pin_memory=True).is_pinned()
+    except RuntimeError:
+        return False
+
+
+def upload(x: Tensor, device: torch.device, dtype: torch.dtype | None = None) -> Tensor:
+    """`x.to(device, dtype)` without making the host wait for the device. `x` may change at once.
+
+    >>> upload(torch.tensor([0.5], dtype=torch.float64), torch.device("cpu"), torch.float32)
+    tensor([0.5000])
+    """
+    if x.is_cpu and pins(device):  # torch keeps the pinned copy until the device has read it
+        return torch.empty_like(x, dtype=dtype, pin_memory=True).copy_(x).to(device, non_blocking=True)
+    return (x if dtype is None else x.to(dtype)).to(device)
+
+
+def download(x: Tensor) -> Tensor:
+    """`x.cpu()`, contiguous, through pinned memory where there is some."""
+    if pins(x.device):
+        return torch.empty(x.shape, dtype=x.dtype, pin_memory=True).copy_(x)
+    return x.cpu().contiguous()
+
+
+def accelerator() -> torch.device | None:
+    """The kind of accelerator that this process can use, if any. Asking does not initialise it."""
+    return torch.accelerator.current_accelerator() if torch.accelerator.is_available() else None
+
+
+def local_rank(default: int = 0) -> int:
+    """The number of this process on its host, as its launcher reports it."""
+    return next((int(os.environ[name]) for name in LOCAL_RANKS if os.environ.get(name, "").isdecimal()), default)
+
+
+def checked_device(device: torch.device | str) -> torch.device:
+    """The device of this name, where "auto" is the accelerator if there is one, else the CPU.
+
+    Raises:
+        ValueError: this process has no such device.
+    """
+    if str(device) == "cpu":
+        return CPU
+    kind = accelerator()
+    if device == "auto":
+        return kind or CPU
+    names = ["cpu", "auto"]
+    if kind is not None:
+        names += [kind.type, *(f"{kind.type}:{i}" for i in range(torch.accelerator.device_count()))]
+    if str(device) not in (*names, "cpu:0"):
+        raise ValueError(
+            f"device={device} is not available to torch {torch.__version__} on this host. Use one of {', '.join(names)}."
+        )
+    return torch.device(device)
+
+
+def local_device(device: torch.device | str = "auto", rank: int | None = None) -> torch.device:
+    """The device of this process. It becomes the current one, so that `model.to("cuda")` and NCCL use it.
+
+    Process r of a host takes GPU r modulo the number of visible GPUs. A process that has set its device or used a GPU already
+    keeps the current one. `gossip.connect` calls this function.
+
+    Args:
+        device: "auto" for the accelerator if there is one, a kind such as "cuda" or "cpu", or one device such as "cuda:3".
+        rank: r; by default the local rank under torchrun, srun or mpirun, and 0 without them.
+
+    Raises:
+        ValueError: this process has no such device.
+
+    >>> local_device("cpu")
+    device(type='cpu')
+    """
+    device = checked_device(device)
+    if device.type == "cpu":
+        return CPU
+    count, index = torch.accelerator.device_count(), device.index
+    if count == 1:
+        return torch.device(device.type, 0)
+    if index is None and torch.get_device_module(device).is_initialized():
+        index = torch.accelerator.current_device_index()
+    elif index is None:
+        index = (local_rank() if rank is None else rank) % count
+    torch.accelerator.set_device_index(index)
+    return torch.device(device.type, index)
+
+
+def identity(device: torch.device) -> str:
+    """A name that two processes have in common only if they use the same device, whichever devices each of them sees."""
+    module = torch.get_device_module(device)
+    properties = module.get_device_properties(device) if hasattr(module, "get_device_properties") else None
+    return f"{socket.gethostname()} {getattr(properties, 'uuid', device)}"
