@@ -25,6 +25,7 @@ ROOMS = (
     "state",
     "compress",
     "algorithm",
+    "byzantine",
     "robust",
     "privacy",
     "step_size",

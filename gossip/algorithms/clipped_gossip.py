@@ -5,6 +5,7 @@ from dataclasses import dataclass
 from torch import Tensor
 
 from gossip.algorithm import Algorithm, Gradient, ModelState
+from gossip.byzantine.robust import bound_
 from gossip.network.network import Network
 from gossip.state.cache import cached
 from gossip.state.optimizer import LocalOptimizer, OptimizerFactory, sgd
@@ -66,6 +67,8 @@ class ClippedGossip(Algorithm):
     def receive(self, state: ModelState, net: Network) -> ModelState:
         (received,) = net.receive_each()
         for x, v, W in cached(state.x, received, net.weights.to(received)):
+            if self.tau < float("inf"):
+                bound_(v)
             v.sub_(x[:, None])  # v_ij = x_j − x_i; empty slots have weight 0
             clip = (self.tau / v.norm(dim=2).clamp(min=1e-30)).clamp(max=1)
             x[:, None].baddbmm_((W * clip)[:, None], v)  # x_i += Σ_j W_ij clip v_ij

@@ -116,6 +116,8 @@ class RobustGossip(Algorithm):
         room = None  # of the first workers, the most at a time
         for own, others, *rest in cached(x, y, weights, present, f, b):
             room = torch.cat([own[:, None], others], 1, out=None if room is None else room[: len(own)])
+            if not self.is_mean:
+                robust.bound_(room[:, 1:])
             yield own, Heard(room, *rest)
 
     def _of(self, option: float | Sequence[float], workers: Tensor) -> Tensor:

@@ -1,5 +1,6 @@
 """Rules that stand attackers, and the attacks: numbers of the literature, identities, and a run that must hold."""
 
+from dataclasses import dataclass
 from functools import partial
 
 import pytest
@@ -304,3 +305,28 @@ def test_an_attack_that_would_do_nothing_is_refused(algorithm):
     with pytest.raises(gossip.Incompatible, match="SignFlip on an algorithm that sends to all workers at once"):
         list(run(attack=attacks.SignFlip()))
     list(run(attack=attacks.LabelFlip()))
+
+
+@dataclass(frozen=True)
+class Constant(attacks.Attack):
+    value: str = "nan"
+
+    def __call__(self, seen):
+        return torch.full_like(super().__call__(seen), float(self.value))
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
+@pytest.mark.parametrize("rule", [*sorted(set(RULES) - {"mean"}), "ClippedGossip"])
+def test_nan_infinite_and_huge_messages_act_like_any_distant_one(rule, dtype):
+    for n, f, premix in [(5, 1, False), (7, 2, False), (11, 3, False), (13, 5, False), (7, 2, True)]:
+        f = 1 if rule == "clip_second" else f
+        algorithm = (
+            gossip.RobustGossip(rule=rule, byzantine=f, premix=premix) if rule in RULES else gossip.ClippedGossip()
+        )
+        x0 = torch.rand(n, 3, dtype=dtype, generator=torch.Generator().manual_seed(0))
+        ends = {}
+        for value in ("1e6", "-1e6", "nan", "inf", "-inf", "1e15", "1e30", str(torch.finfo(dtype).min)):
+            attack = Constant(tuple(range(f)), value)
+            ends[value] = next(gossip.simulate(ZERO, algorithm, graphs.complete(n), 1, x0=x0, attack=attack)).x[f:]
+            assert ends[value].abs().max() < 3, (n, value)
+            assert torch.allclose(ends[value], ends["-1e6" if value[0] == "-" else "1e6"], atol=1e-3), (n, value)

@@ -1,0 +1,117 @@
+"""A network in which an attack replaces the messages of some workers."""
+
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from gossip import rng
+from gossip.byzantine.attacks import Attack, Seen
+from gossip.network.network import Network
+from gossip.network.payload import Payload
+from graphs import Incompatible, Schedule
+
+
+class AttackedNetwork(Network):
+    """A network with all workers in this process, in which the messages from attackers to honest workers are replaced.
+
+    Args:
+        schedule: the mixing matrix of each round.
+        attack: the attack, with its workers.
+        seed: the seed of random numbers.
+
+    Attributes:
+        honest: (n − m,) int64, the workers that do not attack.
+
+    >>> import graphs, torch
+    >>> from gossip.attacks import SignFlip
+    >>> net, x = AttackedNetwork(graphs.as_schedule(graphs.complete(3)), SignFlip((0,))), torch.tensor([[3.0], [0.0], [0.0]])
+    >>> net.send(x)
+    >>> net.receive_each()[0].squeeze(-1).tolist()
+    [[0.0, 0.0], [-3.0, 0.0], [-3.0, 0.0]]
+    """
+
+    def __init__(self, schedule: Schedule, attack: Attack, seed: int = 0) -> None:
+        super().__init__(schedule, seed=seed)
+        unknown = [i for i in (*attack.workers, getattr(attack, "victim", 0)) if i >= self.n]
+        if unknown or len(attack.workers) >= self.n:
+            raise ValueError(
+                f"{type(attack).__name__} of the workers {list(attack.workers)} in a run of {self.n}. They count from 0 to "
+                f"{self.n - 1}, and one at least is honest. Give others."
+            )
+        self.attack = attack
+        is_attacker = torch.zeros(self.n + 1, dtype=torch.bool)  # the last place is for a missing neighbour, −1
+        is_attacker[list(attack.workers)] = True
+        self._is_attacker = is_attacker
+        self.honest = (~is_attacker[:-1]).nonzero()[:, 0]
+        self._parts: tuple[Any, ...] = ()
+
+    def mix(self, *rows: Tensor) -> None:
+        self.send(*rows)
+        self.receive(*rows)
+
+    def send(self, *parts: Tensor | Payload) -> None:
+        self._parts = tuple(p.dense().clone() if isinstance(p, Payload) else p.clone() for p in parts)
+        super().send(*parts)
+
+    def send_each(self, *parts: Tensor | Payload) -> None:
+        if self.attack.omniscient:
+            raise Incompatible(
+                f"{type(self.attack).__name__} reads the models that workers send to all, and this algorithm sends each "
+                "neighbour a message of its own. Take SignFlip or Noise, or another algorithm."
+            )
+        self._parts = ()
+        super().send_each(*parts)
+
+    def start_average(self, x: Tensor, served: bool = False) -> None:
+        self._refuse_all()
+        super().start_average(x, served)
+
+    def send_to_all(self, payload: Payload) -> None:
+        self._refuse_all()
+        super().send_to_all(payload)
+
+    def _refuse_all(self) -> None:
+        if type(self.attack).__call__ is not Attack.__call__:
+            raise Incompatible(
+                f"{type(self.attack).__name__} on an algorithm that sends to all workers at once. An attack replaces messages "
+                "between neighbours, so it would do nothing here. Use DPSGD with graphs.complete(n), or the attack LabelFlip."
+            )
+
+    def receive(self, *into: Tensor, scale: float = 1.0) -> None:
+        super().receive(*into, scale=scale)
+        slots, neighbours = self._attacked_slots()
+        for part, buffer in zip(self._parts, into):
+            heard = part[neighbours.clamp(min=0)]
+            messages = self._attack_messages(heard, part, slots)
+            if messages is not None:
+                t, k = slots
+                change = self.weights[t, k].view(-1, *[1] * (part.ndim - 1)).to(part) * (messages - heard[t, k])
+                buffer.index_add_(0, t, change.to(buffer), alpha=scale)
+
+    def receive_each(self, *into: Tensor) -> tuple[Tensor, ...]:
+        buffers = super().receive_each(*into)
+        slots, _ = self._attacked_slots()
+        for i, heard in enumerate(buffers):
+            messages = self._attack_messages(heard, self._parts[i] if self._parts else None, slots)
+            if messages is not None:
+                heard[slots] = messages
+        return buffers
+
+    def _attacked_slots(self) -> tuple[tuple[Tensor, Tensor], Tensor]:
+        """The (targets, slots) at which an honest worker has an attacker as neighbour; and the neighbours of the round."""
+        neighbours = self.neighbours
+        t, k = (self._is_attacker[neighbours] & ~self._is_attacker[:-1, None]).nonzero(as_tuple=True)
+        return (t, k), neighbours
+
+    def _attack_messages(self, heard: Tensor, own: Tensor | None, slots: tuple[Tensor, Tensor]) -> Tensor | None:
+        """The messages of the attackers (S, …). None if no honest worker hears an attacker, or the part is not floating-point."""
+        (t, k), neighbours = slots, self.neighbours
+        if not len(t) or not heard.is_floating_point():
+            return None
+        honest = (neighbours >= 0) & ~self._is_attacker[neighbours]
+        flat = heard.flatten(2) if heard.ndim > 2 else heard[..., None]
+        own_messages = flat[:, 0] if own is None else own.reshape(len(own), -1)
+        keys = rng.key(self.seed, "attack", self.round, self.workers)
+        seen = Seen(flat, own_messages, honest, self.weights, t, k, neighbours[t, k], keys)
+        return self.attack(seen).view(-1, *heard.shape[2:])

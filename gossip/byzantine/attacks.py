@@ -1,0 +1,199 @@
+"""Attacks: what Byzantine workers send in place of their messages, for any algorithm."""
+
+import math
+from dataclasses import dataclass
+from statistics import NormalDist
+from typing import ClassVar, NamedTuple
+
+import torch
+from torch import Tensor
+
+from gossip import rng
+from graphs.numbers import several, whole
+
+
+class Seen(NamedTuple):
+    """What attackers know when they send: all messages of the round.
+
+    Attributes:
+        heard: (n, K, d) the messages that each worker would receive without an attack, in the order of `net.neighbours`.
+        own: (n, d) the message that each worker sends to all.
+        honest: (n, K) whether the neighbour exists and is honest.
+        weights: (n, K) the weight of the neighbour in W.
+        targets: (S,) an honest worker, for each of the S messages from an attacker to an honest worker.
+        slots: (S,) the place of the attacker among the target's neighbours.
+        attackers: (S,) the attacker.
+        keys: (n,) int64 keys for random numbers of the round.
+    """
+
+    heard: Tensor
+    own: Tensor
+    honest: Tensor
+    weights: Tensor
+    targets: Tensor
+    slots: Tensor
+    attackers: Tensor
+    keys: Tensor
+
+    def around(self) -> tuple[Tensor, Tensor, Tensor]:
+        """Messages of each target (first) and its neighbours (S, K + 1, d), which of them are honest, and the number of these."""
+        t = self.targets
+        honest = torch.cat([torch.ones_like(self.honest[t, :1]), self.honest[t]], 1)
+        return torch.cat([self.own[t][:, None], self.heard[t]], 1), honest, honest.sum(1, keepdim=True)
+
+
+@dataclass(frozen=True)
+class Attack:
+    """Some workers send other messages than the algorithm defines. They receive and compute like honest workers.
+
+    Attacks work only in simulations, where an attacker can know everything. They change the decompressed rows, and the meter
+    counts the same bytes as without an attack. This base class changes nothing.
+
+    Args:
+        workers: the attackers, one or several.
+    """
+
+    workers: tuple[int, ...] = (0,)
+    omniscient: ClassVar[bool] = True
+
+    def __post_init__(self) -> None:
+        for name, value in vars(self).items():
+            if isinstance(value, float) and not math.isfinite(value):
+                raise ValueError(
+                    f"{name}={value} is no finite number, and nobody mixes such a message in. Give another."
+                )
+        object.__setattr__(self, "workers", several(self.workers))
+        if any(i < 0 for i in self.workers) or len(set(self.workers)) < len(self.workers):
+            raise ValueError(
+                f"workers={list(self.workers)} attack. They are whole numbers from 0, each once. Give for example [0, 3]."
+            )
+
+    def __call__(self, seen: Seen) -> Tensor:
+        """(S, d) the message of each attacker to each target."""
+        return seen.heard[seen.targets, seen.slots]
+
+
+@dataclass(frozen=True)
+class SignFlip(Attack):
+    """Sends −s m in place of the message m.
+
+    >>> import gossip, graphs, torch
+    >>> zero, x = lambda x, *_: torch.zeros_like(x), torch.tensor([[3.0], [0.0], [0.0]])
+    >>> *_, last = gossip.simulate(zero, gossip.DPSGD(), graphs.complete(3), 1, x0=x, attack=SignFlip((0,)))
+    >>> last.x.squeeze(1).tolist()
+    [1.0, -1.0, -1.0]
+    """
+
+    scale: float = 1.0
+    omniscient = False
+
+    def __call__(self, seen: Seen) -> Tensor:
+        return -self.scale * super().__call__(seen)
+
+
+@dataclass(frozen=True)
+class LabelFlip(Attack):
+    """Sends honest messages, but trains on wrong labels: c becomes C − 1 − c. The task changes them (`flip_labels`)."""
+
+    omniscient = False
+
+
+@dataclass(frozen=True)
+class Noise(Attack):
+    """Sends the message plus Gaussian noise of standard deviation σ per coordinate, the same to all neighbours."""
+
+    sigma: float = 1.0
+    omniscient = False
+
+    def __call__(self, seen: Seen) -> Tensor:
+        z = rng.normal(seen.keys[seen.attackers], seen.heard.shape[2])
+        return super().__call__(seen) + self.sigma * z.to(seen.heard)
+
+
+@dataclass(frozen=True)
+class InnerProduct(Attack):
+    """Sends −ε times the mean message of the target and its honest neighbours (IPM; Xie et al. 2019, arXiv 1903.03936)."""
+
+    epsilon: float = 0.1
+
+    def __call__(self, seen: Seen) -> Tensor:
+        messages, honest, count = seen.around()
+        return -self.epsilon * (messages * honest[..., None]).sum(1) / count
+
+
+@dataclass(frozen=True)
+class ALittleIsEnough(Attack):
+    """Sends μ − z σ (Baruch et al. 2019, arXiv 1902.06156).
+
+    μ and σ are the mean and the deviation of the target and its honest neighbours, per coordinate.
+
+    Args:
+        workers: the attackers.
+        z: number of deviations; None for Φ⁻¹((n − m − s)/(n − m)), s = ⌊n/2 + 1⌋ − m, of n workers and m attackers.
+
+    >>> [round(ALittleIsEnough(tuple(range(m))).deviations(n), 6) for n, m in ((16, 3), (25, 5), (50, 24))]
+    [0.096559, 0.253347, 1.426077]
+    """
+
+    z: float | None = None
+
+    def deviations(self, n: int) -> float:
+        """z for n workers."""
+        if self.z is not None:
+            return self.z
+        m = len(self.workers)
+        share = (n - m - (math.floor(n / 2 + 1) - m)) / (n - m)
+        if not 0 < share < 1:
+            raise ValueError(
+                f"{m} attackers of {n} workers are too many for the z of the paper. It needs fewer than half. Give z, such as 1."
+            )
+        return NormalDist().inv_cdf(share)
+
+    def __call__(self, seen: Seen) -> Tensor:
+        z, honest, count = seen.around()
+        mean = (z * honest[..., None]).sum(1) / count
+        square = ((z - mean[:, None]).square() * honest[..., None]).sum(1)
+        sigma = (square / (count - 1).clamp(min=1)).sqrt()
+        return mean - self.deviations(len(seen.own)) * sigma
+
+
+@dataclass(frozen=True)
+class Dissensus(Attack):
+    """Sends x_i − ε Σ_honest W_ij (x_j − x_i) / (weight of i's attackers) (He et al. 2022, arXiv 2202.01545).
+
+    This increases the disagreement. Against D-PSGD, ε = 1 cancels the mixing at the target, and a larger ε moves the target
+    away from its neighbours.
+    """
+
+    epsilon: float = 1.5
+
+    def __call__(self, seen: Seen) -> Tensor:
+        t = seen.targets
+        own, weights = seen.own[t], seen.weights[t] * seen.honest[t]
+        pull = torch.einsum("sk,skd->sd", weights.to(own), seen.heard[t] - own[:, None])
+        attacker_weights = torch.zeros(len(seen.own), dtype=seen.weights.dtype)
+        attacker_weights.index_add_(0, t, seen.weights[t, seen.slots])
+        return own - self.epsilon * pull / attacker_weights[t][:, None].to(own)
+
+
+@dataclass(frozen=True)
+class Mimic(Attack):
+    """Sends the message of one honest worker, which then counts several times (Karimireddy et al. 2022, arXiv 2006.09365).
+
+    Args:
+        workers: the attackers.
+        victim: the worker that they copy during the whole run. The paper chooses the worker with the most unusual messages.
+    """
+
+    victim: int = 1
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        whole("victim", self.victim, 0)
+        if self.victim in self.workers:
+            raise ValueError(
+                f"victim={self.victim} is one of the attackers {list(self.workers)}. They copy an honest worker. Give another."
+            )
+
+    def __call__(self, seen: Seen) -> Tensor:
+        return seen.own[self.victim].expand(len(seen.targets), -1)

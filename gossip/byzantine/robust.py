@@ -1,0 +1,299 @@
+"""Robust aggregation rules: they combine the models of a worker and its neighbours, of which some may be attackers."""
+
+from collections.abc import Callable, Sequence
+from functools import lru_cache
+from typing import NamedTuple
+
+import torch
+from torch import Tensor
+
+from graphs.numbers import NUMBER, WHOLE
+
+_TOLERANCE = 1e-9  # for rounding errors in sums of weights
+
+
+class Heard(NamedTuple):
+    """The inputs of m workers: up to S models for each, its own model first.
+
+    Attributes:
+        z: (m, S, d) models; 0 for a missing input.
+        a: (m, S) weights, a row of W, which sum to 1.
+        there: (m, S) whether the input exists.
+        f: (m,) int64, how many inputs may come from attackers.
+        b: (m,) the total weight that attackers may have.
+    """
+
+    z: Tensor
+    a: Tensor
+    there: Tensor
+    f: Tensor
+    b: Tensor
+
+    @property
+    def number(self) -> Tensor:
+        """(m,) the number of inputs."""
+        return self.there.sum(1)
+
+    @property
+    def far(self) -> Tensor:
+        """(m, S) distances of the inputs from the worker's own model; ∞ for a missing input."""
+        return self.z.sub(self.z[:, :1]).norm(dim=2).masked_fill(~self.there, torch.inf)
+
+    @property
+    def apart(self) -> Tensor:
+        """(m, S, S) distances between the inputs; ∞ if one is missing."""
+        pairs = self.there[:, :, None] & self.there[:, None]
+        mode = "donot_use_mm_for_euclid_dist"  # the faster mode is inexact for distant attackers
+        return torch.cdist(self.z, self.z, compute_mode=mode).masked_fill(~pairs, torch.inf)
+
+
+Rule = Callable[[Heard], Tensor]  # returns the new models (m, d)
+
+
+def bound_(z: Tensor) -> Tensor:
+    """Limit received models (m, S, d) in place, so that sums of their squared distances are finite. NaN becomes the limit.
+
+    The limit is far beyond any honest model: 10¹⁴ in float32 for S d = 10⁹. A rule then treats NaN, infinite and huge messages
+    like any other distant one, where 0 · ∞ would have made its result NaN.
+
+    >>> z = bound_(torch.tensor([[[1.0, torch.nan, -torch.inf, 3e38]]]))
+    >>> float(z[0, 0, 0]), bool(z.square().sum().isfinite())
+    (1.0, True)
+    """
+    limit = (torch.finfo(z.dtype).max / max(1, z.shape[1] * z.shape[2])) ** 0.5 / 4
+    if z.dtype == torch.float16:  # that limit would cut honest models; torch sums the squares of a norm in float32
+        limit = torch.finfo(z.dtype).max / 4
+    return z.nan_to_num_(limit).clamp_(-limit, limit)
+
+
+def mean(heard: Heard) -> Tensor:
+    """W x, which tolerates no attacker."""
+    return _weighted_sum(heard.a, heard.z)
+
+
+def clip_second(heard: Heard) -> Tensor:
+    """Self-centred clipping at the distance of the second farthest neighbour, or of the only one.
+
+    He et al. 2022, arXiv 2202.01545, with the radius of the authors' code. It withstands one attacker per worker, whatever f is.
+    """
+    distance = heard.far.masked_fill(~heard.there, -1)
+    distance[:, 0] = -1
+    farthest = distance.topk(min(2, distance.shape[1]), 1).values
+    radius = torch.where(farthest[:, -1:] < 0, farthest[:, :1], farthest[:, -1:]).clamp(min=0)
+    return _clipped(heard, radius)
+
+
+def clip_he(heard: Heard) -> Tensor:
+    """Self-centred clipping at t² = Σ a_j ‖x_j − x_i‖² / b, the sum over the nearest inputs, without the farthest of weight b.
+
+    He et al. 2022, arXiv 2202.01545, in the form without an oracle of Gaucher et al. 2025 (arXiv 2405.03449).
+    """
+    distance, weight, total = _by_distance(heard)
+    is_near = total < 1 - heard.b[:, None] - _TOLERANCE
+    square = (weight * distance.square()).masked_fill(~is_near, 0).sum(1)
+    return _clipped(heard, (square / heard.b).sqrt().masked_fill(heard.b == 0, torch.inf)[:, None])
+
+
+def clip_plus(heard: Heard) -> Tensor:
+    """Self-centred clipping at the radius within which inputs have weight 1 − 2b (CS+, Gaucher et al. 2025, arXiv 2405.03449)."""
+    distance, _, total = _by_distance(heard)
+    within = (total <= 1 - 2 * heard.b[:, None] + _TOLERANCE) & distance.isfinite()
+    radius = torch.where(within, distance, 0).amax(1)
+    return _clipped(heard, radius.masked_fill(heard.b == 0, torch.inf)[:, None])
+
+
+def gts(heard: Heard) -> Tensor:
+    """x_i + Σ a_j (x_j − x_i) without the farthest inputs of total weight b; one may be removed in part (weighted NNA)."""
+    order = heard.far.masked_fill(~heard.there, -1).argsort(dim=1, descending=True, stable=True)
+    a = heard.a.gather(1, order)
+    dropped = (heard.b[:, None] - (a.cumsum(1) - a)).clamp(min=0).minimum(a)
+    rest = a - dropped
+    rest.masked_fill_(
+        rest <= 8 * torch.finfo(a.dtype).eps * heard.b[:, None], 0
+    )  # a rounding error would let an attacker in
+    kept = torch.zeros_like(a).scatter(1, order, rest)
+    return _weighted_step(kept, heard.z)
+
+
+def trimmed_mean(heard: Heard) -> Tensor:
+    """Per coordinate, the mean of the inputs without the f largest and the f smallest (Yin et al. 2018, arXiv 1803.01498)."""
+    cut = torch.minimum(heard.f, (heard.number - 1) // 2)[:, None]
+    return _mean_of_places(heard, cut, heard.number[:, None] - cut)
+
+
+def median(heard: Heard) -> Tensor:
+    """Per coordinate, the median: the mean of the two middle inputs if their number is even."""
+    return _mean_of_places(heard, (heard.number[:, None] - 1) // 2, heard.number[:, None] // 2 + 1)
+
+
+def geometric_median(heard: Heard, steps: int = 8, nu: float = 0.1) -> Tensor:
+    """The minimum of Σ ‖x − x_j‖ by Weiszfeld's steps from the own model (RFA; Pillutla et al. 2019, arXiv 1912.13445).
+
+    Args:
+        steps: number of steps.
+        nu: the smallest distance by which it divides.
+    """
+    x = heard.z[:, 0]
+    for _ in range(steps):
+        c = 1 / (heard.z - x[:, None]).norm(dim=2).clamp(min=nu)
+        c.masked_fill_(~heard.there, 0)
+        x = _weighted_sum(c / c.sum(1, keepdim=True), heard.z)
+    return x
+
+
+def krum(heard: Heard, best: int = 1) -> Tensor:
+    """The mean of the `best` inputs with the least score (Blanchard et al. 2017, arXiv 1703.02757).
+
+    The score is the sum of the squared distances to the n − f − 2 nearest inputs.
+    """
+    squares = heard.apart.square().sort(dim=2).values[:, :, 1:]
+    counted = torch.arange(squares.shape[2], device=squares.device) < (heard.number - heard.f - 2).clamp(min=1)[:, None]
+    score = squares.masked_fill(~counted[:, None], 0).sum(2).masked_fill(~heard.there, torch.inf)
+    return _weighted_sum(_mean_weights(score, heard.number.clamp(max=best)), heard.z)
+
+
+def nearest(heard: Heard) -> Tensor:
+    """The mean of the n − f inputs nearest to the own model (NNA; Farhadkhani et al. 2023, MoNNA)."""
+    return _weighted_sum(_mean_weights(heard.far, heard.number - heard.f), heard.z)
+
+
+def ios(heard: Heard) -> Tensor:
+    """Removes f times the input farthest from the weighted mean of the rest, but never the own model (Wu et al. 2023, IOS)."""
+    c = heard.a.clone()
+    for k in range(int(heard.f.max())):
+        distance = (heard.z - _weighted_sum(c / c.sum(1, keepdim=True), heard.z)[:, None]).norm(dim=2)
+        distance.masked_fill_(~heard.there | (c == 0), -1)[:, 0] = -1
+        farthest = distance.argmax(1, keepdim=True)
+        c.scatter_(1, farthest, c.gather(1, farthest).masked_fill((heard.f > k)[:, None] & (farthest > 0), 0))
+    return _weighted_sum(c / c.sum(1, keepdim=True), heard.z)
+
+
+def premixed(heard: Heard) -> Heard:
+    """Replaces each input by the mean of the n − f inputs nearest to it (NNM; Allouah et al. 2023, arXiv 2302.01772)."""
+    m, s = heard.there.shape
+    number = (heard.number - heard.f)[:, None].expand(m, s).flatten()
+    c = _mean_weights(heard.apart.flatten(0, 1), number).view(m, s, s)
+    return heard._replace(z=(c @ heard.z).masked_fill(~heard.there[..., None], 0))
+
+
+RULES: dict[str, Rule] = {
+    rule.__name__: rule
+    for rule in (
+        *(mean, clip_second, clip_he, clip_plus, gts, trimmed_mean, median, geometric_median),
+        *(krum, nearest, ios),
+    )
+}
+
+
+def refuse_options(rule: str | Rule, byzantine: int | Sequence[int], weight: float | Sequence[float] | None) -> None:
+    """Raise `ValueError` for an unknown rule, or for invalid numbers or weights of attackers."""
+    if isinstance(rule, str) and rule not in RULES:
+        raise ValueError(
+            f"rule={rule!r} is no rule of gossip.robust. It has {', '.join(RULES)}. Give one of these names, or a function."
+        )
+    if any(not isinstance(f, WHOLE) or f < 0 for f in ([byzantine] if isinstance(byzantine, NUMBER) else byzantine)):
+        raise ValueError(
+            f"byzantine={byzantine!r} counts attackers among neighbours. It is a whole number of at least 0, or one per worker. "
+            "Give 1 for a start."
+        )
+    weights = () if weight is None else [weight] if isinstance(weight, NUMBER) else weight
+    if any(not 0 <= b < 1 for b in weights):
+        raise ValueError(
+            f"weight={weight!r} is what attackers weigh in a row of W. It is at least 0 and below 1. Give None for byzantine "
+            "times the largest weight."
+        )
+
+
+def _weighted_sum(c: Tensor, z: Tensor) -> Tensor:
+    """Σ_j c_ij z_ij, (m, d)."""
+    return torch.bmm(c.to(z.dtype)[:, None], z).squeeze(1)
+
+
+def _weighted_step(c: Tensor, z: Tensor) -> Tensor:
+    """x_i + Σ_j c_ij (z_ij − x_i), x_i the own model."""
+    c = c.clone()
+    c[:, 0] = 1 - c[:, 1:].sum(1)
+    return _weighted_sum(c, z)
+
+
+def _clipped(heard: Heard, radius: Tensor) -> Tensor:
+    """x_i + Σ a_j clip(x_j − x_i, radius); radius (m, 1)."""
+    factor = (radius / heard.far.clamp(min=1e-300)).clamp(max=1).nan_to_num(0.0)
+    factor = torch.where(heard.far <= radius, 1, factor)
+    return _weighted_step((heard.a * factor).masked_fill(~heard.there, 0), heard.z)
+
+
+def _by_distance(heard: Heard) -> tuple[Tensor, Tensor, Tensor]:
+    """Distances from the own model, ascending; the weights in this order; and their cumulative sum."""
+    distance, order = heard.far.sort(dim=1, stable=True)
+    weight = heard.a.gather(1, order)
+    return distance, weight, weight.cumsum(1)
+
+
+def _mean_weights(score: Tensor, number: Tensor) -> Tensor:
+    """(m, S) weights for the mean of the `number` (m,) inputs with the least score."""
+    number = number.clamp(min=1)[:, None]
+    rank = score.argsort(dim=1, stable=True).argsort(dim=1)
+    return (rank < number).to(score.dtype) / number
+
+
+def _mean_of_places(heard: Heard, low: Tensor, high: Tensor) -> Tensor:
+    """Per coordinate, the mean of the sorted inputs from place `low` to `high` − 1, both (m, 1)."""
+    place = torch.arange(heard.there.shape[1], device=low.device)
+    inside = (place >= low) & (place < high)
+    summed, always = tuple(inside.any(0).tolist()), tuple(inside.all(0).tolist())
+    total = torch.zeros_like(heard.z[:, 0])
+    for k, z in enumerate(_sorted(heard, summed, always)):
+        if summed[k]:
+            total += z if always[k] else z.masked_fill_(~inside[:, k, None], 0)
+    return total.div_(high - low)
+
+
+def _sorted(heard: Heard, summed: tuple[bool, ...], always: tuple[bool, ...]) -> list[Tensor]:
+    """Per coordinate, the inputs in ascending order, S tensors (m, d), as far as `comparators` needs it. Missing ones are last.
+
+    Rows are long and S is small, and `torch.sort` along the short axis takes a hundred times as long.
+    """
+    z = [part.nan_to_num(torch.inf, torch.inf, -torch.inf) for part in heard.z.unbind(1)]
+    for part, present, complete in zip(z, heard.there.T, heard.there.all(0).tolist()):
+        if not complete:
+            part[~present] = torch.inf
+    buffer = torch.empty_like(z[0])
+    for i, j, smaller, larger in comparators(summed, always):
+        low, high = z[i], z[j]
+        if smaller:
+            z[i], buffer = torch.minimum(low, high, out=buffer), low
+        if larger:
+            torch.maximum(low, high, out=high)
+    return z
+
+
+@lru_cache(maxsize=256)
+def comparators(summed: tuple[bool, ...], always: tuple[bool, ...]) -> list[tuple[int, int, bool, bool]]:
+    """Batcher's sorting network for S inputs, without the steps that a sum over some places does not need.
+
+    Args:
+        summed: which places are used.
+        always: which of them every worker sums up, so that their order does not matter.
+
+    Returns:
+        (i, j, whether the smaller input is needed, which goes to i, whether the larger one is, which goes to j).
+
+    >>> comparators((False, True, False), (False, True, False))  # the median of three
+    [(0, 2, True, True), (0, 1, False, True), (1, 2, True, False)]
+    """
+    count, pairs = len(summed), []
+    p = half = 1 << (count - 1).bit_length() >> 1
+    while p:
+        q, r, gap = half, 0, p
+        while gap:
+            pairs += [(i, i + gap) for i in range(count - gap) if i & p == r]
+            q, r, gap = q // 2, p, q - p
+        p //= 2
+    used, any_order, kept = [*summed], [*always], []
+    for i, j in reversed(pairs):
+        if (used[i] or used[j]) and not (any_order[i] and any_order[j]):
+            kept.append((i, j, used[i], used[j]))
+            used[i] = used[j] = True
+            any_order[i] = any_order[j] = False
+    return kept[::-1]
