@@ -1,8 +1,8 @@
 # python -m experiments.train algorithm=choco compressor=topk topology=ring n=16 task=digits
 defaults:
   - schema
+  - compressor: identity  # before the algorithm, which may choose another default
   - algorithm: dpsgd
-  - compressor: identity
   - optimizer: sgd
   - scheduler: constant
   - topology: ring

@@ -8,6 +8,7 @@ from gossip.network.transport_launched import launched
 
 # an option, and the part that uses it: the part has a copy of its value, or a key of its name
 USERS = {"topology": "schedule", "weights": "schedule", "partition": "task", "batch": "task"}
+_UNBIASED = {"LEAD": "linf compressor.bucket=512", "ECDPSGD": "stochastic"}  # these refuse signs
 
 
 def notes(config: Mapping[str, Any], overrides: Sequence[str]) -> Iterator[str]:
@@ -45,5 +46,6 @@ def _of_compressor(config: Mapping[str, Any]) -> str:
     if "compressor" not in config["algorithm"]:
         return f"{name} takes no compressor, so {chosen} is not used" if chosen != "gossip.Identity" else ""
     if (config["algorithm"]["compressor"] or {}).get("_target_") == "gossip.Identity":
-        return f"{name} can compress its messages, but has no compressor here, so it sends whole models. Try compressor=sign"
+        advice = _UNBIASED.get(name, "sign")
+        return f"{name} can compress its messages, but has no compressor here, so it sends whole models. Try compressor={advice}"
     return ""

@@ -41,11 +41,15 @@ class DeMo(Algorithm):
     is signSGD. All workers hear all messages (an all-gather), so it needs no graph, and their models stay equal to the last bit.
     It exchanges after every step. No overlapped form.
 
+    The authors' code accumulates the update, m_i ← β m_i + η g_i: `accumulate="update"`. With a constant η both variants take
+    the same steps. Under warm-up or decay they differ, so use "update" to reproduce the paper.
+
     Args:
         optimizer: makes what steps along the signs: plain SGD for the formula, its weight decay is the paper's.
         compressor: C; the paper has the largest 32 of every 4,096.
         beta: β in [0, 1).
         chunk: numbers that are transformed together.
+        accumulate: "gradient" adds g to the momentum, "update" adds η g.
 
     >>> import torch, gossip, graphs
     >>> for r in gossip.simulate(lambda x, *_: x, DeMo(), graphs.complete(1), 3, x0=torch.tensor([5.0])):  # f(x) = x² / 2
@@ -59,6 +63,7 @@ class DeMo(Algorithm):
     compressor: Compressor = TopK(1 / 128, chunk=4096)
     beta: float = 0.999
     chunk: int = 64
+    accumulate: str = "gradient"
 
     requires = frozenset()
     averages_all = True
@@ -67,6 +72,8 @@ class DeMo(Algorithm):
     def __post_init__(self) -> None:
         whole("chunk", self.chunk, 1)
         within("beta", self.beta, 0, 1)
+        if self.accumulate not in ("gradient", "update"):
+            raise ValueError(f'accumulate={self.accumulate!r} is unknown. Give "gradient" for g, or "update" for η g.')
 
     def rate(self, W: Tensor) -> None:
         """None: models that are equal at the start stay equal, and others never become equal."""
@@ -80,7 +87,8 @@ class DeMo(Algorithm):
 
     def compute(self, state: State, grad: Gradient) -> State:
         m, padding = state.m.tensor_split([state.x.shape[1]], 1)
-        torch.add(grad(state.x), m, alpha=self.beta, out=m)
+        g = grad(state.x)
+        torch.add(g * state.opt.lr if self.accumulate == "update" else g, m, alpha=self.beta, out=m)
         padding.mul_(self.beta)
         return state
 

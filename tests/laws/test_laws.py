@@ -640,6 +640,7 @@ def test_law_10_its_keys_are_the_fields_and_it_instantiates(cls):
     from omegaconf import OmegaConf
 
     loaded = OmegaConf.load(configs()[f"gossip.{cls.__name__}"])
+    loaded.pop("defaults", None)  # Hydra's choice of other files
     assert set(loaded) - {"_target_"} == {f.name for f in dataclasses.fields(cls)}
     loaded = OmegaConf.merge(loaded, needed(cls))
     compressors, optimizers = (sorted((CONF.parent / group).glob("*.yaml")) for group in ("compressor", "optimizer"))

@@ -1,3 +1,5 @@
+defaults:
+  - override /compressor@_global_.compressor: paper/sparseloco
 _target_: gossip.SparseLoCo
 optimizer: ${optimizer}
 compressor: ${compressor}

@@ -313,3 +313,21 @@ def test_a_function_says_how_many_local_steps_a_round_has():
         trajectory(gossip.AllReduce(), local_steps=lambda k, x: 1)
     with pytest.raises(ValueError, match="local_steps is a function.*simulate.*no_sync"):
         gossip.check(DPSGD(), COMPLETE, local_steps=lambda k, x: 1)  # as wrap does
+
+
+@pytest.mark.parametrize("accumulate", ["gradient", "update"])
+def test_demo_under_warm_up_is_its_formula(accumulate):
+    from scipy.fft import dct, idct
+
+    gradients = torch.randn(12, 1, 4, dtype=torch.float64, generator=torch.Generator().manual_seed(0))
+    x0, x, m = torch.zeros(3, 4, dtype=torch.float64)
+    for step, (g,) in enumerate(gradients):
+        lr = 0.1 * 2**step
+        m = 0.999 * m + (lr * g if accumulate == "update" else g)
+        c = dct(m.numpy(), norm="ortho")
+        sent = torch.from_numpy(idct(c * (abs(c) == abs(c).max()), norm="ortho"))
+        m, x = m - sent, x - lr * sent.sign()
+    optimizer = gossip.scheduled(sgd(0.1), lambda made: torch.optim.lr_scheduler.ExponentialLR(made, 2.0))
+    algorithm = DeMo(optimizer, gossip.TopK(0.25), chunk=4, accumulate=accumulate)
+    *_, last = gossip.simulate(lambda x, _, step: gradients[step], algorithm, graphs.complete(1), 12, x0=x0)
+    assert torch.allclose(last.x[0], x)

@@ -1,0 +1,31 @@
+"""The command compresses as the algorithm's class does, and advises only compressors that it accepts."""
+
+import pytest
+from hydra.utils import instantiate
+
+import gossip
+from experiments.config.unused import notes
+from experiments.train import CONF
+from tests.support.configs import config
+
+NAMES = sorted(path.stem for path in (CONF / "algorithm").glob("*.yaml") if b"${compressor}" in path.read_bytes())
+
+
+@pytest.mark.parametrize("name", NAMES)
+def test_the_default_is_that_of_the_class_and_the_advice_works(name):
+    chosen = config(f"algorithm={name}")
+    algorithm = instantiate(chosen["algorithm"])
+    assert algorithm.compressor == type(algorithm).compressor
+    if algorithm.compressor == gossip.Identity():
+        (note,) = notes(chosen, [])
+        advised = config(f"algorithm={name}", *note.partition("Try ")[2].split())
+        assert instantiate(advised["algorithm"]).compressor != gossip.Identity()
+
+
+def test_options_and_recipes_replace_the_default():
+    def compressor(*options):
+        return instantiate(config(*options)["algorithm"]).compressor
+
+    assert compressor("algorithm=demo", "compressor=identity") == gossip.Identity()
+    assert compressor("algorithm=demo", "compressor.ratio=0.1") == gossip.TopK(0.1, chunk=4096)
+    assert compressor("recipe=one_bit_sgd") == gossip.OneBit()
