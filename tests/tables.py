@@ -1,20 +1,27 @@
-"""The tables of the guides, made from the code: `python -m tests.tables` writes them all."""
+"""Tables of the manual that are made from the code: `python -m tests.tables [PAGE ...]` rewrites them.
+
+`<!-- table: NAME -->` in a page stands for `TABLES[NAME]()` of one of the modules tests/docs/tables_*.py.
+"""
 
 import importlib
 import re
-from collections.abc import Callable, Iterable
+import sys
+from collections.abc import Iterable
 from pathlib import Path
 
-GUIDES = ("experiments", "graphs", "compress", "algorithms")
+from tests.support.guides import PAGES, ROOT
 
 
-def filled(text: str, tables: dict[str, Callable[[], str]]) -> str:
-    """The guide with its tables."""
+def filled(text: str) -> str:
+    """A page with its current tables."""
+    tables = {}
+    for path in ROOT.glob("tests/docs/tables_*.py"):
+        tables |= importlib.import_module(f"tests.docs.{path.stem}").TABLES
 
-    def table(found: re.Match) -> str:
+    def current(found: re.Match) -> str:
         return f"<!-- table: {found[1]} -->\n{tables[found[1]]()}\n<!-- end -->"
 
-    return re.sub(r"<!-- table: (\w+) -->\n.*?<!-- end -->", table, text, flags=re.DOTALL)
+    return re.sub(r"<!-- table: (\w+) -->\n.*?<!-- end -->", current, text, flags=re.DOTALL)
 
 
 def table(head: str, rows: Iterable[Iterable[object]]) -> str:
@@ -24,12 +31,6 @@ def table(head: str, rows: Iterable[Iterable[object]]) -> str:
     return "\n".join(lines + [f"| {' | '.join(map(str, row))} |" for row in rows])
 
 
-def write(guide: Path, tables: dict[str, Callable[[], str]]) -> None:
-    """Write the tables into the guide."""
-    guide.write_text(filled(guide.read_text(encoding="utf-8"), tables), encoding="utf-8")
-
-
 if __name__ == "__main__":
-    for name in GUIDES:
-        made = importlib.import_module(f"tests.docs.tables_{name}")
-        write(made.GUIDE, made.TABLES)
+    for page in map(Path, sys.argv[1:] or PAGES):
+        page.write_text(filled(page.read_text(encoding="utf-8")), encoding="utf-8")

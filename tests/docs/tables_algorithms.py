@@ -1,4 +1,4 @@
-"""The table of gossip/algorithms/README.md, measured on the algorithms; `python -m tests.tables` writes it."""
+"""The table of docs/reference/algorithms.md, measured on the algorithms; `python -m tests.tables` writes it."""
 
 import dataclasses
 import inspect
@@ -17,7 +17,6 @@ from gossip.state import tree
 from tests.support.placed import needed
 from tests.tables import table
 
-GUIDE = Path(gossip.algorithms.__file__).parent / "README.md"
 N, D = 8, 1000
 ALGORITHMS = sorted(
     (getattr(gossip.algorithms, name) for name in gossip.algorithms.__all__), key=lambda c: c.__name__.lower()
@@ -104,7 +103,7 @@ def algorithms() -> str:
     rows = []
     for cls in ALGORITHMS:
         algorithm, (does, paper) = made(cls), words_of(cls)
-        link = f"[`{cls.__name__}`]({Path(inspect.getfile(cls)).name})"
+        link = f"[`{cls.__name__}`](../../gossip/algorithms/{Path(inspect.getfile(cls)).name})"
         needs = ", ".join(sorted(algorithm.requires - {"contractive"})).replace("_", " ") or "–"
         exact = "yes" if algorithm.exact else "no"
         rows.append((link, does, needs, exact, messages(cls), kept(algorithm), can(algorithm), paper))

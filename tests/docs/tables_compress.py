@@ -1,4 +1,4 @@
-"""The table of gossip/compress/README.md, made from the compressors; `python -m tests.tables` writes it."""
+"""The table of docs/reference/compressors.md, made from the compressors; `python -m tests.tables` writes it."""
 
 import inspect
 import re
@@ -14,7 +14,6 @@ from gossip.compress.compressor import lossless, memory_of, unbiased
 from tests.support.compressors import CLASSES
 from tests.tables import table
 
-GUIDE = Path(gossip.compress.__file__).parent / "README.md"
 D = 10_000
 COMPRESSORS = sorted((c() for c in CLASSES), key=lambda c: type(c).__name__.lower())
 
@@ -53,13 +52,13 @@ def compressors() -> str:
     rows = []
     for c in COMPRESSORS:
         bits = payload(c).bits
-        link = f"[`{type(c).__name__}`]({Path(inspect.getfile(type(c))).name})"
+        link = f"[`{type(c).__name__}`](../../gossip/compress/{Path(inspect.getfile(type(c))).name})"
         constants = constant(c, "delta"), constant(c, "omega") if unbiased(c) else "–"
         bias = "lossless" if lossless(c) else "unbiased" if unbiased(c) else "biased"
         gamma, (what, paper) = f"{c.gamma:.3g}" if hasattr(c, "gamma") else "–", does(c)
         kind = bias + ", random" * random(c)
         rows.append((link, what, f"{bits:,}", f"{bits / D:.3g}", *constants, kind, gamma, paper))
-    return table("compressor | what it keeps | bits a message | bits a number | δ | ω | kind | γ | source", rows)
+    return table("compressor | what it keeps | bits per message | bits per number | δ | ω | kind | γ | source", rows)
 
 
 TABLES = {"compressors": compressors}

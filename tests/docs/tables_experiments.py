@@ -1,4 +1,4 @@
-"""The tables of experiments/README.md, made from the config files; `python -m tests.tables` writes them."""
+"""The tables of docs/reference/configuration.md, made from the config files; `python -m tests.tables` writes them."""
 
 from pathlib import Path
 from typing import Any, cast
@@ -8,7 +8,6 @@ from omegaconf import OmegaConf
 from tests.tables import table
 
 CONF = Path(__file__).parents[2] / "experiments" / "conf"
-GUIDE = CONF.parent / "README.md"
 
 
 def groups() -> str:

@@ -1,14 +1,12 @@
-"""The tables of graphs/README.md, made by calling the functions; `python -m tests.tables` writes them."""
+"""The tables of docs/reference/graphs.md, made by calling the functions; `python -m tests.tables` writes them."""
 
 import inspect
-from pathlib import Path
 from typing import Any
 
 import graphs
 from graphs.properties import entries
 from tests.tables import table
 
-GUIDE = Path(graphs.__file__).parent / "README.md"
 TOPOLOGIES = (
     "ring(16)",
     "ring(16, directed=True)",

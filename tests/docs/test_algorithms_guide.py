@@ -1,4 +1,4 @@
-"""The guide of algorithms: its table is that of the code, its examples print what they say."""
+"""The guide of algorithms: the message sizes in its table follow the formulas."""
 
 import math
 from dataclasses import fields
@@ -7,17 +7,8 @@ import pytest
 
 import gossip
 from gossip import attacks
-from tests.docs.tables_algorithms import ALGORITHMS, GUIDE, TABLES, D, N, message
-from tests.support.guides import blocks, lines, ran
+from tests.docs.tables_algorithms import ALGORITHMS, D, N, message
 from tests.support.placed import needed
-from tests.tables import filled
-
-TEXT = GUIDE.read_text(encoding="utf-8")
-
-
-def test_the_table_is_that_of_the_code():
-    assert filled(TEXT, TABLES) == TEXT, "run python -m tests.tables"
-    assert all(f"[`{cls.__name__}`]" in TEXT for cls in ALGORITHMS)
 
 
 def test_a_message_has_the_bits_of_the_formula():
@@ -36,15 +27,6 @@ def test_a_message_has_the_bits_of_the_formula():
     for cls in ALGORITHMS:
         plain = {"compressor": gossip.Identity()} if "compressor" in {f.name for f in fields(cls)} else {}
         assert message(cls(**needed(cls), **plain)) == 32 * numbers.get(cls.__name__, D), cls.__name__
-
-
-def test_the_python_prints_what_it_says():
-    _, said = ran(*blocks(TEXT))
-    reached, probed, unstable, limits, *robust = lines(said)
-    assert (reached, unstable) == ("True", "True")
-    assert f"# {probed}\n" in TEXT
-    assert f"# {limits}\n" in TEXT
-    assert all(f"# {line}\n" in TEXT for line in robust)
 
 
 def test_no_algorithm_or_attack_takes_nan_for_a_number():

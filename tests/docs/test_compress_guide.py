@@ -1,15 +1,13 @@
-"""The guide of compressors: its table is that of the code, the compressor of one's own is one."""
+"""The compressor that the manual builds has the error and the size that it states."""
 
 import pytest
 import torch
 
 import gossip
 import graphs
-from tests.docs.tables_compress import COMPRESSORS, GUIDE, TABLES
-from tests.support.guides import blocks, ran
-from tests.tables import filled
+from tests.support.guides import blocks, page, ran
 
-TEXT = GUIDE.read_text(encoding="utf-8")
+TEXT = page("how-to/extend.md")
 
 
 @pytest.fixture(scope="module")
@@ -18,17 +16,8 @@ def shown():
     return ran(*blocks(TEXT))
 
 
-def test_the_table_is_that_of_the_code():
-    assert filled(TEXT, TABLES) == TEXT, "run python -m tests.tables"
-    assert len(COMPRESSORS) >= 18
-    assert all(f"[`{type(c).__name__}`]" in TEXT for c in COMPRESSORS)
-
-
 def test_a_compressor_of_ones_own(shown):
-    names, said = shown
-    assert said
-    assert all(all(words) for words in said)
-    assert f"# {said[0][0]}, the consensus step size" in TEXT
+    names, _ = shown
     compressor = names["RandomBlock"](100)
     x = torch.randn(8, 600, dtype=torch.float64, generator=torch.Generator().manual_seed(0))
     payloads = [compressor(x, gossip.rng.key(k, "test", torch.arange(8))) for k in range(300)]

@@ -1,25 +1,21 @@
-"""The guide of graphs: its tables are those of the code and name everything, its examples print what they say."""
+"""The pages on graphs name every function, and their commands run."""
 
 import inspect
 import math
 import re
-import shlex
 
 import matplotlib as mpl
 import pytest
 
 import graphs
 from graphs.__main__ import main
-from tests.docs.tables_graphs import GUIDE, SCHEDULES, TABLES, TOPOLOGIES, WEIGHTS
-from tests.support.guides import blocks, lines, ran
-from tests.tables import filled
+from tests.docs.commands import invocations
+from tests.docs.tables_graphs import SCHEDULES, TOPOLOGIES, WEIGHTS
+from tests.support.guides import page, parse
 
-TEXT = GUIDE.read_text(encoding="utf-8")
-COMMANDS = [line for block in blocks(TEXT, "bash") for line in block.splitlines()]
-
-
-def test_the_tables_are_those_of_the_code():
-    assert filled(TEXT, TABLES) == TEXT, "run python -m tests.tables"
+TEXT = "".join(map(page, ("reference/graphs.md", "how-to/analyze-a-graph.md", "how-to/design-a-graph.md")))
+SCRIPT = "".join(block.code for block in parse(TEXT) if block.language == "bash" and not block.directive)
+COMMANDS = [arguments for module, arguments in invocations(SCRIPT) if module == "graphs"]
 
 
 def test_every_function_is_named():
@@ -39,21 +35,11 @@ def test_every_function_is_named():
         assert makers - listed <= {"as_schedule"}, kind
 
 
-def test_the_python_prints_what_it_says():
-    said = lines(ran(*blocks(TEXT))[1])
-    told = "\n".join(said)
-    for words in ("0.0234", "7.39", "('Rome', 'Bern', 'Paris', 'London') [2, 2, 3, 1] 2 True", "37 workers"):
-        assert words in told
-    assert "0.0 6" in said
-
-
-@pytest.mark.parametrize("command", COMMANDS)
+@pytest.mark.parametrize("command", COMMANDS, ids=" ".join)
 def test_the_command_runs(command, tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     mpl.use("agg")
-    _, *flags = shlex.split(command, comments=True)
-    assert flags[:2] == ["-m", "graphs"]
-    assert main(flags[2:]) == 0
+    assert main(command) == 0
     assert "gap" in capsys.readouterr().out
 
 

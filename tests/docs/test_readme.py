@@ -1,51 +1,28 @@
 """The parts of one's own that the README shows work as they stand."""
 
-import re
-import subprocess
-from pathlib import Path
-
 import pytest
 import torch
 
 import gossip
 import graphs
-from tests.support.guides import blocks, ran
-
-README = Path(__file__).parents[2] / "README.md"
-
+from gossip.clocks.live.pair import refuse_unless_pairwise
+from tests.support.guides import README, blocks, ran
 
 TEXT = README.read_text(encoding="utf-8")
 
 
 @pytest.fixture(scope="module")
 def shown():
-    """What the code blocks define, and what they print."""
-    names, said = ran(*blocks(TEXT))
-    return names | {"said": said}
+    """What the code blocks define."""
+    return ran(*blocks(TEXT))[0]
 
 
-def test_its_links_lead_somewhere():
-    for path in re.findall(r"\]\(([^)#]+)\)", TEXT):
-        assert (README.parent / path).exists(), path
+def test_the_live_clock_accepts_its_algorithm(shown):
+    assert refuse_unless_pairwise(shown["DPSGD"]()) is None
 
 
-def test_a_shell_can_read_the_commands_of_all_guides():
-    guides = [path for name in ("gossip", "graphs", "experiments") for path in (README.parent / name).rglob("*.md")]
-    commands = [block for path in (README, *guides) for block in blocks(path.read_text(encoding="utf-8"), "bash")]
-    assert len(commands) > 10
-    found = subprocess.run(["bash", "-n"], input="".join(commands), capture_output=True, text=True, check=False)
-    assert not found.stderr, found.stderr  # such as parentheses without quotes
-
-
-def test_the_notebook_says_what_is_known(shown):
-    (ratio, slem), dpsgd, diffusion, choco = shown["said"]
-    assert 0 < float(ratio) < slem**50  # the mean square of a mixture of modes
-    assert [name for name, *_ in (dpsgd, diffusion, choco)] == ["DPSGD", "ExactDiffusion", "Choco"]
-    assert diffusion[1] < 1e-4 < dpsgd[1]  # biased
-    assert choco[2] < 0.5 * dpsgd[2]
-
-
-def test_an_algorithm_of_ones_own_is_dpsgd(shown):
+@pytest.mark.parametrize("options", [{}, {"overlap": True}, {"clock": gossip.Asynchronous()}])
+def test_an_algorithm_of_ones_own_is_dpsgd(shown, options):
     b = torch.randn(6, 4, dtype=torch.float64, generator=torch.Generator().manual_seed(0))
     ends = []
     for algorithm in (shown["DPSGD"](), gossip.DPSGD()):
@@ -55,6 +32,7 @@ def test_an_algorithm_of_ones_own_is_dpsgd(shown):
             graphs.ring(6),
             30,
             x0=torch.zeros(4, dtype=torch.float64),
+            **options,
         )
         ends.append(last.x.clone())
     assert torch.equal(*ends)

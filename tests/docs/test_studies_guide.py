@@ -1,4 +1,4 @@
-"""The guide of studies: its commands, its figures and its settings are all that there are."""
+"""The manual gives the command of every study."""
 
 import importlib
 import re
@@ -9,15 +9,15 @@ from pathlib import Path
 import pytest
 
 from experiments import studies
-from tests.support.guides import blocks
+from tests.support.guides import PAGES, blocks, page
 
 FOLDER = Path(studies.__file__).parent
-TEXT = (FOLDER / "README.md").read_text(encoding="utf-8")
+TEXT = "".join(map(page, PAGES))
 
 
 def test_every_study_has_its_command_which_is_one():
-    (commands,) = blocks(TEXT, "bash")
-    named = re.findall(r"python -m experiments\.studies\.(\w+)", commands)
+    commands = "".join(blocks(TEXT, "bash"))
+    named = set(re.findall(r"-m experiments\.studies\.(\w+)", commands))
     assert sorted(named) == sorted(path.stem for path in FOLDER.glob("[!_]*.py"))
     assert all(callable(importlib.import_module(f"experiments.studies.{name}").main) for name in named)
 
@@ -33,8 +33,3 @@ def test_no_study_begins_for_help_nor_with_an_option_that_it_ignores(name, word,
     assert ended.value.code == code
     said = capsys.readouterr()
     assert (f"python -m experiments.studies.{name}" if code == 0 else "n=8 has no effect") in said.out + said.err
-
-
-def test_every_figure_is_shown_or_stands_in_the_main_guide():
-    shown = set(re.findall(r"!\[[^\]]*\]\((\w+\.png)\)", TEXT))
-    assert shown | {"demo.png"} == {path.name for path in FOLDER.glob("*.png")}

@@ -1,14 +1,42 @@
-"""Finds the code blocks of guides by their language, and runs them one after the other, as a reader would."""
+"""Finds the pages of the manual and their code blocks, and runs blocks in order, as a reader would."""
 
 import re
-from typing import Any
+import textwrap
+from pathlib import Path
+from typing import Any, NamedTuple
 
 import torch
 
+ROOT = Path(__file__).parents[2]
+DOCS = ROOT / "docs"
+README = ROOT / "README.md"
+SECTIONS = re.findall(r"^([\w-]+)/\*$", (DOCS / "index.md").read_text(encoding="utf-8"), re.MULTILINE)
+PAGES = [README, *(path for section in SECTIONS for path in sorted((DOCS / section).glob("*.md")))]
+FENCE = re.compile(r"^(?: *<!-- (\w+)(?:: ([^\n]*?))? -->\n)? *```([^\n]*)\n(.*?)^ *```", re.DOTALL | re.MULTILINE)
+
+
+class Block(NamedTuple):
+    """A code block, with the comment `<!-- directive: argument -->` before it, if there is one."""
+
+    directive: str
+    argument: str
+    language: str
+    code: str
+
+
+def page(name: str | Path) -> str:
+    """The text of a page, such as "how-to/sweeps.md"."""
+    return (DOCS / name).read_text(encoding="utf-8")
+
+
+def parse(text: str) -> list[Block]:
+    """All code blocks of a page."""
+    return [Block(*head, textwrap.dedent(code)) for *head, code in FENCE.findall(text)]
+
 
 def blocks(text: str, language: str = "python") -> list[str]:
-    """The code blocks of a guide."""
-    return re.findall(rf"```{language}\n(.*?)```", text, re.DOTALL)
+    """The code of a page's blocks in one language."""
+    return [block.code for block in parse(text) if block.language == language]
 
 
 def ran(*code: str) -> tuple[dict[str, Any], list[tuple]]:
@@ -19,8 +47,3 @@ def ran(*code: str) -> tuple[dict[str, Any], list[tuple]]:
     for block in code:
         exec(block, names)
     return names, said
-
-
-def lines(said: list[tuple]) -> list[str]:
-    """The printed lines."""
-    return [" ".join(map(str, words)) for words in said]

@@ -1,0 +1,32 @@
+"""The table of `Algorithm`'s attributes and methods is complete and agrees with the class."""
+
+import inspect
+import re
+
+from gossip import Algorithm
+from tests.support.guides import ROOT, page
+
+TABLE = page("reference/algorithm-interface.md").partition("## Attributes and methods")[2].partition("\n## ")[0]
+ROWS = re.findall(r"^\| `(\w+)(?:\((.*?)\))?` \| (.*?) \|(.*?)\|", TABLE, re.MULTILINE)
+MEMBERS = {name: value for name, value in vars(Algorithm).items() if not name.startswith("_")}
+
+
+def test_every_member_has_a_row_of_its_kind():
+    kinds = {name: "method" if inspect.isfunction(value) else "flag" for name, value in MEMBERS.items()}
+    assert {name: kind for name, _, kind, _ in ROWS if kind != "looked up"} == kinds
+
+
+def test_signatures_and_defaults_are_those_of_the_class():
+    for name, arguments, kind, default in ROWS:
+        if kind == "method":
+            assert arguments == ", ".join(list(inspect.signature(MEMBERS[name]).parameters)[1:]), name
+        elif kind == "flag" and "`" in default:
+            value = MEMBERS[name]
+            assert default.strip(" `") == repr(value.fget(None) if isinstance(value, property) else value), name
+
+
+def test_every_name_that_an_engine_looks_up_has_a_row():
+    source = "".join(page(path) for package in ("gossip", "experiments") for path in (ROOT / package).rglob("*.py"))
+    looked_up = set(re.findall(r'(?:get|has)attr\([\w.]*algorithm, "([a-z]\w*)"', source))
+    assert "compressor" in looked_up
+    assert looked_up <= {name for name, *_ in ROWS}

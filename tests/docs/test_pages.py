@@ -1,0 +1,140 @@
+"""The examples, commands, links and tables of every page. docs/development/contributing.md explains the directives."""
+
+import os
+import re
+import signal
+import subprocess
+import sys
+import tomllib
+
+import pytest
+import torch
+
+import gossip
+from tests.docs import commands
+from tests.support.guides import DOCS, FENCE, PAGES, ROOT, page, parse
+from tests.tables import filled
+
+# The commands of this interpreter and this checkout, whatever is on PATH.
+PRELUDE = """set -eo pipefail
+python() { "$PYTHON" "$@"; }
+gossip-sgd() { python -P -m experiments.console "$@"; }
+torchrun() { python -m torch.distributed.run "$@"; }
+"""
+
+
+def name(path):
+    return path.relative_to(ROOT).as_posix()
+
+
+def runs(block):
+    return block.directive == "run" or (block.language == "python" and not block.directive)
+
+
+def marked(path):
+    marks = re.findall(r"^<!-- mark: (\w+) -->$", page(path), re.MULTILINE)
+    return pytest.param(path, id=name(path), marks=[getattr(pytest.mark, mark) for mark in marks])
+
+
+def shell(script):
+    """What a script prints; it must succeed."""
+    environment = os.environ | {"PYTHON": sys.executable, "PYTHONPATH": str(ROOT)}
+    command = ["bash", "-c", PRELUDE + script]
+    with subprocess.Popen(
+        command, env=environment, stdout=subprocess.PIPE, text=True, start_new_session=True
+    ) as process:
+        try:
+            printed, _ = process.communicate(timeout=280)
+        except BaseException:
+            os.killpg(process.pid, signal.SIGTERM)
+            raise
+    assert process.returncode == 0, f"{script}\n{printed}"
+    return printed
+
+
+@pytest.fixture
+def folder(tmp_path, monkeypatch):
+    """An empty working directory whose modules can be imported, and in which `connect` makes a single worker."""
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.syspath_prepend(tmp_path)
+    connect = gossip.connect
+    monkeypatch.setattr(gossip, "connect", lambda **options: connect(0, 1, (tmp_path / "store").as_uri(), **options))
+    yield tmp_path
+    gossip.disconnect()
+    for module in tmp_path.glob("*.py"):
+        sys.modules.pop(module.stem, None)
+
+
+@pytest.mark.parametrize("path", [marked(path) for path in PAGES if any(map(runs, parse(page(path))))])
+def test_examples(path, folder, capsys):
+    names, printed = {"__name__": "__main__"}, ""
+    torch.manual_seed(0)
+    for number, block in enumerate(parse(page(path)), 1):
+        if block.directive == "file":
+            file = folder / block.argument
+            file.parent.mkdir(parents=True, exist_ok=True)
+            file.write_text(block.code, encoding="utf-8")
+        elif block.directive == "output":
+            assert set(block.code.splitlines()) <= set(printed.splitlines()), printed
+        elif runs(block) and block.language == "bash":
+            printed = shell(block.code)
+        elif runs(block):
+            exec(compile(block.code, f"{name(path)}, block {number}", "exec"), names)
+            printed = capsys.readouterr().out
+
+
+@pytest.mark.parametrize("path", PAGES, ids=name)
+def test_syntax_and_options(path):
+    for block in parse(page(path)):
+        assert block.directive in ("", "run", "output") or (block.directive in ("file", "skip") and block.argument)
+        if block.language == "python":
+            compile(block.code, name(path), "exec")
+        elif block.language == "bash":
+            subprocess.run(["bash", "-n"], input=block.code, text=True, check=True)
+            for module, arguments in () if block.directive else commands.invocations(block.code):
+                commands.check(module, arguments)
+
+
+@pytest.mark.parametrize("command", ["gossip-sgd train -m ronds=1,2", "bash -c 'torchrun -m experiments.plan ronds=1'"])
+def test_a_misspelt_option_is_found(command):
+    (invocation,) = commands.invocations(command)
+    with pytest.raises(Exception, match="ronds"):
+        commands.check(*invocation)
+
+
+def links(path):
+    """The file and the anchor of each local link."""
+    prose = re.sub(r"`[^`\n]*`", "", FENCE.sub("", page(path)))
+    found = re.findall(r"\]\((?!https?:)([^)#]*)#?([^)]*)\)", prose)
+    return [((path.parent / target).resolve() if target else path, anchor) for target, anchor in found]
+
+
+def anchors(path):
+    headings = re.findall(r"^#+ (.*)", FENCE.sub("", page(path)), re.MULTILINE)
+    return {re.sub(r"[^\w -]", "", heading).lower().replace(" ", "-") for heading in headings}
+
+
+@pytest.mark.parametrize("path", PAGES, ids=name)
+def test_links(path):
+    for target, anchor in links(path):
+        assert target.is_file()
+        assert not anchor or anchor in anchors(target), target
+
+
+@pytest.mark.parametrize("path", [path for path in PAGES if "<!-- table:" in page(path)], ids=name)
+def test_generated_tables(path):
+    assert filled(page(path)) == page(path), f"run python -m tests.tables {name(path)}"
+
+
+def test_every_page_and_figure_can_be_reached():
+    files = {*DOCS.glob("*/*.md"), *DOCS.glob("figures/*")}
+    assert {file.resolve() for file in files} <= {target for path in PAGES for target, _ in links(path)}
+
+
+def test_install_hints_name_extras_of_the_clone():
+    extras = tomllib.loads(page(ROOT / "pyproject.toml"))["project"]["optional-dependencies"]
+    sources = [path for package in ("gossip", "graphs", "experiments") for path in (ROOT / package).rglob("*.*")]
+    for path in (*PAGES, *(path for path in sources if path.suffix in (".py", ".yaml"))):
+        for package, names in re.findall(r"install ['\"]?(\.|gossip-sgd)\[([\w,-]+)\]", page(path)):
+            assert package == ".", path
+            assert set(names.split(",")) <= set(extras), path
