@@ -1,7 +1,4 @@
-"""The laboratory: tasks, Hydra configs, the trainer, records and comparisons.
-
-.. include:: README.md
-"""
+"""The laboratory: tasks, Hydra configs, the trainer, records and comparisons."""
 
 import importlib
 from typing import TYPE_CHECKING, Any

@@ -38,7 +38,7 @@ algorithm=dpsgd,choco, stands for several methods, which get equally many trials
 
 over=…         '{optimizer.lr: loguniform(1e-3, 1), algorithm.gamma: [0.1, 0.3, 1]}': lists, uniform(…) and loguniform(…)
 trials=18      points of each method, where there are ranges
-sampler=even   or optuna: points that learn from those before, for many options (pip install 'gossip-sgd[tune]')
+sampler=even   or optuna: points that learn from those before, for many options (pip install '.[tune]' in the clone)
 metric=…       what is tuned for (the accuracy of the average model, or what comes near)
 seeds=1        runs of each trial; their seeds begin at 1000, so that no reported run has them
 rounds=…       of the longest trials

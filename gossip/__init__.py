@@ -1,7 +1,4 @@
-"""Gossip optimizers: decentralized SGD on any communication graph, one engine for simulation and real processes.
-
-.. include:: README.md
-"""
+"""Gossip optimizers: decentralized SGD on any communication graph, one engine for simulation and real processes."""
 
 from importlib import import_module
 from pkgutil import iter_modules

@@ -4,8 +4,6 @@
 >>> W = graphs.metropolis(graphs.torus(4, 4))
 >>> round(graphs.slem(W), 6)
 0.6
-
-.. include:: README.md
 """
 
 from graphs import deprecated, design

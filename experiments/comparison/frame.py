@@ -41,7 +41,7 @@ def _pandas() -> Any:
         import pandas
     except ImportError:
         raise ImportError(
-            "pandas is not installed. These tables are made with it. Install it: pip install 'gossip-sgd[lab]'."
+            "pandas is not installed. These tables are made with it. Install it: pip install '.[lab]' in the clone."
         ) from None
     return pandas
 

@@ -22,7 +22,7 @@ def check() -> None:
     """Raise ValueError if TensorBoard is not installed."""
     if importlib.util.find_spec("tensorboard") is None:
         raise ValueError(
-            "track=tensorboard, and TensorBoard is not installed. It is an extra. pip install 'gossip-sgd[tensorboard]'"
+            "track=tensorboard, and TensorBoard is not installed. It is an extra. pip install '.[tensorboard]' in the clone"
         )
 
 

@@ -18,7 +18,7 @@ def check() -> None:
         import optuna  # pyrefly: ignore
     except ImportError:
         raise ValueError(
-            "sampler=optuna, and Optuna is not installed. It is an extra. pip install 'gossip-sgd[tune]'"
+            "sampler=optuna, and Optuna is not installed. It is an extra. pip install '.[tune]' in the clone"
         ) from None
     optuna.logging.set_verbosity(optuna.logging.WARNING)
 

@@ -101,7 +101,7 @@ def compress(compressor: Any, x: Tensor, key: Tensor | None, memory: Any) -> Pay
     if not isinstance(payload, Payload):
         raise TypeError(
             f"{type(compressor).__name__} made a {type(payload).__name__}. A compressor makes a gossip.Payload, which says what "
-            "travels (parts) and what is added (dense). See the example in gossip/compress/README.md."
+            "travels (parts) and what is added (dense). See the example in docs/how-to/extend.md."
         )
     storage, parts = x.untyped_storage().data_ptr(), payload.parts()
     # the algorithm may overwrite x before the payload is read

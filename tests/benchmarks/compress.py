@@ -1,6 +1,6 @@
 """Compressors: time in copies of the same tensor, bytes on the wire against the formulas, memory, and the guide's table.
 
-`python -m tests.benchmarks.compress` prints the measured table of gossip/compress/README.md.
+`python -m tests.benchmarks.compress` prints the measured table of docs/results/compressors.md.
 """
 
 import math

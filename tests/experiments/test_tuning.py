@@ -172,7 +172,7 @@ def test_the_command_with_optuna(tmp_path, capsys, monkeypatch):
     with monkeypatch.context() as without:
         without.setitem(sys.modules, "optuna", None)
         assert tune.main(words) == 2
-    assert "pip install 'gossip-sgd[tune]'" in capsys.readouterr().err
+    assert "pip install '.[tune]' in the clone" in capsys.readouterr().err
     pytest.importorskip("optuna", reason="the extra 'tune' is not installed")
     assert tune.main(words) == 0
     trials = [json.loads(json.loads(line)[0]) for line in (tmp_path / "trials.jsonl").read_text().splitlines()]

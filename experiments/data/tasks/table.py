@@ -86,7 +86,7 @@ def load(path: str, drop: Collection[str] = ()) -> Any:
         import pandas
     except ImportError:
         raise ValueError(
-            "task=csv reads tables with pandas, which is not installed. Run pip install 'gossip-sgd[lab]'."
+            "task=csv reads tables with pandas, which is not installed. Run pip install '.[lab]' in the clone."
         ) from None
     file = existing(path)
     try:

@@ -1,4 +1,1 @@
-"""Published and closed-form results, each beside the number that this toolkit finds: `python -m experiments.studies`.
-
-.. include:: README.md
-"""
+"""Published and closed-form results, each beside the number that this toolkit finds: `python -m experiments.studies`."""

@@ -323,7 +323,7 @@ def test_processes_that_are_spawned(monkeypatch, tmp_path, caplog):
 
 
 def test_the_slurm_launcher_composes_where_its_plugin_is():
-    pytest.importorskip("hydra_plugins.hydra_submitit_launcher", reason="pip install 'gossip-sgd[slurm]'")
+    pytest.importorskip("hydra_plugins.hydra_submitit_launcher", reason="pip install '.[slurm]' in the clone")
     with initialize_config_dir(str(Path(train.__file__).parent / "conf"), version_base="1.3"):
         overrides = ["hydra/launcher=slurm", "hydra.launcher.account=me", "hydra.launcher.partition=gpu", "n=4"]
         launcher = compose("train", overrides, return_hydra_config=True).hydra.launcher
