@@ -19,7 +19,7 @@ from hydra.utils import instantiate
 
 import gossip
 import graphs
-from experiments.config import schema
+from experiments.config import epochs, schema
 from experiments.config.command_line import cause_of
 from experiments.config.described import described, digest
 from experiments.config.options import composed, kept
@@ -71,7 +71,7 @@ def run(
         lr: its learning rate. Without `optimizer`, it replaces that of the algorithm's own optimizer.
         folder: where the record goes, into a new folder DATE/TIME; None keeps it only as long as the result.
         data: `loss`, `metrics`, `labels`, `columns` and `augment` of `experiments.data.tasks.supervised.Supervised`.
-        options: further keys of the command: ``seed=1, batch=64, compressor="topk", **{"compressor.ratio": 0.1}``.
+        options: further keys of the command: ``seed=1, epochs=5, compressor="topk", **{"compressor.ratio": 0.1}``.
 
     Raises ValueError for what does not fit, with the rule and the remedy.
 
@@ -103,7 +103,8 @@ def run(
     choices = {group: name for group, name in named.items() if isinstance(name, str)}
     rate = {} if lr is None else {"optimizer.lr": lr}
     recipe = {key: value for key, value in options.items() if key == "recipe"}  # first, as later options count
-    config = _composed({**recipe, "n": n, "rounds": rounds, "track": "off", **choices, **rate, **options})
+    asked = {**recipe, "n": n, "rounds": rounds, "track": "off", **choices, **rate, **options}
+    config = _composed(asked | dict.fromkeys(epochs.REPLACES))  # without the task, an epoch has no length
     if given and config["schedule"]["_target_"] != "graphs.as_schedule":
         raise ValueError(
             "The recipe has a schedule of its own, which a graph that is given as an object would replace. Give the graph by its "
@@ -125,6 +126,9 @@ def run(
         given["task"], config["task"] = model, described(model)
     else:
         given["task"] = _task(config, model, train, test, partition, data or {})
+    if epochs.REPLACES.keys() & options.keys():
+        converted = _composed(asked, given["task"])
+        config |= {key: converted[key] for key in (*epochs.REPLACES, *epochs.REPLACES.values(), "scheduler", "faults")}
     return _recorded(config, given, folder, choices)
 
 
@@ -210,9 +214,9 @@ def _recorded(config: dict[str, Any], given: dict[str, Any], folder: Any, choice
     return result
 
 
-def _composed(options: Mapping[str, Any]) -> dict[str, Any]:
+def _composed(options: Mapping[str, Any], task: Any = None) -> dict[str, Any]:
     """The command's config with these options."""
-    config = schema.resolved(composed([_word(key, value) for key, value in options.items()]))
+    config = schema.resolved(composed([_word(key, value) for key, value in options.items()]), list(options), task)
     if config["launch"]["kind"] != "here":
         raise ValueError(
             "launch=… in a notebook, whose objects other processes do not have. Use the command, with task=python."

@@ -12,7 +12,7 @@ defaults:
   - partition: dirichlet
   - launch: here
   - cost: none
-  - clock: lockstep
+  - clock: ${clock:lockstep,${algorithm},${launch}}  # algorithm=adpsgd has another
   - faults: none
   - attack: none
   - _self_
@@ -23,11 +23,18 @@ defaults:
 
 n: 16                 # workers
 rounds: 300
+epochs: null          # passes over the data; sets rounds
 seed: 0               # of the data split, the start and all randomness; only random graphs have their own, topology.seed
 batch: 32             # samples per worker and local step
 objective: workers    # the mean loss over workers, or over samples: workers then count by their number of samples
 clip: null            # largest 2-norm of a worker's gradient; null: any
 local_steps: 1        # local steps per round
+local_epochs: null    # sets local_steps
+warmup_epochs: 0      # in which the learning rate rises linearly
+warmup_from: null     # the learning rate of the first step; null: near 0
+decay_norms: true     # false: no weight decay on normalisation layers
+decay_biases: true    # false: none on biases
+per_layer: false      # compress each parameter tensor by itself
 overlap: false        # send before the gradient: the exchange is in flight meanwhile; a number: during so many local steps
 compile: false        # gradients, by a C++ compiler; auto: if the run is long enough to earn it back
 dtype: float32
@@ -35,6 +42,7 @@ device: cpu
 force: false          # run although the algorithm refuses the schedule
 nonfinite: stop       # a worker's model holds NaN: stop, or skip, and it goes on from its neighbours' average
 evaluate_every: 25    # rounds
+evaluate_every_epochs: null  # sets evaluate_every
 checkpoint_every: 0   # rounds; 0: no checkpoint
 resume: null          # folder of a run to go on from
 resume_average: false # every worker starts at the average model, also with another n
@@ -62,6 +70,10 @@ hydra:
 
       n                 workers
       rounds            each is local_steps gradient steps per worker, then one exchange
+      epochs            passes over the data, instead of rounds; likewise local_epochs and evaluate_every_epochs
+      warmup_epochs     in which the learning rate rises linearly, from warmup_from; scheduler=multistep or cosine lowers it
+      decay_norms       false: no weight decay on normalisation layers; decay_biases=false: none on biases
+      per_layer         compress each parameter tensor by itself
       batch             samples per worker and local step; null: all of them
       objective         workers: minimise the mean of the workers' losses; samples: the mean over all samples, so that a worker
                         counts by its number of samples (its gradients are scaled, which local Adam ignores)

@@ -212,6 +212,7 @@ def explain(error: Exception) -> str:
         kinds: dict[Any, str] = {
             int: "a whole number",
             int | None: "a whole number or null",
+            float: "a number",
             float | None: "a number or null",
             bool: "true or false",
             bool | int: "true, false or a whole number",

@@ -62,7 +62,7 @@ def config(options: Sequence[str], **changes: Any) -> dict[str, Any]:
     unresolved = copy.deepcopy(kept(tuple(options)))
     for key, value in changes.items():
         unresolved[key] = value
-    resolved = schema.resolved(unresolved)
+    resolved = schema.resolved(unresolved, [*options, *changes])
     schema.check(resolved)
     return resolved
 

@@ -16,7 +16,22 @@ from experiments.runners.loop import CHECKPOINT
 from experiments.runners.trainer import Setup, resumable
 
 log = logging.getLogger(__name__)
-FREE = {"rounds", "evaluate_every", "launch", "device"}  # may change without a warning
+FREE = {
+    "rounds",
+    "epochs",
+    "evaluate_every",
+    "evaluate_every_epochs",
+    "launch",
+    "device",
+}  # may change without a warning
+OF_OPTIMIZER = {
+    "optimizer",
+    "scheduler",
+    "warmup_epochs",
+    "warmup_from",
+    "decay_norms",
+    "decay_biases",
+}  # must not change
 
 
 def source(config: Mapping[str, Any]) -> Path | None:
@@ -79,7 +94,7 @@ def _refuse_other_options(record: records.Run, config: dict[str, Any], say: Call
         for key, (former, current) in differences(record.config, config).items()
         if free.isdisjoint(key.split("."))
     }
-    fixed = [text for key, text in changed.items() if {"optimizer", "scheduler"} & set(key.split("."))]
+    fixed = [text for key, text in changed.items() if OF_OPTIMIZER & set(key.split("."))]
     if fixed:
         raise ValueError(
             f"resume={config['resume']} with {', '.join(fixed)}. The optimizer goes on as it was saved. Give the same "

@@ -1,5 +1,6 @@
 """The types of the config: refuses misspelt keys and wrong types, even if they are added with `+`."""
 
+import copy
 import difflib
 import inspect
 import pkgutil
@@ -14,6 +15,7 @@ from typing import Any, cast
 from hydra.core.config_store import ConfigStore
 from omegaconf import DictConfig, OmegaConf, flag_override
 
+from experiments.config import epochs
 from experiments.record import keys, tensorboard
 
 
@@ -56,8 +58,24 @@ class Schema:
     clock: Any = None
     recipe: Any = None
     study: Any = None
+    epochs: float | None = None
+    local_epochs: float | None = None
+    evaluate_every_epochs: float | None = None
+    warmup_epochs: float = 0.0
+    warmup_from: float | None = None
+    decay_norms: bool = True
+    decay_biases: bool = True
+    per_layer: bool = False
 
 
+def _clock(default: str, algorithm: str, launch: str) -> str:
+    """The choice of clock if none is given."""
+    if algorithm != "adpsgd":
+        return default
+    return "live" if launch == "workers" else "asynchronous"
+
+
+OmegaConf.register_new_resolver("clock", _clock, replace=True)
 ConfigStore.instance().store(name="schema", node=Schema)
 OmegaConf.register_new_resolver("share", lambda part, whole: int(part * whole), replace=True)
 KEYS = tuple(field.name for field in fields(Schema))
@@ -73,8 +91,21 @@ FIRST = (
 MINIMUM = {"n": 1, "rounds": 0, "seed": 0, "local_steps": 1, "evaluate_every": 1, "checkpoint_every": 0}
 
 
-def resolved(config: DictConfig) -> dict[str, Any]:
-    """A composed config as plain data, every interpolation resolved."""
+def resolved(config: DictConfig, given: Sequence[str] = (), task: Any = None) -> dict[str, Any]:
+    """A composed config as plain data, with every interpolation resolved and lengths in epochs converted into rounds.
+
+    Args:
+        given: the overrides, or their keys. Of `epochs` and `rounds` the later one counts.
+        task: the task whose samples make an epoch, if it is not the config's.
+    """
+    overruled = {name: None for name in epochs.overruled(given) if name in config}
+    plain = cast("dict[str, Any]", OmegaConf.to_container(config, resolve=True)) | overruled
+    if all(plain.get(name) is None for name in epochs.REPLACES):
+        return plain
+    check(plain)
+    config = copy.deepcopy(config)
+    with flag_override(config, "readonly", False):
+        config.update(overruled | epochs.lengths(plain, task))
     return cast("dict[str, Any]", OmegaConf.to_container(config, resolve=True))
 
 
@@ -92,6 +123,7 @@ def check(config: dict[str, Any]) -> None:
             raise ValueError(
                 f"{name}={config[name]} is below {least}, the least that makes sense. Give {least} or more."
             )
+    epochs.check(config)
     if config["batch"] is not None and config["batch"] < 1:
         raise ValueError(
             f"batch={config['batch']} is below 1. It is the number of samples in a step. Give null for all of them."

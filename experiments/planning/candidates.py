@@ -78,7 +78,7 @@ class Candidate:
         found.optimizer.lr = self.factor * found.optimizer.lr
         if self.made is not None:
             found.topology.edges, found.topology.directed = [], self.made.directed
-        plain = schema.resolved(found)
+        plain = schema.resolved(found, [*self.options, *changes, "local_steps"])
         if self.made is not None:
             _give(plain, self.edges)
         return plain

@@ -106,11 +106,20 @@ def _file(group: str, name: str) -> dict[str, Any]:
     inherited, groups = {}, {}
     for entry in own.get("defaults", ()):
         if isinstance(entry, dict):
-            groups |= {key.removeprefix("override "): choice for key, choice in entry.items()}
+            groups |= {key.removeprefix("override "): default_choice(choice) for key, choice in entry.items()}
         elif entry in _names(group):
             inherited |= _file(group, entry)
             groups |= inherited["defaults"]
     return inherited | own | {"defaults": {key: choice for key, choice in groups.items() if key.isidentifier()}}
+
+
+def default_choice(entry: str | None) -> str | None:
+    """The file that an entry of a defaults list names; of one that depends on other choices, its first argument.
+
+    >>> default_choice("ring"), default_choice("${clock:lockstep,${algorithm},${launch}}")
+    ('ring', 'lockstep')
+    """
+    return entry and re.sub(r"\$\{\w+:(\w+),.*", r"\1", entry)
 
 
 def _resolved(value: Any, root: Mapping[str, Any]) -> Any:

@@ -13,11 +13,11 @@ import gossip
 import graphs
 from experiments.runners import asynchronous, live
 from experiments.runners.launch import under_torchrun
+from experiments.runners.protocol import with_protocol
 from gossip.algorithm import refuse_to_skip
 from gossip.attacked import AttackedNetwork
 from gossip.attacks import Attack, LabelFlip
 from gossip.faults import Kill, Pause
-from gossip.state.optimizer import clipped
 from graphs import Schedule
 
 
@@ -45,11 +45,26 @@ class Setup(NamedTuple):
 def clock_of(config: Mapping[str, Any]) -> gossip.Asynchronous | Literal["live"] | None:
     """The clock of a config, for `Setup.clock`."""
     node = config.get("clock") or {}
+    if not node and (config.get("algorithm") or {}).get("_target_", "").endswith(".adpsgd"):
+        raise gossip.Incompatible(
+            "algorithm=adpsgd with clock=lockstep. AD-PSGD has no rounds. Leave out the clock, or use algorithm=dpsgd."
+        )
     return instantiate(node) if "_target_" in node else "live" if node.get("kind") == "live" else None
 
 
 def _part(nodes: Any, objects: Mapping[str, Any], name: str) -> Any:
     return objects[name] if name in objects else instantiate(nodes[name])
+
+
+def task_of(config: Mapping[str, Any], task: Any = None) -> Task:
+    """The task of a config, or the one that is given, checked against the config."""
+    if task is None:
+        task = instantiate(OmegaConf.create({"task": config["task"]}).task)  # errors name the key
+    if task.n != config["n"]:
+        raise ValueError(
+            f"n={config['n']} and the task has {task.n} workers. Both must be the same. Leave task.n=${{n}} as it is."
+        )
+    return task
 
 
 def build(config: Mapping[str, Any], objects: Mapping[str, Any] | None = None) -> Setup:
@@ -68,12 +83,6 @@ def build(config: Mapping[str, Any], objects: Mapping[str, Any] | None = None) -
     if faults is not None and faults.loss and clock != "live":
         pushes = "column_stochastic" in algorithm.requires  # then the sender keeps what is lost
         schedule = graphs.drop(faults.loss, schedule, config["seed"], sender=pushes)
-    if nodes.clip is not None:
-        algorithm = dataclasses.replace(algorithm, optimizer=clipped(algorithm.optimizer, nodes.clip))
-    if nodes.scheduler is not None:
-        algorithm = dataclasses.replace(
-            algorithm, optimizer=gossip.scheduled(algorithm.optimizer, instantiate(nodes.scheduler))
-        )
     if schedule.n != config["n"]:
         raise ValueError(
             f"n={config['n']}, but the schedule connects {schedule.n} workers. Both must be the same. Choose a topology "
@@ -88,11 +97,8 @@ def build(config: Mapping[str, Any], objects: Mapping[str, Any] | None = None) -
     refuse_to_skip(config["nonfinite"], algorithm, clock is not None or bool(faults or nodes.attack))
     if faults is not None:
         _check_faults(faults, config, topology, algorithm)
-    task = part("task")
-    if task.n != config["n"]:
-        raise ValueError(
-            f"n={config['n']} and the task has {task.n} workers. Both must be the same. Leave task.n=${{n}} as it is."
-        )
+    task = task_of(config, (objects or {}).get("task"))
+    algorithm = with_protocol(algorithm, config, task)
     start = task.initial()
     algorithm = gossip.prepare(algorithm, schedule, len(start), getattr(task, "layout", None))
     _adapt(task, algorithm, config)

@@ -238,14 +238,14 @@ def _job(cfg: DictConfig, conf: Path, folder: Path, swept: bool, rank: int) -> i
     trimmed = schema.trim(cfg, conf) if swept else []
     files = hydra_config.runtime.choices.items()
     choices = {group: file for group, file in files if file is not None and not group.startswith("hydra/")}
-    config = schema.resolved(cfg)
+    overrides = sweep.plain(hydra_config.overrides.task)
+    config = schema.resolved(cfg, overrides)
     for group in ("recipe", "study"):  # a user's own file need not repeat its name
         config[group] = config.get(group) or choices.get(group)
     if swept and (folder / records.METRICS).exists():
         config = resuming.continued(config, folder)
         if config is None:
             return 0
-    overrides = sweep.plain(hydra_config.overrides.task)
     if rank == 0 and "hydra.output_subdir=null" not in hydra_config.overrides.hydra:
         sweep.write_hydra_files(cfg, hydra_config, folder)
     if trimmed:

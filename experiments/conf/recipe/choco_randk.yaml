@@ -1,0 +1,6 @@
+# @package _global_
+# Not tuned: gamma is the compressor's start value.
+defaults:
+  - override /algorithm: choco
+  - override /compressor: randk
+recipe: choco_randk

@@ -1,0 +1,4 @@
+# lr · offset / (step + offset)
+_target_: experiments.schedulers.inverse_time
+_partial_: true
+offset: 100

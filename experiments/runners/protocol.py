@@ -1,0 +1,62 @@
+"""Applies a training protocol to an algorithm: clipping, weight decay, learning rates and layer-wise compression."""
+
+import dataclasses
+from collections.abc import Callable, Mapping
+from functools import partial
+from typing import Any
+
+from hydra.utils import instantiate
+from torch.optim.lr_scheduler import CosineAnnealingLR
+
+import gossip
+from experiments.config.epochs import steps_of, steps_per_epoch
+from experiments.schedulers import Warmup, multistep
+from gossip.state.decay import WithoutDecay, exempt
+from gossip.state.optimizer import clipped
+
+
+def with_protocol(algorithm: Any, config: Mapping[str, Any], task: Any) -> gossip.Algorithm:
+    """The algorithm with the local optimizer and the compressor that the config asks for."""
+    if config["clip"] is not None:  # first, so that the weight decay is not clipped
+        algorithm = dataclasses.replace(algorithm, optimizer=clipped(algorithm.optimizer, config["clip"]))
+    if not (config["decay_norms"] and config["decay_biases"]):
+        algorithm = dataclasses.replace(algorithm, optimizer=WithoutDecay(algorithm.optimizer, _exempt(config, task)))
+    if (scheduler := _scheduler(config, task)) is not None:
+        algorithm = dataclasses.replace(algorithm, optimizer=gossip.scheduled(algorithm.optimizer, scheduler))
+    compressor = getattr(algorithm, "compressor", None)
+    if config["per_layer"] and not isinstance(compressor, gossip.PerLayer | gossip.Identity | None):
+        algorithm = dataclasses.replace(algorithm, compressor=gossip.PerLayer(compressor))
+    return algorithm
+
+
+def _exempt(config: Mapping[str, Any], task: Any) -> frozenset[str]:
+    model = getattr(getattr(task, "oracle", task), "model", None)
+    if model is None or not hasattr(task, "layout"):
+        raise ValueError(
+            f"decay_norms=false or decay_biases=false with the task {type(task).__name__}, which has no torch model and "
+            "so neither norms nor biases. Set both to true."
+        )
+    return exempt(model, norms=not config["decay_norms"], biases=not config["decay_biases"])
+
+
+def _scheduler(config: Mapping[str, Any], task: Any) -> Callable[..., Any] | None:
+    scheduler: Any = instantiate(config["scheduler"])
+    kind = getattr(scheduler, "func", None)
+    if kind is multistep:
+        scheduler = partial(scheduler, per_epoch=partial(steps_per_epoch, task, "scheduler.milestones"))
+    if not config["warmup_epochs"]:
+        return scheduler
+    steps = steps_of(config["warmup_epochs"], steps_per_epoch(task, "warmup_epochs"))
+    cosine = kind is CosineAnnealingLR
+    if cosine:  # it starts at its peak after the warm-up, and still ends with the run
+        scheduler = partial(scheduler, T_max=max(1, scheduler.keywords["T_max"] - steps))
+    return partial(Warmup, steps=steps, start=config["warmup_from"], scheduler=scheduler, delay=cosine)
+
+
+def adpsgd(optimizer: Any) -> gossip.Algorithm:
+    """AD-PSGD (Lian et al. 2018, arXiv 1710.06952): the updates of D-PSGD in pairs of workers, which wait for no others.
+
+    `algorithm=adpsgd` also chooses the clock that makes it so. In Python give `gossip.DPSGD` the clock `gossip.Asynchronous()`
+    in `simulate`, or "live" in `wrap`.
+    """
+    return gossip.DPSGD(optimizer)

@@ -1,0 +1,89 @@
+"""Weight decay that leaves out some parameters of a row, as a second parameter group does in a plain training loop."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable
+from dataclasses import dataclass, replace
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from gossip.state.by_shape import bound
+from gossip.state.layout import Layout
+from gossip.state.optimizer import OptimizerFactory, refuse_unless_row_wise
+
+
+def exempt(model: nn.Module, norms: bool = True, biases: bool = True) -> frozenset[str]:
+    """The names of the parameters of normalisation layers, which have "Norm" in a class name, and of all biases.
+
+    >>> sorted(exempt(nn.Sequential(nn.Linear(2, 2), nn.LayerNorm(2))))
+    ['0.bias', '1.bias', '1.weight']
+    """
+    return frozenset(
+        name
+        for prefix, module in model.named_modules()
+        for name, _ in module.named_parameters(prefix, recurse=False)
+        if (norms and any("Norm" in kind.__name__ for kind in type(module).__mro__))
+        or (biases and "bias" in name.rpartition(".")[2].split("_"))
+    )
+
+
+@dataclass(frozen=True)
+class WithoutDecay:
+    """Makes a local optimizer whose weight decay λ does not act on the named parameters.
+
+    With m the mask of all others: g ← g + λ m x, or x ← x − η λ m x if the decay is decoupled, as in AdamW.
+
+    Args:
+        optimizer: makes an optimizer that has the option `weight_decay`.
+        names: of the parameters without decay, see `exempt`.
+        layout: the parameters of a row, which the trainer fills in. Without a layout, all numbers decay.
+
+    >>> import functools, gossip
+    >>> sgd, x = functools.partial(torch.optim.SGD, lr=1.0, weight_decay=0.5), torch.ones(1, 3)
+    >>> gossip.LocalOptimizer(WithoutDecay(sgd, {"bias"}, Layout.of(nn.Linear(2, 1))), x).step(x, torch.zeros(1, 3))
+    >>> x
+    tensor([[0.5000, 0.5000, 1.0000]])
+    """
+
+    optimizer: OptimizerFactory
+    names: Collection[str]
+    layout: Layout | None = None
+
+    row_wise = True  # if the inner optimizer is, which each call tests
+
+    def bind(self, layout: Layout | None) -> WithoutDecay:
+        """The same factory for the parameters of a model; None removes the layout."""
+        return replace(self, optimizer=bound(self.optimizer, layout), layout=layout)
+
+    def __call__(self, params: Iterable[Tensor]) -> Any:
+        """The optimizer of one stack of rows (m, d)."""
+        (rows,) = params
+        refuse_unless_row_wise(self.optimizer, rows)
+        made = self.optimizer([rows])
+        optimizer = made[0] if isinstance(made, tuple) else made
+        (group,) = optimizer.param_groups
+        if "weight_decay" not in group:
+            raise ValueError(
+                f"{type(optimizer).__name__} has no option weight_decay, so no parameters can be exempted from it. Leave "
+                "the exemption out; with optimizer=muon give +optimizer.others.weight_decay=0."
+            )
+        if self.layout is None or not group["weight_decay"]:
+            return made
+        decay = rows.new_full((self.layout.d,), group["weight_decay"])
+        for name, view in self.layout.views(decay).items():
+            if name in self.names:
+                view.zero_()
+        group["weight_decay"] = 0.0
+
+        def apply(optimizer: torch.optim.Optimizer, args: Any, kwargs: Any) -> None:
+            (group,) = optimizer.param_groups
+            (x,) = group["params"]
+            if group.get("decoupled_weight_decay", isinstance(optimizer, torch.optim.AdamW)):
+                x.data.addcmul_(x.data, decay, value=-group["lr"])
+            else:  # a new tensor, because the gradient is borrowed
+                x.grad = torch.addcmul(x.grad, x.data, decay, value=-1 if group.get("maximize") else 1)
+
+        optimizer.register_step_pre_hook(apply)
+        return made

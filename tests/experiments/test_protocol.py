@@ -1,0 +1,145 @@
+"""The options of a training protocol, against their formulas and against plain torch."""
+
+import copy
+import math
+from functools import partial
+from types import SimpleNamespace
+
+import pytest
+import torch
+from torch import nn
+
+import experiments
+import gossip
+from experiments import train
+from experiments.config import epochs
+from experiments.config.options import config
+from experiments.record import records
+from experiments.runners import trainer
+from experiments.runners.building import build
+from gossip.state.decay import WithoutDecay, exempt
+from gossip.state.optimizer import clipped
+
+QUIET = ["track=off", "progress=false"]
+SMALL = ["n=3", "batch=479", "task.model=logreg", "partition=iid", *QUIET]  # 1,437 digits: a step is an epoch
+
+
+def rows_of(folder, *options):
+    train.run(config([*SMALL, *options]), folder)
+    return records.read(folder).rows
+
+
+def test_epochs_set_rounds_and_all_that_refers_to_them():
+    lengths = ["epochs=10", "local_epochs=0.5", "evaluate_every_epochs=2"]
+    found = config(["n=4", "batch=18", "scheduler=cosine", "faults=cut", *lengths])  # 19.96 steps an epoch
+    assert (found["local_steps"], found["rounds"], found["evaluate_every"]) == (10, 20, 4)
+    assert (found["scheduler"]["T_max"], found["faults"]["round"]) == (200, 10)
+
+
+def test_the_later_of_epochs_and_rounds_counts():
+    assert config([*SMALL, "rounds=7", "epochs=2"])["rounds"] == 2
+    for found in (config([*SMALL, "epochs=2", "rounds=7"]), config([*SMALL, "epochs=2"], rounds=7)):
+        assert (found["rounds"], found["epochs"]) == (7, None)
+
+
+def test_epochs_in_a_notebook_are_of_its_own_data():
+    x = torch.linspace(-1, 1, 160).view(80, 2)
+    data, options = (x, x[:, 0] > 0), {"scheduler": "multistep", "folder": None, "progress": False}
+    result = experiments.run("logreg", data, data, n=4, batch=5, epochs=3, evaluate_every_epochs=1, **options)
+    assert [row["epoch"] for row in result.rows] == [0, 1, 2, 3]
+    assert [row["train/lr"] for row in result.rows] == pytest.approx([0.1, 0.1, 0.01, 0.001])
+
+
+@pytest.mark.parametrize(
+    ("options", "rates"),
+    [
+        ("warmup_epochs=3", [0.25, 0.5, 0.75, 1, 1, 1, 1, 1]),
+        ("scheduler=multistep warmup_epochs=2 warmup_from=0.2", [0.2, 0.6, 1, 1, 0.1, 0.1, 0.01, 0.01]),
+        ("scheduler=multistep scheduler.milestones=[1,7]", [1, *[0.1] * 6, 0.01]),
+        (
+            "scheduler=cosine warmup_epochs=2 warmup_from=0",
+            [0, 0.5, *(math.cos(math.pi * t / 12) ** 2 for t in range(6))],
+        ),
+        ("scheduler=step scheduler.step_size=5 warmup_epochs=1", [0.5, 1, 1, 1, 1, 0.1, 0.1, 0.1]),
+        ("scheduler=inverse_time scheduler.offset=2", [2 / (t + 2) for t in range(8)]),
+    ],
+)
+def test_learning_rates_follow_their_formulas(tmp_path, options, rates):
+    rows = rows_of(tmp_path, "epochs=8", "evaluate_every=1", "optimizer.lr=1.0", *options.split())
+    assert [row["train/lr"] for row in rows[:-1]] == pytest.approx(rates)
+
+
+@pytest.mark.parametrize("options", ["scheduler=cosine", "scheduler=multistep algorithm=adpsgd"])
+def test_a_run_that_is_interrupted_in_its_warm_up_resumes_exactly(tmp_path, options):
+    words = [*SMALL, "epochs=8", "warmup_epochs=3", "checkpoint_every=2", "evaluate_every=1", *options.split()]
+    words += ["optimizer=momentum", "optimizer.weight_decay=0.1", "decay_biases=false", "partition=reshuffled"]
+    whole = train.run(config(words), tmp_path / "whole", keep=1)
+
+    def interrupt(row):
+        if row["round"] == 3:
+            raise KeyboardInterrupt
+
+    with pytest.raises(KeyboardInterrupt):
+        trainer.train(config(words), build(config(words)), interrupt, folder=tmp_path)
+    assert torch.equal(train.run(config(words, resume=str(tmp_path)), tmp_path / "rest", keep=1), whole)
+
+
+@pytest.mark.parametrize(
+    "kind", [partial(torch.optim.SGD, momentum=0.9, nesterov=True), torch.optim.Adam, torch.optim.AdamW]
+)
+def test_exempt_parameters_are_a_group_without_weight_decay(kind):
+    torch.manual_seed(0)
+    model = nn.Sequential(nn.Linear(3, 4), nn.LayerNorm(4), nn.Linear(4, 2)).double()
+    make, layout = partial(kind, lr=0.1, weight_decay=0.3), gossip.Layout.of(model)
+    x, plain = layout.flatten(model)[None], copy.deepcopy(model)
+    local = gossip.LocalOptimizer(WithoutDecay(clipped(make, 1.0), exempt(model, biases=False), layout), x)
+    theirs = make([{"params": plain[::2].parameters()}, {"params": plain[1].parameters(), "weight_decay": 0}])
+    for g in torch.randn(3, 1, layout.d, dtype=torch.float64):
+        local.step(x, g)
+        for p, piece in zip(plain.parameters(), layout.pieces(g[0] / g.norm())):
+            p.grad = piece
+        theirs.step()
+    torch.testing.assert_close(x[0], layout.flatten(plain), rtol=0, atol=1e-13)
+
+
+def test_per_layer_sends_a_scale_for_each_tensor(tmp_path):
+    rows = rows_of(tmp_path, "rounds=1", "algorithm=choco", "compressor=sign", "per_layer=true")
+    assert rows[-1]["bits"] == 2 * (640 + 32 + 16 + 32)  # two neighbours; 10 biases take two bytes
+
+
+def test_reshuffled_workers_share_every_epoch_anew_whoever_else_is_hosted():
+    batches, everyone = build(config([*SMALL, "partition=reshuffled"])).task.batches, torch.arange(3)
+    first, second = batches(everyone, 0), batches(everyone, 1)
+    for epoch in (first, second):
+        assert epoch.flatten().sort().values.tolist() == list(range(1437))
+    assert 110 < torch.isin(first[0], second[0]).sum() < 210  # a third of 479
+    assert torch.equal(batches(torch.tensor([2, 0]), torch.tensor([1, 0])), torch.stack((second[2], first[0])))
+
+
+def test_adpsgd_is_dpsgd_under_the_clock_of_its_launch(tmp_path):
+    common = [*SMALL, "rounds=5", "cost=stragglers", "clock.wait=false"]
+    named = train.run(config([*common, "algorithm=adpsgd"]), tmp_path / "a", keep=1)
+    assert torch.equal(named, train.run(config([*common, "clock=asynchronous"]), tmp_path / "b", keep=1))
+    assert config(["algorithm=adpsgd", "clock=swarm"])["clock"]["geometric"]
+    assert rows_of(tmp_path / "c", "recipe=adpsgd", "launch=workers", "epochs=30")[-1]["live/exchanges"] > 0
+
+
+@pytest.mark.parametrize(
+    ("options", "words"),
+    [
+        ("epochs=0", "epochs=0 is no finite number above 0"),
+        ("local_epochs=inf", "local_epochs=inf"),
+        ("warmup_epochs=-1", "warmup_epochs=-1 is negative"),
+        ("task=quadratic decay_norms=false", "no torch model"),
+        ("scheduler=multistep scheduler.milestones=[-1]", "finite and above 0"),
+        ("algorithm=adpsgd clock=lockstep", "AD-PSGD has no rounds"),
+    ],
+)
+def test_wrong_options_are_refused(options, words):
+    with pytest.raises(ValueError, match=words):
+        build(config(options.split()))
+
+
+def test_a_task_without_samples_has_no_epochs():
+    with pytest.raises(ValueError, match="epochs=2 counts epochs.*no fixed number of samples"):
+        epochs.lengths(config([]) | {"epochs": 2}, SimpleNamespace(n=16))
