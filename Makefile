@@ -38,12 +38,10 @@ test-all: lint
 bench: $(VENV)/.installed
 	$(RUN) -m tests.benchmarks only=$(only)
 
-# The reference with its guides, in docs/site: open docs/site/index.html. Published results are computed anew, in some minutes; what
-# does not agree is on that page, too.
+# The manual and the API reference: open docs/site/index.html.
 docs: $(VENV)/.installed
 	$(RUN) -m pip install -q -c constraints.txt -e '.[docs]'
-	-$(RUN) -m experiments.studies --fast --markdown > experiments/studies/published/README.md
-	$(RUN) -m pdoc --math --docformat google -o docs/site graphs gossip experiments
+	$(RUN) -m sphinx -q docs docs/site
 
 # Shakespeare's plays, and Fashion-MNIST as Debian packages it.
 data: $(VENV)/.installed

@@ -1,0 +1,30 @@
+"""The Sphinx site that `make docs` builds. It loads nothing from the network, so it works from a local folder."""
+
+import sys
+from pathlib import Path
+
+import gossip
+
+sys.path.append(str(Path(__file__).parent / "_ext"))
+
+project = html_title = "Gossip SGD"
+release = gossip.__version__
+extensions = ["myst_parser", "sphinx.ext.autodoc", "sphinx.ext.napoleon", "docstrings", "mathml"]
+exclude_patterns = ["site"]
+smartquotes = False
+
+myst_enable_extensions = ["dollarmath"]
+myst_heading_anchors = 3
+
+default_role = "literal"
+autodoc_default_options = {"members": True}
+autodoc_inherit_docstrings = False
+autodoc_typehints = "none"
+napoleon_use_ivar = True
+toc_object_entries_show_parents = "hide"
+
+html_theme = "furo"
+html_math_renderer = "mathml"
+html_static_path = ["_static"]
+html_css_files = ["manual.css"]
+html_show_copyright = False
