@@ -589,7 +589,7 @@ def test_without_pandas_the_extra_is_named(sweep, monkeypatch, capsys):
     import experiments
 
     monkeypatch.setitem(sys.modules, "pandas", None)
-    with pytest.raises(ImportError, match=r"pandas is not installed.*pip install 'gossip-sgd\[lab\]'"):
+    with pytest.raises(ImportError, match=r"pandas is not installed.*pip install '\.\[lab\]'"):
         experiments.load(sweep)
     assert command.main([str(sweep), "topology=ring", "out=null", "format=parquet"]) == 2
     assert capsys.readouterr().err.startswith("error: pandas is not installed.")

@@ -411,5 +411,5 @@ def test_a_run_goes_on_where_tensorboard_cannot_start(tmp_path, capsys, monkeypa
 
 def test_without_tensorboard_the_extra_is_named(tmp_path, monkeypatch):
     monkeypatch.setattr("importlib.util.find_spec", lambda name: None)
-    with pytest.raises(ValueError, match=r"TensorBoard is not installed. .* pip install 'gossip-sgd\[tensorboard\]'"):
+    with pytest.raises(ValueError, match=r"TensorBoard is not installed. .* pip install '\.\[tensorboard\]'"):
         tracking.tracker("tensorboard", CONFIG, tmp_path)
