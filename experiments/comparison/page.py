@@ -1,7 +1,7 @@
 """A comparison as one HTML page that needs no network: a sortable table, interactive curves, graphs, configs and commands.
 
 All text from records is escaped. The page allows only its own scripts (by their digests) and loads nothing. The curves are drawn
-by uPlot (MIT licence), which is part of the page.
+by plotly.js (MIT licence), which is inlined from the installed `plotly` package.
 """
 
 import base64
@@ -35,6 +35,8 @@ _GRAPHS = 12  # most graphs, and most partitions
 
 def page(result: Comparison, command: str = "") -> str:
     """The HTML of a comparison; `command` is shown as the command that made it."""
+    from plotly.offline import get_plotlyjs
+
     runs = [run for members in result.members.values() for run in members]
     title = f"{len(runs)} runs by {result.by}"
     parts = [
@@ -50,8 +52,8 @@ def page(result: Comparison, command: str = "") -> str:
         _list(result),
     ]
     data = json.dumps(_data(result, worker_curves), allow_nan=False, separators=(",", ":")).replace("<", "\\u003c")
-    scripts = [(ASSETS / name).read_text("utf-8") for name in ("uPlot.iife.min.js", "page.js")]
-    style = "\n".join((ASSETS / name).read_text("utf-8") for name in ("uPlot.min.css", "page.css"))
+    scripts = [get_plotlyjs(), (ASSETS / "page.js").read_text("utf-8")]
+    style = (ASSETS / "page.css").read_text("utf-8")
     allowed = " ".join(f"'sha256-{_digest(script)}'" for script in scripts)
     policy = f"default-src 'none'; img-src data:; style-src 'unsafe-inline'; script-src {allowed}"
     return "\n".join(

@@ -1,5 +1,5 @@
 "use strict";
-// Sorting and curves. All text of the records reaches the page through textContent and values, never as HTML.
+// Sorting and curves. All text of the records reaches the page as values or escaped, never as HTML.
 const data = JSON.parse(document.getElementById("data").textContent);
 const element = (id) => document.getElementById(id);
 const night = matchMedia("(prefers-color-scheme: dark)");
@@ -27,59 +27,80 @@ function options(select, names, chosen) {
   for (const name of names) select.add(new Option(name, name, false, name === chosen));
 }
 
-function axis(label) {
-  const [text, line] = dark() ? ["#9aa4b0", "#2a3037"] : ["#5b6470", "#e6e9ed"];
-  const number = (v) => (v === null ? "" : Math.abs(v) >= 1e5 || (v && Math.abs(v) < 1e-3) ? v.toExponential(0) : String(+v.toPrecision(6)));
-  const values = (_, ticks) => ticks.map(number);
-  return { label, stroke: text, grid: { stroke: line, width: 1 }, ticks: { stroke: line }, labelSize: 22, size: 56, values };
+// Plotly reads tags and entities in names and titles.
+const plain = (text) => text.replaceAll("&", "&amp;").replaceAll("<", "&lt;").replaceAll(">", "&gt;");
+
+function axis(title, log) {
+  return {
+    title: { text: plain(title) }, type: log ? "log" : "linear", gridcolor: dark() ? "#2a3037" : "#e6e9ed",
+    zeroline: false, automargin: true, exponentformat: "e", minorloglabels: "complete", hoverformat: ".5~g", spikethickness: 1,
+  };
 }
 
-// columns: [x, y…] of each curve; looks: a series' options for each of its y.
-function plot(place, curves, [xname, yname], [logx, logy], bands) {
-  place.replaceChildren();
-  const positive = (v, log) => v !== null && isFinite(v) && (!log || v > 0);
-  const tables = curves.map(({ columns }) => {
-    const rows = new Map(); // of points with the same x the last counts
-    columns[0].forEach((x, k) => positive(x, logx) && rows.set(x, columns.slice(1).map((c) => (positive(c[k], logy) ? c[k] : null))));
-    const xs = [...rows.keys()].sort((a, b) => a - b);
-    return [xs, ...columns.slice(1).map((_, c) => xs.map((x) => rows.get(x)[c]))];
+// The points that the axes can show, sorted by x; of points with the same x the last counts.
+function points(xs, ys, [logx, logy]) {
+  const shown = (v, log) => Number.isFinite(v) && (!log || v > 0);
+  const rows = [...new Map(xs.map((x, k) => [x, ys[k]]))].filter(([x, y]) => shown(x, logx) && shown(y, logy));
+  rows.sort((a, b) => a[0] - b[0]);
+  return { x: rows.map((row) => row[0]), y: rows.map((row) => row[1]) };
+}
+
+// Fades the other curves while the pointer is near one.
+function highlightNearest(place) {
+  let hovered = [], focused;
+  const update = (event) => {
+    if (!event || event.buttons) return;
+    const distance = ({ bbox }) => Math.abs((bbox.y0 + bbox.y1) / 2 - event.pageY);
+    const near = hovered.filter((point) => distance(point) < 24).sort((a, b) => distance(a) - distance(b));
+    const group = event.type === "mouseleave" ? undefined : near[0]?.data.legendgroup;
+    if (group === focused) return;
+    focused = group;
+    Plotly.restyle(place, { opacity: place.data.map((trace) => (!group || trace.legendgroup === group ? 1 : 0.25)) });
+  };
+  place.on("plotly_hover", (hover) => (hovered = hover.points));
+  place.on("plotly_unhover", () => (hovered = []));
+  place.onmousemove = place.onmouseleave = update;
+}
+
+// A curve has a label, a line style, x and y, and optionally the ends of its interval as band: [low, high].
+function plot(place, curves, [xname, yname], logs) {
+  const traces = curves.flatMap(({ label, line, x, y, band = [] }, k) => {
+    const trace = (values) => ({ ...points(x, values, logs), mode: "lines", legendgroup: `curve ${k}` });
+    const edges = band.map(trace).map((edge, upper) => ({
+      ...edge, line: { width: 0 }, fill: upper ? "tonexty" : "none", fillcolor: line.color + "2b", showlegend: false, hoverinfo: "skip",
+    }));
+    return [...(edges.every((edge) => edge.x.length) ? edges : []), { ...trace(y), name: plain(label), line }];
   });
-  if (!tables.some((t) => t[0].length)) return;
-  const series = [{ label: xname }, ...curves.flatMap(({ looks }) => looks.map((look) => ({ spanGaps: true, points: { show: false }, ...look })))];
-  const width = () => Math.max(280, place.clientWidth);
-  const chart = new uPlot({
-    width: width(), height: Math.min(440, 0.3 * width() + 190), series, bands,
-    scales: { x: { time: false, distr: logx ? 3 : 1 }, y: { distr: logy ? 3 : 1 } },
-    axes: [axis(xname), axis(yname)], cursor: { focus: { prox: 24 } }, focus: { alpha: 0.25 }, legend: { show: curves.length <= 14 },
-  }, uPlot.join(tables), place);
-  new ResizeObserver(() => place.contains(chart.root) && Math.abs(chart.width - width()) > 2 && chart.setSize({ width: width(), height: chart.height })).observe(place);
+  const few = curves.length <= 14, background = dark() ? "#15181c" : "#fff";
+  Plotly.newPlot(place, traces, {
+    xaxis: axis(xname, logs[0]), yaxis: axis(yname, logs[1]), margin: { t: 10, r: 10, b: 50, l: 60 },
+    font: { family: "system-ui, sans-serif", color: dark() ? "#9aa4b0" : "#5b6470" },
+    paper_bgcolor: background, plot_bgcolor: background, width: printed ? 680 : undefined,
+    showlegend: few, legend: { orientation: "h", y: 1, yanchor: "bottom", traceorder: "normal" },
+    hovermode: few ? "x unified" : "closest", hoverdistance: -1, hoverlabel: { namelength: -1 },
+  }, { responsive: true, displayModeBar: false, showTips: false, doubleClick: "autosize" });
+  highlightNearest(place);
 }
 
 function curves() {
-  const [x, y] = [element("x").value, element("y").value], bands = [], drawn = [];
+  const [x, y] = [element("x").value, element("y").value], drawn = [];
   for (const series of data.series) {
     const box = document.querySelector(`input[data-row="${series.row}"]`);
     if (!box.checked || !series.keys[x] || !series.keys[y]) continue;
-    const [along, [centre, low, high]] = [series.keys[x][0], series.keys[y]], stroke = colour(series);
-    const looks = [{ label: series.label, stroke, width: 2, dash: series.dash }];
-    if (low && element("interval").checked) {
-      const at = drawn.reduce((sum, { looks }) => sum + looks.length, 2);
-      const edge = { stroke: "transparent", width: 0, class: "edge" };
-      looks.push({ ...edge, label: "low" }, { ...edge, label: "high" });
-      bands.push({ series: [at + 1, at], fill: stroke + "2b" });
-    }
-    drawn.push({ columns: [along, centre, ...(looks.length > 1 ? [low, high] : [])], looks });
+    const [centre, ...band] = series.keys[y];
+    const line = { color: colour(series), width: 2, dash: series.dash.map((length) => `${length}px`).join() || "solid" };
+    drawn.push({ label: series.label, line, x: series.keys[x][0], y: centre, band: element("interval").checked ? band : [] });
   }
-  plot(element("curves"), drawn, [x, y], [element("logx").checked, element("logy").checked], bands);
+  plot(element("curves"), drawn, [x, y], [element("logx").checked, element("logy").checked]);
 }
 
 function workers() {
   const run = data.workers[element("run").selectedIndex], key = element("each").value;
-  const hue = (k) => `hsl(${(k * 137.5) % 360} 65% ${dark() ? 62 : 42}%)`;
-  const drawn = (run.keys[key] ?? []).map((values, k) => ({
-    columns: [run.round, values], looks: [{ label: `worker ${run.workers[k]}`, stroke: hue(k), width: 1.2 }],
+  const hue = (k) => `hsl(${(k * 137.5) % 360}, 65%, ${dark() ? 62 : 42}%)`;
+  const drawn = (run.keys[key] ?? []).map((y, k) => ({
+    label: `worker ${run.workers[k]}`, line: { color: hue(k), width: 1.2 }, x: run.round, y,
   }));
-  plot(element("workers"), drawn, ["round", key], [false, element("logeach").checked], []);
+  plot(element("workers"), drawn, ["round", key], [false, element("logeach").checked]);
 }
 
 function all() {

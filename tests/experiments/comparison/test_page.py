@@ -3,9 +3,13 @@
 import base64
 import hashlib
 import json
+import os
 import re
+import shutil
+import subprocess
 
 import pytest
+from plotly.offline import get_plotlyjs
 
 import graphs
 from experiments.comparison.comparison import compare
@@ -14,7 +18,7 @@ from experiments.data import picture
 from experiments.record import graph, workers, writing
 from experiments.record.recording import mixing_of
 
-EVIL = "</script><script>alert(1)</script><img src=x onerror=alert(2)>"
+EVIL = "</script><script>alert(1)</script><img src=x onerror=alert(2)><b>bold</b>"
 
 
 @pytest.fixture(scope="module")
@@ -47,7 +51,21 @@ def test_only_the_page_s_own_scripts_are_allowed(made):
     digests = [base64.b64encode(hashlib.sha256(script.encode()).digest()).decode() for script in scripts]
     assert re.findall(r"'sha256-([^']*)'", policy) == digests
     assert policy.startswith("default-src 'none'")
-    assert not re.findall(r'(?:src|href)="(?!data:)', made)
+    assert not re.findall(r'(?:src|href)="(?!data:)', made.replace(get_plotlyjs(), ""))
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not shutil.which("chromium"), reason="needs chromium on PATH")
+def test_a_browser_draws_the_curves_with_their_names_as_text(made, tmp_path):
+    file = tmp_path / "page.html"
+    file.write_text(made, encoding="utf-8")
+    flags = ["--headless", "--no-first-run", "--dump-dom", f"--user-data-dir={tmp_path / 'profile'}"]
+    flags += [f"--disable-{part}" for part in ("gpu", "quic", "background-networking", "component-update", "sync")]
+    if hasattr(os, "geteuid") and os.geteuid() == 0:
+        flags.append("--no-sandbox")
+    drawn = subprocess.check_output(["chromium", *flags, file.as_uri()], encoding="utf-8", timeout=200)
+    assert drawn.count('class="trace scatter') == 4  # two runs, and two workers
+    assert "&lt;b&gt;bold&lt;/b&gt;</text>" in drawn
 
 
 def test_the_curves_are_those_of_the_table_and_of_the_workers(made):
