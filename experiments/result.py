@@ -1,28 +1,40 @@
 """What a run in a notebook has left: its record, the models, and a page that says how it went."""
 
-import copy
 import html
 import io
 import os
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import cached_property, partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import torch
+from hydra.utils import instantiate
 from torch import Tensor, nn
 
 from experiments.comparison.labels import text_of
 from experiments.record import records
+from gossip import devices
+from gossip.oracle.buffers import buffers_of
+from gossip.oracle.replica import assign, copied
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
 
-def _scaled(scale: float, module: nn.Module, inputs: tuple[Tensor, ...]) -> tuple[Tensor, ...]:
-    """Bytes as the model saw them in training."""
+def _scaled(
+    scale: float, module: nn.Module, inputs: tuple[Tensor, ...], raw: torch.dtype = torch.uint8
+) -> tuple[Tensor, ...]:
+    """Bytes, or other `raw` samples, as the model saw them in training."""
     dtype = next(module.parameters()).dtype
-    return tuple(x.to(dtype) * scale if x.dtype == torch.uint8 else x for x in inputs)
+    return tuple(
+        x.to(dtype) * scale if x.dtype == raw or (x.is_floating_point() and raw.is_floating_point) else x
+        for x in inputs
+    )
+
+
+def _normalised(normalise: Callable[[Tensor], Tensor], _: nn.Module, inputs: tuple[Tensor, ...]) -> Tensor:
+    return normalise(*inputs)
 
 
 class Result(os.PathLike):
@@ -30,7 +42,7 @@ class Result(os.PathLike):
 
     Attributes:
         folder: of the record, see `experiments.record.records`.
-        models: (n, d) the workers' last models; None where they are not finite.
+        models: (n, d) the workers' last models, NaN for a worker that was lost; None if the run has diverged.
         report: what the task said: who holds which samples.
     """
 
@@ -38,6 +50,7 @@ class Result(os.PathLike):
         self.folder, self.models, self.report = folder, models, report
         self._task, self._kept = task, kept
         self._record = records.read(folder)
+        self._buffers = buffers_of(task).of(range(0 if models is None else len(models)))  # the task may be used again
 
     def __fspath__(self) -> str:
         return str(self.folder)
@@ -66,19 +79,30 @@ class Result(os.PathLike):
 
     @cached_property
     def model(self) -> nn.Module:
-        """The average model, ready to predict. It takes inputs like those for training, bytes of pixels, too."""
+        """The model of `eval/average/*`, ready to predict. It takes inputs like those for training, bytes of pixels, too.
+
+        It is the average of the honest workers that are left, with their pooled BatchNorm statistics.
+        """
         trained = getattr(self._task, "oracle", self._task)
-        if self.models is None or not hasattr(trained, "model") or not hasattr(self._task, "layout"):
+        finite = "nonfinite/workers" not in self.rows[-1]
+        if self.models is None or not finite or not hasattr(trained, "model") or not hasattr(self._task, "layout"):
             raise ValueError(
                 "this run has no model: it has diverged, or its task is none of a torch model. See `models`."
             )
-        module = copy.deepcopy(trained.model).eval()
-        average = self._task.layout.views(self.models.double().mean(0).to(self.models.dtype))
+        attack = self.config.get("attack")
+        attackers = instantiate(attack).workers if attack else ()
+        counted = [i for i, row in enumerate(self.models) if i not in attackers and not row.isnan().all()]
+        module = copied(trained.model, shared=()).eval()
+        assign(module, buffers_of(self._task).average([self._buffers[i] for i in counted]))
+        average = self._task.layout.views(devices.widen(self.models[counted]).mean(0).to(self.models.dtype))
         with torch.no_grad():
             for name, values in average.items():  # frozen parameters are not in it
                 module.get_parameter(name).copy_(values)
+        if getattr(self._task, "normalise", None) is not None:
+            module.register_forward_pre_hook(partial(_normalised, self._task.normalise), prepend=True)
         if getattr(self._task, "scale", 1) != 1:
-            module.register_forward_pre_hook(partial(_scaled, self._task.scale))
+            raw = getattr(getattr(self._task, "inputs", None), "dtype", torch.uint8)
+            module.register_forward_pre_hook(partial(_scaled, self._task.scale, raw=raw), prepend=True)
         return module
 
     def plot(self, x: str | Sequence[str] = "round", y: str | Sequence[str] | None = None) -> "Figure":

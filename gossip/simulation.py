@@ -20,6 +20,8 @@ from gossip.cost.watch import Watch
 from gossip.local_steps import LocalSteps
 from gossip.network.network import Network
 from gossip.network.payload import naming
+from gossip.oracle.buffers import buffers_of
+from gossip.state.buffers import mixes
 from gossip.state.heap import keep_freed_memory
 from gossip.step_size.search import prepare
 from graphs import Schedule, Topology, as_schedule
@@ -80,6 +82,7 @@ def simulate(
     cost: Cost | None = None,
     clock: Asynchronous | None = None,
     attack: Attack | None = None,
+    buffers: str = "local",
 ) -> Iterator[Record]:
     """Run an algorithm with all workers in this process and yield a `Record` every `every` rounds, and at the end.
 
@@ -95,6 +98,8 @@ def simulate(
         clock: `gossip.Asynchronous(…)`: every worker has its own pace, and a round is n · local_steps gradients. None:
             rounds in lockstep. With a clock the task's `gradient` is called with a tensor of steps (m,).
         attack: workers that send wrong messages, see `gossip.attacks`; records are of all workers.
+        buffers: of a task with an `oracle`, such as BatchNorm's statistics: "local" or "mix", as for `gossip.wrap`. They start
+            anew, and `task.oracle.buffers` holds those of the last record.
 
     >>> import graphs
     >>> b = torch.arange(8.0)[:, None]                                 # f_i(x) = (x − b_i)² / 2
@@ -108,13 +113,24 @@ def simulate(
     n, x = schedule.n, _start(task, x0, schedule.n)
     function: Any = getattr(task, "gradient", task)
     algorithm = prepare(algorithm, schedule, x.shape[1], getattr(task, "layout", None))
+    kept, mix = buffers_of(task), mixes(buffers)
+    if mix and (clock is not None or not (kept or hasattr(task, "oracle"))):
+        raise ValueError(
+            'buffers="mix" with a clock, or for a task without an `oracle`. The buffers of its gossip.Oracle are mixed after '
+            'each round in lockstep. Use buffers="local".'
+        )
+    kept.reset()
+    held = kept.held  # put back after each record, as another simulation may have used the task meanwhile
     if clock is not None:
         run = clock.start(algorithm, function, schedule, x, cost=cost, seed=seed, local_steps=cast("int", local_steps))
         for k in [*range(every, rounds, every), rounds]:
             run.advance(updates=k * n * cast("int", local_steps))
+            if kept:
+                run.evaluate_begun()
             bits, messages, loss = run.net.meter.bits, run.net.meter.messages, float(run.progress.losses.nanmean())
             distance = consensus_distance(run.models)
             yield Record(k, run.models.clone(), loss, distance, int(bits.sum()), int(messages.sum()), run.queue.time)
+            kept.held = held
         return
     net = Network(schedule, seed=seed) if attack is None else AttackedNetwork(schedule, attack, seed)
     watch = (
@@ -134,6 +150,8 @@ def simulate(
     start = algorithm.init(x, net)
     states = lockstep(algorithm, oracle, net, start, rounds, 0, local_steps, overlap) if rounds else [(0, start)]
     for k, state in states:
+        if k:
+            kept.exchange(net, net.workers, mix)
         if watch is not None and k:
             watch.round(k - 1, range(begun, done))
             begun = done
@@ -145,6 +163,7 @@ def simulate(
             seconds = float("nan") if watch is None else watch.timeline.seconds
             loss = float(torch.as_tensor(losses, dtype=torch.float64).mean())
             yield Record(k, x.clone(), loss, consensus_distance(x), bits, messages, seconds)
+            kept.held = held
 
 
 def _check(

@@ -38,6 +38,8 @@ per_layer: false      # compress each parameter tensor by itself
 overlap: false        # send before the gradient: the exchange is in flight meanwhile; a number: during so many local steps
 compile: false        # gradients, by a C++ compiler; auto: if the run is long enough to earn it back
 dtype: float32
+precision: full       # bf16: forward passes under autocast; models and messages stay float32
+buffers: local        # BatchNorm's statistics: each worker keeps its own, or mix: they are mixed by W after each round
 device: cpu
 force: false          # run although the algorithm refuses the schedule
 nonfinite: stop       # a worker's model holds NaN: stop, or skip, and it goes on from its neighbours' average
@@ -96,6 +98,8 @@ hydra:
       resume_average    resume from the average model, also with another n
       track             W&B: offline (no account needed), online; tensorboard; off
       dtype, device     float32 or float64; cpu or cuda
+      precision         full, or bf16: forward passes under autocast
+      buffers           local: each worker keeps its own BatchNorm statistics; mix: they are mixed by W after each round
       progress          the progress bar
 
       A record lies in runs/DATE/TIME and runs/latest; python -m experiments.compare --help reads records.

@@ -33,6 +33,8 @@ class Schema:
     overlap: bool | int = False
     compile: bool | str = False
     dtype: str = "float32"
+    precision: str = "full"
+    buffers: str = "local"
     device: str = "cpu"
     force: bool = False
     nonfinite: str = "stop"
@@ -136,6 +138,8 @@ def check(config: dict[str, Any]) -> None:
         "objective": ("workers", "samples"),
         "track": keys.TRACKERS,
         "dtype": ("float32", "float64"),
+        "precision": ("full", "bf16"),
+        "buffers": ("local", "mix"),
         "compile": (True, False, "auto"),
     }.items():
         if config[name] not in choices:

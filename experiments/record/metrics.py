@@ -29,6 +29,7 @@ from torch import Tensor
 
 from experiments.record.keys import higher_is_better
 from experiments.record.workers import MOST, Evaluation
+from gossip.oracle.buffers import buffers_of
 
 
 def squared_distances(x: Tensor, center: Tensor, chunk: int = 64) -> Tensor:
@@ -171,9 +172,14 @@ def measured(task: Any, net: Any, x: Tensor, losses: Tensor, workers: Sequence[i
     squared = squared_distances(x, average[0])
     norm = float(average[0].square().sum())
     average = average.to(x.dtype)
-    per_worker = {name: net.gather(values) for name, values in task.evaluate(x).items()}
+    buffers, rows = buffers_of(task), range(len(x)) if isinstance(net, Here) else net.workers.tolist()
+    hosted = [workers[i] for i in rows] if workers else rows
+    with buffers.by_row(buffers.of(hosted)):
+        per_worker = {name: net.gather(values) for name, values in task.evaluate(x).items()}
+    with buffers.by_row([buffers.average(buffers.gather(net, hosted) if buffers else [])]):
+        of_average = task.evaluate(average)
     squared = net.gather(squared)
-    row = Evaluation(evaluation(per_worker, task.evaluate(average), squared, net.gather(losses)))
+    row = Evaluation(evaluation(per_worker, of_average, squared, net.gather(losses)))
     if len(squared) <= MOST:
         each: dict[str, Sequence[float]] = {"workers": list(workers or range(len(squared)))}
         row.each = (

@@ -14,7 +14,9 @@ from torch import Tensor
 
 import gossip
 from experiments.record import metrics
+from experiments.runners.buffers import restore_buffers, saved_buffers
 from gossip.algorithm import refuse_local_steps
+from gossip.oracle.buffers import buffers_of
 
 log = logging.getLogger(__name__)
 
@@ -53,6 +55,8 @@ class EventRun:
         clock: Any = setup.clock
         hosted = config["n"] if placement is None else len(placement.rows)
         self.config, self.setup, self.grid = config, setup, getattr(clock, "every_seconds", None)
+        self.buffers = buffers_of(setup.task)
+        self.buffers.reset()
         self.events = clock.start(
             setup.algorithm,
             setup.task.gradient,
@@ -118,6 +122,8 @@ class EventRun:
         if grid is not None:  # the next point of the grid before which something happens
             tick = max(math.floor(queue.time / grid + 1e-9) + 1, math.ceil(queue.next_time / grid - 1e-9)) * grid
         self.events.advance(updates=stop * work, seconds=tick)
+        if self.buffers:
+            self.events.evaluate_begun()
         ticked = queue.updates < stop * work
         if ticked:
             queue.time = tick  # nothing else happens before
@@ -131,11 +137,14 @@ class EventRun:
 
     def table(self) -> dict[str, Any]:
         """A checkpoint; every process must call it."""
-        return self.events.table(self.queue.updates // self.work)
+        table = self.events.table(self.queue.updates // self.work)
+        return table | saved_buffers(self.buffers, self.net, self.events.workers)
 
     def restore(self, table: dict[str, Any]) -> int:
         """Go on from a checkpoint; returns its round."""
-        return self.events.restore(table)
+        round = self.events.restore(table)
+        restore_buffers(self.buffers, table, self.events.workers, self.events.workers)
+        return round
 
     def end(self) -> None:
         """Nothing to do: the launcher disconnects this process."""

@@ -128,6 +128,7 @@ def _adapt(task: Any, algorithm: Any, config: Mapping[str, Any]) -> None:
         _clip_examples(task, algorithm)
     if config["objective"] == "samples":
         _weigh(task)
+    _set_precision(task, config.get("precision", "full"))
     _compile(task, config)
 
 
@@ -155,6 +156,15 @@ def _weigh(task: Any) -> None:
             "objective=workers."
         )
     task.weigh_by_samples()
+
+
+def _set_precision(task: Any, precision: str) -> None:
+    if hasattr(task, "oracle"):
+        task.oracle.set_precision(precision)
+    elif precision != "full":
+        raise ValueError(
+            f"precision={precision} with task={type(task).__name__}. Only a model on samples runs under autocast. Leave it out."
+        )
 
 
 def _compile(task: Any, config: Mapping[str, Any]) -> None:

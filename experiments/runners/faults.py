@@ -9,6 +9,7 @@ from torch import Tensor
 
 import gossip
 import graphs
+from experiments.runners.buffers import restore_buffers
 from experiments.runners.supervisor import Member, align_optimizers, neighbour
 from experiments.runners.synchronous import SynchronousRun
 from gossip.faults import Kill, Remains, remains
@@ -101,7 +102,7 @@ class FaultyRun(SynchronousRun):
             self.compute()
         if self.member is not None:
             self.backup.copy_(self.models)  # a failed exchange may have added some of its parts
-        self.engine.exchange()
+        self.exchange()
         if self.member is not None:
             self.backup.copy_(self.models)
         self.done = self.round
@@ -149,6 +150,7 @@ class FaultyRun(SynchronousRun):
         sources = [w if w in before else neighbour(self.setup.topology, w, candidates) for w in left.workers]
         rows = torch.tensor([before.index(s) for s in sources]) if self.member is None else torch.tensor([0])
         new = [row for row, worker in enumerate(left.workers) if worker not in before]
+        self.buffers.update([left.workers[row] for row in new], self.buffers.of(sources[row] for row in new))
         self._connect(left)
         self.engine.restart(self.net, x[rows].clone(), rows)
         for optimizer in tree.optimizers(self.engine.state).values():  # of all workers where models must stay equal
@@ -223,6 +225,7 @@ class FaultyRun(SynchronousRun):
         state = self.algorithm.init(self.task.initial().expand(net.n, -1).clone(), net)
         self.engine.steps = gossip.checkpoint.restore(table, state, net) * self.config["local_steps"]
         self.engine.state = state
+        restore_buffers(self.buffers, table, row, self.workers)
         self.engine.restart(self.net, self.algorithm.params(state)[row].clone(), row)
 
     def _await_return(self, round: int) -> None:
@@ -277,6 +280,7 @@ class FaultyRun(SynchronousRun):
                 self.active = False
                 return
             left, self.transport, round, new, models = group
+            source = None
             if self.backup is None:
                 self.after = round
                 candidates = set(left.workers) - set(new)
@@ -288,6 +292,10 @@ class FaultyRun(SynchronousRun):
                 self.engine.restart(self.net, self.backup.clone(), torch.tensor([0]))
                 self.engine.steps = round * self.config["local_steps"]
                 align_optimizers(self.engine.state, self.transport, bool(new) and self.algorithm.averages_all)
+                if new and self.buffers:
+                    each = self.buffers.gather(self.net, self.workers)
+                    if source is not None:
+                        self.buffers.update(self.workers, [each[left.workers.index(source)]])
                 if new:
                     self._report_return(new, round)
                 return

@@ -15,12 +15,14 @@ import gossip
 from experiments.record import metrics
 from experiments.record.settings import identity, refuse_another_run
 from experiments.record.workers import Evaluation
+from experiments.runners.buffers import restore_buffers
 from experiments.runners.supervisor import Member
 from gossip import checkpoint
 from gossip.clocks.live.checks import edges_of
 from gossip.clocks.live.clock import Live
 from gossip.clocks.live.pair import refuse_unless_pairwise
 from gossip.faults import Faults, remains
+from gossip.oracle.buffers import buffers_of, portable
 from graphs import complete
 
 log = logging.getLogger(__name__)
@@ -36,6 +38,7 @@ class Snapshot(NamedTuple):
     bits: int
     seconds: float
     report: dict[str, Any] | None  # only at the end
+    buffers: dict[str, Any] | None = None
 
 
 def check(config: Mapping[str, Any], setup: Any, torchrun: bool) -> None:
@@ -136,6 +139,7 @@ class Worker:
         self.config, self.setup, self.send = config, setup, send
         self.member, self.worker, self.row, self.folder = member, member.worker, row, folder
         self.loss, self.began = math.nan, time.perf_counter()
+        self.buffers = buffers_of(setup.task)
         self.snapshots = 0  # the number of evaluations for which a snapshot was sent
         self.saved = 0  # the round of the last checkpoint
 
@@ -186,7 +190,8 @@ class Worker:
         with self.row.hold() as x:
             model = x.clone()
         seconds = time.perf_counter() - self.began
-        self.send(Snapshot(self.worker, round, model, self.loss, self.row.bits, seconds, report))
+        buffers = portable(self.buffers[self.worker])
+        self.send(Snapshot(self.worker, round, model, self.loss, self.row.bits, seconds, report, buffers))
 
     def _save(self, last: bool = False) -> None:
         """Write this worker's checkpoint if it is due."""
@@ -196,12 +201,15 @@ class Worker:
         self.saved = int(self.done) // every * every
         table = {"version": checkpoint.VERSION, "n": self.config["n"], "run": identity(self.config)}
         table["seconds"] = time.perf_counter() - self.began
+        if own := self.buffers[self.worker]:
+            table["buffers"] = [portable(own)]
         checkpoint.write(_file(self.folder, self.worker), table | self.row.state_dict(), keep=2)
 
     def restore(self) -> None:
         """Load this worker's checkpoint, and the step counts of all others from theirs."""
         tables = [_saved(self.config, worker) for worker in range(self.config["n"])]
         self.row.load_state_dict(tables[self.worker])
+        restore_buffers(self.buffers, tables[self.worker], torch.tensor([0]), torch.tensor([self.worker]))
         self.began -= tables[self.worker].get("seconds", 0.0)
         with self.row.lock:
             self.row.step_counts.copy_(torch.tensor([table["steps"] for table in tables]))
@@ -263,7 +271,9 @@ class Viewer:
     def _row(self, round: int, snapshots: list[Snapshot]) -> Evaluation:
         task, count = self.setup.task, len(snapshots)
         x, losses = torch.cat([s.x for s in snapshots]), torch.tensor([s.loss for s in snapshots])
-        row = metrics.measured(task, metrics.Here(), x, losses)
+        workers = [s.worker for s in snapshots]
+        buffers_of(task).load(workers, [s.buffers or {} for s in snapshots])
+        row = metrics.measured(task, metrics.Here(), x, losses, workers)
         bits, seconds = sum(s.bits for s in snapshots) / count, sum(s.seconds for s in snapshots) / count
         row |= metrics.axes(round, bits, seconds)
         row.steps = round * self.config["local_steps"]

@@ -10,11 +10,13 @@ from torch import Tensor
 
 import gossip
 from experiments.record import metrics
+from experiments.runners.buffers import restore_buffers, saved_buffers
 from gossip import checkpoint
 from gossip.attacked import AttackedNetwork
 from gossip.clocks.rounds import Rounds, checked_gradient
 from gossip.network.skipping import SkippingNetwork, network
 from gossip.network.verify import verify
+from gossip.oracle.buffers import buffers_of
 from graphs import Schedule
 
 
@@ -36,6 +38,8 @@ class SynchronousRun:
     ) -> None:
         self.config, self.setup, self.transport = config, setup, transport
         self.task, self.algorithm = setup.task, setup.algorithm
+        self.buffers = buffers_of(self.task)
+        self.buffers.reset()
         self.timeline = None
         if setup.cost is not None:
             self.timeline = gossip.Timeline(setup.cost, config["n"], config["local_steps"], config["overlap"])
@@ -123,9 +127,15 @@ class SynchronousRun:
         """One round."""
         for _ in range(self.config["local_steps"]):
             self.compute()
-        self.engine.exchange()
+        self.exchange()
         if self.watch is not None:
             self.watch.round(self.round - 1)
+
+    def exchange(self) -> None:
+        """The exchange of the models, and then of the buffers."""
+        self.engine.exchange()
+        if self.buffers:
+            self.buffers.exchange(self.net, self.workers, self.config.get("buffers") == "mix")
 
     def compute(self) -> None:
         """One local step."""
@@ -153,6 +163,7 @@ class SynchronousRun:
     def table(self) -> dict[str, Any]:
         """A checkpoint; every process must call it."""
         table = checkpoint.table(self.engine.state, self.net, self.round)
+        table |= saved_buffers(self.buffers, self.net, self.workers)
         return table if self.watch is None else table | {"timeline": self.watch.timeline.state_dict()}
 
     def restore(self, table: dict[str, Any]) -> int:
@@ -163,6 +174,7 @@ class SynchronousRun:
                 "flight. Resume it with the same clock."
             )
         round = checkpoint.restore(table, self.engine.state, self.net)
+        restore_buffers(self.buffers, table, self.net.workers, self.workers, self.config["resume_average"])
         self.engine.steps = round * self.config["local_steps"]
         if self.watch is not None and "timeline" in table:
             self.watch.timeline.load_state_dict(table["timeline"])

@@ -1,6 +1,6 @@
 """Modules whose work for many workers at once differs from that for one."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Hashable
 from functools import partial
 from typing import Any
 
@@ -22,6 +22,14 @@ class Dropout(nn.Dropout):
         return input * self.mask if self.mask.numel() else functional.dropout(input, self.p, self.training)
 
 
+def take_masks(model: nn.Module) -> None:
+    """Turn the active `nn.Dropout` layers of a model into those of this file."""
+    for module in model.modules():
+        if type(module) is nn.Dropout and 0 < module.p < 1 and module.training:
+            module.__class__ = Dropout  # as torch's parametrizations do: its hooks and all references stay
+            module.register_buffer("mask", torch.empty(0), persistent=False)
+
+
 class Masks:
     """The masks of all dropout layers: each worker gets those that torch would draw for it alone.
 
@@ -30,16 +38,12 @@ class Masks:
     """
 
     def __init__(self, model: nn.Module) -> None:
-        self.layers: dict[str, nn.Dropout] = {}
-        # by the shape of a worker's batch: shapes and strides of the masks, in the order of the forward pass
-        self._shapes: dict[torch.Size, Shapes] = {}
-        for name, module in model.named_modules():
-            if type(module) is nn.Dropout and 0 < module.p < 1 and module.training:
-                module.__class__ = Dropout  # as torch's parametrizations do: its hooks and all references stay
-                module.register_buffer("mask", torch.empty(0), persistent=False)
-                self.layers[name] = module
+        take_masks(model)
+        self.layers = {name: module for name, module in model.named_modules() if type(module) is Dropout}
+        # by the shapes of a worker's batch: shapes and strides of the masks, in the order of the forward pass
+        self._shapes: dict[Hashable, Shapes] = {}
 
-    def drawn(self, forward: Callable[[], Any], batch: torch.Size, x: Tensor, keys: Tensor | None) -> dict[str, Tensor]:
+    def drawn(self, forward: Callable[[], Any], batch: Hashable, x: Tensor, keys: Tensor | None) -> dict[str, Tensor]:
         """The mask (m, *shape) of each layer for rows x (m, d), by the name of its buffer.
 
         Args:
@@ -79,7 +83,7 @@ class Masks:
 
 
 def refuse_statistics(model: nn.Module) -> None:
-    """Refuse layers with running statistics in training mode, such as BatchNorm.
+    """Refuse layers with running statistics in training mode, such as BatchNorm, where each example is clipped.
 
     Raises:
         ValueError: there is one.
@@ -88,9 +92,19 @@ def refuse_statistics(model: nn.Module) -> None:
         tracks = getattr(module, "track_running_stats", False) and getattr(module, "running_mean", None) is not None
         if tracks and module.training:
             raise ValueError(
-                f"Module {name!r} ({type(module).__name__}) keeps running statistics, which all workers would share in a "
-                "simulation. Each worker needs its own. Use nn.GroupNorm, or track_running_stats=False. To train with the "
+                f"Module {name!r} ({type(module).__name__}) keeps running statistics, of examples that are not "
+                "clipped. Clipping needs each example alone. Use nn.GroupNorm, or track_running_stats=False. To train with the "
                 "statistics of a pretrained model, call model.train(), then eval() of each such module."
+            )
+
+
+def refuse_synchronised(model: nn.Module) -> None:
+    """Refuse `SyncBatchNorm` in training mode, which would silently be a local BatchNorm."""
+    for name, module in model.named_modules():
+        if isinstance(module, nn.SyncBatchNorm) and module.training:
+            raise ValueError(
+                f"Module {name!r} is a SyncBatchNorm. It normalises over the batches of all workers, and a worker sees only its "
+                "own. Use BatchNorm, with buffers=mix to share the statistics."
             )
 
 

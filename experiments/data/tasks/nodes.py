@@ -18,6 +18,8 @@ from experiments.data.graph_models import gcn
 from experiments.data.models import seeded
 from experiments.data.own_model import maker
 from experiments.data.partition import Partition
+from gossip.oracle.buffers import WorkerBuffers
+from gossip.oracle.replica import Buffers, Replica
 
 
 class View(NamedTuple):
@@ -75,6 +77,7 @@ class Nodes:
                 "task.model=gcn, sage or gat."
             )
         self.model, self.layout = module, gossip.Layout.of(module)
+        self.buffers, self._replica = WorkerBuffers(module.train()), Replica(module)
         self._initial = self.layout.flatten(module).detach().clone()
 
         graph = graphs.from_data(data)
@@ -114,20 +117,22 @@ class Nodes:
     def initial(self) -> Tensor:
         return self._initial.clone()
 
-    def _outputs(self, row: Tensor, view: View) -> Tensor:
-        return functional_call(self.model, self.layout.views(row), (view.x, view.edge_index))[view.counted]
+    def _outputs(self, row: Tensor, view: View, buffers: Buffers) -> tuple[Tensor, Buffers]:
+        with self._replica.holding(buffers) as written:
+            outputs = functional_call(self._replica.module, self.layout.views(row), (view.x, view.edge_index))
+        return outputs[view.counted], written
 
     def gradient(self, x: Tensor, workers: Tensor, step: int | Tensor) -> tuple[Tensor, Tensor]:
         g, losses = torch.empty_like(x), x.new_empty(len(x))
         keys = gossip.rng.key(self._seed, "dropout", workers, step).tolist()
-        self.model.train()
+        self._replica.module.train()
         with torch.random.fork_rng(devices=[]), torch.enable_grad():
             for i, (worker, key) in enumerate(zip(workers.tolist(), keys)):
                 gossip.rng.seed_torch(key, self.device)
                 row, view = x[i].detach().requires_grad_(), self.views[worker]
-                loss = functional.cross_entropy(self._outputs(row, view), view.y, reduction="sum") * (
-                    self.n / self.size
-                )
+                outputs, written = self._outputs(row, view, self.buffers[worker])
+                self.buffers.update([worker], [written])
+                loss = functional.cross_entropy(outputs, view.y, reduction="sum") * (self.n / self.size)
                 (g[i],) = torch.autograd.grad(loss, row)
                 losses[i] = loss.detach()
         return g, losses
@@ -135,8 +140,9 @@ class Nodes:
     @torch.no_grad()
     def evaluate(self, x: Tensor) -> dict[str, Tensor]:
         """Accuracy and loss of each row on the test nodes, with all edges."""
-        self.model.eval()
-        outputs, y = torch.stack([self._outputs(row, self.whole) for row in x]), self.whole.y
+        self._replica.module.eval()
+        each, y = self.buffers.for_rows(len(x)), self.whole.y
+        outputs = torch.stack([self._outputs(row, self.whole, buffers)[0] for row, buffers in zip(x, each)])
         loss = torch.stack([functional.cross_entropy(output, y) for output in outputs])
         return {"accuracy": (outputs.argmax(-1) == y).double().mean(1), "loss": loss}
 

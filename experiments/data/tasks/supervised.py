@@ -116,8 +116,7 @@ class Supervised:
         """Refuse BatchNorm with batches of one sample, which it cannot normalise."""
         if any(isinstance(m, nn.modules.batchnorm._BatchNorm) for m in self.oracle.model.modules()):
             try:
-                with torch.no_grad():
-                    self.oracle.model(self._converted(self.inputs[:batch], "first"))
+                self.oracle.outputs(self._initial, self._converted(self.inputs[:batch], "first"), training=True)
             except ValueError as error:
                 raise ValueError(
                     f"batch = {batch} with BatchNorm, which normalises over the samples of a batch ({error}). Use a "
@@ -178,7 +177,7 @@ class Supervised:
 
     def gradient(self, x: Tensor, workers: Tensor, step: int | Tensor) -> tuple[Tensor, Tensor]:
         keys = gossip.rng.key(self._seed, "dropout", workers, step) if self.oracle.draws else None
-        g, losses = self.oracle(x, *self.batch(workers, step), keys)
+        g, losses = self.oracle(x, *self.batch(workers, step), keys, workers)
         if self._weights is None:
             return g, losses
         weights = self._weights[workers.cpu()].to(self.device)
@@ -192,6 +191,7 @@ class Supervised:
     @torch.no_grad()
     def evaluate(self, x: Tensor) -> dict[str, Tensor]:
         """Loss and metrics of each row on all test samples, in blocks of (row, sample) pairs that bound the memory."""
+        buffers = self.oracle.buffers.for_rows(len(x))
         pairs, count = self._pairs, len(self.test_targets)
         samples = min(count, max(1, pairs // 4))
         rows = max(1, pairs // samples)
@@ -203,7 +203,7 @@ class Supervised:
             inputs, targets = self.tested(begin, begin + samples)
             block, counted = [], losses.counted(targets)
             for r in range(0, len(x), rows):
-                outputs = self.oracle.predict(x[r : r + rows], inputs)
+                outputs = self.oracle.predict(x[r : r + rows], inputs, buffers=buffers[r : r + rows])
                 for mean, total in sums.items() if counted else ():
                     total[r : r + rows] += torch.stack([mean(y, targets) for y in outputs]).double() * counted
                 block += [outputs] * (len(means) < len(measures))
@@ -220,12 +220,13 @@ class Supervised:
         """How many (row, sample) pairs to evaluate together: about 16 million activations (64 MB), also the fastest for a CNN on
         a CPU."""
         activations: list[int] = []
+        model = copy.deepcopy(self.oracle.model).eval()
         hooks = [
             m.register_forward_hook(lambda _, __, y: activations.append(y.numel() if isinstance(y, Tensor) else 0))
-            for m in self.oracle.model.modules()
+            for m in model.modules()
         ]
         samples, _ = self.tested(0, 2)  # two, as BatchNorm has no statistics of one
-        self.oracle.model(samples)
+        model(samples)
         for hook in hooks:
             hook.remove()
         return min(8192, max(16, 2**24 // max(1, sum(activations) // len(samples))))

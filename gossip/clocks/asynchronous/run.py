@@ -123,12 +123,12 @@ class AsynchronousRun:
             if wave := waves.pop():
                 self._carry_out(wave)
             else:
-                self._evaluate()
+                self.evaluate_begun()
         self.net.leave()
 
     def table(self, round: int = 0) -> dict[str, Any]:
         """A checkpoint, see `gossip.checkpoint`: all workers' rows, gradients not applied yet, and the event queue."""
-        self._evaluate()
+        self.evaluate_begun()
         return checkpoint.table(self.progress, self.net, round) | {"trace": self.queue.state_dict()}
 
     def restore(self, table: dict[str, Any]) -> int:
@@ -237,8 +237,8 @@ class AsynchronousRun:
         self.progress.losses[rows] = self.progress.due[rows]
         return self._buffers.select("(gradients)", self.progress.gradients, rows)
 
-    def _evaluate(self) -> None:
-        """The gradients of all who have begun one."""
+    def evaluate_begun(self) -> None:
+        """Compute the gradients of all who have begun one. Then their buffers do not depend on how events were batched."""
         self._waves.evaluated()
         if not self._begun:
             return

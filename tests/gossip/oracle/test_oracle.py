@@ -175,17 +175,17 @@ def test_vmap_loop_and_per_model_autograd_agree(name):
     assert all(p.grad is None for p in model.parameters())
 
 
-@pytest.mark.parametrize(("threads", "calls"), [(1, []), (3, [3, 1])])
-def test_large_models_run_a_few_rows_at_a_time(threads, calls, monkeypatch):
-    """As many under vmap as there are threads; with one thread a loop is faster."""
+@pytest.mark.parametrize(("limit", "calls"), [("LARGE", []), ("TOGETHER", [1] * M)])
+def test_large_models_run_in_a_loop_or_a_few_rows_at_a_time(limit, calls, monkeypatch):
     model = nn.Sequential(nn.Linear(6, 8), nn.LayerNorm(8), nn.Linear(8, 3)).double()
     x = Layout.of(model).flatten(model).detach() + torch.randn(M, Layout.of(model).d, dtype=torch.float64)
     batch = torch.randn(M, B, 6, dtype=torch.float64), torch.randint(3, (M, B))
     expected, losses = Oracle(model, F.cross_entropy)(x, *batch)
-    monkeypatch.setattr(gradients, "LARGE", 100)
-    monkeypatch.setattr(torch, "get_num_threads", lambda: threads)
-    counted, vmap = [], gradients.vmap
-    monkeypatch.setattr(gradients, "vmap", lambda f: lambda p, *b: counted.append(len(b[0])) or vmap(f)(p, *b))
+    monkeypatch.setattr(gradients, limit, 1)
+    counted, vmap = [], torch.vmap
+    monkeypatch.setattr(
+        "gossip.oracle.vectorised.vmap", lambda *f: lambda p, *b: counted.append(len(b[0])) or vmap(*f)(p, *b)
+    )
     found, value = Oracle(model, F.cross_entropy)(x, *batch)
     assert counted == calls
     assert torch.allclose(found, expected, rtol=0, atol=1e-12)
@@ -423,13 +423,12 @@ def test_dropout_is_off_in_predictions():
 # -- refusals ------------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize(
-    "norm", [nn.BatchNorm1d(8), nn.SyncBatchNorm(8), nn.InstanceNorm1d(8, track_running_stats=True)]
-)
-def test_running_statistics_are_refused_by_name(norm):
-    name = type(norm).__name__
-    with pytest.raises(ValueError, match=rf"Module '2' \({name}\) keeps running statistics.*Use nn\.GroupNorm"):
-        Oracle(mlp(norm), F.cross_entropy)
+def test_statistics_over_several_workers_or_of_clipped_examples_are_refused_by_name():
+    with pytest.raises(ValueError, match="Module '2' is a SyncBatchNorm"):
+        Oracle(mlp(nn.SyncBatchNorm(8)), F.cross_entropy)
+    oracle = Oracle(mlp(nn.BatchNorm1d(8)), F.cross_entropy, clip=1.0)
+    with pytest.raises(ValueError, match=r"Module '2' \(BatchNorm1d\) keeps running statistics.*Use nn\.GroupNorm"):
+        oracle(torch.zeros(M, oracle.layout.d), torch.randn(M, B, 6), torch.zeros(M, B).long())
 
 
 def test_a_frozen_batch_norm_uses_its_pretrained_statistics():
@@ -444,41 +443,6 @@ def test_a_frozen_batch_norm_uses_its_pretrained_statistics():
     )
     expected = torch.stack([F.cross_entropy(model(i), t) for i, t in zip(inputs, targets)])
     assert torch.allclose(Oracle(model, F.cross_entropy)(x, inputs, targets)[1], expected)
-
-
-class Remembering(nn.Module):
-    """A running value: in place (refused by vmap), assigned (escapes from vmap), or cached by the first forward."""
-
-    def __init__(self, how):
-        super().__init__()
-        self.linear, self.how = nn.Linear(6, 3), how
-        self.register_buffer("center", torch.zeros(6))
-
-    def forward(self, x):
-        if self.how == "in place":
-            self.center.mul_(0.9).add_(0.1 * x.mean(0))
-        elif self.how == "assigned":
-            self.center = 0.9 * self.center + 0.1 * x.mean(0)
-        elif not self.center.any():
-            self.center = torch.ones(6)
-        return self.linear(x - self.center)
-
-
-@pytest.mark.parametrize("how", ["in place", "assigned", "cached", "spectral_norm"])
-def test_what_a_model_remembers_would_be_shared_by_all_workers(how):
-    model = nn.utils.parametrizations.spectral_norm(nn.Linear(6, 3)) if how == "spectral_norm" else Remembering(how)
-    x = Layout.of(model).flatten(model).expand(M, -1).clone()
-    oracle, batch = Oracle(model, F.cross_entropy), (torch.randn(M, B, 6), torch.zeros(M, B).long())
-
-    def several():
-        for _ in range(3):
-            oracle(x, *batch)
-
-    if how == "cached":
-        several()
-    else:
-        with pytest.raises(ValueError, match=r"Buffer '.*' is written by every forward.*gossip.wrap"):
-            several()
 
 
 @pytest.mark.parametrize(

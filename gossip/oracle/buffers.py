@@ -1,0 +1,148 @@
+"""The buffers of each simulated worker: BatchNorm's running statistics, and whatever else a forward pass writes."""
+
+import contextlib
+from collections.abc import Iterable, Iterator, Sequence
+from functools import cached_property
+from typing import Any
+
+from torch import Tensor, nn
+
+from gossip.oracle.calls import mapped
+from gossip.oracle.replica import Buffers, Replica, Slots
+from gossip.state.buffers import MixedBuffers, averaged, dense, mixable, renew, written
+
+
+class WorkerBuffers:
+    """`buffers[worker]` is a dict of what that worker's forward passes have written. Constant buffers are held once.
+
+    Attributes:
+        statistics: the running statistics of normalisation layers, with which every worker starts.
+        held: the buffers of the workers that have taken a step in this process.
+
+    >>> import torch
+    >>> from gossip import Oracle
+    >>> oracle = Oracle(nn.BatchNorm1d(1, momentum=1.0), nn.functional.mse_loss)
+    >>> inputs = torch.tensor([[[0.0], [2.0]], [[4.0], [6.0]]])
+    >>> _ = oracle(torch.ones(2, 2), inputs, inputs)
+    >>> oracle.buffers[1]["running_mean"], oracle.buffers.average()["running_var"]
+    (tensor([5.]), tensor([6.]))
+    """
+
+    def __init__(self, model: nn.Module) -> None:
+        self._model, self._initial = model, Slots(model).read()
+        norms = [m for m in model.modules() if isinstance(m, nn.modules.batchnorm._NormBase) and m.training]
+        tracked = {id(b) for norm in norms for b in norm.buffers(recurse=False)}
+        self.statistics: Buffers = {name: b for name, b in model.named_buffers() if id(b) in tracked}
+        self.held: dict[int, Buffers] = {}
+
+    def __getitem__(self, worker: int) -> Buffers:
+        return self.held.get(int(worker), self.statistics)
+
+    def __bool__(self) -> bool:
+        """Whether the model has any buffers."""
+        return bool(self._initial or self.held)
+
+    def of(self, workers: Iterable[int] | Tensor) -> list[Buffers]:
+        """The buffers of these workers."""
+        return [self[worker] for worker in _numbers(workers)]
+
+    def update(self, workers: Iterable[int] | Tensor, buffers: Iterable[Buffers]) -> None:
+        """Replace the buffers of these workers."""
+        for worker, own in zip(_numbers(workers), buffers, strict=True):
+            if own:
+                self.held[worker] = own
+            else:
+                self.held.pop(worker, None)
+
+    def reset(self) -> None:
+        """Let every worker start anew, with the buffers of the model."""
+        self.held = {}
+
+    @contextlib.contextmanager
+    def by_row(self, each: Sequence[Buffers]) -> Iterator[None]:
+        """Inside, worker i has `each[i]`, as for an evaluation of these rows. What is written inside is dropped."""
+        before, self.held = self.held, dict(enumerate(each))
+        try:
+            yield
+        finally:
+            self.held = before
+
+    def for_rows(self, rows: int) -> list[Buffers]:
+        """Buffers for models of unknown origin: each worker's own if there is a row for each, else those of the average."""
+        return self.of(sorted(self.held)) if rows == len(self.held) else [self.average()] * rows
+
+    def load(self, workers: Iterable[int] | Tensor, saved: Sequence[Buffers]) -> None:
+        """`update` with buffers from a checkpoint or from another process; ValueError if they are of another model."""
+        for own in saved:
+            for name, b in self.statistics.items():
+                if getattr(own.get(name), "shape", None) != b.shape:
+                    raise ValueError(f"there is no buffer {name} of shape {tuple(b.shape)}")
+            for name in own.keys() - self._initial.keys():
+                self._model.get_submodule(name.rpartition(".")[0])
+        self.update(workers, self._here(saved))
+
+    def gather(self, net: Any, workers: Iterable[int] | Tensor) -> list[Buffers]:
+        """The buffers of all workers of a network, in its order; `workers` are hosted here. Every process must call it."""
+        own = self.of(workers)
+        if getattr(net, "transport", None) is None or net.placement.alone:
+            return own
+        parts = net.transport.gather(portable(own), "collect the buffers")
+        found = {i: b for block, part in zip(net.placement.blocks, parts) for i, b in zip(block, part)}
+        return self._here([found[i] for i in range(net.n)])
+
+    def average(self, each: Sequence[Buffers] | None = None) -> Buffers:
+        """The buffers of the average model, as in `average_model` of `gossip.wrap`; by default over the workers held here.
+
+        Running variances are pooled: mean(var + mean²) − mean(mean)². Buffers that cannot be mixed are the first worker's.
+        """
+        each = self.of(sorted(self.held)) if each is None else each
+        names = sorted({name for own in each for name in own})
+        if not names:
+            return self.statistics
+        each = [self._initial | own for own in self._here(each)]
+        first = {name: each[0][name] for name in names if name in each[0]}
+        with self._replica.holding(first):
+            module = self._replica.module
+            shapes = {name: b.shape for name, b in dense(module).items() if name in first}
+            alike = [n for n in shapes if all(getattr(own.get(n), "shape", None) == shapes[n] for own in each)]
+            return first | dict(zip(alike, averaged(module, [[own[n] for n in alike] for own in each], alike)))
+
+    def exchange(self, net: Any, workers: Tensor, mix: bool) -> None:
+        """After an exchange of the models, do what `gossip.wrap` does: mix the buffers, or renew those of a healed worker."""
+        if mix and self._mixed is not None:
+            names, each = self._mixed.names, self.of(workers)
+            new = [[own.get(name, self._initial[name]).clone() for name in names] for own in each]
+            self._mixed.mix_each(new, net.mix)
+            self.update(workers, [own | dict(zip(names, values)) for own, values in zip(each, new)])
+        elif net.healed and self.statistics:
+            for worker in workers.tolist():
+                with self._replica.holding(self[worker]) as self.held[worker]:
+                    renew(self._replica.module)
+
+    @cached_property
+    def _replica(self) -> Replica:
+        return Replica(self._model)
+
+    @cached_property
+    def _mixed(self) -> MixedBuffers | None:
+        names = [name for name in mixable(self._model) if written(b := self._initial[name]).shape == b.shape]
+        return MixedBuffers(self._model, names) if names else None  # an expanded buffer is constant
+
+    def _here(self, buffers: Sequence[Buffers]) -> list[Buffers]:
+        return mapped(lambda b: b.to(next(self._model.parameters()).device), list(buffers))
+
+
+def portable(buffers: Any) -> Any:
+    """Copies of buffers on the CPU, for a file or another process."""
+    return mapped(lambda b: b.to("cpu", copy=True), buffers)
+
+
+def buffers_of(task: Any) -> WorkerBuffers:
+    """The workers' buffers of a task: its `buffers`, or those of its `oracle`. They are empty for a task without a model."""
+    task = getattr(task, "__self__", task)
+    found = getattr(getattr(task, "oracle", task), "buffers", None)
+    return found if isinstance(found, WorkerBuffers) else WorkerBuffers(nn.Module())
+
+
+def _numbers(workers: Iterable[int] | Tensor) -> Iterable[int]:
+    return workers.tolist() if isinstance(workers, Tensor) else workers

@@ -1,0 +1,77 @@
+"""Gradients of many workers in one pass, under `torch.func.vmap`."""
+
+import contextlib
+import warnings
+from collections.abc import Iterator, Sequence
+from functools import partial
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.func import functional_call, vmap
+from torch.nn.attention import SDPBackend, sdpa_kernel
+
+from gossip.oracle import modules
+from gossip.oracle.calls import Batch, Loss, arguments, logits, scalar_loss, signature, take
+from gossip.oracle.replica import Buffers, Replica, copied
+from gossip.state.layout import Layout
+
+
+class Vectorised:
+    """Runs a model on a stack of rows. Its methods raise RuntimeError or ValueError for what vmap cannot do, or does slowly."""
+
+    def __init__(self, model: nn.Module, layout: Layout) -> None:
+        self.layout, self._evaluating = layout, Replica(model, training=False)
+        model = copied(model, [*model.parameters(), *model.buffers()])
+        modules.keep_padding(model)
+        if layout.device.type == "cpu":
+            modules.take_masks(model)
+        self._training = Replica(model)
+        self.masks = modules.Masks(self._training.module if layout.device.type == "cpu" else nn.Module())
+        self._tried: set[Replica] = set()
+
+    def loss_of_row(self, loss: Loss, tensors: dict[str, Tensor], inputs: Any, targets: Any) -> Tensor:
+        """The loss of one worker, whose parameters and buffers are `tensors`."""
+        return scalar_loss(loss, functional_call(self._training.module, tensors, *arguments(inputs)), targets)
+
+    def gradients(
+        self, loss: Loss, x: Tensor, batch: Batch, keys: Tensor | None, buffers: Sequence[Buffers], g: Tensor
+    ) -> tuple[Tensor, list[Buffers]]:
+        """Losses (m,) and new buffers of rows x (m, d); their gradients are written into g (m, d)."""
+        of_row, stacks, masks = partial(self.loss_of_row, loss), _stacked(buffers), {}
+        with self._guarded(self._training), torch.enable_grad():
+            if self.masks.layers:
+                first, row = take(batch, 0), self.layout.views(x[0]) | {k: b[0].clone() for k, b in stacks.items()}
+                masks = self.masks.drawn(partial(of_row, row, *first), signature(first), x, keys)
+            leaves = {k: v.detach().requires_grad_() for k, v in self.layout.views(x).items()}
+            losses = vmap(of_row, (0, 0, None if batch[1] is None else 0))(leaves | masks | stacks, *batch)
+            grads = torch.autograd.grad(losses.sum(), list(leaves.values()), materialize_grads=True)
+        torch._foreach_copy_(self.layout.pieces(g), [grad.to_dense() if grad.is_sparse else grad for grad in grads])
+        return losses.detach().to(x.dtype), [dict(zip(stacks, own)) for own in zip(*stacks.values())]
+
+    def predict(self, x: Tensor, inputs: Any, buffers: Sequence[Buffers]) -> Any:
+        """Outputs (k, b, …) of k rows on the same inputs, in evaluation mode."""
+        module, tensors = self._evaluating.module, self.layout.views(x) | _stacked(buffers)
+        with self._guarded(self._evaluating), torch.no_grad():
+            return vmap(lambda own: logits(functional_call(module, own, *arguments(inputs))))(tensors)
+
+    @contextlib.contextmanager
+    def _guarded(self, replica: Replica) -> Iterator[None]:
+        with contextlib.ExitStack() as stack:
+            if self.layout.device.type == "cpu":  # its fused attention has no batching rule
+                stack.enter_context(sdpa_kernel(SDPBackend.MATH))
+            if replica not in self._tried:
+                stack.enter_context(warnings.catch_warnings())
+                warnings.filterwarnings("error", "There is a performance drop")
+            try:
+                with replica.holding({}) as written:
+                    yield
+            except UserWarning as warning:
+                raise RuntimeError(str(warning)) from None
+        if written:
+            raise RuntimeError(f"the forward pass writes {', '.join(written)}")
+        self._tried.add(replica)
+
+
+def _stacked(buffers: Sequence[Buffers]) -> dict[str, Tensor]:
+    return {name: torch.stack([own[name] for own in buffers]) for name in (buffers[0] if buffers else ())}

@@ -1,0 +1,156 @@
+"""A module's floating buffers, such as BatchNorm's statistics, as one row that is mixed."""
+
+from collections.abc import Callable
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from gossip import devices
+from gossip.state.layout import Layout
+
+# the unit vectors of torch's two spectral_norms: their mean is no unit vector, so the norm would be too small
+SINGULAR = {"_u", "_v", "weight_u", "weight_v"}
+
+
+def mixes(buffers: str) -> bool:
+    """Whether the option `buffers` is "mix"; ValueError unless it is that or "local"."""
+    if buffers not in ("local", "mix"):
+        raise ValueError(
+            f'buffers={buffers!r} is not "local" (each worker keeps its own) or "mix" (mixed by W). Give one of the two.'
+        )
+    return buffers == "mix"
+
+
+def dense(model: nn.Module) -> dict[str, Tensor]:
+    """The buffers of a module by name. Sparse ones, such as the matrix of a graph, and quantized ones stay as they are, and are
+    not saved."""
+    return {name: b for name, b in model.named_buffers() if b.layout == torch.strided and not b.is_quantized}
+
+
+def mixable(model: nn.Module) -> list[str]:
+    """The names of the buffers that are mixed: floating ones of two bytes or more.
+
+    One with an infinity is a mask, unless it is a running statistic.
+
+    >>> mixable(nn.utils.parametrizations.spectral_norm(nn.Linear(2, 2))), mixable(nn.BatchNorm1d(2))
+    ([], ['running_mean', 'running_var'])
+    """
+
+    def is_mask(name: str, b: Tensor) -> bool:
+        return not name.startswith("running_") and bool(b.isinf().any())
+
+    floating = {name: b for name, b in dense(model).items() if b.is_floating_point() and b.itemsize > 1}
+    last = {name: name.rpartition(".")[2] for name in floating}
+    return [name for name, b in floating.items() if last[name] not in SINGULAR and not is_mask(last[name], b)]
+
+
+def averaged(model: nn.Module | None, workers: list[list[Tensor]], names: list[str] | None = None) -> list[Tensor]:
+    """The average of the workers' buffers, with the first worker's for those that cannot be mixed.
+
+    Each worker has a list of the buffers of these `names`, by default of all dense ones.
+
+    >>> one, two = ([torch.tensor([mean]), torch.tensor([1.0]), torch.tensor(7)] for mean in (-2.0, 2.0))
+    >>> averaged(nn.BatchNorm1d(1), [one, two])
+    [tensor([0.]), tensor([5.]), tensor(7)]
+    """
+    result = [b.clone() for b in workers[0]]
+    if model is None:
+        return result
+    names, able = list(dense(model)) if names is None else names, set(mixable(model))
+    if places := [i for i, name in enumerate(names) if name in able]:
+        mixed = MixedBuffers(model, [names[i] for i in places])
+        mixed.row.copy_(devices.widen(mixed.rows([[own[i] for i in places] for own in workers])).mean(0))
+        mixed.write([result[i] for i in places])
+    return result
+
+
+def written(b: Tensor) -> Tensor:
+    """The memory of a buffer, which an expanded one repeats, and a conjugate view shows with another sign.
+
+    >>> written(torch.ones(1).expand(3)).shape
+    torch.Size([1])
+    """
+    b = b.conj() if b.is_conj() else b._neg_view() if b.is_neg() else b
+    return b[tuple(slice(1 if s == 0 else None) for s in b.stride())] if 0 in b.stride() else b
+
+
+def renew(model: nn.Module) -> None:
+    """Start BatchNorm statistics anew that are not finite: those of a worker whose model was replaced by its neighbours' average.
+
+    >>> norm = nn.BatchNorm1d(1)
+    >>> _ = norm(torch.tensor([[0.0], [torch.nan]]))
+    >>> renew(norm)
+    >>> norm.running_mean, norm.running_var
+    (tensor([0.]), tensor([1.]))
+    """
+    for module in model.modules():
+        is_norm = isinstance(module, nn.modules.batchnorm._NormBase)
+        if is_norm and not all(b.isfinite().all() for b in module.buffers()):
+            module.reset_running_stats()
+
+
+class MixedBuffers:
+    """The mixable buffers of a module (at least one). Running variances are sent as second moments, E z² = var + mean².
+
+    The row is float64 if there are any, because in float32 var + mean² − mean² may be 0 or far above var. Its last number is the
+    sum of the weights: 1 when it is sent. All others are divided by it afterwards, as the rows of W need not sum to 1 (push-sum).
+    """
+
+    def __init__(self, model: nn.Module, names: list[str] | None = None) -> None:
+        self.names = mixable(model) if names is None else names
+        parts = (name.rpartition(".") for name in self.names)
+        self._owners = [(model.get_submodule(path), name) for path, _, name in parts]
+        buffers = self.buffers
+        norms: list[Any] = [m for m in model.modules() if isinstance(getattr(m, "running_var", None), Tensor)]
+        dtype = devices.widest(buffers[0].device) if norms else torch.float32
+        for b in buffers:
+            dtype = torch.promote_types(dtype, b.dtype)
+        layout = Layout.of([(name, b.to(dtype)) for name, b in zip(self.names, buffers)])
+        self.row = torch.zeros(1, layout.d + 1, dtype=dtype, device=layout.device)
+        self.views = list(layout.views(self.row[0, :-1]).values())
+        view_of = dict(zip(buffers, self.views))
+        pairs = [(getattr(m, "running_mean", None), m.running_var) for m in norms]
+        self.moments = [(view_of[mean], view_of[var]) for mean, var in pairs if mean in view_of and var in view_of]
+
+    @property
+    def buffers(self) -> list[Tensor]:
+        """The current buffers: a module may assign a new tensor at every step."""
+        return [written(getattr(module, name)) for module, name in self._owners]
+
+    def mix(self, mix: Callable[[Tensor], Any]) -> None:
+        """Mix them in place by `mix`, which changes a row (1, b) to a weighted sum of the workers' rows."""
+        buffers = self.buffers
+        self.read(buffers)
+        mix(self.row)
+        self.write(buffers)
+
+    def mix_each(self, workers: list[list[Tensor]], mix: Callable[[Tensor], Any]) -> None:
+        """The same for the buffers of m workers in this process; `mix` changes their rows (m, b)."""
+        rows = self.rows(workers)
+        mix(rows)
+        for row, buffers in zip(rows, workers):
+            self.row.copy_(row)
+            self.write(buffers)
+
+    def rows(self, workers: list[list[Tensor]]) -> Tensor:
+        """(m, b) the rows of these workers' buffers."""
+        rows = self.row.new_empty(len(workers), self.row.shape[1])
+        for row, buffers in zip(rows, workers):
+            self.read(buffers)
+            row.copy_(self.row[0])
+        return rows
+
+    def read(self, buffers: list[Tensor]) -> None:
+        """Make the row that of these buffers."""
+        torch._foreach_copy_(self.views, buffers)
+        self.row[:, -1] = 1
+        for mean, var in self.moments:
+            var.addcmul_(mean, mean)
+
+    def write(self, buffers: list[Tensor]) -> None:
+        """Write the row into these buffers. It is used up."""
+        self.row /= self.row[:, -1:].clone()
+        for mean, var in self.moments:
+            var.addcmul_(mean, mean, value=-1).clamp_(min=0)
+        torch._foreach_copy_(buffers, self.views)

@@ -1,0 +1,76 @@
+"""A simulation equals `wrap` on real processes, BatchNorm included: models, buffers, the average model and the bits."""
+
+import copy
+from functools import partial
+
+import pytest
+import torch
+from torch import nn
+from torch.nn import functional as F
+
+import gossip
+import graphs
+from experiments.data.partition import iid
+from experiments.data.tasks.supervised import Supervised
+from tests.support import launch, made_once, values
+
+N, ROUNDS = 3, 4
+SGD = partial(torch.optim.SGD, lr=0.05, momentum=0.9)
+CASES = {
+    "dpsgd": (gossip.DPSGD, {}),
+    "dpsgd, mixed": (gossip.DPSGD, {"buffers": "mix"}),
+    "local steps, mixed": (gossip.DPSGD, {"buffers": "mix", "local_steps": 2}),
+    "push-sum, mixed": (gossip.SGP, {"buffers": "mix"}),
+    "choco": (partial(gossip.Choco, compressor=gossip.TopK(0.2), gamma=0.3), {}),
+    "choco, mixed": (partial(gossip.Choco, compressor=gossip.TopK(0.2), gamma=0.3), {"buffers": "mix"}),
+}
+same = partial(torch.testing.assert_close, rtol=0, atol=1e-10)
+
+
+def network():
+    head = nn.utils.parametrizations.spectral_norm(nn.Linear(8, 3))
+    return nn.Sequential(nn.Conv2d(1, 2, 3), nn.BatchNorm2d(2), nn.Tanh(), nn.Flatten(), nn.BatchNorm1d(8), head)
+
+
+def problem(name):
+    data = torch.randn(48, 1, 4, 4, generator=torch.Generator().manual_seed(0)), torch.arange(48) % 3
+    mixing = graphs.push(graphs.path(N)) if name.startswith("push") else graphs.path(N)
+    return Supervised(network, data, data, iid, N, batch=6, dtype="float64"), mixing
+
+
+def wrapped(rank, size, store):
+    transport, found = gossip.connect(rank, size, store), {}
+    for name, (algorithm, options) in CASES.items():
+        task, mixing = problem(name)
+        model = copy.deepcopy(task.oracle.model)
+        optimizer = gossip.wrap(
+            SGD(model.parameters()), algorithm(), mixing, model=model, transport=transport, **options
+        )
+        for step in range(ROUNDS * options.get("local_steps", 1)):
+            inputs, targets = task.batch(torch.tensor([rank]), step)
+            optimizer.zero_grad()
+            F.cross_entropy(model(inputs[0]), targets[0]).backward()
+            optimizer.step()
+        with optimizer.average_model(), torch.no_grad():
+            loss = F.cross_entropy(model.eval()(task.test_inputs), task.test_targets)
+        found[name] = task.layout.flatten(model), dict(model.named_buffers()), loss, int(optimizer.net.meter.bits[rank])
+    gossip.disconnect()
+    return found
+
+
+@pytest.fixture(scope="module")
+def real(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("buffers")
+    return made_once(tmp_path_factory, "buffers", lambda: values(launch(wrapped, N, folder, timeout=120)))
+
+
+@pytest.mark.parametrize("name", CASES)
+def test_the_simulation_equals_wrap(name, real):
+    (algorithm, options), (task, mixing) = CASES[name], problem(name)
+    rows, buffers, losses, bits = zip(*(worker[name] for worker in real))
+    runs = [gossip.simulate(task, algorithm(optimizer=SGD), mixing, ROUNDS, **options) for _ in range(2)]
+    *_, (_, last) = zip(*runs)  # two runs of one task do not disturb each other
+    same(last.x, torch.stack(rows))
+    same(task.oracle.buffers.of(range(N)), list(buffers))
+    same(task.evaluate(last.x.mean(0, keepdim=True))["loss"][0], losses[0])
+    assert last.bits == sum(bits)
