@@ -14,6 +14,7 @@ settings.register_profile("suite", deadline=None, max_examples=EXAMPLES, derando
 settings.register_profile("few", settings.get_profile("suite"), max_examples=max(5, EXAMPLES // 4))
 settings.load_profile("suite")
 multiprocessing.set_forkserver_preload(PRELOADED)
+os.environ["GOSSIP_OFFLINE"] = "1"  # no test downloads a data set
 
 collect_ignore = ["benchmarks", "fuzz"]  # programs, not tests: each process would spend time on their imports
 

@@ -70,7 +70,7 @@ def cnn(inputs: int, classes: int, channels: Sequence[int] = (16, 32), groups: i
     >>> sum(p.numel() for p in cnn(784, 10).parameters())
     20586
     """
-    colours, side = _square(inputs)
+    colours, side, _ = image_shape(inputs)
     odd = [c for c in channels if groups < 1 or c % groups]
     if odd:
         raise ValueError(
@@ -83,15 +83,15 @@ def cnn(inputs: int, classes: int, channels: Sequence[int] = (16, 32), groups: i
     return nn.Sequential(*layers, nn.Flatten(), nn.Linear(channels[-1] * side * side, classes))
 
 
-def _square(inputs: int) -> tuple[int, int]:
-    """(colours, side) of square images."""
+def image_shape(inputs: int) -> tuple[int, int, int]:
+    """(colours, side, side) of square images with so many numbers."""
     colours = 1 if round(inputs**0.5) ** 2 == inputs else 3
     side = round((inputs / colours) ** 0.5)
     if colours * side * side != inputs:
         raise ValueError(
             f"inputs = {inputs}, and {inputs} is no square. The model needs square images. Use the mlp or logreg."
         )
-    return colours, side
+    return colours, side, side
 
 
 def lenet(inputs: int, classes: int) -> nn.Module:
@@ -102,7 +102,7 @@ def lenet(inputs: int, classes: int) -> nn.Module:
     >>> [sum(p.numel() for p in lenet(inputs, 10).parameters()) for inputs in (28 * 28, 3 * 32 * 32)]
     [61706, 62006]
     """
-    colours, side = _square(inputs)
+    colours, side, _ = image_shape(inputs)
     padding = max(0, 33 - side) // 2
     last = ((side + 2 * padding - 4) // 2 - 4) // 2
     layers: list[nn.Module] = [nn.Flatten(), nn.Unflatten(-1, (colours, side, side))]
@@ -159,7 +159,7 @@ def _resnet(
     projection: bool = True,
 ) -> nn.Module:
     """A ResNet with so many blocks in each stage; the channels double from stage to stage."""
-    colours, side = _square(inputs)
+    colours, side, _ = image_shape(inputs)
     if min(width, stride) < 1:
         raise ValueError(f"width = {width}, stride = {stride}. Both are at least 1. Use width=16 stride=1.")
     blocks: list[nn.Module] = [nn.Flatten(), nn.Unflatten(-1, (colours, side, side))]

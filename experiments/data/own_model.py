@@ -14,7 +14,7 @@ from typing import Any
 
 from torch import nn
 
-from experiments.data import models
+from experiments.data import libraries, models
 from experiments.data.paths import existing
 
 
@@ -65,12 +65,15 @@ def _name(model: Any) -> str:
 
 
 def _resolve(name: str) -> Any:
-    """The object with a name such as `mlp`, `package.module.Net` or `file.py:function`."""
+    """The object with a name such as `mlp`, `timm:resnet18`, `package.module.Net` or `file.py:function`."""
     ours = {
         n: f for n, f in vars(models).items() if inspect.isfunction(f) and "classes" in inspect.signature(f).parameters
     }
     if name in ours:
         return ours[name]
+    library, _, inner = name.partition(":")
+    if inner and library in libraries.BY_NAME:
+        return partial(libraries.BY_NAME[library], name=inner)
     path, colon, function = name.rpartition(":")
     if colon and path.endswith(".py"):
         return attribute(source(path), function, path)
@@ -79,7 +82,7 @@ def _resolve(name: str) -> Any:
     except (ImportError, AttributeError, ValueError) as error:
         raise ValueError(
             f"there is no model {name} ({error}). A model is one of {', '.join(ours)}, a dotted name such as "
-            "package.module.Net, or file.py:function."
+            "package.module.Net, or file.py:function. Those of libraries are torchvision:NAME, timm:NAME and transformers:NAME."
         ) from None
 
 

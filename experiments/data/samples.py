@@ -8,6 +8,7 @@ import torch
 from torch import Tensor, nn
 
 from experiments.data import models
+from experiments.data.augment import preprocessing
 from experiments.data.own_model import maker
 from experiments.data.partition import iid
 from experiments.data.tasks import losses
@@ -49,11 +50,21 @@ class Samples(NamedTuple):
         seed: int = 0,
         dtype: str = "float32",
         device: str = "cpu",
+        standardise: bool = False,
+        augment: bool = False,
     ) -> Supervised:
         """The task of these samples, with the options that all such tasks have."""
         make = maker(model, self.train[0].shape[1:], self.outputs)
         metrics = losses.default(self.train[1], self.test[1], self.unit)[1]
         more: dict[str, Any] = {"columns": self.columns, "about": self.about, "scale": self.scale}
+        if standardise or augment:
+            images = self.train[0][:, None] if self.train[0].ndim == 3 else self.train[0]
+            if images.ndim != 4:
+                raise ValueError(
+                    f"task.standardise or task.augment with samples of the shape {tuple(images.shape[1:])}. Both are for "
+                    "images, (channels, height, width) or (height, width). Leave them out."
+                )
+            more |= preprocessing(images, standardise, augment, self.scale)
         return Supervised(
             make, self.train, self.test, partition, n, batch, seed, metrics=metrics, dtype=dtype, device=device, **more
         )

@@ -5,7 +5,7 @@ from importlib.util import find_spec
 
 import pytest
 
-from experiments.data.tasks import fashion, named_graphs
+from experiments.data.tasks import cifar, fashion, named_graphs, wikitext
 
 
 def _plays():
@@ -13,9 +13,18 @@ def _plays():
         raise FileNotFoundError("Shakespeare's plays are not installed: make data")
 
 
+def _found(source):
+    if not source.find():
+        raise FileNotFoundError(f"{source.title} is not on this machine: run its task once")
+
+
 # By the name of the task. Each raises FileNotFoundError if the data are not on this machine, and none downloads.
 FINDERS = {
     "fashion": fashion.folder,
+    "mnist": lambda: _found(fashion.MNIST),
+    "cifar10": lambda: _found(cifar.SOURCES[10]),
+    "cifar100": lambda: _found(cifar.SOURCES[100]),
+    "wikitext2": lambda: _found(wikitext.SOURCE),
     "shakespeare": _plays,
     "cora": lambda: named_graphs.folder("Cora"),
     "citeseer": lambda: named_graphs.folder("CiteSeer"),

@@ -7,6 +7,8 @@ path: ???
 kind: auto  # classification, regression
 test: 0.2   # share of the samples, unless the file has x_test and y_test
 split_seed: 0
+standardise: false  # of images: each channel to mean 0 and deviation 1
+augment: false  # of images: shift and mirror them at random
 n: ${n}
 partition: ${partition}
 batch: ${batch}

@@ -3,7 +3,8 @@ defaults:
   - model: resnet
   - _self_
 _target_: experiments.data.tasks.cifar.cifar10
-path: ???
+path: null  # a folder with the files; null: find or download them
+standardise: false  # each channel to mean 0 and deviation 1
 augment: true  # shift and mirror the training images at random
 n: ${n}
 partition: ${partition}

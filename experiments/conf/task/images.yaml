@@ -8,6 +8,8 @@ size: 32  # pixels, to which all images are scaled
 grey: false
 test: 0.2  # share of the images, unless the folder has train/ and test/
 split_seed: 0
+standardise: false  # each channel to mean 0 and deviation 1
+augment: false  # shift and mirror the training images at random
 n: ${n}
 partition: ${partition}
 batch: ${batch}

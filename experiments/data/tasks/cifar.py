@@ -1,4 +1,4 @@
-"""CIFAR-10 (Krizhevsky 2009): 50,000 + 10,000 colour images of 32×32, 10 classes, from files that the user has."""
+"""CIFAR-10 and CIFAR-100 (Krizhevsky 2009): 50,000 + 10,000 colour images of 32×32, in 10 or 100 classes."""
 
 import io
 import pickle
@@ -11,14 +11,33 @@ import torch
 from torch import Tensor, nn
 
 from experiments.data import models
-from experiments.data.augment import shifted_and_mirrored
+from experiments.data.augment import preprocessing
+from experiments.data.download import Source
 from experiments.data.own_model import maker
 from experiments.data.partition import iid
-from experiments.data.paths import existing
 from experiments.data.tasks.supervised import Supervised
 
 PIXELS = 3 * 32 * 32
 TRAIN, TEST = [f"data_batch_{k}" for k in range(1, 6)], ["test_batch"]
+MIRRORS = ("https://www.cs.toronto.edu/~kriz/",)
+SOURCES = {  # by the number of classes; the last file has the test samples
+    10: Source(
+        "CIFAR-10",
+        MIRRORS,
+        {"cifar-10-python.tar.gz": "c58f30108f718f92721af3b95e74349a"},
+        (*TRAIN, *TEST),
+        suffixes=("", ".bin"),
+        subfolders=("cifar-10-batches-py", "cifar-10-batches-bin"),
+    ),
+    100: Source(
+        "CIFAR-100",
+        MIRRORS,
+        {"cifar-100-python.tar.gz": "eb9058c3a382ffc7106e4002c42a8d85"},
+        ("train", "test"),
+        suffixes=("", ".bin"),
+        subfolders=("cifar-100-python", "cifar-100-binary"),
+    ),
+}
 
 
 class _Array:
@@ -45,43 +64,35 @@ class _Arrays(pickle.Unpickler):
         raise pickle.UnpicklingError(f"it asks for {module}.{name}")
 
 
-def read(path: Path) -> tuple[Tensor, Tensor]:
+def read(path: Path, count: int = 10) -> tuple[Tensor, Tensor]:
     """(images (N, 3, 32, 32) uint8, classes (N,)) of a batch: a pickle, or .bin, with a byte for the class before each image.
 
-    Raises ValueError for anything else.
+    CIFAR-100 (`count` = 100) also has coarse classes, which are skipped. Raises ValueError for anything else.
     """
     data = path.read_bytes()
     try:
         if path.suffix == ".bin":
-            rows = np.frombuffer(data, np.uint8).reshape(-1, 1 + PIXELS)
-            images, classes = rows[:, 1:], rows[:, 0]
+            rows = np.frombuffer(data, np.uint8).reshape(-1, 1 + (count == 100) + PIXELS)
+            images, classes = rows[:, -PIXELS:], rows[:, -PIXELS - 1]
         else:
             batch = _Arrays(io.BytesIO(data), encoding="bytes").load()
-            images, classes = batch[b"data"].images(), np.asarray(batch[b"labels"])
-        if len(images) != len(classes) or not len(images) or not 0 <= classes.min() <= classes.max() <= 9:
-            raise ValueError("its classes are not from 0 to 9, one for each image")
+            images, classes = batch[b"data"].images(), np.asarray(batch[b"labels" if count == 10 else b"fine_labels"])
+        if len(images) != len(classes) or not len(images) or not 0 <= classes.min() <= classes.max() < count:
+            raise ValueError(f"its classes are not from 0 to {count - 1}, one for each image")
         return torch.from_numpy(images.reshape(-1, 3, 32, 32).copy()), torch.from_numpy(classes.astype(np.int64))
     except (ValueError, TypeError, LookupError, EOFError, AttributeError, pickle.UnpicklingError) as error:
-        raise ValueError(f"{path} is no batch of CIFAR-10 ({error}). Download it again.") from None
+        raise ValueError(f"{path} is no batch of CIFAR-{count} ({error}). Download it again.") from None
 
 
-def load(path: str | Path) -> tuple[tuple[Tensor, Tensor], tuple[Tensor, Tensor]]:
-    """The training and the test samples in a folder, or in `cifar-10-batches-py` or `cifar-10-batches-bin` inside it."""
-    root = existing(path, "folder")
-    for folder in (root, root / "cifar-10-batches-py", root / "cifar-10-batches-bin"):
-        for suffix in ("", ".bin"):
-            if all((folder / f"{name}{suffix}").is_file() for name in [*TRAIN, *TEST]):
-                parts = [[read(folder / f"{name}{suffix}") for name in names] for names in (TRAIN, TEST)]
-                train, test = ([torch.cat(each) for each in zip(*part)] for part in parts)
-                return (train[0], train[1]), (test[0], test[1])
-    raise FileNotFoundError(
-        f"{path} does not hold CIFAR-10. It has the files {TRAIN[0]} to {TRAIN[-1]} and {TEST[0]}. Unpack "
-        "cifar-10-python.tar.gz or cifar-10-binary.tar.gz from https://www.cs.toronto.edu/~kriz/cifar.html there."
-    )
+def load(path: str | Path | None, classes: int = 10) -> tuple[tuple[Tensor, Tensor], tuple[Tensor, Tensor]]:
+    """The training and the test samples in a folder; None: those on this machine, or downloaded, see `Source.get`."""
+    *train, test = (read(file, classes) for file in SOURCES[classes].get(path))
+    images, labels = map(torch.cat, zip(*train))
+    return (images, labels), test
 
 
 def cifar10(
-    path: str | Path,
+    path: str | Path | None,
     n: int,
     partition: Callable[..., Sequence[Tensor]] = iid,
     model: Callable[..., nn.Module] | str = models.resnet,
@@ -90,13 +101,20 @@ def cifar10(
     test_samples: int | None = None,
     *,
     augment: bool = True,
+    standardise: bool = False,
+    classes: int = 10,
     dtype: str = "float32",
     device: str = "cpu",
 ) -> Supervised:
     """The task, with pixels in [0, 1]. `augment` shifts and mirrors the training images at random. `test_samples` uses only so
     many of the 10,000 test images."""
-    train, test = load(path)
+    train, test = load(path, classes)
     test = (test[0][:test_samples], test[1][:test_samples])
-    make = maker(model, (3, 32, 32), 10)
-    run = {"augment": shifted_and_mirrored if augment else None, "dtype": dtype, "device": device}
-    return Supervised(make, train, test, partition, n, batch, seed, scale=1 / 255, **run)
+    make = maker(model, (3, 32, 32), classes)
+    run = preprocessing(train[0], standardise, augment) | {"dtype": dtype, "device": device}
+    return Supervised(make, train, test, partition, n, batch, seed, **run)
+
+
+def cifar100(path: str | Path | None, n: int, **options: Any) -> Supervised:
+    """CIFAR-100 with its fine classes, with the options of `cifar10`."""
+    return cifar10(path, n, classes=100, **options)

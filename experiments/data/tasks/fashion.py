@@ -1,4 +1,4 @@
-"""Fashion-MNIST (Xiao et al. 2017, arXiv 1708.07747): 60,000 + 10,000 grey images of 28×28, 10 classes, in IDX files."""
+"""Fashion-MNIST (Xiao et al. 2017, arXiv 1708.07747) and MNIST: 60,000 + 10,000 grey images of 28×28 in IDX files."""
 
 import gzip
 import math
@@ -6,7 +6,9 @@ import os
 import struct
 import zlib
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 import torch
@@ -14,11 +16,42 @@ from torch import Tensor, nn
 
 from experiments.data import models
 from experiments.data.augment import preprocessing
+from experiments.data.download import Source
 from experiments.data.own_model import maker
 from experiments.data.partition import iid
 from experiments.data.tasks.supervised import Supervised
 
 DEBIAN = Path("/usr/share/datasets/fashion-mnist")
+FILES = ("train-images-idx3-ubyte", "train-labels-idx1-ubyte", "t10k-images-idx3-ubyte", "t10k-labels-idx1-ubyte")
+FASHION = Source(
+    "Fashion-MNIST",
+    (
+        "https://raw.githubusercontent.com/zalandoresearch/fashion-mnist/master/data/fashion/",
+        "http://fashion-mnist.s3-website.eu-central-1.amazonaws.com/",
+    ),
+    {
+        "train-images-idx3-ubyte.gz": "8d4fb7e6c68d591d4c3dfef9ec88bf0d",
+        "train-labels-idx1-ubyte.gz": "25c81989df183df01b3e8a0aad5dffbe",
+        "t10k-images-idx3-ubyte.gz": "bef4ecab320f06d8554ea6380940ec79",
+        "t10k-labels-idx1-ubyte.gz": "bb300cfdad3c16e7a12a480ee83cd310",
+    },
+    FILES,
+    suffixes=("", ".gz"),
+    subfolders=("FashionMNIST/raw",),
+)
+MNIST = Source(
+    "MNIST",
+    ("https://ossci-datasets.s3.amazonaws.com/mnist/", "https://storage.googleapis.com/cvdf-datasets/mnist/"),
+    {
+        "train-images-idx3-ubyte.gz": "f68b3c2dcbeaaa9fbdd348bbdeb94873",
+        "train-labels-idx1-ubyte.gz": "d53e105ee54ea40749a09fcbcd1e9432",
+        "t10k-images-idx3-ubyte.gz": "9fb629c4189551a2d022fa330f9573f3",
+        "t10k-labels-idx1-ubyte.gz": "ec29112dd5afa0611ce80d1b7f02629c",
+    },
+    FILES,
+    suffixes=("", ".gz"),
+    subfolders=("MNIST/raw",),
+)
 
 
 def read_idx(path: Path) -> Tensor:
@@ -48,16 +81,15 @@ def read_idx(path: Path) -> Tensor:
 
 
 def folder() -> Path:
-    """The folder of the files: $GOSSIP_DATA/fashion-mnist, $GOSSIP_DATA itself, or that of the Debian package.
+    """The folder of Fashion-MNIST: $GOSSIP_DATA/fashion-mnist, $GOSSIP_DATA itself, the Debian package's or the cache.
 
     Raises FileNotFoundError with the remedy if there is none.
     """
     folders = [DEBIAN]
     if data := os.environ.get("GOSSIP_DATA"):
         folders = [Path(data).expanduser() / "fashion-mnist", Path(data).expanduser(), *folders]
-    for path in folders:
-        if any(path.glob("train-images-idx3-ubyte*")):
-            return path
+    if found := next(filter(None, map(FASHION.inside, folders)), None) or FASHION.find():
+        return found[0].parent
     raise FileNotFoundError(
         f"Fashion-MNIST is in none of {', '.join(map(str, folders))}. Run `make data` (as root: `apt-get install "
         "dataset-fashion-mnist`), or set GOSSIP_DATA to a folder that holds train-images-idx3-ubyte.gz and its three "
@@ -65,18 +97,15 @@ def folder() -> Path:
     )
 
 
-def load() -> tuple[tuple[Tensor, Tensor], tuple[Tensor, Tensor]]:
-    """(inputs (60000, 784) uint8, targets (60000,)), and the same for the 10,000 test samples."""
-    path = folder()
-
-    def read(name: str) -> Tensor:
-        plain = path / name
-        return read_idx(plain if plain.exists() else path / f"{name}.gz")
-
-    def both(name: str) -> tuple[Tensor, Tensor]:
-        return read(f"{name}-images-idx3-ubyte").flatten(1), read(f"{name}-labels-idx1-ubyte").long()
-
-    return both("train"), both("t10k")
+def load(
+    path: str | Path | None = None, source: Source = FASHION
+) -> tuple[tuple[Tensor, Tensor], tuple[Tensor, Tensor]]:
+    """(inputs (60000, 784) uint8, targets (60000,)), and the same for the 10,000 test samples; see `Source.get`."""
+    if path is None and source is FASHION:
+        with suppress(FileNotFoundError):
+            path = folder()
+    x, y, test_x, test_y = map(read_idx, source.get(path))
+    return (x.flatten(1), y.long()), (test_x.flatten(1), test_y.long())
 
 
 def fashion(
@@ -91,15 +120,25 @@ def fashion(
     *,
     standardise: bool = False,
     augment: bool = False,
+    flat: bool = True,
+    path: str | None = None,
+    source: Source = FASHION,
 ) -> Supervised:
     """The task: `model(inputs=784, classes=10)`, pixels in [0, 1]. Images stay uint8 (47 MB per process) until they are in a
     batch.
 
     `test_samples` uses only so many of the 10,000 test samples, the first ones (they are in random order). On all of them a CNN
-    takes 1.6 s per worker on one core.
+    takes 1.6 s per worker on one core. Without `flat`, models get images of the shape (1, 28, 28).
     """
-    train, test = load()
+    train, test = load(path, source)
+    if not flat:
+        train, test = ((x.view(-1, 1, 28, 28), y) for x, y in (train, test))
     test = (test[0][:test_samples], test[1][:test_samples])
-    make = maker(model, (784,), 10)
-    pixels = preprocessing(train[0].view(-1, 1, 28, 28), standardise, augment)
+    make = maker(model, train[0].shape[1:], 10)
+    pixels = preprocessing(train[0].view(-1, 1, 28, 28), standardise, augment, mirror=source is not MNIST)
     return Supervised(make, train, test, partition, n, batch, seed, **pixels, dtype=dtype, device=device)
+
+
+def mnist(n: int, flat: bool = False, **options: Any) -> Supervised:
+    """MNIST (LeCun et al. 1998), with the options of `fashion`. `augment` shifts digits, but does not mirror them."""
+    return fashion(n, flat=flat, source=MNIST, **options)

@@ -1,0 +1,27 @@
+# @package _global_
+# CHOCO-SGD's logistic regression on LIBSVM's epsilon, 400,000 samples of 2,000 features (arXiv 1902.00340).
+# python -m experiments.train -m study=choco_convex task.data=epsilon_normalized.bz2
+defaults:
+  - _self_
+  - optional gamma: choco_convex_${algorithm}_${compressor}
+  - override /scheduler: inverse_time
+  - override /task: logistic
+  - override /partition: iid
+study: choco_convex
+n: 9
+batch: 1
+epochs: 10
+evaluate_every_epochs: 0.1
+dtype: float64
+optimizer:
+  lr: 20.0  # η_t = 0.1 / (λ (t + d)) with λ = 1 / 400,000 and d = 2,000
+scheduler:
+  offset: 2000
+task:
+  data: epsilon_normalized.bz2
+hydra:
+  sweep:
+    dir: runs/choco_convex/${now:%Y-%m-%d_%H-%M-%S}
+  sweeper:
+    params:
+      recipe: dpsgd,choco_topk,choco_randk,choco_qsgd

@@ -1,0 +1,34 @@
+# @package _global_
+# CHOCO-SGD's ResNet-20 on the Davis graph, with a fixed split (arXiv 1907.09356, table 3).
+# python -m experiments.train -m study=choco_davis device=cuda
+defaults:
+  - _self_
+  - optional gamma: choco_davis_${algorithm}_${compressor}
+  - override /optimizer: momentum
+  - override /scheduler: multistep
+  - override /topology: davis
+  - override /task: cifar10
+  - override /task/model: resnet20
+  - override /partition: iid
+study: choco_davis
+n: 32
+batch: 128
+epochs: 300
+warmup_epochs: 5
+warmup_from: 0.1
+evaluate_every_epochs: 1
+checkpoint_every: 500
+decay_norms: false
+per_layer: true
+optimizer:
+  lr: 1.3125  # 0.1 · 128/64 times the mean size of a neighbourhood, 6.5625
+  nesterov: true
+  weight_decay: 1e-4
+task:
+  standardise: true
+hydra:
+  sweep:
+    dir: runs/choco_davis/${now:%Y-%m-%d_%H-%M-%S}
+  sweeper:
+    params:
+      recipe: allreduce,dpsgd,choco_sign

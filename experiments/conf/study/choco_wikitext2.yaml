@@ -1,0 +1,33 @@
+# @package _global_
+# CHOCO-SGD's LSTM on the Davis graph, with a fixed split (arXiv 1907.09356, table 3).
+# python -m experiments.train -m study=choco_wikitext2 device=cuda
+defaults:
+  - _self_
+  - optional gamma: choco_davis_${algorithm}_${compressor}
+  - override /scheduler: multistep
+  - override /topology: davis
+  - override /task: wikitext2
+  - override /partition: iid
+study: choco_wikitext2
+n: 32
+batch: 32
+epochs: 300
+warmup_epochs: 5
+warmup_from: 2.5
+evaluate_every_epochs: 1
+clip: 0.4
+per_layer: true
+optimizer:
+  lr: 21.875  # 2.5 · 32/24 times the mean size of a neighbourhood, 6.5625
+task:
+  context: 30
+  model:
+    width: 650
+    layers: 3
+    dropout: 0.4
+hydra:
+  sweep:
+    dir: runs/choco_wikitext2/${now:%Y-%m-%d_%H-%M-%S}
+  sweeper:
+    params:
+      recipe: allreduce,dpsgd,choco_sign

@@ -1,0 +1,15 @@
+# CIFAR-100 in the files that its authors offer, for Python or binary
+defaults:
+  - model: resnet
+  - _self_
+_target_: experiments.data.tasks.cifar.cifar100
+path: null  # a folder with the files; null: find or download them
+standardise: false  # each channel to mean 0 and deviation 1
+augment: true  # shift and mirror the training images at random
+n: ${n}
+partition: ${partition}
+batch: ${batch}
+seed: ${seed}
+test_samples: null
+dtype: ${dtype}
+device: ${device}

@@ -1,0 +1,7 @@
+# A model of torchvision; +task.model.OPTION=… is passed on to it
+_target_: experiments.data.libraries.torchvision
+_partial_: true
+_convert_: all
+name: ???  # such as resnet50
+pretrained: false
+norm: batch  # or group

@@ -1,0 +1,15 @@
+# The next word of WikiText-2
+defaults:
+  - model: lstm
+  - _self_
+_target_: experiments.data.tasks.wikitext.wikitext2
+path: null  # a folder with the files; null: find or download them
+context: 35  # words in a sample
+test: test   # the split that is evaluated; or valid
+test_samples: null
+n: ${n}
+partition: ${partition}
+batch: ${batch}
+seed: ${seed}
+dtype: ${dtype}
+device: ${device}

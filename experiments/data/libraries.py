@@ -1,0 +1,110 @@
+"""Models of torchvision, timm and transformers by name. Each library is imported only if one of its models is asked for."""
+
+import importlib
+import math
+from collections.abc import Sequence
+from functools import partial
+from typing import Any
+
+from torch import Tensor, nn
+
+from experiments.data.models import image_shape, norm_layer
+
+
+def imported(library: str, install: str = "") -> Any:
+    """An optional library; ValueError says how to install it."""
+    try:
+        return importlib.import_module(library)
+    except (ImportError, RuntimeError) as error:  # the latter if it was built for another torch
+        raise ValueError(
+            f"{library} cannot be imported ({error}). This model or task needs it. Run: pip install {install or library}"
+        ) from error
+
+
+def torchvision(
+    name: str, shape: Sequence[int], classes: int, pretrained: bool = False, norm: str = "batch", **options: Any
+) -> nn.Module:
+    """`torchvision.models.get_model(name, **options)` with `classes` outputs. Grey images are repeated in three channels.
+
+    `pretrained` loads the default weights, except those of a head of another size. `norm` "group" is GroupNorm with 2 groups.
+    """
+    library = imported("torchvision").models
+    if norm != "batch":
+        options["norm_layer"] = partial(norm_layer, groups=2, norm=norm)
+    model = library.get_model(name, num_classes=classes, **options)
+    if pretrained:
+        own, weights = model.state_dict(), library.get_model(name, weights="DEFAULT").state_dict()
+        model.load_state_dict(own | {k: v for k, v in weights.items() if k in own and v.shape == own[k].shape})
+    return _for_images(model, shape, 3)
+
+
+def timm(name: str, shape: Sequence[int], classes: int, pretrained: bool = False, **options: Any) -> nn.Module:
+    """`timm.create_model(name, **options)` with the task's channels and classes."""
+    channels = _image(shape)[0]
+    model = imported("timm").create_model(
+        name, pretrained=pretrained, num_classes=classes, in_chans=channels, **options
+    )
+    return _for_images(model, shape, channels)
+
+
+def transformers(
+    name: str,
+    shape: Sequence[int],
+    classes: int,
+    vocabulary: int | None = None,
+    padding: int | None = None,
+    pretrained: bool = True,
+    **options: Any,
+) -> nn.Module:
+    """A model of the Hugging Face Hub or of a folder, with the head that the task needs.
+
+    Args:
+        name: of the model. Without `pretrained` it may also be an architecture, such as "llama".
+        vocabulary: given by tasks of text. The model predicts the next token; without it, the class of an image.
+        padding: the token that pads texts, given by tasks that classify them.
+        pretrained: load the weights; else they are random.
+        options: of the model's config, such as `num_hidden_layers`.
+    """
+    library = imported("transformers", "'.[hf]'")
+    if vocabulary is None:
+        kind, needed = library.AutoModelForImageClassification, {"num_labels": classes}
+    elif padding is None:
+        kind, needed = library.AutoModelForCausalLM, {"use_cache": False}
+    else:
+        kind, needed = library.AutoModelForSequenceClassification, {"num_labels": classes, "pad_token_id": padding}
+    if not pretrained:
+        needed |= {"image_size": _image(shape)[-1]} if vocabulary is None else {"vocab_size": vocabulary}
+    architecture = not pretrained and name in library.CONFIG_MAPPING
+    config = (library.AutoConfig.for_model if architecture else library.AutoConfig.from_pretrained)(
+        name, **needed | options
+    )
+    model = (
+        kind.from_pretrained(name, config=config, ignore_mismatched_sizes=True)
+        if pretrained
+        else kind.from_config(config)
+    )
+    model.train()
+    if vocabulary is None:
+        return _for_images(model, shape, getattr(config, "num_channels", 3))
+    if vocabulary > model.get_input_embeddings().num_embeddings:
+        model.resize_token_embeddings(vocabulary)
+    return model
+
+
+BY_NAME = {make.__name__: make for make in (torchvision, timm, transformers)}
+
+
+def _image(shape: Sequence[int]) -> tuple[int, ...]:
+    """(channels, height, width) of samples, which may be flat or lack the first axis."""
+    return image_shape(math.prod(shape)) if len(shape) == 1 else (1, *shape)[-3:]
+
+
+def _for_images(model: nn.Module, shape: Sequence[int], channels: int) -> nn.Module:
+    """Let a model of images take samples of this shape; by a hook, so that its class and `state_dict` stay the library's."""
+    if tuple(shape) != (channels, *_image(shape)[1:]):
+        model.register_forward_pre_hook(partial(_as_images, _image(shape), channels))
+    return model
+
+
+def _as_images(shape: Sequence[int], channels: int, model: nn.Module, inputs: tuple[Tensor, ...]) -> tuple[Tensor, ...]:
+    return inputs and (inputs[0].reshape(-1, *shape).expand(-1, channels, -1, -1), *inputs[1:])

@@ -1,0 +1,125 @@
+"""Named data sets, on small files of the real formats that a server on loopback offers."""
+
+import dataclasses
+import hashlib
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from http.server import BaseHTTPRequestHandler, HTTPServer
+
+import numpy as np
+import pytest
+import torch
+
+from experiments.config.options import config
+from experiments.data.tasks import cifar, fashion, wikitext
+from experiments.runners.building import task_of
+from tests.support import datasets
+
+
+class Handler(BaseHTTPRequestHandler):
+    def do_GET(self):
+        self.server.asked.append(self.path)
+        self.send_response(200 if self.path in self.server.files else 404)
+        self.end_headers()
+        self.wfile.write(self.server.files.get(self.path, b""))
+
+
+@pytest.fixture
+def server(tmp_path, monkeypatch):
+    """The only mirror of a machine without data. `server.offer(source, files)` publishes files, with their checksums."""
+
+    def offer(source, files):
+        assert files.keys() == source.downloads.keys()
+        for name, data in files.items():
+            http.files[f"/{source.title.lower()}/{name}"] = data
+            monkeypatch.setitem(source.downloads, name, hashlib.md5(data).hexdigest())
+
+    with HTTPServer(("127.0.0.1", 0), Handler) as http:
+        http.files, http.asked, http.offer, http.url = {}, [], offer, f"http://127.0.0.1:{http.server_port}"
+        names = {
+            "GOSSIP_MIRROR": http.url,
+            "GOSSIP_DATA": tmp_path,
+            "XDG_CACHE_HOME": tmp_path,
+            "no_proxy": "127.0.0.1",
+        }
+        for name, value in (names | {"GOSSIP_OFFLINE": 0}).items():
+            monkeypatch.setenv(name, str(value))
+        monkeypatch.setattr(fashion, "DEBIAN", tmp_path / "none")
+        threading.Thread(target=http.serve_forever, args=(0.01,), daemon=True).start()
+        yield http
+        http.shutdown()
+
+
+@pytest.mark.parametrize(
+    ("name", "source", "files", "shape", "classes"),
+    [
+        ("mnist", fashion.MNIST, datasets.mnist(), (1, 28, 28), 10),
+        ("fashion", fashion.FASHION, datasets.mnist(), (784,), 10),
+        ("cifar10", cifar.SOURCES[10], datasets.cifar(10), (3, 32, 32), 10),
+        ("cifar100", cifar.SOURCES[100], datasets.cifar(100), (3, 32, 32), 100),
+    ],
+)
+def test_images_are_downloaded_once_and_standardised(server, capsys, name, source, files, shape, classes):
+    server.offer(source, files)
+    words = [f"task={name}", "n=2", "batch=4", "task.model=lenet"]
+    inputs, targets = task_of(config(words)).tested(0, datasets.COUNT)
+    torch.testing.assert_close(inputs, torch.from_numpy(datasets.pixels(*shape)) / 255)
+    assert targets.max() == classes - 1
+    assert f"{next(iter(files))}: " in capsys.readouterr().err  # the progress bar
+
+    task = task_of(config([*words, "task.standardise=true", "task.augment=true"]))
+    assert len(server.asked) == len(files)
+    channels = task.tested(0, datasets.COUNT)[0].view(datasets.COUNT, 3 if "cifar" in name else 1, -1)
+    assert channels.mean((0, 2)).abs().max() < 1e-5
+    assert (channels.std((0, 2), correction=0) - 1).abs().max() < 1e-5
+    assert task.batch(torch.arange(2), 0)[0].mean() < -0.1  # the border that a shift adds is black
+    assert task.gradient(task.initial().repeat(2, 1), torch.arange(2), 0)[0].isfinite().all()
+
+
+def test_wikitext_is_words_and_articles(server):
+    server.offer(wikitext.SOURCE, datasets.wikitext())
+    task = task_of(
+        config(["task=wikitext2", "n=4", "task.model.width=4", "partition=by_column", "partition.column=article"])
+    )
+    inputs, targets = task.tested(0, 1)
+    assert inputs[0, :6].tolist() == [0, 1, 2, 1, 0, 0]  # <eos> = Title = <eos> <eos>
+    assert torch.equal(inputs[0, 1:], targets[0, :-1])
+    assert all((part.diff() == 1).all() for part in task.partition)
+    assert task.evaluate(0 * task.initial()[None])["perplexity"].item() == pytest.approx(10)  # different words
+
+
+def test_a_damaged_download_is_not_kept_and_the_next_mirror_is_tried(server, tmp_path, monkeypatch):
+    server.offer(wikitext.SOURCE, datasets.wikitext())
+    server.files["/cut/wikitext-2-v1.zip"] = server.files["/wikitext-2/wikitext-2-v1.zip"][:100]
+    monkeypatch.delenv("GOSSIP_MIRROR")
+    mirrors = [f"{server.url}/{name}/" for name in ("gone", "cut", "wikitext-2")]
+    with pytest.raises(FileNotFoundError, match=f"404.*MD5 checksum.*Put wikitext-2-v1.zip from .* into {tmp_path}"):
+        dataclasses.replace(wikitext.SOURCE, mirrors=mirrors[:2]).get()
+    assert {file.name for file in (tmp_path / "wikitext-2").iterdir()} <= {".lock"}
+    assert len(dataclasses.replace(wikitext.SOURCE, mirrors=mirrors).get()) == 3
+
+
+def test_jobs_that_start_together_download_once(server):
+    server.offer(cifar.SOURCES[10], datasets.cifar(10))
+    with ThreadPoolExecutor(3) as pool:
+        assert [len(train[1]) for train, _ in pool.map(cifar.load, [None] * 3)] == [100] * 3
+    assert len(server.asked) == 1
+
+
+def test_offline_the_remedy_of_the_error_works(server, tmp_path, monkeypatch):
+    monkeypatch.setenv("GOSSIP_OFFLINE", "1")
+    with pytest.raises(FileNotFoundError, match=f"Put cifar-100-python.tar.gz from .* into {tmp_path / 'cifar-100'},"):
+        cifar.load(None, 100)
+    datasets.put({name: data[:999] for name, data in datasets.cifar(100).items()}, tmp_path / "cifar-100")
+    with pytest.raises(ValueError, match="cannot be unpacked"):
+        cifar.load(None, 100)
+    datasets.put(datasets.cifar(100), tmp_path / "cifar-100")
+    assert cifar.load(None, 100)[1][1][:2].tolist() == [0, 99]
+    assert not server.asked
+
+
+def test_binary_cifar100_has_the_fine_class_second(tmp_path):
+    rows = np.c_[np.tile(np.uint8([19, 99]), (datasets.COUNT, 1)), datasets.pixels(3072)].tobytes()
+    (images, classes), _ = cifar.load(datasets.put({"train.bin": rows, "test.bin": rows}, tmp_path), 100)
+    assert np.array_equal(images, datasets.pixels(3, 32, 32))
+    assert classes.unique().tolist() == [99]
