@@ -53,6 +53,8 @@ class Algorithm(ABC):
         restarts: whether a run can continue after the loss of a worker or a link, by `restart`.
         may_be_left_out: whether an exchange can leave out a worker with rows that are not finite, which then continues from its
             neighbours' average (`nonfinite="skip"`). This is impossible if others remember its messages.
+        accepts_writes: whether a loop under `wrap` may load other weights between steps although `init` copies the model into
+            another leaf. True if that copy only serves compression; False if its distance from x counts as progress.
         memory: leaves of the state that remember earlier messages of a link. The asynchronous and the live clock keep one for
             each neighbour.
     """
@@ -70,6 +72,7 @@ class Algorithm(ABC):
     unites: ClassVar[bool] = True
     restarts: ClassVar[bool] = True
     may_be_left_out: ClassVar[bool] = False
+    accepts_writes: ClassVar[bool] = False
     memory: ClassVar[frozenset[str]] = frozenset()
 
     @property

@@ -60,6 +60,7 @@ class Choco(Algorithm):
     requires = frozenset({"doubly_stochastic", "symmetric", "static", "contractive"})
     overlaps = True
     reads_gradient = False
+    accepts_writes = True
     memory = frozenset({"hat", "lag", "own"})
 
     def __post_init__(self) -> None:

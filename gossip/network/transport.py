@@ -528,3 +528,8 @@ def store_of_the_group() -> Any:
         return dist.distributed_c10d._get_default_store()
     except (AttributeError, ValueError):
         return None
+
+
+def ranks_of(group: dist.ProcessGroup | None) -> set[int]:
+    """The global ranks of a process group, or of all processes for None."""
+    return set(dist.get_process_group_ranks(group or dist.group.WORLD))

@@ -14,11 +14,13 @@ from torch import Tensor, nn
 
 from gossip.algorithm import Algorithm
 from gossip.checkpoint.schema import seal
-from gossip.network.transport import Transport
+from gossip.network.transport import Transport, ranks_of
 from gossip.wrapping.buckets import release
 from gossip.wrapping.buffers import MixedBuffers, mixable
+from gossip.wrapping.data_parallel import ALSO_AVERAGED, holders
+from gossip.wrapping.gradient import Closure
 from gossip.wrapping.model_row import DIGESTED, ModelRow
-from gossip.wrapping.row_checks import facts, local
+from gossip.wrapping.row_checks import WRAPPED, facts, local
 
 log = logging.getLogger("gossip")
 
@@ -49,13 +51,15 @@ class WrappedOptimizer(torch.optim.Optimizer):
         super().__init__(optimizer.param_groups, optimizer.defaults)
         self.inner, self._model, self._transport, self._averaged = optimizer, model, transport, False
         self._first_gradient: dict[str, str] = {}  # a digest, until it is compared
-        self._compared = False
+        self._compared = self._has_stepped = self._told_of_ddp = False
+        self._ranks = ranks_of(transport.group)
         self._share()
+        self._look_for_data_parallel()
 
     def _share(self) -> None:
         """The inner optimizer's groups and state are this one's, so that LR schedulers reach it."""
         self.inner.state = Moments(dict, self.inner.state)
-        self.param_groups, self.state = self.inner.param_groups, self.inner.state
+        vars(self).update(param_groups=self.inner.param_groups, state=self.inner.state)
 
     def _agree(self, algorithm: Algorithm, options: dict[str, Any], broadcast: bool) -> None:
         """Refuse to start unless every rank has the same options; then all start from rank 0's model and optimizer."""
@@ -73,21 +77,30 @@ class WrappedOptimizer(torch.optim.Optimizer):
             )
             self._share()
 
-    def _loss(self, closure: Callable[[], Any] | None) -> Any:
-        """The closure's loss. Refuses to continue if the parameters were changed after `wrap`."""
-        loss = None
-        if closure is not None:
-            with torch.enable_grad():
-                loss = closure()
-        if (change := self.row.changes.first()) is not None:
-            raise RuntimeError(
-                f"{change}. wrap uses the former parameters. Change the model first, then build the optimizer and "
-                "wrap again."
-            )
+    def _look_for_data_parallel(self) -> None:
+        """Warn of DDP over the gossip workers. It is called by `wrap`, and by the first step for a DDP that came later."""
+        row = self.row
+        lowered = [p for p in row.params if p.dtype != row.x.dtype]
+        for module in holders(row.params) if lowered or len(self._ranks) > 1 else ():
+            row.stand_in_for(lowered)
+            if not self._told_of_ddp and len(self._ranks & ranks_of(module.process_group)) > 1:
+                self._told_of_ddp = True
+                log.warning(ALSO_AVERAGED)
+
+    def _begin_step(self, function: Callable[[], Any] | None) -> Closure | None:
+        """Evaluate the closure, if there is one, and check that the loop still trains the model of `wrap`."""
+        closure = None if function is None else Closure(function, self.row)
+        if self.param_groups is not self.inner.param_groups or self.state is not self.inner.state:
+            self._share()
+        self._accept_writes()
+        self.row.begin_step()
+        if not self._has_stepped:
+            self._has_stepped = True
+            self._look_for_data_parallel()
         if not (self._compared or self._first_gradient):
             grads = [local(p.grad).to_dense().reshape(-1)[:DIGESTED] for p in self.row.params if p.grad is not None]
             self._first_gradient = seal(grads) if grads else {}
-        return loss
+        return closure
 
     def _compare_gradients(self) -> None:
         """Warn, once, if all workers had the same gradient in their first step. Every rank must call it."""
@@ -213,7 +226,25 @@ class WrappedOptimizer(torch.optim.Optimizer):
         member = getattr(self.inner, name)
         return functools.wraps(member)(functools.partial(self._on_row, member)) if callable(member) else member
 
+    def __setattr__(self, name: str, value: Any) -> None:
+        """Attributes of the user's optimizer are set there: `optimizer.lr = 0.1`, `optimizer.state = defaultdict(dict)`."""
+        inner = vars(self).get("inner")
+        if inner is None or name.startswith("_") or name not in vars(inner) or inner not in WRAPPED:
+            super().__setattr__(name, value)
+        elif name in ("param_groups", "state"):
+            setattr(inner, name, value)
+            self._share()
+        elif name in vars(self) or hasattr(type(self), name):
+            super().__setattr__(name, value)
+        else:
+            setattr(inner, name, value)
+
+    def _accept_writes(self) -> None:
+        """Continue from what the loop has written to the weights. Call it before the state is read or shown again."""
+        self.row.accept_writes()
+
     def _on_row(self, method: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        self._accept_writes()
         with self.row.in_place():
             result = method(*args, **kwargs)
         self._show()

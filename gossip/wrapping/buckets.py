@@ -1,5 +1,6 @@
 """Buckets by layer: the exchange of the last layers starts while the backward pass still works on the first ones."""
 
+import logging
 import weakref
 from collections.abc import Iterable
 from functools import partial
@@ -14,10 +15,14 @@ from gossip.network.network import Network
 from gossip.network.payload import naming
 from gossip.state import tree
 from gossip.state.optimizer import RowOptimizer
+from gossip.wrapping.gradient import LoopGradient
 from gossip.wrapping.model_row import ModelRow
 from gossip.wrapping.part import Part
+from gossip.wrapping.row_checks import is_torch_own, options_of
+from gossip.wrapping.writes import distance, sketch
 from graphs import Incompatible, static
 
+log = logging.getLogger("gossip")
 _MADE: "weakref.WeakSet[Buckets]" = weakref.WeakSet()
 
 
@@ -63,10 +68,17 @@ class Buckets:
             own.begin(net.round)
         self._bucket = {id(p): b for b, part in enumerate(self.parts) for p in part.params}
         self._complete: list[set[int]] = [set() for _ in self.parts]
-        # id of a parameter → the gradient of its step, and the version of this tensor
-        self._used: dict[int, tuple[Tensor | None, int]] = {}
+        # What the steps of this round have used: for each parameter its gradient, with sketches of the new weights and of it
+        self._used: dict[Tensor, tuple[Tensor | None, list[Tensor]]] = {}
+        self._options: dict[str, str] = {}
         self._stepped = self._sent = 0
-        row.changes.sums_left = 0  # a bucket may change the shown model before step()
+        if not is_torch_own(row.optimizer):
+            log.warning(
+                "With buckets=%d, %s.step() is called once for each bucket. The result differs if it counts its calls or uses "
+                "a norm over all parameters. In that case, leave buckets out.",
+                count,
+                type(row.optimizer).__name__,
+            )
         _MADE.add(self)
         ref = weakref.ref(self)
         for p in row.params:
@@ -85,6 +97,11 @@ class Buckets:
             return node[:, part.columns]
         self._copies.append((node, node.clone()))
         return self._copies[-1][1]
+
+    @property
+    def started(self) -> bool:
+        """Whether the backward pass has stepped some buckets of this round."""
+        return self._stepped > 0
 
     def begin(self, round: int) -> None:
         """Set the round whose W the next exchange uses."""
@@ -110,12 +127,15 @@ class Buckets:
 
     def _step_and_send(self) -> None:
         self._start()
-        b, read = self._stepped, self.algorithm.reads_gradient
+        b = self._stepped
+        if not b:
+            self.row.accept_writes()
+            self._options = options_of(self.row.optimizer)
         part = self.parts[b]
-        self.states[b] = self.algorithm.compute(self.states[b], lambda x: part.gradient(read=read))
-        self._used |= {id(p): (p.grad, _version(p.grad)) for p in part.params}
+        self.states[b] = self.algorithm.compute(self.states[b], LoopGradient(part, self.algorithm))
         self._stepped += 1
         self._send()
+        self._used |= {p: (p.grad, _sketches(p)) for p in part.params}
 
     def _start(self) -> None:
         """At the start of a round, update the buckets' copies from the whole state."""
@@ -130,15 +150,29 @@ class Buckets:
 
     def step(self) -> None:
         """Step and send the remaining buckets: one with a parameter without a gradient, and those after it."""
-        used = ((p, self._used[id(p)]) for p in self.row.params if id(p) in self._used)
-        changed = [p for p, (grad, version) in used if p.grad is not grad or _version(grad) != version]
-        if changed:
+        if change := self._change():
             raise RuntimeError(
-                f"The gradient of a parameter of shape {tuple(changed[0].shape)} was changed after the backward pass. With "
-                "buckets, it was used before that. Clip gradients and unscale them without buckets."
+                f"{change} was changed after the backward pass. With buckets, the step was taken during that pass. Make the "
+                "change before backward(), or leave buckets out (gradient clipping, GradScaler)."
             )
         while self._stepped < len(self.parts):
             self._step_and_send()
+
+    def _change(self) -> str:
+        """What has changed since the buckets used it, or an empty string."""
+        if not self._used:
+            return ""
+        for name, value in options_of(self.row.optimizer).items():
+            if value != self._options.get(name, value):
+                return f"The {name}"
+        compared: list[tuple[str, Tensor]] = []
+        for p, (grad, sketches) in self._used.items():
+            names = [f"The {what} of a parameter of shape {tuple(p.shape)}" for what in ("value", "gradient")]
+            if p.grad is not grad:
+                return names[1]
+            compared += [(name, distance(new, old)) for name, new, old in zip(names, _sketches(p), sketches)]
+        changed = torch.stack([far for _, far in compared]).tolist()  # one wait for a device
+        return next((name for (name, _), far in zip(compared, changed) if far), "")
 
     def exchange(self, next: int) -> None:
         """Send the remaining buckets, and receive all. Then begin the round `next`."""
@@ -208,8 +242,8 @@ def _forward(ref: weakref.ref, p: Tensor) -> None:
         buckets._ready(p)
 
 
-def _version(grad: Tensor | None) -> int:
-    return 0 if grad is None else grad._version
+def _sketches(p: Tensor) -> list[Tensor]:
+    return [sketch(tensor) for tensor in (p, p.grad) if tensor is not None]
 
 
 def _cut(sizes: list[int], count: int) -> list[tuple[slice, slice]]:

@@ -90,8 +90,8 @@ def wrap(
     """Make an optimizer decentralized: this process is one worker, and each `step` ends with an exchange.
 
     The parameters become views of one flat row, so mixing needs no copies. Frozen parameters stay local. For parameters in half
-    precision and for sharded ones, the row is a float32 master copy, from which they are refreshed. So load a model before
-    `wrap`, or by `load_state_dict` of the returned optimizer.
+    precision and for sharded ones, the row is a float32 master copy, from which they are refreshed. The loop may write to the
+    weights between steps; where the algorithm cannot continue from them, the next step says so.
 
     Args:
         optimizer: any torch optimizer over this worker's parameters; its learning rates can still be changed.
@@ -106,7 +106,8 @@ def wrap(
         buckets: the number of groups of parameters. Each group is stepped and sent as soon as its gradients are complete, so
             the exchange of the last layers starts while the backward pass works on the first ones. The result is the same, to the
             last bit. For algorithms whose exchange is x ← W x (DPSGD, SGP, gradient tracking), without overlap or local steps.
-            A step may have only one backward pass, and gradients must not be changed after it (clipping, GradScaler).
+            A step may have only one backward pass, and gradients, weights and learning rates must not be changed between
+            it and `step` (clipping, GradScaler).
         model: the module of these parameters. `buffers` and `average_model` need it for BatchNorm statistics. The ranks also
             compare the names of its parameters; an optimizer that was given `named_parameters()` knows them itself.
         buffers: "local": each worker keeps its own. "mix": those of floating point are mixed by W at each exchange. Of running
@@ -195,6 +196,11 @@ def _refuse_kinds(optimizer: Any, algorithm: Any, model: Any) -> None:
         raise TypeError(
             f"wrap got a {type(optimizer).__name__}. It takes a torch optimizer that is not wrapped yet. Pass "
             "torch.optim.SGD(model.parameters(), lr=0.1), say."
+        )
+    if not hasattr(optimizer, "_optimizer_step_pre_hooks"):  # it has not called Optimizer.__init__
+        raise TypeError(
+            f"{type(optimizer).__name__} is a shell around another optimizer. Wrap the optimizer inside it, and put "
+            f"{type(optimizer).__name__} around the wrapped optimizer. For a framework, see gossip.integrations."
         )
     closure = inspect.signature(optimizer.step).parameters.get("closure")
     if closure is not None and closure.default is inspect.Parameter.empty:

@@ -16,6 +16,7 @@ from gossip.network.transport import Transport
 from gossip.network.transport_join import BEFORE_DISCONNECT
 from gossip.step_size.search import prepare
 from gossip.wrapping.base import WrappedOptimizer
+from gossip.wrapping.gradient import LoopGradient
 from graphs import Schedule
 
 
@@ -122,14 +123,14 @@ class LiveOptimizer(WrappedOptimizer):
                 "step() was called after finish(), which has ended the exchanges of this live run. Further steps would stay "
                 "local. Build a new optimizer over the parameters and wrap it."
             )
-        loss = self._loss(closure)
-        scale, read = getattr(self, "grad_scale", None), self.live.algorithm.reads_gradient
-        grad = None if self._overflow else lambda x: self.row.gradient(scale, read)
-        self.live.step(grad, self.z, self.live.scale() if self.reweight else 1.0)
+        evaluated = self._begin_step(closure)
+        with self.live.hold() as x:
+            grad = LoopGradient(self.row.whole, self.live.algorithm, evaluated, getattr(self, "grad_scale", None), x)
+            self.live.step(None if self._overflow else grad, self.z, self.live.scale() if self.reweight else 1.0)
         self.row.refresh()
         if self.steps % self.local_steps == 0:
             self.live.exchange()
-        return loss
+        return None if evaluated is None else evaluated.loss
 
     def consensus_distance(self) -> float:
         """(1/n) Σ_i ‖x_i − x̄‖² over all workers, now; every rank must call it."""
@@ -146,6 +147,7 @@ class LiveOptimizer(WrappedOptimizer):
             return self.transport.sum_(x.clone(), "average").div_(self.transport.size)
 
         BEFORE_DISCONNECT.pop(id(self), None)
+        self._accept_writes()
         try:
             report = self.live.finish(rounds, average)
         finally:
@@ -196,6 +198,10 @@ class LiveOptimizer(WrappedOptimizer):
             buffer.copy_(saved)
         with self.live.hold():
             self._show()
+
+    def _accept_writes(self) -> None:
+        if not self._finished:
+            super()._accept_writes()
 
     def _on_row(self, method: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         with self.live.hold(), torch.no_grad():

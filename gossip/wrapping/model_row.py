@@ -4,7 +4,7 @@ import contextlib
 import dataclasses
 import logging
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from functools import cached_property, partial
 from typing import Any
 
@@ -16,6 +16,7 @@ from gossip.network.network import Network
 from gossip.state import tree
 from gossip.state.layout import Layout
 from gossip.state.optimizer import RowOptimizer, refuse_momentum
+from gossip.wrapping.aliases import Aliases
 from gossip.wrapping.buffers import dense, written
 from gossip.wrapping.changes import Changes
 from gossip.wrapping.part import Part
@@ -28,6 +29,7 @@ from gossip.wrapping.row_checks import (
     sharded,
     with_own_storage,
 )
+from gossip.wrapping.writes import Writes
 
 DIGESTED = 1 << 16  # numbers of a frozen parameter, so that a large pretrained model costs no time
 log = logging.getLogger("gossip")
@@ -37,9 +39,9 @@ class ModelRow(RowOptimizer):
     """A user's optimizer, its parameters, and the flat row that represents them, on which the optimizer steps.
 
     float32 and float64 parameters become views of the row, so mixing needs no copies. Parameters of lower precision and
-    sharded ones (DTensor) are copies: the row is the float32 master, from which they are refreshed. During a step, the
-    optimizer's groups and state hold `masters`, views of the algorithm's row. At all other times they hold the model's own
-    parameters, so GradScaler, clipping, LR schedulers and code that reads moments work as usual.
+    sharded ones (DTensor) are copies: the row is the float32 master, from which they are refreshed. The optimizer always
+    sees its own parameter objects, with their attributes: during a step, their memory is the algorithm's row. The exceptions
+    are in `stand_ins`.
 
     Args:
         optimizer: the user's, over this worker's parameters; frozen ones (`requires_grad=False`) are not in the row.
@@ -49,6 +51,12 @@ class ModelRow(RowOptimizer):
     Attributes:
         x: the row (1, d) with which an algorithm starts.
         own: (1, d) on the meta device, without numbers. It represents the parameters' own gradients, which are not copied.
+        shown: the row (1, d) that the model's parameters show.
+        masters: for each parameter, its view of the row that the optimizer steps.
+        stand_ins: parameter → master, where the optimizer gets the master itself, with the parameter's attributes. Torch cannot
+            point a DTensor at other memory, and DDP loses its hooks on a parameter whose dtype changes.
+        writes: watches the weights, if the algorithm cannot continue from arbitrary ones.
+        averaged: whether the optimizer steps along an average of gradients.
 
     >>> linear = torch.nn.Linear(3, 2)
     >>> row = ModelRow(torch.optim.SGD(linear.parameters(), lr=0.5))
@@ -65,7 +73,7 @@ class ModelRow(RowOptimizer):
         self.every = [p for group in optimizer.param_groups for p in group["params"]]
         self.names = names_of(optimizer, model)
         refuse_what_is_no_row(optimizer, self.every, self.names)
-        self._stepping, self._warned, self._checks_left = False, False, 10
+        self._stepping, self._warned = False, False
         self.changes = Changes(optimizer, self.every, model)
         self.params = [p for p in self.every if p.requires_grad]
         dtype = torch.float32
@@ -79,6 +87,19 @@ class ModelRow(RowOptimizer):
         self.masters = [torch.nn.Parameter(view) for view in self.layout.views(self.x[0]).values()]
         self._master_of = dict(zip(self.params, self.masters))
         self.copies: list[tuple[Tensor, Tensor]] = []  # (parameter's storage, its view of the row)
+        self.shown = self.x
+        self.stand_ins: dict[Tensor, Tensor] = {}
+        self.stand_in_for(filter(sharded, self.params))
+        self.aliases = Aliases(optimizer, self.params)
+        self.writes: Writes | None = None
+        self.averaged = False
+        self._algorithm, self._remembers_model = "", False
+        self._versions: list[int] = []
+        self._in_step = False
+
+    def stand_in_for(self, params: Iterable[Tensor]) -> None:
+        """From now on, the optimizer steps the masters of these parameters in their place."""
+        self.stand_ins |= {p: self._master_of[p] for p in params}
 
     @cached_property
     def whole(self) -> Part:
@@ -111,29 +132,78 @@ class ModelRow(RowOptimizer):
                 p.data = with_own_storage(view)
             else:
                 self.copies.append((local(p).detach(), view))
-        is_snapshot = z.data_ptr() != self.x.data_ptr()
-        self.changes.settle(self.params if is_snapshot else [p for p, _ in self.copies])
+        self.shown = z
+        self.changes.settle()
+        derived = z.data_ptr() != self.x.data_ptr()
+        self.writes = Writes(z, derived, self._algorithm) if derived or self._remembers_model else None
+
+    def refresh(self) -> None:
+        """Call it after each change of the shown row: it updates the parameters that are copies."""
+        self._update_copies()
+        self._versions = [p._version for p in self.params]
+        if self.writes is not None:
+            self.writes.note(self._in_step)
+        self._in_step = False
 
     @torch.no_grad()
-    def refresh(self) -> None:
-        """Update the parameters that are copies."""
+    def _update_copies(self) -> None:
         for p, view in self.copies:
             p.copy_(view)
-        self.changes.note()
 
     @torch.no_grad()
-    def gradient(self, scale: Tensor | None = None, read: bool = False) -> Tensor:
-        """The parameters' gradients (1, d), divided by the `scale` of a GradScaler if given.
+    def absorb(self) -> None:
+        """Bring writes to parameters that are copies into the row. Numbers that were not changed keep their precision."""
+        for p, view in self.copies:
+            rounded = view.to(p.dtype)
+            if not (p.is_cpu and torch.equal(p, rounded)):  # on a device, the comparison would make the host wait
+                torch.where(p == rounded, view, p, out=view)
 
-        Without `read` it is `own`, without a copy. An algorithm that reads the numbers gets them in `g`, with zeros for
-        parameters that have no gradient.
-        """
+    def accept_writes(self) -> None:
+        """Continue from what the loop has written to the weights, or raise `RuntimeError` if the algorithm cannot."""
+        self.absorb()
+        if self.writes is not None:
+            self.writes.refuse()
+
+    def written(self) -> bool:
+        """Whether the loop has loaded other weights since `refresh`. The shown row then has them."""
+        self.absorb()
+        loaded = any(p._version != version for p, version in zip(self.params, self._versions))
+        return loaded or (self.writes is not None and self.writes.found())
+
+    def begin_step(self) -> None:
+        """Refuse a model whose parameters are no longer those of the row, and warn once if none has a gradient."""
+        if (change := self.changes.first()) is not None:
+            raise RuntimeError(
+                f"{change}. wrap uses the former parameters. Change the model first, then build the optimizer and "
+                "wrap again."
+            )
         if not self._warned and all(p.grad is None for p in self.params):
             self._warned = True
             log.warning(
                 "No parameter has a gradient, so this step changes nothing. Call backward() first. If you did, the "
                 "parameters were replaced after wrap: build the optimizer and wrap again."
             )
+        self._in_step = True
+
+    @contextlib.contextmanager
+    def at(self, x: Tensor) -> Iterator[None]:
+        """Inside, the model has the weights x (1, d). Afterwards its weights and buffers are restored."""
+        saved = [tensor.clone() for tensor in (self.shown, *self.buffers)]
+        self.shown.copy_(x)
+        self._update_copies()
+        try:
+            yield
+        finally:
+            for tensor, old in zip((self.shown, *self.buffers), saved):
+                tensor.copy_(old)
+            self._update_copies()
+
+    def gradient(self, scale: Tensor | None = None, read: bool = False) -> Tensor:
+        """The parameters' gradients (1, d), divided by the `scale` of a GradScaler if given.
+
+        Without `read` it is `own`, without a copy. An algorithm that reads the numbers gets them in `g`, with zeros for
+        parameters that have no gradient.
+        """
         return self.whole.gradient(scale, read)
 
     def state_of(self, algorithm: Any, net: Network) -> Any:
@@ -156,7 +226,15 @@ class ModelRow(RowOptimizer):
             refuse_momentum(self.optimizer)
             # schedulers may add momentum later
             self.optimizer.register_step_pre_hook(lambda optimizer, *_: refuse_momentum(optimizer))
+        self._algorithm, self.averaged = type(algorithm).__name__, algorithm.averages_all and hasattr(algorithm, "by")
+        self._remembers_model = not algorithm.accepts_writes and any(map(self._is_copy, tree.nodes(state).values()))
         return tree.replaced(state, dict.fromkeys(replaced, self))
+
+    def _is_copy(self, node: Tensor | RowOptimizer) -> bool:
+        """Whether a node of an initial state is a second copy of the model."""
+        if not isinstance(node, Tensor) or node.shape != self.x.shape or node.data_ptr() == self.x.data_ptr():
+            return False
+        return torch.equal(node[:, :DIGESTED].cpu(), self.x[:, :DIGESTED].cpu())
 
     @property
     def lr(self) -> float:
@@ -208,47 +286,51 @@ class ModelRow(RowOptimizer):
         """The user's optimizer steps the row x along g, in place. It skips parameters that have no gradient."""
         self.whole.step(x, g)
 
-    def step_masters(self, stepped: set[int]) -> None:
-        """Let the optimizer step the masters that have a gradient.
-
-        In the first steps, check that it changes only the parameters whose ids are in `stepped`.
-        """
-        unstepped = (
-            [local(p) for p in self.params if p.grad is not None and id(p) not in stepped] if self._checks_left else []
-        )
-        smallest = min(unstepped, key=Tensor.numel, default=None)
-        before = None if smallest is None else (smallest._version, smallest.detach().clone())
-        with self.in_place():
-            self.optimizer.step()
-        if smallest is None or before is None:
-            return
-        self._checks_left -= 1
-        if smallest._version != before[0] or not _same(smallest, before[1]):
-            raise RuntimeError(
-                f"{type(self.optimizer).__name__} steps the parameters that it was built with. During a step, its "
-                "param_groups contain others, of the algorithm's row. Let its step() read group['params'], or take DPSGD, "
-                "float32 and no buckets."
-            )
-
     @contextlib.contextmanager
-    def in_place(self) -> Iterator[None]:
-        """Inside, the optimizer's groups and state hold the masters in place of the parameters."""
-        own = [group["params"] for group in self.optimizer.param_groups]
-        self._stepping = True
-        for group in self.optimizer.param_groups:
-            group["params"] = [self._master_of.get(p, p) for p in group["params"]]
-        self._rename(self._master_of.items())
+    def in_place(self, grads: Mapping[Tensor, Tensor | None] | None = None) -> Iterator[None]:
+        """Inside, the optimizer's parameters are views of the algorithm's row.
+
+        Args:
+            grads: for a step, the parameters to step with their gradients. The others have no gradient inside.
+        """
+        restore: list[tuple[Tensor, Tensor | None, Tensor | None]] = []
+        for p, master in self._master_of.items():
+            grad = None if grads is None or not p.numel() else grads.get(p)
+            if p in self.stand_ins:
+                vars(master).update(vars(p))
+                restore.append((master, None, None))
+                master.grad = grad
+            elif p.data_ptr() != master.data_ptr() and (grads is None or p in grads):
+                restore.append((p, p.data, p.grad))
+                p.grad = None
+                p.data = master.data
+                p.grad = grad
+            elif grads is not None and p.grad is not grad:
+                restore.append((p, None, p.grad))
+                p.grad = grad
+        outside, self._stepping = self._stepping, True
+        self._replace(self.stand_ins)
+        memory = [(held := self.stand_ins.get(p, p), held.data) for p in (self.params if grads is None else grads)]
         try:
             yield
         finally:
-            self._stepping = False
-            for group, params in zip(self.optimizer.param_groups, own):
-                group["params"] = params
-            self._rename((master, p) for p, master in self._master_of.items())
+            for held, data in memory:
+                if held.data_ptr() != data.data_ptr():  # the optimizer has assigned p.data = p.data - lr * p.grad
+                    held.data = data.copy_(held.data)
+            self._stepping = outside
+            self._replace({master: p for p, master in self.stand_ins.items()})
+            for p, data, grad in restore:
+                if data is not None:
+                    p.grad = None
+                    p.data = data
+                p.grad = grad
 
-    def _rename(self, pairs: Iterable[tuple[Tensor, Tensor]]) -> None:
+    def _replace(self, others: Mapping[Tensor, Tensor]) -> None:
+        """Replace parameters in the optimizer's groups and state."""
+        for group in self.optimizer.param_groups if others else ():
+            group["params"] = [others.get(p, p) for p in group["params"]]
         state = self.optimizer.state
-        for old, new in pairs:
+        for old, new in others.items():
             if old in state:
                 state[new] = state.pop(old)
 
@@ -293,8 +375,3 @@ class ModelRow(RowOptimizer):
     def sharded(self) -> bool:
         """Whether some parameter is a shard of a larger one (DTensor)."""
         return any(sharded(p) for p in self.params)
-
-
-def _same(x: Tensor, y: Tensor) -> bool:
-    """Whether two tensors are equal. NaN counts as equal to NaN, because a model that has diverged holds it."""
-    return torch.allclose(x, y, rtol=0, atol=0, equal_nan=True)

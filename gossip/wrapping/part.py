@@ -7,7 +7,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from gossip.wrapping.row_checks import local, sharded
+from gossip.wrapping.row_checks import local
 
 
 class Part:
@@ -28,6 +28,7 @@ class Part:
         of = row.layout
         self._layout = replace(of, names=of.names[members], shapes=of.shapes[members], strides=of.strides[members])
         self._grads: list[Tensor | None] = []  # of the parameters, for the next step
+        self.steps = 0
 
     @cached_property
     def g(self) -> Tensor:
@@ -53,25 +54,54 @@ class Part:
             else:
                 view.copy_(grad.to_dense())  # embeddings may have sparse ones
                 self._grads[i] = view
+        if self.row.averaged:
+            self._mark_used()
         return self.g
 
     def step(self, x: Tensor, g: Tensor) -> None:
         """The user's optimizer steps x (1, columns) along g, in place; see `ModelRow.step`."""
         grads, self._grads = self._grads, []
-        if g is not self.own and g is not self.g:
-            self.g.copy_(g)  # some optimizers write into gradients (foreach Nesterov), and g is the algorithm's
-            grads = self.views_g
+        if g is not self.own and (g is not self.g or not grads):
+            grads = self._pieces(g, skipped=not grads)
         if x.data_ptr() != self.masters[0].data_ptr():
             for master, view in zip(self.masters, self._layout.pieces(x[0])):
                 master.data = view
-        for master, grad in zip(self.masters, grads):
-            master.grad = grad
-        pairs = zip(self.params, self.masters)
-        stepped = [(p, p.grad, m) for p, m in pairs if not sharded(p) and p.data_ptr() == m.data_ptr()]
-        for p, _, master in stepped if g is not self.own else ():
-            p.grad = master.grad  # an optimizer may step the parameters that it was built with, not those of its groups
-        self.row.step_masters({id(p) for p, *_ in stepped})
-        for p, grad, _ in stepped:
-            p.grad = grad
-        for master in self.masters:
-            master.grad = None
+        with self.row.aliases.watched(x), self.row.in_place(dict(zip(self.params, grads))):
+            self.row.optimizer.step()
+        self.steps += 1
+
+    def _pieces(self, g: Tensor, skipped: bool) -> list[Tensor | None]:
+        """A direction that the algorithm has made, by parameter: None where it is zero and this worker did not use the parameter.
+
+        So a parameter that no worker uses gets no weight decay and no momentum, as under DDP. A worker that has `skipped` its
+        gradient does not know what is used: it reads that from an average, and otherwise steps all parameters.
+        """
+        self.g.copy_(g)  # some optimizers write into gradients (foreach Nesterov), and g is the algorithm's
+        used = [not self.row.averaged if skipped else p.grad is not None for p in self.params]
+        pieces = [view if known or view.any() else None for known, view in zip(used, self.views_g)]
+        if self.row.averaged:
+            first = self.g[0, self._starts]
+            self.g[0, self._starts] = first.masked_fill(first.abs() <= 2 * self._mark, 0)
+        return pieces
+
+    def _mark_used(self) -> None:
+        """Make the first number of each gradient non-zero, by an amount that vanishes beside any other gradient.
+
+        The average then tells every worker whether any has used the parameter, even if its gradient was zero. Without that,
+        replicas would disagree on whether to step it. DDP spends a second all-reduce on this.
+        """
+        first = self.g[0, self._starts]
+        self.g[0, self._starts] = first.masked_fill(first == 0, self._mark)
+        for grad, view in zip(self._grads, self.views_g):
+            if grad is None:
+                view.zero_()
+
+    @property
+    def _mark(self) -> float:
+        return torch.finfo(self.g.dtype).tiny * 2**20  # still a normal number when divided by the number of workers
+
+    @cached_property
+    def _starts(self) -> Tensor:
+        """The first column of each parameter that is not empty."""
+        starts = [view.storage_offset() - self.g.storage_offset() for view in self.views_g if view.numel()]
+        return torch.tensor(starts, dtype=torch.int64, device=self.g.device)

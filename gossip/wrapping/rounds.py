@@ -24,6 +24,7 @@ from gossip.wrapping.base import WrappedOptimizer
 from gossip.wrapping.buckets import BucketRounds
 from gossip.wrapping.buffers import MixedBuffers, mixable, renew
 from gossip.wrapping.fitting import misfit
+from gossip.wrapping.gradient import LoopGradient
 from gossip.wrapping.measured import report, traced
 from gossip.wrapping.surviving import Surviving, edges_of
 from graphs import Incompatible, Schedule
@@ -134,11 +135,14 @@ class GossipOptimizer(WrappedOptimizer):
     @torch._disable_dynamo  # torch.compile cannot trace an exchange; the public form would import _dynamo here, for seconds
     @torch.no_grad()
     def step(self, closure: Callable[[], Any] | None = None) -> Any:  # type: ignore[override]
-        """A local step; after `local_steps` of them, or when the `interval` is over, also an exchange."""
+        """A local step; after `local_steps` of them, or when the `interval` is over, also an exchange.
+
+        Args:
+            closure: computes the loss of this step's batch, calls `backward()` and returns the loss. An algorithm that takes
+                gradients at other weights than the model's (SAM) needs it, and calls it again at these weights.
+        """
         self._refuse_averaged("step()")
-        loss = self._loss(closure)
-        if not self.run.steps:
-            self._start_at_model()
+        evaluated = self._begin_step(closure)
         counts = self._counts and time.perf_counter() - self._last_exchange >= self._interval
         if self._joining and counts:
             self._any_active(1)
@@ -153,9 +157,11 @@ class GossipOptimizer(WrappedOptimizer):
             self.skipped += 1
             self.run.compute(None, counts)
         else:
-            self.run.compute(lambda x: self.row.gradient(scale, self.algorithm.reads_gradient), counts)
+            if self.run.departs:  # first, so that what `send` does to the row is no request for another gradient
+                self.run.send()
+            self.run.compute(LoopGradient(self.row.whole, self.algorithm, evaluated, scale), counts)
         self._exchange(counts)
-        return loss
+        return None if evaluated is None else evaluated.loss
 
     def _exchange(self, counts: bool = True) -> None:
         """Exchange if it is due; with overlap, send the next message as soon as it is complete."""
@@ -232,6 +238,7 @@ class GossipOptimizer(WrappedOptimizer):
             yield
         finally:
             self._joining = False
+        self._accept_writes()
         with torch.no_grad():
             while self._any_active(0):
                 self._refuse_others()
@@ -255,6 +262,7 @@ class GossipOptimizer(WrappedOptimizer):
                 BatchNorm statistics of the average model from them, as the workers' own may fit it badly.
         """
         self._refuse_joining("average_model()")
+        self._accept_writes()
         apart, self.run.apart = self.run.apart, False  # a backward pass inside sends no buckets
         try:
             with self._at_average(self.run.models, batches):
@@ -266,6 +274,7 @@ class GossipOptimizer(WrappedOptimizer):
         """(1/n) Σ_i ‖x_i − x̄‖² over all workers; every rank must call it. Of a sharded model, it is that of this shard."""
         self._refuse_averaged("consensus_distance()")
         self._refuse_joining("consensus_distance()")
+        self._accept_writes()
         return self._distance(self.run.models)
 
     def report(self) -> dict[str, float]:
@@ -291,6 +300,7 @@ class GossipOptimizer(WrappedOptimizer):
         """
         self._refuse_averaged("finish()")
         self._refuse_joining("finish()")
+        self._accept_writes()
         with torch.no_grad():
             unmixed = self.run.unmixed
             if self._interval:  # some workers may have taken no step since the last exchange
@@ -304,6 +314,7 @@ class GossipOptimizer(WrappedOptimizer):
         """Apply the exchange in flight."""
         if self.run.in_flight:
             with torch.no_grad():
+                self.row.absorb()
                 self.run.receive()
                 self._note_flight()
                 self._show()
@@ -332,6 +343,7 @@ class GossipOptimizer(WrappedOptimizer):
         Tensors and plain Python types only, loadable with `weights_only`. Each rank saves its own.
         """
         self._refuse_averaged("state_dict()")
+        self._accept_writes(collective=False)
         own = {
             "worker": int(self.net.workers[0]),
             "names": list(self.row.names),
@@ -390,28 +402,33 @@ class GossipOptimizer(WrappedOptimizer):
         kinds = {name: own.plain["kind"] for name, own in self._optimizers.items()}
         return misfit(state_dict, self.row, self._leaves, kinds)
 
-    def _start_at_model(self) -> None:
-        """If a model was loaded after `wrap`, begin the algorithm's memory again, which may contain the model of `wrap`.
+    @torch.no_grad()
+    def _accept_writes(self, collective: bool = True) -> None:
+        """Before the first step, the algorithm starts again at a model that was loaded after `wrap`, which may communicate."""
+        if isinstance(self.run, BucketRounds) and self.run.buckets.started:
+            return  # the first bucket has done it
+        if self.run.steps or self.run.unmixed or not collective:
+            self.row.accept_writes()
+        elif self.row.written():
+            self._copy_leaves(self.run.algorithm.init(self.row.shown.clone(), self.net))
 
-        Not with buckets: they have stepped already, and their algorithms remember no model.
-        """
-        if self.run.unmixed or isinstance(self.run, BucketRounds) or not self.row.changes.written():
-            return
-        fresh = tree.nodes(self.run.algorithm.init(self.run.models.clone(), self.net))
+    def _copy_leaves(self, state: Any) -> None:
+        """Continue from the tensors of another state."""
+        fresh = tree.nodes(state)
         for name, leaf in self._leaves.items():
             leaf.copy_(cast("Tensor", fresh[name]))
+        self._show()
 
     @torch.no_grad()
     def _start_at_average(self) -> None:
         self._refuse_averaged("average_")
         self._refuse_joining("average_")
+        loaded = self.row.shown.clone() if self.row.written() and self.row.writes is not None else None
         self._land()
-        x = self._transport.sum_(self.run.models.clone(), "average_: average").div_(self._transport.size)
-        fresh = tree.nodes(self.run.algorithm.restart(self.run.state, x, torch.tensor([0]), self.net))
-        for name, leaf in self._leaves.items():
-            leaf.copy_(cast("Tensor", fresh[name]))
+        x = self.run.models.clone() if loaded is None else loaded
+        x = self._transport.sum_(x, "average_: average").div_(self._transport.size)
+        self._copy_leaves(self.run.algorithm.restart(self.run.state, x, torch.tensor([0]), self.net))
         self.run.unmixed = 0
-        self._show()
 
 
 def average_(optimizer: WrappedOptimizer) -> None:

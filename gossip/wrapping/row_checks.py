@@ -5,6 +5,7 @@ import itertools
 import re
 import weakref
 from functools import partial
+from numbers import Real
 from typing import Any
 
 import torch
@@ -23,6 +24,11 @@ def sharded(p: Tensor) -> bool:
 def local(p: Any) -> Tensor:
     """A sharded tensor's own shard; any other tensor as it is."""
     return p.to_local() if sharded(p) else p
+
+
+def is_torch_own(optimizer: torch.optim.Optimizer) -> bool:
+    """Whether the optimizer's step is one of `torch.optim`, which treats each parameter of its groups separately."""
+    return type(optimizer).step.__module__.startswith("torch.optim.")
 
 
 def with_own_storage(view: Tensor) -> Tensor:
@@ -93,6 +99,20 @@ def _refuse_shared_memory(params: list[Tensor], names: list[str]) -> None:
             )
 
 
+def options_of(optimizer: torch.optim.Optimizer) -> dict[str, str]:
+    """The numerical options of all parameter groups, by name.
+
+    >>> options_of(torch.optim.SGD([torch.zeros(1)], lr=0.5))["lr of parameter group 0"]
+    '0.5'
+    """
+    return {
+        f"{name} of parameter group {i}": str(value.item() if isinstance(value, Tensor) else value)
+        for i, group in enumerate(optimizer.param_groups)
+        for name, value in group.items()
+        if isinstance(value, Real | tuple) or (isinstance(value, Tensor) and value.numel() == 1)
+    }
+
+
 def facts(row: Any, algorithm: Any) -> dict[str, Any]:
     """The facts that must be equal at all workers, by name: parameters, buffers, optimizer and algorithm."""
     named = {"model=": "not given" if row.model is None else "given", "optimizer": type(row.optimizer).__name__}
@@ -107,6 +127,8 @@ def facts(row: Any, algorithm: Any) -> dict[str, Any]:
             named[f"parameter {i}"] += " frozen"
         elif (stride := next(order)) != torch.empty(local(p).shape, device="meta").stride():
             named[f"parameter {i}"] += f" in memory by strides {stride}"
+    if algorithm.averages_all and not algorithm.steps_locally:  # replicas stay equal only by taking equal steps
+        named |= options_of(row.optimizer)
     return named | {"algorithm": re.sub(" at 0x[0-9a-f]+", "", repr(algorithm))}
 
 

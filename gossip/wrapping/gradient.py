@@ -1,0 +1,101 @@
+"""`grad(x)` of an algorithm under `wrap`: the gradient that the loop has computed, or that of its closure at other weights."""
+
+import contextlib
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from gossip.algorithm import Algorithm
+from gossip.wrapping.model_row import ModelRow
+from gossip.wrapping.part import Part
+from graphs import Incompatible
+
+
+class Closure:
+    """The closure of one step. It can be evaluated again at other weights, with the same random numbers (dropout).
+
+    Attributes:
+        loss: its result at the model's own weights.
+    """
+
+    def __init__(self, function: Callable[[], Any], row: ModelRow) -> None:
+        self.function, self.row = function, row
+        self._random = _random_state(row.x.device)
+        with torch.enable_grad():
+            self.loss = function()
+
+    def at(self, x: Tensor) -> Any:
+        """The loss at the row x (1, d). The parameters keep its gradient; weights and buffers are restored."""
+        for p in self.row.params:
+            p.grad = None
+        with self._replayed(), self.row.at(x), torch.enable_grad():
+            return self.function()
+
+    @contextlib.contextmanager
+    def _replayed(self) -> Iterator[None]:
+        device = self.row.x.device
+        now = _random_state(device)
+        _set_random_state(device, self._random)
+        try:
+            yield
+        finally:
+            _set_random_state(device, now)
+
+
+class LoopGradient:
+    """The `grad` of one call of `Algorithm.compute`. Make it directly before that call.
+
+    Args:
+        part: the parameters: all, or those of a bucket.
+        algorithm: the caller.
+        closure: that of `step`, if there is one.
+        scale: that of a GradScaler.
+        model: the row that stands for the loop's weights; by default the one that the model shows.
+    """
+
+    def __init__(
+        self,
+        part: Part,
+        algorithm: Algorithm,
+        closure: Closure | None = None,
+        scale: Tensor | None = None,
+        model: Tensor | None = None,
+    ) -> None:
+        self.part, self.algorithm, self.closure, self.scale = part, algorithm, closure, scale
+        self._model = part.row.shown[:, part.columns] if model is None else model
+        self._version: int | None = part.row.x._version  # None once the loop's own gradient is gone
+        self._steps = part.steps  # the optimizer's steps do not change that version
+
+    def __call__(self, x: Tensor) -> Tensor:
+        if not self._is_model(x):
+            self._evaluate(x)
+        scale, self.scale = self.scale, None  # gradients are unscaled in place, once
+        return self.part.gradient(scale, self.algorithm.reads_gradient)
+
+    def _is_model(self, x: Tensor) -> bool:
+        if (self._version, self._steps) != (self.part.row.x._version, self.part.steps):
+            return False
+        return x.data_ptr() == self._model.data_ptr() or torch.equal(x, self._model)
+
+    def _evaluate(self, x: Tensor) -> Any:
+        if self.closure is None:
+            raise Incompatible(
+                f"{type(self.algorithm).__name__} evaluates the loss at other weights than the model's, so it needs a closure. "
+                "Call optimizer.step(closure) with a function that computes the loss of the whole batch, calls backward() and "
+                "returns the loss. This excludes buckets and a GradScaler."
+            )
+        self._version = None
+        return self.closure.at(x)
+
+
+def _random_state(device: torch.device) -> list[Tensor]:
+    own = [] if device.type == "cpu" else [torch.get_device_module(device).get_rng_state(device)]
+    return [torch.get_rng_state(), *own]
+
+
+def _set_random_state(device: torch.device, states: list[Tensor]) -> None:
+    torch.set_rng_state(states[0])
+    if device.type != "cpu":
+        torch.get_device_module(device).set_rng_state(states[1], device)
