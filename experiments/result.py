@@ -117,7 +117,8 @@ class Result(os.PathLike):
         names = [key.removeprefix(prefix) for key in self.rows[-1] if key.startswith(prefix)]
         last = self.rows[-1]
         return [
-            (name, [f"{last[f'eval/{which}/{name}']:.4g}" for which in ("average", "mean", "worst")]) for name in names
+            (name, [f"{last.get(f'eval/{which}/{name}', torch.nan):.4g}" for which in ("average", "mean", "worst")])
+            for name in names
         ]
 
     def _headline(self) -> str:

@@ -18,6 +18,8 @@ defaults:
   - _self_
   - recipe: null
   - study: null
+  - optional study/lr: ${study}_${algorithm}  # what a study sets for one method only
+  - optional study/gamma: ${study}_${algorithm}_${compressor}
   - override hydra/hydra_logging: quiet
   - override hydra/job_logging: quiet
 
@@ -45,6 +47,8 @@ force: false          # run although the algorithm refuses the schedule
 nonfinite: stop       # a worker's model holds NaN: stop, or skip, and it goes on from its neighbours' average
 evaluate_every: 25    # rounds
 evaluate_every_epochs: null  # sets evaluate_every
+evaluate_workers: true  # false: only the average model is tested, except at the end
+final_average: false  # after the last round every worker takes the average model
 checkpoint_every: 0   # rounds; 0: no checkpoint
 resume: null          # folder of a run to go on from
 resume_average: false # every worker starts at the average model, also with another n
@@ -94,6 +98,8 @@ hydra:
       nonfinite         stop: a model that holds NaN ends the run, and its worker is named; skip: that worker is left out of the
                         exchange, and goes on from its neighbours' average
       evaluate_every    rounds between evaluations
+      evaluate_workers  false: only the average model is tested, except at the end
+      final_average     after the last round every worker takes the average model
       checkpoint_every  rounds between checkpoints, 0 for none; resume=FOLDER goes on from a run's
       resume_average    resume from the average model, also with another n
       track             W&B: offline (no account needed), online; tensorboard; off

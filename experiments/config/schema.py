@@ -68,6 +68,8 @@ class Schema:
     decay_norms: bool = True
     decay_biases: bool = True
     per_layer: bool = False
+    evaluate_workers: bool = True
+    final_average: bool = False
 
 
 def _clock(default: str, algorithm: str, launch: str) -> str:

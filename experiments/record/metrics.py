@@ -29,6 +29,7 @@ from torch import Tensor
 
 from experiments.record.keys import higher_is_better
 from experiments.record.workers import MOST, Evaluation
+from gossip import devices
 from gossip.oracle.buffers import buffers_of
 
 
@@ -161,10 +162,31 @@ class Here:
         return values
 
 
-def measured(task: Any, net: Any, x: Tensor, losses: Tensor, workers: Sequence[int] | None = None) -> Evaluation:
+def final_average(net: Any, x: Tensor, n: int) -> tuple[Tensor, float]:
+    """The rows x (m, d) after an exact average of all n workers, and the bits that each sends for it in a ring all-reduce.
+
+    >>> final_average(Here(), torch.tensor([[1.0], [3.0]]), 2)[1]
+    32.0
+    """
+    return net.mean(devices.widen(x)).to(x.dtype).repeat(len(x), 1), 2 * (n - 1) / n * 8 * x.shape[1] * x.element_size()
+
+
+def measured(
+    task: Any,
+    net: Any,
+    x: Tensor,
+    losses: Tensor,
+    workers: Sequence[int] | None = None,
+    *,
+    individually: bool = True,
+    merged: bool = False,
+) -> Evaluation:
     """The `evaluation` of all workers' models, of which this process hosts the rows x (m, d); every process must call it.
 
-    `workers` are the numbers of the workers in `net`, if they are not 0 … n − 1.
+    Args:
+        workers: the numbers of the workers in `net`, if they are not 0 … n − 1.
+        individually: test each worker's model, and not only the average.
+        merged: the workers have made a final average, so each has the buffers of the average model.
     """
     if getattr(net, "honest", None) is not None:  # under an attack only the honest workers count
         x, losses, net, workers = x[net.honest], losses[net.honest], Here(), net.honest.tolist()
@@ -174,13 +196,14 @@ def measured(task: Any, net: Any, x: Tensor, losses: Tensor, workers: Sequence[i
     average = average.to(x.dtype)
     buffers, rows = buffers_of(task), range(len(x)) if isinstance(net, Here) else net.workers.tolist()
     hosted = [workers[i] for i in rows] if workers else rows
-    with buffers.by_row(buffers.of(hosted)):
-        per_worker = {name: net.gather(values) for name, values in task.evaluate(x).items()}
-    with buffers.by_row([buffers.average(buffers.gather(net, hosted) if buffers else [])]):
+    common = buffers.average(buffers.gather(net, hosted) if buffers else [])
+    with buffers.by_row([common] * len(x) if merged else buffers.of(hosted)):
+        per_worker = {name: net.gather(values) for name, values in task.evaluate(x).items()} if individually else {}
+    with buffers.by_row([common]):
         of_average = task.evaluate(average)
     squared = net.gather(squared)
     row = Evaluation(evaluation(per_worker, of_average, squared, net.gather(losses)))
-    if len(squared) <= MOST:
+    if individually and len(squared) <= MOST:
         each: dict[str, Sequence[float]] = {"workers": list(workers or range(len(squared)))}
         row.each = (
             each | {name: values.tolist() for name, values in per_worker.items()} | {"distance": squared.tolist()}

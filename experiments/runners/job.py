@@ -237,7 +237,7 @@ def _job(cfg: DictConfig, conf: Path, folder: Path, swept: bool, rank: int) -> i
     hydra_config: Any = HydraConfig.get()
     trimmed = schema.trim(cfg, conf) if swept else []
     files = hydra_config.runtime.choices.items()
-    choices = {group: file for group, file in files if file is not None and not group.startswith("hydra/")}
+    choices = {group: file for group, file in files if file is not None and not group.startswith(("hydra/", "study/"))}
     overrides = sweep.plain(hydra_config.overrides.task)
     config = schema.resolved(cfg, overrides)
     for group in ("recipe", "study"):  # a user's own file need not repeat its name

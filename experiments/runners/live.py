@@ -273,8 +273,13 @@ class Viewer:
         x, losses = torch.cat([s.x for s in snapshots]), torch.tensor([s.loss for s in snapshots])
         workers = [s.worker for s in snapshots]
         buffers_of(task).load(workers, [s.buffers or {} for s in snapshots])
-        row = metrics.measured(task, metrics.Here(), x, losses, workers)
         bits, seconds = sum(s.bits for s in snapshots) / count, sum(s.seconds for s in snapshots) / count
+        last = round >= self.config["rounds"]
+        if merged := last and self.config["final_average"]:
+            x, sent = metrics.final_average(metrics.Here(), x, count)
+            bits += sent
+        individually = last or self.config["evaluate_workers"]
+        row = metrics.measured(task, metrics.Here(), x, losses, workers, individually=individually, merged=merged)
         row |= metrics.axes(round, bits, seconds)
         row.steps = round * self.config["local_steps"]
         row |= metrics.work(task, row.steps, self.config["n"])

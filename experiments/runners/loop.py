@@ -186,9 +186,13 @@ class Loop:
         """Emit a row of metrics; returns False if the run has diverged."""
         run, net = self.run, self.run.net
         x, task = run.models, run.setup.task
-        bits = net.gather(run.bits)
-        row = metrics.measured(task, net, x, run.losses, run.alive)
-        row |= metrics.axes(run.round, float(bits.double().mean()), self.seconds, run.simulated) | self._worked()
+        bits = float(net.gather(run.bits).double().mean())
+        if merged := run.over and self.config["final_average"]:
+            x, sent = metrics.final_average(net, x, len(run.alive))
+            bits += sent
+        individually = run.over or self.config["evaluate_workers"]
+        row = metrics.measured(task, net, x, run.losses, run.alive, individually=individually, merged=merged)
+        row |= metrics.axes(run.round, bits, self.seconds, run.simulated) | self._worked()
         row.steps = row.pop("steps")
         row |= run.metrics()
         if getattr(run.setup.algorithm, "compressor", None) is not None:

@@ -5,6 +5,7 @@ from typing import Any, cast
 
 from omegaconf import OmegaConf
 
+from experiments.record.upgrade import default_choice
 from tests.tables import table
 
 CONF = Path(__file__).parents[2] / "experiments" / "conf"
@@ -16,11 +17,11 @@ def groups() -> str:
     for file in (CONF / "train.yaml", CONF / "task" / "digits.yaml", CONF / "cost" / "compute.yaml"):
         above = "" if file.parent == CONF else f"{file.parent.name}/"
         for entry in cast("Any", OmegaConf.load(file)).get("defaults", []):
-            chosen |= {f"{above}{k}": v for k, v in entry.items()} if not isinstance(entry, str) else {}
+            chosen |= {f"{above}{k}": default_choice(v) for k, v in entry.items()} if not isinstance(entry, str) else {}
     rows = []
     for folder in sorted({p.parent for p in CONF.rglob("*.yaml")} - {CONF}):
         name = folder.relative_to(CONF).as_posix()
-        if not name.startswith("hydra"):
+        if not name.startswith(("hydra", "study/")):
             files = sorted((p.stem for p in folder.glob("*.yaml")), key=lambda f: (f != chosen.get(name), f))
             rows.append((f"`{name}`", ", ".join(f"**{f}**" if f == chosen.get(name) else f for f in files)))
     return table("group | choices", rows)

@@ -2,9 +2,6 @@
 # CHOCO-SGD's table on a ring (Koloskova et al. 2020, arXiv 1907.09356, table 1), with the rates of its authors' scripts.
 # python -m experiments.train -m study=choco_cifar10 device=cuda
 defaults:
-  - _self_
-  - optional lr: choco_cifar10_${algorithm}
-  - optional gamma: choco_cifar10_${algorithm}_${compressor}
   - override /optimizer: momentum
   - override /scheduler: multistep
   - override /task: cifar10

@@ -2,8 +2,6 @@
 # CHOCO-SGD's logistic regression on LIBSVM's epsilon, 400,000 samples of 2,000 features (arXiv 1902.00340).
 # python -m experiments.train -m study=choco_convex task.data=epsilon_normalized.bz2
 defaults:
-  - _self_
-  - optional gamma: choco_convex_${algorithm}_${compressor}
   - override /scheduler: inverse_time
   - override /task: logistic
   - override /partition: iid

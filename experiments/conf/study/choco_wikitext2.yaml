@@ -2,8 +2,6 @@
 # CHOCO-SGD's LSTM on the Davis graph, with a fixed split (arXiv 1907.09356, table 3).
 # python -m experiments.train -m study=choco_wikitext2 device=cuda
 defaults:
-  - _self_
-  - optional gamma: choco_davis_${algorithm}_${compressor}
   - override /scheduler: multistep
   - override /topology: davis
   - override /task: wikitext2

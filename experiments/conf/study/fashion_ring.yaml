@@ -2,8 +2,6 @@
 # CHOCO-SGD's protocol, reduced to minutes on one core: a ResNet-8 with BatchNorm on all of Fashion-MNIST, on a ring of 8.
 # python -m experiments.studies.fashion_ring
 defaults:
-  - _self_
-  - optional gamma: fashion_ring_${algorithm}_${compressor}
   - override /optimizer: momentum
   - override /scheduler: multistep
   - override /task: fashion
@@ -12,9 +10,10 @@ defaults:
 study: fashion_ring
 n: 8
 batch: 32
-epochs: 6
+epochs: 5
 warmup_epochs: 0.5
 evaluate_every_epochs: 0.5
+evaluate_workers: false
 decay_norms: false
 per_layer: true
 track: "off"
