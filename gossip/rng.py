@@ -14,6 +14,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from gossip.devices import CPU, upload, widest
 from graphs.numbers import whole
 
 _GOLDEN = -7046029254386353131  # 2**64 / golden ratio, as int64
@@ -102,33 +103,33 @@ class Bits:
         key: (m,) int64.
         columns: the largest number of columns per call.
         rows: the largest number of rows per call; all if None.
+        device: of the numbers; that of the keys if None.
 
     >>> w = Bits(key(0, "doc", torch.arange(2)), 50_000)(slice(0, 2), 0, 50_000)
     >>> w.dtype, bool(w.double().mean(1).abs().max() < 300), int(w.min()) < -32760, int(w.max()) > 32760
     (torch.int16, True, True, True)
     """
 
-    def __init__(self, key: Tensor, columns: int, rows: int | None = None) -> None:
-        words = -(-columns // 4)
-        self._base = _finish(key.clone())[:, None]
-        self._ramp = _ramp(words, key.device)
-        size = (len(key) if rows is None else rows) * words
-        self._buffers = [torch.empty(size, dtype=torch.int64, device=key.device) for _ in range(2)]
-        if key.device.type == "cpu":
-            self._arrays = [part.numpy().view(np.uint64) for part in (*self._buffers, self._ramp, self._base)]
+    def __init__(self, key: Tensor, columns: int, rows: int | None = None, device: torch.device | None = None) -> None:
+        self._base = upload(_finish(key.clone())[:, None], device or key.device)
+        if self._base.is_cpu:
+            words = -(-columns // 4)
+            size = (len(key) if rows is None else rows) * words
+            self._buffers = [torch.empty(size, dtype=torch.int64, device=CPU) for _ in range(2)]
+            self._arrays = [part.numpy().view(np.uint64) for part in (*self._buffers, _ramp(words, CPU), self._base)]
 
     def __call__(self, rows: slice, start: int, count: int) -> Tensor:
         """(r, count) int16: for these rows the numbers from `start` (a multiple of 4) on. The next call overwrites them."""
         r, words = rows.stop - rows.start, -(-count // 4)
-        z = self._buffers[0][: r * words].view(r, words)
         offset = start // 4 * _GOLDEN % 2**64
-        if z.device.type == "cpu":
+        if self._base.is_cpu:
+            z = self._buffers[0][: r * words].view(r, words)
             u, v, ramp, base = self._arrays
             u, v = u[: r * words].reshape(r, words), v[: r * words].reshape(r, words)
             _dither(u, v, ramp[:words], base[rows] + np.uint64(offset))
         else:
-            signed = torch.tensor(_signed(offset), device=z.device)
-            z.copy_(_finish(self._ramp[:words] + (self._base[rows] + signed)) | _ODD)
+            ramp = torch.arange(1, words + 1, device=self._base.device).mul_(_GOLDEN)
+            z = _finish(ramp + (self._base[rows] + _signed(offset))).bitwise_or_(_ODD)
         return z.view(torch.int16)[:, :count]
 
 
@@ -148,8 +149,9 @@ def integers(key: Tensor, d: int, high: int | Tensor) -> Tensor:
     >>> integers(key(0, "doc", torch.arange(4)), 1000, 7).unique().tolist()
     [0, 1, 2, 3, 4, 5, 6]
     """
-    high = torch.as_tensor(high, device=key.device)
-    return (uniform(key, d) * (high[:, None] if high.ndim else high)).long()
+    u = uniform(_with_float64(key), d)
+    high = upload(torch.as_tensor(high), u.device)
+    return upload((u * (high[:, None] if high.ndim else high)).long(), key.device)
 
 
 def normal(key: Tensor, d: int, dtype: torch.dtype = torch.float64) -> Tensor:
@@ -159,9 +161,14 @@ def normal(key: Tensor, d: int, dtype: torch.dtype = torch.float64) -> Tensor:
     >>> bool(abs(z.mean()) < 0.02), bool(abs(z.var() - 1) < 0.03)
     (True, True)
     """
-    u = uniform(key, 2 * d)
+    u = uniform(_with_float64(key), 2 * d)
     radius = (-2 * torch.log1p(-u[:, :d])).sqrt_()
-    return (radius * (2 * math.pi * u[:, d:]).cos_()).to(dtype)
+    return upload(radius * (2 * math.pi * u[:, d:]).cos_(), key.device, dtype)
+
+
+def _with_float64(key: Tensor) -> Tensor:
+    """The keys, in main memory if their device has no float64, so that it gets the same numbers as the others."""
+    return key if widest(key.device) == torch.float64 else key.cpu()
 
 
 def sample(key: Tensor, d: int, k: int) -> Tensor:
@@ -175,9 +182,9 @@ def sample(key: Tensor, d: int, k: int) -> Tensor:
     (torch.Size([2, 1000]), [1000, 1000], True)
     """
     if d <= 4096:
-        return uniform(key, d).topk(k, dim=1).indices
+        return upload(uniform(_with_float64(key), d).topk(k, dim=1).indices, key.device)
     rows = [torch.from_numpy(_distinct(number, d, k)) for number in key.tolist()]
-    return torch.stack(rows).to(key.device) if rows else key.new_empty((0, k))
+    return upload(torch.stack(rows), key.device) if rows else key.new_empty((0, k))
 
 
 def _distinct(key: int, d: int, k: int) -> np.ndarray:

@@ -12,8 +12,19 @@ import torch
 from torch import Tensor
 
 from gossip.compress.coding.measure import ldexp, refuse_infinite, safe_limit, working_dtype
-from gossip.compress.coding.tiles import TILE, Buffers, Tile, Tiled, buckets, cached, empty_rows, is_long, tiles
+from gossip.compress.coding.tiles import (
+    TILE,
+    Buffers,
+    Tile,
+    Tiled,
+    buckets,
+    cached,
+    empty_rows,
+    is_long,
+    tiles,
+)
 from gossip.compress.compressor import checked_rows
+from gossip.devices import widen, widest
 from gossip.network.payload import Payload, refuse_non_finite
 
 
@@ -85,20 +96,20 @@ class Cast:
         (m, d), dtype, form = x.shape, working_dtype(x.dtype), FORMATS[self.dtype]
         bucket = self.bucket if self.bucket < d else None
         data = empty_rows(m, d, form.dtype, x.device)
-        if is_long(d) and 2 * self.bucket > TILE:
+        if is_long(d, x.device) and 2 * self.bucket > TILE:
             norms = [self._cast_long(row, into) for row, into in zip(x, data)]
-            norms = torch.tensor(norms, dtype=torch.float64, device=x.device)
+            norms = torch.tensor(norms, dtype=widest(x.device), device=x.device)
         else:
-            norms = torch.zeros(m, buckets(d, bucket), dtype=torch.float64, device=x.device)
-            for tile in tiles(m, d, bucket):
+            norms = torch.zeros(m, buckets(d, bucket), dtype=widest(x.device), device=x.device)
+            for tile in tiles(m, d, bucket, device=x.device):
                 part = tile.part_of(x)
-                norm = torch.linalg.vector_norm(part, form.norm, dim=-1, dtype=torch.float64)
-                if x.dtype == torch.float64 and part.numel():  # float64 squares may under- or overflow
+                norm = torch.linalg.vector_norm(part, form.norm, dim=-1, dtype=norms.dtype)
+                if dtype == norms.dtype and part.numel():  # without a wider type, squares may under- or overflow
                     unsafe = (norm < 1 / safe_limit(x.dtype)) | (norm > safe_limit(x.dtype))
                     norm = torch.where(unsafe, part.abs().amax(-1), norm) if unsafe.any() else norm
                 norms[tile.rows, tile.first : tile.last] = norm.view(len(part), -1)
                 tile.part_of(data).copy_(ldexp(part.to(dtype), (form.top - torch.frexp(norm).exponent)[..., None]))
-        scale = torch.exp2((torch.frexp(norms).exponent - form.top).double()).to(dtype)
+        scale = torch.exp2(widen(torch.frexp(norms).exponent - form.top)).to(dtype)
         data = data if form.dtype.itemsize > 1 else data.view(torch.uint8)
         payload = Narrow(data, scale, self.dtype, x.dtype, bucket)
         largest = float(norms.max()) if norms.numel() else 0.0
@@ -122,7 +133,8 @@ class Cast:
         """Cast to bfloat16. It has the range of float32, so nothing is scaled. A finite norm shows that all numbers are."""
         m, d = x.shape
         data, unsafe = empty_rows(m, d, torch.bfloat16, x.device), x.dtype == torch.float16
-        for part, out in zip(x.reshape(-1).split(TILE), data.view(-1).split(TILE)):
+        size = TILE if x.is_cpu else max(1, x.numel())
+        for part, out in zip(x.reshape(-1).split(size), data.view(-1).split(size)):
             out.copy_(part)
             unsafe = unsafe or not math.isfinite(torch.linalg.vector_norm(part, dtype=torch.float32))
         payload = Narrow(data, torch.ones(m, 1, device=x.device), self.dtype, x.dtype, None)
@@ -172,7 +184,7 @@ class Narrow(Tiled, Payload):
             cached(Buffers, m * columns, self.device, dtype) for dtype in (working_dtype(self.dtype), torch.int16)
         )
         offset = 256.0 if self.kind == "float8_e4m3fn" else 1.0
-        factors = (self.scale[0].double() * offset).tolist() if m == 1 else None
+        factors = (self.scale[0].double() * offset).tolist() if m == 1 and self.scale.is_cpu else None
 
         def read(tile: Tile) -> tuple[Tensor, float]:
             part, buckets = tile.columns_of(self.data), tile.last - tile.first

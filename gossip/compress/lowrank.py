@@ -12,6 +12,7 @@ from gossip import rng
 from gossip.compress.coding.codes import checked_key
 from gossip.compress.compressor import checked_rows
 from gossip.compress.surrogate import ROUNDS, Surrogate
+from gossip.devices import upload
 from gossip.network.block import Block
 from gossip.network.payload import Payload, refuse_non_finite
 from graphs.numbers import WHOLE
@@ -76,7 +77,7 @@ class LowRank:
         Q = self.memory(x) if memory is None else memory
         zero = Q.square().sum(1, keepdim=True) == 0
         if zero.any():
-            key = checked_key(key, x, "LowRank")
+            key = upload(checked_key(key, x, "LowRank"), x.device)
             Q = torch.where(zero, rng.normal(key, b * r, M.dtype).view(m, b, r), Q)
         P = orthonormal(M @ Q)
         Q = M.mT @ P

@@ -13,7 +13,15 @@ from gossip import rng
 from gossip.compress.coding.codes import checked_key
 from gossip.compress.coding.measure import norms, working_dtype
 from gossip.compress.coding.pack import Packer, code_bytes
-from gossip.compress.coding.tiles import Buffers, Tile, Tiled, cached, empty_rows, tile_height, tile_width, tiles
+from gossip.compress.coding.tiles import (
+    Buffers,
+    Tile,
+    Tiled,
+    cached,
+    empty_rows,
+    tile_shape,
+    tiles,
+)
 from gossip.compress.compressor import checked_rows
 from gossip.network.payload import Payload, refuse_non_finite
 
@@ -41,9 +49,9 @@ class Natural:
         x = checked_rows(x)
         key, (m, d), dtype = checked_key(key, x, "Natural"), x.shape, working_dtype(x.dtype)
         peak = norms(x, math.inf)[:, 0]
-        refuse_non_finite(peak.isfinite())
         limit = 2.0 ** (math.frexp(torch.finfo(x.dtype).max)[1] - 1)
-        if (peak > limit).any():
+        if not (peak <= limit).all():
+            refuse_non_finite(peak.isfinite())
             raise ValueError(
                 f"A number of magnitude {float(peak.max()):.3g} is above {limit:.3g}. It would be rounded to infinity. Scale "
                 "the rows down."
@@ -51,11 +59,11 @@ class Natural:
         mantissa = _MANTISSA[dtype]
         integer = torch.int32 if dtype == torch.float32 else torch.int64
         base = 2 ** (8 * integer.itemsize - mantissa)
-        rows, columns = tile_height(m, d), tile_width(m, d)
-        bits, packer = rng.Bits(key, columns, rows), cached(Packer, rows, columns, base, x.device)
+        rows, columns = tile_shape(x)
+        bits, packer = rng.Bits(key, columns, rows, x.device), cached(Packer, rows, columns, base, x.device)
         packed = empty_rows(m, code_bytes(base, d), torch.uint8, x.device)
         buffers = cached(Buffers, rows * columns, x.device, integer, integer)
-        for tile in tiles(m, d):
+        for tile in tiles(m, d, device=x.device):
             part, count = tile.part_of(x), tile.stop - tile.start
             v, u = buffers(*part.shape)
             v.view(dtype).copy_(part)

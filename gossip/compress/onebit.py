@@ -1,5 +1,6 @@
 """One bit with two means: positive and negative coordinates are each replaced by their mean (Seide et al. 2014, "1-bit SGD")."""
 
+import math
 from dataclasses import dataclass
 
 import torch
@@ -7,8 +8,16 @@ from torch import Tensor
 
 from gossip.compress.coding.codes import Codes, Form, sign_bits
 from gossip.compress.coding.measure import in_range, one_norms, refuse_overflow, scaled_back, working_dtype
-from gossip.compress.coding.tiles import Buffers, as_array, cached, is_long, tile_height, tile_width, tiles
+from gossip.compress.coding.tiles import (
+    Buffers,
+    as_array,
+    cached,
+    is_long,
+    tile_shape,
+    tiles,
+)
 from gossip.compress.compressor import checked_rows
+from gossip.devices import widest
 
 
 @dataclass(frozen=True)
@@ -44,16 +53,16 @@ class OneBit:
 
 
 def _sums(x: Tensor) -> Tensor:
-    """(m, 2) float64: the sum of the numbers ≥ 0, and minus the sum of the others."""
+    """(m, 2): the sum of the numbers ≥ 0, and minus the sum of the others."""
     m, d = x.shape
-    sums = torch.zeros(m, 2, dtype=torch.float64, device=x.device)
+    sums = torch.zeros(m, 2, dtype=widest(x.device), device=x.device)
     positive, negative = as_array(sums[:, :1]), as_array(sums[:, 1:])
-    buffers = cached(Buffers, tile_height(m, d) * tile_width(m, d), x.device, working_dtype(x.dtype))
-    for tile in tiles(m, d):
+    buffers = cached(Buffers, math.prod(tile_shape(x)), x.device, working_dtype(x.dtype))
+    for tile in tiles(m, d, device=x.device):
         part = tile.part_of(x)
         (scratch,) = buffers(*part.shape)
         scratch.copy_(part)
-        start = tile.start if is_long(d) else None
+        start = tile.start if is_long(d, x.device) else None
         positive[tile.rows] += one_norms(scratch.clamp_(min=0), start)
         negative[tile.rows] += one_norms(scratch.sub_(part), start)
     return sums

@@ -10,6 +10,7 @@ from gossip import rng
 from gossip.compress.coding.codes import checked_key
 from gossip.compress.coding.sparse import Sparse
 from gossip.compress.compressor import Indexed, check_ratio, checked_rows, kept
+from gossip.devices import upload
 from gossip.network.payload import Payload, refuse_in
 
 
@@ -45,12 +46,12 @@ class RandK:
         key = checked_key(key, x, "RandK")
         d = x.shape[1]
         k = self.kept(d)
-        index = rng.sample(key, d, k)
+        index = upload(rng.sample(key, d, k), x.device)
         values = x.gather(1, index)
         if self.unbiased:
             values.mul_(d / max(1, k))
         refuse_in(values)
-        return Keyed(values, key[:, None], d, index)
+        return Keyed(values, upload(key, x.device)[:, None], d, index)
 
     @property
     def gamma(self) -> float:

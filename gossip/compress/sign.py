@@ -8,6 +8,7 @@ from torch import Tensor
 from gossip.compress.coding.codes import Codes, Form, sign_bits
 from gossip.compress.coding.measure import in_range, scaled_back, working_dtype
 from gossip.compress.compressor import checked_rows
+from gossip.devices import widest
 
 
 @dataclass(frozen=True)
@@ -27,7 +28,7 @@ class Sign:
         d, packed = x.shape[1], []
 
         def measure(y: Tensor) -> Tensor:
-            total = torch.zeros(len(y), 1, dtype=torch.float64, device=y.device)
+            total = torch.zeros(len(y), 1, dtype=widest(y.device), device=y.device)
             packed[:] = [sign_bits(y, total=total)]
             return total
 

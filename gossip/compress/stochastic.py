@@ -11,6 +11,7 @@ from gossip.compress.coding.measure import in_range, refuse_overflow, scaled_bac
 from gossip.compress.coding.tiles import buckets, check_bucket, tiles
 from gossip.compress.compressor import checked_rows
 from gossip.compress.surrogate import Shortened, Surrogate, of_quantiser
+from gossip.devices import widen, widest
 
 
 @dataclass(frozen=True)
@@ -87,13 +88,13 @@ class StochasticRounding:
 
 
 def _extremes(x: Tensor, bucket: int | None) -> Tensor:
-    """(m, 2 · buckets) float64: the largest numbers, then minus the smallest ones."""
+    """(m, 2 · buckets): the largest numbers, then minus the smallest ones."""
     m, d = x.shape
     count = buckets(d, bucket)
-    extremes = torch.full((m, 2 * count), -torch.inf if d else 0.0, dtype=torch.float64, device=x.device)
-    for tile in tiles(m, d, bucket):
+    extremes = torch.full((m, 2 * count), -torch.inf if d else 0.0, dtype=widest(x.device), device=x.device)
+    for tile in tiles(m, d, bucket, device=x.device):
         part = tile.part_of(x)
         for extreme, side in ((part.amax(-1), 0), (-part.amin(-1), count)):
             into = extremes[tile.rows, side + tile.first : side + tile.last]
-            torch.maximum(into, extreme.double().view(into.shape), out=into)
+            torch.maximum(into, widen(extreme).view(into.shape), out=into)
     return extremes

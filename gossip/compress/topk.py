@@ -8,6 +8,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from gossip.compress.coding.index import columns_of_ones, running_count
 from gossip.compress.coding.sparse import check_indices, sparse
 from gossip.compress.compressor import check_ratio, checked_rows, kept
 from gossip.compress.surrogate import Surrogate, of_sparsifier
@@ -146,16 +147,13 @@ def _numbers(bits: np.ndarray, dtype: torch.dtype) -> Tensor:
 
 
 def _of_rows(magnitude: Tensor, k: int) -> Tensor:
-    """(m, k) ascending indices of the k largest, for all rows at once. NaN counts as the largest."""
-    threshold = magnitude.topk(k, dim=1, sorted=False).values.amin(1, keepdim=True)
-    keep = magnitude >= threshold
-    surplus = keep.sum(1, keepdim=True) - k
-    if surplus.any():  # ties at the threshold: drop those with the highest indices
-        if (surplus < 0).any():  # every comparison with NaN is false
-            return _of_rows(magnitude.nan_to_num(nan=torch.inf, posinf=torch.inf), k)
-        tied = magnitude == threshold
-        keep &= ~tied | (tied.cumsum(1) <= tied.sum(1, keepdim=True) - surplus)
-    return keep.nonzero()[:, 1].view(len(magnitude), k)
+    """(m, k) ascending indices of the k largest, for all rows at once; the host reads nothing. NaN counts as the largest."""
+    magnitude = magnitude.nan_to_num(nan=torch.inf, posinf=torch.inf)
+    top = magnitude.topk(k, dim=1, sorted=False).values
+    threshold = top.amin(1, keepdim=True)
+    tied = magnitude == threshold
+    tied &= running_count(tied) <= (top == threshold).sum(1, keepdim=True)  # the first ones, as many as are needed
+    return columns_of_ones((magnitude > threshold) | tied, k)
 
 
 def _of_short_rows(bits: np.ndarray, k: int) -> np.ndarray:

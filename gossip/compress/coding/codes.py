@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import cached_property
@@ -23,8 +24,7 @@ from gossip.compress.coding.tiles import (
     cached,
     empty_rows,
     is_long,
-    tile_height,
-    tile_width,
+    tile_shape,
     tiles,
 )
 from gossip.network.payload import Payload
@@ -84,8 +84,8 @@ class Codes(Tiled, Payload):
 
     @cached_property
     def single(self) -> float | None:
-        """The scale, if there is only one. Its sender needs it twice, and an accelerator makes the host wait for it."""
-        return float(self.scale) if self.low is None and self.scale.numel() == 1 else None
+        """The scale, if there is only one and the host can read it without waiting for an accelerator."""
+        return float(self.scale) if self.low is None and self.scale.numel() == 1 and self.scale.is_cpu else None
 
     def reader(self, columns: int) -> Callable[[Tile], tuple[Tensor, float]]:
         m, form, single = self.rows, self.form, self.single
@@ -112,11 +112,11 @@ class Codes(Tiled, Payload):
 def sign_bits(x: Tensor, count: Tensor | None = None, total: Tensor | None = None) -> Tensor:
     """(m, d) to (m, ⌈d/8⌉) bytes, a bit 1 for x ≥ 0. Adds the number of ones to `count` (m,), and ‖x‖₁ to `total` (m, 1)."""
     m, d = x.shape
-    dtype, size, cpu = working_dtype(x.dtype), tile_height(m, d) * tile_width(m, d), x.device.type == "cpu"
+    dtype, size, cpu = working_dtype(x.dtype), math.prod(tile_shape(x)), x.device.type == "cpu"
     flags = cached(np.empty, size if cpu else 0, bool)
     packed = empty_rows(m, code_bytes(2, d), torch.uint8, x.device)
     data = as_array(packed)
-    for tile in tiles(m, d):
+    for tile in tiles(m, d, device=x.device):
         part = tile.part_of(x)
         if x.dtype != dtype:
             part = cached(Buffers, size, x.device, dtype)(*part.shape)[0].copy_(part)
@@ -130,7 +130,7 @@ def sign_bits(x: Tensor, count: Tensor | None = None, total: Tensor | None = Non
         if count is not None:
             as_array(count)[tile.rows] += positive.sum(1)
         if total is not None:  # now, as the tile is in the cache
-            as_array(total)[tile.rows] += one_norms(part, tile.start if is_long(d) else None)
+            as_array(total)[tile.rows] += one_norms(part, tile.start if is_long(d, x.device) else None)
     return packed
 
 
@@ -141,14 +141,14 @@ def random_codes(x: Tensor, key: Tensor, form: Form, scale: Tensor, low: Tensor 
     far less than the rounding itself, whose standard deviation is up to ½. Whole numbers stay exact. A scale of 0 gives `zero`.
     """
     m, d = x.shape
-    dtype, rows, columns = working_dtype(x.dtype), tile_height(m, d), tile_width(m, d)
-    dither, packer = rng.Bits(key, columns, rows), cached(Packer, rows, columns, form.base, x.device)
+    dtype, (rows, columns) = working_dtype(x.dtype), tile_shape(x)
+    dither, packer = rng.Bits(key, columns, rows, x.device), cached(Packer, rows, columns, form.base, x.device)
     buffers = cached(Buffers, rows * columns, x.device, dtype, dtype)
     packed = empty_rows(m, code_bytes(form.base, d), torch.uint8, x.device)
     inverse = scale.reciprocal().masked_fill_(scale * safe_limit(x.dtype) < 1, 0)
-    factors = inverse.tolist() if is_long(d) and low is None and x.dtype == dtype else None
-    offset = torch.tensor(form.zero + 0.5, dtype=dtype, device=x.device)
-    for tile in tiles(m, d, form.bucket):
+    factors = inverse.tolist() if is_long(d, x.device) and low is None and x.dtype == dtype else None
+    offset = torch.full((), form.zero + 0.5, dtype=dtype, device=x.device)
+    for tile in tiles(m, d, form.bucket, device=x.device):
         part, count, buckets = tile.part_of(x), tile.stop - tile.start, tile.last - tile.first
         (y, u) = buffers(len(part), count)
         z = y.unflatten(1, (buckets, -1)) if buckets > 1 else y

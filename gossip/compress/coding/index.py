@@ -48,13 +48,15 @@ def unpack(packed: Tensor, d: int, k: int) -> Tensor:
     """
     m, l = len(packed), low_bits(d, k)
     if l == 0:
-        return _columns_of_ones(unpack_bits(packed, d)).view(m, k)
+        return columns_of_ones(unpack_bits(packed, d), k)
     size = _high_bits(d, k, l)
     split = -(-size // 8)
-    index = _columns_of_ones(unpack_bits(packed[:, :split], size)).view(m, k)
+    index = columns_of_ones(unpack_bits(packed[:, :split], size), k)
     index -= torch.arange(k, device=index.device)
     index <<= l
     planes = unpack_bits(packed[:, split:], l * k).view(m, l, k)
+    if not packed.is_cpu:  # in few kernels
+        return index.add_((planes.long() << torch.arange(l, device=index.device)[:, None]).sum(1))
     for j in range(l):
         index += planes[:, j].long() << j
     return index
@@ -89,9 +91,20 @@ def _bitmap(columns: Tensor, size: int) -> Tensor:
     return bitmap.scatter_(1, columns, True)
 
 
-def _columns_of_ones(bits: Tensor) -> Tensor:
-    """The columns of all ones, row by row."""
-    if bits.device.type == "cpu":  # far faster than torch.nonzero
+def columns_of_ones(bits: Tensor, k: int) -> Tensor:
+    """(m, k) int64: the ascending columns of the ones in bits (m, d), which has k of them in each row.
+
+    >>> columns_of_ones(torch.tensor([[0, 1, 1], [1, 0, 1]]), 2).tolist()
+    [[1, 2], [0, 2]]
+    """
+    m, d = bits.shape
+    if bits.is_cpu:  # far faster than torch.nonzero
         columns = np.flatnonzero(bits.numpy())
-        return torch.from_numpy(columns if len(bits) == 1 else columns % bits.shape[1])
-    return bits.nonzero()[:, 1]
+        return torch.from_numpy(columns if m == 1 else columns % d).view(m, k)
+    counts = running_count(bits)  # torch.nonzero would make the host wait for the size of its result
+    return torch.searchsorted(counts, torch.arange(1, k + 1, dtype=counts.dtype, device=bits.device).repeat(m, 1))
+
+
+def running_count(bits: Tensor) -> Tensor:
+    """(m, d): the number of ones of each row up to and including each column."""
+    return bits.cumsum(1, dtype=torch.int32 if bits.shape[1] < 2**31 else torch.int64)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from functools import cache
 from typing import Any
@@ -10,7 +11,16 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from gossip.compress.coding.tiles import TILE, Buffers, buckets, cached, is_long, tile_height, tile_width, tiles
+from gossip.compress.coding.tiles import (
+    TILE,
+    Buffers,
+    buckets,
+    cached,
+    is_long,
+    tile_shape,
+    tiles,
+)
+from gossip.devices import widen, widest
 from gossip.network.payload import refuse_non_finite
 
 
@@ -25,25 +35,25 @@ def safe_limit(dtype: torch.dtype) -> float:
 
 
 def norms(x: Tensor, p: float, bucket: int | None = None) -> Tensor:
-    """(m, d) to (m, buckets) float64: the p-norm of each bucket, p in 2, ∞; summed in the precision of the rows.
+    """(m, d) to (m, buckets) in the widest dtype: the p-norm of each bucket, p in 2, ∞; summed in the precision of the rows.
 
     Norms are the same with any number of threads, as random rounding amplifies a difference of the last digit.
     """
     m, d = x.shape
     dtype, count = working_dtype(x.dtype), buckets(d, bucket)
-    if is_long(d) and count == 1:
+    if is_long(d, x.device) and count == 1:
         (buffer,) = cached(Buffers, TILE, x.device, dtype)(TILE)
         return torch.stack([_norm(row, p, buffer) for row in x])[:, None]
-    result = torch.zeros(m, count, dtype=torch.float64, device=x.device)
-    buffers = cached(Buffers, tile_height(m, d) * tile_width(m, d), x.device, dtype)
-    for tile in tiles(m, d, bucket):
+    result = torch.zeros(m, count, dtype=widest(x.device), device=x.device)
+    buffers = cached(Buffers, math.prod(tile_shape(x)), x.device, dtype)
+    for tile in tiles(m, d, bucket, device=x.device):
         part, total = tile.part_of(x), result[tile.rows, tile.first : tile.last]
         if x.dtype != dtype:
             part = buffers(*part.shape)[0].copy_(part)
         if p == 2:
-            total.add_(torch.linalg.vector_norm(part, 2, dim=-1).double().square_().view(total.shape))
+            total.add_(widen(torch.linalg.vector_norm(part, 2, dim=-1)).square_().view(total.shape))
         else:
-            size = torch.maximum(part.amax(-1), part.amin(-1).neg_()).double().abs_()
+            size = widen(torch.maximum(part.amax(-1), part.amin(-1).neg_())).abs_()
             torch.maximum(total, size.view(total.shape), out=total)
     return result.sqrt_() if p == 2 else result
 
@@ -96,16 +106,16 @@ def in_range(x: Tensor, measure: Callable[[Tensor], Tensor]) -> tuple[Tensor, Te
     """
     x = x if x.stride(1) == 1 or x.shape[1] == 1 else x.contiguous()
     size, limit = measure(x), safe_limit(x.dtype)
-    if size.numel():
+    if size.numel() and x.is_cpu:  # a shortcut, which would make the host wait for an accelerator twice
         least, most = size.abs().aminmax()
-        if (least >= limit**-0.5) & (most <= limit):  # `and` would make the host wait for an accelerator twice
+        if (least >= limit**-0.5) & (most <= limit):
             return x, size, None
     largest = size.abs().amax(1)
     outside = ~((largest >= limit**-0.5) & (largest <= limit))
     exponent = None
     if x.shape[1] and outside.any():
         rows = outside.nonzero()[:, 0]
-        peak = x[rows].abs().amax(1).double()
+        peak = widen(x[rows].abs().amax(1))
         finite = torch.ones(len(x), dtype=torch.bool, device=x.device)
         finite[rows] = peak.isfinite()
         refuse_non_finite(finite)

@@ -16,6 +16,7 @@ import torch
 from torch import Tensor
 
 from gossip.compress.coding.tiles import Buffers, as_array
+from gossip.devices import upload
 
 
 def _mask(w: int, step: int) -> int:
@@ -120,7 +121,7 @@ class Packer:
         self._ops = _NUMPY if self._cpu else _TORCH
         if base <= 3:
             table_dtype = dtype or (torch.int8 if zero else torch.uint8)
-            self._table = _table(base, zero, step, table_dtype).to(device)
+            self._table = _table(base, zero, step, table_dtype, torch.device(device))
             self._table_output = Buffers(size, device, table_dtype)
             if self._cpu:  # a row of the table is one item
                 self._item = np.dtype(f"V{self.unit * table_dtype.itemsize}")
@@ -226,8 +227,8 @@ class Packer:
 
 
 @lru_cache(maxsize=32)
-def _table(base: int, zero: int, step: int, dtype: torch.dtype) -> Tensor:
+def _table(base: int, zero: int, step: int, dtype: torch.dtype, device: torch.device) -> Tensor:
     """The numbers that each byte holds: (243, 5) for base 3, (256, 8) for base 2."""
     unit = 5 if base == 3 else 8
     digits = torch.arange(base**unit)[:, None] // base ** torch.arange(unit) % base
-    return (digits * step - zero).to(dtype)
+    return upload(digits * step - zero, device, dtype)

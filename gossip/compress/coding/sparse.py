@@ -9,6 +9,7 @@ from torch import Tensor
 
 from gossip.compress.coding.index import pack, packed_bytes, unpack
 from gossip.compress.compressor import Indexed
+from gossip.devices import upload
 from gossip.network.block import Block
 from gossip.network.payload import Payload
 
@@ -57,9 +58,10 @@ class Sparse(Payload):
             return
         row = into.stride(0)  # more than d if `into` holds the columns of one layer
         flat = into.as_strided(((len(into) - 1) * row + self.d,), (1,))
-        positions = self.index[block.src] + (block.dst * row)[:, None]
-        weight = (block.weight * scale).to(self.values)[:, None]
-        flat.index_add_(0, positions.view(-1), (self.values[block.src] * weight).view(-1))
+        dst, src = block.indices(into.device)
+        positions = self.index[src] + (dst * row)[:, None]
+        weight = upload(block.weight * scale, into.device, self.values.dtype)[:, None]
+        flat.index_add_(0, positions.view(-1), (self.values[src] * weight).view(-1))
 
     def add_to(self, into: Tensor, scale: float = 1.0) -> None:
         into.scatter_add_(1, self.index.long(), self.values if scale == 1 else self.values * scale)

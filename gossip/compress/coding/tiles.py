@@ -1,4 +1,7 @@
-"""Rows in tiles that stay in the cache, where the passes of a quantiser cost a tenth of what they cost in memory."""
+"""Rows in tiles that stay in the cache, where the passes of a quantiser cost a tenth of what they cost in memory.
+
+On an accelerator each pass is a kernel launch, so tiles are far larger there: they only limit the scratch memory.
+"""
 
 from __future__ import annotations
 
@@ -12,12 +15,14 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from gossip.devices import CPU
 from gossip.network.block import Block
 from graphs.numbers import WHOLE
 
 T = TypeVar("T")
 
 TILE = 5 << 14  # numbers per tile, and per buffer of a loop over tiles
+DEVICE_TILE = 200 * TILE  # on an accelerator: 66 MB of float32
 _ALIGN = 40  # tiles start at multiples of it: at whole bytes in every packing, and at whole words of keyed bits
 
 
@@ -80,9 +85,14 @@ _cache = _ThreadCache()
 def cached(make: Callable[..., T], *args: Any) -> T:
     """`make(*args)`, or its earlier result in this thread: buffers that only one loop over tiles may use at a time.
 
+    Buffers on an accelerator are not kept: torch's allocator reuses their memory, also for the next backward pass.
+
     >>> cached(Buffers, 6, "cpu", torch.float32) is cached(Buffers, 6, "cpu", torch.float32)
     True
     """
+    for arg in args:
+        if type(arg) is torch.device and arg != CPU:
+            return make(*args)
     # a tensor made in inference mode cannot be used outside it
     return _cache.get(torch.is_inference_mode_enabled(), make, *args)
 
@@ -146,8 +156,10 @@ def check_bucket(bucket: int | None) -> None:
         )
 
 
-def tiles(m: int, d: int, bucket: int | None = None, all_rows: bool = False) -> Iterator[Tile]:
-    """The tiles of m rows of d numbers, at most TILE numbers each.
+def tiles(
+    m: int, d: int, bucket: int | None = None, all_rows: bool = False, device: torch.device = CPU
+) -> Iterator[Tile]:
+    """The tiles of m rows of d numbers, at most `tile_size(device)` numbers each.
 
     A tile is several short rows or a part of one long row, so that the result for a row does not depend on the other rows. With
     `all_rows`, it is a part of every row, of at least 1,000 columns.
@@ -155,8 +167,8 @@ def tiles(m: int, d: int, bucket: int | None = None, all_rows: bool = False) -> 
     >>> [tuple(t)[1:] for t in tiles(1, 1000, bucket=480)]
     [(0, 960, 0, 2), (960, 1000, 2, 3)]
     """
-    rows_at_once = m if all_rows else tile_height(m, d)
-    columns = tile_width(m, d, all_rows)
+    rows_at_once = m if all_rows else tile_height(m, d, device)
+    columns = tile_width(m, d, all_rows, device)
     for first_row in range(0, m, max(1, rows_at_once)):
         rows = slice(first_row, min(m, first_row + rows_at_once))
         if bucket is None or bucket >= d:
@@ -176,23 +188,34 @@ def tiles(m: int, d: int, bucket: int | None = None, all_rows: bool = False) -> 
                     yield Tile(rows, start, min(end, start + columns), i, i + 1)
 
 
-def tile_width(m: int, d: int, all_rows: bool = False) -> int:
+def tile_size(device: torch.device) -> int:
+    """The largest number of values in a tile."""
+    return TILE if device == CPU else DEVICE_TILE
+
+
+def tile_width(m: int, d: int, all_rows: bool = False, device: torch.device = CPU) -> int:
     """The largest number of columns of a tile."""
-    columns = max(1000, TILE // max(1, m)) if all_rows else TILE
+    columns = max(1000, tile_size(device) // max(1, m)) if all_rows else tile_size(device)
     return max(1, min(d, columns // _ALIGN * _ALIGN))
 
 
-def tile_height(m: int, d: int) -> int:
+def tile_height(m: int, d: int, device: torch.device = CPU) -> int:
     """The largest number of rows of a tile."""
-    return min(m, 1 if is_long(d) else TILE // max(1, d))
+    return min(m, 1 if is_long(d, device) else max(1, tile_size(device) // max(1, d)))
 
 
-def is_long(d: int) -> bool:
-    """Whether tiles of rows of d numbers are always parts of one row.
+def tile_shape(x: Tensor) -> tuple[int, int]:
+    """The largest numbers of rows and of columns of a tile of x (m, d)."""
+    (m, d), device = x.shape, x.device
+    return tile_height(m, d, device), tile_width(m, d, device=device)
+
+
+def is_long(d: int, device: torch.device = CPU) -> bool:
+    """Whether a CPU takes rows of d numbers one by one, so that each tile is a part of one row.
 
     torch divides a sum of more than 2^15 numbers among its threads if it is the only one, so its last digits depend on them.
     """
-    return d > 1 << 15
+    return d > 1 << 15 and device == CPU
 
 
 # -- reading at the receiver --------------------------------------------------------------------------------------------------
@@ -205,8 +228,8 @@ class Tiled:
         """(m, d): all rows."""
         m, d = self.rows, self.d
         rows = torch.empty(m, d, dtype=self.dtype, device=self.device)
-        read = self.reader(tile_width(m, d, True))
-        for tile in tiles(m, d, self.bucket, True):
+        read = self.reader(tile_width(m, d, True, self.device))
+        for tile in tiles(m, d, self.bucket, True, self.device):
             part, factor = read(tile)
             torch.mul(part, factor, out=tile.columns_of(rows))
         return rows
@@ -214,15 +237,15 @@ class Tiled:
     def add_into(self: Readable, into: Tensor, block: Block, scale: float = 1.0) -> None:
         """into_i += scale · Σ_j block_ij · dense_j, a tile at a time."""
         m, d = self.rows, self.d
-        read = self.reader(tile_width(m, d, True))
-        for tile in tiles(m, d, self.bucket, True):
+        read = self.reader(tile_width(m, d, True, self.device))
+        for tile in tiles(m, d, self.bucket, True, self.device):
             part, factor = read(tile)
             block.add(tile.columns_of(into), part if part.dtype == into.dtype else part.to(into.dtype), scale * factor)
 
     def add_to(self: Readable, into: Tensor, scale: float = 1.0) -> None:
         """into_i += scale · dense_i, a tile at a time."""
         m, d = self.rows, self.d
-        read = self.reader(tile_width(m, d, True))
-        for tile in tiles(m, d, self.bucket, True):
+        read = self.reader(tile_width(m, d, True, self.device))
+        for tile in tiles(m, d, self.bucket, True, self.device):
             part, factor = read(tile)
             tile.columns_of(into).add_(part, alpha=factor * scale)
