@@ -19,6 +19,7 @@ DOORS = (
 )  # the only places that know torch.distributed
 # Inside gossip a room imports from rooms further up in this list, and from itself.
 ROOMS = (
+    "devices",
     "rng",
     "cache_folder",
     "network",

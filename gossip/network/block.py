@@ -13,7 +13,10 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
+from gossip.devices import upload
+
 _LONG = 1024  # the least number of columns of a long row
+_DENSE = 256  # the largest number of rows that an accelerator mixes by a dense product although W is sparse
 CACHED = 1 << 20  # bytes that fit a processor's cache
 SHORT, SUMMED = 1 << 16, 1 << 24  # bytes of a row and of all rows whose sums are computed at once, in new memory
 
@@ -50,6 +53,13 @@ class Block:
     weight: Tensor
     shape: tuple[int, int]
     _matrices: dict[tuple, Tensor] = field(default_factory=dict)
+    _uploaded: dict[Any, tuple[Tensor, ...]] = field(default_factory=dict)
+
+    def indices(self, device: torch.device) -> tuple[Tensor, ...]:
+        """`dst` and `src` on a device, to which they are copied once."""
+        if device not in self._uploaded:
+            self._uploaded[device] = upload(self.dst, device), upload(self.src, device)
+        return self._uploaded[device]
 
     def add(self, into: Tensor, source: Tensor, scale: float = 1.0) -> None:
         """into[i] += scale · Σ_j weight[i, j] · source[j], in place; rows (m, …) and (r, …), which may be the same tensor."""
@@ -73,6 +83,9 @@ class Block:
                 into[i].add_(source[j], alpha=scale * w)
         elif self.weight.numel():
             flat = into.view(len(into), -1)  # raises an error for a layout that would need a copy
+            if not flat.is_cpu and self._sparse and len(source) > _DENSE:  # not all devices have sparse products
+                flat.add_(self._sums(source.reshape(len(source), -1)), alpha=scale)
+                return
             with nullcontext() if flat.device.type == "cpu" else full_precision():
                 flat.addmm_(self._matrix(flat), source.reshape(len(source), -1), alpha=scale)
 
@@ -92,11 +105,15 @@ class Block:
         order = np.flatnonzero(weight)
         order = order[dst[order].argsort(kind="stable")]
         first = np.searchsorted(dst[order], np.arange(self.shape[0]))
-        return torch.from_numpy(src[order]), torch.from_numpy(first), torch.from_numpy(weight[order].astype(np.float32))
+        return torch.from_numpy(src[order]), torch.from_numpy(first), torch.from_numpy(weight[order])
 
     def _sums(self, source: Tensor) -> Tensor:
         """Σ_j weight[i, j] · source[j], in new memory. A lookup of embeddings sums in half the time of a sparse product."""
-        src, first, weight = self._by_row
+        key = device, dtype = source.device, source.dtype
+        if key not in self._uploaded:
+            src, first, weight = self._by_row
+            self._uploaded[key] = upload(src, device), upload(first, device), upload(weight, device, dtype)
+        src, first, weight = self._uploaded[key]
         return functional.embedding_bag(src, source, first, mode="sum", per_sample_weights=weight)
 
     def _add_in_place(self, x: Tensor, scale: float) -> None:
@@ -112,7 +129,7 @@ class Block:
         return [e for e in zip(self.dst.tolist(), self.src.tolist(), self.weight.tolist()) if e[2]]
 
     def _matrix(self, like: Tensor) -> Tensor:
-        """A dense matrix, or a sparse one in CSR or COO format if more than three quarters of its entries are 0.
+        """A dense matrix, or on a CPU a sparse one in CSR or COO format if more than three quarters of its entries are 0.
 
         For long rows, torch's product of a COO matrix is 2 to 3 times as fast as that of a CSR matrix, but uses one thread only.
         """
@@ -123,7 +140,7 @@ class Block:
             coo = torch.sparse_coo_tensor(
                 torch.stack((self.dst, self.src))[:, there], self.weight[there], self.shape, check_invariants=False
             ).coalesce()
-            if not self._sparse:
+            if not (self._sparse and like.is_cpu):
                 matrix = coo.to_dense()
             elif singly:
                 matrix = coo
@@ -131,5 +148,5 @@ class Block:
                 with warnings.catch_warnings():  # torch warns that CSR is beta; only addmm is used here
                     warnings.simplefilter("ignore", UserWarning)
                     matrix = coo.to_sparse_csr()
-            self._matrices[key] = matrix.to(device=like.device, dtype=like.dtype)
+            self._matrices[key] = upload(matrix, like.device, like.dtype)
         return self._matrices[key]

@@ -1,12 +1,15 @@
 """Exchanges messages with other processes in steps, and checks the received ones. At most two chunks per peer are in flight."""
 
+import math
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from functools import cached_property
 from typing import Any, cast
 
+import torch
 from torch import Tensor
 
+from gossip.devices import CPU, pins
 from gossip.network.late import Late
 from gossip.network.message import Message
 from gossip.network.meter import Meter
@@ -41,6 +44,8 @@ class Crossing:
     def depart(self, route: Route) -> None:
         """Start the first steps of an exchange."""
         self.route = route
+        if not self.tolerant and route.own is not None and not route.own.lead.buffer.is_cpu:
+            self._refuse_at_once([part for step in route.steps for _, part in step.own])
         for message in route.leaving:
             message.lead.seal(self.round, self.rank, self.sequence)
         for number in range(min(WINDOW, len(route.steps))):
@@ -73,9 +78,16 @@ class Crossing:
             self._start(number + WINDOW)
         self._end()
 
-    def cross_in_background(self, own: Use, others: Use) -> None:
-        """Do the same in a thread; `wait` waits for it."""
-        self._background = self._pool.submit(self.cross, own, others, background=True)
+    def cross_in_background(self, own: Use, others: Use, device: torch.device = CPU) -> None:
+        """Do the same in a thread, whose kernels join the caller's stream on the device; `wait` waits for it."""
+        stream = None if device.type == "cpu" else torch.accelerator.current_stream(device)
+
+        def cross() -> None:
+            if stream is not None:
+                torch.accelerator.set_stream(stream)
+            self.cross(own, others, background=True)
+
+        self._background = self._pool.submit(cross)
 
     @property
     def in_background(self) -> bool:
@@ -89,10 +101,17 @@ class Crossing:
 
     def refuse(self, rows: Tensor) -> None:
         """Refuse rows that are not finite. On an accelerator with all rows in this process, the error comes some rounds later."""
-        if self.transport is None and rows.device.type in ("cuda", "meta"):
+        if self.transport is None and not rows.is_cpu and (rows.is_meta or pins(rows.device)):
             self.late.check(rows)
         else:
             refuse_in(rows)
+
+    def _refuse_at_once(self, parts: list[Tensor]) -> None:
+        """`refuse` for all parts of a message on an accelerator, with at most one wait of the host."""
+        parts = [part for part in parts if part.is_floating_point() and part.numel()]
+        if self.transport is None or not math.isfinite(sum(part.sum(dtype=torch.float32) for part in parts)):
+            for part in parts:
+                self.refuse(part)
 
     def _start(self, number: int) -> None:
         route = self.route
@@ -101,7 +120,8 @@ class Crossing:
         step = route.steps[number]
         if not self.tolerant:
             for _, part in step.own:  # now, as sending reads it in any case
-                self.refuse(part)
+                if part.is_cpu:
+                    self.refuse(part)
         if step.batch is not None:
             if route.checked:
                 self._sign(route, number)

@@ -6,6 +6,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from gossip.devices import pins
 from gossip.network.payload import refuse_non_finite, rows_finite
 
 
@@ -19,11 +20,10 @@ class Late:
         """Start to check rows (m, …). Raises `NotFinite` if a former call had a row that is not finite."""
         while self._results and self._results[0][1].query():
             self._read()
-        if rows.is_cuda and rows.is_floating_point():  # but not on the meta device, which has no values
+        if pins(rows.device) and rows.is_floating_point():  # not on the meta device, which has no values
             finite = torch.empty(len(rows), dtype=torch.bool, pin_memory=True)
             finite.copy_(rows_finite(rows), non_blocking=True)
-            event = torch.cuda.Event()
-            event.record()
+            event = torch.accelerator.current_stream(rows.device).record_event()
             self._results.append((finite, event))
 
     def settle(self) -> None:

@@ -9,6 +9,8 @@ from typing import Any, NamedTuple, cast
 import torch
 from torch import Tensor
 
+from gossip.devices import CPU, upload
+
 HEADER = 64  # bytes: four int64, a checksum, and padding that aligns the data for vector instructions
 CHUNK = 8 << 20  # bytes; larger dense parts are cut, so that a receiver needs no memory for a whole row per neighbour
 SUM = slice(32, 40)  # of the header: the checksum of the first step, if messages are checked
@@ -68,12 +70,15 @@ def cut(specs: tuple[Spec, ...], rows: int, limit: float = math.inf) -> tuple[li
 class Packet:
     """A header and `rows` rows of some parts in one byte buffer, which is allocated once and used every round.
 
+    The header is always in main memory. If the buffer is on an accelerator, the header is sent apart from it.
+
     Args:
         specs: dtype and row shape of each part.
         rows: the number of rows.
         device: of the buffer.
         more: bytes that follow in other buffers; the header contains the sum.
         room: the least bytes of memory, so that the beginning of a longer message can be received.
+        pinned: whether the buffer is in pinned main memory, for parts that come from an accelerator or go to one.
 
     >>> packet = Packet(((torch.float32, (3,)), (torch.int32, (1,))), rows=2)
     >>> packet.buffer.numel(), [tuple(p.shape) for p in packet.parts]
@@ -81,7 +86,13 @@ class Packet:
     """
 
     def __init__(
-        self, specs: tuple[Spec, ...], rows: int, device: torch.device | str = "cpu", more: int = 0, room: int = 0
+        self,
+        specs: tuple[Spec, ...],
+        rows: int,
+        device: torch.device | str = "cpu",
+        more: int = 0,
+        room: int = 0,
+        pinned: bool = False,
     ) -> None:
         starts = [HEADER]
         for dtype, shape in specs:
@@ -89,13 +100,31 @@ class Packet:
             starts.append(starts[-1] + -(-size // 8) * 8)  # a view needs its offset aligned to the dtype
         self.length, self.varies, self._arrived = starts[-1] + more, False, 0
         self._last = starts[-2] if specs else HEADER
-        self.buffer = torch.zeros(max(starts[-1], room), dtype=torch.uint8, device=device)[: starts[-1]]
-        self.parts = tuple(
-            self.buffer[start : start + rows * dtype.itemsize * math.prod(shape)].view(dtype).view(rows, *shape)
-            for start, (dtype, shape) in zip(starts, specs)
+        self._layout = [(start, dtype, (rows, *shape)) for start, (dtype, shape) in zip(starts, specs)]
+        self.buffer = torch.zeros(max(starts[-1], room), dtype=torch.uint8, device=device, pin_memory=pinned)[
+            : starts[-1]
+        ]
+        self.parts = self._parts_in(self.buffer)
+        self.buffers = [self.buffer]  # as they are sent
+        if not self.buffer.is_cpu:
+            header = torch.zeros(max(HEADER, room), dtype=torch.uint8, device=CPU)[:HEADER]
+            self.buffers = [header, self.buffer[HEADER:]] if starts[-1] > HEADER else [header]
+        self.header = self.buffers[0][: _FIELDS.size]
+        self._bytes = memoryview(cast(Any, self.header.numpy()))
+
+    def _parts_in(self, buffer: Tensor) -> tuple[Tensor, ...]:
+        return tuple(
+            buffer[start : start + dtype.itemsize * math.prod(shape)].view(dtype).view(shape)
+            for start, dtype, shape in self._layout
         )
-        self.header = self.buffer[: _FIELDS.size]
-        self._bytes = memoryview(cast(Any, self.header.numpy())) if self.buffer.device.type == "cpu" else None
+
+    def parts_on(self, device: torch.device | None) -> tuple[Tensor, ...]:
+        """The parts on a device. If the buffer is elsewhere, the received bytes are copied there in one piece."""
+        if device is None or device == self.buffer.device:
+            return self.parts
+        copy, length = torch.zeros_like(self.buffer, device=device), self._arrived or self.length
+        copy[:length].copy_(self.buffer[:length])
+        return self._parts_in(copy)
 
     def pack(self, last: Tensor, used: Tensor) -> None:
         """Fill the last part with the first `used` (rows,) bytes of each row of `last` (rows, capacity), without gaps."""
@@ -105,13 +134,13 @@ class Packet:
             stop += size
         self.length, self.varies = stop, True
 
-    def spread(self, used: Tensor) -> Tensor:
-        """Undo `pack`: the last part (rows, capacity), in new memory if it has several rows.
+    def spread(self, used: Tensor, part: Tensor | None = None) -> Tensor:
+        """Undo `pack`: the last part (rows, capacity), or its copy `part`, in new memory if it has several rows.
 
         Raises:
             RuntimeError: the sum of `used` (rows,), which another part contains, is not the number of received bytes.
         """
-        part, start, sizes = self.parts[-1], self._last, used.tolist()
+        part, start, sizes = self.parts[-1] if part is None else part, self._last, used.tolist()
         if sum(sizes) != self._arrived - start or not all(0 <= size <= part[0].numel() for size in sizes):
             raise RuntimeError(
                 f"A message of {self._arrived:,} bytes says that {sizes} bytes of its last part are in use. There are "
@@ -121,9 +150,8 @@ class Packet:
         if len(part) == 1:
             return part
         spread = torch.zeros_like(part)
-        for row, size in zip(spread, sizes):
-            row[:size].copy_(self.buffer[start : start + size])
-            start += size
+        for row, filled in zip(spread, part.view(-1)[: sum(sizes)].split(sizes)):
+            row[: len(filled)].copy_(filled)
         return spread
 
     @property
@@ -133,14 +161,11 @@ class Packet:
 
     def seal(self, round: int, sender: int, sequence: int) -> None:
         """Write the header."""
-        if self._bytes is not None:
-            _FIELDS.pack_into(self._bytes, 0, round, sender, sequence, self.length)
-        else:
-            self.header.view(torch.int64).copy_(torch.tensor((round, sender, sequence, self.length)))
+        _FIELDS.pack_into(self._bytes, 0, round, sender, sequence, self.length)
 
     def check(self, round: int, sender: int, sequence: int) -> None:
         """Refuse a packet of another round, sender, sequence number or length. A varying length must be possible."""
-        received = _FIELDS.unpack(self._bytes if self._bytes is not None else bytes(self.header.tolist()))
+        received = _FIELDS.unpack(self._bytes)
         self._arrived = received[3]
         varied = self.varies and self._last <= received[3] <= self.length
         expected = (round, sender, sequence, received[3] if varied else self.length)
@@ -164,6 +189,7 @@ class Message:
         checked: whether each step has a checksum.
         over: contiguous parts whose memory the chunks use, so that only the small parts are copied.
         room: the least bytes of memory of the lead.
+        pinned: whether the buffers are in pinned main memory.
 
     Attributes:
         lead: the packet that is sent first.
@@ -184,16 +210,19 @@ class Message:
         over: tuple[Tensor, ...] | None = None,
         room: int = 0,
         checked: bool = False,
+        pinned: bool = False,
     ) -> None:
-        self.specs, self.rows, self.checked = specs, rows, checked
+        self.specs, self.rows, self.checked, self.pinned = specs, rows, checked, pinned
         self.small, self.pieces = cut(specs, rows, limit)
         sizes = [rows * (p.stop - p.start) * specs[p.part][0].itemsize for p in self.pieces]
-        self.lead = Packet(tuple(specs[p.part] for p in self.small), rows, device, sum(sizes), room)
+        self.lead = Packet(tuple(specs[p.part] for p in self.small), rows, device, sum(sizes), room, pinned)
         if over is not None:
             self.chunks, self.nbytes = [p.of(over) for p in self.pieces], self.lead.buffer.numel()
             return
         rooms = min(rooms or len(sizes), len(sizes))
-        shared = [torch.zeros(max(sizes[i::rooms]), dtype=torch.uint8, device=device) for i in range(rooms)]
+        shared = [
+            torch.zeros(max(sizes[i::rooms]), dtype=torch.uint8, device=device, pin_memory=pinned) for i in range(rooms)
+        ]
         self.chunks = [
             shared[i % rooms][:size].view(specs[p.part][0]).view(rows, *(specs[p.part][1] if p.whole else (-1,)))
             for i, (p, size) in enumerate(zip(self.pieces, sizes))
@@ -209,7 +238,7 @@ class Message:
         """The buffers that are sent in a step."""
         chunk = [c.view(-1).view(torch.uint8) for c in self.chunks[step : step + 1]]
         if step == 0:
-            return [self.lead.buffer, *chunk]
+            return [*self.lead.buffers, *chunk]
         return [*chunk, self._sum(step)] if self.checked else chunk
 
     def _sum(self, step: int) -> Tensor:
@@ -245,18 +274,24 @@ class Message:
 
         `used` has the number of used bytes of the last part, for all its rows, in a message of variable length.
         """
+        device = parts[0].device
+        index = None if rows is None else upload(rows, device)
         if used is not None:
             parts, last = parts[:-1], parts[-1]
-            self.lead.pack(last if rows is None else last[rows], used if rows is None else used[rows])
+            self.lead.pack(last if index is None else last[index], used if rows is None else used[rows])
         if len(self.chunks) > 1:
             parts = tuple(p if p.ndim < 3 else p.contiguous() for p in parts)  # `Piece.of` flattens them
         for step in range(self.steps):
             for piece, place in self.at(step)[: len(parts)]:
                 source = piece.of(parts)
-                if rows is None:
-                    place.copy_(source)
+                if index is None:
+                    place.copy_(source, non_blocking=self.pinned)
+                elif place.device == device:
+                    torch.index_select(source, 0, index, out=place)
                 else:
-                    torch.index_select(source, 0, rows, out=place)
+                    place.copy_(source.index_select(0, index), non_blocking=self.pinned)
+        if self.pinned:  # one wait for all copies
+            torch.accelerator.current_stream(device).synchronize()
 
     def read(self) -> tuple[Tensor, ...]:
         """The parts. Those that were cut into several chunks are joined in new memory."""

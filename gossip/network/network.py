@@ -39,6 +39,8 @@ class Network:
     that sends to this one. For tensors above a few MB, two chunks of `chunk` bytes replace the message, and are summed when they
     arrive. `mix` needs no copy if all rows are in this process, or for a single large row.
 
+    Worker ids, neighbours, weights and keys are in main memory, wherever the rows are; see `gossip.devices`.
+
     Args:
         schedule: the mixing matrix of each round.
         placement: which rows this process hosts; all of them if None.
@@ -54,6 +56,7 @@ class Network:
         healed: whether a hosted worker got its neighbours' average in the last exchange, see `SkippingNetwork`.
         background: whether a thread sums a large message while the caller computes between `send` and `receive` (overlap). It
             needs memory for one more row. Small messages, and the first chunks of large ones, are always sent in the background.
+            NCCL needs no thread: it receives whole messages. Set it before the first message, alike in every process.
 
     >>> import graphs
     >>> net, x = Network(graphs.as_schedule(graphs.path(3))), torch.tensor([[0.0], [3.0], [6.0]])
@@ -97,7 +100,6 @@ class Network:
             )
         self.schedule, self.placement, self.transport, self.seed = schedule, placement, transport, seed
         self.workers, self.n = placement.rows, placement.n
-        self.background = False
         self._plans: OrderedDict[Any, Plan] = OrderedDict()
         self._limit = math.inf if placement.alone else chunk
         self._staging = Staging(transport, self._limit, integrity)
@@ -113,6 +115,14 @@ class Network:
         self._crossing.late.settle()
 
     # -- the round ---------------------------------------------------------------------------------------------------
+
+    @property
+    def background(self) -> bool:
+        return self._staging.background
+
+    @background.setter
+    def background(self, background: bool) -> None:
+        self._staging.background = background
 
     @property
     def meter(self) -> Meter:
@@ -198,7 +208,7 @@ class Network:
         refuse_second(self._sent, self.round)
         parcel = Parcel.of(parts, self._staging.private)
         if self._replayed is not None:
-            parcel, self._replayed = parcel.like(self._replayed), None
+            parcel, self._replayed = parcel.like(tuple(t.to(parcel.tensors[0].device) for t in self._replayed)), None
         tensors, used, plan = parcel.tensors, parcel.used, self.plan
         specs, device = spec(tensors), tensors[0].device
         width = self._slots.neighbours.shape[1] if addressed else 1
@@ -215,9 +225,9 @@ class Network:
             self._sent = Sent(parcel, None, addressed, device, versions(tensors) if lent else None)
             return
         if places is None:
-            route = self._staging.rows(plan, specs, m, device, payload=not plain)
+            route = self._staging.rows(plan, specs, m, device, payload=not plain, varies=used is not None)
         else:
-            route = self._staging.addressed(plan, specs, places, device, payload=not plain)
+            route = self._staging.addressed(plan, specs, places, device, payload=not plain, varies=used is not None)
         for some, copy in route.fills:
             copy.fill(tensors, some, used)
         if used is not None:
@@ -226,7 +236,7 @@ class Network:
         self._crossing.depart(route)
         if self.background and plain and not addressed and len(route.steps) > WINDOW:
             self._sums = self._staging.sums(specs, tensors)
-            self._crossing.cross_in_background(*self._summing(self._sums, 1.0))
+            self._crossing.cross_in_background(*self._summing(self._sums, 1.0), device)
 
     # -- receiving -------------------------------------------------------------------------------------------------
 
@@ -246,7 +256,7 @@ class Network:
             for payload, buffer in zip(sent.parcel.payloads, into):
                 payload.add_into(buffer, self.plan.local, scale)
             for q, message in self._crossing.arrive().items():
-                for payload, buffer in zip(sent.parcel.read(message).payloads, into):
+                for payload, buffer in zip(sent.parcel.read(message, sent.device).payloads, into):
                     payload.add_into(buffer, self.plan.remote[q], scale)
             return
         route = cast("Route", sent.route)
@@ -278,7 +288,7 @@ class Network:
             for part, rows in zip(buffers, dense):
                 place(part, heard.get(None), rows)
             for q, message in self._crossing.arrive().items():
-                for part, payload in zip(buffers, sent.parcel.read(message).payloads):
+                for part, payload in zip(buffers, sent.parcel.read(message, sent.device).payloads):
                     place(part, heard.get(q), payload.dense())
             return buffers
         buffers = self._lent(into, cast("Message", cast("Route", sent.route).own).specs, neighbours, sent.device)
@@ -366,6 +376,9 @@ class Network:
         lying = cast("Message", route.own)
         for piece, room in zip(lying.small, lying.lead.parts):
             room.copy_(rows[piece.part])
+        for _, copy in route.fills:
+            if copy is not lying:  # in main memory, for a row on an accelerator
+                copy.fill(rows)
         self._crossing.depart(route)
         self._crossing.cross(*self._summing(rows, 1.0), first_wait=True)
 
@@ -441,7 +454,7 @@ class Network:
         """Start an average, so that the caller can compute meanwhile. Do not use the rows until `finish_average`."""
         refuse_second(self._averaged, self.round)
         if self._replayed is not None:
-            (x,), self._replayed = self._replayed, None
+            x, self._replayed = self._replayed[0].to(x.device), None
         if x.device.type == "cpu":  # a third of the time of x.sum(0)
             total = (x.new_ones(1, len(x)) @ x.reshape(len(x), -1)).view(1, *x.shape[1:])
         else:  # a product may round its factors (TF32)
@@ -472,7 +485,7 @@ class Network:
         refuse_second(self._gathered, self.round)
         parts, used = payload.parts(), payload.used
         if self.n > 1:
-            bits = row_bits(spec(parts if used is None else parts[:-1])) + (0 if used is None else 8 * used)
+            bits = row_bits(spec(parts if used is None else parts[:-1])) + (0 if used is None else 8 * used.cpu())
             sizes = (self.n - 1) * torch.as_tensor(bits).expand(len(self.workers))
             self.meter.record(Edges(self.workers, (self.workers + 1) % self.n, sizes), 1, messages=self.n - 1)
         if self.transport is None or self.placement.alone:

@@ -1,7 +1,7 @@
 """The parts of one message, plain rows and payloads in any mixture: converted to the tensors that are sent, and back."""
 
 from collections.abc import Callable
-from typing import NamedTuple
+from typing import NamedTuple, cast
 
 import torch
 from torch import Tensor
@@ -57,8 +57,9 @@ class Parcel(NamedTuple):
 
     @property
     def used(self) -> Tensor | None:
-        """(rows,) the number of used bytes of the last tensor; None in a message of fixed length."""
-        return self.payloads[self.order[-1]].used
+        """(rows,) the number of used bytes of the last tensor, in main memory; None in a message of fixed length."""
+        used = self.payloads[self.order[-1]].used
+        return None if used is None else used.cpu()
 
     def like(self, tensors: tuple[Tensor, ...]) -> "Parcel":
         """The same parts with other tensors."""
@@ -69,13 +70,13 @@ class Parcel(NamedTuple):
             start = stop
         return self._replace(payloads=tuple(payloads))
 
-    def read(self, message: Message) -> "Parcel":
-        """The parcel in a received message."""
-        tensors = message.read()
+    def read(self, message: Message, device: torch.device | None = None) -> "Parcel":
+        """The parcel in a received message. It is copied to the device as it came, and decoded there."""
+        tensors = message.lead.parts_on(device)
         received = self.like(tensors)
         if self.used is None:
             return received
-        return self.like((*tensors[:-1], message.lead.spread(received.used)))  # type: ignore[arg-type]
+        return self.like((*tensors[:-1], message.lead.spread(cast("Tensor", received.used), tensors[-1])))
 
 
 class Sent(NamedTuple):

@@ -45,7 +45,9 @@ class Payload(ABC):
     def bits(self) -> int:
         """Bits per message (one row). For variable lengths, it is the mean, rounded up."""
         specs, used = spec(self.parts()), self.used
-        return row_bits(specs) if used is None else row_bits(specs[:-1]) + math.ceil(8 * float(used.double().mean()))
+        return (
+            row_bits(specs) if used is None else row_bits(specs[:-1]) + math.ceil(8 * float(used.cpu().double().mean()))
+        )
 
     def add_into(self, into: Tensor, block: Block, scale: float = 1.0) -> None:
         """into_i += scale · Σ_j block_ij · dense_j, in place; sparse payloads do not make dense rows."""

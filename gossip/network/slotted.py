@@ -5,6 +5,7 @@ import math
 import torch
 from torch import Tensor
 
+from gossip.devices import upload
 from gossip.network.block import at_a_time
 from gossip.network.message import Piece, Spec
 
@@ -22,7 +23,7 @@ class Slotted:
         self, given: tuple[Tensor, ...], specs: tuple[Spec, ...], neighbours: Tensor, device: torch.device
     ) -> tuple[Tensor, ...]:
         """The given buffers (m, K, …), or persistent ones for parts of these dtypes and row shapes. Empty slots are 0."""
-        shape, empty = tuple(neighbours.shape), (neighbours < 0).view(-1).nonzero()[:, 0].to(device)
+        shape, empty = tuple(neighbours.shape), upload((neighbours < 0).view(-1).nonzero()[:, 0], device)
         if not given:
             keys = [(i, dtype, (*shape, *row), device) for i, (dtype, row) in enumerate(specs)]
             for key in keys:
@@ -56,11 +57,11 @@ def place(buffer: Tensor, where: Places | None, rows: Tensor, piece: Piece | Non
         for i, j in zip(to.tolist(), range(len(to)) if source is None else source.tolist()):
             flat[i].copy_(rows[j])
         return
-    to = to.to(buffer.device)
+    to = upload(to, buffer.device)
     if source is None:
         flat.index_copy_(0, to, rows)
         return
     # what is picked is still in the cache when it is put in its place
     few = max(1, at_a_time(rows.device) // max(1, rows[:1].nbytes))
-    for places, picked in zip(to.split(few), source.to(buffer.device).split(few)):
+    for places, picked in zip(to.split(few), upload(source, buffer.device).split(few)):
         flat.index_copy_(0, places, rows.index_select(0, picked))
