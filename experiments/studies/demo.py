@@ -1,4 +1,4 @@
-"""`make demo`: four tuned methods on two graphs as one Hydra sweep, one table, one figure, and one run in two placements.
+"""`make demo`: four tuned methods on two graphs, AD-PSGD with a straggler, and one run in two placements.
 
 python -m experiments.studies.demo [overrides of the sweep, for example seed=0 rounds=100]
 """
@@ -29,6 +29,21 @@ def table(folder: Path) -> None:
         plot="eval/average/accuracy",
     )
     print("± is the standard error over seeds. AllReduce uses no graph, so its two rows are equal.\n")
+
+
+def straggler(overrides: list[str]) -> None:
+    """All-reduce, D-PSGD and AD-PSGD in simulated time, with one worker that is ten times slower than the others."""
+    compared(
+        "demo_straggler",
+        sweep("demo_straggler", overrides),
+        x="simulated",
+        y=["eval/average/accuracy", "idle/mean"],
+        by="recipe",
+        target=TARGET,
+        plot="eval/average/accuracy",
+        xscale="log",
+    )
+    print("One worker of 16 is ten times slower. In rounds all others wait for it; in AD-PSGD they go on.\n")
 
 
 def placements(overrides: list[str]) -> float:
@@ -63,6 +78,7 @@ def main(overrides: list[str]) -> None:
     torch.set_num_threads(1)
     folder = sweep("demo", overrides)
     table(folder)
+    straggler([o for o in overrides if o.startswith(("rounds=", "seed="))])
     gap = placements([o for o in overrides if o.startswith("rounds=")])
     print(f"largest difference between the two trajectories: {gap:.1e}")
     if not gap < 1e-10:

@@ -98,9 +98,16 @@ def words_of(cls: type[Algorithm]) -> tuple[str, str]:
     return found[1], found[2] or "–"
 
 
+def adpsgd() -> tuple[str, ...]:
+    """The row of `algorithm=adpsgd`, which has the state and the messages of D-PSGD."""
+    name, does = "[AD-PSGD](../how-to/asynchronous.md)", "`algorithm=adpsgd`: `DPSGD` in pairs that wait for no others"
+    sizes = messages(gossip.DPSGD), kept(gossip.DPSGD())
+    return name, does, "symmetric", "no", *sizes, "live, local steps, loss", "Lian et al. 2018, arXiv 1710.06952"
+
+
 def algorithms() -> str:
     """Every algorithm with its defaults."""
-    rows = []
+    rows = [adpsgd()]
     for cls in ALGORITHMS:
         algorithm, (does, paper) = made(cls), words_of(cls)
         link = f"[`{cls.__name__}`](../../gossip/algorithms/{Path(inspect.getfile(cls)).name})"

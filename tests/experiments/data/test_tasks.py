@@ -613,7 +613,7 @@ def test_a_model_of_ones_own_is_told_what_it_asks_for(tmp_path):
     for name, words in [
         (f"{tmp_path}/mine.py:modell", "has no modell. It defines model, wrong, greedy"),
         (f"{tmp_path}/mine.py:greedy", "asks for depth.*Give the others defaults"),
-        ("mlpp", "there is no model mlpp.*one of logreg, mlp, cnn, resnet, a dotted name"),
+        ("mlpp", "there is no model mlpp.*one of logreg, mlp, cnn, .*resnet, .*a dotted name"),
         ("torch.nn.Lineer", "there is no model torch.nn.Lineer"),
     ]:
         with pytest.raises(ValueError, match=words):
