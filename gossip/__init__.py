@@ -8,7 +8,7 @@ import gossip.loading  # noqa: F401  must come first
 from gossip import algorithms, compress, deprecated, links, rng, work
 from gossip.algorithm import Algorithm, Gradient, ModelState, State, check
 from gossip.algorithms import *  # noqa: F403  one name per file
-from gossip.checkpoint.schema import CheckpointError
+from gossip.checkpoint import CheckpointError, export
 from gossip.clocks.asynchronous.options import Asynchronous
 from gossip.clocks.live.clock import Live
 from gossip.clocks.rounds import lockstep
@@ -137,6 +137,7 @@ __all__ = [
     "fibre",
     "gamma_is_unstable",
     "links",
+    "export",
     "load",
     "lockstep",
     "plan",

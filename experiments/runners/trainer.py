@@ -67,7 +67,8 @@ def _refuse_finished(config: Mapping[str, Any], done: int) -> int:
 
 def saved(config: Mapping[str, Any], algorithm: gossip.Algorithm, schedule: Schedule) -> dict[str, Any]:
     """The checkpoint to resume from; with `resume_average`, this run's workers at the average of the saved ones."""
-    table = checkpoint.read(Path(config["resume"]) / CHECKPOINT)
+    table = checkpoint.read(Path(config["resume"]) / CHECKPOINT, lazy=True)
+    table.setdefault("local_steps", config["local_steps"])
     refuse_another_run(table, config)
     if config["resume_average"]:
         return checkpoint.reshard(checkpoint.stacked(table), algorithm, schedule)

@@ -1,18 +1,32 @@
 """Checkpoints: the state of workers, the files that hold it, and the migration of earlier versions."""
 
-from gossip.checkpoint.rows import compare_graphs, mean, reshard, restore, stacked, table
+from gossip.checkpoint.average import mean
+from gossip.checkpoint.exporting import export
+from gossip.checkpoint.migrations import VERSION
+from gossip.checkpoint.rows import compare_graphs, gathered, part, reshard, restore, stacked, table
 from gossip.checkpoint.schema import CheckpointError
-from gossip.checkpoint.storage import VERSION, read, write
+from gossip.checkpoint.state import WorkerState, random_state, set_random_state
+from gossip.checkpoint.storage import read, write
+from gossip.checkpoint.writing import BackgroundSave, save, wait
 
 __all__ = [
     "VERSION",
+    "BackgroundSave",
     "CheckpointError",
+    "WorkerState",
     "compare_graphs",
+    "export",
+    "gathered",
     "mean",
+    "part",
+    "random_state",
     "read",
     "reshard",
     "restore",
+    "save",
+    "set_random_state",
     "stacked",
     "table",
+    "wait",
     "write",
 ]

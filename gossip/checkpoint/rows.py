@@ -1,48 +1,60 @@
 """Checkpoints: one table with the rows of all workers and all state, which can be restored in any placement."""
 
 import warnings
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 import torch
 from torch import Tensor
 
 from gossip.algorithm import Algorithm, State
-from gossip.checkpoint.schema import CheckpointError, readable, refuse_malformed, without_room
-from gossip.checkpoint.storage import VERSION
+from gossip.checkpoint.average import mean
+from gossip.checkpoint.lazy import loaded
+from gossip.checkpoint.migrations import VERSION, upgrade_leaves
+from gossip.checkpoint.parts import merged
+from gossip.checkpoint.schema import CheckpointError, readable, refuse_malformed
 from gossip.network.network import Network
 from gossip.state import tree
 from gossip.state.optimizer import LocalOptimizer, RowOptimizer
 from graphs import Schedule, static
 
 
-def table(state: State, net: Network, round: int) -> dict[str, Any]:
-    """The state of all workers, as tensors and plain Python types; the same in every process. Every process must call it.
+def part(state: State, net: Network, round: int) -> dict[str, Any]:
+    """The state of the hosted workers, as views and plain Python types, without communication; `save` writes it.
 
     Random numbers and batches are functions of the round, so only the round is saved of them.
     """
-    nodes = tree.nodes(state)
-    tensors = tree.leaves(state)
-    own_part = tensors, net.meter.state_dict(), net.meter.wire_bytes
-    parts = [own_part] if net.transport is None else net.transport.gather(own_part, "collect a checkpoint")
-    leaves = {}
-    for name, leaf in tensors.items():
-        leaves[name] = leaf.new_empty((net.n, *leaf.shape[1:])) if leaf.ndim else leaf.clone()
-        for block, (hosted, _, _) in zip(net.placement.blocks, parts if leaf.ndim else ()):
-            leaves[name][list(block)] = hosted[name].to(leaf.device)
+    optimizers = tree.optimizers(state)
+    leaves = tree.leaves(state)
     return {
         "version": VERSION,
         "n": net.n,
         "round": round,
         "schedule": net.schedule.digest,
-        "leaves": leaves,
-        "plain": {name: node.plain for name, node in nodes.items() if isinstance(node, RowOptimizer)},
-        "reset": [name for name, node in nodes.items() if isinstance(node, RowOptimizer) and not node.tensors],
-        "meter": {
-            "codes": torch.cat([meter["codes"] for _, meter, _ in parts]),
-            "counts": torch.cat([meter["counts"] for _, meter, _ in parts], 1),
-            "wire_bytes": sum(bytes for _, _, bytes in parts),
-        },
+        "rows": net.placement.rows.tolist(),
+        "leaves": {name: leaf.contiguous() for name, leaf in leaves.items()},
+        "plain": {name: optimizer.plain for name, optimizer in optimizers.items()},
+        "reset": [name for name, optimizer in optimizers.items() if not optimizer.tensors],
+        "meter": {**net.meter.state_dict(), "wire_bytes": net.meter.wire_bytes},
     }
+
+
+def table(state: State, net: Network, round: int) -> dict[str, Any]:
+    """A copy of the state of all workers, in the main memory of every process. Every process must call it."""
+    return gathered(part(state, net, round), net)
+
+
+def gathered(own: dict[str, Any], net: Network) -> dict[str, Any]:
+    """The table of all workers, from the part of each process. Every process must call it."""
+    rows = {key: own[key] for key in ("rows", "leaves", "meter")}
+    parts = [rows] if net.transport is None else net.transport.gather(rows, "collect a checkpoint")
+    return loaded(merged([own | each for each in parts]))
+
+
+def models_leaf(algorithm: Algorithm, state: State) -> str | None:
+    """The name of the leaf that holds the models, which this call brings up to date."""
+    models = algorithm.params(state)
+    return next((name for name, node in tree.nodes(state).items() if node is models), None)
 
 
 def restore(table: dict[str, Any], state: State, net: Network) -> int:
@@ -59,15 +71,15 @@ def restore(table: dict[str, Any], state: State, net: Network) -> int:
             f"The checkpoint holds n={table['n']} workers and this run has n={net.n}. Resume with the same n. Or let all "
             "start at the average model, by resume_average=true of the command or average=True of gossip.load."
         )
-    table = stacked(table)
     nodes = tree.nodes(state)
+    table = _upgraded(stacked(table), nodes)
     _refuse_unless_fitting(table, nodes)
 
     for name, node in nodes.items():
         if isinstance(node, RowOptimizer):
-            buffers = {k.removeprefix(f"{name}."): v for k, v in table["leaves"].items() if k.startswith(f"{name}.")}
+            saved = {k.removeprefix(f"{name}."): v for k, v in table["leaves"].items() if k.startswith(f"{name}.")}
             device = next(iter(tree.leaves(state).values())).device
-            rows = {k: v[net.workers].to(device) if v.ndim else v.clone() for k, v in buffers.items()}
+            rows = {k: v[net.workers].to(device) if v.ndim else v.clone() for k, v in saved.items()}
             with readable(name):
                 node.load(rows, table["plain"][name])
         else:
@@ -75,6 +87,16 @@ def restore(table: dict[str, Any], state: State, net: Network) -> int:
     net.meter.load_state_dict(table["meter"], net.workers)
     net.meter.wire_bytes = table["meter"]["wire_bytes"] if net.placement.rank == 0 else 0
     return table["round"]
+
+
+def _upgraded(table: dict[str, Any], nodes: Mapping[str, Any]) -> dict[str, Any]:
+    """A table whose leaves are converted for a state with these nodes."""
+    needed = {name: node for name, node in nodes.items() if isinstance(node, Tensor)}
+    with readable("leaves"):
+        local_steps, version = table.get("local_steps", 1), table.get("migrated_from", VERSION)
+        return table | {
+            "leaves": upgrade_leaves(table["leaves"], needed, version, table["round"] * local_steps, local_steps)
+        }
 
 
 def compare_graphs(table: dict[str, Any], schedule: Schedule, algorithm: Algorithm) -> None:
@@ -104,10 +126,12 @@ def reshard(table: dict[str, Any], algorithm: Algorithm, schedule: Schedule) -> 
     starts with the average number of messages and bits of a saved worker, so that the bits per worker continue.
     """
     refuse_malformed(table)
+    table = loaded(table)
     n, x = schedule.n, table["leaves"]["x"]
     no_edges = Network(static(torch.eye(len(x), dtype=torch.float64)))
     state = algorithm.init(torch.zeros_like(x), no_edges)
     nodes = {name: node for name, node in tree.nodes(state).items() if isinstance(node, Tensor)}
+    table = _upgraded(table, nodes)
     optimizers = [f"{name}." for name in tree.optimizers(state)]
     buffers = {k: v for k, v in table["leaves"].items() if k.startswith(tuple(optimizers))}
     saved = {k: v for k, v in table["leaves"].items() if k not in buffers}
@@ -121,22 +145,26 @@ def reshard(table: dict[str, Any], algorithm: Algorithm, schedule: Schedule) -> 
     leaves = {name: node for name, node in restarted.items() if isinstance(node, Tensor)}
     for name, leaf in buffers.items():
         leaves[name] = mean(list(leaf)).expand(n, *leaf.shape[1:]).clone() if leaf.ndim else leaf
+    warn_of_average(table, n, algorithm, nodes)
+    table = {k: v for k, v in table.items() if k != "schedule"}  # it cannot be compared for another n
+    return table | {"n": n, "leaves": leaves, "meter": average_meter(table, n)}
+
+
+def average_meter(table: dict[str, Any], n: int) -> dict[str, Any]:
+    """The meter of n workers that have each sent, to themselves, what a saved worker has sent on average."""
     counts = table["meter"]["counts"].sum(1, keepdim=True) // table["n"]
-    meter = table["meter"] | {"codes": torch.arange(n) * (n + 1), "counts": counts.expand(2, n).clone()}
-    memory = ", ".join(name for name in nodes if name != "x")
+    return table["meter"] | {"codes": torch.arange(n) * (n + 1), "counts": counts.expand(2, n).clone()}
+
+
+def warn_of_average(table: dict[str, Any], n: int, algorithm: Algorithm, leaves: Iterable[str]) -> None:
+    """Say what a start of n workers at the average of a table loses."""
+    memory = ", ".join(name for name in leaves if name != "x")
     warnings.warn(
         f"A checkpoint of n={table['n']} workers is resumed by n={n}. Every worker starts at their average model, "
         "with the average of the optimizers' buffers."
         + (f" The memory of {type(algorithm).__name__} ({memory}) starts anew." if memory else ""),
-        stacklevel=2,
+        stacklevel=3,
     )
-    table = {k: v for k, v in table.items() if k != "schedule"}  # it cannot be compared for another n
-    return table | {"n": n, "leaves": leaves, "meter": meter}
-
-
-def mean(tensors: list[Tensor]) -> Tensor:
-    """The mean of tensors of one shape, computed in float64."""
-    return torch.stack(tensors).double().mean(0).to(tensors[0].dtype)
 
 
 def stacked(table: dict[str, Any]) -> dict[str, Any]:
@@ -150,7 +178,11 @@ def stacked(table: dict[str, Any]) -> dict[str, Any]:
             "gossip.load in the loop that saved it."
         )
 
-    workers = table["workers"]
+    workers = loaded(table["workers"])
+    if table.get("clock") == "live":
+        raise refuse("each worker is at its own step of the live clock")
+    if not {"state", "param_groups"} <= workers[0].keys() or "partition" in workers[0]:
+        raise refuse("its optimizer consists of several")
     if any(worker["in_flight"] is not None for worker in workers):
         raise refuse("a message is in flight")
     if table["steps"] % table["local_steps"]:
@@ -214,7 +246,7 @@ def _refuse_other_leaves(saved: dict[str, Tensor], needed: dict[str, Tensor]) ->
         dtype = "" if leaf is None else str(leaf.dtype).removeprefix("torch.")
         return "nothing" if leaf is None else f"{dtype} rows of shape {tuple(leaf.shape[1:])}"
 
-    for name in needed | without_room(saved, needed):
+    for name in needed | saved:
         if kind(saved.get(name)) != kind(needed.get(name)):
             raise CheckpointError(
                 f"The checkpoint has {kind(saved.get(name))} for {name}, and this run needs {kind(needed.get(name))}. Resume "

@@ -8,14 +8,16 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from gossip.checkpoint.lazy import LazyTensor
+
 
 class CheckpointError(ValueError):
     """A file is no checkpoint, is damaged, or belongs to another run. The message names the field and both values."""
 
 
-def without_room(saved: dict[str, Any], needed: Container[str]) -> dict[str, Any]:
+def without_room(saved: Mapping[str, Any], needed: Container[str]) -> dict[str, Any]:
     """Saved leaves without r, if the state does not need it: former versions also saved CHOCO's temporary x − x̂."""
-    return {name: leaf for name, leaf in saved.items() if name != "r" or name in needed}
+    return {name: leaf for name, leaf in saved.items() if name not in ("r", "state.r") or name in needed}
 
 
 @contextmanager
@@ -48,17 +50,27 @@ def seal(value: Any, name: str = "") -> dict[str, str]:
     """
     if isinstance(value, dict) and value:
         return {k: v for key, part in value.items() for k, v in seal(part, _dotted(name, key)).items()}
-    if isinstance(value, list | tuple) and any(isinstance(part, dict | list | tuple | Tensor) for part in value):
+    if isinstance(value, list | tuple) and any(
+        isinstance(part, dict | list | tuple | Tensor | LazyTensor) for part in value
+    ):
         return {k: v for i, part in enumerate(value) for k, v in seal(part, _dotted(name, i)).items()}
-    if isinstance(value, Tensor):
-        own = value.detach().cpu().resolve_conj().resolve_neg().contiguous()
-        flat = own.as_strided((own.numel(),), (1,))  # as a single number may have any stride
-        data: Any = flat.view(torch.uint8).numpy()
-        return {name: f"{_kind(value)} {hashlib.sha256(data).hexdigest()[:12]}"}
+    if isinstance(value, Tensor | LazyTensor):
+        return {name: f"{_kind(value)} {digest(value)[:12]}"}
     text = repr(value)
     return {
         name: text if len(text) < 60 else f"{type(value).__name__} {hashlib.sha256(text.encode()).hexdigest()[:12]}"
     }
+
+
+def digest(tensor: Tensor | LazyTensor) -> str:
+    """The SHA-256 of a tensor's values in row-major order."""
+    lazy = LazyTensor.of(tensor)
+    if lazy.digest is None:
+        checksum = hashlib.sha256()
+        for chunk in (lazy if lazy.is_contiguous() else LazyTensor.of(lazy.load().contiguous())).chunks():
+            checksum.update(chunk.numpy().data)
+        lazy.digest = checksum.hexdigest()
+    return lazy.digest
 
 
 def refuse_unless_sealed(table: dict[str, Any], path: object) -> None:
@@ -89,30 +101,35 @@ def refuse_malformed(table: Mapping[str, Any], **more: Callable[[Any], bool]) ->
     fields: dict[str, tuple[Callable[[Any], bool], str]] = {
         "n": (lambda v: _is_whole(v, 1), "a whole number of at least 1"),
         "round": (_is_whole, "a whole number of at least 0"),
-        "leaves": (lambda v: _is_dict_of(v, Tensor), "tensors by name"),
+        "leaves": (lambda v: _is_dict_of(v, Tensor | LazyTensor), "tensors by name"),
         "plain": (
             lambda v: _is_dict_of(v, dict) and all("kind" in options for options in v.values()),
             "optimizers' options by name",
         ),
         "meter": (lambda v: _is_meter(v, n), "non-negative counts of the messages between its workers"),
     }
-    fields |= {name: (is_valid, "what such a checkpoint has there") for name, is_valid in more.items()}
+    fields |= {name: (is_valid, "a valid value of this field") for name, is_valid in more.items()}
     for name, (is_valid, rule) in fields.items():
         if name not in table or not is_valid(table[name]):
             description = f"{name}={_short(table[name])}" if name in table else f"no {name}"
             raise CheckpointError(f"The checkpoint has {description}. It must be {rule}. Resume from another file.")
+    rows = table.get("rows", range(table["n"]))  # a part has only some
     for name, leaf in table["leaves"].items():
-        if leaf.ndim and len(leaf) != n:
+        if leaf.ndim and len(leaf) != len(rows):
             raise CheckpointError(
                 f"The checkpoint has {len(leaf)} rows of {name}, and n={n}. There must be a row for each worker. Resume from "
                 "another file."
             )
-        if name.rpartition(".")[2] == "x" and leaf.is_floating_point() and not leaf.isfinite().all():
-            bad = (~leaf.isfinite()).reshape(len(leaf), -1).any(1).nonzero()[0].item()
+        models = leaf if name.rpartition(".")[2] == "x" and leaf.ndim and leaf.dtype.is_floating_point else ()
+        if (bad := next((row for row, x in zip(rows, models) if not _finite(x)), None)) is not None:
             raise CheckpointError(
                 f"The checkpoint has NaN or an infinity in {name} of worker {bad}. Such a run cannot go on. Resume from a former "
                 "file."
             )
+
+
+def _finite(x: Tensor) -> bool:
+    return not x.numel() or all(bound.isfinite() for bound in x.aminmax())
 
 
 def _is_meter(meter: Any, n: Any) -> bool:
@@ -137,7 +154,7 @@ def _is_whole(value: Any, least: int = 0) -> bool:
     return type(value) is int and least <= value < 2**62
 
 
-def _is_dict_of(value: Any, class_: type) -> bool:
+def _is_dict_of(value: Any, class_: Any) -> bool:
     return isinstance(value, dict) and all(isinstance(k, str) and isinstance(v, class_) for k, v in value.items())
 
 
@@ -146,7 +163,7 @@ def _dotted(name: str, key: object) -> str:
     return f"{name}.{text}" if name else text
 
 
-def _kind(value: Tensor) -> str:
+def _kind(value: Tensor | LazyTensor) -> str:
     return f"{str(value.dtype).removeprefix('torch.')} {tuple(value.shape)}"
 
 

@@ -2,16 +2,20 @@
 
 import contextlib
 import os
+import re
 import shutil
-import zipfile
+from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
+from typing import IO, Any
 
-import torch
+from gossip.checkpoint import archive
+from gossip.checkpoint.lazy import loaded
+from gossip.checkpoint.migrations import VERSION, upgrade_table
+from gossip.checkpoint.parts import merged
+from gossip.checkpoint.schema import CheckpointError, readable, refuse_unless_sealed
+from gossip.network.transport import OutOfStep, PeerError
 
-from gossip.checkpoint.schema import CheckpointError, refuse_unless_sealed, seal
-
-VERSION = 2
+_LARGEST_INDEX = 1 << 26  # bytes; a larger file is a single checkpoint
 
 
 def write(path: str | Path, table: dict[str, Any], keep: int = 0) -> None:
@@ -24,16 +28,24 @@ def write(path: str | Path, table: dict[str, Any], keep: int = 0) -> None:
     Raises:
         OSError: the file could not be written, for example because the disk is full.
     """
-    path = Path(path)
+    with replacing(Path(path), keep) as file:
+        archive.dump(table, file)
+
+
+@contextlib.contextmanager
+def replacing(path: Path, keep: int = 0) -> Iterator[IO[bytes]]:
+    """A file that takes the place of `path` once it is complete and on disk."""
     unfinished = path.with_name(f"{path.name}.part")
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
         with unfinished.open("wb") as file:
-            torch.save(table | {"seal": seal(table)}, file)
+            yield file
             file.flush()
             os.fsync(file.fileno())
         _keep_former(path, keep)
         unfinished.replace(path)
+    except (PeerError, OutOfStep):
+        raise
     except (OSError, RuntimeError) as error:  # torch raises RuntimeError after a failed write
         cause = error.__context__ if isinstance(error.__context__, OSError) else error
         raise OSError(
@@ -52,19 +64,91 @@ def _keep_former(path: Path, keep: int) -> None:
         if newer.exists():
             newer.replace(older)
     if keep and path.exists():
+        former[1].unlink(missing_ok=True)  # after a crash it may be a link to the newest file
         try:
             os.link(path, former[1])
         except OSError:  # the file system has no hard links
             shutil.copyfile(path, former[1])
 
 
-def read(path: str | Path) -> dict[str, Any]:
-    """Read a table, in torch's safe mode.
+def read(path: str | Path, lazy: bool = False) -> dict[str, Any]:
+    """Read the table of a checkpoint of any version, single or sharded, in torch's safe mode.
+
+    Args:
+        lazy: leave the workers' tensors on disk until they are used, see `LazyTensor`.
 
     Raises:
         FileNotFoundError: there is no file.
-        CheckpointError: the file has another version, or was changed or damaged.
+        CheckpointError: the file has an unknown version, or was changed or damaged.
     """
+    table = read_file(path, lazy)
+    if "parts" not in table:
+        return table
+    if len(shards := _shards(table)) > 1:
+        raise CheckpointError(
+            f"{path} holds a model in {len(shards)} shards. A table has whole models. Open it by gossip.load or gossip.export."
+        )
+    table = read_parts(path, table, shards[0])
+    return table if lazy else loaded(table)
+
+
+def read_shards(path: str | Path) -> list[dict[str, Any]]:
+    """A lazy table for each shard of the model; just one if the model is not sharded."""
+    table = read_file(path, lazy=True)
+    return [read_parts(path, table, shard) for shard in _shards(table)] if "parts" in table else [table]
+
+
+def read_parts(path: str | Path, index: dict[str, Any], shard: list[int] | None) -> dict[str, Any]:
+    """The lazy table of one shard of the model, from the parts that an index lists."""
+    with readable("parts"):
+        return merged([read_part(path, entry["file"]) for entry in index["parts"] if entry["shard"] == shard])
+
+
+def read_part(path: str | Path, name: str) -> dict[str, Any]:
+    """One lazy part of a sharded checkpoint."""
+    file = shards_folder(Path(path)) / Path(name).name
+    former = Path(path).with_stem(re.sub(r"(?<=.)\.\d+$", "", Path(path).stem))  # run.1.pt was written as run.pt
+    for candidate in (file, shards_folder(former) / file.name):
+        if candidate.is_file():
+            return read_file(candidate, lazy=True)
+    raise CheckpointError(
+        f"{path} is a sharded checkpoint, and its part {file} is missing. Each rank wrote its part to its own disk. Copy the "
+        "folder of parts together with the file."
+    )
+
+
+def _shards(index: dict[str, Any]) -> list[Any]:
+    with readable("parts"):
+        return list({str(entry["shard"]): entry["shard"] for entry in index["parts"]}.values())
+
+
+def shards_folder(path: Path) -> Path:
+    """The folder with the parts of a sharded checkpoint, and with those of its former versions."""
+    return path.with_name(f"{path.name}.shards")
+
+
+def shards_in_use(path: Path) -> list[str]:
+    """The names of the parts that a checkpoint and its former files list."""
+    names: list[str] = []
+    if shards_folder(path).is_dir():
+        pattern = re.compile(rf"{re.escape(path.stem)}(\.\d+)?{re.escape(path.suffix)}")
+        for file in path.parent.iterdir():
+            if pattern.fullmatch(file.name) and file.is_file() and file.stat().st_size < _LARGEST_INDEX:
+                with contextlib.suppress(CheckpointError):
+                    names += [entry["file"] for entry in read_file(file, lazy=True).get("parts", ())]
+    return names
+
+
+def remove_shards(path: Path, used: list[str], prefix: str = "rank-") -> None:
+    """Delete the parts that no checkpoint lists any more, and those of interrupted saves."""
+    for file in shards_folder(path).glob(f"{prefix}*.pt*"):
+        if file.name not in used:
+            with contextlib.suppress(OSError):
+                file.unlink()
+
+
+def read_file(path: str | Path, lazy: bool) -> dict[str, Any]:
+    """The checked content of one file: a table, a part, or the index of a sharded checkpoint."""
     path = Path(path)
     if not path.is_file():
         raise FileNotFoundError(
@@ -72,11 +156,7 @@ def read(path: str | Path) -> dict[str, Any]:
             "path."
         )
     try:
-        with zipfile.ZipFile(path) as file:
-            damaged = file.testzip()  # torch does not check the checksums
-        if damaged:
-            raise CheckpointError(f"the checksum of its part {damaged} is wrong")
-        table = torch.load(path, map_location="cpu", weights_only=True)
+        table = archive.load(path, lazy)
     except Exception as error:
         raise CheckpointError(f"{path} cannot be read as a checkpoint ({error}). Resume from another one.") from error
     if not isinstance(table, dict) or "version" not in table:
@@ -85,10 +165,12 @@ def read(path: str | Path) -> dict[str, Any]:
             "Give one of these, or load this file by torch.load."
         )
     version = table["version"]
-    if type(version) is not int or version != VERSION:
+    if type(version) is not int or not 1 <= version <= VERSION:
         raise CheckpointError(
-            f"{path} is a checkpoint of version {version}. This library reads version {VERSION}. Resume with the version "
-            "that wrote it."
+            f"{path} is a checkpoint of version {version}. This library reads versions 1 to {VERSION}. Resume with the "
+            "version that wrote it."
         )
-    refuse_unless_sealed(table, path)
-    return table
+    with readable("table"):
+        if version > 1 or "seal" in table:
+            refuse_unless_sealed(table, path)
+        return upgrade_table(table)

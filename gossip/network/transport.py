@@ -71,6 +71,7 @@ class Transport:
 
     Attributes:
         messages, bytes, rounds: buffers and bytes sent to other processes, and the rounds in which they were.
+        ranks: the global ranks of the processes.
         waited: seconds for which exchanges blocked the caller.
         waited_for: peer → seconds of `waited` that its messages took. Peers are awaited in the order of their ranks. If two are
             late, the second one counts only for the time after the first one's message.
@@ -107,7 +108,7 @@ class Transport:
         self.spans: list[tuple[str, float, float, int, dict[int, float]]] | None = None
         if group is not None:
             _equalise_group_counts(group)
-        ranks = dist.get_process_group_ranks(group or dist.group.WORLD)
+        self.ranks = ranks = dist.get_process_group_ranks(group or dist.group.WORLD)
         # gloo closes a connection when a wait times out. So every wait has the whole timeout, and none polls.
         bound, local = datetime.timedelta(seconds=connecting or timeout), group is not None
         self._exchanges: Any = dist.new_group(ranks, timeout=bound, use_local_synchronization=local)
@@ -345,6 +346,19 @@ class Transport:
             item = torch.empty(longest, dtype=torch.uint8, device=device_of(self._collectives))
             dist.scatter(item, parts or None, group=self._collectives, group_src=0)
         return _read(item)
+
+    def pass_(self, x: Tensor, source: int, target: int, what: str = "pass") -> Tensor:
+        """Overwrite a contiguous tensor at rank `target` with that of `source`. Only these two ranks call it."""
+        with self._collective(what):
+            staged = x.to(device_of(self._collectives))
+            post, peer = (self._collectives.send, target) if self.rank == source else (self._collectives.recv, source)
+            post([staged], peer, _tag(x.nbytes)).wait(*self._bound)
+        return x if staged is x or self.rank == source else x.copy_(staged)
+
+    @property
+    def closed(self) -> bool:
+        """Whether the connections were closed, by `disconnect` or after a loss."""
+        return self._collectives is None
 
     def store(self, name: str) -> Any:
         """The key-value store of the process group, with a separate set of keys for each name."""

@@ -7,20 +7,28 @@ import logging
 from abc import abstractmethod
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
-from typing import Any
+from copy import deepcopy
+from typing import Any, ClassVar, NamedTuple
 
 import torch
 from torch import Tensor, nn
 
 from gossip.algorithm import Algorithm
-from gossip.checkpoint.schema import seal
+from gossip.checkpoint.schema import CheckpointError, seal
+from gossip.checkpoint.state import WorkerState
+from gossip.network.meter import Meter
 from gossip.network.transport import Transport, ranks_of
+from gossip.state import tree
+from gossip.state.optimizer import RowOptimizer
+from gossip.wrapping import row_state
 from gossip.wrapping.buckets import release
 from gossip.wrapping.buffers import MixedBuffers, mixable
 from gossip.wrapping.data_parallel import ALSO_AVERAGED, holders
+from gossip.wrapping.fitting import INTEGRATIONS, Misfit, fitted
 from gossip.wrapping.gradient import Closure
 from gossip.wrapping.model_row import DIGESTED, ModelRow
 from gossip.wrapping.row_checks import WRAPPED, facts, local
+from graphs import Schedule
 
 log = logging.getLogger("gossip")
 
@@ -32,6 +40,17 @@ class Moments(defaultdict):
         return True
 
 
+class RunFacts(NamedTuple):
+    """What a checkpoint needs to know of a worker's run."""
+
+    algorithm: Algorithm
+    state: Any
+    schedule: Schedule
+    seed: int
+    local_steps: int
+    meter: Meter
+
+
 class WrappedOptimizer(torch.optim.Optimizer):
     """A torch optimizer on the row of this worker's parameters, which is mixed with the rows of other workers.
 
@@ -40,8 +59,10 @@ class WrappedOptimizer(torch.optim.Optimizer):
     Attributes:
         inner: the user's optimizer.
         row: the parameters as a row.
+        worker: the id of this worker.
     """
 
+    clock: ClassVar[str]
     _step_supports_amp_scaling = True  # so GradScaler lets `step` unscale and skip
 
     def __init__(self, optimizer: torch.optim.Optimizer, model: nn.Module | None, transport: Transport) -> None:
@@ -50,6 +71,7 @@ class WrappedOptimizer(torch.optim.Optimizer):
         release(self.row.params)
         super().__init__(optimizer.param_groups, optimizer.defaults)
         self.inner, self._model, self._transport, self._averaged = optimizer, model, transport, False
+        self.worker = transport.rank
         self._first_gradient: dict[str, str] = {}  # a digest, until it is compared
         self._compared = self._has_stepped = self._told_of_ddp = False
         self._ranks = ranks_of(transport.group)
@@ -202,21 +224,125 @@ class WrappedOptimizer(torch.optim.Optimizer):
                 "stored. Leave the block first."
             )
 
-    def _saved(self, own: dict[str, Any]) -> dict[str, Any]:
-        """The state dict of the user's optimizer, with this one's `own` entries added."""
+    def _refuse_joining(self, call: str) -> None:
+        """Refuse a collective call at a time when other workers would never answer it."""
+
+    # -- the worker's state ------------------------------------------------------------------------------------------
+
+    def worker_state(self) -> WorkerState:
+        """Everything that this worker needs to continue. It communicates nothing, and its tensors are views."""
+        self._refuse_averaged("state_dict()")
+        return WorkerState(clock=self.clock, worker=self.worker, **self._capture(), **row_state.capture(self.row))
+
+    def load_worker_state(self, state: WorkerState) -> None:
+        """Continue from a `worker_state`; the model's parameters and buffers are restored too, matched by name.
+
+        Raises:
+            CheckpointError: it is of another model, algorithm or clock. Then nothing has changed.
+        """
+        self._refuse_averaged("load_state_dict()")
+        self._load(self._fitted(state))
+
+    def state_dict(self) -> dict[str, Any]:
+        """The state dict of the user's optimizer with the rest of this worker's `WorkerState`; "worker" says whose it is.
+
+        Tensors and plain Python types only, loadable with `weights_only`. Each rank saves its own.
+        """
+        return self._state_dict(copy=True)
+
+    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+        """Continue from the `state_dict` of this rank, of any version; see `load_worker_state`.
+
+        Under the live clock, call it before the first step: until then no neighbour averages with this worker.
+        """
+        self._refuse_averaged("load_state_dict()")
+        self.load_worker_state(self._read(state_dict))
+
+    def misfit(self, state_dict: dict[str, Any]) -> str:
+        """The reason why `load_state_dict` would refuse this one, or an empty string."""
+        try:
+            self._fitted(WorkerState.from_dict(state_dict))
+        except CheckpointError as error:
+            return getattr(error, "reason", str(error))
+        return ""
+
+    def _state_dict(self, copy: bool) -> dict[str, Any]:
         for hook in self._optimizer_state_dict_pre_hooks.values():
             hook(self)
-        with self.row.in_place():
-            saved = self.inner.state_dict() | own
+        state = self.worker_state()
+        saved = (state.copied() if copy or self._optimizer_state_dict_post_hooks else state).to_dict()
         for hook in self._optimizer_state_dict_post_hooks.values():
             saved = saved if (changed := hook(self, saved)) is None else changed
         return saved
 
-    def _load_inner(self, saved: dict[str, Any], own: Iterable[str]) -> None:
-        """Load the user's optimizer from the dict of `_saved`; `own` are the keys that do not belong to it."""
-        with self.row.in_place():
-            self.inner.load_state_dict({k: v for k, v in saved.items() if k not in own})
+    def _read(self, saved: dict[str, Any]) -> WorkerState:
+        saved = dict(saved)
+        for hook in self._optimizer_load_state_dict_pre_hooks.values():
+            saved = saved if (changed := hook(self, saved)) is None else changed
+        return WorkerState.from_dict(saved)
+
+    def _fitted(self, state: WorkerState) -> WorkerState:
+        """The state as this worker can load it; raises `Misfit` otherwise."""
+        run, leaves = self._run_facts(), self._leaves
+        if state.clock != self.clock:
+            raise Misfit(f"it is of the {state.clock} clock, and this run has the {self.clock} clock")
+        if state.worker not in (None, self.worker):
+            whose = f"of worker {state.worker}, and this is worker {self.worker}"
+            if self.clock == "lockstep" and set(leaves) != {"x"} and not run.algorithm.averages_all:
+                raise Misfit(
+                    f"it is {whose}. {type(run.algorithm).__name__} remembers what each worker has exchanged. So every rank "
+                    f"saves and loads its own, as gossip.save does. {INTEGRATIONS}"
+                )
+            text = (
+                "The loaded state is %s, which loses its own model and moments. %s. In your own loop, use gossip.save."
+            )
+            log.warning(text, whose, INTEGRATIONS)
+        kinds = {name: own.plain["kind"] for name, own in self._optimizers.items()}
+        return fitted(state, self.row, leaves, kinds, run.local_steps)
+
+    def _load(self, state: WorkerState, restart: bool = False) -> None:
+        with torch.no_grad():
+            self._restore(state, restart)
+        for hook in self._optimizer_load_state_dict_post_hooks.values():
+            hook(self)
+
+    def _load_tensors(self, state: WorkerState) -> None:
+        """Load the optimizers, the buffers and the leaves. The user's optimizer comes first, as it may refuse."""
+        row_state.restore(self.row, state)
         self._share()
+        for name, leaf in self._leaves.items():
+            leaf.copy_(state.leaves[name])
+        for name, own in self._optimizers.items():
+            tensors, plain = state.optimizers[name]
+            device = own.optimizer.param_groups[0]["params"][0].device
+            own.forget()
+            own.load({k: v.to(device if v.ndim else "cpu", copy=True) for k, v in tensors.items()}, deepcopy(plain))
+
+    @property
+    def _leaves(self) -> dict[str, Tensor]:
+        """The tensors of the algorithm's state that are saved, without those of optimizers."""
+        return {name: node for name, node in tree.nodes(self._run_facts().state).items() if isinstance(node, Tensor)}
+
+    @property
+    def _optimizers(self) -> dict[str, RowOptimizer]:
+        """The algorithm's own optimizers, besides the user's."""
+        return {name: node for name, node in tree.optimizers(self._run_facts().state).items() if node is not self.row}
+
+    @abstractmethod
+    def _run_facts(self) -> RunFacts:
+        """The run, in the same terms under both clocks."""
+
+    @abstractmethod
+    def _capture(self) -> dict[str, Any]:
+        """The clock's fields of a `WorkerState`."""
+
+    @abstractmethod
+    def _restore(self, state: WorkerState, restart: bool) -> None:
+        """Load a fitted state. With `restart`, the algorithm starts anew at its x, which every rank must do."""
+
+    def _resume_counts(self, steps: list[int], wire_bytes: int) -> None:
+        """Take over what a file of all workers adds: the steps of each, and the bytes that this one has sent."""
+        self._run_facts().meter.wire_bytes = wire_bytes
 
     def __getattr__(self, name: str) -> Any:
         """Other attributes of the user's optimizer, such as `eval()` and `train()` of a schedule-free one. Its methods change

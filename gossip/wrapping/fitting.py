@@ -1,67 +1,217 @@
-"""Whether a state dict fits the optimizer that is to load it."""
+"""Fits a saved state to the model that is to load it: parameters and buffers are matched by name."""
 
 import logging
+import math
+import os
+from dataclasses import replace
 from typing import Any
 
-from torch import Tensor
+import torch
+from torch import Tensor, nn
 
-from gossip.checkpoint.schema import without_room
+from gossip.checkpoint.description import inferred, plain_name, views
+from gossip.checkpoint.lazy import mapped
+from gossip.checkpoint.migrations import upgrade_leaves
+from gossip.checkpoint.schema import CheckpointError
+from gossip.checkpoint.state import WorkerState
 from gossip.wrapping.model_row import ModelRow
+from gossip.wrapping.row_state import layout_of
 
 log = logging.getLogger("gossip")
+INTEGRATIONS = (
+    "A framework gives rank 0's state to all: use gossip.integrations.lightning.GossipStrategy, "
+    "gossip.integrations.transformers.GossipTrainer or gossip.integrations.accelerate.prepare"
+)
+
+
+class Misfit(CheckpointError):
+    """A state is of another model, optimizer or algorithm; `reason` says how they differ."""
+
+    def __init__(self, reason: str) -> None:
+        super().__init__(reason)
+        self.reason = reason
+
+    def __str__(self) -> str:
+        return f"The state dict does not fit: {self.reason}. Load it into the same algorithm and model."
 
 
 def misfit(saved: dict[str, Any], row: ModelRow, leaves: dict[str, Tensor], kinds: dict[str, str]) -> str:
-    """The reason why a state dict does not fit; an empty string if it fits.
+    """The reason why a state dict does not fit, see `fitted`; an empty string if it fits."""
+    try:
+        fitted(WorkerState.from_dict(saved), row, leaves, kinds)
+    except CheckpointError as error:
+        return getattr(error, "reason", str(error))
+    return ""
+
+
+def fitted(
+    state: WorkerState, row: ModelRow, leaves: dict[str, Tensor], kinds: dict[str, str], local_steps: int = 1
+) -> WorkerState:
+    """A saved state with the leaves, the order of parameters and the names of buffers of this run. Nothing is changed.
 
     Args:
-        saved: the state dict.
         row: the parameters of this run.
-        leaves: the tensors of its gossip state.
+        leaves: the tensors of its algorithm.
         kinds: the classes of the algorithm's own optimizers.
+
+    Raises:
+        Misfit: it cannot be loaded.
     """
-    if "gossip" not in saved:
-        return (
-            f"it holds {', '.join(map(str, saved)) or 'nothing'} and no gossip state, so it is not of an optimizer that "
-            "was wrapped (a plain optimizer's is loaded before wrap)"
-        )
-    here, there = (
-        {name: (tuple(leaf.shape), leaf.dtype) for name, leaf in tensors.items()}
-        for tensors in (leaves, without_room(saved["gossip"], leaves))
-    )
+    state = replace(state, leaves=upgrade_leaves(state.leaves, leaves, state.version, state.steps, local_steps))
+    here, there = ({name: (tuple(t.shape), t.dtype) for name, t in each.items()} for each in (leaves, state.leaves))
     for name in here | there:
         if here.get(name) != there.get(name):
-            return f"{name} is {there.get(name, 'missing')} as saved and {here.get(name, 'missing')} here"
-    own = {name: plain["kind"] for name, (_, plain) in saved.get("optimizers", {}).items()}
-    if own != kinds:
-        return f"the algorithm's optimizers are {own or 'none'} as saved and {kinds or 'none'} here"
-    return _other_parameters(saved, row)
+            raise Misfit(f"{name} is {there.get(name, 'missing')} as saved and {here.get(name, 'missing')} here")
+    saved_kinds = {name: plain["kind"] for name, (_, plain) in state.optimizers.items()}
+    if saved_kinds != kinds:
+        raise Misfit(f"the algorithm's optimizers are {saved_kinds or 'none'} as saved and {kinds or 'none'} here")
+    layout, order = layout_of(row), _order(state.names, row.names)
+    for i, shape in enumerate(row.shapes if state.shapes else ()):
+        if (saved := tuple(state.shapes[order[i]])) != shape:
+            raise Misfit(f"parameter {row.names[i] or i} has shape {saved} as saved and {shape} here")
+    inner = _inner_in_order(state.inner, row, order)
+    buffers = _buffers(state, row, layout["buffers"])
+    state = _rows_in_order(state, row, layout["parameters"], order)
+    _compare_frozen(state.frozen, row.frozen)
+    return replace(state, inner=inner, layout=layout | {"buffers": dict.fromkeys(buffers)}, buffers=[*buffers.values()])
 
 
-def _other_parameters(saved: dict[str, Any], row: ModelRow) -> str:
-    names = saved.get("names", []), row.names
-    if names[0] != names[1] and sorted(names[0]) == sorted(names[1]):
-        return f"the parameters are in another order, {', '.join(names[0])} as saved and {', '.join(names[1])} here"
-    sizes = [
-        [len(group["params"]) for group in groups] for groups in (saved["param_groups"], row.optimizer.param_groups)
-    ]
-    if sizes[0] != sizes[1]:
-        return f"parameter groups of {sizes[0]} parameters as saved and {sizes[1]} here"
-    for i, (there, here) in enumerate(zip(saved.get("shapes", []), row.shapes)):
-        if tuple(there) != here:
-            return f"parameter {i} has shape {tuple(there)} as saved and {here} here"
-    if [b.shape for b in saved["buffers"]] != [b.shape for b in row.buffers]:
-        return "the model has other buffers here, or model=… was given to wrap in one of the two"
-    here, there = row.frozen, saved.get("frozen", {})
-    if others := [name for name in here if name in there and here[name] != there[name]]:
-        log.warning(
-            "The frozen %s had other numbers when the run was saved. A checkpoint does not contain frozen parameters. Load "
-            "them before wrap, or initialise them by the same seed.",
-            others[0],
-        )
-    if not any(row.names) and len(row.names) > 1:
-        log.warning(
-            "The parameters have no names, so what is loaded is checked for their shapes only, not for their order. Build the "
-            "optimizer from model.named_parameters(), or pass model= to wrap."
-        )
-    return ""
+def _stems(names: list[str]) -> list[str]:
+    """Names without what wrappers add: the parts of torch.compile, and a prefix that all share, such as DDP's "module."."""
+    paths = [plain_name(name).split(".") for name in names]
+    shared = len(os.path.commonprefix([path[:-1] for path in paths]))
+    return [".".join(path[shared:]) for path in paths]
+
+
+def _order(saved: list[str], names: list[str]) -> list[int]:
+    """For each parameter here, the position of the saved one."""
+    if saved and len(saved) != len(names):
+        raise Misfit(f"there are {len(saved)} parameters as saved and {len(names)} here")
+    there, here, same = _stems(saved), _stems(names), list(range(len(names)))
+    if not (any(there) and any(here)):
+        if len(names) > 1:
+            log.warning(
+                "The parameters have no names, so what is loaded is checked for their shapes only, not for their order. Build "
+                "the optimizer from model.named_parameters(), or pass model= to wrap."
+            )
+        return same
+    if there == here:
+        return same
+    position = {name: i for i, name in enumerate(there)}
+    if len(position) == len(there) and position.keys() == set(here):
+        return [position[name] for name in here]
+    differing = [i for i in same if there[i] != here[i]]
+    for i in differing:
+        if here[i] and here[i] in position:
+            raise Misfit(f"names and order both differ: parameter {i} is {saved[i]} as saved and {names[i]} here")
+    text = "The parameters have other names than the saved ones, and are matched by position: %s gets the values of %s."
+    log.warning(text, names[differing[0]], saved[differing[0]])
+    return same
+
+
+def _inner_in_order(inner: dict[str, Any], row: ModelRow, order: list[int]) -> dict[str, Any]:
+    """The state dict of the user's optimizer, with groups and moments in the order of this run."""
+    moved, groups = order != sorted(order), row.optimizer.param_groups
+    if not {"state", "param_groups"} <= inner.keys() or "partition" in inner:
+        if moved:
+            raise Misfit(f"the parameters are in another order, and {type(row.optimizer).__name__} saves by position")
+        return inner
+    sizes = [[len(group["params"]) for group in each] for each in (inner["param_groups"], groups)]
+    if sorted(sizes[0]) != sorted(sizes[1]) or (sizes[0] != sizes[1] and not moved):
+        raise Misfit(f"parameter groups of {sizes[0]} parameters as saved and {sizes[1]} here")
+    members = [(g, key) for g, group in enumerate(inner["param_groups"]) for key in group["params"]]
+    ordered, result = iter(order), []
+    for g, group in enumerate(groups):
+        saved = [members[next(ordered)] for _ in group["params"]]
+        if len({source for source, _ in saved}) > 1:
+            raise Misfit(f"the parameters of group {g} were saved in several groups")
+        options = {k: v for k, v in inner["param_groups"][saved[0][0] if saved else g].items() if k != "param_names"}
+        result.append(options | {"params": [key for _, key in saved]})  # torch pairs these with the parameters in turn
+    return inner | {"param_groups": result}
+
+
+def _rows_in_order(state: WorkerState, row: ModelRow, here: list[dict[str, Any]], order: list[int]) -> WorkerState:
+    """The state with the columns of its rows in the order and the memory format of this run."""
+    positions = [order[i] for i, p in enumerate(row.every) if p.requires_grad]
+    place = {position: k for k, position in enumerate(sorted(positions))}
+    sources = [place[position] for position in positions]
+    there = [entry for _, entry in sorted(zip(sources, here))]  # what earlier versions leave unsaid is taken as here
+    described = (state.layout or inferred(vars(state), row.x.dtype))["parameters"]
+    if described and [entry["name"] for entry in described] != [state.names[i] for i in sorted(positions)]:
+        raise Misfit("other parameters were frozen when it was saved")
+    there = described if state.layout else there
+    if sources == sorted(sources) and all(_memory(a) == _memory(b) for a, b in zip(there, here)):
+        return state
+
+    def moved(rows: Tensor) -> Tensor:
+        if rows.numel() <= 1:
+            return rows
+        if rows.shape[-1] != row.layout.d:
+            raise Misfit(
+                "the parameters are in another order or memory format, and a fragment, a compressor's memory or a compressed "
+                "message depends on the former"
+            )
+        result = torch.empty_like(rows, memory_format=torch.contiguous_format)
+        saved = views(rows.contiguous(), there)
+        for target, source in zip(views(result, here), sources):
+            target.copy_(saved[source])
+        return result
+
+    return replace(
+        state, **{name: mapped(moved, getattr(state, name)) for name in ("leaves", "optimizers", "in_flight")}
+    )
+
+
+def _memory(entry: dict[str, Any]) -> list[int]:
+    """The strides that decide where the values of a parameter lie."""
+    return [stride for size, stride in zip(entry["shape"], entry["strides"]) if size > 1 and math.prod(entry["shape"])]
+
+
+def _buffers(state: WorkerState, row: ModelRow, present: dict[str, list[str]]) -> dict[str, Tensor]:
+    """The saved buffers by their names here. A buffer may have another size, or be None until the first forward pass."""
+    if state.buffers is None:
+        return {}
+    reason = "the model has other buffers here, or model=… was given to wrap in one of the two"
+    if state.layout is not None and row.model is not None:
+        saved = dict(zip(state.layout["buffers"], state.buffers, strict=True))
+        named = _by_name(saved, state.layout["buffers"], present, row.model)
+        if named is not None:
+            return named
+        there, here = _stems(list(saved)), _stems(list(present))
+        if any(a != b and b in there for a, b in zip(there, here)):
+            raise Misfit(f"{reason} ({', '.join(sorted(set(there) ^ set(here))[:4])})")
+    if len(state.buffers) != len(present):
+        raise Misfit(reason)
+    if state.layout is not None and present:
+        log.warning("The buffers have other names than the saved ones, and are matched by position.")
+    for name, saved_buffer, buffer in zip(present, state.buffers, row.buffers):
+        if saved_buffer.shape != buffer.shape and buffer.numel() > 1:  # a smaller one may not have its size yet
+            raise Misfit(f"{name} has shape {tuple(saved_buffer.shape)} as saved and {tuple(buffer.shape)} here")
+    return dict(zip(present, state.buffers))
+
+
+def _by_name(
+    saved: dict[str, Tensor], there: dict[str, list[str]], here: dict[str, list[str]], model: nn.Module
+) -> dict[str, Tensor] | None:
+    """Saved buffers by their names here; None unless all that have state dict keys, `there` and `here`, find a partner."""
+    slots = [f"{path}.{name}".lstrip(".") for path, module in model.named_modules() for name in module._buffers]
+    pairs: dict[str, str] = {}
+    for names, shorten in ((slots, lambda names: map(plain_name, names)), (list(here), _stems), (slots, _stems)):
+        known = dict(zip(shorten(names), names))
+        found = {name: known[short] for name, short in zip(saved, shorten(list(saved))) if short in known}
+        pairs = found if len(found) > len(pairs) else pairs
+    if any(there[name] for name in there.keys() - pairs) or any(here[name] for name in here.keys() - pairs.values()):
+        return None
+    return {name: saved[former] for former, name in pairs.items()}
+
+
+def _compare_frozen(saved: dict[str, str], frozen: dict[str, str]) -> None:
+    there = dict(zip(_stems(list(saved)), saved.values()))
+    for stem, (name, digest) in zip(_stems(list(frozen)), frozen.items()):
+        if saved.get(name, there.get(stem, digest)) != digest:
+            log.warning(
+                "The frozen %s had other numbers when the run was saved. A checkpoint does not contain frozen parameters. Load "
+                "them before wrap, or initialise them by the same seed.",
+                name,
+            )
+            return

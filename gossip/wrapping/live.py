@@ -9,13 +9,15 @@ import torch
 from torch import Tensor, nn
 
 from gossip.algorithm import Algorithm
+from gossip.checkpoint.lazy import mapped
+from gossip.checkpoint.state import WorkerState
 from gossip.clocks.live.checks import edges_of
 from gossip.clocks.live.clock import Live
 from gossip.clocks.live.pair import refuse_unless_pairwise
 from gossip.network.transport import Transport
 from gossip.network.transport_join import BEFORE_DISCONNECT
 from gossip.step_size.search import prepare
-from gossip.wrapping.base import WrappedOptimizer
+from gossip.wrapping.base import RunFacts, WrappedOptimizer
 from gossip.wrapping.gradient import LoopGradient
 from graphs import Schedule
 
@@ -64,6 +66,8 @@ class LiveOptimizer(WrappedOptimizer):
     >>> gossip.disconnect()
     """
 
+    clock = "live"
+
     def __init__(
         self,
         optimizer: torch.optim.Optimizer,
@@ -80,6 +84,7 @@ class LiveOptimizer(WrappedOptimizer):
         refuse_unless_pairwise(algorithm)
         topology = edges_of(schedule)
         super().__init__(optimizer, model, transport)
+        self._schedule = schedule
         self.local_steps, self.reweight, self._finished = local_steps, reweight, False
         facts = {"clock": "live", "local_steps": local_steps, "seed": seed, "edges": topology.edge_index.tolist()}
         self._agree(algorithm, facts, broadcast)
@@ -178,26 +183,33 @@ class LiveOptimizer(WrappedOptimizer):
         """Steps, exchanges, staleness, seconds waited, and each worker's share of all steps."""
         return self.live.report()
 
-    def state_dict(self) -> dict[str, Any]:
-        """This worker's part of a checkpoint, see `Live.state_dict`, without messages in flight."""
-        buffers = [b.clone() for b in self.row.buffers]
-        return self._saved({"live": self.live.state_dict(), "buffers": buffers})
+    def _run_facts(self) -> RunFacts:
+        live = self.live
+        return RunFacts(live.algorithm, live.state, self._schedule, live.seed, self.local_steps, live.meter)
 
-    @torch.no_grad()
-    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """Continue from a `state_dict`. Call it before the first step: until then this worker does not answer, so that no
-        neighbour averages a loaded model with one that is not loaded yet."""
-        if "live" not in state_dict:
-            raise ValueError(
-                f"The state dict holds {', '.join(map(str, state_dict)) or 'nothing'}, and no live state. It is not of a live "
-                "optimizer. Load that of a plain optimizer before wrap."
-            )
-        self.live.load_state_dict(state_dict["live"])
-        self._load_inner(state_dict, {"live", "buffers"})
-        for buffer, saved in zip(self.row.buffers, state_dict["buffers"], strict=True):
-            buffer.copy_(saved)
+    @property
+    def _leaves(self) -> dict[str, Tensor]:
+        return self.live.saved_parts()[0]
+
+    def _capture(self) -> dict[str, Any]:
+        """Copies, as the threads keep averaging; see `Live.state_dict`."""
+        self._accept_writes()
         with self.live.hold():
+            return self.live.state_dict() | {"meter": self.live.meter.state_dict()}
+
+    def _restore(self, state: WorkerState, restart: bool) -> None:
+        """There is nothing to restart: the memory of the edges is not saved."""
+        with self.live.hold():
+            self._load_tensors(state)
+            self.live.step_counts[self.live.rank] = state.steps
+            if state.meter is not None:
+                self.live.meter.load_state_dict(mapped(Tensor.cpu, state.meter), torch.tensor([self.live.rank]))
             self._show()
+
+    def _resume_counts(self, steps: list[int], wire_bytes: int) -> None:
+        with self.live.hold():
+            super()._resume_counts(steps, wire_bytes)
+            self.live.step_counts.copy_(torch.tensor(steps))
 
     def _accept_writes(self) -> None:
         if not self._finished:

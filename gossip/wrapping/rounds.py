@@ -11,6 +11,9 @@ import torch
 from torch import Tensor, nn
 
 from gossip.algorithm import Algorithm
+from gossip.checkpoint.lazy import mapped
+from gossip.checkpoint.migrations import resend
+from gossip.checkpoint.state import WorkerState
 from gossip.clocks.rounds import Rounds
 from gossip.network.network import Network
 from gossip.network.placement import Placement
@@ -18,19 +21,14 @@ from gossip.network.skipping import SkippingNetwork, network
 from gossip.network.transport import Transport
 from gossip.network.verify import verify
 from gossip.state import tree
-from gossip.state.optimizer import RowOptimizer
 from gossip.step_size.search import prepare
-from gossip.wrapping.base import WrappedOptimizer
+from gossip.wrapping.base import RunFacts, WrappedOptimizer
 from gossip.wrapping.buckets import BucketRounds
 from gossip.wrapping.buffers import MixedBuffers, mixable, renew
-from gossip.wrapping.fitting import misfit
 from gossip.wrapping.gradient import LoopGradient
 from gossip.wrapping.measured import report, traced
 from gossip.wrapping.surviving import Surviving, edges_of
 from graphs import Incompatible, Schedule
-
-OWN = {"names", "shapes", "gossip", "optimizers", "steps", "skipped", "in_flight", "buffers", "frozen", "meter"}
-OWN |= {"worker", "unmixed", "random", "extra", "wire_bytes"}  # of a checkpoint
 
 
 class GossipOptimizer(WrappedOptimizer):
@@ -50,6 +48,8 @@ class GossipOptimizer(WrappedOptimizer):
     """
 
     net: Network
+
+    clock = "lockstep"
 
     def __init__(
         self,
@@ -319,16 +319,6 @@ class GossipOptimizer(WrappedOptimizer):
                 self._note_flight()
                 self._show()
 
-    @property
-    def _leaves(self) -> dict[str, Tensor]:
-        """The tensors of the state, without those of optimizers, which have their own state dicts."""
-        return {name: node for name, node in tree.nodes(self.run.state).items() if isinstance(node, Tensor)}
-
-    @property
-    def _optimizers(self) -> dict[str, RowOptimizer]:
-        """The algorithm's own optimizers, besides the user's."""
-        return {name: node for name, node in tree.optimizers(self.run.state).items() if node is not self.row}
-
     def _refuse_joining(self, call: str) -> None:
         """Refuse a collective call inside `join()`, where the workers whose loops have ended would never answer."""
         if self._joining:
@@ -337,70 +327,43 @@ class GossipOptimizer(WrappedOptimizer):
                 "Call it after the block. To call it earlier, let all loops have the same length, with itertools.cycle(loader)."
             )
 
-    def state_dict(self) -> dict[str, Any]:
-        """This worker's parameters, gossip state, optimizer state, buffers of `model`, and message in flight.
+    def _run_facts(self) -> RunFacts:
+        net = self.net
+        return RunFacts(self.algorithm, self.run.state, net.schedule, net.seed, self.local_steps, net.meter)
 
-        Tensors and plain Python types only, loadable with `weights_only`. Each rank saves its own.
-        """
-        self._refuse_averaged("state_dict()")
+    def _capture(self) -> dict[str, Any]:
         self._accept_writes(collective=False)
-        own = {
-            "worker": int(self.net.workers[0]),
-            "names": list(self.row.names),
-            "shapes": self.row.shapes,
-            "gossip": {k: v.clone() for k, v in self._leaves.items()},
-            "optimizers": {
-                name: [{k: v.clone() for k, v in own.tensors.items()}, own.plain]
-                for name, own in self._optimizers.items()
-            },
+        return {
+            "leaves": self._leaves,
+            "optimizers": {name: [own.tensors, own.plain] for name, own in self._optimizers.items()},
             "steps": self.run.steps,
             "unmixed": self.run.unmixed,
             "skipped": self.skipped,
-            "in_flight": [part.clone() for part in self.net.in_flight] if self.run.in_flight else None,
-            "buffers": [b.clone() for b in self.row.buffers],
-            "frozen": self.row.frozen,
+            "in_flight": list(self.net.in_flight) if self.run.in_flight else None,
             "meter": self.net.meter.state_dict(),
         }
-        return self._saved(own)
 
-    @torch.no_grad()
-    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """Continue from the `state_dict` of this rank; the model's parameters are restored too."""
-        self._refuse_averaged("load_state_dict()")
-        if wrong := self.misfit(state_dict):
-            raise ValueError(f"The state dict does not fit: {wrong}. Load it into the same algorithm and model.")
+    def _restore(self, state: WorkerState, restart: bool) -> None:
+        run = self.run
         self._land()
-        for name, leaf in self._leaves.items():
-            leaf.copy_(state_dict["gossip"][name])
-        for name, own in self._optimizers.items():
-            own.load(*state_dict["optimizers"][name])
-        self._load_inner(state_dict, OWN)
-        self.run.steps, self.skipped = state_dict["steps"], state_dict["skipped"]
-        self.run.count_unmixed()
-        self.run.unmixed = state_dict.get("unmixed", self.run.unmixed)
-        if isinstance(self.run, BucketRounds):
-            self.run.buckets.begin(self.run.rounds)
-        for buffer, saved in zip(self.row.buffers, state_dict["buffers"]):
-            buffer.copy_(saved)
+        self._load_tensors(state)
+        if restart:
+            x = state.leaves["x"].to(self.row.x.device)
+            self._copy_leaves(run.algorithm.restart(run.state, x, torch.tensor([0]), self.net))
+        run.steps, self.skipped = state.steps, state.skipped
+        run.count_unmixed()
+        run.unmixed = run.unmixed if state.unmixed is None else state.unmixed
+        if isinstance(run, BucketRounds):
+            run.buckets.begin(run.rounds)
         self._show()
-        if state_dict["in_flight"] is not None:  # every rank saved the message that it had sent, and sends it again
-            self.run.resend(tuple(state_dict["in_flight"]))
+        if state.in_flight is not None:  # every rank saved the message that it had sent, and sends it again
+            parts = tuple(part.to(self.row.x.device, copy=True) for part in state.in_flight)
+            resend(run, parts, state.version)
             self._note_flight()
-            if not self.run.overlap:
+            if not run.overlap:
                 self._land()
-        meter = self.net.meter  # last, since it counted the message in flight already
-        meter.load_state_dict(state_dict["meter"], self.net.workers)
-
-    def misfit(self, state_dict: dict[str, Any]) -> str:
-        """The reason why `load_state_dict` would refuse this one, or an empty string."""
-        saved_by, here, algorithm = state_dict.get("worker"), int(self.net.workers[0]), self.run.algorithm
-        if saved_by not in (None, here) and set(self._leaves) != {"x"} and not algorithm.averages_all:
-            return (
-                f"it is of worker {saved_by}, and this is worker {here}. {type(algorithm).__name__} remembers what each worker "
-                "has exchanged. So every rank saves and loads its own, as gossip.save does"
-            )
-        kinds = {name: own.plain["kind"] for name, own in self._optimizers.items()}
-        return misfit(state_dict, self.row, self._leaves, kinds)
+        if state.meter is not None:  # last, since it counted the message in flight already
+            self.net.meter.load_state_dict(mapped(Tensor.cpu, state.meter), self.net.workers)
 
     @torch.no_grad()
     def _accept_writes(self, collective: bool = True) -> None:

@@ -1,49 +1,61 @@
 """`save` and `load`: after a crash, a run in your own training loop continues exactly where it was saved."""
 
-import random
 import re
+from collections.abc import Callable
+from dataclasses import replace
 from pathlib import Path
-from typing import Any, cast
-
-import numpy
-import torch
-from torch import Tensor
+from typing import Any
 
 from gossip import checkpoint
+from gossip.checkpoint import BackgroundSave, WorkerState, storage
+from gossip.checkpoint.average import average_buffers, average_nested, average_row
+from gossip.checkpoint.lazy import loaded
+from gossip.checkpoint.rows import average_meter, models_leaf, warn_of_average
 from gossip.checkpoint.schema import CheckpointError, readable, refuse_malformed
-from gossip.network.network import Network
-from gossip.network.plain import encode
+from gossip.checkpoint.state import worker_of
+from gossip.checkpoint.store_group import StoreGroup
+from gossip.checkpoint.transfer import attempt, raise_together, send
 from gossip.network.transport import Transport
 from gossip.state import tree
-from gossip.wrapping.buffers import averaged as average_buffers
-from gossip.wrapping.model_row import ModelRow
-from gossip.wrapping.rounds import GossipOptimizer
+from gossip.wrapping.base import WrappedOptimizer
 from gossip.wrapping.row_checks import shard_of
-from graphs import Incompatible
+from gossip.wrapping.row_state import layout_of
 from graphs.numbers import whole
 
-# what `save` and `load` raise at every rank
-_KINDS = (FileNotFoundError, OSError, TypeError, Incompatible, CheckpointError, ValueError)
 
+def save(
+    path: str | Path,
+    optimizer: WrappedOptimizer,
+    *,
+    keep: int = 2,
+    sharded: bool = False,
+    background: bool = False,
+    **extra: Any,
+) -> BackgroundSave | None:
+    """Write one checkpoint of all workers. Every rank must call it; in lockstep, after the same step.
 
-def save(path: str | Path, optimizer: GossipOptimizer, *, keep: int = 2, **extra: Any) -> None:
-    """Write one checkpoint of all workers at rank 0. Every rank must call it, after the same step.
-
-    It holds each worker's rows, algorithm and optimizer state, buffers of the `model` given to `wrap`, step counts, random
-    state (python, numpy, torch), meter and message in flight, and its own `extra`. If the process crashes while it writes, the
-    former file remains. If the file cannot be written, every rank raises the same error.
+    It holds each worker's `WorkerState`, its random state (Python, NumPy, torch) and its own `extra`. By default rank 0 streams
+    it into one file, 8 MB at a time. A kill at any moment leaves the former checkpoint or the new one. If it cannot be written,
+    every rank raises the same error.
 
     Args:
-        path: a file at rank 0; the other ranks need no access to it. With `process_group`, each group needs its own file.
-        keep: the number of former files to keep; for `run.pt` these are `run.1.pt`, the newest of them, and `run.2.pt`.
+        path: a file at rank 0; the other ranks need no access to it. With `process_group`, each group needs its own file,
+            unless the ranks hold shards of one model (FSDP2) and `sharded` is set.
+        keep: the number of former checkpoints to keep; for `run.pt` these are `run.1.pt`, the newest of them, and `run.2.pt`.
+        sharded: each rank writes its own part into the folder `<path>.shards`, and `path` lists the parts.
+        background: with `sharded`, copy the state to main memory and return while a thread writes it. The next `save`, `load`
+            or `disconnect` waits for the thread, and raises its error.
         extra: tensors and plain Python types, for example `epoch=3, scheduler=scheduler.state_dict()`.
+
+    Returns:
+        With `background`, an object whose `result()` waits until the checkpoint is complete.
 
     Raises:
         TypeError: torch's safe mode could not load one of `extra`.
         ValueError: the ranks have taken different numbers of steps, or another group of ranks saves to this file.
         OSError: the file could not be written.
 
-    >>> import gossip, graphs, tempfile                                          # a single worker
+    >>> import gossip, graphs, tempfile, torch                                   # a single worker
     >>> folder, model = tempfile.mkdtemp(), torch.nn.Linear(2, 1)
     >>> transport = gossip.connect(0, 1, f"file://{folder}/store")
     >>> sgd = torch.optim.SGD(model.named_parameters(), lr=0.1)
@@ -53,44 +65,31 @@ def save(path: str | Path, optimizer: GossipOptimizer, *, keep: int = 2, **extra
     {'epoch': 3}
     >>> gossip.disconnect()
     """
-    (transport, net), keep = _parts(optimizer, "gossip.save"), whole("keep", keep, 0)
-    wrong = _unsafe(extra)
-    saved = {"random": _random(), "extra": {} if wrong else extra, "wire_bytes": net.meter.wire_bytes}
-    workers, error = (
-        transport.collect((optimizer.state_dict() | saved, wrong), "save: collect the workers' state"),
-        None,
-    )
-    if transport.rank == 0:
-        unsafe = next((f"rank {rank}: {wrong}" for rank, (_, wrong) in enumerate(workers) if wrong), None)
-        steps = [worker["steps"] for worker, _ in workers]
-        try:
-            if unsafe:
-                raise TypeError(unsafe)
-            if len(set(steps)) > 1:
-                raise ValueError(
-                    f"The ranks have taken {steps} steps. A checkpoint is of one step. Call save after the same step at every "
-                    "rank."
-                )
-            if other := transport.claimed(str(Path(path).resolve())):
-                raise ValueError(
-                    f"The ranks {other} save in {path} already. Each group of ranks has its own workers, and needs its "
-                    "own file. Put the rank within the node into its name."
-                )
-            checkpoint.write(path, _table([worker for worker, _ in workers], optimizer), keep)
-        except Exception as failure:
-            error = failure
-    failed = transport.deal([_as_text(error)] * transport.size, "save: report whether it was written")
-    if failed is not None:
-        raise error or _error(failed)
+    _refuse_other(optimizer, "gossip.save")
+    keep = whole("keep", keep, 0)
+    for name, flag in (("sharded", sharded), ("background", background)):
+        if not isinstance(flag, bool):  # an extra of that name, such as a background colour
+            extra[name] = flag
+    sharded, background = sharded is True, background is True
+
+    def write(transport: Transport) -> BackgroundSave | None:
+        checkpoint.wait()
+        ranks = _ranks_of_all_shards(optimizer, transport) if sharded else None
+        if ranks is None and transport.group is not None:
+            raise_together(transport, attempt(lambda: _claim(path, transport))[1], "save: claim the file")
+        part = _part(optimizer, transport, extra)
+        return checkpoint.save(path, part, transport, keep=keep, sharded=sharded, background=background, ranks=ranks)
+
+    return _surviving_losses(optimizer, write)
 
 
 def load(
-    path: str | Path, optimizer: GossipOptimizer, *, optional: bool = False, average: bool = False
+    path: str | Path, optimizer: WrappedOptimizer, *, optional: bool = False, average: bool = False
 ) -> dict[str, Any] | None:
     """Continue from a checkpoint of `save`; returns this worker's `extra`. Every rank must call it.
 
-    Only rank 0 reads the file, and it sends each rank its part. So all ranks load the same checkpoint. Nothing is changed at any
-    rank unless it fits at every rank.
+    Rank 0 reads a single file one worker at a time, and sends each rank its part. Of a sharded checkpoint, each rank reads its
+    own. Parameters and buffers are matched by name. Nothing is changed at any rank unless it fits at every rank.
 
     Args:
         path: the file at rank 0.
@@ -104,114 +103,155 @@ def load(
         CheckpointError: it is no checkpoint of such a run; the message lists the ranks where it does not fit. Or it is of another
             graph, on which the algorithm's memory depends. (Other algorithms only warn of another graph.)
     """
-    transport, net = _parts(optimizer, "gossip.load")
-    parts: list[Any] = [None] * transport.size
-    error: Exception | None = None
-    if transport.rank == 0 and not (optional and not Path(path).exists()):
-        try:
-            parts = _workers(checkpoint.read(path), optimizer, average)
-        except Exception as failure:
-            error, parts = failure, [_as_text(failure)] * transport.size
-    own = transport.deal(parts, "load: send each rank its part")
+    _refuse_other(optimizer, "gossip.load")
+    checkpoint.wait()
+
+    def read(transport: Transport) -> Any:
+        ranks = _ranks_of_all_shards(optimizer, transport)
+        everyone: Any = transport if ranks is None else StoreGroup(transport, ranks)
+        own, error = attempt(lambda: _own_worker(Path(path), optimizer, transport, optional, average))
+        raise_together(everyone, error, "load: report errors")
+        state, error = attempt(lambda: None if own is None else _fitted(own, optimizer, average))
+        report = None if state is None else state.steps, error and getattr(error, "reason", str(error))
+        steps, reasons = zip(*everyone.gather(report, "load: report whether it fits"))
+        if wrong := "; ".join(f"rank {rank}: {reason}" for rank, reason in enumerate(reasons) if reason):
+            raise CheckpointError(
+                f"{path} does not fit ({wrong}). Load it into the same model, optimizer and algorithm."
+            )
+        if optimizer.clock == "lockstep" and len(set(steps)) > 1:
+            raise CheckpointError(
+                f"The shards of the model were saved at the steps {list(steps)}. The run ended between the saves of two groups. "
+                "Load the former file of those that are ahead. With sharded=True, all groups save at once."
+            )
+        return own, state, transport.gather(report[0], "load: share the steps")
+
+    own, state, steps = _surviving_losses(optimizer, read)
     if own is None:
         return None
-    if isinstance(own, tuple):
-        raise error or _error(own)
-    try:
-        with readable("state"):
-            misfit = optimizer.misfit(own)
-    except CheckpointError as malformed:
-        misfit = str(malformed)
-    misfits = transport.gather(misfit, "load: report whether it fits")
-    wrong = {rank: text for rank, text in enumerate(misfits) if text}
-    if wrong:
-        reasons = "; ".join(f"rank {rank}: {text}" for rank, text in wrong.items())
-        raise CheckpointError(f"{path} does not fit ({reasons}). Load it into the same model, optimizer and algorithm.")
     with readable("state"):
-        if own["in_flight"] is not None:
-            own["in_flight"] = [part.to(optimizer.row.x.device) for part in own["in_flight"]]
-        optimizer.load_state_dict(own)
-        net.meter.wire_bytes = own["wire_bytes"]
+        optimizer._load(state, restart=average)
+        optimizer._resume_counts(steps, own["wire_bytes"])
         if own["random"] is not None:
-            _set_random(own["random"])
+            checkpoint.set_random_state(own["random"])
         return own["extra"]
 
 
-def _parts(optimizer: GossipOptimizer, call: str) -> tuple[Transport, Network]:
-    if not isinstance(optimizer, GossipOptimizer):
+def _refuse_other(optimizer: Any, call: str) -> None:
+    if not isinstance(optimizer, WrappedOptimizer):
         raise TypeError(
-            f"save and load got a {type(optimizer).__name__}. They take what gossip.wrap returned for lockstep rounds. Of "
-            "a live or a plain optimizer save the state_dict()."
+            f"{call} got a {type(optimizer).__name__}. It takes what gossip.wrap returned. Of a plain optimizer, save the "
+            "state_dict()."
         )
     optimizer._refuse_joining(call)
-    return optimizer._transport, optimizer.net
+    optimizer._refuse_averaged(call)
 
 
-def _table(workers: list[dict[str, Any]], optimizer: GossipOptimizer) -> dict[str, Any]:
-    """A table for `checkpoint.restore`. Entries that a simulation does not have are under "workers"."""
-    meters = [worker.pop("meter") for worker in workers]
-    rows = [worker.pop("gossip") for worker in workers]
+def _surviving_losses(optimizer: WrappedOptimizer, act: Callable[[Transport], Any]) -> Any:
+    """Call `act` with the processes; under `on_loss="continue"`, again with the remaining ones after a loss."""
+    transport: Any = optimizer.transport
+    return act(transport) if isinstance(transport, Transport) else transport._repeated(lambda: act(transport.now))
+
+
+def _ranks_of_all_shards(optimizer: WrappedOptimizer, transport: Transport) -> list[int] | None:
+    """If each worker's model is sharded over several ranks: the global ranks of all workers. Collective."""
+    meshes = {p.device_mesh for p in optimizer.row.params if hasattr(p, "device_mesh")}
+    if not meshes:
+        return None
+    own = [rank for mesh in meshes for rank in mesh.mesh.flatten().tolist()]
+    return sorted({rank for ranks in transport.gather(own, "list the ranks of all shards") for rank in ranks})
+
+
+def _claim(path: str | Path, transport: Transport) -> None:
+    if transport.rank == 0 and (other := transport.claimed(str(Path(path).resolve()))):
+        raise ValueError(
+            f"The ranks {other} save in {path} already. Each group of ranks has its own workers, and needs its own file. Put "
+            "the rank within the node into its name. Under FSDP2, sharded=True saves all groups together."
+        )
+
+
+def _part(optimizer: WrappedOptimizer, transport: Transport, extra: dict[str, Any]) -> dict[str, Any]:
+    """This worker's part of the checkpoint, as views."""
+    state, run = WorkerState.from_dict(optimizer._state_dict(copy=False)), optimizer._run_facts()
     return {
-        "version": checkpoint.VERSION,
         "run": _identity(optimizer),
-        "n": len(workers),
-        "round": optimizer.rounds,
-        "schedule": optimizer.net.schedule.digest,
-        "steps": optimizer.steps,
-        "local_steps": optimizer.run.local_steps,
-        "leaves": {
-            name: torch.cat([own[name] for own in rows]) if leaf.ndim else leaf for name, leaf in rows[0].items()
-        },
-        "plain": {},
+        "n": transport.size,
+        "round": state.steps // run.local_steps,
+        "schedule": run.schedule.digest,
+        "local_steps": run.local_steps,
         "kind": type(optimizer.inner).__name__,
-        "optimizer": next(k for k, own in tree.optimizers(optimizer.run.state).items() if own is optimizer.row),
-        "meter": {
-            "codes": torch.cat([meter["codes"] for meter in meters]),
-            "counts": torch.cat([meter["counts"] for meter in meters], 1),
-            "wire_bytes": sum(worker["wire_bytes"] for worker in workers),
-        },
-        "workers": workers,
-    }
+        "optimizer": next(name for name, own in tree.optimizers(run.state).items() if own is optimizer.row),
+        "models": models_leaf(run.algorithm, run.state),
+        "shard": shard_of(optimizer.row.params),
+    } | state.to_part(transport.rank, run.meter.wire_bytes, random=checkpoint.random_state(), extra=extra)
 
 
-def _identity(optimizer: GossipOptimizer) -> dict[str, str]:
+def _identity(optimizer: WrappedOptimizer) -> dict[str, str]:
     """The options that must be the same when a run is resumed."""
-    compressor = repr(getattr(optimizer.algorithm, "compressor", None))
+    run = optimizer._run_facts()
     return {
-        "algorithm": type(optimizer.algorithm).__name__,
-        "compressor": re.sub(r" at 0x\w+|device\(.*?\)", "", compressor),
-        "seed": str(optimizer.net.seed),
+        "algorithm": type(run.algorithm).__name__,
+        "compressor": re.sub(r" at 0x\w+|device\(.*?\)", "", repr(getattr(run.algorithm, "compressor", None))),
+        "seed": str(run.seed),
         "dtype": str(optimizer.row.x.dtype),
         "shard": str(shard_of(optimizer.row.params)),
     }
 
 
-def _refuse_another(table: dict[str, Any], optimizer: GossipOptimizer, average: bool) -> None:
+def _own_worker(
+    path: Path, optimizer: WrappedOptimizer, transport: Transport, optional: bool, average: bool
+) -> dict[str, Any] | None:
+    """What was saved for this rank; None if there is no checkpoint. Collective."""
+    sources: Any = [None] * transport.size
+    error = None
+    if transport.rank == 0 and not (optional and not path.exists()):
+        sources, error = attempt(lambda: _sources(path, optimizer, transport.size, average))
+    raise_together(transport, error, "load: read the file")
+    source = transport.deal([isinstance(each, dict) or each for each in sources], "load: name each rank's part")
+    if isinstance(source, str):
+        part = storage.read_part(path, source)
+        _refuse_another(part, optimizer, transport.size, average=False, graphs=transport.rank == 0)
+        return loaded(worker_of(part, 0))
+    own = None
+    for rank in range(transport.size if source else 0):
+        own = send(transport, sources[rank], 0, rank, "load: send a rank its part") or own
+        transport.barrier("load: send each rank its part")  # so that the last rank does not wait for all others at once
+    return own
+
+
+def _sources(path: Path, optimizer: WrappedOptimizer, n: int, average: bool) -> list[Any]:
+    """For each rank the name of its part, or its lazy state dict."""
+    table, shard = storage.read_file(path, lazy=True), shard_of(optimizer.row.params)
+    with readable("state"):
+        if "parts" in table:
+            files = {tuple(entry["rows"]): entry["file"] for entry in table["parts"] if entry["shard"] == shard}
+            if not files:
+                raise CheckpointError(f"{path} has no part for shard={shard}. Resume with the model sharded as it was.")
+            if not average and len(files) == n == table["n"]:
+                return [files[rank,] for rank in range(n)]
+            table = storage.read_parts(path, table, shard)
+        _refuse_another(table, optimizer, n, average, graphs=not average)
+        return _at_average(table, optimizer, n) if average else [worker_of(table, rank) for rank in range(n)]
+
+
+def _refuse_another(table: dict[str, Any], optimizer: WrappedOptimizer, n: int, average: bool, graphs: bool) -> None:
+    if "workers" not in table:
+        raise CheckpointError(
+            "The checkpoint is of a simulation. gossip.load continues runs of gossip.wrap. Resume this one by `gossip-sgd "
+            "train resume=DIR`."
+        )
     refuse_malformed(
         table,
         run=lambda v: isinstance(v, dict),
-        steps=lambda v: type(v) is int and v >= 0,
         kind=lambda v: isinstance(v, str),
-        workers=lambda v: isinstance(v, list) and len(v) == table["n"] and all(isinstance(w, dict) for w in v),
+        workers=lambda v: isinstance(v, list) and len(v) == len(table.get("rows", range(table["n"]))),
     )
-    for key, here in _identity(optimizer).items():
+    for key, here in _identity(optimizer).items() if table.get("migrated_from") != 1 else ():
         there = table["run"].get(key)
         if there != here and not (average and key == "seed"):
             raise CheckpointError(
                 f"The checkpoint is of a run with {key}={there}, and this one has {key}={here}. Resume with the "
                 "same options."
             )
-
-
-def _workers(table: dict[str, Any], optimizer: GossipOptimizer, average: bool) -> list[dict[str, Any]]:
-    """For each worker of this run, its dict for `load_state_dict`, with random state and extra."""
-    n = optimizer.net.n
-    if "workers" not in table:
-        raise CheckpointError(
-            "The checkpoint is of a simulation. gossip.load continues runs of gossip.wrap. Resume this one by `python -m "
-            "experiments.train resume=DIR`."
-        )
-    _refuse_another(table, optimizer, average)
     if table["kind"] != type(optimizer.inner).__name__:
         raise CheckpointError(
             f"The checkpoint has {table['kind']}, and this run has {type(optimizer.inner).__name__}. Resume with the same "
@@ -222,76 +262,37 @@ def _workers(table: dict[str, Any], optimizer: GossipOptimizer, average: bool) -
             f"The checkpoint holds n={table['n']} workers and this run has n={n}. Resume with the same n. Or pass "
             "average=True, and every worker starts at the average model."
         )
-    if average:
-        table = checkpoint.reshard(table, optimizer.algorithm, optimizer.net.schedule)
-        table["workers"] = [_average(table["workers"], optimizer.row)] * n
-    else:
-        checkpoint.compare_graphs(table, optimizer.net.schedule, optimizer.algorithm)
-    leaves = table["leaves"].items()
-    return [
-        worker
-        | {"gossip": {name: leaf[i : i + 1] if leaf.ndim else leaf for name, leaf in leaves}, "meter": table["meter"]}
-        for i, worker in enumerate(table["workers"])
-    ]
+    if graphs and optimizer.clock == "lockstep":  # live workers save nothing that depends on their edges
+        run = optimizer._run_facts()
+        checkpoint.compare_graphs(table, run.schedule, run.algorithm)
 
 
-def _average(workers: list[dict[str, Any]], row: ModelRow) -> dict[str, Any]:
-    """The average worker: floating tensors of optimizers and models are averaged if all workers have them."""
+def _at_average(table: dict[str, Any], optimizer: WrappedOptimizer, n: int) -> list[dict[str, Any]]:
+    """State dicts for n workers with the average model as x. Their other leaves, from which they restart, are a saved one's."""
+    states = [WorkerState.from_dict(worker_of(table, i)) for i in range(table["n"])]
+    names = (states[0].layout or layout_of(optimizer.row))["buffers"]
+    buffers = average_buffers(dict(zip(names, zip(*(state.buffers or () for state in states)))))
+    common = replace(
+        states[0].for_newcomer(),
+        inner=average_nested([state.inner for state in states]),
+        optimizers=average_nested([state.optimizers for state in states]),
+        buffers=list(buffers.values()),
+        meter=average_meter(table, n),
+        steps=sum(state.steps for state in states) // len(states),
+    )
+    beside = {key: table["workers"][0][key] for key in ("extra", "wire_bytes")} | {"random": None}
+    x = average_row(table)[None]
+    warn_of_average(table, n, optimizer._run_facts().algorithm, optimizer._leaves)
+    return [replace(common, leaves=states[i % len(states)].leaves | {"x": x}).to_dict() | beside for i in range(n)]
 
-    def averaged(first: Any, others: list[Any]) -> Any:
-        if isinstance(first, Tensor) and first.is_floating_point():
-            return checkpoint.mean([first, *others])
-        if isinstance(first, dict):
-            return {
-                k: averaged(v, [o[k] for o in others]) if all(k in o for o in others) else v for k, v in first.items()
+
+def _fitted(own: dict[str, Any], optimizer: WrappedOptimizer, average: bool) -> WorkerState:
+    with readable("state"):
+        state = replace(optimizer._read(own), worker=None)  # after a loss, the saved workers get new numbers
+        if average:  # memory for each neighbour has another shape on another graph, and is restarted anyway
+            here = optimizer._leaves
+            kept = {
+                k: leaf for k, leaf in state.leaves.items() if k == "x" or k in here and here[k].shape == leaf.shape
             }
-        return first
-
-    first, *others = workers
-    state = averaged(first["state"], [o["state"] for o in others])
-    buffers = average_buffers(row.model, [worker["buffers"] for worker in workers])
-    return {**first, "worker": None, "state": state, "buffers": buffers, "in_flight": None, "random": None}
-
-
-def _random() -> dict[str, Any]:
-    name, keys, *rest = cast(tuple, numpy.random.get_state())  # noqa: NPY002  transforms of images use this one
-    cuda = torch.cuda.get_rng_state() if torch.cuda.is_initialized() else None
-    return {
-        "python": random.getstate(),
-        "numpy": (name, keys.tolist(), *rest),
-        "torch": torch.get_rng_state(),
-        "cuda": cuda,
-    }
-
-
-def _set_random(state: dict[str, Any]) -> None:
-    random.setstate(state["python"])
-    numpy.random.set_state(state["numpy"])  # noqa: NPY002
-    torch.set_rng_state(state["torch"])
-    if state["cuda"] is not None and torch.cuda.is_available():
-        torch.cuda.set_rng_state(state["cuda"])
-
-
-def _as_text(error: Exception | None) -> tuple[str, str] | None:
-    """An error as plain text: the name of its class, and its message."""
-    if error is None:
-        return None
-    return next((kind.__name__ for kind in _KINDS if isinstance(error, kind)), "RuntimeError"), str(error)
-
-
-def _error(text: tuple[str, str]) -> Exception:
-    """The error of rank 0, from the result of `_as_text`."""
-    return next((kind for kind in _KINDS if kind.__name__ == text[0]), RuntimeError)(text[1])
-
-
-def _unsafe(extra: dict[str, Any]) -> str:
-    """A sentence about the first extra that could not be loaded again, or an empty string."""
-    for name, value in extra.items():
-        try:
-            encode(value)
-        except TypeError:
-            return (
-                f"{name} is of type {type(value).__name__} or contains other types. A checkpoint contains tensors and plain "
-                "Python types only. Give its state_dict(), .item() or .tolist()."
-            )
-    return ""
+            state = replace(state, leaves=here | kept)
+        return optimizer._fitted(state)

@@ -504,7 +504,7 @@ class Live:
         after a resume Σ x is slightly different. The memory of the edges is not saved; it starts anew at both ends.
         """
         with self.hold():
-            kept, optimizers = self._parts()
+            kept, optimizers = self.saved_parts()
             return {
                 "leaves": {name: leaf.clone() for name, leaf in kept.items()},
                 "optimizers": {
@@ -521,7 +521,7 @@ class Live:
             ValueError: it is of another algorithm, model or optimizer. Nothing is changed.
         """
         with self.hold(), torch.no_grad():
-            kept, optimizers = self._parts()
+            kept, optimizers = self.saved_parts()
             kinds = _kinds(kept) | {name: own.plain["kind"] for name, own in optimizers.items()}
             saved_kinds = _kinds(without_room(saved["leaves"], kept)) | {
                 name: plain["kind"] for name, (_, plain) in saved["optimizers"].items()
@@ -539,7 +539,7 @@ class Live:
                 optimizers[name].load({k: v.clone() for k, v in tensors.items()}, plain)
             self.step_counts[self.rank] = saved["steps"]
 
-    def _parts(self) -> tuple[dict[str, Tensor], dict[str, LocalOptimizer]]:
+    def saved_parts(self) -> tuple[dict[str, Tensor], dict[str, LocalOptimizer]]:
         """The leaves that belong to no edge, and the optimizers, except the user's own, which `wrap` saves."""
         nodes = tree.nodes(self.state)
         own = {k: v for k, v in nodes.items() if isinstance(v, Tensor) and k.partition(".")[0] not in self.per_edge}

@@ -1,0 +1,67 @@
+"""The average of saved workers, summed one worker at a time."""
+
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from gossip.checkpoint.lazy import CHUNK, LazyTensor, loaded
+from gossip.state.buffers import SINGULAR
+
+
+def mean(tensors: Iterable[Any]) -> Tensor:
+    """The mean of tensors of one shape, computed in float64."""
+    stream = map(loaded, tensors)
+    total, count = next(stream), 1
+    dtype, total = total.dtype, total.to(torch.float64, memory_format=torch.contiguous_format, copy=True)
+    for tensor in stream:
+        count += 1
+        for part, more in zip(total.view(-1).split(CHUNK // 8), tensor.reshape(-1).split(CHUNK // 8)):
+            part.add_(more)  # in chunks, as each is converted to float64 first
+    return total.div_(count).to(dtype)
+
+
+def average_row(table: Mapping[str, Any]) -> Tensor:
+    """(d,) the mean of the workers' models. Earlier versions do not name the leaf that holds them."""
+    leaves = {name.removeprefix("state."): leaf for name, leaf in table["leaves"].items()}
+    if table.get("models"):
+        return mean(leaves[table["models"]])
+    if {"w", "z"} <= leaves.keys():  # push-sum
+        return mean(x / w for x, w in zip(leaves["x"], leaves["w"]))
+    return mean(leaves["hat" if leaves.get("told") or not leaves.get("digit", 1) else "x"])  # EF-DPSGD, CECA
+
+
+def average_buffers(buffers: Mapping[str, Sequence[Any]]) -> dict[str, Tensor]:
+    """The average of each buffer over the workers, or the first worker's if it cannot be averaged.
+
+    Running variances include how much the workers' running means differ.
+
+    >>> average_buffers({"running_mean": torch.tensor([[-2.0], [2.0]]), "running_var": torch.ones(2, 1)})
+    {'running_mean': tensor([0.]), 'running_var': tensor([5.])}
+    """
+    result = {}
+    for name, each in buffers.items():
+        first, means = loaded(next(iter(each))), buffers.get(name.removesuffix("var") + "mean")
+        floating = first.is_floating_point() and first.itemsize > 1 and name.rpartition(".")[2] not in SINGULAR
+        if not floating or any(tuple(other.shape) != first.shape for other in each):
+            result[name] = first.clone()
+        elif name.endswith("running_var") and means is not None:
+            spread = torch.stack(loaded(list(means))).double().var(0, correction=0)
+            result[name] = (mean(each) + spread).to(first.dtype)
+        else:
+            result[name] = mean(each)
+    return result
+
+
+def average_nested(values: Sequence[Any]) -> Any:
+    """The first of some nested values, with each floating tensor averaged if all have it."""
+    first = values[0]
+    if isinstance(first, Tensor | LazyTensor) and first.dtype.is_floating_point:
+        return mean(values) if all(getattr(value, "shape", None) == first.shape for value in values) else first
+    if isinstance(first, dict):
+        shared = {key for key in first if all(key in value for value in values)}
+        return {k: average_nested([value[k] for value in values]) if k in shared else v for k, v in first.items()}
+    if isinstance(first, list) and all(len(value) == len(first) for value in values):
+        return [average_nested(items) for items in zip(*values)]
+    return first

@@ -1,0 +1,157 @@
+"""Exports the average model of a checkpoint as an ordinary state dict."""
+
+import logging
+import math
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from gossip.checkpoint import storage
+from gossip.checkpoint.average import average_buffers, average_row
+from gossip.checkpoint.description import describe, inferred, plain_name, views
+from gossip.checkpoint.schema import CheckpointError, readable
+from gossip.state.layout import Layout
+
+log = logging.getLogger("gossip")
+
+
+def export(
+    path: str | Path | Sequence[str | Path], out: str | Path | None = None, *, model: nn.Module | None = None
+) -> dict[str, Tensor]:
+    """The average model of a checkpoint, x̄ = (1/n) Σ_i x_i, as an ordinary `state_dict`.
+
+    It runs in one process, without `connect`, and reads one worker at a time. Buffers are averaged as in `average_model`.
+    Parameters have the dtype of the model, tied ones appear under all their names, and the shards of FSDP2 are put together.
+
+    Args:
+        path: a checkpoint, single or sharded; or a list with the file of each group of FSDP2 ranks.
+        out: a file to which the state dict is also written, by `torch.save`.
+        model: a module like the one that was trained; it is not changed. It supplies what a checkpoint lacks: frozen
+            parameters, and names if `wrap` did not know them.
+
+    Raises:
+        CheckpointError: the file is damaged, does not fit `model`, or needs one.
+
+    >>> import gossip, graphs, tempfile
+    >>> folder, model = tempfile.mkdtemp(), nn.Linear(2, 1)
+    >>> transport, sgd = gossip.connect(0, 1, f"file://{folder}/store"), torch.optim.SGD(model.parameters())
+    >>> gossip.save(f"{folder}/run.pt", gossip.wrap(sgd, gossip.DPSGD(), graphs.complete(1), model=model, transport=transport))
+    >>> gossip.disconnect()
+    >>> nn.Linear(2, 1).load_state_dict(gossip.export(f"{folder}/run.pt"))
+    <All keys matched successfully>
+    """
+    paths = [Path(path)] if isinstance(path, str | Path) else [Path(each) for each in path]
+    weights = state_dict_of([table for each in paths for table in storage.read_shards(each)], model)
+    if out is not None:
+        write_weights(Path(out), weights, paths)
+    return weights
+
+
+def write_weights(out: Path, weights: dict[str, Tensor], sources: list[Path]) -> None:
+    """Write an exported model, but never over a checkpoint that it was made from."""
+    if any(out.resolve() == source.resolve() for source in sources):
+        raise ValueError(f"out={out} is the checkpoint itself. A run cannot resume from an export. Give another file.")
+    with storage.replacing(out) as file:
+        torch.save(weights, file)
+
+
+def state_dict_of(tables: list[dict[str, Any]], model: nn.Module | None = None) -> dict[str, Tensor]:
+    """The average model of the tables of all its shards."""
+    shards = [table.get("shard") for table in tables]
+    if len({table.get("steps") for table in tables}) != 1 or len(set(map(str, shards))) < len(shards):
+        raise CheckpointError(
+            f"The files hold the shards {shards} at the steps {[table.get('steps') for table in tables]}. An export is of one "
+            "checkpoint. Give one file, or one of the same step for each shard."
+        )
+    weights: dict[str, Tensor] = {}
+    blocks: dict[str, dict[tuple[int, ...], int]] = {}  # of sharded parameters: offset → number of values
+    for table in tables:
+        with readable("model"):
+            row = average_row(table)
+            layout = _layout(table, row, model)
+            for entry, view in zip(layout["parameters"], views(row, layout["parameters"])):
+                _place(weights, blocks, entry, view)
+            for name, buffer in average_buffers(_buffers(table, list(layout["buffers"]))).items():
+                weights = weights | {key: buffer for key in layout["buffers"].get(name, ()) if key not in weights}
+    if missing := [key for key, sizes in blocks.items() if sum(sizes.values()) != weights[key].numel()]:
+        raise CheckpointError(
+            f"The checkpoint holds only some shards of {missing[0]}. Each group of ranks saved its own file. Give all of them."
+        )
+    if model is not None:
+        return _completed(weights, model)
+    first = tables[0].get("workers", [{}])[0]
+    if any(first.get("frozen", ())) or (first.get("buffers") and not first.get("layout")):
+        log.warning("The export lacks frozen parameters or unnamed buffers. Load it with strict=False, or pass model=.")
+    return weights
+
+
+def _place(weights: dict[str, Tensor], blocks: dict[str, dict], entry: dict[str, Any], view: Tensor) -> None:
+    """Copy a parameter, or a shard of it, into the state dict."""
+    key, offset = entry["keys"][0], entry.get("offset", [0] * view.ndim)
+    if offset is None:
+        raise CheckpointError(
+            f"{key} is sharded in strides, as by FSDP2 over tensor parallelism. An export joins blocks only. Load the "
+            "checkpoint, and save the full tensors inside average_model()."
+        )
+    if key not in weights:
+        weights.update(dict.fromkeys(entry["keys"], torch.empty(entry.get("full", view.shape), dtype=entry["dtype"])))
+    weights[key][tuple(slice(start, start + size) for start, size in zip(offset, view.shape))] = view
+    if "full" in entry and view.numel():
+        blocks.setdefault(key, {})[tuple(offset)] = view.numel()
+
+
+def _layout(table: dict[str, Any], row: Tensor, model: nn.Module | None) -> dict[str, Any]:
+    """The saved description of the model; if it is missing or has no names, that of `model`."""
+    first = table.get("workers", [table])[0]
+    layout = first.get("layout")
+    if layout is None and table.get("run", {}).get("shard", "None") != "None":
+        raise CheckpointError("The checkpoint does not say where its shards belong. Load it and save it again first.")
+    if layout is None and model is None and "names" in first:
+        layout = inferred(first, row.dtype)
+    saved = layout["parameters"] if layout else []
+    if layout and saved and len({entry["keys"][0] for entry in saved} - {""}) == len(saved):
+        return layout
+    if model is None:
+        raise CheckpointError(
+            "The checkpoint does not name its parameters. A state dict needs names. Call gossip.export(path, model=model) with "
+            "a module whose parameters have the optimizer's order."
+        )
+    named = {plain_name(name): p for name, p in model.named_parameters() if p.requires_grad}
+    order = [name for name in map(plain_name, first.get("names", ())) if name in named]
+    pairs = [(name, named[name]) for name in (order if len(order) == len(named) else named)]
+    shapes = [tuple(p.shape) for _, p in pairs]
+    if sum(map(math.prod, shapes)) != len(row) or (saved and shapes != [entry["shape"] for entry in saved]):
+        raise CheckpointError(
+            f"The model's trainable parameters do not have the shapes of the {len(row):,} saved values. Give the model that was "
+            "trained, with the same parameters frozen."
+        )
+    strides = [entry["strides"] for entry in saved] or [Layout.of([pair]).strides[0] for pair in pairs]
+    return describe(pairs, strides, model, [name for name, b in model.named_buffers() if b.layout == torch.strided])
+
+
+def _buffers(table: dict[str, Any], names: list[str]) -> dict[str, Any]:
+    """Each buffer by its name, with a value for each worker."""
+    if "workers" in table:
+        return dict(zip(names, zip(*(worker["buffers"] for worker in table["workers"]))))
+    workers = table.get("buffers", [{}])  # a simulation saves those that the forward pass writes
+    shared = [name for name in workers[0] if all(isinstance(worker.get(name), Tensor) for worker in workers)]
+    return {name: [worker[name] for worker in workers] for name in shared}
+
+
+def _completed(weights: dict[str, Tensor], model: nn.Module) -> dict[str, Any]:
+    """The state dict of a model with the exported tensors in place of its own."""
+    own = model.state_dict(keep_vars=True)
+    by_name = {plain_name(key): value for key, value in own.items()}
+    for key, tensor in weights.items():
+        if key not in by_name or (isinstance(by_name[key], nn.Parameter) and by_name[key].shape != tensor.shape):
+            raise CheckpointError(
+                f"The checkpoint has {key} of shape {tuple(tensor.shape)}, and the model has not. Give the model that was "
+                "trained."
+            )
+    exported = {id(by_name[key]): tensor for key, tensor in weights.items()}
+    for key, value in own.items():
+        own[key] = exported.get(id(value), value.detach() if isinstance(value, Tensor) else value)
+    return own

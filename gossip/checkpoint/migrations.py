@@ -1,0 +1,83 @@
+"""Converts the checkpoints and state dicts of earlier versions.
+
+Version 1 has no seal and does not name its algorithm, and four algorithms have changed their state since. Version 2 does not
+describe the model.
+"""
+
+import math
+import re
+from collections.abc import Mapping
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from gossip.checkpoint.schema import without_room
+
+VERSION = 3
+
+
+def upgrade_table(table: dict[str, Any]) -> dict[str, Any]:
+    """A table with the present fields. Its leaves are converted by `upgrade_leaves`, once the algorithm is known."""
+    if table["version"] == VERSION:
+        return table
+    new = table | {"version": VERSION, "migrated_from": table["version"]}
+    if table["version"] == 1 and "workers" in table:
+        new |= {"run": {}, "workers": [upgrade_state_dict(worker) for worker in table["workers"]]}
+    if table["version"] == 1 and "trace" in table:
+        new["trace"] = table["trace"] | {"_since": [math.inf] * len(table["trace"]["steps"])}
+    return new
+
+
+def upgrade_state_dict(saved: Mapping[str, Any]) -> dict[str, Any]:
+    """The state dict of a wrapped optimizer with the present keys; `gossip_version` says which version wrote it."""
+    if "inner" not in saved or "steps" not in saved or {"gossip_version", "shapes", "live"} & saved.keys():
+        return {"gossip_version": 2, **saved}
+    own = {key: value for key, value in saved.items() if key != "inner"}
+    if "x" in own:
+        own = {"live": {"leaves": {"x": own["x"]}, "optimizers": {}, "steps": own["steps"]}, "buffers": None}
+    return saved["inner"] | own | {"gossip_version": 1}
+
+
+def upgrade_leaves(
+    saved: Mapping[str, Any], needed: Mapping[str, Any], version: int, steps: int = 0, local_steps: int = 1
+) -> dict[str, Any]:
+    """The leaves that a `version` saved after so many local `steps`, as a state with the `needed` leaves holds them."""
+    leaves = without_room(saved, needed)
+    if version > 1:
+        return leaves
+    for name in needed:  # the memory of WarmUp was a plain tuple
+        former = re.sub(r"\.inner\b", ".1", re.sub(r"\.messages$", ".0", name))
+        if name not in leaves and former in leaves:
+            leaves[name] = leaves.pop(former)
+    prefix = "state." if "state.x" in leaves else ""  # under the asynchronous clock
+    state = {name.removeprefix(prefix): leaves.pop(name) for name in list(leaves) if name.startswith(prefix)}
+    missing = {name.removeprefix(prefix) for name in needed if name.startswith(prefix)} - state.keys()
+    _complete(state, missing, steps, local_steps)
+    return leaves | {prefix + name: leaf for name, leaf in state.items()}
+
+
+def _complete(state: dict[str, Tensor], missing: set[str], steps: int, local_steps: int) -> None:
+    """Add the leaves that an algorithm has gained since version 1, so that it continues on the same trajectory."""
+    if missing == {"c"} and "e" in state:  # DeepSqueeze compressed x itself, and now x − c
+        state["c"] = torch.zeros_like(state["x"])
+    elif missing == {"own"} and "sent" in state:  # Moniqua; every `send` overwrites it
+        state["own"] = state["sent"]
+    elif missing == {"e", "begun"} and "told" in state:  # EF-DPSGD: x̂ was the model, and x included the error
+        x, begun = state["x"], state.pop("told")
+        model = state["hat"] if begun else x
+        state.update(x=model, e=x - model, begun=begun)
+    elif missing == {"steps", "rounds"} and "c" in state:  # exact diffusion added c once a round, and now once a step
+        c, (rounds, within) = state["c"] / local_steps, divmod(steps, local_steps)
+        state.update(x=state["x"] + within * c, c=c, steps=torch.tensor(within), rounds=torch.tensor(rounds))
+
+
+def resend(run: Any, parts: tuple[Tensor, ...], version: int) -> None:
+    """Let restored `Rounds` post the message again that was in flight when a `version` saved them."""
+    state = run.state
+    if version == 1 and getattr(state, "_fields", ()) == ("x", "sent", "own", "opt"):
+        run.state = state._replace(x=state.sent)  # Moniqua makes the same message again, and with it the missing `own`
+        run.send()
+        run.state = state
+    else:
+        run.resend(parts)

@@ -1,0 +1,165 @@
+"""The state of one worker, for files, `state_dict()`, frameworks and the hand-over to a newcomer."""
+
+import random
+from collections.abc import Mapping
+from dataclasses import dataclass, field, fields, replace
+from typing import Any, cast
+
+import numpy
+import torch
+from torch import Tensor
+
+from gossip import devices
+from gossip.checkpoint.lazy import LazyTensor, mapped
+from gossip.checkpoint.migrations import VERSION, upgrade_state_dict
+from gossip.checkpoint.schema import CheckpointError
+
+_KEYS = {"leaves": "gossip", "version": "gossip_version"}  # fields whose key in a state dict is not their name
+_BESIDE = {"live", "shadowed", "random", "extra", "wire_bytes"}  # other keys that are not the inner optimizer's
+
+
+@dataclass(frozen=True, eq=False)
+class WorkerState:
+    """Everything that one worker needs to continue, under either clock: named tensors and plain metadata.
+
+    `optimizer.worker_state()` captures it without communication, and `optimizer.load_worker_state(state)` restores it. A captured
+    state holds views, which the next step changes.
+
+    Attributes:
+        leaves: the algorithm's tensors (1, …) by name, among them the parameters as one row.
+        inner: the state dict of the user's optimizer.
+        steps: local steps done.
+        clock: "lockstep" or "live".
+        worker: the id of the worker that it belongs to; None if any worker may load it.
+        optimizers: the algorithm's own optimizers by name, each as [buffers, options].
+        names, shapes: of the optimizer's parameters, in its order. Unknown names are empty.
+        layout: how the row and the buffers make up the model, see `gossip.checkpoint.description`; None in earlier versions.
+        buffers: those of the model; None if they were not saved.
+        frozen: digests of the frozen parameters, which are not saved.
+        in_flight: the message that was sent and not applied yet, under `overlap`.
+        meter: messages and bits by edge; None leaves the meter as it is.
+        unmixed, skipped: local steps that no message has carried yet, and those left out because of an overflow.
+        version: of the format that it was saved in.
+
+    >>> state = WorkerState({"x": torch.ones(1, 2)}, {"state": {}, "param_groups": []}, steps=5, worker=1)
+    >>> again = WorkerState.from_dict(state.to_dict())
+    >>> again.steps, again.worker, again.for_newcomer().worker
+    (5, 1, None)
+    """
+
+    leaves: dict[str, Tensor]
+    inner: dict[str, Any]
+    steps: int
+    clock: str = "lockstep"
+    worker: int | None = None
+    optimizers: dict[str, list[Any]] = field(default_factory=dict)
+    names: list[str] = field(default_factory=list)
+    shapes: list[tuple[int, ...]] = field(default_factory=list)
+    layout: dict[str, Any] | None = None
+    buffers: list[Tensor] | None = None
+    frozen: dict[str, str] = field(default_factory=dict)
+    in_flight: list[Tensor] | None = None
+    meter: dict[str, Tensor] | None = None
+    unmixed: int | None = None
+    skipped: int = 0
+    version: int = VERSION
+
+    def for_newcomer(self) -> "WorkerState":
+        """The state for another worker to start from: without this one's id, counts and message in flight."""
+        return replace(self, worker=None, in_flight=None, meter=None, skipped=0)
+
+    def copied(self) -> "WorkerState":
+        """The state with copies of the tensors. Those of `inner` stay views, as in the state dict of any torch optimizer."""
+        names = ("leaves", "optimizers", "buffers", "in_flight")
+        return replace(self, **{name: mapped(lambda t: t.detach().clone(), getattr(self, name)) for name in names})
+
+    def to_dict(self) -> dict[str, Any]:
+        """The state dict of the user's optimizer with the other fields added: tensors and plain Python types."""
+        saved = self._flat()
+        if self.clock == "live":
+            saved["live"] = {name: saved.pop(_KEYS.get(name, name)) for name in ("leaves", "optimizers", "steps")}
+        return saved
+
+    def _flat(self) -> dict[str, Any]:
+        own = {key: getattr(self, name) for key, name in _FIELDS.items()}
+        shadowed = {key: value for key, value in self.inner.items() if key in OWN}
+        return self.inner | own | ({"shadowed": shadowed} if shadowed else {})
+
+    @classmethod
+    def from_dict(cls, saved: Mapping[str, Any]) -> "WorkerState":
+        """The state in a state dict of any version.
+
+        Raises:
+            CheckpointError: it is not of a wrapped optimizer, or of a later version.
+        """
+        flat = upgrade_state_dict(saved)
+        if "live" in flat and "gossip" not in flat:
+            flat |= {_KEYS.get(name, name): value for name, value in flat["live"].items()} | {"clock": "live"}
+        if "gossip" not in flat:
+            raise CheckpointError(
+                f"The state dict holds {', '.join(map(str, saved)) or 'nothing'} and no gossip state, so it is not of a wrapped "
+                "optimizer. A plain optimizer's is loaded before wrap. For torch.distributed.checkpoint, use "
+                "gossip.integrations.dcp.GossipState."
+            )
+        if flat["gossip_version"] not in range(1, VERSION + 1):
+            raise CheckpointError(
+                f"The state dict is of version {flat['gossip_version']}. This library reads versions 1 to {VERSION}. Load it "
+                "with the version that wrote it."
+            )
+        if type(flat.get("steps")) is not int or flat["steps"] < 0:
+            raise CheckpointError(
+                f"The state dict is invalid: steps must be a non-negative integer, got {flat.get('steps')}. Resume from an "
+                "earlier checkpoint."
+            )
+        inner = {key: value for key, value in flat.items() if key not in OWN} | flat.get("shadowed", {})
+        return cls(inner=inner, **{name: flat[key] for key, name in _FIELDS.items() if key in flat})
+
+    def to_part(self, row: int, wire_bytes: int, **beside: Any) -> dict[str, Any]:
+        """This worker's fields of a checkpoint's table, in which it is the given row."""
+        own = {key: value for key, value in self._flat().items() if key not in ("gossip", "meter")}
+        return {
+            "version": VERSION,
+            "clock": self.clock,
+            "steps": self.steps,
+            "rows": [row],
+            "leaves": {name: leaf.contiguous() for name, leaf in self.leaves.items()},
+            "plain": {},
+            "meter": {**(self.meter or {}), "wire_bytes": wire_bytes},
+            "workers": [own | beside | {"wire_bytes": wire_bytes}],
+        }
+
+
+_FIELDS = {_KEYS.get(each.name, each.name): each.name for each in fields(WorkerState) if each.name != "inner"}
+OWN = {*_FIELDS, *_BESIDE}
+
+
+def worker_of(table: Mapping[str, Any], i: int) -> dict[str, Any]:
+    """The state dict of the i-th worker of a table or a part, with what was saved beside it. Lazy tensors stay lazy."""
+
+    def row(leaf: Any) -> Any:
+        return leaf.row(i) if isinstance(leaf, LazyTensor) else leaf[i : i + 1]
+
+    leaves = {name: row(leaf) if leaf.ndim else leaf for name, leaf in table["leaves"].items()}
+    return table["workers"][i] | {"gossip": leaves, "meter": table["meter"]}
+
+
+def random_state() -> dict[str, Any]:
+    """The state of the global generators of Python, NumPy, torch and the accelerator, as tensors and plain types."""
+    name, keys, *rest = cast(tuple, numpy.random.get_state())  # noqa: NPY002  transforms of images use this one
+    device = devices.accelerator()
+    module = torch.get_device_module(device or "cpu")
+    in_use = getattr(module, "is_initialized", lambda: True)() and hasattr(module, "get_rng_state")
+    return {
+        "python": random.getstate(),
+        "numpy": (name, keys.tolist(), *rest),
+        "torch": torch.get_rng_state(),
+    } | ({device.type: module.get_rng_state()} if device is not None and in_use else {})
+
+
+def set_random_state(state: Mapping[str, Any]) -> None:
+    """Restore the generators from a `random_state`."""
+    random.setstate(state["python"])
+    numpy.random.set_state(state["numpy"])  # noqa: NPY002
+    torch.set_rng_state(state["torch"].cpu())
+    if (device := devices.accelerator()) is not None and state.get(device.type) is not None:
+        torch.get_device_module(device).set_rng_state(state[device.type].cpu())

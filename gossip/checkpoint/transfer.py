@@ -1,0 +1,146 @@
+"""Moves nested state between ranks in chunks, without a serialised copy at either end."""
+
+from collections.abc import Callable
+from typing import Any, TypeVar
+
+import torch
+from torch import Tensor
+
+from gossip.checkpoint.lazy import CHUNK, LazyTensor, Read, chained, loaded, mapped
+from gossip.checkpoint.schema import CheckpointError
+from gossip.network.plain import decode, encode
+from gossip.network.transport import OutOfStep, PeerError, Transport
+from graphs import Incompatible
+
+T = TypeVar("T")
+_MARK = "gossip: lazy tensor"
+_ERRORS = (FileNotFoundError, OSError, TypeError, Incompatible, CheckpointError, ValueError, RuntimeError)
+
+
+class Packed:
+    """A nested value as a small `skeleton` of plain types, and the `size` bytes of its tensors, which `read` returns."""
+
+    def __init__(self, value: Any) -> None:
+        tensors: list[LazyTensor] = []
+        self.size = 0
+
+        def describe(tensor: Tensor | LazyTensor) -> Any:
+            if not tensor.ndim:
+                return loaded(tensor)
+            tensors.append(lazy := LazyTensor.of(tensor))
+            self.size += lazy.nbytes
+            return _MARK, self.size - lazy.nbytes, lazy.shape, lazy.strides, lazy.dtype
+
+        self.skeleton = mapped(describe, value)
+        self.read = chained(tensors)
+
+
+def unpacked(skeleton: Any, read: Read) -> Any:
+    """The value of a skeleton, with lazy tensors."""
+
+    def is_mark(value: Any) -> bool:
+        return type(value) is tuple and len(value) == 5 and isinstance(value[0], str) and value[0] == _MARK
+
+    return mapped(lambda mark: LazyTensor.at(read, *mark[1:]), skeleton, is_mark)
+
+
+def normalised(value: Any) -> Any:
+    """A value in the types that files and messages hold, with lazy views of its tensors. Other types raise a TypeError."""
+    packed = Packed(value)
+    return unpacked(decode(encode(packed.skeleton)), packed.read)
+
+
+class Pages:
+    """Reads ranges of bytes from sources that deliver whole chunks, and keeps the last chunk only."""
+
+    def __init__(self) -> None:
+        self._key: Any = None
+        self._page = torch.empty(0, dtype=torch.uint8)
+
+    def reader(self, fetch: Read, size: int) -> Read:
+        """Reads from a source of `size` bytes. If it is read from start to end, each chunk is fetched once."""
+
+        def read(start: int, stop: int) -> Tensor:
+            pieces = []
+            for first in range(start // CHUNK * CHUNK, stop, CHUNK):
+                if self._key != (fetch, first):
+                    self._key, self._page = (fetch, first), fetch(first, min(first + CHUNK, size))
+                pieces.append(self._page[max(0, start - first) : stop - first])
+            return pieces[0] if len(pieces) == 1 else torch.cat(pieces)
+
+        return read
+
+
+def send(transport: Transport, value: Any, source: int, target: int, what: str = "hand over a state") -> Any:
+    """Send nested tensors and plain types from one rank to another. Returns them at `target`, in main memory, else None.
+
+    Only these two ranks take part; at others the call returns at once.
+    """
+    if transport.rank not in (source, target):
+        return None
+    if source == target:
+        return loaded(normalised(value))
+    if transport.rank == source:
+        packed = Packed(value)
+        head = torch.frombuffer(encode(packed.skeleton), dtype=torch.uint8)
+        transport.pass_(torch.tensor([len(head), packed.size]), source, target, what)
+        transport.pass_(head, source, target, what)
+        for start in range(0, packed.size, CHUNK):
+            transport.pass_(packed.read(start, min(start + CHUNK, packed.size)), source, target, what)
+        return None
+
+    def receive(start: int, stop: int) -> Tensor:
+        return transport.pass_(torch.empty(stop - start, dtype=torch.uint8), source, target, what)
+
+    length, size = transport.pass_(torch.zeros(2, dtype=torch.int64), source, target, what).tolist()
+    return loaded(unpacked(decode(receive(0, length).numpy().data), Pages().reader(receive, size)))
+
+
+def pull(transport: Transport, values: list[Any], use: Callable[[list[list[Any]]], None], what: str) -> None:
+    """Call `use` at rank 0 with the values of all ranks, whose tensors are fetched when they are read. Collective.
+
+    Every rank sees every request, so none waits longer than one chunk takes. An error of `use` is raised at all ranks.
+    """
+    packed = [Packed(value) for value in values]
+    heads = transport.collect([(each.skeleton, each.size) for each in packed], what)
+    pages = Pages()
+
+    def reader(rank: int, index: int, size: int) -> Read:
+        def fetch(start: int, stop: int) -> Tensor:
+            transport.deal([(rank, index, start, stop)] * transport.size, what)
+            return transport.pass_(torch.empty(stop - start, dtype=torch.uint8), rank, 0, what)
+
+        return pages.reader(fetch, size) if rank else packed[index].read
+
+    error = None
+    if transport.rank == 0:
+        remote = [
+            [unpacked(skeleton, reader(rank, index, size)) for index, (skeleton, size) in enumerate(head)]
+            for rank, head in enumerate(heads)
+        ]
+        _, error = attempt(lambda: use(remote))
+    while request := transport.deal([None] * transport.size, what):
+        rank, index, start, stop = request
+        if rank == transport.rank:
+            transport.pass_(packed[index].read(start, stop), rank, 0, what)
+    raise_together(transport, error, what)
+
+
+def attempt(act: Callable[[], T]) -> tuple[T | None, Exception | None]:
+    """The result of a call, or its error. A failure of the connection is raised, as it cannot be reported to the others."""
+    try:
+        return act(), None
+    except (PeerError, OutOfStep):
+        raise
+    except Exception as error:
+        return None, error
+
+
+def raise_together(group: Any, error: Exception | None, what: str) -> None:
+    """If any rank of a group has an error, raise it at all. Collective."""
+    kind = next((i for i, kind in enumerate(_ERRORS) if isinstance(error, kind)), -1)
+    reports = group.gather(None if error is None else (kind, str(error)), what)
+    if error is not None:
+        raise error
+    for kind, text in filter(None, reports):
+        raise _ERRORS[kind](text)

@@ -1,0 +1,173 @@
+"""Writes the parts of all processes as one checkpoint: streamed into a single file, or sharded, also in the background."""
+
+import logging
+import threading
+import uuid
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+from gossip.checkpoint import storage
+from gossip.checkpoint.lazy import LazyTensor, mapped
+from gossip.checkpoint.parts import merged
+from gossip.checkpoint.store_group import StoreGroup
+from gossip.checkpoint.transfer import attempt, normalised, pull, raise_together
+from gossip.network.transport import PeerError, Transport
+from gossip.network.transport_join import BEFORE_DISCONNECT
+
+log = logging.getLogger("gossip")
+_pending: list["BackgroundSave"] = []
+
+
+class BackgroundSave:
+    """A checkpoint that a thread is writing. The process does not end before the thread."""
+
+    def __init__(self, write: Callable[[], None], transport: Transport | None = None) -> None:
+        self._error: Exception | None = None
+        self._thread = threading.Thread(target=self._run, args=(write,), name="gossip checkpoint", daemon=False)
+        self._transport = transport
+        _pending.append(self)
+        BEFORE_DISCONNECT[id(_pending)] = wait
+        self._thread.start()
+
+    def _run(self, write: Callable[[], None]) -> None:
+        try:
+            write()
+        except Exception as error:
+            log.warning("A checkpoint could not be saved in the background. %s", error)
+            self._error = error.with_traceback(None)  # whose frames hold the copy of the state
+
+    def done(self) -> bool:
+        """Whether the save has ended, with a complete checkpoint or with an error."""
+        return not self._thread.is_alive()
+
+    def result(self) -> None:
+        """Wait until the checkpoint is complete at all ranks, or raise the error of the save."""
+        self._thread.join()
+        if self in _pending:
+            _pending.remove(self)
+        if self._error is not None:
+            raise self._error
+
+
+def wait() -> None:
+    """Wait for the background save of this process, and raise its error, unless it failed by a loss that the run survived."""
+    for pending in list(_pending):
+        try:
+            pending.result()
+        except PeerError:
+            if pending._transport is None or not pending._transport.closed:
+                raise
+
+
+def save(
+    path: str | Path,
+    part: dict[str, Any],
+    transport: Transport | None = None,
+    *,
+    keep: int = 0,
+    sharded: bool = False,
+    background: bool = False,
+    ranks: list[int] | None = None,
+) -> BackgroundSave | None:
+    """Write a checkpoint from the part of each process. Collective; an error is raised at every rank.
+
+    Args:
+        path: the file at rank 0. If `sharded`, it lists the parts, which each rank writes into the folder `<path>.shards`.
+        part: of this process, see `gossip.checkpoint.part`.
+        transport: the processes; None if there is only this one.
+        keep: the number of former checkpoints to keep.
+        background: copy the part to main memory, and return while a thread writes it. It needs `sharded`.
+        ranks: the global ranks that share a sharded checkpoint, if they are more than those of the transport.
+    """
+    if background and not sharded:
+        raise ValueError(
+            "background=True needs sharded=True. A single file is streamed over the connections that training uses. Pass both."
+        )
+    wait()
+    path, group = Path(path), transport or _Alone()
+    if transport is not None and sharded and (background or ranks):
+        group = StoreGroup(transport, ranks)
+    prepared, error = attempt(lambda: _prepared(part, group.rank, copy=background))
+
+    def write() -> None:
+        raise_together(group, error, "save: check the state")
+        assert prepared is not None
+        _refuse_other_steps(
+            group.gather(None if part.get("clock") == "live" else part.get("steps"), "save: compare steps")
+        )
+        if sharded:
+            _write_sharded(path, prepared, group, keep)
+        else:
+            _write_single(path, prepared, transport, keep)
+
+    return BackgroundSave(write, transport) if background else write()
+
+
+class _Alone:
+    """The group of a process that hosts all workers."""
+
+    rank = 0
+
+    def gather(self, item: Any, what: str) -> list[Any]:
+        return [item]
+
+
+def _prepared(part: dict[str, Any], rank: int, copy: bool) -> dict[str, Any]:
+    for worker in part.get("workers", ()):
+        for name, value in worker["extra"].items():
+            if attempt(lambda value=value: normalised(value))[1] is not None:
+                raise TypeError(
+                    f"rank {rank}: {name} is of type {type(value).__name__} or contains other types. A checkpoint contains "
+                    "tensors and plain Python types only. Give its state_dict(), .item() or .tolist()."
+                )
+    part = normalised(part)
+    return mapped(lambda tensor: LazyTensor.of(LazyTensor.of(tensor).load()), part) if copy else part
+
+
+def _refuse_other_steps(steps: list[int | None]) -> None:
+    if len(set(steps)) > 1:
+        raise ValueError(
+            f"The ranks have taken {steps} steps. A checkpoint is of one step. Call save after the same step at every rank."
+        )
+
+
+def _write_single(path: Path, part: dict[str, Any], transport: Transport | None, keep: int) -> None:
+    # The file takes these in turn from all ranks, so each is fetched separately.
+    rest = {key: value for key, value in part.items() if key not in ("leaves", "meter")}
+    values = [rest, part["meter"], *part["leaves"].items()]
+
+    def write(ranks: list[list[Any]]) -> None:
+        parts = [rest | {"meter": meter, "leaves": dict(leaves)} for rest, meter, *leaves in ranks]
+        storage.write(path, merged(parts), keep)
+        storage.remove_shards(path, storage.shards_in_use(path))
+
+    if transport is None:
+        write([values])
+    else:
+        pull(transport, values, write, "save: collect the workers' state")
+
+
+def _write_sharded(path: Path, part: dict[str, Any], group: Any, keep: int) -> None:
+    """Parts get new names, and replacing the index commits them all at once. Until then the former checkpoint stands."""
+    prefix = f"rank-{group.rank}-"
+    file = storage.shards_folder(path) / f"{prefix}{uuid.uuid4().hex[:12]}.pt"
+    try:
+        raise_together(group, attempt(lambda: storage.write(file, part))[1], "save: write the parts")
+    except OSError:
+        attempt(file.unlink)
+        raise
+    entries = group.gather(
+        {"file": file.name, "rows": part["rows"], "shard": part.get("shard")}, "save: list the parts"
+    )
+
+    def commit() -> list[str]:
+        storage.write(
+            path, {"version": storage.VERSION, "n": part["n"], "round": part["round"], "parts": entries}, keep
+        )
+        storage.remove_shards(path, used := storage.shards_in_use(path))
+        return used
+
+    used, error = attempt(commit) if group.rank == 0 else (None, None)
+    raise_together(group, error, "save: write the index")
+    storage.remove_shards(path, group.gather(used, "save: remove former parts")[0], prefix)  # on a disk of its own

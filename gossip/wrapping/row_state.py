@@ -1,0 +1,71 @@
+"""Captures and restores the user's side of a `WorkerState`: the inner optimizer, and the model's buffers."""
+
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from gossip.checkpoint.description import describe
+from gossip.checkpoint.state import WorkerState
+from gossip.state.buffers import dense, written
+from gossip.wrapping.model_row import ModelRow
+
+
+def layout_of(row: ModelRow) -> dict[str, Any]:
+    """The description of a row's model, see `gossip.checkpoint.description`."""
+    trained = [(name, p) for name, p in zip(row.names, row.every) if p.requires_grad]
+    return describe(trained, row.layout.strides, row.model, () if row.model is None else dense(row.model))
+
+
+def capture(row: ModelRow) -> dict[str, Any]:
+    """The fields of a `WorkerState` that are the same under both clocks, as views."""
+    optimizer: Any = row.optimizer
+    with row.in_place():
+        if _is_partitioned(optimizer):
+            inner = torch.optim.Optimizer.state_dict(optimizer) | {"partition": optimizer.optim.state_dict()}
+        else:
+            inner = optimizer.state_dict()
+    return {
+        "inner": inner,
+        "names": list(row.names),
+        "shapes": row.shapes,
+        "layout": layout_of(row),
+        "buffers": row.buffers,
+        "frozen": row.frozen,
+    }
+
+
+def restore(row: ModelRow, state: WorkerState) -> None:
+    """Load the user's optimizer and the buffers from a state that `fitted` has returned."""
+    optimizer: Any = row.optimizer
+    with row.in_place():
+        if _is_partitioned(optimizer) and "partition" in state.inner:
+            torch.optim.Optimizer.load_state_dict(optimizer, state.inner)
+            optimizer.optim.load_state_dict(state.inner["partition"])
+        else:
+            optimizer.load_state_dict(state.inner)
+        for p, moments in optimizer.state.items():
+            if isinstance(p, Tensor) and isinstance(moments, dict):
+                moments.update({name: _in_format_of(p, value) for name, value in moments.items()})
+    if row.model is None or state.layout is None:
+        return
+    for name, saved in zip(state.layout["buffers"], state.buffers or ()):
+        path, _, last = name.rpartition(".")
+        module = row.model.get_submodule(path)
+        buffer = getattr(module, last)
+        if buffer is not None and written(buffer).shape == saved.shape:
+            written(buffer).copy_(saved)
+        else:  # it gets its size in the forward pass, as in an observer of quantization
+            setattr(module, last, saved.to(row.x.device if buffer is None else buffer.device, copy=True))
+
+
+def _is_partitioned(optimizer: Any) -> bool:
+    """ZeroRedundancyOptimizer: its own state dict is that of the last consolidation, and exists at one rank only."""
+    return hasattr(optimizer, "consolidate_state_dict") and hasattr(optimizer, "optim")
+
+
+def _in_format_of(p: Tensor, moment: Any) -> Any:
+    """A moment in the memory format of its parameter, which fused optimizers take for granted."""
+    if type(moment) is not Tensor or moment.is_sparse or moment.shape != p.shape or moment.stride() == p.stride():
+        return moment
+    return torch.empty_like(p, dtype=moment.dtype, device=moment.device).copy_(moment)
