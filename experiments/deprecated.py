@@ -9,18 +9,40 @@ ROOT = Path(__file__).parent.parent
 
 # A module that was moved, merged or split: the modules that now define its names. `python -m` runs the first.
 MOVED: dict[str, list[str]] = {
+    "experiments.asynchronous": [
+        "experiments.runners.asynchronous",
+        "experiments.runners.building",
+        "experiments.runners.trainer",
+    ],
+    "experiments.crew": ["experiments.runners.supervisor"],
+    "experiments.divergence": ["experiments.record.divergence"],
     "experiments.fashion_loop": ["experiments.examples.fashion_loop"],
+    "experiments.faulty": ["experiments.runners.faults", "experiments.runners.trainer"],
+    "experiments.figure": ["experiments.comparison.figure", "experiments.comparison.curves"],
+    "experiments.labels": ["experiments.comparison.labels"],
+    "experiments.launch": ["experiments.runners.launch"],
+    "experiments.lively": ["experiments.runners.live"],
+    "experiments.metrics": ["experiments.record.metrics", "experiments.record.keys"],
     "experiments.models": ["experiments.data.models"],
     "experiments.own_loop": ["experiments.examples.own_loop"],
     "experiments.partition": ["experiments.data.partition"],
+    "experiments.records": ["experiments.record.records", "experiments.record.writing", "experiments.record.settings"],
+    "experiments.schema": ["experiments.config.schema"],
     "experiments.sweep": ["experiments.config.sweep"],
     "experiments.tasks": ["experiments.data.tasks"],
+    "experiments.tasks.batches": ["experiments.data.tasks.batches"],
+    "experiments.tasks.classification": ["experiments.data.tasks.supervised", "experiments.data.tasks.losses"],
     "experiments.tasks.digits": ["experiments.data.tasks.digits"],
     "experiments.tasks.fashion": ["experiments.data.tasks.fashion"],
     "experiments.tasks.quadratic": ["experiments.data.tasks.quadratic"],
+    "experiments.tracking": ["experiments.record.tracking"],
+    "experiments.trainer": ["experiments.runners.trainer", "experiments.runners.building", "experiments.runners.loop"],
 }
 # A function, class or constant: its present name. A `_target_` that has left a module which still exists belongs here, too.
-RENAMED: dict[str, str] = {}
+RENAMED: dict[str, str] = {
+    "experiments.tasks.classification.Classification": "experiments.data.tasks.supervised.Supervised",
+    "experiments.train.message": "experiments.config.command_line.message",
+}
 
 
 @lru_cache(1024)

@@ -1,13 +1,300 @@
-"""The former modules and names of `gossip`. They keep working, with a DeprecationWarning that names the replacement."""
+"""The former modules, names and signatures of `gossip`. They keep working, with a DeprecationWarning.
 
-from graphs.aliases import Aliases
+The engine knows none of this: `install` adds it to the classes when the package is imported.
+"""
+
+import inspect
+from collections.abc import Callable
+from contextvars import ContextVar
+from functools import wraps
+from operator import attrgetter
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from gossip import algorithms
+from gossip.algorithm import Algorithm, State
+from gossip.clocks.live.clock import Live
+from gossip.compress import Identity
+from gossip.network.message import row_bits, spec
+from gossip.network.meter import Meter
+from gossip.network.network import Network
+from gossip.network.transport import Transport
+from gossip.state import tree
+from graphs.aliases import Aliases, warn
 
 # A module that was moved, merged or split: the modules that now define its names.
-MOVED: dict[str, list[str]] = {}
+MOVED: dict[str, list[str]] = {
+    "gossip.asynchronous": ["gossip.clocks.asynchronous.options"],
+    "gossip.asynchronous_run": ["gossip.clocks.asynchronous.run", "gossip.clocks.asynchronous.server"],
+    "gossip.buckets": ["gossip.wrapping.buckets"],
+    "gossip.buffers": ["gossip.wrapping.buffers"],
+    "gossip.checkpoint_file": ["gossip.checkpoint.storage"],
+    "gossip.clocks.live.exchanges": ["gossip.clocks.live.clock"],
+    "gossip.compress.codes": ["gossip.compress.coding.codes"],
+    "gossip.compress.entropy": ["gossip.compress.range_coded", "gossip.compress.coding.range_coder"],
+    "gossip.compress.index": ["gossip.compress.coding.index"],
+    "gossip.compress.laps": ["gossip.compress.moniqua"],
+    "gossip.compress.measure": ["gossip.compress.coding.measure"],
+    "gossip.compress.pack": ["gossip.compress.coding.pack"],
+    "gossip.compress.payload": ["gossip.network.payload", "gossip.compress.compressor"],
+    "gossip.compress.sparse": ["gossip.compress.coding.sparse"],
+    "gossip.compress.tiles": ["gossip.compress.coding.tiles"],
+    "gossip.events": ["gossip.clocks.asynchronous.events", "gossip.clocks.asynchronous.groups"],
+    "gossip.gamma": ["gossip.step_size.limits"],
+    "gossip.layout": ["gossip.state.layout"],
+    "gossip.live": ["gossip.clocks.live.clock", "gossip.clocks.live.checks"],
+    "gossip.live_wrap": ["gossip.wrapping.live"],
+    "gossip.lockstep": ["gossip.clocks.rounds"],
+    "gossip.lockstep_wrap": ["gossip.wrapping.rounds"],
+    "gossip.meeting": ["gossip.network.subset"],
+    "gossip.meter": ["gossip.network.meter"],
+    "gossip.network.collectives": ["gossip.network.network"],
+    "gossip.network.liveness": ["gossip.membership.detectors"],
+    "gossip.network.neighbourhood": ["gossip.network.network"],
+    "gossip.network.transport_collectives": ["gossip.network.transport"],
+    "gossip.network.transport_fault_tolerant": ["gossip.membership.transport"],
+    "gossip.network.transport_survivors": ["gossip.membership.rendezvous"],
+    "gossip.optimizer": ["gossip.state.optimizer"],
+    "gossip.placement": ["gossip.network.placement"],
+    "gossip.plan": ["gossip.network.routing", "gossip.network.verify"],
+    "gossip.probe": ["gossip.step_size.search"],
+    "gossip.resume": ["gossip.wrapping.saving"],
+    "gossip.row": ["gossip.wrapping.model_row"],
+    "gossip.rows": ["gossip.clocks.asynchronous.subset_state"],
+    "gossip.schema": ["gossip.checkpoint.schema"],
+    "gossip.shortened": ["gossip.compress.surrogate", "gossip.compress.threshold"],
+    "gossip.simulate": ["gossip.simulation"],
+    "gossip.stall": ["gossip.network.waits"],
+    "gossip.timeline": ["gossip.cost.timeline", "gossip.cost.watch"],
+    "gossip.transport": ["gossip.network.transport", "gossip.network.transport_join"],
+    "gossip.tree": ["gossip.state.tree"],
+    "gossip.wire": ["gossip.network.message"],
+    "gossip.wrap": ["gossip.wrapping.build"],
+    "gossip.wrapping.resuming": ["gossip.wrapping.rounds"],
+}
 # A function, class or constant: its present name.
-RENAMED: dict[str, str] = {}
+RENAMED: dict[str, str] = {
+    "gossip.Rows": "gossip.ModelState",
+    "gossip.algorithm.Rows": "gossip.ModelState",
+    "gossip.clocks.live.exchanges.Exchanges": "gossip.Live",
+    "gossip.drifts": "gossip.gamma_is_unstable",
+    "gossip.network.Network": "gossip.Network",
+    "gossip.network.Route": "gossip.network.staging.Route",
+    "gossip.network.Step": "gossip.network.staging.Step",
+    "gossip.network.collectives.Collectives": "gossip.Network",
+    "gossip.network.neighbourhood.Neighbourhood": "gossip.Network",
+    "gossip.network.transport_collectives.ProcessCollectives": "gossip.Transport",
+    "gossip.probe.drifts": "gossip.gamma_is_unstable",
+    "gossip.probe.resolved": "gossip.prepare",
+    "gossip.resolved": "gossip.prepare",
+    "gossip.stable": "gossip.step_size.search.stable",
+}
+
+
+# An attribute of a class's instances: its present name.
+ATTRIBUTES: dict[type, dict[str, str]] = {
+    Network: {"rows": "workers"},
+    Transport: {"whole": "ends_with_barrier"},
+    Live: {"known": "step_counts", "whole": "all_finished", "adopted": "received_model", "life": "restarts"},
+}
+# The methods of an algorithm that had no `net`, with their other parameters; and the algorithms of that time.
+WITHOUT_NET = {"init": ("x",), "restart": ("state", "x", "rows")}
+FIRST_ALGORITHMS = (
+    "AllReduce",
+    "Choco",
+    "DeepSqueeze",
+    "DPSGD",
+    "EFDPSGD",
+    "ExactDiffusion",
+    "GradientTracking",
+    "MoniquaSGD",
+    "SGP",
+)
+
+# The network that the engine gave to a method without `net`, for that method's calls of `super()`.
+_network: ContextVar[Any] = ContextVar("network", default=None)
 
 
 def install() -> None:
-    """Serve the former names."""
+    """Serve the former names and signatures."""
     Aliases(MOVED, RENAMED).install()
+    for cls, names in ATTRIBUTES.items():
+        _extend(cls, **{former: _Attribute(former, name, attrgetter(name)) for former, name in names.items()})
+    for cls in (Algorithm, *(getattr(algorithms, name) for name in FIRST_ALGORITHMS)):
+        _extend(cls, **{name: _net_optional(vars(cls)[name], name) for name in WITHOUT_NET if name in vars(cls)})
+    columnwise = _Attribute("columnwise", "mixes", lambda algorithm: bool(algorithm.mixes), of_class=True)
+    _extend(Algorithm, __init_subclass__=classmethod(_adapt_subclass), columnwise=columnwise, resend=_resend)
+    _extend(Network, exchange=_exchange)
+    _extend(Live, __init__=_algorithm_optional(Live.__init__), scale=_with_most(Live.scale))
+
+
+def _extend(cls: type, **members: Any) -> None:
+    for name, member in members.items():
+        setattr(cls, name, member)
+
+
+class _Attribute:
+    """A former attribute, computed from the present one. An instance may still have one of its own under that name."""
+
+    def __init__(self, former: str, present: str, get: Callable[[Any], Any], of_class: bool = False) -> None:
+        self.former, self.present, self.get, self.of_class = former, present, get, of_class
+
+    def __get__(self, instance: Any, owner: type) -> Any:
+        if instance is None:  # without a warning, as tools that inspect a class read all its attributes
+            return self.get(owner) if self.of_class else self
+        warn(f"{owner.__name__}.{self.former}", f"{owner.__name__}.{self.present}")
+        return self.get(instance)
+
+
+def _declare(wrapper: Any, optional: tuple[str, ...] = (), keywords: tuple[str, ...] = ()) -> Any:
+    """Show in a wrapper's signature that some parameters have become optional, and that it takes further keywords."""
+    signature = inspect.signature(wrapper)
+    parameters = [p.replace(default=None) if p.name in optional else p for p in signature.parameters.values()]
+    parameters += [inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY, default=None) for name in keywords]
+    wrapper.__signature__ = signature.replace(parameters=parameters)
+    return wrapper
+
+
+# -- algorithms ------------------------------------------------------------------------------------------------------
+
+
+class _NoNetwork:
+    """Stands in where no network was given. Nothing is known of the other workers, so public copies start at 0."""
+
+    def __init__(self, algorithm: Algorithm) -> None:
+        self.algorithm = algorithm
+
+    def together(self, x: Tensor) -> bool:
+        return False
+
+    def common(self, x: Tensor) -> Tensor:
+        return x.clone() if self.algorithm.averages_all else torch.zeros_like(x)
+
+    def gather(self, values: Tensor) -> Tensor:
+        return values
+
+
+def _warn_of_net(cls: type, name: str, stacklevel: int) -> None:
+    parameters = ", ".join(WITHOUT_NET[name])
+    warn(f"{cls.__name__}.{name}({parameters})", f"{name}({parameters}, net)", stacklevel + 1)
+
+
+def _net_optional(method: Callable[..., State], name: str) -> Callable[..., State]:
+    """A present method, for callers that give no network."""
+
+    @wraps(method)
+    def wrapper(self: Algorithm, *args: Any, **kwargs: Any) -> State:
+        if len(args) <= len(WITHOUT_NET[name]) and kwargs.get("net") is None:
+            if _network.get() is None:
+                _warn_of_net(type(self), name, 2)
+            kwargs["net"] = _network.get() or _NoNetwork(self)
+        return method(self, *args, **kwargs)
+
+    return _declare(wrapper, optional=("net",))
+
+
+def _net_ignored(method: Callable[..., State], name: str) -> Callable[..., State]:
+    """A user's method without `net`, for the engine, which gives one."""
+    count = len(WITHOUT_NET[name])
+
+    @wraps(method)
+    def wrapper(self: Algorithm, *args: Any, net: Network | None = None, **kwargs: Any) -> State:
+        token = _network.set(args[count] if len(args) > count else net or _network.get())
+        try:
+            return method(self, *args[:count], **kwargs)
+        finally:
+            _network.reset(token)
+
+    return _declare(wrapper, keywords=("net",))
+
+
+def _adapt_subclass(cls: Any, **kwargs: Any) -> None:
+    """Adapt an algorithm that defines `init(x)`, `restart(state, x, rows)` or `columnwise`."""
+    super(Algorithm, cls).__init_subclass__(**kwargs)
+    for name, former in WITHOUT_NET.items():
+        method = inspect.getattr_static(cls, name)
+        if not inspect.isfunction(method):
+            continue
+        parameters = inspect.signature(method).parameters.values()
+        if len(parameters) == 1 + len(former) and all(p.kind <= p.POSITIONAL_OR_KEYWORD for p in parameters):
+            _warn_of_net(cls, name, 3)  # past ABCMeta.__new__
+            setattr(cls, name, _net_ignored(method, name))
+    if vars(cls).get("columnwise") and not cls.mixes:
+        warn(f"{cls.__name__}.columnwise", 'mixes = ("x",)', 3)
+        cls.mixes = ("x",)
+
+
+def _resend(self: Algorithm, state: State, net: Network, parts: tuple[Tensor, ...]) -> None:
+    """Deprecated: send a message again whose parts were saved while it was in flight."""
+    warn("Algorithm.resend", "net.replay(parts), then send")
+    net.replay(parts)
+    self.send(tree.copied(state), net)
+
+
+# -- the network -----------------------------------------------------------------------------------------------------
+
+
+def _exchange(self: Network, messages: Tensor) -> Tensor:
+    """Deprecated: a message for every edge, from (E_out, …) along `plan.out_edges` to (E_in, …) along `plan.in_edges`."""
+    warn("Network.exchange", "Network.send_each and Network.receive_each")
+    plan, meter = self.plan, self.meter
+    arrived = messages.clone()  # if all workers are here, both lists have the same edges
+    if not self.placement.alone:
+        # `send_each` needs the reverse of every edge. Reverses that W lacks carry zeros, which the meter must not count.
+        if ("both ways",) not in plan.routes:
+            W = plan.W.to_sparse_coo().coalesce().abs()
+            plan.routes["both ways",] = W + W.t()
+        self.follow(plan.routes["both ways",])
+        self.meter = Meter(self.n)
+        try:
+            slots = messages.new_zeros((*self.neighbours.shape, *messages.shape[1:]))
+            slots[_slots(self, *plan.out_edges)] = messages
+            self.send_each(slots)
+            arrived = self.receive_each()[0][_slots(self, *plan.in_edges.flip(0))]
+            meter.wire_bytes += self.meter.wire_bytes
+        finally:
+            self.plan, self.meter = plan, meter
+    meter.record(plan.edges, row_bits(spec((messages,))))
+    return arrived
+
+
+def _slots(net: Network, hosted: Tensor, neighbour: Tensor) -> tuple[Tensor, Tensor]:
+    """The row and the slot of each pair of a hosted worker and its neighbour."""
+    row = (hosted[:, None] == net.placement.rows).nonzero()[:, 1]
+    return row, (net.neighbours[row] == neighbour[:, None]).nonzero()[:, 1]
+
+
+# -- the live clock --------------------------------------------------------------------------------------------------
+
+
+def _algorithm_optional(init: Callable[..., None]) -> Callable[..., None]:
+    """`Live(x, topology, rank, store, compressor=…, gamma=…, life=…)`."""
+
+    @wraps(init)
+    def wrapper(self: Live, *args: Any, **kwargs: Any) -> None:
+        if "life" in kwargs:
+            warn("Live(life=…)", "Live(restarts=…)")
+            kwargs["restarts"] = kwargs.pop("life")
+        if "algorithm" not in kwargs and (not args or isinstance(args[0], Tensor)):
+            warn("Live(x, …)", "Live(gossip.DPSGD(), x, …) or Live(gossip.Choco(compressor=…, gamma=…), x, …)")
+            compressor, gamma = kwargs.pop("compressor", None) or Identity(), kwargs.pop("gamma", None)
+            plain = isinstance(compressor, Identity) and gamma in (None, 1)
+            args = (algorithms.DPSGD() if plain else algorithms.Choco(compressor=compressor, gamma=gamma), *args)
+        init(self, *args, **kwargs)
+
+    return _declare(wrapper, ("algorithm", "x", "topology", "rank", "store"), ("compressor", "gamma", "life"))
+
+
+def _with_most(scale: Callable[..., float]) -> Callable[..., float]:
+    """`Live.scale(most=…)`."""
+
+    @wraps(scale)
+    def wrapper(self: Live, *args: float, **kwargs: float) -> float:
+        if "most" in kwargs:
+            warn("Live.scale(most=…)", "Live.scale(limit=…)")
+            kwargs["limit"] = kwargs.pop("most")
+        return scale(self, *args, **kwargs)
+
+    return _declare(wrapper, keywords=("most",))
