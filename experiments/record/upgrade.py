@@ -36,6 +36,8 @@ def upgraded(config: Mapping[str, Any], choices: Mapping[str, str] | None = None
     _complete(root, _file("", "train"), "", choices or {}, added)
     for node, key in added:
         node[key] = _resolved(node[key], root)
+        if node is root and type(node[key]) is int and _is_float(key):
+            node[key] = float(node[key])
     return _renamed(root)  # a copy in which no two keys share a node
 
 
@@ -120,6 +122,13 @@ def default_choice(entry: str | None) -> str | None:
     ('ring', 'lockstep')
     """
     return entry and re.sub(r"\$\{\w+:(\w+),.*", r"\1", entry)
+
+
+def _is_float(key: str) -> bool:
+    """Whether the schema converts a key's 0 into 0.0."""
+    from experiments.config.schema import Schema  # here, as it imports this module
+
+    return Schema.__annotations__.get(key) in (float, float | None)
 
 
 def _resolved(value: Any, root: Mapping[str, Any]) -> Any:

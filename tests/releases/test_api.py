@@ -1,0 +1,73 @@
+"""Everything that a release offered is still there. Additions need no change here; a move needs a row in a `deprecated.py`."""
+
+import json
+import pkgutil
+
+import pytest
+
+import experiments
+import gossip
+import graphs
+from tests.releases.snapshot import SNAPSHOTS, config_keys, parameters
+
+pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
+# Positional parameters on which the two releases of 0.1.0 disagree. The later one stands; see the changelog.
+REORDERED = {"0.1.0-1e8ff46": {"gossip:Asynchronous", "gossip:GossipOptimizer", "gossip:Live", "gossip:Live.scale"}}
+
+
+def breaks(former: str, present: str) -> list[str]:
+    """Why a call that fitted the former parameters may now fail or mean something else."""
+
+    def names(text):
+        return [word.rstrip("=") for word in text.split(", ") if word and word[0] not in "*/"]
+
+    def required(text):
+        return set(names(text)) & set(text.split(", "))
+
+    before, now = (names(text.partition("*")[0]) for text in (former, present))
+    stars = [{word.count("*") for word in text.split(", ") if word != "*"} - {0} for text in (former, present)]
+    return [
+        *(f"lost {name}" for name in names(former) if name not in names(present) and "**" not in present),
+        *(f"lost {'*' * count}" for count in stars[0] - stars[1]),
+        *(f"moved {name}" for k, name in enumerate(before) if now[k : k + 1] != [name]),
+        *(f"requires {name}" for name in required(present) - required(former)),
+    ]
+
+
+def test_additions_are_allowed_and_breaks_are_found():
+    assert breaks("x, n=, *, seed=", "x, n=, more=, *, other=, seed=") == []
+    assert breaks("x, n=", "x, more=, n=") == breaks("x, n=", "x, *, n=") == ["moved n"]
+    assert breaks("x, *, seed=, **options", "x, net") == ["lost seed", "lost **", "requires net"]
+    assert len(SNAPSHOTS) >= 2
+
+
+@pytest.mark.parametrize("release", SNAPSHOTS, ids=lambda path: path.name)
+def test_the_api_is_kept(release):
+    broken = []
+    for name, former in json.loads((release / "api.json").read_text()).items():
+        try:
+            thing = pkgutil.resolve_name(name)
+        except (ImportError, AttributeError) as error:
+            broken.append(f"{name}: {error}")
+            continue
+        for reason in breaks(former, parameters(thing) or "") if former is not None else ():
+            if not (reason.startswith("moved") and name in REORDERED.get(release.name, ())):
+                broken.append(f"{name}: {reason}")
+    assert not broken, "\n".join(broken)
+
+
+@pytest.mark.parametrize("release", SNAPSHOTS, ids=lambda path: path.name)
+def test_the_config_keys_are_kept(release):
+    former, present = json.loads((release / "config_keys.json").read_text()), config_keys()
+    assert former.keys() - present.keys() == set()
+    assert [(choice, key) for choice, keys in former.items() for key in keys if key not in present[choice]] == []
+
+
+@pytest.mark.parametrize("package", [graphs, gossip, experiments], ids=lambda package: package.__name__)
+def test_former_names_lead_to_present_ones(package):
+    for homes in package.deprecated.MOVED.values():
+        for home in homes:
+            assert pkgutil.resolve_name(f"{home}:").__spec__.has_location, f"{home} has moved, too"
+    for former, present in package.deprecated.RENAMED.items():
+        with pytest.warns(DeprecationWarning, match=f"Use {present}"):
+            assert pkgutil.resolve_name(":".join(former.rsplit(".", 1))) is pkgutil.resolve_name(present)

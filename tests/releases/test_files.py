@@ -1,0 +1,95 @@
+"""Files that a release stored still open, and its sweeps and searches continue without running anything again."""
+
+import json
+import shutil
+
+import pytest
+import torch
+import yaml
+from hydra.utils import instantiate
+
+import gossip
+import graphs
+from experiments import tune
+from experiments.compare import compare
+from experiments.config import options
+from experiments.record import records, upgrade
+from experiments.record.settings import differences, identity
+from tests.releases.snapshot import SNAPSHOTS, SWEEP, TUNE, resolved
+from tests.support import script
+
+
+def releases(file: str = ""):
+    return pytest.mark.parametrize(
+        "release", [path for path in SNAPSHOTS if (path / file).exists()], ids=lambda path: path.name
+    )
+
+
+@releases()
+def test_a_stored_config_is_what_its_command_composes_today(release):
+    for command, stored in json.loads((release / "configs.json").read_text()).items():
+        today = resolved(command)
+        assert upgrade.upgraded(stored) == today == upgrade.upgraded(today), command
+        assert differences(identity(stored), today) == {}
+        assert differences(stored, today | {"objective": "samples"}) == {"objective": ("workers", "samples")}
+
+
+def test_a_missing_key_gets_the_default_of_the_chosen_file_only():
+    today = resolved("algorithm=choco compressor=topk clock=swarm seed=3")
+    stored = json.loads(json.dumps(today))
+    del stored["task"]["seed"], stored["task"]["model"]["hidden"], stored["clock"]["geometric"], stored["faults"]
+    del stored["compressor"]["ratio"], stored["algorithm"]["compressor"]["ratio"]
+    assert upgrade.upgraded(stored, {"clock": "swarm"}) == today
+    assert "ratio" not in upgrade.upgraded(stored, {"compressor": "own_file"})["algorithm"]["compressor"]
+
+
+@releases()
+def test_a_sweep_is_extended_and_its_runs_are_compared_as_repetitions(release, tmp_path):
+    sweep = shutil.copytree(release / "sweep", tmp_path / "sweep")
+    program = "from experiments.train import cli; cli()"
+    code, output = script(program, tmp_path, "-m", *SWEEP, f"hydra.sweep.dir={sweep}", "seed=0,1")
+    assert code == 0, output
+    stored = (release / "sweep" / "0" / records.METRICS).read_bytes()
+    assert (sweep / "0" / records.METRICS).read_bytes() == stored
+    old, new = records.read(sweep / "0"), records.read(sweep / "1")
+    assert old.rows == [json.loads(line) for line in stored.splitlines()[1:]]
+    assert old.setting == new.setting
+    assert [len(runs) for runs in compare(sweep, by=["algorithm", "task"]).members.values()] == [2]
+
+
+@releases()
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")
+def test_the_targets_of_a_stored_config_are_found(release):
+    config = records.read(release / "sweep" / "0").header["config"]
+    assert instantiate(config["task"]).initial().shape == (9610,)
+    assert instantiate(config["algorithm"]).compressor == gossip.TopK(0.01)
+
+
+@releases()
+def test_files_of_costs_and_graphs(release):
+    cost = instantiate(options.config(["n=2", "cost=file", f"cost.path='{release / 'cost.yaml'}'"])["cost"])
+    stored = yaml.safe_load((release / "cost.yaml").read_text())
+    assert (cost.links.latency, cost.links.nic) == (stored["links"]["latency"], stored["links"]["nic"])
+    assert gossip.Cost(links=gossip.links.table(release / "links.csv", 3)).message(2, 1, 2e6) == pytest.approx(1.02)
+    assert gossip.work.Trace(release / "trace.csv")(torch.tensor([1, 0]), torch.tensor([0, 1])).tolist() == [0.2, 0.3]
+    expected = graphs.from_edges([(0, 1), (1, 2), (2, 3), (0, 2)], lengths=[1.5, 2, 3, 4])
+    for suffix in ("graphml", "gml", "txt", "npy"):
+        graph = graphs.from_file(release / f"graph.{suffix}")
+        assert torch.equal(graph.edge_index, expected.edge_index)
+        assert suffix == "npy" or torch.equal(graph.lengths, expected.lengths)
+
+
+@releases("split.json")
+def test_a_split(release):
+    task = instantiate(options.config(["n=4", "partition=file", f"partition.path='{release / 'split.json'}'"])["task"])
+    assert [part.tolist() for part in task.partition] == json.loads((release / "split.json").read_text())["workers"]
+
+
+@releases("tuned")
+def test_a_search_continues_and_its_recipe_is_read(release, tmp_path, monkeypatch):
+    (recipe,), (trials,) = (release / "tuned").glob("*.yaml"), (release / "tuned").glob("*.jsonl")
+    assert options.config([f"recipe={recipe}"])["rounds"] == 9
+    shutil.copytree(release / "tuned", tmp_path / "tuned")
+    monkeypatch.chdir(tmp_path)
+    assert tune.main(TUNE, print) == 0
+    assert (tmp_path / "tuned" / trials.name).read_text() == trials.read_text()
