@@ -1,9 +1,7 @@
 """The console command `gossip-sgd`. Each subcommand runs a module, as `python -m` does."""
 
-import os
 import runpy
 import sys
-from pathlib import Path
 
 from experiments import __version__
 
@@ -42,8 +40,6 @@ def main() -> int:
     if name not in COMMANDS:
         print(f"error: {name!r} is not a command. Choose from {', '.join(COMMANDS)}.", file=sys.stderr)
         return 2
-    # The user's own modules can be named, as under `python -m`, but come last: they may include a `graphs` or `experiments`.
-    sys.path += [folder for folder in (str(Path(__file__).parent.parent), os.getcwd()) if folder not in sys.path]
     del sys.argv[1]
     runpy.run_module(COMMANDS[name][0], run_name="__main__", alter_sys=True)
     return 0
