@@ -17,6 +17,7 @@ from experiments.config.options import answered, number, separated
 from experiments.record import records
 from experiments.record.definition import definition
 from experiments.record.files import printable, say
+from experiments.record.latest import located
 from experiments.record.progress import Progress, Watcher, alive, distinct_overrides, ranked, remaining_seconds
 from experiments.record.settings import word
 
@@ -47,7 +48,7 @@ def _watched(arguments: Sequence[str], say: Callable[[str], None], terminal: boo
     own, rest = separated(arguments, OWN)
     if len(rest) > 1 or any("=" in word and not Path(word).exists() for word in rest):
         raise ValueError(f"{' '.join(rest)}: a view is of one folder. Its options are {', '.join(OWN)}. See --help.")
-    folder, every = Path(*rest or ["runs/latest"]), number("every", own["every"], "2")
+    folder, every = located(Path(*rest or ["runs/latest"])), number("every", own["every"], "2")
     if own["once"] not in ("true", "false"):
         raise ValueError(f"once={own['once']} is neither true nor false. It asks for one look. Give once=true.")
     if not 0.1 <= every <= 3600:

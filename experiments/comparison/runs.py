@@ -11,6 +11,7 @@ from typing import Any
 from experiments.comparison import labels, remote
 from experiments.record import cache, records
 from experiments.record.files import printable
+from experiments.record.latest import located
 from experiments.record.records import Run
 from experiments.record.settings import dump, seeds, setting
 
@@ -48,7 +49,7 @@ def find(runs: str | Path | Sequence[str | Path]) -> tuple[list[Run], list[str]]
                 else:
                     found[run.folder] = run
             continue
-        folder = Path(source)
+        folder = located(source)
         if folder.name.startswith("offline-run-") and folder.parent.name == "wandb":
             folder = folder.parent.parent  # the record is beside W&B's folder
         if not folder.exists():

@@ -11,7 +11,6 @@ from pathlib import Path
 from typing import Any
 
 import yaml
-from hydra._internal.utils import get_args_parser
 from hydra.errors import HydraException, InstantiationException, MissingConfigException, OverrideParseException
 from omegaconf import OmegaConf
 from omegaconf.errors import (
@@ -110,7 +109,12 @@ def _plain(word: str, conf: Path) -> str:
 
 
 def _refuse_flag(word: str) -> None:
-    flags = [flag for action in get_args_parser()._actions for flag in action.option_strings]
+    try:
+        from hydra._internal.utils import get_args_parser
+
+        flags = [flag for action in get_args_parser()._actions for flag in action.option_strings]
+    except (ImportError, AttributeError):  # Hydra then refuses a wrong flag itself, with a longer message
+        return
     if not any(flag.startswith(word.partition("=")[0]) for flag in flags):
         raise SystemExit(f"error: {word} is no flag. Options are written key=value, such as seed=1. --help lists them.")
 

@@ -5,12 +5,11 @@ import itertools
 import os
 import random
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
 import yaml
-from hydra._internal.core_plugins.basic_sweeper import BasicSweeper
 from hydra.core.override_parser.overrides_parser import OverridesParser
 from hydra.errors import HydraException
 
@@ -20,20 +19,37 @@ from experiments.record.files import contents, json_object
 MOVED = "moved."  # prefix of folders between their old and their new number
 
 
+@contextlib.contextmanager
+def fixed_shuffle() -> Iterator[None]:
+    """Seed Python's generator, from which Hydra draws the order of `shuffle(…)`, and restore it afterwards."""
+    state = random.getstate()
+    random.seed(0)
+    try:
+        yield
+    finally:
+        random.setstate(state)
+
+
+@fixed_shuffle()
 def jobs(overrides: Sequence[str], loader: Any = None) -> list[frozenset[str]]:
     """The overrides of each job, in the order of their numbers; an empty list if Hydra's sweeper does not determine them.
-
-    Hydra draws the order of `shuffle(…)` from Python's generator, which is seeded here and before the sweep.
 
     >>> [sorted(words) for words in jobs(["n=4", "seed=0,1"])]
     [['n=4', 'seed=0'], ['n=4', 'seed=1']]
     """
-    random.seed(0)
+    alternatives: dict[str, list[str]] = {}
     try:
-        parsed = OverridesParser.create(loader).parse_overrides(list(overrides))
-        return [frozenset(words) for batch in BasicSweeper.split_arguments(parsed, None) for words in batch]
+        for word in OverridesParser.create(loader).parse_overrides(list(overrides)):
+            values = word.sweep_string_iterator() if word.is_sweep_override() else [word.get_value_element_as_str()]
+            alternatives[word.get_key_element()] = [f"{word.get_key_element()}={value}" for value in values]
     except HydraException:
         return []
+    return [_job(words) for words in itertools.product(*alternatives.values())]
+
+
+def _job(words: Sequence[str]) -> frozenset[str]:
+    """What identifies a job. An option may gain `++` when the sweep gets more choices."""
+    return frozenset(str(word).removeprefix("++") for word in words)
 
 
 def extends(overrides: Sequence[str], former: Sequence[str], loader: Any = None) -> bool:
@@ -73,7 +89,7 @@ def _overrides(job: Path) -> frozenset[str]:
     """The overrides of a job, from its run.json or Hydra's files, which exist earlier; empty if nothing has begun."""
     limit = records.LARGEST[records.RUN]
     with contextlib.suppress(OSError, ValueError, TypeError, KeyError):
-        return frozenset(json_object(contents(job / records.RUN, limit))["overrides"])
+        return _job(json_object(contents(job / records.RUN, limit))["overrides"])
     with contextlib.suppress(OSError, ValueError, TypeError, yaml.YAMLError):
-        return frozenset(yaml.safe_load(contents(job / ".hydra" / "overrides.yaml", limit)))
+        return _job(yaml.safe_load(contents(job / ".hydra" / "overrides.yaml", limit)))
     return frozenset()

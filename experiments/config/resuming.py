@@ -11,6 +11,7 @@ from omegaconf import DictConfig, OmegaConf
 
 from experiments.record import records
 from experiments.record.files import printable
+from experiments.record.latest import located
 from experiments.record.settings import differences, word
 from experiments.runners.loop import CHECKPOINT
 from experiments.runners.trainer import Setup, resumable
@@ -38,7 +39,7 @@ def source(config: Mapping[str, Any]) -> Path | None:
     """The folder of the run to resume, which `resume` names directly or by its checkpoint."""
     if config["resume"] is None:
         return None
-    path = Path(config["resume"]).resolve()
+    path = located(config["resume"]).resolve()
     if path.suffix == ".pt" and "." in path.stem:
         raise ValueError(
             f"resume={path} is a former checkpoint. A run goes on from its {path.stem.partition('.')[0]}.pt. Copy the "

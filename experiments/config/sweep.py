@@ -3,7 +3,6 @@
 import contextlib
 import json
 import math
-import random
 import sys
 import warnings
 from pathlib import Path
@@ -17,12 +16,11 @@ from omegaconf import DictConfig, OmegaConf
 from tqdm import tqdm
 
 from experiments.config import extending
-from experiments.config.composing import Composer
 from experiments.record import lock, progress, records, writing
 from experiments.record.columns import Columns
 from experiments.record.definition import DEFINITION, definition
 from experiments.record.files import printable, replace
-from experiments.record.recording import link_latest
+from experiments.record.latest import link_latest
 from experiments.record.settings import encode, flat
 
 
@@ -60,7 +58,7 @@ class Sweep(Callback):
     def _begin(self, config: DictConfig) -> None:
         folder = Path(config.hydra.sweep.dir)
         hydra: Any = GlobalHydra.instance().hydra
-        loader = hydra.config_loader = Composer(hydra.config_loader)
+        loader = hydra.config_loader = _sweep_loader(hydra.config_loader)
         params = plain(config.hydra.sweeper).get("params") or {}
         task = plain(config.hydra.overrides.task)
         keys = {override.partition("=")[0].lstrip("+") for override in task}
@@ -85,7 +83,8 @@ class Sweep(Callback):
             )
         if extended and plain(config.hydra.sweep)["subdir"] == "${hydra.job.num}":
             extending.renumber(folder, order, loader)
-        total = _jobs(overrides, loader)
+        with extending.fixed_shuffle():
+            total = _jobs(overrides, loader)
         link_latest(folder)
         values = {"overrides": overrides, "jobs": total, "versions": writing.versions(), "git": writing.git()}
         if former is not None and begun.get("git") != values["git"]:
@@ -99,7 +98,7 @@ class Sweep(Callback):
         launcher = config.hydra.runtime.choices["hydra/launcher"]
         print(f"sweep: {total or 'some'} jobs, hydra/launcher={launcher}", flush=True)
         self.bar = tqdm(total=total, desc="sweep", unit="run", disable=plain(config).get("progress") is False)
-        random.seed(0)  # the order of shuffle(…), as in `extending.jobs`
+        self.lock.enter_context(extending.fixed_shuffle())
 
     def on_job_end(self, config: DictConfig, job_return: Any, **kwargs: Any) -> None:
         """Advance the bar, and show the failures and the best run so far."""
@@ -120,6 +119,20 @@ class Sweep(Callback):
         ended = [run.status["status"] in records.RESULTS for run in runs]
         if not all(ended) or len(ended) < (definition(folder).get("jobs") or 0):
             sys.exit(1)
+
+
+def _sweep_loader(loader: Any) -> Any:
+    """A loader that keeps the config files as they are now, or Hydra's own if it lacks the internals for that."""
+    try:
+        from experiments.config.composing import Composer
+
+        return Composer(loader)
+    except (ImportError, AttributeError, TypeError):
+        warnings.warn(
+            "With this version of Hydra, each job reads the config files anew. Do not edit them during the sweep.",
+            stacklevel=2,
+        )
+        return loader
 
 
 def refuse_sweep(folder: Path) -> None:

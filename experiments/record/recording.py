@@ -1,8 +1,6 @@
 """Runs a training with its record, its tracker and its progress bar."""
 
-import contextlib
 import logging
-import os
 import re
 import sys
 from collections.abc import Callable
@@ -18,8 +16,8 @@ import graphs
 from experiments.data import picture
 from experiments.data.partition import Partition
 from experiments.record import records, tracking, writing
-from experiments.record.definition import DEFINITION
 from experiments.record.divergence import Divergence
+from experiments.record.latest import link_latest
 from experiments.record.workers import Evaluation
 from gossip.state.by_shape import bound
 
@@ -159,17 +157,3 @@ def _summary(row: dict[str, Any], folder: Path) -> str:
     lines += [f"  {name:>{width}} {value:.6g}" for name, value in shown.items()]
     reason = records.read(folder).status["reason"]
     return "\n".join([*lines, *([reason] if reason else []), f"record: {folder}"])
-
-
-def link_latest(folder: Path) -> None:
-    """Let runs/latest point to this run or sweep, if its folder is runs/name or runs/date/time. A sweep's jobs leave it."""
-    above = folder.resolve().parents[:2]
-    runs = next((path for path in above if path.name == "runs"), None)
-    if runs is None or (above[0] / DEFINITION).exists():
-        return
-    latest = runs / "latest"
-    if latest.is_symlink() or not latest.exists():
-        temporary = latest.with_name(f".latest.{os.getpid()}")
-        with contextlib.suppress(OSError):  # the link is a convenience, and some systems have none
-            temporary.symlink_to(folder.resolve())
-            os.replace(temporary, latest)

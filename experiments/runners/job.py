@@ -22,8 +22,9 @@ from experiments.config import command_line, resuming, schema, sweep, unused
 from experiments.config.command_line import message
 from experiments.record import lock, records, writing
 from experiments.record.keys import default_metric, higher_is_better
-from experiments.record.recording import link_latest, recorded
-from experiments.runners import launch, live
+from experiments.record.latest import link_latest
+from experiments.record.recording import recorded
+from experiments.runners import launch, live, pool
 from experiments.runners.supervisor import Losses
 from experiments.runners.trainer import Setup, build, hosted, train
 from gossip.compress.compressor import lossless
@@ -33,6 +34,7 @@ log = logging.getLogger(__name__)
 DIVERGED = 3
 
 
+@pool.start_method()  # tqdm's lock would fix the default
 def run(
     config: dict[str, Any],
     folder: Path,

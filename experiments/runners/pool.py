@@ -6,6 +6,7 @@ import sys
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ProcessPoolExecutor
+from contextlib import contextmanager
 from multiprocessing import forkserver
 from typing import Any
 
@@ -30,8 +31,23 @@ def start_context(preloaded: Sequence[str]) -> Any:
     context: Any = multiprocessing.get_context(method)
     if method == "forkserver":
         context.set_forkserver_preload(list(preloaded))
-        _start_fork_server()
+        with start_method():
+            _start_fork_server()
     return context
+
+
+@contextmanager
+def start_method(method: str | None = None) -> Iterator[None]:
+    """Restore multiprocessing's default start method afterwards, even an unset one; meanwhile it is `method`, if given.
+
+    A new process inherits the default, and fails on one that it does not know, such as that of a joblib worker.
+    """
+    former = multiprocessing.get_start_method(allow_none=True)
+    multiprocessing.set_start_method(method or former, force=True)
+    try:
+        yield
+    finally:
+        multiprocessing.set_start_method(former, force=True)
 
 
 def _start_fork_server() -> None:
@@ -58,7 +74,9 @@ def parallel_map(
     """Like `map`, in so many processes (0: one per core), with a progress bar."""
     context = start_context(["experiments.runners.trainer"])
     with ProcessPoolExecutor(processes or cores(), context, _initialise, (dict(os.environ),)) as pool:
-        yield from tqdm(pool.map(function, *arguments), total=len(arguments[0]), unit=unit)
+        with start_method(context.get_start_method()):
+            results = tqdm(pool.map(function, *arguments), total=len(arguments[0]), unit=unit)
+        yield from results
 
 
 def _initialise(environment: Mapping[str, str]) -> None:

@@ -19,6 +19,8 @@ def launched() -> dict[str, str]:
     """
     for rank, size, local, job in LAUNCHERS if "RANK" not in os.environ else ():
         if rank in os.environ and os.environ.get(size, "1") != "1":
+            if rank == "PMI_RANK" and local not in os.environ and _is_slurm_task(os.environ[rank], os.environ[size]):
+                continue  # srun --mpi=pmi2 sets MPICH's rank and size, too
             found = {"RANK": os.environ[rank], "WORLD_SIZE": os.environ[size]}
             if os.environ.get(local) == os.environ[size]:
                 found |= {"LOCAL_WORLD_SIZE": os.environ[size], "MASTER_ADDR": "127.0.0.1"}
@@ -26,6 +28,10 @@ def launched() -> dict[str, str]:
                 found["MASTER_PORT"] = str(20_000 + zlib.crc32(os.environ[job].encode()) % 10_000)
             return found | {name: os.environ[name] for name in found if name in os.environ}  # the user's own go first
     return {}
+
+
+def _is_slurm_task(rank: str, size: str) -> bool:
+    return (os.environ.get("SLURM_PROCID"), os.environ.get("SLURM_STEP_NUM_TASKS")) == (rank, size)
 
 
 def set_variables() -> None:

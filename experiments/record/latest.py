@@ -1,0 +1,46 @@
+"""`runs/latest`: a link to the newest run or sweep, or its path in `runs/latest.txt` on a system without links."""
+
+import contextlib
+import os
+import sys
+from pathlib import Path
+
+from experiments.record.definition import DEFINITION
+from experiments.record.files import contents, replace
+
+
+def link_latest(folder: Path) -> None:
+    """Let runs/latest point to this run or sweep, if its folder is runs/name or runs/date/time. A sweep's jobs leave it."""
+    folder = folder.resolve()
+    runs = next((path for path in folder.parents[:2] if path.name == "runs"), None)
+    if runs is None or (folder.parent / DEFINITION).exists():
+        return
+    latest, note = runs / "latest", runs / "latest.txt"
+    if latest.exists() and not latest.is_symlink():
+        return
+    temporary = runs / f".latest.{os.getpid()}"
+    with contextlib.suppress(OSError):  # a convenience, which must not end a run
+        try:
+            temporary.symlink_to(folder)
+            os.replace(temporary, latest)
+        except OSError as error:
+            for stale in (temporary, latest):
+                stale.unlink(missing_ok=True)
+            first = not note.exists()
+            replace(note, lambda file: file.write(os.fsencode(folder.relative_to(runs))))
+            if first:
+                print(
+                    f"note: {latest} cannot be a link here ({error.strerror}). {note.name} names the newest run instead, "
+                    "and compare, watch and resume still accept runs/latest.",
+                    file=sys.stderr,
+                )
+
+
+def located(path: str | Path) -> Path:
+    """The path itself, or what it stands for if it leads through a `latest` that could not be a link."""
+    path = Path(path)
+    for part in (path, *path.parents):
+        if part.name == "latest" and not part.exists():
+            with contextlib.suppress(OSError, ValueError):
+                return part.parent / os.fsdecode(contents(part.with_suffix(".txt"), 4096)) / path.relative_to(part)
+    return path
