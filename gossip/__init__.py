@@ -41,6 +41,7 @@ from gossip.cost.links import Links, fibre, two_level
 from gossip.cost.model import Cost
 from gossip.cost.timeline import Sent, Timeline, seconds_per_round
 from gossip.cost.watch import Watch
+from gossip.devices import local_device
 from gossip.faults import Faults
 from gossip.network.meter import Meter
 from gossip.network.network import Network
@@ -139,6 +140,7 @@ __all__ = [
     "links",
     "export",
     "load",
+    "local_device",
     "lockstep",
     "plan",
     "prepare",

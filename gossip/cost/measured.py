@@ -12,7 +12,7 @@ import graphs
 from gossip.cost.links import Links
 from gossip.network.network import Network
 from gossip.network.placement import Placement
-from gossip.network.transport import Transport, device_of
+from gossip.network.transport import Transport
 from graphs.link_budget import tournament
 
 LARGE = 4_000_000  # bytes of the largest message that is timed
@@ -131,7 +131,7 @@ def exchanges(transport: Transport, seconds: float = 1.0) -> Measured:
 
 def _bare_exchange(transport: Transport, partner: int) -> Callable[[], None]:
     """A function that exchanges eight bytes with a partner, without a `Network`."""
-    sent, received = (torch.zeros(8, dtype=torch.uint8, device=device_of(transport.group)) for _ in range(2))
+    sent, received = (torch.zeros(8, dtype=torch.uint8, device=transport.device) for _ in range(2))
     sends, receives = ({partner: [b]} if partner != transport.rank else {} for b in (sent, received))
     batch = transport.prepare(sends, receives)
 
@@ -148,7 +148,7 @@ def _network_exchange(transport: Transport, weights: torch.Tensor, bytes: int) -
     n = transport.size
     placement = Placement.even(n, n, transport.rank)
     net = Network(graphs.static(weights), placement, transport)
-    x = torch.zeros(1, max(1, bytes // 4), device=device_of(transport.group))
+    x = torch.zeros(1, max(1, bytes // 4), device=transport.device)
     rounds = iter(range(10**9))
 
     def exchange() -> None:

@@ -16,22 +16,27 @@ import threading
 import time
 import weakref
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from concurrent.futures import Future
+from functools import partial
 from typing import Any, NamedTuple, cast
 
 import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from gossip.devices import CPU, accelerator, download, identity, local_device
 from gossip.network.plain import decode, encode
-from gossip.network.waits import Board, Operation, Waiting, remedy, watch
+from gossip.network.transport_nccl import Nccl, obstacle
+from gossip.network.waits import Board, Operation, Waiting, logger, remedy, watch
 
 TIMEOUT = 300.0  # seconds; so long that a slow worker is not taken for a dead one
 FIRST = 1 << 16  # bytes; every receive buffer is at least as long
 LARGEST = 1 << 38  # bytes, the limit for the value of one rank
 SUMMED = {torch.float16, torch.bfloat16, torch.float32, torch.float64, torch.complex64, torch.complex128}
 SUMMED |= {torch.int32, torch.int64}  # gloo does not know the others, or their sums would overflow
+_SMALL = 1 << 16  # bytes; collectives of no more go through gloo, which is faster than to agree on NCCL first
+_GREETING = (1 << 30) + 1  # a tag that no message has
 _NOTICE = struct.Struct("=q120s")  # the number of bytes that follow, and the name of the collective
 _CLOSED = re.compile(r"connection (was )?(closed|reset|refused)|broken pipe|pair closure", re.IGNORECASE)
 
@@ -56,6 +61,7 @@ class Batch(NamedTuple):
     tags: list[int]
     receives: int  # the number of received buffers, which come first
     sent: int  # bytes
+    direct: Sequence[tuple[int, bool, Tensor]] = ()  # buffers on an accelerator: (peer, whether it is received, buffer)
 
 
 class Transport:
@@ -64,10 +70,13 @@ class Transport:
     Exchanges and collectives have separate process groups, so an average can be taken while an exchange is in flight.
     Every wait ends at the timeout. One that takes a tenth of it is reported by a warning of the logger `gossip`.
 
+    Everything in main memory travels by gloo, also if the given group is one of NCCL: headers, notices and small sums. So lost,
+    late and mismatched ranks are reported alike on every backend. NCCL carries the buffers that are on the accelerator.
+
     Args:
         group: the processes that take part; the default group if None. It must be initialised.
         timeout: the longest wait in seconds.
-        connecting: a shorter timeout for making the connections, if all processes are known to be ready; with gloo only.
+        connecting: a shorter timeout for making the connections, if all processes are known to be ready.
 
     Attributes:
         messages, bytes, rounds: buffers and bytes sent to other processes, and the rounds in which they were.
@@ -76,8 +85,8 @@ class Transport:
         waited_for: peer → seconds of `waited` that its messages took. Peers are awaited in the order of their ranks. If two are
             late, the second one counts only for the time after the first one's message.
         exchanging: seconds during which an exchange was in flight.
-        staged: whether messages must be in main memory.
-        stretches: whether a message may be shorter than the buffer in which it is received.
+        staged: whether messages must be in main memory, as all of them go through gloo.
+        stretches: whether a message in main memory may be shorter than the buffer in which it is received.
         spans: (name, start, end, round, `waited_for` at the end) of every exchange and wait, while a timeline is recorded.
         agreements: the number of calls of `agree`.
         ends_with_barrier: whether `disconnect` waits for all ranks; False after a live run has lost a worker.
@@ -111,15 +120,19 @@ class Transport:
         self.ranks = ranks = dist.get_process_group_ranks(group or dist.group.WORLD)
         # gloo closes a connection when a wait times out. So every wait has the whole timeout, and none polls.
         bound, local = datetime.timedelta(seconds=connecting or timeout), group is not None
-        self._exchanges: Any = dist.new_group(ranks, timeout=bound, use_local_synchronization=local)
-        self._collectives: Any = dist.new_group(ranks, timeout=bound, use_local_synchronization=local)
+        device = device_of(group)
+        self._nccl = None if device.type == "cpu" else Nccl(group, device)
+        backend = None if self._nccl is None else "gloo"
+        self._exchanges: Any = dist.new_group(ranks, bound, backend, use_local_synchronization=local)
+        self._collectives: Any = dist.new_group(ranks, bound, backend, use_local_synchronization=local)
         self._bound = () if connecting is None else (datetime.timedelta(seconds=timeout),)
         groups: tuple[Any, ...] = (self._exchanges, self._collectives)
         for made in groups if self._bound else ():
             made._get_backend(torch.device("cpu"))._set_default_timeout(*self._bound)
         self.ends_with_barrier, self.agreements, self.order = True, 0, next(_ORDER)
-        self.staged = self.stretches = over_gloo(group)
-        self._pending: deque[tuple[int, Batch, list[dist.Work]]] = deque()
+        self.staged, self.stretches = self._nccl is None, True
+        self._noted: set[str] = set()
+        self._pending: deque[tuple[int, Batch, list[dist.Work], list[dist.Work]]] = deque()
         self._began = self._recorded_from = 0.0
         self._round = -1
         self._waiting: list[Waiting | None] = [None, None]  # in an exchange, in a collective
@@ -131,7 +144,42 @@ class Transport:
         threading.Thread(target=watch, args=watching, name="gossip watchdog", daemon=True).start()
         self.unfinished: dict[int, Callable[[], None]] = {}  # owner's id → completes its exchange in flight
         OPEN.add(self)
-        self.barrier()  # NCCL's first batched exchange needs a former call of all ranks
+        if self._nccl is None:
+            self.barrier()
+        elif reason := obstacle(self.gather(identity(device), "compare the devices")):
+            self.stage(reason)
+        else:
+            with self._collective("connect by NCCL"):  # the first call of its group needs all ranks
+                self._nccl.wait(self._nccl.sum_(torch.zeros(1, device=device)), timeout)
+
+    @property
+    def backend(self) -> str:
+        """What carries the messages of models on an accelerator: "nccl", or "gloo" through main memory."""
+        return "gloo" if self.staged else "nccl"
+
+    @property
+    def device(self) -> torch.device:
+        """The device from which messages are sent without a copy."""
+        return CPU if self.staged or self._nccl is None else self._nccl.device
+
+    def stage(self, reason: str) -> None:
+        """Give up NCCL for collectives and for new networks, and say why. Every rank must call it."""
+        self.note_staging(reason)
+        self.staged = True
+
+    def note_staging(self, reason: str) -> None:
+        """Say once why messages do not use NCCL."""
+        if not self.staged and self.rank == 0 and reason not in self._noted:
+            self._noted.add(reason)
+            logger.warning("Messages go through gloo instead of NCCL: %s.", reason)
+
+    def close(self, abort: bool = True) -> None:
+        """Drop the connections and all that is in flight. `abort`: ranks may be missing, for which NCCL would wait."""
+        if self._nccl is not None and abort:
+            self._nccl.abort()
+        self._exchanges = self._collectives = self._nccl = None
+        self._pending.clear()
+        self.unfinished.clear()
 
     def prepare(
         self, outgoing: dict[int, list[Tensor]], incoming: dict[int, list[Tensor]], headers: bool = True
@@ -141,17 +189,31 @@ class Transport:
         `headers`: each peer's first buffer begins with the header of a message.
         """
         operations: list[Operation] = []
-        buffers, tags, receives = [], [], 0
+        buffers, tags, receives, direct = [], [], 0, []
         for side, text in ((incoming, "receive {:,} bytes from rank {}"), (outgoing, "send {:,} bytes to rank {}")):
             receives = len(operations)
             for to, place, b in ((to, i, b) for to, parts in sorted(side.items()) for i, b in enumerate(parts)):
+                if not b.is_cpu:
+                    self._refuse_device(b.device)
+                    direct.append((to, side is incoming, b))
+                    continue
                 whole = not (headers and place == 0 and self.stretches)
                 pieces = [(b, _tag(b.numel()))] if whole else _beginning(b, side is incoming)
                 what = text.format(b.numel(), to)
                 operations += [Operation(what, to, side is incoming and place == i == 0) for i in range(len(pieces))]
                 buffers += [[piece] for piece, _ in pieces]
                 tags += [tag for _, tag in pieces]
-        return Batch(operations, buffers, tags, receives, sum(b.numel() for side in outgoing.values() for b in side))
+        return Batch(
+            operations, buffers, tags, receives, sum(b.numel() for side in outgoing.values() for b in side), direct
+        )
+
+    def _refuse_device(self, device: torch.device) -> None:
+        own = CPU if self._nccl is None else self._nccl.device
+        if device != own:
+            raise ValueError(
+                f"Rank {self.rank} has a message on {device}, but sends from {own}. A process uses the device that was current "
+                "when it connected. Move the rows there, or set the device before gossip.connect()."
+            )
 
     def start(self, batch: Batch, round: int) -> None:
         """Start an exchange; several can be in flight. Do not use its buffers until `finish`."""
@@ -161,24 +223,40 @@ class Transport:
         if not self._pending:
             self._began = now
         self.rounds, self._round = self.rounds + (round != self._round), round  # buckets are several exchanges a round
-        works: list[dist.Work] = []
-        receives, group, operation = batch.receives, self._exchanges, _POST
-        try:
-            if self.staged:  # separately, so that an error names the buffer
-                for operation, buffer, tag in zip(batch.operations, batch.buffers, batch.tags):
-                    post = group.recv if len(works) < receives else group.send
-                    works.append(post(buffer, operation.peer, tag))
-            elif batch.operations:  # without any, this rank is idle in this round
-                ops = [
-                    dist.P2POp(dist.irecv if i < receives else dist.isend, b[0], group=group, group_peer=each.peer)
-                    for i, (each, b) in enumerate(zip(batch.operations, batch.buffers))
-                ]
-                works = dist.batch_isend_irecv(ops)
-        except (RuntimeError, ValueError) as error:
-            raise self._explained(operation, round, now, error) from error
-        self._pending.append((round, batch, works))
-        self.messages += len(batch.operations) - receives
+        works = self._post(batch, round, now)
+        self._pending.append((round, batch, works, self._post_direct(batch, round, now) if batch.direct else []))
+        self.messages += len(batch.operations) - batch.receives
         self.bytes += batch.sent
+
+    def _post(self, batch: Batch, round: int, begun: float) -> list[dist.Work]:
+        """Hand the buffers in main memory to gloo, one by one, so that an error names the buffer."""
+        works: list[dist.Work] = []
+        for operation, buffer, tag in zip(batch.operations, batch.buffers, batch.tags):
+            post = self._exchanges.recv if len(works) < batch.receives else self._exchanges.send
+            try:
+                works.append(post(buffer, operation.peer, tag))
+            except (RuntimeError, ValueError) as error:
+                raise self._explained(operation, round, begun, error) from error
+        return works
+
+    def _post_direct(self, batch: Batch, round: int, begun: float) -> list[dist.Work]:
+        """Hand the buffers on the accelerator to NCCL.
+
+        It blocks without a limit while it connects to a new peer, so such a peer must first answer through gloo.
+        """
+        nccl = cast("Nccl", self._nccl)
+        if new := [link for link in dict.fromkeys(each[:2] for each in batch.direct) if link not in nccl.links]:
+            operations = [Operation(f"connect to rank {peer} by NCCL", peer) for peer, _ in new]
+            buffers = [[torch.zeros(1, device=CPU)] for _ in new]
+            greeting = Batch(operations, buffers, [_GREETING] * len(new), sum(received for _, received in new), 0)
+            now = self._await(self._post(greeting, round, begun), operations, round, begun)
+            self._waited("wait", begun, now, round)
+            nccl.links.update(new)
+        self.messages += sum(not received for _, received, _ in batch.direct)
+        try:
+            return nccl.exchange(batch.direct)
+        except (RuntimeError, ValueError) as error:
+            raise self._explained(_POST, round, begun, error) from error
 
     def finish(self, background: bool = False, on_header: Callable[[int], Any] | None = None) -> None:
         """Wait until all buffers of the oldest exchange in flight have arrived or left.
@@ -187,11 +265,35 @@ class Transport:
             background: whether a background thread waits, so that the seconds do not count as waited.
             on_header: called with each peer when its first buffer has arrived, so that its header is checked before the rest.
         """
-        round, batch, works = self._pending.popleft()
-        begun = now = time.perf_counter()
-        on_header = on_header or (lambda peer: None)
-        one_by_one = len(works) == len(batch.operations)
-        operations = batch.operations if one_by_one else [Operation("; ".join(map(str, batch.operations)))] * len(works)
+        round, batch, works, transfers = self._pending.popleft()
+        if not (works or transfers):  # this rank is idle in this round
+            return
+        begun = time.perf_counter()
+        try:
+            now = self._await(works, batch.operations, round, begun, background, on_header)
+            if transfers:
+                now = self._await_direct(transfers, batch, round, begun)
+        except BaseException:
+            self._abort_transfers()
+            raise
+        if not background:
+            self._waited("wait", begun, now, round)
+        if not self._pending:
+            self.exchanging += now - self._began
+            if self.spans is not None:
+                self.spans.append(("exchange", self._began, now, round, {}))
+
+    def _await(
+        self,
+        works: list[dist.Work],
+        operations: list[Operation],
+        round: int,
+        begun: float,
+        background: bool = False,
+        on_header: Callable[[int], Any] | None = None,
+    ) -> float:
+        """Wait for gloo's operations in their order; returns the time at the end."""
+        now = begun
         for work, operation in zip(works, operations):
             since, self._waiting[0] = now, Waiting(begun, round, operation)
             try:
@@ -202,18 +304,26 @@ class Transport:
             if (peer := operation.peer) is not None:
                 blocked = now - (max(since, self._blocked) if background else since)
                 self.waited_for[peer] = self.waited_for.get(peer, 0.0) + max(0.0, blocked)
-                if operation.header:
+                if operation.header and on_header is not None:
                     on_header(peer)
         self._waiting[0] = None
-        for operation in () if one_by_one else batch.operations:  # all have arrived
-            if operation.header:
-                on_header(cast("int", operation.peer))
-        if works and not background:
-            self._waited("wait", begun, now, round)
-        if not self._pending and works:
-            self.exchanging += now - self._began
-            if self.spans is not None:
-                self.spans.append(("exchange", self._began, now, round, {}))
+        return now
+
+    def _await_direct(self, transfers: list[dist.Work], batch: Batch, round: int, begun: float) -> float:
+        """Wait for NCCL's part of an exchange, which ends for all peers at once; returns the time at the end."""
+        peers = sorted({peer for peer, _, _ in batch.direct})
+        operation = Operation(f"exchange with ranks {peers} by NCCL", peers[0] if len(peers) == 1 else None)
+        self._waiting[0] = Waiting(begun, round, operation)
+        try:
+            cast("Nccl", self._nccl).wait(transfers, begun + self.timeout - time.perf_counter())
+        except RuntimeError as error:
+            raise self._explained(operation, round, begun, error) from error
+        self._waiting[0] = None
+        return time.perf_counter()
+
+    def _abort_transfers(self) -> None:
+        if self._nccl is not None and self._nccl.in_flight:
+            self._nccl.abort()
 
     def wait(self, future: Future, round: int) -> None:
         """Wait for an exchange that a background thread finishes."""
@@ -263,7 +373,7 @@ class Transport:
     # -- collectives: all ranks make the same calls in the same order; `what` names a call in errors -----------------
 
     def sum_(self, x: Tensor, what: str = "sum", *, checked: bool = True) -> Tensor:
-        """Sum a tensor over all processes, in place.
+        """Sum a tensor of any device over all processes, in place.
 
         Args:
             checked: first compare shapes and dtypes, by one more exchange of small messages.
@@ -277,8 +387,8 @@ class Transport:
         with self._collective(f"{what} {tuple(x.shape)} {x.dtype}".replace("torch.", "")) as operation:
             if checked:
                 self._notify(operation, x.nbytes)
-            apart = not checked and self.staged  # gloo must never match it with a notice
-            dist.all_reduce(dense, group=self._exchanges if apart else self._collectives)
+            # gloo must never match an unchecked sum with a notice
+            self._start_sum(dense, self._collectives if checked else self._exchanges)()
         return x if dense is x else x.copy_(dense)
 
     def sum_later(self, x: Tensor, what: str, round: int) -> Callable[[], Tensor]:
@@ -289,14 +399,37 @@ class Transport:
         self._round = round
         text = f"{what} {tuple(x.shape)} {x.dtype}".replace("torch.", "")
         with self._collective(text):
-            work = dist.all_reduce(x, group=self._exchanges if self.staged else self._collectives, async_op=True)
+            finish = self._start_sum(x, self._exchanges)
 
         def wait() -> Tensor:
             with self._collective(text):
-                work.wait()
+                finish()
             return x
 
         return wait
+
+    def _start_sum(self, x: Tensor, group: Any) -> Callable[[], Any]:
+        """Start to sum a contiguous tensor by NCCL or in this group of gloo; returns the function that waits for it."""
+        if (nccl := self._agreed_nccl(x, group)) is not None:
+            return partial(nccl.wait, nccl.sum_(x), self.timeout)
+        host = x if x.is_cpu else download(x.detach())
+        work: Any = dist.all_reduce(host, group=group, async_op=True)
+
+        def finish() -> None:
+            work.wait()
+            if host is not x:
+                x.detach().copy_(host)
+
+        return finish
+
+    def _agreed_nccl(self, x: Tensor, group: Any) -> Nccl | None:
+        """NCCL, if all ranks are alive, have this tensor on their accelerator, and have nothing in flight there."""
+        if self.staged or x.nbytes <= _SMALL:
+            return None
+        busy = any(other._nccl is not None and other._nccl.in_flight for other in OPEN)
+        against = torch.tensor([int(busy or x.device != self.device)], device=CPU)
+        dist.all_reduce(against, group=group)
+        return None if against else self._nccl
 
     def broadcast_(self, x: Tensor, source: int = 0, what: str = "broadcast") -> Tensor:
         """Overwrite a tensor with that of rank `source`."""
@@ -308,9 +441,14 @@ class Transport:
         text = f"{what} from rank {source}, {tuple(x.shape)} {x.dtype}".replace("torch.", "")
         with self._collective(text) as operation:  # as bytes, whatever the dtype
             self._notify(operation, x.nbytes)
-            dist.broadcast(
-                dense.as_strided((dense.numel(),), (1,)).view(torch.uint8), group=self._collectives, group_src=source
-            )
+            data = dense.as_strided((dense.numel(),), (1,)).view(torch.uint8)
+            if (nccl := self._agreed_nccl(data, self._collectives)) is not None:
+                nccl.wait(nccl.broadcast_(data, source), self.timeout)
+            else:
+                host = data.cpu()
+                dist.broadcast(host, group=self._collectives, group_src=source)
+                if host is not data:
+                    data.copy_(host)
         return x if dense is x else x.copy_(dense)
 
     def gather(self, item: Any, what: str = "gather") -> list[Any]:
@@ -343,14 +481,14 @@ class Transport:
             raise ValueError(f"Rank 0 was about to {refused}. Each gets one. Give a list with as many values as ranks.")
         with self._collective(what) as operation:
             parts, longest = self._padded(operation, items if self.rank == 0 else [])
-            item = torch.empty(longest, dtype=torch.uint8, device=device_of(self._collectives))
+            item = torch.empty(longest, dtype=torch.uint8, device=CPU)
             dist.scatter(item, parts or None, group=self._collectives, group_src=0)
         return _read(item)
 
     def pass_(self, x: Tensor, source: int, target: int, what: str = "pass") -> Tensor:
         """Overwrite a contiguous tensor at rank `target` with that of `source`. Only these two ranks call it."""
         with self._collective(what):
-            staged = x.to(device_of(self._collectives))
+            staged = x.to(CPU)
             post, peer = (self._collectives.send, target) if self.rank == source else (self._collectives.recv, source)
             post([staged], peer, _tag(x.nbytes)).wait(*self._bound)
         return x if staged is x or self.rank == source else x.copy_(staged)
@@ -397,14 +535,12 @@ class Transport:
             OutOfStep: another rank is in a different collective, or its number of bytes is impossible.
         """
         text = str(operation).encode()[:120].ljust(120, b"\0")
-        notice = torch.frombuffer(bytearray(_NOTICE.pack(follow, text)), dtype=torch.uint8).to(
-            device_of(self._collectives)
-        )
+        notice = torch.frombuffer(bytearray(_NOTICE.pack(follow, text)), dtype=torch.uint8)
         parts = [torch.empty_like(notice) for _ in range(self.size)]
         dist.all_gather(parts, notice, group=self._collectives)
         longest = 0
         for rank, part in enumerate(parts):
-            bytes, purpose = _NOTICE.unpack(part.cpu().numpy().tobytes())
+            bytes, purpose = _NOTICE.unpack(part.numpy().tobytes())
             if purpose != text or (same and bytes != follow):
                 other = ascii(purpose.rstrip(b"\0").decode(errors="replace"))[1:-1]
                 raise OutOfStep(
@@ -434,10 +570,10 @@ class Transport:
                 self._notify(operation, -1, same=False)
             raise
         longest = self._notify(operation, max(map(len, data), default=0), same=False)
-        padded = [torch.zeros(longest, dtype=torch.uint8) for _ in data]
+        padded = [torch.zeros(longest, dtype=torch.uint8, device=CPU) for _ in data]
         for buffer, part in zip(padded, data):
             buffer[: len(part)] = torch.frombuffer(part, dtype=torch.uint8)
-        return [buffer.to(device_of(self._collectives)) for buffer in padded], longest
+        return padded, longest
 
     @contextlib.contextmanager
     def _collective(self, what: str):
@@ -464,6 +600,7 @@ class Transport:
         """The error for a failed wait. After the whole timeout, the peer is slow; after less, its process has ended."""
         late = time.perf_counter() - begun > 0.9 * self.timeout
         when = f"in round {round}" if round >= 0 else "before the first round"
+        self._abort_transfers()
         self._board.give_up(Waiting(begun, round, operation))
         self._waiting[0] = None
         if late:
@@ -519,21 +656,19 @@ def refuse_timeout(timeout: float) -> None:
 
 def over_gloo(group: Any) -> bool:
     """Whether messages pass through gloo. If no backend was named, torch has one for each kind of device."""
-    kind = torch.accelerator.current_accelerator()
-    own = f"{'cpu' if kind is None else kind.type}:gloo"
-    return dist.get_backend(group) == "gloo" or own in dist.get_backend_config(group).split(",")
+    if dist.get_backend(group) == "gloo":
+        return True
+    backends = dict(entry.split(":") for entry in dist.get_backend_config(group).split(","))
+    return backends.get((accelerator() or CPU).type, "gloo") == "gloo"
 
 
 def device_of(group: Any) -> torch.device:
     """The device on which a group's collectives need their tensors."""
-    if over_gloo(group):
-        return torch.device("cpu")
-    kind = torch.accelerator.current_accelerator()
-    return torch.device("cpu") if kind is None else torch.device(kind.type, torch.accelerator.current_device_index())
+    return CPU if over_gloo(group) else local_device()
 
 
 def _read(part: Tensor) -> Any:
-    return decode(memoryview(part.cpu().numpy()))  # type: ignore[arg-type]
+    return decode(memoryview(part.numpy()))  # type: ignore[arg-type]
 
 
 def store_of_the_group() -> Any:

@@ -14,10 +14,13 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import unquote, urlparse
 
+import torch
 import torch.distributed as dist
 
-from gossip.network.transport import OPEN, TIMEOUT, PeerError, Transport, refuse_timeout
+from gossip.devices import local_device, local_rank
+from gossip.network.transport import OPEN, TIMEOUT, PeerError, Transport, over_gloo, refuse_timeout
 from gossip.network.transport_launched import number_given, set_variables
+from gossip.network.transport_nccl import Unavailable, agreed_backend, backend_of
 
 BEFORE_DISCONNECT: dict[int, Callable[[], Any]] = {}  # called by `disconnect` on every rank, oldest first
 _STORES: dict[tuple, tuple[tuple[dist.Store, Any, Any], int]] = {}  # address → (store, rank, size), former uses
@@ -32,6 +35,8 @@ def connect(
     backend: str = "gloo",
     timeout: float | None = None,
     group: dist.ProcessGroup | None = None,
+    *,
+    device: torch.device | str = "auto",
 ) -> Transport:
     """Connect to the other processes and return the transport.
 
@@ -40,6 +45,10 @@ def connect(
     GLOO_SOCKET_IFNAME names another one. Processes on one machine can find each other by a file, `store="/tmp/store"`, with
     `rank` and `size`; then no port is opened for it. An existing process group is used. `timeout` is the longest wait in seconds;
     its default is that of the first call, or 300.
+
+    Each process takes the GPU of its local rank, unless it has set or used one already; `device` names another, or "cpu" for
+    none (see `gossip.local_device`). `backend="nccl"` sends models straight from GPU to GPU, and needs one GPU for each process.
+    "auto" takes NCCL where that is so. "gloo" works everywhere, through main memory.
 
     There is no encryption and no authentication. Gloo and torch's store accept everybody who can reach their ports, and
     torchrun's store listens at all interfaces of its host. So use a private network or a firewall. Received data can change
@@ -54,19 +63,19 @@ def connect(
         set_variables()
     refuse_few_files(size or int(os.environ.get("WORLD_SIZE") or 1))
     if not dist.is_initialized():
-        _timeout = timeout
+        _timeout, device = timeout, local_device(device, local_rank(rank or 0))
         own, count = number_given(rank, "RANK"), number_given(size, "WORLD_SIZE")
         if own is not None and count is not None and not 0 <= own < count:
             raise ValueError(
                 f"There is no rank={own} of size={count}. Ranks count from 0 to {count - 1}, each once. Give one of these."
             )
         host = os.environ.get("MASTER_ADDR", "") if store is None else urlparse(store).hostname or "localhost"
-        if not os.environ.get("GLOO_SOCKET_IFNAME") and (name := interface(host)):
-            # gloo would use the address of the host's own name, which other hosts may not reach.
-            os.environ["GLOO_SOCKET_IFNAME"] = name
+        _use_interface_to(host)
         bound = datetime.timedelta(seconds=timeout)
         try:
-            _initialise(store, rank, size, backend, bound)
+            _initialise(store, rank, size, backend, bound, device)
+        except Unavailable:
+            raise
         except (RuntimeError, ValueError) as error:
             start = f"Start all {count} processes within {timeout:g} s, each with a rank of its own"
             raise RuntimeError(
@@ -79,7 +88,15 @@ def connect(
             f"connect got rank={rank} and size={size}, and this process is rank {dist.get_rank()} of {dist.get_world_size()} "
             "already. It stays in this group. Call gossip.disconnect() first, or leave out rank and size."
         )
+    elif not over_gloo(None) and "MASTER_ADDR" in os.environ:  # the user's group is of NCCL, so gloo is not set up yet
+        _use_interface_to(os.environ["MASTER_ADDR"])
     return Transport(group, timeout)
+
+
+def _use_interface_to(host: str) -> None:
+    """By itself, gloo would use the address of this host's own name, which other hosts may not reach."""
+    if not os.environ.get("GLOO_SOCKET_IFNAME") and (name := interface(host)):
+        os.environ["GLOO_SOCKET_IFNAME"] = name
 
 
 def ready(failure: str = "", timeout: float = 60.0) -> None:
@@ -108,7 +125,9 @@ def ready(failure: str = "", timeout: float = 60.0) -> None:
         time.sleep(0.05)
 
 
-def _initialise(store: str | None, rank: int | None, size: int | None, backend: str, bound: datetime.timedelta) -> None:
+def _initialise(
+    store: str | None, rank: int | None, size: int | None, backend: str, bound: datetime.timedelta, device: torch.device
+) -> None:
     """Initialise the process group with a store that this process reuses, each time with new names for the keys.
 
     With the old names, gloo would use the addresses of a former group, which are still in the store.
@@ -131,6 +150,13 @@ def _initialise(store: str | None, rank: int | None, size: int | None, backend: 
     assert own is not None  # given to the store
     assert count is not None
     names = dist.PrefixStore(f"attempt {attempt}, meeting {times}", base)
+    try:
+        backend = agreed_backend(backend, device, names, own, count)
+    except Unavailable:
+        _STORES[place] = (base, own, count), times  # the others may still read it, and all may try another backend
+        raise
+    if backend == backend_of(device):
+        bound *= 2  # NCCL's own timeout ends the process, so the transport's must come first
     dist.init_process_group(backend, store=names, rank=own, world_size=count, timeout=bound)
     _STORES[place] = (base, own, count), times
 
@@ -282,15 +308,12 @@ def disconnect() -> None:
                 f"rank {dist.get_rank()} has finished, and another rank has ended already or did not come. Every rank must "
                 f"take equally many steps, or loop inside optimizer.join(). Then every rank calls disconnect. {error}"
             ) from error
-        abandon()
+        abandon(abort=False)
 
 
-def abandon() -> None:
+def abandon(abort: bool = True) -> None:
     """Leave without a barrier, because a process is lost. All connections are closed, so that no process continues to wait."""
     while OPEN:
-        transport = OPEN.pop()
-        transport._exchanges = transport._collectives = None
-        transport._pending.clear()
-        transport.unfinished.clear()
+        OPEN.pop().close(abort)
     if dist.is_initialized():
         dist.destroy_process_group()

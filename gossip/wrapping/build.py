@@ -175,6 +175,7 @@ def wrap(
     options.check(algorithm, schedule, model, process_group)
     transport = _connected(transport, process_group, timeout)
     options.check_transport(transport, schedule)
+    options.choose_backend(transport, optimizer)
     kind = LiveOptimizer if options.clock == "live" else GossipOptimizer
     return kind(optimizer, algorithm, schedule, transport=transport, model=model, **options.optimizer_arguments())
 

@@ -3,6 +3,7 @@
 from dataclasses import dataclass
 from typing import Any
 
+import torch
 from torch import nn
 
 from gossip.algorithm import Algorithm, check, refuse_to_skip
@@ -121,10 +122,27 @@ class WrapOptions:
                 f"The mixing has {schedule.n} workers and there are {transport.size} processes. There is one worker per "
                 f"process. Start {schedule.n} processes, or use a graph of {transport.size} workers."
             )
-        if self.integrity and not transport.staged:
-            raise ValueError(
-                "integrity=True cannot check messages in GPU memory. Checksums need main memory. Use gloo, or leave it out."
-            )
+
+    def choose_backend(self, transport: Transport, optimizer: torch.optim.Optimizer) -> None:
+        """Make a transport of NCCL use gloo where NCCL cannot do what these options promise. Every rank must call it."""
+        if transport.staged:
+            return
+        params = [p for group in optimizer.param_groups for p in group["params"] if p.requires_grad]
+        in_flight = self.overlap or self.buckets > 1
+        reasons = {
+            'clock="live" exchanges from threads': self.clock == "live",
+            'on_loss="continue" must outlive a failed exchange': self.on_loss == "continue",
+            "integrity=True computes checksums in main memory": self.integrity,
+            "with interval and overlap, ranks start their exchanges at different steps": self.interval and self.overlap,
+            "an exchange in a process_group would be in flight while other groups communicate": in_flight
+            and transport.group,
+            f"the model of rank {transport.rank} is on another device than {transport.device}": any(
+                p.device != transport.device for p in params
+            ),
+        }
+        own = next((reason for reason, applies in reasons.items() if applies), "")
+        if reason := max(transport.gather(own, "choose the backend"), key=bool):
+            transport.stage(reason)
 
     def optimizer_arguments(self) -> dict[str, Any]:
         """The keyword arguments of the clock's optimizer, `GossipOptimizer` or `LiveOptimizer`."""

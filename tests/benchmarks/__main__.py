@@ -24,6 +24,7 @@ GROUPS = (
     "comparing",
     "compress",
     "cost",
+    "device",
     "engine",
     "hosts",
     "peers",

@@ -184,7 +184,7 @@ class AsynchronousRun:
         beginning = {w for e in wave for w in e.begins}
         begins = [i for i, w in enumerate(here) if w in beginning] if beginning else []
         if not mixes and not stepping:
-            self._begin(index, self.models.index_select(0, index))
+            self._begin(index, self._buffers.select("(models)", self.models, index))
             return
         slots = self._places(wave, here) if mixes and self._memory else None
         part = gather(p.state, index, self._buffers, self._memory, slots)

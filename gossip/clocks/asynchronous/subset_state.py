@@ -6,6 +6,7 @@ from typing import Any, cast
 import torch
 from torch import Tensor
 
+from gossip.devices import upload
 from gossip.state import tree
 from gossip.state.optimizer import LocalOptimizer, OptimizerFactory, RowOptimizer
 
@@ -177,7 +178,7 @@ class RowBuffers:
         held = self._held.get(name)
         if held is None or len(held) < len(index) or held.dtype != leaf.dtype or held.shape[1:] != leaf.shape[1:]:
             held = self._held[name] = leaf.new_empty((len(index), *leaf.shape[1:]))
-        return torch.index_select(leaf, 0, index, out=held[: len(index)])
+        return torch.index_select(leaf, 0, index if leaf.is_cpu else upload(index, leaf.device), out=held[: len(index)])
 
 
 def gather(state: Any, index: Tensor, buffers: RowBuffers, memory: frozenset[str], slots: Tensor | None) -> Any:
@@ -221,7 +222,7 @@ def write(leaf: Tensor, index: Tensor, rows: Tensor) -> None:
     if leaf.device.type == "cpu" and leaf.dtype in (torch.float32, torch.float64):
         leaf.numpy()[index.numpy()] = rows.numpy()  # copies row by row, in two thirds of index_copy_'s time
     else:
-        leaf.index_copy_(0, index, rows)
+        leaf.index_copy_(0, upload(index, leaf.device), rows)
 
 
 def put(state: Any, index: Tensor, part: Any, memory: frozenset[str], slots: Tensor | None) -> None:

@@ -1,0 +1,188 @@
+"""Under NCCL's rules the transport keeps its promises about lost and late workers, or says that it uses gloo."""
+
+import logging
+import os
+import time
+
+import pytest
+import torch
+import torch.distributed as dist
+
+import gossip
+import graphs
+from gossip.network.transport_nccl import backend_of
+from tests.support import emulator, values
+from tests.support.accelerator import emulated_only, launch_on_accelerator
+
+
+def optimizer_on(kind, transport, algorithm=None, **options):
+    """Worker i starts at 3 i, and its steps only mix."""
+    x = torch.nn.Parameter(torch.full((20_000,), 3.0 * transport.rank, device=kind))
+    x.grad = torch.zeros_like(x)
+    inner, graph = torch.optim.SGD([x], lr=0.1), graphs.complete(transport.size)
+    return x, gossip.wrap(inner, algorithm or gossip.DPSGD(), graph, transport=transport, broadcast=False, **options)
+
+
+def loses(rank, size, store, kind, steps, options):
+    x, optimizer = optimizer_on(kind, gossip.connect(rank, size, store, "nccl", timeout=60), **options)
+    for _ in range(steps):
+        optimizer.step()
+    optimizer.transport.barrier()
+    if rank == size - 1:
+        os._exit(0)
+    try:
+        for _ in range(3):
+            optimizer.step()
+    finally:
+        gossip.disconnect()
+    return x[0].item(), optimizer.report()["workers"]
+
+
+@pytest.mark.parametrize(
+    ("steps", "options"),
+    [(0, {}), (1, {}), (1, {"algorithm": gossip.AllReduce()})],
+    ids=["at once", "later", "average"],
+)
+def test_a_lost_worker_is_a_peer_error(tmp_path, steps, options):
+    survivor, _ = launch_on_accelerator(loses, 2, tmp_path, steps, options, nccl=True)
+    assert "PeerError: rank 0 lost" in survivor.error
+    assert "NCCL's rule" not in survivor.error
+
+
+def test_the_others_continue_without_a_lost_worker(tmp_path):
+    outcomes = launch_on_accelerator(loses, 3, tmp_path, 1, {"on_loss": "continue"}, nccl=True)
+    assert values(outcomes)[:2] == [(pytest.approx(3.0), 2)] * 2
+
+
+def stalls(rank, size, store, kind):
+    transport = gossip.connect(rank, size, store, "nccl", timeout=60)
+    _, optimizer = optimizer_on(kind, transport)
+    optimizer.step()
+    if rank == 1:  # its header leaves, and its model does not
+        dist.batch_isend_irecv = lambda operations: []
+        optimizer.step()
+    else:
+        transport.timeout = 0.5
+        with pytest.raises(gossip.PeerError, match="by NCCL in round 1: no answer from rank 1 within 0.5 s"):
+            optimizer.step()
+    transport.barrier()
+
+
+@emulated_only
+def test_a_transfer_that_never_ends_is_a_peer_error(tmp_path):
+    values(launch_on_accelerator(stalls, 2, tmp_path, nccl=True))
+
+
+def out_of_step(rank, size, store, kind):
+    transport = gossip.connect(rank, size, store, "nccl", timeout=60)
+    net = gossip.Network(graphs.as_schedule(graphs.complete(2)), gossip.Placement.even(2, 2, rank), transport)
+    with pytest.raises(RuntimeError, match="out of step"):
+        net.mix(torch.zeros(1, 10 + 10 * rank, device=kind))
+
+
+@emulated_only
+def test_messages_of_different_lengths_are_refused_before_they_are_used(tmp_path):
+    outcomes = launch_on_accelerator(out_of_step, 2, tmp_path, nccl=True)
+    assert any(outcome.exitcode == 0 for outcome in outcomes), outcomes  # the other may notice its end first
+
+
+def waits(rank, size, store, kind):
+    transport = gossip.connect(rank, size, store, "nccl", timeout=60)
+    _, optimizer = optimizer_on(kind, transport)
+    optimizer.step()
+    signal = transport.store("test")
+    if rank == 0:
+        signal.set("steps", "now")
+    else:
+        signal.wait(["steps"])
+        time.sleep(1.0)
+    before = optimizer.report()
+    optimizer.step()
+    after = optimizer.report()
+    gossip.disconnect()
+    return {name: after[name] - before[name] for name in after}
+
+
+def test_the_report_names_the_late_worker(tmp_path):
+    report, _ = values(launch_on_accelerator(waits, 2, tmp_path, nccl=True))
+    assert report["seconds waited"] >= report["seconds waited for 1"] > 0.3
+
+
+def own_group(rank, size, store, kind):
+    """The user has made the group, and sums the loss in it while an exchange is in flight."""
+    device = torch.device(kind, size - 1 - rank)
+    torch.accelerator.set_device_index(device.index)
+    dist.init_process_group(backend_of(device), store, rank=rank, world_size=size)
+    transport = gossip.connect()
+    x, optimizer = optimizer_on(kind, transport, overlap=True)
+    optimizer.step()
+    loss = torch.ones(1, device=device)
+    dist.all_reduce(loss)
+    optimizer.finish()
+    found = transport.backend, transport.device == device, loss.item(), x[0].item()
+    gossip.disconnect()
+    return found
+
+
+def test_the_group_and_the_device_of_the_user_are_kept(tmp_path):
+    assert values(launch_on_accelerator(own_group, 2, tmp_path, nccl=True)) == [("nccl", True, 2.0, 1.5)] * 2
+
+
+STAGED = {
+    "": {"overlap": True},
+    "length varies": {"algorithm": gossip.Choco(compressor=gossip.RangeCoded(), gamma=0.1)},
+    "integrity": {"integrity": True},
+    "on_loss": {"on_loss": "continue"},
+    "live": {"clock": "live"},
+    "interval": {"interval": 1e-9, "overlap": True},
+    "process_group": {"overlap": True},
+    "another device": {},
+}
+
+
+def stages(rank, size, store, kind):
+    said, found = [], {}
+    logging.getLogger("gossip").addFilter(lambda record: said.append(record.getMessage()))
+    for number, (reason, options) in enumerate(STAGED.items()):
+        transport = gossip.connect(rank, size, f"{store}-{number}", "nccl", timeout=60)
+        if reason == "process_group":
+            transport = gossip.connect(group=dist.new_group([0, 1]))
+        _, optimizer = optimizer_on("cpu" if reason == "another device" and rank else kind, transport, **options)
+        with emulator.counting() as counts:
+            optimizer.step(), optimizer.step(), optimizer.finish()
+        found[reason] = counts["transfers"], [line for line in said if "instead of NCCL" in line]
+        said.clear()
+        gossip.disconnect()
+    return found
+
+
+@emulated_only
+def test_what_nccl_cannot_do_goes_through_gloo_and_is_said_once(tmp_path):
+    found, _ = values(launch_on_accelerator(stages, 2, tmp_path, nccl=True))
+    assert found.pop("") == (3, [])
+    for reason, (transfers, lines) in found.items():
+        assert (transfers, [reason in line for line in lines]) == (0, [True]), reason
+
+
+def breaks_rules(rank, size, store, kind):
+    x = torch.ones(3, device=kind)
+    for other in (torch.ones(3), torch.ones(3, device=f"{kind}:1")):
+        with pytest.raises(RuntimeError, match="mixed devices|two devices"):
+            x + other
+    host = torch.zeros(3, pin_memory=True).copy_(x, non_blocking=True)
+    assert host.sum() == 0
+    torch.accelerator.synchronize()
+    assert host.sum() == 3
+    dist.init_process_group(backend_of(x.device), store, rank=0, world_size=1)
+    with pytest.raises(AssertionError, match="first call"):
+        dist.batch_isend_irecv([dist.P2POp(dist.isend, x, 0)])
+    with pytest.raises(AssertionError, match="current device"):
+        dist.all_reduce(host)
+    dist.all_reduce(x, async_op=True)
+    with pytest.raises(AssertionError, match="another group"):
+        dist.all_reduce(x, group=dist.new_group())
+
+
+@emulated_only
+def test_the_emulator_enforces_its_rules(tmp_path):
+    values(launch_on_accelerator(breaks_rules, 1, tmp_path))

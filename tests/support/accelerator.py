@@ -1,0 +1,81 @@
+"""Runs tests in processes that have an accelerator: the emulated one, or this machine's own under `make test-gpu`."""
+
+import os
+import re
+import traceback
+
+import pytest
+import torch
+
+import gossip
+from gossip import devices
+from gossip.compress.compressor import unbiased
+from gossip.network.transport_nccl import backend_of
+from tests.support import emulator, launch
+from tests.support.variants import ALGORITHMS, COMPRESSORS, VARIANTS, coarse, early
+
+REAL = os.environ.get("GOSSIP_TEST_DEVICE") == "real"
+ONLY = os.environ.get("GOSSIP_TEST_CASES", "")  # a pattern; `-k` cannot select among cases that share their processes
+emulated_only = pytest.mark.skipif(REAL, reason="needs the emulator's counters or settings")
+
+
+def require(nccl_ranks: int = 0) -> None:
+    """Skip the test unless there is an accelerator, with NCCL for so many processes."""
+    if REAL:
+        kind = devices.accelerator()
+        assert kind is not None, f"make test-gpu needs a GPU, and torch {torch.__version__} finds none"
+        if nccl_ranks and not (backend_of(kind) and torch.accelerator.device_count() >= nccl_ranks):
+            pytest.skip(f"needs NCCL and {nccl_ranks} GPUs")
+    elif emulator.COMPILER is None:
+        pytest.skip("the emulated accelerator needs a C++ compiler")
+    else:
+        emulator.build()
+
+
+def attach(**emulated) -> str:
+    """Give this process the accelerator, and return the name of its kind."""
+    if REAL:
+        torch.backends.cudnn.allow_tf32 = False  # it would round convolutions to 10 bits
+    else:
+        emulator.install(**emulated)
+    return devices.accelerator().type
+
+
+def launch_on_accelerator(function, size, folder, *args, nccl=False, **emulated):
+    """`launch`, for a `function(rank, size, store, kind, *args)`."""
+    require(size * nccl)
+    return launch(_attached, size, folder, function, args, emulated, timeout=900)
+
+
+def _attached(rank, size, store, function, args, emulated):
+    return function(rank, size, store, attach(**emulated), *args)
+
+
+def selected(cases: dict) -> dict:
+    return {name: case for name, case in cases.items() if re.search(ONLY, name)}
+
+
+def failure(check, *args) -> str:
+    """The traceback of a check, or an empty string if it passes. So one process can run many."""
+    try:
+        check(*args)
+    except Exception:
+        return traceback.format_exc()
+    return ""
+
+
+def assert_equal(on_device, on_cpu) -> None:
+    """Equal up to the rounding of float32 in some rounds."""
+    torch.testing.assert_close(
+        on_device, on_cpu, rtol=1e-4, atol=2e-5, check_device=False, check_dtype=False, equal_nan=True
+    )
+
+
+def methods() -> dict[str, gossip.Algorithm]:
+    """Every algorithm, with a lossy compressor if it takes one, and every compressor in an algorithm that accepts it."""
+    found = {type(a).__name__: a for a in VARIANTS.values() if early(a)}
+    assert len(found) == len(ALGORITHMS)
+    for compressor in map(coarse, COMPRESSORS):
+        kind = gossip.LEAD if unbiased(compressor) else gossip.Choco
+        found[f"compressor {type(compressor).__name__}"] = kind(compressor=compressor, gamma=0.2)
+    return found

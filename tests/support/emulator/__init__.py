@@ -1,0 +1,84 @@
+"""An emulated accelerator "gpu" for machines without one.
+
+It computes with the CPU's kernels, refuses tensors of mixed devices as CUDA does, and counts kernels, host waits and copied
+bytes. It has no timing, no concurrent streams and no sparse tensors. Torch cannot unload a device, so `install` belongs in a
+process of its own.
+"""
+
+import contextlib
+import ctypes
+import fcntl
+import hashlib
+import os
+import shutil
+import subprocess
+import types
+from pathlib import Path
+
+import torch
+
+from tests.support.emulator import nccl
+
+SOURCE = Path(__file__).with_name("device.cpp")
+COMPILER = shutil.which(os.environ.get("CXX", "c++"))
+
+
+class Counts(ctypes.Structure):
+    """Kernels, waits of the host for the device, and copied bytes; `pageable` are those outside pinned memory."""
+
+    _fields_ = [(name, ctypes.c_int64) for name in ("kernels", "waits", "uploaded", "downloaded", "pageable")]
+
+
+class Settings(ctypes.Structure):
+    _fields_ = [(name, ctypes.c_int64) for name in ("devices", "float64", "initialized")]
+
+
+def build() -> Path:
+    """The compiled library. It is built once for each version of torch and of the source."""
+    digest = hashlib.sha256(SOURCE.read_bytes() + torch.__version__.encode()).hexdigest()[:16]
+    library, root = SOURCE.parent / "__pycache__" / f"device-{digest}.so", Path(torch.__file__).parent
+    library.parent.mkdir(exist_ok=True)
+    with library.with_suffix(".lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if not library.exists():
+            flags = ["-std=c++20", "-shared", "-fPIC", "-isystem", root / "include"]
+            flags += [f"-D_GLIBCXX_USE_CXX11_ABI={int(torch.compiled_with_cxx11_abi())}"]
+            linked, partial = [f"-L{root / 'lib'}", "-lc10", "-ltorch_cpu"], library.with_suffix(".partial")
+            subprocess.run([COMPILER, *flags, SOURCE, *linked, "-o", partial], check=True, timeout=900)
+            partial.rename(library)
+    return library
+
+
+def install(devices: int = 4, float64: bool = True) -> None:
+    """Give this process the devices gpu:0, gpu:1, … and a backend with NCCL's rules."""
+    settings = Settings.in_dll(ctypes.CDLL(str(build())), "settings")
+    settings.devices, settings.float64 = devices, float64
+    torch.utils.rename_privateuse1_backend("gpu")
+    module = types.ModuleType("gpu")
+    vars(module).update(
+        is_available=lambda: True,
+        is_initialized=lambda: bool(settings.initialized),
+        device_count=lambda: devices,
+        current_device=torch.accelerator.current_device_index,
+        set_device=torch.accelerator.set_device_index,
+        get_amp_supported_dtype=lambda: [torch.bfloat16, torch.float16],
+        _is_in_bad_fork=lambda: False,
+        # Its kernels draw from the CPU's generator.
+        manual_seed=torch.default_generator.manual_seed,
+        manual_seed_all=torch.default_generator.manual_seed,
+        get_rng_state=lambda device=None: torch.get_rng_state(),
+        set_rng_state=lambda state, device=None: torch.set_rng_state(state),
+    )
+    torch._register_device_module("gpu", module)
+    nccl.register()
+
+
+@contextlib.contextmanager
+def counting():
+    """Yields a dict, which has the `Counts` of the block after its end, and the number of NCCL's `transfers`."""
+    counts, result = Counts.in_dll(ctypes.CDLL(str(build())), "counts"), {}
+    ctypes.memset(ctypes.byref(counts), 0, ctypes.sizeof(counts))
+    transfers = nccl.Communicator.transfers
+    yield result
+    result |= {name: getattr(counts, name) for name, _ in Counts._fields_}
+    result["transfers"] = nccl.Communicator.transfers - transfers

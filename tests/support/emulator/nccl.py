@@ -1,0 +1,134 @@
+"""A backend for the emulated device that enforces NCCL's rules, as torch documents them, and moves the bytes by gloo.
+
+- Tensors are dense and on the process's own device, and no two ranks share a device.
+- The first call of a group needs all its ranks.
+- The calls of a group run one after another. Messages have no tags, and both ends must give the same length.
+- A call must be awaited before another group is used, and helper threads make no calls.
+- Results are visible only after `wait`. A call whose peer is missing never completes, and to wait for it ends the process.
+"""
+
+import os
+import sys
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+import torch
+import torch.distributed as dist
+
+NAME = "emulated_nccl"  # torch reserves "nccl" for CUDA
+WATCHDOG_EXIT = 86
+
+
+def require(condition, rule: str) -> None:
+    if not condition:
+        raise AssertionError(f"NCCL's rule is broken: {rule}")
+
+
+def on_host(x):
+    """The memory of a device tensor as a CPU tensor, which the device does not count."""
+    storage = x.untyped_storage()
+    memory = torch._C._construct_storage_from_data_pointer(storage.data_ptr(), torch.device("cpu"), storage.nbytes())
+    return torch.empty(0, dtype=x.dtype).set_(memory, x.storage_offset(), x.shape, x.stride())
+
+
+class Work(dist.Work):
+    unawaited: list["Work"] = []
+
+    def __init__(self, group, future, results) -> None:
+        super().__init__()
+        self.group, self.future, self.results = group, future, results
+        Work.unawaited.append(self)
+
+    def is_completed(self) -> bool:
+        return self.future.done() and self.future.exception() is None
+
+    def wait(self, timeout=None) -> bool:
+        if (error := self.future.exception()) is not None:
+            print(f"NCCL's watchdog ends the process: {error}", file=sys.stderr, flush=True)
+            os._exit(WATCHDOG_EXIT)
+        if self in Work.unawaited:
+            Work.unawaited.remove(self)
+            for tensor, result in self.results:
+                on_host(tensor).copy_(result)
+        return True
+
+
+class Communicator(dist.ProcessGroup):
+    transfers = 0  # calls of all groups
+
+    def __init__(self, store, rank, size, timeout) -> None:
+        super().__init__(rank, size)
+        self.gloo, self.stream = dist.ProcessGroupGloo(store, rank, size, timeout), ThreadPoolExecutor(1)
+        self.device, self.aborted, self.label = None, False, ""
+
+    def getBackendName(self) -> str:
+        return NAME
+
+    def _set_group_name(self, name) -> None:
+        self.label = name
+
+    @property
+    def group_name(self) -> str:
+        return self.label
+
+    def abort(self) -> None:
+        self.aborted = True
+        Work.unawaited[:] = [work for work in Work.unawaited if work.group is not self]
+
+    def shutdown(self) -> None:
+        require(all(work.group is not self for work in Work.unawaited), "a group with calls in flight must be aborted")
+        self.stream.shutdown(wait=False)
+
+    def allreduce(self, tensors, options):
+        return self._call(tensors, [True], lambda copies: [self.gloo.allreduce(copies, options)])
+
+    def broadcast(self, tensors, options):
+        return self._call(tensors, [True], lambda copies: [self.gloo.broadcast(copies, options)])
+
+    def barrier(self, options):
+        return self.allreduce([torch.zeros(1, device="gpu")], dist.AllreduceOptions())
+
+    def batch(self, operations):
+        require(self.device is not None, "a batch of some ranks cannot be the first call of a group")
+        received = [operation.op is dist.irecv for operation in operations]
+
+        def post(copies):  # with the length as the tag, messages of unequal lengths never meet
+            return [
+                (self.gloo.recv if receives else self.gloo.send)([copy], operation.group_peer, copy.nbytes)
+                for operation, receives, copy in zip(operations, received, copies)
+            ]
+
+        return [self._call([operation.tensor for operation in operations], received, post)]
+
+    def _call(self, tensors, written, post) -> Work:
+        current = torch.device("gpu", torch.accelerator.current_device_index())
+        thread = threading.current_thread()
+        require(not self.aborted, "the group was aborted")
+        require(all(x.device == current for x in tensors), f"tensors must be on the current device, {current}")
+        require(all(x.is_contiguous() for x in tensors), "tensors must be dense")
+        require(all(work.group is self for work in Work.unawaited), "another group has a call in flight")
+        # A dummy is autograd's thread, for which the main thread waits.
+        require(thread is threading.main_thread() or thread.name.startswith("Dummy"), f"a call from {thread.name}")
+        if self.device is None:
+            users = torch.eye(torch.accelerator.device_count())[current.index].clone()
+            self.gloo.allreduce([users]).wait()
+            require(users.max() == 1, "two ranks share a device")
+            self.device = current
+        require(self.device == current, "the device has changed")
+        Communicator.transfers += 1
+        copies = [torch.empty(x.shape, dtype=x.dtype) for x in tensors]
+
+        def transfer():
+            for copy, x in zip(copies, tensors):
+                copy.copy_(on_host(x))
+            for work in post(copies):
+                work.wait()
+
+        results = [(x, copy) for x, copy, writes in zip(tensors, copies, written) if writes]
+        return Work(self, self.stream.submit(transfer), results)
+
+
+def register() -> None:
+    dist.Backend.register_backend(NAME, Communicator, devices=["gpu"])
+    # Torch coalesces a batch only for backends that are written in C++.
+    dist.batch_isend_irecv = lambda operations: operations[0].group.batch(operations)
