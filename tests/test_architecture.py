@@ -48,6 +48,7 @@ ROOMS += (
     "planning",
     "wrapping",
     "loading",
+    "deprecated",
 )
 
 

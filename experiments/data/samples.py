@@ -128,8 +128,8 @@ def scale(train: Any, test: Any) -> float:
 def held_out(y: Targets, share: float, seed: int = 0) -> np.ndarray:
     """(N,) True for the test samples: the same share of each class, and at least one sample.
 
-    >>> held_out(targets([0, 0, 0, 0, 1, 1]), 0.25).reshape(2, 3).sum()
-    np.int64(2)
+    >>> int(held_out(targets([0, 0, 0, 0, 1, 1]), 0.25).sum())
+    2
     """
     if not 0 < share < 1:
         raise ValueError(f"task.test={share} is no share of the samples between 0 and 1. Use 0.2.")

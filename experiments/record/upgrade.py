@@ -89,11 +89,15 @@ def _complete(
 
 
 def _source(node: Mapping[str, Any], group: str, choice: str | None) -> dict[str, Any]:
-    """What all files agree on that a node may have come from; nothing for a user's own file."""
+    """The chosen file, or else the one most like the node; nothing for a user's own file."""
+
+    def distance(file: Mapping[str, Any]) -> tuple[int, int, int]:
+        unknown = len(node.keys() - {*file, *file["defaults"]})
+        changed = sum(file[key] != node[key] for key in node if key in file)
+        return unknown, changed, sum(bool(file[key]) for key in file if key not in node)
+
     files = [_file(group, name) for name in _names(group) if choice in (None, name)]
-    files = [file for file in files if _kind(file) == _kind(node)]
-    files = [file for file in files if node.keys() <= {*file, *file["defaults"]}] or files
-    return {k: v for file in files[:1] for k, v in file.items() if all(k in other and other[k] == v for other in files)}
+    return min((file for file in files if _kind(file) == _kind(node)), key=distance, default={})
 
 
 @cache

@@ -14,7 +14,7 @@ from experiments import tune
 from experiments.compare import compare
 from experiments.config import options
 from experiments.record import records, upgrade
-from experiments.record.settings import differences, identity
+from experiments.record.settings import differences, encode, identity
 from tests.releases.snapshot import SNAPSHOTS, SWEEP, TUNE, resolved
 from tests.support import script
 
@@ -52,7 +52,7 @@ def test_a_sweep_is_extended_and_its_runs_are_compared_as_repetitions(release, t
     stored = (release / "sweep" / "0" / records.METRICS).read_bytes()
     assert (sweep / "0" / records.METRICS).read_bytes() == stored
     old, new = records.read(sweep / "0"), records.read(sweep / "1")
-    assert old.rows == [json.loads(line) for line in stored.splitlines()[1:]]
+    assert encode(old.rows) == [json.loads(line) for line in stored.splitlines()[1:]]
     assert old.setting == new.setting
     assert [len(runs) for runs in compare(sweep, by=["algorithm", "task"]).members.values()] == [2]
 
