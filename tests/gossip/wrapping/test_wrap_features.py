@@ -1070,9 +1070,7 @@ def test_buckets_refuse_what_would_come_too_late(alone):
     optimizer = gossip.wrap(sgd(model.parameters()), gossip.DPSGD(), ONE, transport=alone, buckets=2)
     backward(model, 0, 0)
     nn.utils.clip_grad_norm_(model.parameters(), 0.01)
-    with pytest.raises(
-        RuntimeError, match=r"of shape \(3, 3\) was changed after the backward pass.*Clip gradients and unscale"
-    ):
+    with pytest.raises(RuntimeError, match=r"of shape \(3, 3\) was changed after the backward pass.*leave buckets out"):
         optimizer.step()
     with pytest.raises(RuntimeError, match=r"a second backward pass before step\(\).*inside no_sync\(\)"):
         backward(model, 0, 1)
@@ -1137,11 +1135,10 @@ def test_two_optimizers_of_one_shape_are_not_mixed_with_each_other(options, tmp_
     assert values(launch(_twins, 2, tmp_path, options)) == [True] * 2
 
 
-@pytest.mark.parametrize(
-    ("dtype", "algorithm"), [(torch.bfloat16, gossip.DPSGD()), (torch.float64, gossip.SGP())], ids=str
-)
-def test_a_model_loaded_after_wrap_is_noticed_where_it_would_be_lost(alone, dtype, algorithm):
-    """Half-precision parameters are copies of the row, and SGP's show x / w."""
+@pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float64], ids=str)
+def test_a_model_loaded_after_wrap_is_noticed_where_it_would_be_lost(alone, dtype):
+    """SGP's parameters show x / w."""
+    algorithm = gossip.SGP()
     model, other = Net(dtype=dtype), Net(dtype=dtype)
     optimizer = gossip.wrap(sgd(model.parameters()), algorithm, ONE, transport=alone)
     for step in range(2):

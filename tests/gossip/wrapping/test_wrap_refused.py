@@ -146,21 +146,20 @@ def test_a_model_whose_parameters_are_others_by_now_is_noticed(alone, caplog):
     assert caplog.text.count("No parameter has a gradient") == 1
 
 
-def test_an_optimizer_that_keeps_its_parameters_trains_or_is_refused(alone):
+def test_an_optimizer_that_keeps_its_parameters_trains(alone):
     for dtype, algorithm, buckets in (
         (torch.bfloat16, gossip.DPSGD(), 1),
         (torch.float32, gossip.SGP(), 1),
         (torch.float32, gossip.DPSGD(), 2),
+        (torch.float32, gossip.DPSGD(), 1),
+        (torch.float32, gossip.GradientTracking(), 1),
+        (torch.float32, gossip.ExactDiffusion(), 1),
     ):
-        model = net(dtype)
-        optimizer = gossip.wrap(Keeper(model.parameters()), algorithm, ONE, transport=alone, buckets=buckets)
-        with pytest.raises(RuntimeError, match="Keeper steps the parameters that it was built with"):
-            trained(model, optimizer)
-    for algorithm in (gossip.DPSGD(), gossip.GradientTracking(), gossip.ExactDiffusion()):
         ends = []
         for make in (Keeper, SGD):
-            model = net()
-            trained(model, gossip.wrap(make(model.parameters(), lr=0.05), algorithm, ONE, transport=alone), 4)
+            model = net(dtype)
+            inner = make(model.parameters(), lr=0.05)
+            trained(model, gossip.wrap(inner, algorithm, ONE, transport=alone, buckets=buckets), 4)
             ends.append(model[0].weight)
         torch.testing.assert_close(*ends)
 
