@@ -9,11 +9,16 @@ if TYPE_CHECKING:
     from experiments import compare
     from experiments.comparison.frame import load
     from experiments.notebook import run
+    from experiments.record.recorder import Recorder
 
 __version__ = "0.2.0"
-__all__ = ["compare", "load", "run"]
+__all__ = ["Recorder", "compare", "load", "run"]
 # imported when first used: the commands start without
-_FROM = {"run": "experiments.notebook", "load": "experiments.comparison.frame"}
+_FROM = {
+    "run": "experiments.notebook",
+    "load": "experiments.comparison.frame",
+    "Recorder": "experiments.record.recorder",
+}
 
 
 def __getattr__(name: str) -> Any:

@@ -115,7 +115,7 @@ def _child(function, rank, size, store, args, writer) -> None:
     os._exit(int(failed))  # without destructors, which might wait for a dead peer
 
 
-def under_torchrun(size: int, folder: Path, function, *args) -> list[str]:
+def under_torchrun(size: int, folder: Path, function, *args, timeout: float = 110) -> list[str]:
     """What `function(*args)` prints in each of `size` processes with the environment variables of torchrun.
 
     It takes 1 s. Torchrun itself takes 14 s, because it starts interpreters that import everything again.
@@ -123,7 +123,7 @@ def under_torchrun(size: int, folder: Path, function, *args) -> list[str]:
     with socket.socket() as free:
         free.bind(("127.0.0.1", 0))
         port = free.getsockname()[1]
-    return values(launch(_torchrun, size, folder, port, folder, function, args, timeout=110))
+    return values(launch(_torchrun, size, folder, port, folder, function, args, timeout=timeout))
 
 
 def _torchrun(rank, size, store, port, folder, function, args) -> str:

@@ -1,0 +1,146 @@
+"""The record of the command, written by a training loop of one's own."""
+
+import atexit
+import contextlib
+import sys
+import time
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from experiments.config.described import described
+from experiments.record import metrics, records, tracking, writing
+from experiments.record.latest import link_latest
+from experiments.record.recording import mixing_of
+from gossip.checkpoint.transfer import attempt, raise_together
+from gossip.integrations.training import Wrapped, at_average, metrics_of
+from gossip.network.transport_join import BEFORE_DISCONNECT
+
+Numbers = Mapping[str, Any]
+
+
+class Recorder:
+    """Records a loop under `gossip.wrap` for `gossip-sgd compare` and W&B. Every rank makes one and calls `log`; rank 0 writes.
+
+    The record ends with `close`, a `with` block, `gossip.disconnect` or the script. To continue a record, make the recorder after
+    `gossip.load`: the rows up to the checkpoint stay.
+
+    Args:
+        optimizer: the result of `wrap`.
+        folder: that of this run.
+        track: "off", "offline", "online" or "tensorboard".
+        config: what else tells this run from others, such as `seed=1, topology="ring"`. The algorithm, the optimizer, the number
+            of workers and a digest of the graph are recorded anyway.
+
+    >>> import experiments, gossip, graphs, tempfile
+    >>> folder, model = tempfile.mkdtemp(), torch.nn.Linear(2, 1)
+    >>> transport = gossip.connect(0, 1, f"file://{folder}/store")
+    >>> optimizer = gossip.wrap(torch.optim.SGD(model.parameters()), gossip.DPSGD(), graphs.complete(1), transport=transport)
+    >>> record = experiments.Recorder(optimizer, f"{folder}/run")
+    >>> record.log(lambda: {"accuracy": 0.5})["eval/worst/accuracy"]
+    0.5
+    >>> gossip.disconnect()
+    """
+
+    def __init__(self, optimizer: Wrapped, folder: str | Path, *, track: str = "off", **config: Any) -> None:
+        if not isinstance(optimizer, Wrapped):
+            raise TypeError(
+                f"Recorder got a {type(optimizer).__name__}. It records gossip. Pass what gossip.wrap returned."
+            )
+        self.optimizer, self.folder = optimizer, Path(folder)
+        self._open = contextlib.ExitStack()
+        self._sinks: list[writing.Writer | tracking.Off] = []
+        self._seconds = 0.0
+        error = attempt(lambda: self._begin(track, config))[1] if optimizer.transport.rank == 0 else None
+        raise_together(optimizer.transport, error, "open the record")
+        BEFORE_DISCONNECT[id(self)] = self.close
+        atexit.register(self._at_exit)
+        self._since = time.perf_counter()
+
+    def log(self, evaluate: Callable[[], Numbers] | Numbers | None = None, **train: Any) -> dict[str, float]:
+        """Record one row, at most one per step, and return it. Its own time does not count as training.
+
+        Args:
+            evaluate: returns the model's metrics by name, on the same test data at every rank. It is called for the worker's
+                own model and for the average. Or the metrics of the average model, if you have computed them.
+            train: numbers of this worker, such as `loss=loss`. Their means are recorded as `train/loss`, and `epoch` and
+                `samples` as axes.
+        """
+        self._seconds += time.perf_counter() - self._since
+        optimizer, own, average = self.optimizer, {}, _floats({} if callable(evaluate) else evaluate or {})
+        measured = metrics_of(optimizer)
+        if callable(evaluate):
+            with torch.no_grad():
+                own = _floats(evaluate())
+                with at_average(optimizer):
+                    average = _floats(evaluate())
+        train = {"lr": optimizer.row.lr, "seconds_waited": measured["gossip/seconds_waited"]} | _floats(train)
+        owns, averages, trains = map(_columns, zip(*optimizer.transport.gather((own, average, train), "gather a row")))
+        row = metrics.axes(self._round, 8 * measured["gossip/bytes"], self._seconds)
+        row |= metrics.summary(owns, {name: values.mean() for name, values in averages.items()})
+        row |= {k if k in ("epoch", "samples") else f"train/{k}": float(v.mean()) for k, v in trains.items()}
+        row["consensus/distance"] = measured["gossip/consensus_distance"]
+        for sink in self._sinks:
+            sink.log(row)
+        self._since = time.perf_counter()
+        return row
+
+    def close(self) -> None:
+        """End the record with the status "done"."""
+        self.__exit__(None, None, None)
+
+    def __enter__(self) -> "Recorder":
+        return self
+
+    def __exit__(self, kind: Any, error: BaseException | None, trace: Any) -> None:
+        BEFORE_DISCONNECT.pop(id(self), None)
+        atexit.unregister(self._at_exit)
+        self._sinks = []
+        self._open.__exit__(kind, error, trace)
+
+    def _at_exit(self) -> None:
+        error = getattr(sys, "last_value", None)  # the exception that has ended the script
+        self.__exit__(error and type(error), error, error and error.__traceback__)
+
+    @property
+    def _round(self) -> float:
+        rounds, rest = divmod(self.optimizer.steps, self.optimizer.local_steps)
+        return self.optimizer.steps / self.optimizer.local_steps if rest else rounds
+
+    def _begin(self, track: str, given: Numbers) -> None:
+        run, inner = self.optimizer._run_facts(), self.optimizer.inner
+        algorithm = {key: value for key, value in described(run.algorithm).items() if key != "optimizer"}
+        config = {
+            "algorithm": algorithm,
+            "compressor": algorithm.get("compressor"),
+            "optimizer": {"_target_": described(inner)["kind"], **described(inner.defaults)},
+            "topology": run.schedule.digest[:8],
+            "n": run.schedule.n,
+            "local_steps": run.local_steps,
+            "overlap": getattr(self.optimizer, "overlap", False),
+            "clock": {"kind": self.optimizer.clock},
+            "seed": run.seed,
+        } | described(given)
+        resume = self.optimizer.steps > 0 and (self.folder / records.METRICS).exists()
+        begun = [row for row in records.read(self.folder).rows if row["round"] <= self._round] if resume else []
+        self._seconds = begun[-1]["seconds"] if begun else 0.0
+        header = writing.header(config, choices={}, mixing=mixing_of(run.schedule))
+        with contextlib.ExitStack() as stack:
+            writer = stack.enter_context(writing.Writer(self.folder, header, None, resume, begun))
+            self._sinks = [writer, stack.enter_context(tracking.tracker(track, config, self.folder))]
+            self._open = stack.pop_all()
+        link_latest(self.folder)
+
+
+def _floats(numbers: Numbers) -> dict[str, float]:
+    if not isinstance(numbers, Mapping):
+        raise TypeError(f"The evaluation is {numbers!r}. Metrics need names. Give a dict, such as {{'accuracy': 0.9}}.")
+    return {name: float(value.detach() if torch.is_tensor(value) else value) for name, value in numbers.items()}
+
+
+def _columns(rows: tuple[dict[str, float], ...]) -> dict[str, torch.Tensor]:
+    """Each name with the values of the ranks that have it."""
+    names = dict.fromkeys(name for row in rows for name in row)
+    return {name: torch.tensor([row[name] for row in rows if name in row], dtype=torch.float64) for name in names}

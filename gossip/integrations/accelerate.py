@@ -1,0 +1,176 @@
+"""Gossip in Accelerate: `prepare` in place of `accelerator.prepare`."""
+
+import contextlib
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import nn
+
+from gossip.algorithm import Algorithm
+from gossip.integrations.training import Graph, Training, extra, metrics_of
+from gossip.wrapping.saving import load, save
+from graphs import Incompatible
+from graphs.numbers import whole
+
+with extra("accelerate"):
+    from accelerate import Accelerator
+    from accelerate.optimizer import AcceleratedOptimizer
+
+
+def prepare(
+    accelerator: Accelerator,
+    model: nn.Module,
+    optimizer: torch.optim.Optimizer,
+    algorithm: Algorithm,
+    graph: Graph,
+    *others: Any,
+    log_every: int = 50,
+    **options: Any,
+) -> tuple[Any, ...]:
+    """Like `accelerator.prepare(model, optimizer, *others)`, with gossip in place of DistributedDataParallel.
+
+    Accumulation, clipping and mixed precision work as usual. `save_state` writes the average model x̄ = (1/n) Σ_i x_i and the
+    state of every worker, and `load_state` gives each its own. Every rank must call both.
+
+    Args:
+        algorithm: for example `gossip.DPSGD()`.
+        graph: a topology, matrix or schedule, or a function that makes it from the number of processes.
+        others: data loaders and schedulers.
+        log_every: the number of steps after which the accelerator's trackers get `gossip/bytes`, `gossip/seconds_waited` and
+            `gossip/consensus_distance`; 0 for never.
+        options: keywords of `gossip.wrap`, such as `local_steps` or `overlap`.
+
+    Returns:
+        The model, a `PreparedOptimizer`, and the others.
+
+    >>> import gossip, graphs
+    >>> model = nn.Linear(2, 1)
+    >>> model, optimizer = prepare(
+    ...     Accelerator(cpu=True), model, torch.optim.SGD(model.parameters()), gossip.DPSGD(), graphs.complete
+    ... )
+    >>> optimizer.metrics()["gossip/consensus_distance"]
+    0.0
+    >>> gossip.disconnect()
+    """
+    prepared = PreparedOptimizer(
+        accelerator, model, optimizer, algorithm, graph, options, whole("log_every", log_every, 0)
+    )
+    accelerator.register_for_checkpointing(_Checkpoints(accelerator, model, prepared))
+    return prepared.model, prepared, *map(accelerator.prepare, others)
+
+
+class PreparedOptimizer(AcceleratedOptimizer):
+    """The optimizer that `prepare` returns. Every rank must call `average_model`, `metrics` and `finish`.
+
+    Attributes:
+        optimizer: the result of `gossip.wrap`.
+        model: the prepared model.
+    """
+
+    _is_accelerate_prepared = True  # so the accelerator registers it as it is
+
+    def __init__(
+        self,
+        accelerator: Accelerator,
+        model: nn.Module,
+        optimizer: torch.optim.Optimizer,
+        algorithm: Algorithm,
+        graph: Graph,
+        options: Mapping[str, Any],
+        log_every: int = 0,
+    ) -> None:
+        kind = accelerator.distributed_type.value
+        if kind != "NO" and not kind.startswith("MULTI_"):
+            raise Incompatible(
+                f"The accelerator uses {kind}, which joins all ranks into one model. Gossip needs a model for each. Turn it off, "
+                "or use gossip.wrap(process_group=…) with FSDP2 in your own loop."
+            )
+        if isinstance(model, nn.parallel.DistributedDataParallel) or isinstance(optimizer, AcceleratedOptimizer):
+            raise TypeError(
+                "The model or the optimizer went through accelerator.prepare, which averages all gradients. Pass the plain ones."
+            )
+        self.model = accelerator.prepare_model(
+            model, evaluation_mode=True
+        )  # device, autocast and compiler, without DDP
+        self.training = Training(optimizer, algorithm, graph, model, accelerator.num_processes, options)
+        super().__init__(self.training.optimizer, device_placement=False, scaler=accelerator.scaler)
+        accelerator.prepare_optimizer(self)
+        self._accelerator, self._log_every = accelerator, log_every
+        self.in_checkpoint = False  # during save_state and load_state, which would use rank 0's state for all
+
+    def step(self, closure: Callable[[], Any] | None = None) -> None:  # type: ignore[override]
+        """A local step and an exchange, unless gradients are being accumulated."""
+        super().step(closure)
+        wrapped, accelerator = self.training.optimizer, self._accelerator
+        due = self._log_every and accelerator.sync_gradients and wrapped.steps % self._log_every == 0
+        if due and any(wrapped.transport.gather(bool(accelerator.trackers), "ask for trackers")):
+            accelerator.log(self.metrics(), step=wrapped.steps)
+
+    def average_model(self) -> contextlib.AbstractContextManager[None]:
+        """Inside, the model is the average of all workers: evaluate or export it there."""
+        return self.training.averaged()
+
+    def metrics(self) -> dict[str, float]:
+        """Bytes sent and seconds waited per worker, and the consensus distance."""
+        return metrics_of(self.training.optimizer)
+
+    def finish(self) -> None:
+        """End the training: every worker gets the average model."""
+        self.training.finish()
+
+    def state_dict(self) -> dict[str, Any]:
+        """This worker's state."""
+        return {} if self.in_checkpoint else super().state_dict()
+
+    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+        """Continue from this worker's state."""
+        if not self.in_checkpoint:
+            super().load_state_dict(state_dict)
+
+    def save_workers(self, file: Path, **more: Any) -> None:
+        """`gossip.save`, with each worker's own loss scale."""
+        save(file, self.training.optimizer, keep=0, scaler=self.scaler and self.scaler.state_dict(), **more)
+
+    def load_workers(self, file: Path) -> dict[str, Any]:
+        """Continue from `save_workers`, and return its further values."""
+        self.training.reopen()
+        more = load(file, self.training.optimizer, optional=True)
+        if more is None:
+            raise FileNotFoundError(
+                f"{file} is missing. It holds the states of the gossip workers. Resume from a whole checkpoint of a gossip run, "
+                "or load only the weights before the training starts."
+            )
+        if self.scaler is not None and more["scaler"]:
+            self.scaler.load_state_dict(more["scaler"])
+        return more
+
+
+class _Checkpoints:
+    """Adds the workers to `save_state` and `load_state`. The hooks run first and get the folder; registered objects run last."""
+
+    def __init__(self, accelerator: Accelerator, model: nn.Module, optimizer: PreparedOptimizer) -> None:
+        self.model, self.optimizer, self.file = model, optimizer, Path()
+        accelerator.register_save_state_pre_hook(self._before_save)
+        accelerator.register_load_state_pre_hook(self._begin)
+
+    def _begin(self, models: list[nn.Module], folder: str) -> int:
+        index = next(i for i, model in enumerate(models) if model in (self.model, self.optimizer.model))
+        self.file = Path(folder, f"gossip_{index}.pt" if index else "gossip.pt")
+        self.optimizer.in_checkpoint = True
+        return index
+
+    def _before_save(self, models: list[nn.Module], weights: list[dict[str, Any]], folder: str) -> None:
+        index = self._begin(models, folder)
+        with self.optimizer.average_model():
+            weights[index] = self.optimizer.training.kept(models[index].state_dict())
+
+    def state_dict(self) -> dict[str, Any]:
+        self.optimizer.in_checkpoint = False
+        self.optimizer.save_workers(self.file)
+        return {}
+
+    def load_state_dict(self, _: dict[str, Any]) -> None:
+        self.optimizer.in_checkpoint = False
+        self.optimizer.load_workers(self.file)

@@ -1,0 +1,151 @@
+"""What every integration does with a wrapped optimizer: start it, evaluate the average, measure, and finish."""
+
+import atexit
+import contextlib
+import os
+import shutil
+import tempfile
+from collections.abc import Callable, Iterator, Mapping
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from gossip.algorithm import Algorithm
+from gossip.network.transport_join import connect
+from gossip.wrapping.build import wrap
+from gossip.wrapping.live import LiveOptimizer
+from gossip.wrapping.rounds import GossipOptimizer, average_
+from graphs import Incompatible, Schedule, Topology
+
+Mixing = Schedule | Tensor | Topology
+Graph = Mixing | Callable[[int], Mixing]  # or a function of the number of processes, such as `graphs.ring`
+Wrapped = GossipOptimizer | LiveOptimizer
+
+
+@contextlib.contextmanager
+def extra(name: str) -> Iterator[None]:
+    """Around the imports of a framework: if it is missing, the error says how to install it."""
+    try:
+        yield
+    except ModuleNotFoundError as error:
+        raise ModuleNotFoundError(
+            f"gossip.integrations.{name} needs {error.name}, which is not installed. Run pip install '.[{name}]' in the clone.",
+            name=error.name,
+        ) from error
+
+
+def at_average(optimizer: Wrapped) -> contextlib.AbstractContextManager[None]:
+    """`average_model` under either clock. Live workers wait for each other here, and average the models that they show."""
+    if isinstance(optimizer, GossipOptimizer):
+        return optimizer.average_model()
+    optimizer._accept_writes()
+    return optimizer._at_average(optimizer.row.shown, None)
+
+
+def metrics_of(optimizer: Wrapped) -> dict[str, float]:
+    """Bytes sent and seconds waited so far, as means over the workers, and the consensus distance. Every rank must call it."""
+    report = optimizer.report()
+    counts = optimizer.transport.gather((report["bits"] / 8, report["seconds waited"]), "gather the metrics")
+    sent, waited = (sum(column) / len(counts) for column in zip(*counts))
+    distance = optimizer.consensus_distance()
+    return {"gossip/bytes": sent, "gossip/seconds_waited": waited, "gossip/consensus_distance": distance}
+
+
+class Training:
+    """A framework's optimizer under `gossip.wrap`. Make it when the model is on its device. All methods are collective.
+
+    Args:
+        optimizer, algorithm, model: as for `wrap`.
+        graph: the mixing, or a function that makes it from the number of processes.
+        size: the number of processes among which the framework splits the data.
+        options: further keywords of `wrap`.
+
+    Attributes:
+        optimizer: the result of `wrap`.
+    """
+
+    def __init__(
+        self,
+        optimizer: torch.optim.Optimizer,
+        algorithm: Algorithm,
+        graph: Graph,
+        model: nn.Module,
+        size: int,
+        options: Mapping[str, Any],
+    ) -> None:
+        for name, default in (("on_loss", "stop"), ("interval", 0), ("process_group", None)):
+            if options.get(name, default) != default:
+                raise Incompatible(
+                    f"{name}={options[name]!r} cannot be used in a framework. Its data split and metrics need all ranks, with "
+                    "equally many steps. Leave it out, or use gossip.wrap in your own loop."
+                )
+        if size == 1 and "transport" not in options:
+            _connect_alone()
+        mixing = graph if isinstance(graph, Mixing) or not callable(graph) else graph(size)
+        self.optimizer: Wrapped = wrap(optimizer, algorithm, mixing, model=model, **options)
+        self._inside = False
+        self._finished_at: int | None = None
+
+    @property
+    def finished(self) -> bool:
+        """Whether no step has followed `finish`, so that all workers have the same model."""
+        return self._finished_at == self.optimizer.steps
+
+    @contextlib.contextmanager
+    def averaged(self) -> Iterator[None]:
+        """Inside, the model is the average. It may be nested, and communicates nothing after `finish`."""
+        if self._inside or self.finished:
+            yield
+            return
+        with at_average(self.optimizer):
+            self._inside = True
+            try:
+                yield
+            finally:
+                self._inside = False
+
+    def kept(self, state_dict: dict[str, Any]) -> dict[str, Any]:
+        """A state dict from inside `averaged`, changed so that it stays valid afterwards. Frozen weights are not copied."""
+        row = self.optimizer.row
+        changing = {tensor.data_ptr() for tensor in (*row.params, *row.buffers)}
+        copies: dict[Any, Tensor] = {}  # tied weights stay tied
+        for name, value in state_dict.items():
+            if isinstance(value, Tensor) and value.layout == torch.strided and value.data_ptr() in changing:
+                place = value.data_ptr(), value.shape, value.stride()
+                state_dict[name] = copies.setdefault(place, value.detach().to("cpu", copy=True))
+        return state_dict
+
+    @torch.no_grad()
+    def finish(self) -> None:
+        """Complete the last exchange, and give every worker the average model with the average BatchNorm statistics."""
+        if self.finished:
+            return
+        self.optimizer.finish()
+        if buffers := self.optimizer.row.buffers:
+            with self.averaged():
+                averages = [buffer.clone() for buffer in buffers]
+            for buffer, average in zip(buffers, averages):
+                buffer.copy_(average)
+        if isinstance(self.optimizer, GossipOptimizer):
+            average_(self.optimizer)
+        self._finished_at = self.optimizer.steps
+
+    def reopen(self) -> None:
+        """After `finish`, prepare to continue from the model's present weights, which the framework may have loaded."""
+        if self.finished and isinstance(self.optimizer, GossipOptimizer):
+            average_(self.optimizer)
+        self._finished_at = None
+
+
+def _connect_alone() -> None:
+    """Make the process group of a script that was started without a launcher."""
+    if (started := int(os.environ.get("WORLD_SIZE") or 1)) > 1:
+        raise ValueError(
+            f"The launcher has started {started} processes, but the framework runs as one. It would not split the data. Without "
+            "GPUs, use Accelerator(cpu=True) or TrainingArguments(use_cpu=True)."
+        )
+    folder = tempfile.mkdtemp(prefix="gossip-")
+    atexit.register(shutil.rmtree, folder, ignore_errors=True)
+    connect(0, 1, Path(folder, "store").as_uri())

@@ -1,0 +1,110 @@
+"""Gossip in Hugging Face Transformers: `GossipTrainer` in place of `Trainer`."""
+
+import contextlib
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+from gossip.algorithm import Algorithm
+from gossip.integrations.training import Graph, extra
+
+with extra("transformers"):
+    from transformers import Trainer, TrainerCallback
+
+    from gossip.integrations.accelerate import PreparedOptimizer
+
+WORKERS = "gossip.pt"  # in the folder of a checkpoint
+
+
+class GossipTrainer(Trainer):
+    """A `Trainer` whose processes are gossip workers. It splits the data and writes one folder as usual.
+
+    Evaluation, saved weights and the model after `train` are the average x̄ = (1/n) Σ_i x_i. A checkpoint also holds the state of
+    every worker for `resume_from_checkpoint`. Each log of the training loss has `gossip/bytes`, `gossip/seconds_waited` and
+    `gossip/consensus_distance`. Only trainable parameters are exchanged, so with LoRA only the adapters.
+
+    Args:
+        algorithm: for example `gossip.DPSGD()`.
+        graph: a topology, matrix or schedule, or a function that makes it from the number of processes.
+        options: keywords of `gossip.wrap`, such as `{"local_steps": 20}`.
+        args, kwargs: those of `Trainer`.
+
+    >>> import gossip, graphs, tempfile, torch, transformers
+    >>> args = transformers.TrainingArguments(tempfile.mkdtemp(), use_cpu=True)
+    >>> GossipTrainer(torch.nn.Linear(2, 1), args, algorithm=gossip.DPSGD(), graph=graphs.ring).graph(4).n
+    4
+    """
+
+    def __init__(
+        self, *args: Any, algorithm: Algorithm, graph: Graph, options: Mapping[str, Any] | None = None, **kwargs: Any
+    ) -> None:
+        super().__init__(*args, **kwargs)
+        self.algorithm, self.graph, self.options = algorithm, graph, dict(options or {})
+        self.args.average_tokens_across_devices = False  # it would make all ranks wait for each other in every step
+        self.callback_handler.callbacks.insert(0, _Finish())  # first, so that other callbacks get the average
+
+    def create_optimizer(self, *args: Any, **kwargs: Any) -> Any:
+        """The Trainer's optimizer, wrapped. The model is prepared here without DDP, and the Trainer then leaves it alone."""
+        if isinstance(self.optimizer, PreparedOptimizer):
+            self.optimizer.training.reopen()
+        else:
+            inner, model = super().create_optimizer(*args, **kwargs), self.model
+            assert model is not None
+            prepared = PreparedOptimizer(self.accelerator, model, inner, self.algorithm, self.graph, self.options)
+            self.optimizer, self.model_wrapped = prepared, prepared.model
+        return self.optimizer
+
+    def evaluate(self, *args: Any, **kwargs: Any) -> Any:
+        """Evaluate the average model."""
+        with self._averaged():
+            return super().evaluate(*args, **kwargs)
+
+    def predict(self, *args: Any, **kwargs: Any) -> Any:
+        """Predict by the average model."""
+        with self._averaged():
+            return super().predict(*args, **kwargs)
+
+    def save_model(self, *args: Any, **kwargs: Any) -> None:
+        """Save the average model. During the training, every rank must call it."""
+        with self._averaged():
+            super().save_model(*args, **kwargs)
+
+    def log(self, logs: dict[str, float], *args: Any, **kwargs: Any) -> None:
+        """Add the metrics of gossip to the regular logs, which all ranks make."""
+        if self.control.should_log and "loss" in logs:
+            logs.update(self._prepared.metrics())
+        super().log(logs, *args, **kwargs)
+
+    @property
+    def _prepared(self) -> PreparedOptimizer:
+        assert isinstance(self.optimizer, PreparedOptimizer)
+        return self.optimizer
+
+    def _averaged(self) -> contextlib.AbstractContextManager[None]:
+        if not isinstance(self.optimizer, PreparedOptimizer):
+            return contextlib.nullcontext()
+        self.optimizer.eval()  # a schedule-free optimizer moves the weights, which must happen before the average
+        return self.optimizer.average_model()
+
+    # These methods are private in Transformers. Its callbacks come too late: rank 0's state is loaded everywhere before them.
+
+    def _save_optimizer_and_scheduler(self, output_dir: str) -> None:
+        assert self.lr_scheduler is not None
+        self._prepared.save_workers(Path(output_dir, WORKERS), scheduler=self.lr_scheduler.state_dict())
+
+    def _load_optimizer_and_scheduler(self, checkpoint: str | None) -> None:
+        if checkpoint is not None:
+            assert self.lr_scheduler is not None
+            self.lr_scheduler.load_state_dict(self._prepared.load_workers(Path(checkpoint, WORKERS))["scheduler"])
+
+    def _load_scaler(self, checkpoint: str | None) -> None:
+        """Each worker has loaded its own."""
+
+    def _load_best_model(self) -> None:
+        self._prepared.finish()  # afterwards it would add a message in flight to the best model
+        super()._load_best_model()
+
+
+class _Finish(TrainerCallback):
+    def on_train_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
+        kwargs["optimizer"].finish()
