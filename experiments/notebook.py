@@ -19,15 +19,18 @@ from hydra.utils import instantiate
 
 import gossip
 import graphs
-from experiments.config import epochs, schema
+from experiments.config import epochs, resuming, schema
 from experiments.config.command_line import cause_of
 from experiments.config.described import described, digest
 from experiments.config.options import composed, kept
-from experiments.data.tasks import own
+from experiments.data.tasks import intake, own
+from experiments.data.tasks.sources import Tensors
+from experiments.record import records
 from experiments.record.settings import word
 from experiments.result import Result
 from experiments.runners.building import build
 from experiments.runners.job import run as recorded
+from gossip.oracle.calls import tensors
 
 
 @contextmanager
@@ -61,7 +64,8 @@ def run(
     Args:
         model: a `torch.nn.Module`, a function that makes one, or a name, see `experiments.data.own_model.maker`. Or a whole
             task, such as ``quadratic(8)`` of the module `experiments.data.tasks.quadratic`, without train and test.
-        train, test: (inputs, targets) as arrays or tensors, or a torch Dataset. Integers as targets are classes, floats values.
+        train, test: (inputs, targets) as arrays or tensors, a Dataset, a list of samples or a stream. Inputs may be a tuple or
+            a dict. Integers as targets are classes, floats values.
         algorithm: a name of the command, such as "choco", or an object: ``gossip.Choco(compressor=gossip.TopK(0.1))``. By default
             that of the option `recipe`, or "dpsgd".
         graph: a name, or a topology, a mixing matrix or a schedule: ``graphs.torus(4, 4)``. By default the recipe's, or "ring".
@@ -70,7 +74,8 @@ def run(
         optimizer: a name ("momentum", "adam") or a factory, ``partial(torch.optim.SGD, lr=0.1)``.
         lr: its learning rate. Without `optimizer`, it replaces that of the algorithm's own optimizer.
         folder: where the record goes, into a new folder DATE/TIME; None keeps it only as long as the result.
-        data: `loss`, `metrics`, `labels`, `columns` and `augment` of `experiments.data.tasks.supervised.Supervised`.
+        data: `loss`, `metrics`, `labels`, `columns`, `augment`, `collate_fn` and `num_workers` of
+            `experiments.data.tasks.supervised.Supervised`.
         options: further keys of the command: ``seed=1, epochs=5, compressor="topk", **{"compressor.ratio": 0.1}``.
 
     Raises ValueError for what does not fit, with the rule and the remedy.
@@ -137,15 +142,27 @@ def _task(config: dict[str, Any], model: Any, train: Any, test: Any, partition: 
     split = instantiate(config["partition"]) if isinstance(partition, str) else partition
     config["partition"] = config["partition"] if isinstance(partition, str) else described(partition)
     common = {key: config[key] for key in ("batch", "seed", "dtype", "device")}
+    resumed = resuming.source(config)
+    known = resumed is not None and (resumed / records.METRICS).exists()
+    if resumed and known and "data" in records.read(resumed).config["task"]:  # it goes on with stacked samples
+        train, test = own.samples(train, "train"), own.samples(test, "test")
     task = own.of(model, train, test, config["n"], split, **data, **common)
     config["task"] = {
         "kind": "experiments.data.tasks.own.of",
         "model": described(model),
-        "data": digest(task.inputs, task.targets, task.test_inputs, task.test_targets),
+        **_digests(task),
         **described(data),
         **common,
     }
     return task
+
+
+def _digests(task: Any) -> dict[str, Any]:
+    """A hash of all samples in memory, or of some of those that are read batch by batch."""
+    sets = task.train, task.test
+    if all(isinstance(samples, Tensors) for samples in sets):
+        return {"data": digest(*tensors([(samples.inputs, samples.targets) for samples in sets]))}
+    return {"samples": "".join(map(intake.fingerprint, sets))}
 
 
 def _refuse_unused(

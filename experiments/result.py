@@ -101,7 +101,7 @@ class Result(os.PathLike):
         if getattr(self._task, "normalise", None) is not None:
             module.register_forward_pre_hook(partial(_normalised, self._task.normalise), prepend=True)
         if getattr(self._task, "scale", 1) != 1:
-            raw = getattr(getattr(self._task, "inputs", None), "dtype", torch.uint8)
+            raw = getattr(getattr(self._task, "feeder", None), "raw", None) or torch.uint8
             module.register_forward_pre_hook(partial(_scaled, self._task.scale, raw=raw), prepend=True)
         return module
 

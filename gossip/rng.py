@@ -7,6 +7,7 @@ Flood 2014), in int64 arithmetic with wrap-around, which every torch device has.
 
 import hashlib
 import math
+import random
 from functools import lru_cache
 from typing import Any
 
@@ -60,6 +61,12 @@ def seed_torch(key: int, device: torch.device) -> None:
         torch.default_generator.manual_seed(key)
     else:
         torch.manual_seed(key)
+
+
+def host_generators() -> tuple[Any, ...]:
+    """The states of the global generators of Python and NumPy, to see whether some code draws from them."""
+    numpy: Any = np.random.get_state()  # noqa: NPY002
+    return random.getstate(), numpy[1].tobytes(), numpy[2:]
 
 
 def successive(seed: int, stream: str, first: Tensor, count: int) -> Tensor:

@@ -6,7 +6,11 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
+from experiments.data.tasks import losses
 from experiments.data.tasks.batches import Batches
+from experiments.data.tasks.supervised import Supervised
+from gossip.oracle.buffers import buffers_of
+from gossip.oracle.criteria import Observer
 
 BATCH = 2048  # samples per gradient
 
@@ -30,7 +34,8 @@ def heterogeneity(task: Any, x: Tensor | None = None) -> Heterogeneity:
     Heterogeneity(zeta2=1.0, norm2=4.0)
     """
     x = (task.initial() if x is None else x)[None]
-    g = torch.stack([_gradient(task, x, worker) for worker in range(task.n)])
+    with buffers_of(task).by_row([]):  # these passes are no steps of the workers
+        g = torch.stack([_gradient(task, x, worker).clone() for worker in range(task.n)])
     mean = g.mean(0)
     return Heterogeneity(float((g - mean).square().sum(1).mean()), float(mean.square().sum()))
 
@@ -39,9 +44,18 @@ def _gradient(task: Any, x: Tensor, worker: int) -> Tensor:
     """∇fᵢ(x) in float64, over all samples of worker i if the task has samples."""
     if not hasattr(task, "batches"):
         return task.gradient(x, torch.tensor([worker]), 0)[0][0].double()
-    part, total = task.partition[worker], torch.zeros(x.shape[1], dtype=torch.float64, device=x.device)
-    task = copy.copy(task)
+    task, part, first = copy.copy(task), task.partition[worker], torch.tensor([0])
+    total, weights = torch.zeros(x.shape[1], dtype=torch.float64), 0.0
     for samples in part.split(BATCH):
-        task.batches = Batches([samples], None, 0)
-        total += task.gradient(x, torch.tensor([0]), 0)[0][0].double() * (len(samples) / len(part))
-    return total
+        task.batches, weight = Batches([samples], None, 0), len(samples)
+        if isinstance(task, Supervised) and len(part) > BATCH:
+            ((inputs, targets),) = task.each_batch(first, 0)
+            with Observer() as seen:
+                outputs = task.oracle.outputs(x[0], inputs)
+            _, weight, is_mean = losses.weighed(task.loss, outputs, targets, seen)
+            if not is_mean:
+                task.batches = Batches([part], None, 0)
+                return task.gradient(x, first, 0)[0][0].cpu().double()
+        total += task.gradient(x, first, 0)[0][0].cpu().double() * weight
+        weights += weight
+    return total / weights

@@ -94,6 +94,11 @@ def build(config: Mapping[str, Any], objects: Mapping[str, Any] | None = None) -
         gossip.check(
             algorithm, schedule, overlap=config["overlap"], local_steps=config["local_steps"], force=config["force"]
         )
+    if config.get("buffers") == "mix" and clock is not None:
+        raise gossip.Incompatible(
+            "buffers=mix with another clock than lockstep. Buffers are mixed after each round, and this clock has none. Use "
+            "buffers=local; the average model has the pooled statistics all the same."
+        )
     refuse_to_skip(config["nonfinite"], algorithm, clock is not None or bool(faults or nodes.attack))
     if faults is not None:
         _check_faults(faults, config, topology, algorithm)

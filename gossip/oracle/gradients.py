@@ -18,6 +18,7 @@ from gossip.oracle import modules
 from gossip.oracle.buffers import WorkerBuffers
 from gossip.oracle.calls import Batch, Loss, default_loss, logits, mapped, signature, take, tensors
 from gossip.oracle.compiled import Compile, Compiled, fastest
+from gossip.oracle.criteria import refuse_unless_mean
 from gossip.oracle.dense import Dense
 from gossip.oracle.looped import Job, Looped, Profile
 from gossip.oracle.replica import Buffers, copied
@@ -95,6 +96,11 @@ class Oracle:
         self._compiled: Compiled | None = None
         self.compile(compile, steps)
         self.set_precision(precision)
+
+    @property
+    def ignores_blanks(self) -> bool:
+        """Whether samples of the class −100 are known to change nothing, so that batches can be padded with them."""
+        return self._dense is not None and self._dense.loss is nn.functional.cross_entropy
 
     def set_precision(self, precision: str) -> None:
         """Compute in this `precision` from now on, see the class."""
@@ -292,7 +298,18 @@ class Oracle:
         return torch.stack(losses).to(x.dtype)
 
     def _refuse_coupled_examples(self, x: Tensor, batch: Batch) -> None:
+        """Refuse a model or a loss that would mean something else for each example alone."""
         modules.refuse_statistics(self.model)
+        inputs, targets = first = take(batch, 0)
+        if self.buffers and (once := self._looped.profile(self.loss, x[0], first, {}).buffers):
+            twice = self._looped.profile(self.loss, x[0], first, once).buffers
+            if not all(map(torch.equal, tensors(once), tensors(twice))):  # else they are a cache
+                raise ValueError(
+                    f"Buffer {next(iter(once))!r} is written by every forward pass. Clipping takes each example alone, and no "
+                    "pass sees a worker's batch. Use a layer that remembers nothing."
+                )
+        if self._dense is None:
+            refuse_unless_mean(self.loss, partial(self.outputs, x[0], inputs, training=True), targets)
         self._separable = True
 
     def _compile_dense(self, x: Tensor, inputs: Tensor, targets: Tensor) -> None:

@@ -3,14 +3,12 @@
 import contextlib
 import logging
 import os
-import random
 import threading
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor, wait
 from functools import cache, partial
 from typing import Any, NamedTuple, TypeVar
 
-import numpy as np
 import torch
 from torch import Tensor, nn
 
@@ -73,7 +71,7 @@ class Looped:
                 kept[t.data_ptr()] = t.nbytes
             return t.detach()
 
-        replica, others = self._replica(0), _other_generators()
+        replica, others = self._replica(0), rng.host_generators()
         inputs, targets = mapped(torch.clone, batch)
         named = {name: p for name, p in replica.module.named_parameters() if p.layout == torch.strided}
         with (
@@ -87,7 +85,7 @@ class Looped:
                 value = scalar_loss(loss, self._forward(replica, inputs), targets)
             middle = torch.get_rng_state()
             _backward(value, replica.parameters)
-            serial = not torch.equal(middle, torch.get_rng_state()) or others != _other_generators()
+            serial = not torch.equal(middle, torch.get_rng_state()) or others != rng.host_generators()
             changed = [name for name, p in named.items() if stamp(p) != stamps[name]]
         for name in changed:
             owner = replica.module.get_submodule(name.rpartition(".")[0])
@@ -241,12 +239,6 @@ def _channels_last(_: nn.Module, args: tuple[Any, ...]) -> tuple[Any, ...]:
     if args and isinstance(args[0], Tensor) and args[0].ndim == 4:
         return args[0].to(memory_format=torch.channels_last), *args[1:]
     return args
-
-
-def _other_generators() -> tuple[Any, ...]:
-    """The states of Python's and NumPy's generators."""
-    numpy: Any = np.random.get_state()  # noqa: NPY002
-    return random.getstate(), numpy[1].tobytes(), numpy[2:]
 
 
 _SUBMITTING = threading.Lock()  # all threads take the work of several callers in the same order, so none waits for ever

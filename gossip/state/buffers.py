@@ -60,7 +60,8 @@ def averaged(model: nn.Module | None, workers: list[list[Tensor]], names: list[s
     names, able = list(dense(model)) if names is None else names, set(mixable(model))
     if places := [i for i, name in enumerate(names) if name in able]:
         mixed = MixedBuffers(model, [names[i] for i in places])
-        mixed.row.copy_(devices.widen(mixed.rows([[own[i] for i in places] for own in workers])).mean(0))
+        rows = mixed.rows([[own[i] for i in places] for own in workers])
+        mixed.row.copy_(devices.widen(rows).mean(0))
         mixed.write([result[i] for i in places])
     return result
 
@@ -106,12 +107,16 @@ class MixedBuffers:
         dtype = devices.widest(buffers[0].device) if norms else torch.float32
         for b in buffers:
             dtype = torch.promote_types(dtype, b.dtype)
+        place = {b: i for i, b in enumerate(buffers)}
+        pairs = [(getattr(m, "running_mean", None), m.running_var) for m in norms]
+        self._pairs = [(place[mean], place[var]) for mean, var in pairs if mean in place and var in place]
+        self._lay_out(buffers, dtype)
+
+    def _lay_out(self, buffers: list[Tensor], dtype: torch.dtype) -> None:
         layout = Layout.of([(name, b.to(dtype)) for name, b in zip(self.names, buffers)])
         self.row = torch.zeros(1, layout.d + 1, dtype=dtype, device=layout.device)
         self.views = list(layout.views(self.row[0, :-1]).values())
-        view_of = dict(zip(buffers, self.views))
-        pairs = [(getattr(m, "running_mean", None), m.running_var) for m in norms]
-        self.moments = [(view_of[mean], view_of[var]) for mean, var in pairs if mean in view_of and var in view_of]
+        self.moments = [(self.views[mean], self.views[var]) for mean, var in self._pairs]
 
     @property
     def buffers(self) -> list[Tensor]:
@@ -135,14 +140,20 @@ class MixedBuffers:
 
     def rows(self, workers: list[list[Tensor]]) -> Tensor:
         """(m, b) the rows of these workers' buffers."""
-        rows = self.row.new_empty(len(workers), self.row.shape[1])
-        for row, buffers in zip(rows, workers):
+        rows = []
+        for buffers in workers:
+            if other := [name for name, a, b in zip(self.names, workers[0], buffers) if a.shape != b.shape]:
+                raise ValueError(
+                    f'Buffer {other[0]!r} has different shapes at two workers. Only equal shapes mix. Use buffers="local".'
+                )
             self.read(buffers)
-            row.copy_(self.row[0])
-        return rows
+            rows.append(self.row.clone())
+        return torch.cat(rows)
 
     def read(self, buffers: list[Tensor]) -> None:
         """Make the row that of these buffers."""
+        if any(view.shape != b.shape for view, b in zip(self.views, buffers)):  # as observers of quantization do
+            self._lay_out(buffers, self.row.dtype)
         torch._foreach_copy_(self.views, buffers)
         self.row[:, -1] = 1
         for mean, var in self.moments:

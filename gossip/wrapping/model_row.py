@@ -14,10 +14,10 @@ from torch import Tensor, nn
 from gossip.checkpoint.schema import seal
 from gossip.network.network import Network
 from gossip.state import tree
+from gossip.state.buffers import dense, written
 from gossip.state.layout import Layout
 from gossip.state.optimizer import RowOptimizer, refuse_momentum
 from gossip.wrapping.aliases import Aliases
-from gossip.wrapping.buffers import dense, written
 from gossip.wrapping.changes import Changes
 from gossip.wrapping.part import Part
 from gossip.wrapping.row_checks import (

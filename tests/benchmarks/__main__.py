@@ -27,6 +27,7 @@ GROUPS = (
     "device",
     "engine",
     "hosts",
+    "models",
     "peers",
     "scale",
     "spectra",

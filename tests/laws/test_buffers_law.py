@@ -27,9 +27,24 @@ CASES = {
 same = partial(torch.testing.assert_close, rtol=0, atol=1e-10)
 
 
+class Peak(nn.Module):
+    """Its buffer gets a size in the first pass, like that of an observer in quantization-aware training."""
+
+    def __init__(self):
+        super().__init__()
+        self.register_buffer("peak", torch.empty(0))
+
+    def forward(self, x):
+        if self.training:
+            self.peak.resize_(x.shape[1]).copy_(x.detach().abs().amax(0))
+        return x / self.peak if len(self.peak) else x
+
+
 def network():
     head = nn.utils.parametrizations.spectral_norm(nn.Linear(8, 3))
-    return nn.Sequential(nn.Conv2d(1, 2, 3), nn.BatchNorm2d(2), nn.Tanh(), nn.Flatten(), nn.BatchNorm1d(8), head)
+    return nn.Sequential(
+        nn.Conv2d(1, 2, 3), nn.BatchNorm2d(2), nn.Tanh(), nn.Flatten(), nn.BatchNorm1d(8), Peak(), head
+    )
 
 
 def problem(name):

@@ -1,13 +1,9 @@
 """A user's Python file with the whole problem, task=python: `model`, `train`, `test`, and optionally a `loss`."""
 
-import copy
-import math
-import warnings
-from collections.abc import Callable, Sequence
-from contextlib import suppress
+import inspect
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any
 
-import numpy as np
 import torch
 from torch import Tensor, nn
 
@@ -15,9 +11,12 @@ from experiments.data.models import seeded
 from experiments.data.own_model import attribute, maker, source
 from experiments.data.partition import iid
 from experiments.data.samples import scale
-from experiments.data.tasks import losses
+from experiments.data.tasks import intake
 from experiments.data.tasks.batches import BLANK
+from experiments.data.tasks.defaults import Trial
+from experiments.data.tasks.sources import Source, Stream
 from experiments.data.tasks.supervised import Supervised
+from gossip.oracle.calls import mapped, tensors
 
 
 def python(path: str, model: Callable[..., nn.Module] | str | None = None, **run: Any) -> Supervised:
@@ -25,17 +24,19 @@ def python(path: str, model: Callable[..., nn.Module] | str | None = None, **run
 
     ```python
     def model(): ...                # a torch.nn.Module; or a function of inputs, shape and classes, see `own_model.maker`
-    train = inputs, targets         # tensors, arrays, or a torch Dataset; or a function that returns them; also `test`
+    train = inputs, targets         # arrays, a Dataset, a list or a stream; or a function that returns them; also `test`
     def loss(outputs, targets): ... # optional: the mean over a batch
-    metrics, columns = {}, {}       # optional, and so is `augment`: see `Supervised`
+    metrics, columns = {}, {}       # optional, as are `augment`, `collate_fn` and `num_workers`: see `Supervised`
     ```
     The argument `model` replaces the file's.
     """
     module = source(path)
     train, test = (attribute(module, name, path) for name in ("train", "test"))
-    train, test = (seeded(0, data) if _function(data) else data for data in (train, test))
+    train, test = _made(train), _made(test)
     optional = {
-        name: getattr(module, name) for name in ("loss", "metrics", "columns", "augment") if hasattr(module, name)
+        name: getattr(module, name)
+        for name in ("loss", "metrics", "columns", "augment", "collate_fn", "num_workers")
+        if hasattr(module, name)
     }
     return of(model or attribute(module, "model", path), train, test, **optional, **run)
 
@@ -43,145 +44,70 @@ def python(path: str, model: Callable[..., nn.Module] | str | None = None, **run
 def of(
     model: Any, train: Any, test: Any, n: int, partition: Callable[..., Sequence[Tensor]] = iid, **run: Any
 ) -> Supervised:
-    """The task of a model and samples in memory: `train` and `test` are (inputs, targets) or a torch Dataset.
+    """The task of a model and samples: `train` and `test` are (inputs, targets), a Dataset, a list of samples or a stream.
 
+    >>> import numpy as np
     >>> x, y = np.random.rand(60, 4), np.arange(60) % 3
     >>> of(torch.nn.Linear, (x, y), (x, y), n=5).evaluate(torch.zeros(1, 15))["accuracy"]
     tensor([0.3333], dtype=torch.float64)
     """
-    (x, y), tested = seeded(0, samples, train, "train"), seeded(0, samples, test, "test")
-    default_loss = run.get("loss") is None
-    if default_loss and not y.is_floating_point() and y.shape[1:] == (1,):  # classes in a column
-        y = y[:, 0]
-    if y[0].numel() == tested[1][0].numel():  # else a loss would compare (b, 1) with (b,)
-        tested = tested[0], tested[1].reshape(-1, *y.shape[1:])
-    classes = [] if y.is_floating_point() else torch.cat([y.unique(), tested[1].unique()]).tolist()
-    if default_loss and (negative := [c for c in classes if c < 0 and c != BLANK]):
-        raise ValueError(
-            f"a target is the class {negative[0]}. Classes are 0 … C − 1. Number them: np.unique(y, return_inverse=True)[1]."
-        )
-    if classes and tested[1].is_floating_point():
-        raise ValueError(
-            f"the targets of train are {y.dtype}, those of test {tested[1].dtype}. Whole numbers are classes, others are values. "
-            "Give both the same type."
-        )
-    outputs = int(max(classes)) + 1 if classes else y.shape[1:].numel()
-    run["scale"] = run.get("scale", scale(x, tested[0]))
-    task = Supervised(maker(model, x.shape[1:], outputs), (x, y), tested, partition, n, **run)
-    _refuse_misfit(task, outputs if default_loss and classes else 0)
+    collate_fn, default_loss = run.pop("collate_fn", None), run.get("loss") is None
+    train = intake.source(train, "train", collate_fn, run.pop("num_workers", 0))
+    test = intake.source(test, "test", collate_fn)
+    (x, y), (test_x, test_y) = train.first(1), test.first(1)
+    classes, outputs = set[int](), 1
+    if isinstance(y, Tensor) and isinstance(test_y, Tensor):
+        column = default_loss and not y.is_floating_point() and y.shape[1:] == (1,) and collate_fn is None
+        shape = () if column else y.shape[1:]
+        for part, own in ((train, y), (test, test_y)):
+            if own.shape[1:] != shape and own.numel() == y.numel():  # else a loss would compare (b, 1) with (b,)
+                part.reshape_targets(shape)
+        if not y.is_floating_point():
+            classes = _classes(train, test, _asks_for_classes(model), default_loss)
+        outputs = max(classes) + 1 if classes else y.shape[1:].numel()
+    if isinstance(x, Tensor) and isinstance(test_x, Tensor):
+        run["scale"] = run.get("scale", scale(x, test_x))
+    shape = next((t.shape[1:] for t in tensors(x) if t is not y), ())
+    task = Supervised(
+        model if isinstance(model, nn.Module) else maker(model, shape, outputs), train, test, partition, n, **run
+    )
+    first = task.prepared(mapped(torch.clone, task.train.first()), 0, 0)
+    for batch, kind in ((first, ""), (next(task.blocks(task.test, 8)), "test ")):
+        trial = Trial(task.oracle.model, batch, kind)
+        trial.refuse_too_few_outputs(task.loss, outputs if classes else 0)
+        trial.refuse_misfit(task.loss, task.metrics)
     return task
 
 
-def _refuse_misfit(task: Supervised, classes: int) -> None:
-    """Try the model and the loss on a few samples, as torch's own errors come late and are hard to read."""
-    model = copy.deepcopy(task.oracle.model).eval()
-    inputs, targets = task.batch(torch.tensor([0]), 0)
-    _refuse_samples(task, model, classes, inputs[0, :8], targets[0, :8])
-    _refuse_samples(task, model, classes, *task.tested(0, 8), "test ")
-
-
-def _refuse_samples(
-    task: Supervised, model: nn.Module, classes: int, inputs: Tensor, targets: Tensor, kind: str = ""
-) -> None:
-    shape = tuple(inputs.shape[1:])
-    try:
-        with torch.no_grad():
-            outputs = model(inputs)
-    except (RuntimeError, ValueError, IndexError) as error:
+def _classes(train: Source, test: Source, thorough: bool, default_loss: bool) -> set[int]:
+    """The classes of both sets. `thorough` reads all samples, but of a training stream, which may not end."""
+    if (tested := test.first(1)[1]).is_floating_point():
         raise ValueError(
-            f"the model cannot take a {kind}sample of the shape {shape} ({str(error).splitlines()[0]}). Give the samples the "
-            "shape that it expects, or another model."
-        ) from error
-    if classes and isinstance(outputs, Tensor) and outputs.ndim > 1 and outputs.shape[1] < classes:
-        raise ValueError(
-            f"the model has {outputs.shape[1]} outputs, and the targets are classes up to {classes - 1}. Cross-entropy needs one "
-            f"output for each. Let the last layer have {classes}, or give a loss of your own."
+            f"the targets of train are {train.first(1)[1].dtype}, those of test {tested.dtype}. Whole numbers are classes, "
+            "others are values. Give both the same type."
         )
-    one = isinstance(outputs, Tensor)
-    if not one and not all(isinstance(metric, tuple) for metric in task.metrics.values()):
+    classes = intake.classes_of(train, thorough and not isinstance(train, Stream)) | intake.classes_of(test, thorough)
+    if default_loss and (negative := sorted(c for c in classes if c < 0 and c != BLANK)):
         raise ValueError(
-            f"the model returns {type(outputs).__name__}. Metrics take one tensor. Let it return only that."
+            f"a target is the class {negative[0]}. Classes are 0 … C − 1. Number them: np.unique(y, return_inverse=True)[1]."
         )
-    what = f"of the shape {tuple(outputs.shape)}" if one else f"({type(outputs).__name__})"
-    means = {name: metric[0] for name, metric in task.metrics.items() if isinstance(metric, tuple)}
-    for name, mean in {"loss": task.loss, **means}.items():
-        try:
-            with warnings.catch_warnings():
-                warnings.simplefilter("ignore")
-                value = mean(outputs, targets)
-            if value.ndim:
-                raise ValueError(f"it returns {tuple(value.shape)} numbers, and a mean is one")
-        except Exception as error:
-            remedy = f"Give other targets (classes are whole numbers, y.long()), or a {name} of your own."
-            raise ValueError(
-                f"the {name} cannot take outputs {what} and {kind}targets of the shape {tuple(targets.shape)} and type "
-                f"{targets.dtype} ({str(error).partition(chr(10))[0]}). "
-                f"{remedy if one else 'Let the model return one tensor, such as its logits.'}"
-            ) from error
-    if one and outputs.shape[1:] == (1,) and targets.ndim == 1:
-        for name, function in {"loss": task.loss, **task.metrics}.items():
-            _refuse_broadcasting(name, function[0] if isinstance(function, tuple) else function, targets.dtype)
+    return classes
 
 
-def _refuse_broadcasting(name: str, function: losses.Loss, dtype: torch.dtype) -> None:
-    """Refuse a loss that compares outputs (b, 1) and targets (b,) each with all, in a table of b × b."""
-    outputs, targets = torch.tensor([0.25, 0.5, 0.75]), torch.tensor([0, 0, 1]).to(dtype)
-    try:
-        with warnings.catch_warnings():
-            warnings.simplefilter("ignore")
-            alike = math.isclose(function(outputs[:, None], targets), function(outputs, targets), rel_tol=1e-5)
-    except Exception:  # it takes other outputs
-        return
-    if not alike:
-        raise ValueError(
-            f"{name} compares each output with every target, as the model returns the shape (b, 1), and the targets have (b,). "
-            "Give targets of the shape (N, 1), or let the function take outputs[:, 0]."
-        )
+def _asks_for_classes(model: Any) -> bool:
+    """Whether a model may be built for the number of classes."""
+    return not isinstance(model, nn.Module) and (not callable(model) or bool(inspect.signature(model).parameters))
 
 
 def samples(data: Any, name: str) -> tuple[Tensor, Tensor]:
-    """(inputs, targets) as tensors, from a pair or a torch Dataset, whose items keep the values of their first reading."""
-    if isinstance(data, torch.utils.data.Dataset):
-        try:
-            x, y = _stacked(data, len(data))  # pyrefly: ignore
-            if not torch.equal(_stacked(data, min(len(x), 8))[0], x[:8]):
-                warnings.warn(
-                    f"{name} is a Dataset whose items change when they are read again, as with random transforms. Here every "
-                    "epoch has the same. To draw anew in each step, leave them out and give `augment`.",
-                    stacklevel=2,
-                )
-            return x, y
-        except (TypeError, ValueError, RuntimeError) as error:
-            raise ValueError(
-                f"{name} is a Dataset that cannot be stacked ({error}). Each item is (input, target), all of one shape."
-            ) from None
-    try:
-        x, y = data
-    except (TypeError, ValueError):
-        raise ValueError(
-            f"{name} is {type(data).__name__}. It is a pair (inputs, targets) of arrays, or a torch Dataset. Give one."
-        ) from None
-    x, y = (part if isinstance(part, Tensor) else _native(np.asarray(part)) for part in (x, y))
-    for part, role in ((x, "inputs"), (y, "targets")):
-        if isinstance(part, np.ndarray) and part.dtype.kind not in "biuf":
-            raise ValueError(
-                f"the {role} of {name} are {part.dtype}. Models take numbers. Of text: np.unique(y, return_inverse=True)[1]."
-            )
-    return torch.as_tensor(x).detach(), torch.as_tensor(y).detach()
+    """All (inputs, targets) as tensors, from a pair or a torch Dataset, whose items keep the values of their first reading."""
+    found = intake.source(data, name)
+    return found.first(found.size or 0)
 
 
-def _native(array: np.ndarray) -> np.ndarray:
-    """The array as torch takes it: writable, which pandas' may not be, in the order of its axes and in this machine's bytes."""
-    if array.dtype == object:  # a table with numbers and booleans
-        with suppress(ValueError):
-            array = np.array(array.tolist())
-    return np.require(array, array.dtype.newbyteorder("="), ["C", "W"])
-
-
-def _stacked(data: Any, count: int) -> tuple[Tensor, Tensor]:
-    inputs, targets = zip(*(data[i] for i in range(count)))
-    return torch.stack(list(map(torch.as_tensor, inputs))), torch.stack(list(map(torch.as_tensor, targets)))
-
-
-def _function(value: Any) -> bool:
-    return callable(value) and not isinstance(value, torch.utils.data.Dataset)
+def _made(data: Any) -> Any:
+    """What a function returns; but a function that returns an iterator is a stream."""
+    if not callable(data) or isinstance(data, Iterable | torch.utils.data.Dataset):
+        return data
+    made = seeded(0, data)
+    return data if isinstance(made, Iterator) else made

@@ -3,7 +3,7 @@
 import copy
 import hashlib
 import inspect
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import cached_property
 from typing import Any
 
@@ -12,9 +12,23 @@ from torch import Tensor, nn
 
 import gossip
 from experiments.data.models import seeded
-from experiments.data.partition import Partition
-from experiments.data.tasks import losses
+from experiments.data.partition import Partition, iid, reshuffled
+from experiments.data.tasks import intake, losses
 from experiments.data.tasks.batches import BLANK, batches_of
+from experiments.data.tasks.defaults import Trial
+from experiments.data.tasks.evaluation import activations, evaluated
+from experiments.data.tasks.feeding import Feeder
+from experiments.data.tasks.sources import BLOCK, TARGETS, Collate, Loaded, Source, Stream, Tensors
+from gossip import devices
+from gossip.oracle.calls import Batch, mapped, take, tensors
+from gossip.oracle.replica import copied
+
+
+def _part(samples: str, name: str) -> Any:
+    """A property for the inputs or targets of samples that are held as tensors."""
+    return property(
+        lambda task: getattr(getattr(task, samples), name), lambda task, new: setattr(getattr(task, samples), name, new)
+    )
 
 
 class Supervised:
@@ -25,13 +39,15 @@ class Supervised:
             the same.
         train, test: (inputs (N, …), targets (N, …)). Integers as targets are classes, floats are values. Inputs of another
             dtype (uint8 images) are converted batch by batch; whole numbers stay whole for a model with an `nn.Embedding`.
+            Inputs may be a tuple of arguments or a dict of keywords. A Dataset, a list of samples or a stream is read batch by
+            batch, see `experiments.data.tasks.sources`.
         partition: (labels, n, seed=…) -> n index tensors, such as `functools.partial(dirichlet, alpha=0.1)`. It also gets
             `inputs` or `columns` if it has such a parameter.
         n: workers.
         batch: samples per step, see `Batches`. None is the full batch: each sample of the worker exactly once in every step.
-            Workers with fewer samples than the largest are padded with blanks, which do not count.
         seed: of the partition, the initial parameters and the order of samples.
-        loss: (outputs, targets) -> scalar mean over the samples; by default cross-entropy for classes, squared error for values.
+        loss: (outputs, targets) -> scalar mean over the samples; by default the model's own, else cross-entropy for
+            classes and squared error for values.
         metrics: {name: (outputs, targets) -> number} of the whole test set, such as scikit-learn's; or, with less memory, {name:
             (mean, function of the mean over the test set)}, such as `{"perplexity": (cross_entropy, torch.exp)}`. By default
             `accuracy`, or `rmse` and `r2`. The loss is always reported.
@@ -40,6 +56,8 @@ class Supervised:
         scale: factor of the converted inputs, for example 1/255.
         augment: (inputs (m, b, …), keys (m,)) -> inputs for a step, such as `experiments.data.augment.shifted_and_mirrored`.
         normalise: inputs (b, …) -> new inputs, the last step for training and test samples, such as `Standardise` there.
+        collate_fn: a list of samples -> a batch, (inputs, targets) or a dict with `labels`.
+        num_workers: processes in which a DataLoader reads the training samples of a Dataset.
         about: a description of the data for the report.
         dtype: "float32" or "float64". The initial parameters of both agree to float32.
 
@@ -55,12 +73,14 @@ class Supervised:
     """
 
     _weights: Tensor | None = None  # (n,) of the workers in F; None: all equal
+    inputs, targets = _part("train", "inputs"), _part("train", "targets")
+    test_inputs, test_targets = _part("test", "inputs"), _part("test", "targets")
 
     def __init__(
         self,
         model: nn.Module | Callable[[], nn.Module],
-        train: tuple[Tensor, Tensor],
-        test: tuple[Tensor, Tensor],
+        train: Any,
+        test: Any,
         partition: Callable[..., Sequence[Tensor]],
         n: int,
         batch: int | None = 32,
@@ -73,50 +93,76 @@ class Supervised:
         scale: float = 1.0,
         augment: Callable[[Tensor, Tensor], Tensor] | None = None,
         normalise: Callable[[Tensor], Tensor] | None = None,
+        collate_fn: Collate | None = None,
+        num_workers: int = 0,
         about: str = "",
         dtype: str = "float32",
         device: str = "cpu",
     ) -> None:
         self.dtype, self.device = getattr(torch, dtype), torch.device(device)
-        _refuse_unusable("train", *train, self.dtype)
-        _refuse_unusable("test", *test, self.dtype)
-        # cross_entropy needs int64 classes, and uint8 has no −100 for blanks
-        train, test = ((x, y.to(self.dtype) if y.is_floating_point() else y.long()) for x, y in (train, test))
-        default_loss, default_metrics = losses.default(train[1], test[1])
-        self.loss, self.metrics = loss or default_loss, default_metrics if metrics is None else metrics
-        self.n, self.about, self._seed, self._augment = n, about, seed, augment
-        self.normalise = normalise
-        module = copy.deepcopy(model) if isinstance(model, nn.Module) else seeded(seed, model)
-        module = module.to(self.device, self.dtype)
+        self.n, self.about, self._seed, self._augment, self.normalise = n, about, seed, augment, normalise
+        train, test = intake.source(train, "train", collate_fn, num_workers), intake.source(test, "test", collate_fn)
+        for name, samples in (("train", train), ("test", test)):
+            if isinstance(samples, Tensors):
+                intake.refuse_not_finite(name, samples, self.dtype)
+        module = (copied(model) if isinstance(model, nn.Module) else seeded(seed, model)).to(self.device, self.dtype)
         self.layout = gossip.Layout.of(module)
         self._initial = self.layout.flatten(module).detach().clone()
-        indexes = any(isinstance(m, nn.Embedding | nn.EmbeddingBag) for m in module.modules())
-        self._input_dtype = torch.int64 if indexes and not train[0].is_floating_point() else self.dtype
-        self.scale = scale if self._input_dtype is self.dtype else 1.0
+        self.feeder = Feeder(module, train.first(1)[0], scale, self.dtype, self.device)
+        self.scale, self.train, self.test = self.feeder.scale, self.feeder.stored(train), self.feeder.stored(test)
+        self._flipped: dict[int, int] = {}  # the workers whose labels are flipped as they are read, and the last class
+        self._deal(train, partition, batch, labels, columns)
 
-        self.inputs, self.targets = (t.to(self.device) for t in train)
-        self.test_inputs, self.test_targets = (t.to(self.device) for t in test)
-        if scale == 1 and self.inputs.is_floating_point():
-            self.inputs, self.test_inputs = self.inputs.to(self.dtype), self.test_inputs.to(self.dtype)
-        self.partition = split(partition, _labels(train[1]) if labels is None else labels, n, seed, train[0], columns)
-        if len(self.partition.labels) != len(self.targets):
+        trial = Trial(module, self.prepared(mapped(torch.clone, self.train.first()), 0, 0))
+        if isinstance(loss, nn.Module):  # its class weights follow the model
+            loss = copy.deepcopy(loss).to(self.device, self.dtype)
+        self.loss = loss or trial.loss()
+        self.metrics = trial.metrics(self.loss, self.test) if metrics is None else metrics
+        self._predicts = isinstance(trial.outputs, Tensor) and trial.outputs.ndim > 0  # and returns nothing else
+        self.oracle = gossip.Oracle(module, self.loss)
+        self._refuse_lone_samples(batch or int(self.partition.sizes.min()))
+
+    def _deal(
+        self,
+        train: Source,
+        partition: Callable[..., Sequence[Tensor]],
+        batch: int | None,
+        labels: Tensor | None,
+        columns: Mapping[str, Any] | None,
+    ) -> None:
+        """Divide the training samples among the workers. A stream deals its samples in turn, and has no `partition`."""
+        blind = getattr(partition, "func", partition) in (iid, reshuffled)  # they need no labels
+        if isinstance(train, Stream):
+            if not blind or batch is None:
+                raise ValueError(
+                    "train is a stream, with batch=null or a partition other than iid. Its samples go to the workers in turn. "
+                    "Use partition=iid and a batch size, or give a Dataset."
+                )
+            self.size, self.batch_size = train.size or 0, batch
+            return
+        if labels is None and (not blind or intake.is_cheap(train)):
+            labels = intake.labels_of(self.train)
+        if labels is None:
+            self.about = "\n".join(filter(None, (self.about, "the partition has no labels, so all count as one")))
+            labels = torch.zeros(train.size or 0, dtype=torch.int64)
+        inputs = getattr(train, "inputs", None)
+        if inputs is None and "inputs" in inspect.signature(partition).parameters:
+            inputs = torch.cat([block for block, _ in train.blocks(BLOCK)])
+        self.partition = split(partition, labels, self.n, self._seed, inputs, columns)
+        if len(self.partition.labels) != train.size:
             raise ValueError(
-                f"the partition is of {len(self.partition.labels)} samples, and train has {len(self.targets)}. Give `labels` of "
+                f"the partition is of {len(self.partition.labels)} samples, and train has {train.size}. Give `labels` of "
                 "all training samples, and only of these."
             )
-        self.batches = batches_of(self.partition, batch, seed)
-        uneven = batch is None and len(self.partition.sizes.unique()) > 1
-        self.oracle = gossip.Oracle(module, losses.without_blanks(self.loss) if uneven else self.loss)
+        self.batches = batches_of(self.partition, batch, self._seed)
         self.size = int(self.partition.sizes.sum())
-        self.batch_size = batch if batch is not None else self.size / n
-        self._buffers: dict[str, Tensor] = {}
-        self._refuse_lone_samples(batch or int(self.partition.sizes.max()))
+        self.batch_size = batch if batch is not None else self.size / self.n
 
     def _refuse_lone_samples(self, batch: int) -> None:
         """Refuse BatchNorm with batches of one sample, which it cannot normalise."""
-        if any(isinstance(m, nn.modules.batchnorm._BatchNorm) for m in self.oracle.model.modules()):
+        if batch == 1 and any(isinstance(m, nn.modules.batchnorm._BatchNorm) for m in self.oracle.model.modules()):
             try:
-                self.oracle.outputs(self._initial, self._converted(self.inputs[:batch], "first"), training=True)
+                self.oracle.outputs(self._initial, next(self.blocks(self.train, 1))[0], training=True)
             except ValueError as error:
                 raise ValueError(
                     f"batch = {batch} with BatchNorm, which normalises over the samples of a batch ({error}). Use a "
@@ -126,124 +172,142 @@ class Supervised:
     @cached_property
     def digest(self) -> str:
         """A hash of the training samples, which must be the same in all processes of a run."""
-        sums = self.inputs.sum(dtype=torch.float64 if self.inputs.is_floating_point() else torch.int64)
-        data = self.targets.cpu().numpy().tobytes() + repr(float(sums)).encode()
+        if not isinstance(self.train, Tensors):
+            return intake.fingerprint(self.train)
+        sums = [
+            float(t.sum(dtype=devices.widest(t.device) if t.is_floating_point() else None))
+            for t in tensors(self.inputs)
+        ]
+        data = b"".join(t.cpu().numpy().tobytes() for t in tensors(self.targets)) + repr(sum(sums)).encode()
         return hashlib.blake2b(data, digest_size=8).hexdigest()
 
     def report(self) -> str:
-        sizes = f"{len(self.test_targets)} test samples, common to all; {self._initial.numel()} parameters"
-        return "\n".join(filter(None, (self.about, self.partition.report(), sizes)))
+        dealt = (
+            f"a stream, dealt to {self.n} workers in turn"
+            if isinstance(self.train, Stream)
+            else self.partition.report()
+        )
+        sizes = f"{self.test.size} test samples, common to all; {self._initial.numel()} parameters"
+        return "\n".join(filter(None, (self.about, dealt, sizes)))
 
     def flip_labels(self, workers: Sequence[int]) -> None:
         """Change the labels c of these workers' samples to C − 1 − c, for C classes; −100 stays."""
-        samples = torch.cat([torch.as_tensor(self.partition.parts[i]) for i in workers]).to(self.device)
-        if self.partition.reshuffle or self.targets.is_floating_point():
+        inputs, targets = self.train.first(1)
+        classes = isinstance(targets, Tensor) and not targets.is_floating_point()
+        if isinstance(self.train, Stream) or self.partition.reshuffle or not classes:
             raise ValueError(
                 "attack=label_flip of samples that several workers have, or that have no classes. Labels are flipped for the "
                 "attackers alone. Take a partition without copies, or another attack."
             )
-        own = self.targets[samples]
-        self.targets = self.targets.clone()  # it may be the user's own tensor
-        self.targets[samples] = torch.where(own == BLANK, own, int(self.targets.max()) - own)
+        last = max(intake.classes_of(self.train) - {getattr(self.loss, "ignore_index", BLANK)})
+        if isinstance(self.train, Tensors) and isinstance(inputs, Tensor):
+            samples = torch.cat([self.partition.parts[i] for i in workers])
+            self.targets = self.targets.clone()  # it may be the user's own tensor
+            self.targets[samples] = _flipped((None, self.targets[samples]), last)[1]
+        else:
+            self._flipped = dict.fromkeys(workers, last)
 
     def weigh_by_samples(self) -> None:
         """Let F be the mean loss over all samples: the losses and gradients of worker i are scaled by n mᵢ / Σ m.
 
         mᵢ is its number of samples.
         """
-        self._weights = self.partition.sizes.to(self.dtype) * (self.n / self.size)
+        if not isinstance(self.train, Stream):  # which deals equal shares
+            self._weights = self.partition.sizes.to(self.dtype) * (self.n / self.size)
 
     def initial(self) -> Tensor:
         return self._initial.clone()
 
-    def batch(self, workers: Tensor, step: int | Tensor) -> tuple[Tensor, Tensor]:
-        """Inputs (m, b, …) and targets (m, b, …) of each worker's step, valid until the next call."""
+    def batch(self, workers: Tensor, step: int | Tensor) -> Batch:
+        """Inputs (m, b, …) and targets (m, b, …) of each worker's step, valid until the next call.
+
+        Smaller batches of tensors are padded with blanks, whose targets are −100 or NaN. For other sizes see `each_batch`.
+        """
+        if not isinstance(self.train, Tensors) or self._flipped:
+            return mapped(lambda *parts: torch.stack(parts), *self.each_batch(workers, step))
         index = self.batches(workers.cpu(), step.cpu() if isinstance(step, Tensor) else step)
-        blank = index < 0 if self.batches.batch is None else None
-        flat = (index if blank is None else index.clamp(min=0)).reshape(-1).to(self.device, non_blocking=True)
-        raw = torch.index_select(self.inputs, 0, flat, out=self._buffer("raw", len(flat), self.inputs))
-        targets = torch.index_select(self.targets, 0, flat, out=self._buffer("targets", len(flat), self.targets))
-        inputs = self._converted(raw)
-        targets = targets.view(*index.shape, *targets.shape[1:])
-        if blank is not None:
-            blank = blank.to(self.device, non_blocking=True).view(*index.shape, *[1] * (targets.ndim - 2))
-            targets.masked_fill_(blank, torch.nan if targets.is_floating_point() else BLANK)
-        inputs = inputs.view(*index.shape, *inputs.shape[1:])
+        padded = self.batches.batch is None
+        batch = self.feeder.selected(self.train, (index.clamp(min=0) if padded else index).reshape(-1))
+        inputs, targets = (mapped(lambda t: t.view(*index.shape, *t.shape[1:]), part) for part in batch)
+        for t in tensors(targets) if padded else ():
+            blank = devices.upload(index < 0, self.device).view(*index.shape, *[1] * (t.ndim - 2))
+            t.masked_fill_(blank, torch.nan if t.is_floating_point() else BLANK)
+        return self._augmented(inputs, workers, step), targets
+
+    def each_batch(self, workers: Tensor, step: int | Tensor) -> list[Batch]:
+        """Inputs (b, …) and targets of each worker's step, without padding."""
+        workers, step = workers.cpu(), step.cpu() if isinstance(step, Tensor) else step
+        if isinstance(self.train, Stream):
+            batches = self.train.of_step(self.n, int(self.batch_size), self._seed, workers, step)
+        elif isinstance(self.train, Loaded):
+            batches = self.train.of_step(self.batches, self._seed, workers, step)
+        else:
+            batches = [self.train.subset(row[row >= 0]).first(len(row)) for row in self.batches(workers, step)]
+        steps = torch.as_tensor(step).expand(len(workers))
+        return [self.prepared(*own) for own in zip(batches, workers.tolist(), steps.tolist())]
+
+    def prepared(self, batch: Batch, worker: int, step: int) -> Batch:
+        """Stored training samples as the model gets them in this step of a worker."""
+        inputs, targets = self.feeder(batch)
+        if self._augment is not None or self.normalise is not None:
+            inputs = take(self._augmented(take(inputs, None), torch.tensor([worker]), step), 0)
+        return _flipped((inputs, targets), self._flipped[worker]) if worker in self._flipped else (inputs, targets)
+
+    def _augmented(self, inputs: Any, workers: Tensor, step: int | Tensor) -> Any:
         if self._augment is not None:
             inputs = self._augment(inputs, gossip.rng.key(self._seed, "augment", workers, step))
         if self.normalise is not None:
-            inputs = self.normalise(inputs.flatten(0, 1)).unflatten(0, index.shape)
-        return inputs, targets
+            inputs = self.normalise(inputs.flatten(0, 1)).unflatten(0, inputs.shape[:2])
+        return inputs
 
     def gradient(self, x: Tensor, workers: Tensor, step: int | Tensor) -> tuple[Tensor, Tensor]:
         keys = gossip.rng.key(self._seed, "dropout", workers, step) if self.oracle.draws else None
-        g, losses = self.oracle(x, *self.batch(workers, step), keys, workers)
+        stacked = isinstance(self.train, Tensors) and not self._flipped
+        if stacked and (self.batches.batch is not None or self._pads):
+            g, losses = self.oracle(x, *self.batch(workers, step), keys, workers)
+        else:
+            g, losses = self.oracle.each(x, self.each_batch(workers, step), keys, workers)
         if self._weights is None:
             return g, losses
-        weights = self._weights[workers.cpu()].to(self.device)
+        weights = devices.upload(self._weights[workers.cpu()], self.device)
         return g.mul_(weights[:, None]), losses * weights
 
-    def tested(self, begin: int, end: int) -> tuple[Tensor, Tensor]:
-        """Inputs and targets of these test samples, valid until the next call."""
-        inputs = self._converted(self.test_inputs[begin:end], "test")
-        return inputs if self.normalise is None else self.normalise(inputs), self.test_targets[begin:end]
+    @cached_property
+    def _pads(self) -> bool:
+        """Whether full batches can be stacked. Blanks would count in BatchNorm and in most losses."""
+        return len(self.partition.sizes.unique()) == 1 or (
+            self.oracle.ignores_blanks and not self.targets.is_floating_point()
+        )
+
+    def blocks(self, samples: Source, size: int) -> Iterator[Batch]:
+        """All these samples as the model gets them in a test, so many at a time."""
+        for inputs, targets in map(self.feeder, samples.blocks(size)):
+            yield inputs if self.normalise is None else self.normalise(inputs), targets
+
+    def tested(self, begin: int, end: int) -> Batch:
+        """Inputs and targets of these test samples."""
+        return next(self.blocks(self.test.subset(torch.arange(self.test.size or 0)[begin:end]), self.test.size or 0))
 
     @torch.no_grad()
-    def evaluate(self, x: Tensor) -> dict[str, Tensor]:
-        """Loss and metrics of each row on all test samples, in blocks of (row, sample) pairs that bound the memory."""
-        buffers = self.oracle.buffers.for_rows(len(x))
-        pairs, count = self._pairs, len(self.test_targets)
-        samples = min(count, max(1, pairs // 4))
-        rows = max(1, pairs // samples)
-        measures: dict[str, losses.Metric] = {"loss": (self.loss, losses.same), **self.metrics}
-        means = {name: metric for name, metric in measures.items() if isinstance(metric, tuple)}
-        sums = {mean: torch.zeros(len(x), dtype=torch.float64, device=x.device) for mean, _ in means.values()}
-        kept: list[Tensor] = []  # all outputs, for metrics that are no means
-        for begin in range(0, count, samples):
-            inputs, targets = self.tested(begin, begin + samples)
-            block, counted = [], losses.counted(targets)
-            for r in range(0, len(x), rows):
-                outputs = self.oracle.predict(x[r : r + rows], inputs, buffers=buffers[r : r + rows])
-                for mean, total in sums.items() if counted else ():
-                    total[r : r + rows] += torch.stack([mean(y, targets) for y in outputs]).double() * counted
-                block += [outputs] * (len(means) < len(measures))
-            kept += [torch.cat(block)] if block else []
-        everything = losses.counted(self.test_targets)
-        found = {name: final(losses.mean_of(sums[mean], everything)) for name, (mean, final) in means.items()}
-        for name, metric in measures.items():
-            if not isinstance(metric, tuple):
-                found[name] = losses.of_all(name, metric, torch.cat(kept, 1), self.test_targets)
-        return {name: found[name] for name in (*self.metrics, "loss")}
+    def evaluate(self, x: Tensor, samples: Source | None = None) -> dict[str, Tensor]:
+        """Loss and metrics of each row on all test samples, in blocks of (row, sample) pairs that bound the memory.
+
+        With a row for each worker, each has its worker's buffers. Any other rows have those of the average model.
+
+        Args:
+            samples: others than the test set, such as `task.train.subset(index)`.
+        """
+        samples = self.test if samples is None else samples
+        size = min((samples.size or 1) if isinstance(samples, Tensors) else BLOCK, max(1, self._pairs // 4))
+        together = max(1, self._pairs // size) if self._predicts else None
+        return evaluated(self.oracle, x, lambda: self.blocks(samples, size), self.loss, self.metrics, together)
 
     @cached_property
     def _pairs(self) -> int:
         """How many (row, sample) pairs to evaluate together: about 16 million activations (64 MB), also the fastest for a CNN on
         a CPU."""
-        activations: list[int] = []
-        model = copy.deepcopy(self.oracle.model).eval()
-        hooks = [
-            m.register_forward_hook(lambda _, __, y: activations.append(y.numel() if isinstance(y, Tensor) else 0))
-            for m in model.modules()
-        ]
-        samples, _ = self.tested(0, 2)  # two, as BatchNorm has no statistics of one
-        model(samples)
-        for hook in hooks:
-            hook.remove()
-        return min(8192, max(16, 2**24 // max(1, sum(activations) // len(samples))))
-
-    def _converted(self, raw: Tensor, name: str = "inputs") -> Tensor:
-        if raw.dtype == self._input_dtype and self.scale == 1:
-            return raw
-        out = self._buffer(name, len(raw), raw, self._input_dtype)
-        return out.copy_(raw) if self.scale == 1 else out.copy_(raw).mul_(self.scale)
-
-    def _buffer(self, name: str, length: int, like: Tensor, dtype: torch.dtype | None = None) -> Tensor:
-        """The first `length` rows of a buffer that is reused in the next calls, and grows if needed."""
-        buffer = self._buffers.get(name)
-        if buffer is None or buffer.shape[0] < length:
-            buffer = torch.empty(length, *like.shape[1:], dtype=dtype or like.dtype, device=self.device)
-            self._buffers[name] = buffer
-        return buffer if buffer.shape[0] == length else buffer[:length]
+        inputs, _ = next(self.blocks(self.test, 2))  # two, as BatchNorm has no statistics of one
+        return min(8192, max(16, 2**24 // max(1, activations(self.oracle.model, inputs) // 2)))
 
 
 def split(
@@ -263,24 +327,8 @@ def split(
     return parts
 
 
-def _refuse_unusable(name: str, inputs: Tensor, targets: Tensor, dtype: torch.dtype) -> None:
-    """Refuse samples without targets, and numbers that are not finite in the dtype of the run."""
-    if len(inputs) != len(targets) or not len(targets):
-        raise ValueError(
-            f"{name} has {len(inputs)} inputs and {len(targets)} targets. A task needs at least one sample, and one target for "
-            "each. Give equally many."
-        )
-    for part in (inputs, targets):
-        if part.is_floating_point() and not (finite := part.to(dtype).reshape(len(part), -1).isfinite().all(1)).all():
-            raise ValueError(
-                f"sample {int(finite.long().argmin())} of {name} holds NaN or an infinity, as {dtype}. No model learns from "
-                "that. Leave such samples out, or fill in a number."
-            )
-
-
-def _labels(targets: Tensor) -> Tensor:
-    """The default labels for a partition: the class of each sample, or the decile of its value."""
-    first = targets.reshape(len(targets), -1)[:, 0].cpu()
-    if not first.is_floating_point():
-        return first
-    return torch.bucketize(first.double(), first.double().quantile(torch.arange(0.1, 0.95, 0.1).double()))
+def _flipped(batch: Batch, last: int) -> Batch:
+    """The batch with the classes c as last − c, also where the inputs hold them."""
+    inputs, targets = batch
+    targets = torch.where((targets < 0) | (targets > last), targets, last - targets)
+    return inputs | {key: targets for key in TARGETS if key in inputs} if isinstance(inputs, dict) else inputs, targets

@@ -25,7 +25,7 @@ from torch.optim.lr_scheduler import StepLR
 import gossip
 import graphs
 from gossip.network.message import CHUNK
-from gossip.wrapping.buffers import MixedBuffers
+from gossip.state.buffers import MixedBuffers
 from tests.support import launch, made_once, script, values
 
 N, STEPS, BATCH = 4, 5, 6

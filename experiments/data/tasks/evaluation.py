@@ -1,0 +1,150 @@
+"""Loss and metrics of models on a test set that is read in blocks. The values are those of the whole set at once."""
+
+import math
+import warnings
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import nullcontext, suppress
+from typing import Any
+
+import torch
+from torch import Tensor
+
+import gossip
+from experiments.data.tasks import losses
+from experiments.data.tasks.batches import BLANK
+from gossip import devices
+from gossip.oracle.calls import Batch, applied, arguments, default_loss, logits, mapped, tensors
+from gossip.oracle.criteria import Observer
+from gossip.oracle.replica import Buffers, copied
+
+KEPT = 1 << 22  # outputs of one model that are kept for a loss that may be no mean over samples
+GROUP = 16  # models that share one reading of the test set, at least
+
+
+def evaluated(
+    oracle: gossip.Oracle,
+    x: Tensor,
+    blocks: Callable[[], Iterable[Batch]],
+    loss: losses.Loss,
+    metrics: losses.Metrics,
+    together: int | None,
+) -> dict[str, Tensor]:
+    """{name: (k,)} of rows x (k, d).
+
+    Args:
+        blocks: reads the test set.
+        together: rows in one pass; None for a model whose output is more than a tensor of predictions.
+    """
+    buffers, group = oracle.buffers.for_rows(len(x)), max(GROUP, together or 1)
+    found: list[dict[str, float]] = []
+    for begin in range(0, len(x), group):
+        rows, own = x[begin : begin + group], buffers[begin : begin + group]
+        tallies = [Tally(loss, metrics) for _ in own]
+        for inputs, targets in blocks():
+            for tally, (outputs, seen) in zip(tallies, _outputs(oracle, rows, inputs, own, together)):
+                tally.add(outputs, targets, seen)
+        found += [tally.values() for tally in tallies]
+    columns = {name: torch.tensor([row[name] for row in found], dtype=torch.float64) for name in (*metrics, "loss")}
+    columns |= {name: metric[1](columns[name]) for name, metric in metrics.items() if isinstance(metric, tuple)}
+    return {name: devices.upload(values, x.device, devices.widest(x.device)) for name, values in columns.items()}
+
+
+def _outputs(
+    oracle: gossip.Oracle, x: Tensor, inputs: Any, buffers: Sequence[Buffers], together: int | None
+) -> Iterator[tuple[Any, Observer]]:
+    """The outputs of each row, with an observer that has seen the model's own loss if that is the one in use."""
+    if together is None:
+        for row, own in zip(x, buffers):
+            seen = Observer()
+            with seen if oracle.loss is default_loss else nullcontext():
+                outputs = oracle.outputs(row, inputs, own)
+            yield outputs, seen
+        return
+    for r in range(0, len(x), together):
+        for outputs in oracle.predict(x[r : r + together], inputs, buffers=buffers[r : r + together]):
+            yield outputs, Observer()
+
+
+class Tally:
+    """The loss and the metrics of one model, block after block.
+
+    A mean is summed with the denominator of each block. For any other loss or metric the outputs are kept.
+
+    >>> tally = Tally(lambda outputs, targets: (outputs - targets).max(), {})
+    >>> for block in torch.arange(6.0).split(2):
+    ...     tally.add(block, torch.zeros(2), Observer())
+    >>> tally.values()
+    {'loss': 5.0}
+    """
+
+    def __init__(self, loss: losses.Loss, metrics: losses.Metrics) -> None:
+        self.loss = loss
+        self.means = {"loss": loss} | {name: m[0] for name, m in metrics.items() if isinstance(m, tuple)}
+        self.others = {name: m for name, m in metrics.items() if not isinstance(m, tuple)}
+        self.sums = {mean: [0.0, 0.0] for mean in (loss, *self.means.values())}
+        self.kept: list[Batch] = []
+        self.numbers = 0
+        self.summed: bool | None = None  # whether the sums give the loss; the first block tells
+
+    def add(self, outputs: Any, targets: Any, seen: Observer) -> None:
+        """Count a block."""
+        for mean, sums in self.sums.items():
+            if mean is losses.accuracy:
+                total, weight = losses.hits(logits(outputs), targets, seen.calls)
+            else:
+                own = seen if mean is self.loss else Observer()
+                value, weight, exact = losses.weighed(mean, outputs, targets, own)
+                total = value * weight
+                self.summed = exact if self.summed is None else self.summed
+            if weight:
+                sums[:] = sums[0] + total, sums[1] + weight
+        if self.others or not self.summed:
+            self.kept.append((logits(outputs), targets))
+            self.numbers += sum(t.numel() for t in tensors(self.kept[-1][0]))
+        if not (self.others or self.summed) and self.numbers > KEPT and len(self.kept) > 1:
+            if abs(self._whole() - self._mean(self.loss)) > 1e-4 * abs(self._mean(self.loss)):
+                warnings.warn(
+                    f"The loss is no mean over samples, and the test set has more than {KEPT} outputs. The recorded loss is "
+                    "its mean over blocks of samples. For that of the whole set, give it among the metrics, too.",
+                    stacklevel=1,
+                )
+            self.summed, self.kept = True, []
+
+    def values(self) -> dict[str, float]:
+        """The value of each metric; of a pair (mean, function), the mean."""
+        whole = {} if self.summed or len(self.kept) < 2 else {self.loss: self._whole()}
+        found = {name: whole.get(mean, self._mean(mean)) for name, mean in self.means.items()}
+        if self.others:
+            outputs, targets = mapped(_padded, *self.kept)
+            found |= {name: float(losses.of_all(name, f, outputs[None], targets)) for name, f in self.others.items()}
+        return found
+
+    def _mean(self, mean: losses.Loss) -> float:
+        total, weight = self.sums[mean]
+        return total / weight if weight else math.nan
+
+    def _whole(self) -> float:
+        """The loss of all kept blocks at once; their mean if they form no one batch, as sequences of several lengths."""
+        if tensors(self.kept[0][0]):
+            with suppress(RuntimeError, TypeError, AttributeError, LookupError, ValueError):
+                return float(applied(self.loss, *mapped(lambda *parts: torch.cat(parts), *self.kept)))
+        return self._mean(self.loss)
+
+
+def _padded(*blocks: Tensor) -> Tensor:
+    """The blocks one after the other; shorter sequences are filled up with −100."""
+    if len({block.shape[1:] for block in blocks}) == 1:
+        return torch.cat(blocks)
+    return torch.nn.utils.rnn.pad_sequence([row for block in blocks for row in block], True, BLANK)
+
+
+@torch.no_grad()
+def activations(model: torch.nn.Module, inputs: Any) -> int:
+    """How many numbers the modules of a model put out for a batch."""
+    sizes: list[int] = []
+    model = copied(model).eval()
+    for module in model.modules():
+        module.register_forward_hook(lambda _, __, y: sizes.append(sum(t.numel() for t in tensors(y))))
+    args, kwargs = arguments(mapped(torch.clone, inputs))
+    model(*args, **kwargs)
+    return sum(sizes)
