@@ -88,8 +88,9 @@ def matrix(rows: Tensor, columns: Tensor, values: Tensor, n: int) -> Tensor:
         order = torch.sort(torch.from_numpy(key)).indices.numpy()
     key = key[order]
     places, weights = torch.from_numpy(np.array((row[order], column[order]))), values.double().numpy()[order]
-    W = torch.sparse_coo_tensor(places, torch.from_numpy(weights), (n, n), check_invariants=False)
-    return W.coalesce() if (key[1:] == key[:-1]).any() else W._coalesced_(True)
+    unique = not (key[1:] == key[:-1]).any()
+    W = torch.sparse_coo_tensor(places, torch.from_numpy(weights), (n, n), check_invariants=False, is_coalesced=unique)
+    return W.coalesce()
 
 
 def from_edge_weights(pairs: np.ndarray, weights: Tensor, n: int) -> Tensor:

@@ -223,7 +223,7 @@ class Topology:
     def _csr(self) -> Any:
         from scipy.sparse import csr_array
 
-        pair = (self.source.numpy(), self.target.numpy())
+        pair = (self.source.int().numpy(), self.target.int().numpy())  # csgraph of scipy 1.13 needs 32 bits
         return csr_array((np.ones(self.messages, dtype=np.float64), pair), shape=(self.n, self.n))
 
 

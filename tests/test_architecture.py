@@ -168,24 +168,6 @@ def test_importing_is_light():
     assert ran.stdout.splitlines() == ["", "gossip", "experiments gossip"]
 
 
-WITHOUT_COMPILER = """
-import sys, torch, gossip, graphs
-from functools import partial
-from torch.optim.lr_scheduler import StepLR
-
-scheduled = gossip.scheduled(partial(torch.optim.SGD, lr=0.1, momentum=0.9), partial(StepLR, step_size=2))
-for optimizer in (gossip.sgd, partial(torch.optim.AdamW, lr=0.1), scheduled):
-    for record in gossip.simulate(lambda x, w, t: x, gossip.DPSGD(optimizer), graphs.ring(4), 5, x0=torch.ones(4)):
-        pass
-    print(len(record.x), *sorted({"torch._dynamo", "sympy", "sklearn"} & set(sys.modules)))
-"""
-
-
-def test_a_simulation_does_not_import_the_compiler_which_takes_as_long_as_torch():
-    ran = subprocess.run([sys.executable, "-c", WITHOUT_COMPILER], cwd=ROOT, capture_output=True, text=True, timeout=60)
-    assert ran.stdout.splitlines() == ["4"] * 3, ran.stderr
-
-
 WITHOUT_DISTRIBUTED = """
 import importlib.abc, sys
 

@@ -128,7 +128,10 @@ class Transport:
         self._bound = () if connecting is None else (datetime.timedelta(seconds=timeout),)
         groups: tuple[Any, ...] = (self._exchanges, self._collectives)
         for made in groups if self._bound else ():
-            made._get_backend(torch.device("cpu"))._set_default_timeout(*self._bound)
+            if hasattr(made, "set_timeout"):
+                made.set_timeout(*self._bound)
+            else:  # older versions of torch
+                made._get_backend(torch.device("cpu"))._set_default_timeout(*self._bound)
         self.ends_with_barrier, self.agreements, self.order = True, 0, next(_ORDER)
         self.staged, self.stretches = self._nccl is None, True
         self._noted: set[str] = set()
@@ -639,7 +642,10 @@ def _equalise_group_counts(group: dist.ProcessGroup) -> None:
     torch names a new group by its ranks and by the number of groups of a process. Ranks with different numbers would wait for
     each other for ever.
     """
-    own = len(dist.distributed_c10d._world.pg_names)
+    try:
+        own = len(dist.distributed_c10d._world.pg_names)
+    except AttributeError:
+        own = dist.get_pg_count()
     largest = torch.tensor([own], device=device_of(group))
     dist.all_reduce(largest, dist.ReduceOp.MAX, group=group)
     for _ in range(int(largest) - own):

@@ -154,8 +154,7 @@ class LocalOptimizer(RowOptimizer):
             refuse_unless_row_wise(factory, like)
         self.factory = factory
         self._param = torch.nn.Parameter(like.detach())
-        with unwrapped.without_compiler():
-            made = factory([self._param])
+        made = factory([self._param])
         self.optimizer, self.scheduler = made if isinstance(made, tuple) else (made, None)
         self.momentum = momentum
         if not momentum:

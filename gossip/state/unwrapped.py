@@ -1,34 +1,19 @@
 """Torch's optimizers without the wrappers that torch puts around their methods.
 
-The wrappers take longer than a step of a small model, and the first call of one imports `torch._dynamo`. This takes as long as
-the import of torch, and serves `torch.compile` only.
+The wrappers take longer than a step of a small model. If torch does not show its hooks, the public `step` is called.
 """
 
 import inspect
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from functools import lru_cache
 from typing import Any
 
 import torch
-from torch.optim.optimizer import Optimizer, _global_optimizer_post_hooks, _global_optimizer_pre_hooks
+from torch.optim import Optimizer
 
-# where torch keeps what it calls in place of a function that it must not compile
-_WITHOUT_COMPILER = "__dynamo_disable"
-
-
-@contextmanager
-def without_compiler() -> Iterator[None]:
-    """A context in which optimizers are made without the import of `torch._dynamo`."""
-    add = getattr(Optimizer.add_param_group, "__wrapped__", None)
-    if add is None or hasattr(add, _WITHOUT_COMPILER):  # another version of torch, or imported already
-        yield
-        return
-    setattr(add, _WITHOUT_COMPILER, add)
-    try:
-        yield
-    finally:
-        vars(add).pop(_WITHOUT_COMPILER, None)  # another thread may have been here, too
+_GLOBAL_HOOKS = [
+    getattr(inspect.getmodule(Optimizer), f"_global_optimizer_{when}_hooks", True) for when in ("pre", "post")
+]
 
 
 def step(optimizer: Optimizer) -> None:
@@ -59,6 +44,8 @@ def _is_plain(optimizer: Any) -> bool:
     """Whether a step calls the method of the class, perhaps through a learning-rate scheduler, and no functions of the user."""
     step = type(optimizer).step
     own_step = vars(optimizer).get("step", step)
-    own = optimizer._optimizer_step_pre_hooks or optimizer._optimizer_step_post_hooks
-    hooks = own or _global_optimizer_pre_hooks or _global_optimizer_post_hooks
+    own = getattr(optimizer, "_optimizer_step_pre_hooks", True) or getattr(
+        optimizer, "_optimizer_step_post_hooks", True
+    )
+    hooks = own or any(_GLOBAL_HOOKS)
     return step in (own_step, getattr(own_step, "__wrapped__", None)) and hasattr(step, "hooked") and not hooks
