@@ -49,6 +49,7 @@ ROOMS += (
     "wrapping",
     "loading",
     "deprecated",
+    "integrations",
 )
 
 
