@@ -28,3 +28,6 @@ html_math_renderer = "mathml"
 html_static_path = ["_static"]
 html_css_files = ["manual.css"]
 html_show_copyright = False
+html_show_search_summary = False  # browsers do not let a local page read other files
+pygments_style = "default"
+suppress_warnings = ["ref.python"]  # shapes in docstrings, such as (messages,), are taken for names of types
