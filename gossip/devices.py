@@ -7,6 +7,7 @@ learn what to do next. A kernel that needs such a tensor gets it through `upload
 
 import os
 import socket
+from contextlib import AbstractContextManager
 from functools import cache
 
 import torch
@@ -74,6 +75,13 @@ def download(x: Tensor) -> Tensor:
     if pins(x.device):
         return torch.empty(x.shape, dtype=x.dtype, pin_memory=True).copy_(x)
     return x.cpu().contiguous()
+
+
+def fork_rng(device: torch.device, enabled: bool = True) -> AbstractContextManager[None]:
+    """A block after which torch's generators of the CPU and of this device are as they were."""
+    if device.type == "cpu":
+        return torch.random.fork_rng([], enabled)
+    return torch.random.fork_rng([device], enabled, device_type=device.type)
 
 
 def accelerator() -> torch.device | None:

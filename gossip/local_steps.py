@@ -5,6 +5,8 @@ from collections.abc import Callable
 
 from torch import Tensor
 
+from gossip.devices import widen
+
 LocalSteps = int | Callable[[int, Tensor], int]  # constant, or a function of the round and the models (m, d)
 
 
@@ -38,7 +40,7 @@ def keep_distance(distance: float, most: int = 100) -> Callable[[int, Tensor], i
     def local_steps(round: int, x: Tensor) -> int:
         nonlocal steps
         if round:
-            current = float((x - x.mean(0)).double().square().sum(1).mean())
+            current = float(widen(x - x.mean(0)).square().sum(1).mean())
             steps = min(most, max(1.0, steps * min(2.0, math.sqrt(distance / max(current, 1e-300)))))
         return int(steps + 0.5)
 

@@ -19,6 +19,7 @@ from gossip.cost.compute import Constant
 from gossip.cost.measured import exchanges, links, settle
 from gossip.cost.model import Cost
 from gossip.cost.timeline import seconds_per_round
+from gossip.devices import CPU, fork_rng
 from gossip.network.transport import Transport
 from gossip.network.transport_join import connect
 from gossip.simulation import consensus
@@ -188,7 +189,7 @@ def _step(model: nn.Module, batch: Any, loss: Callable[[nn.Module, Any], torch.T
     parameters = [p for p in model.parameters() if p.requires_grad]
     buffers = [b.clone() for b in model.buffers()]
     taken = []
-    with torch.enable_grad(), torch.random.fork_rng(devices=[]):
+    with torch.enable_grad(), fork_rng(parameters[0].device if parameters else CPU):
         for _ in range(7):
             start = time.perf_counter()
             value = model(inputs) if loss is None else loss(model, batch)

@@ -17,6 +17,7 @@ from gossip.compress import Compressor
 from gossip.cost.model import Cost
 from gossip.cost.timeline import Timeline
 from gossip.cost.watch import Watch
+from gossip.devices import widest
 from gossip.local_steps import LocalSteps
 from gossip.network.network import Network
 from gossip.network.payload import naming
@@ -61,6 +62,7 @@ def consensus_distance(x: Tensor) -> float:
     >>> consensus_distance(torch.tensor([[0.0, 1.0], [2.0, 1.0]]))
     1.0
     """
+    x = x if widest(x.device) == torch.float64 else x.cpu()
     center = x.mean(0, dtype=torch.float64)
     parts = x.split(max(1, 2**18 // max(1, center.numel())))  # a few rows at a time: less memory in float64
     return sum(float((part.double() - center).square().sum()) for part in parts) / len(x)
@@ -161,7 +163,9 @@ def simulate(
             x, meter = algorithm.params(state), net.meter
             bits, messages = int(meter.bits.sum()), int(meter.messages.sum())
             seconds = float("nan") if watch is None else watch.timeline.seconds
-            loss = float(torch.as_tensor(losses, dtype=torch.float64).mean())
+            loss = float(
+                torch.as_tensor(losses.cpu() if isinstance(losses, Tensor) else losses, dtype=torch.float64).mean()
+            )
             yield Record(k, x.clone(), loss, consensus_distance(x), bits, messages, seconds)
             kept.held = held
 

@@ -9,6 +9,7 @@ from torch import Tensor
 from torch.nn import functional
 
 import gossip
+from gossip.devices import upload
 
 SHIFT = 4  # pixels
 
@@ -25,12 +26,12 @@ def shifted_and_mirrored(images: Tensor, keys: Tensor, shift: int = SHIFT, mirro
     (torch.Size([1, 1, 1, 4, 4]), True)
     """
     m, b, channels, height, width = images.shape
-    chance = gossip.rng.uniform(keys, 3 * b).view(m * b, 3).to(images.device)
-    down, right = (chance[:, :2] * (2 * shift + 1)).long().T
+    chance = gossip.rng.uniform(keys, 3 * b).view(m * b, 3)
+    down, right = upload((chance[:, :2] * (2 * shift + 1)).long(), images.device).T
     rows = down[:, None] + torch.arange(height, device=images.device)
     columns = right[:, None] + torch.arange(width, device=images.device)
     if mirror:
-        columns = torch.where(chance[:, 2:] < 0.5, columns.flip(1), columns)
+        columns = torch.where(upload(chance[:, 2:] < 0.5, images.device), columns.flip(1), columns)
     padded = functional.pad(images.reshape(m * b, channels, height, width), [shift] * 4)
     image = torch.arange(m * b, device=images.device)[:, None, None, None]
     channel = torch.arange(channels, device=images.device)[:, None, None]

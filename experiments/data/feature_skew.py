@@ -68,7 +68,7 @@ def by_cluster(labels: Tensor, n: int, seed: int = 0, *, inputs: Tensor, cluster
     from sklearn.exceptions import ConvergenceWarning
 
     y, rng = checked(labels, n, seed)
-    x, k = inputs.reshape(len(y), -1).double().cpu().numpy(), n if clusters is None else clusters
+    x, k = inputs.reshape(len(y), -1).cpu().double().numpy(), n if clusters is None else clusters
     if not n <= k <= len(y):
         raise ValueError(
             f"clusters = {k} for n = {n} workers and {len(y)} samples. Every worker needs one. Use {n} or more."

@@ -17,6 +17,7 @@ from experiments.record import metrics
 from experiments.record.keys import higher_is_better, value
 from experiments.runners.building import Setup, build
 from experiments.runners.trainer import started
+from gossip.devices import as_double
 
 AROUND = 0.25  # of a round's number: so far before and after it evaluations count for it
 AVERAGE = "eval/average/"
@@ -140,7 +141,7 @@ def _row(run: Any, metric: str) -> dict[str, float]:
     """An evaluation: of the average model alone where nothing else is asked for, which n models would take n times as long."""
     x, task = run.models, run.setup.task
     if metric.startswith(AVERAGE):
-        found = task.evaluate(x.double().mean(0, keepdim=True).to(x.dtype))
+        found = task.evaluate(as_double(x).mean(0, keepdim=True).to(x))
         row = {AVERAGE + name: float(each) for name, each in found.items()}
     else:
         row = metrics.measured(task, run.net, x, run.losses, run.alive)

@@ -39,8 +39,8 @@ def squared_distances(x: Tensor, center: Tensor, chunk: int = 64) -> Tensor:
     >>> squared_distances(torch.tensor([[1.0, 2.0], [3.0, 0.0]]), torch.tensor([1.0, 0.0])).tolist()
     [4.0, 4.0]
     """
-    pieces = [(part.double() - center.double()).square().sum(1) for part in x.split(chunk)]
-    return torch.cat(pieces) if pieces else x.new_zeros(0, dtype=torch.float64)
+    pieces = [(devices.as_double(part) - devices.as_double(center)).square().sum(1) for part in x.split(chunk)]
+    return torch.cat(pieces) if pieces else devices.as_double(x.new_zeros(0))
 
 
 def summary(workers: Mapping[str, Tensor], averaged: Mapping[str, Tensor]) -> dict[str, float]:
@@ -53,7 +53,7 @@ def summary(workers: Mapping[str, Tensor], averaged: Mapping[str, Tensor]) -> di
     """
     row = {f"eval/average/{name}": float(value.reshape(())) for name, value in averaged.items()}
     for name, values in workers.items():
-        values = values.double()
+        values = values.cpu().double()
         sign = 1.0 if higher_is_better(name) else -1.0
         score = (sign * values).nan_to_num(nan=float("-inf"), posinf=float("inf"), neginf=float("-inf"))
         row[f"eval/mean/{name}"] = float(values.mean())
@@ -127,9 +127,9 @@ def evaluation(
 ) -> dict[str, float]:
     """One row without its axes: `summary`, `consensus/distance` from all workers' ‖xᵢ − x̄‖², and `train/loss` from
     their last losses."""
-    row = summary(workers, averaged) | {"consensus/distance": float(squared.double().mean())}
+    row = summary(workers, averaged) | {"consensus/distance": float(squared.cpu().double().mean())}
     if losses is not None:
-        row["train/loss"] = float(losses.double().mean())
+        row["train/loss"] = float(losses.cpu().double().mean())
     return row
 
 
@@ -190,10 +190,10 @@ def measured(
     """
     if getattr(net, "honest", None) is not None:  # under an attack only the honest workers count
         x, losses, net, workers = x[net.honest], losses[net.honest], Here(), net.honest.tolist()
-    average = net.mean(x.double())  # in float32 the mean of equal rows is not one of them
+    average = net.mean(devices.as_double(x))  # in float32 the mean of equal rows is not one of them
     squared = squared_distances(x, average[0])
     norm = float(average[0].square().sum())
-    average = average.to(x.dtype)
+    average = average.to(x)
     buffers, rows = buffers_of(task), range(len(x)) if isinstance(net, Here) else net.workers.tolist()
     hosted = [workers[i] for i in rows] if workers else rows
     common = buffers.average(buffers.gather(net, hosted) if buffers else [])

@@ -9,7 +9,7 @@ import torch
 import gossip
 import graphs
 from experiments.runners.trainer import Setup, build
-from gossip.cost.measured import Measured, exchanges
+from gossip.cost.measured import Measured, exchanges, settle
 
 
 def steps(
@@ -36,13 +36,13 @@ def steps(
         state = algorithm.init(task.initial()[None].clone(), net)
         clock = gossip.lockstep(algorithm, oracle, net, state, 10**9, 0, local_steps)
         for _ in range(3):  # the first steps compile and allocate
-            next(clock)
+            settle(algorithm.params(next(clock)[1]))
         if transport is not None:
             transport.barrier()
         begun = time.perf_counter()
         while len(times) < 10 or (time.perf_counter() - begun < seconds and len(times) < 1000):
             start = timer()
-            next(clock)
+            settle(algorithm.params(next(clock)[1]))
             times.append((timer() - start) / local_steps)
     return times
 

@@ -8,6 +8,7 @@ from torch import Tensor
 
 from gossip.algorithm import Algorithm, Gradient
 from gossip.compress import Moniqua
+from gossip.devices import as_double, upload, widest
 from gossip.network.network import Network
 from gossip.state.cache import cached
 from gossip.state.optimizer import LocalOptimizer, OptimizerFactory, sgd
@@ -117,8 +118,10 @@ class MoniquaSGD(Algorithm):
         terms = torch.addcmul(turns, turns, turns, value=2)
         total = terms.sum(1, keepdim=True)
         if not (total < 1 / torch.finfo(terms.dtype).eps).all():
-            total = terms.sum(1, keepdim=True, dtype=torch.float64)
+            total = as_double(terms).sum(1, keepdim=True)
         q.add_(turns, alpha=self.quantiser.modulus)
+        if widest(q.device) != torch.float64:  # the same 64 bits, in a type that this device has
+            return upload(as_double(total).view(torch.int64), q.device)
         return total.double()
 
     def _refuse(self, worker: int, round: int, apart: Tensor) -> None:

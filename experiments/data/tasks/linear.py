@@ -15,6 +15,7 @@ from experiments.data.rows import Dense, Sparse
 from experiments.data.tasks.batches import batches_of
 from experiments.data.tasks.libsvm import read
 from experiments.data.tasks.supervised import split
+from gossip.devices import as_double
 
 
 class Linear:
@@ -72,7 +73,7 @@ class Linear:
         weight = torch.zeros(len(y), dtype=torch.float64)
         for part in self.partition:
             weight[part] = 1 / (n * len(part))
-        self.weight = weight.to(self.device)
+        self.weight = weight.to(as_double(self.y).device)
         x, self.smoothness = minimum(a, y, weight.numpy(), self.l2, logistic)
         self.optimum = torch.as_tensor(x).to(self.device, self.dtype)
         self.least = float(self.objective(self.optimum[None])[0])
@@ -103,12 +104,12 @@ class Linear:
     def objective(self, x: Tensor) -> Tensor:
         """(k,) f at each of k models, in float64."""
         loss, _ = self._loss(self.rows.all_products(x), self.y)
-        return loss.double() @ self.weight + self.l2 / 2 * x.double().square().sum(1)
+        return as_double(loss) @ self.weight + self.l2 / 2 * as_double(x).square().sum(1)
 
     def evaluate(self, x: Tensor) -> dict[str, Tensor]:
         metrics = {"suboptimality": self.objective(x) - self.least, "distance": (x - self.optimum).norm(dim=1)}
         if self.logistic:
-            metrics["accuracy"] = ((self.rows.all_products(x) > 0) == (self.y > 0)).double().mean(1)
+            metrics["accuracy"] = as_double((self.rows.all_products(x) > 0) == (self.y > 0)).mean(1)
         return metrics
 
 

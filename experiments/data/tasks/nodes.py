@@ -18,6 +18,7 @@ from experiments.data.graph_models import gcn
 from experiments.data.models import seeded
 from experiments.data.own_model import maker
 from experiments.data.partition import Partition
+from gossip.devices import fork_rng, widen
 from gossip.oracle.buffers import WorkerBuffers
 from gossip.oracle.replica import Buffers, Replica
 
@@ -126,7 +127,7 @@ class Nodes:
         g, losses = torch.empty_like(x), x.new_empty(len(x))
         keys = gossip.rng.key(self._seed, "dropout", workers, step).tolist()
         self._replica.module.train()
-        with torch.random.fork_rng(devices=[]), torch.enable_grad():
+        with fork_rng(self.device), torch.enable_grad():
             for i, (worker, key) in enumerate(zip(workers.tolist(), keys)):
                 gossip.rng.seed_torch(key, self.device)
                 row, view = x[i].detach().requires_grad_(), self.views[worker]
@@ -144,7 +145,7 @@ class Nodes:
         each, y = self.buffers.for_rows(len(x)), self.whole.y
         outputs = torch.stack([self._outputs(row, self.whole, buffers)[0] for row, buffers in zip(x, each)])
         loss = torch.stack([functional.cross_entropy(output, y) for output in outputs])
-        return {"accuracy": (outputs.argmax(-1) == y).double().mean(1), "loss": loss}
+        return {"accuracy": widen(outputs.argmax(-1) == y).mean(1), "loss": loss}
 
 
 def _checked(data: Any) -> Any:
