@@ -16,7 +16,7 @@ def groups() -> str:
     chosen: dict[str, str] = {}
     for file in (CONF / "train.yaml", CONF / "task" / "digits.yaml", CONF / "cost" / "compute.yaml"):
         above = "" if file.parent == CONF else f"{file.parent.name}/"
-        for entry in cast("Any", OmegaConf.load(file)).get("defaults", []):
+        for entry in cast("Any", OmegaConf.to_container(OmegaConf.load(file))).get("defaults", []):
             chosen |= {f"{above}{k}": default_choice(v) for k, v in entry.items()} if not isinstance(entry, str) else {}
     rows = []
     for folder in sorted({p.parent for p in CONF.rglob("*.yaml")} - {CONF}):

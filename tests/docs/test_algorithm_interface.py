@@ -8,7 +8,11 @@ from tests.support.guides import ROOT, page
 
 TABLE = page("reference/algorithm-interface.md").partition("## Attributes and methods")[2].partition("\n## ")[0]
 ROWS = re.findall(r"^\| `(\w+)(?:\((.*?)\))?` \| (.*?) \|(.*?)\|", TABLE, re.MULTILINE)
-MEMBERS = {name: value for name, value in vars(Algorithm).items() if not name.startswith("_")}
+MEMBERS = {
+    name: value
+    for name, value in vars(Algorithm).items()
+    if not name.startswith("_") and getattr(value, "__module__", "") != "gossip.deprecated"
+}
 
 
 def test_every_member_has_a_row_of_its_kind():
