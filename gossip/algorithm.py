@@ -7,6 +7,7 @@ from typing import Any, ClassVar, NamedTuple
 
 from torch import Tensor
 
+from gossip.compress.rounding import rounded
 from gossip.network.network import Network
 from gossip.state import tree
 from graphs import Incompatible, Schedule, slem
@@ -35,7 +36,7 @@ class Algorithm(ABC):
 
     If the exchange of an algorithm is x ← W x for some leaves of the state, it names them in `mixes` and defines neither `send`
     nor `receive`. An algorithm with compression has the fields `compressor` and `gamma`, the consensus step size. The probe
-    of γ uses these names.
+    of γ uses these names. With a field `message_dtype`, the first leaf of `mixes` is sent in that dtype.
 
     Attributes:
         requires: properties that the schedule must have (see `graphs.Schedule`).
@@ -109,7 +110,8 @@ class Algorithm(ABC):
 
     def send(self, state: State, net: Network) -> None:
         """Give the message of this round to the network."""
-        net.send(*self._mixed(state))
+        first, *others = self._mixed(state)
+        net.send(rounded(first, getattr(self, "message_dtype", None)), *others)
 
     def receive(self, state: State, net: Network) -> State:
         """Apply the messages that arrived."""
@@ -118,7 +120,8 @@ class Algorithm(ABC):
 
     def communicate(self, state: State, net: Network) -> State:
         """Send, then receive. If neither is overridden, the rows are mixed in place, without a copy if possible."""
-        if type(self).send is Algorithm.send and type(self).receive is Algorithm.receive:
+        exact = getattr(self, "message_dtype", None) is None
+        if exact and type(self).send is Algorithm.send and type(self).receive is Algorithm.receive:
             net.mix(*self._mixed(state))
             return state
         net.at_once = self.lends

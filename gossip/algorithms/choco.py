@@ -1,6 +1,6 @@
 """CHOCO-SGD: gossip on compressed differences to public copies (Koloskova et al. 2019, arXiv 1902.00340 and 1907.09356)."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 import torch
@@ -11,6 +11,7 @@ from gossip.compress import Compressor, Identity
 from gossip.compress.compressor import memory_of
 from gossip.compress.difference import compress_difference
 from gossip.network.network import Network
+from gossip.state.host import beside, placed
 from gossip.state.optimizer import LocalOptimizer, OptimizerFactory, sgd
 from gossip.step_size.limits import check_gamma, damped_rate, step_size
 
@@ -45,6 +46,7 @@ class Choco(Algorithm):
         gamma: consensus step size γ in (0, 2]; None is the compressor's own start value, "auto" that of a probe, see
             `gossip.probe`. The coarser the compressor, the smaller: 1 with identity, 0.02 with top-k of 1 %; beyond a
             stability limit the models drift apart (`gossip.gamma_is_unstable`).
+        offload: keep x̂ and the running sum in host memory, and compress there. It pays with many local steps.
 
     >>> import torch, gossip, graphs
     >>> b, x0 = torch.arange(4.0)[:, None].double(), torch.zeros(1).double()       # f_i(x) = (x − b_i)² / 2
@@ -56,6 +58,7 @@ class Choco(Algorithm):
     optimizer: OptimizerFactory = sgd
     compressor: Compressor = Identity()
     gamma: float | str | None = None
+    offload: bool = field(default=False, kw_only=True)
 
     requires = frozenset({"doubly_stochastic", "symmetric", "static", "contractive"})
     overlaps = True
@@ -78,11 +81,12 @@ class Choco(Algorithm):
         return (state.x,)
 
     def unsent(self, state: State) -> Tensor:
-        return state.x - state.hat
+        return state.x - state.hat.to(state.x.device)
 
     def init(self, x: Tensor, net: Network) -> State:
-        own = memory_of(self.compressor, x)
-        return State(x, net.common(x), torch.zeros_like(x), own, LocalOptimizer(self.optimizer, x))
+        hat = placed(net.common(x), self.offload)
+        own = memory_of(self.compressor, placed(x, self.offload))
+        return State(x, hat, torch.zeros_like(hat), own, LocalOptimizer(self.optimizer, x))
 
     def compute(self, state: State, grad: Gradient) -> State:
         state.opt.step(state.x, grad(state.x))
@@ -90,11 +94,12 @@ class Choco(Algorithm):
 
     def send(self, state: State, net: Network) -> None:
         # if it raises, x̂ is unchanged
-        q = compress_difference(self.compressor, state.x, state.hat, net, state.own)
+        q = compress_difference(self.compressor, state.x.to(state.hat.device), state.hat, net, state.own)
         net.send(q)
         q.add_to(state.hat)
 
     def receive(self, state: State, net: Network) -> State:
         net.receive(state.lag)  # lag_i += Σ_j W_ij q_j − q_i
-        state.x.add_(state.lag, alpha=self.step)
+        with beside(state.x, state.lag) as x:
+            x.add_(state.lag, alpha=self.step)
         return state

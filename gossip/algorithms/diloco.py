@@ -1,6 +1,6 @@
 """DiLoCo: many local steps, then an outer optimizer on the averaged change (Douillard et al. 2023, arXiv 2311.08105)."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -8,9 +8,15 @@ import torch
 from torch import Tensor
 
 from gossip.algorithm import Algorithm, Gradient
+from gossip.compress import rounding
+from gossip.compress.rounding import MessageDtype, dtype_of
 from gossip.network.network import Network
+from gossip.state.host import beside, placed
 from gossip.state.optimizer import LocalOptimizer, OptimizerFactory, sgd
 from graphs.numbers import whole, within
+
+DTYPES = (*rounding.HALVES, "int8")
+PIECES, SMALLEST_PIECE = 32, 1 << 20  # a rounded average takes the columns in turn, which bounds its buffers
 
 
 class State(NamedTuple):
@@ -24,11 +30,13 @@ class State(NamedTuple):
     outer: tuple[Any, ...]
 
     @classmethod
-    def begin(cls, x: Tensor, optimizer: OptimizerFactory, outer: OptimizerFactory, fragments: int) -> "State":
+    def begin(
+        cls, x: Tensor, optimizer: OptimizerFactory, outer: OptimizerFactory, fragments: int, offload: bool = False
+    ) -> "State":
         """The state of workers that start at x (m, d)."""
-        phi = x.clone()
+        phi = placed(x, offload).clone()
         each = tuple(LocalOptimizer(outer, part) for part in phi.tensor_split(fragments, 1))
-        return cls(x, phi, torch.zeros_like(x), LocalOptimizer(optimizer, x), each)
+        return cls(x, phi, torch.zeros_like(phi), LocalOptimizer(optimizer, x), each)
 
     def fragment(self, round: int) -> tuple[Tensor, Tensor, Tensor, Any]:
         """The part of x, phi and sent that is exchanged in this round, and its outer optimizer."""
@@ -63,6 +71,10 @@ class DiLoCo(Algorithm):
         outer: makes the outer optimizer from parameters; any element-wise torch optimizer.
         fragments: P.
         alpha: α of Streaming DiLoCo, θ_i ← α θ_i + (1 − α) φ; with 0 the steps meanwhile are lost. None to keep them.
+        message_dtype: "bfloat16", "float16" or "int8" (with a scale for every 256 numbers) to send the changes θ_i − φ rounded,
+            in a reduce-scatter and an all-gather. Without `alpha`, what is rounded off stays in θ_i and is sent with the next
+            change, so the mean of the models loses nothing. `overlap` then hides the reduce-scatter only.
+        offload: keep φ, the message and the outer optimizer in host memory.
 
     >>> import gossip, graphs
     >>> h, b = torch.tensor([[1.0], [3.0]]), torch.tensor([[1.0], [-1.0]])       # f_i(x) = h_i (x − b_i)² / 2
@@ -78,14 +90,18 @@ class DiLoCo(Algorithm):
     outer: OptimizerFactory = partial(torch.optim.SGD, lr=0.7, momentum=0.9, nesterov=True)
     fragments: int = 1
     alpha: float | None = None
+    message_dtype: MessageDtype = field(default=None, kw_only=True)
+    offload: bool = field(default=False, kw_only=True)
 
     requires = frozenset()
+    lends = True
     averages_all = True
     exact = True
     overlaps = True
     reads_gradient = False
 
     def __post_init__(self) -> None:
+        dtype_of(self.message_dtype, DTYPES)
         if self.alpha is not None:
             within("alpha", self.alpha, 0, 1)
         whole("fragments", self.fragments, 1)
@@ -97,24 +113,69 @@ class DiLoCo(Algorithm):
         return (state.x,)
 
     def init(self, x: Tensor, net: Network) -> State:
-        return State.begin(x, self.optimizer, self.outer, self.fragments)
+        return State.begin(x, self.optimizer, self.outer, self.fragments, self.offload)
 
     def compute(self, state: State, grad: Gradient) -> State:
         state.opt.step(state.x, grad(state.x))
         return state
 
     def send(self, state: State, net: Network) -> None:
-        x, _, sent, _ = state.fragment(net.round)
-        net.start_average(sent.copy_(x))
+        x, phi, sent, _ = state.fragment(net.round)
+        sent.copy_(x)
+        if (dtype := self._dtype(net)) is None:
+            net.start_average(sent, in_place=net.at_once)
+        else:
+            rounding.start_average(_pieces(sent.sub_(phi), net)[0], net, dtype)
 
     def receive(self, state: State, net: Network) -> State:
-        x, phi, sent, outer = state.fragment(net.round)
-        if self.alpha is None:
-            x.sub_(sent)
-        net.finish_average(sent)
-        outer.step(phi, torch.sub(phi, sent, out=sent))  # D
-        if self.alpha is None:
-            x.add_(phi)
-        else:
-            x.lerp_(phi, 1 - self.alpha)
+        models, phi, sent, outer = state.fragment(net.round)
+        dtype = self._dtype(net)
+        keeps = self.alpha is None and not (
+            net.at_once and dtype is None
+        )  # whether θ holds something that was not sent
+        with beside(models, phi) as x:
+            if dtype is None:
+                if keeps:
+                    x.sub_(sent)
+                net.finish_average(sent)
+                torch.sub(phi, sent, out=sent)
+            else:
+                _finish_rounded(x.sub_(phi) if keeps else None, sent, net, dtype)
+            _outer_step(outer, phi, sent)
+            if self.alpha is not None:
+                x.lerp_(phi, 1 - self.alpha)
+            elif keeps:
+                x.add_(phi)
+            else:
+                x.copy_(phi)
         return state
+
+    def _dtype(self, net: Network) -> torch.dtype | None:
+        return dtype_of(self.message_dtype, DTYPES) if net.n > 1 else None
+
+
+def _pieces(rows: Tensor, net: Network) -> tuple[Tensor, ...]:
+    """The columns that are averaged in turn; under overlap, all are in flight at once."""
+    return rows.split(max(SMALLEST_PIECE, -(-rows.shape[1] // PIECES)), 1) if net.at_once else (rows,)
+
+
+def _finish_rounded(unsent: Tensor | None, changes: Tensor, net: Network, dtype: torch.dtype) -> None:
+    """Turn the changes, whose first piece is in flight, into D, and subtract from `unsent` what was sent of them."""
+    for i, piece in enumerate(_pieces(changes, net)):
+        if i:
+            rounding.start_average(piece, net, dtype)
+        mean = rounding.finish_average(piece, net, dtype)
+        if unsent is not None:
+            _pieces(unsent, net)[i].sub_(piece)
+        torch.neg(mean, out=piece)
+
+
+def _outer_step(outer: Any, phi: Tensor, D: Tensor) -> None:
+    """Step φ along D, which is used up: with `foreach`, Nesterov's SGD computes in it instead of in one more model."""
+    group = outer.optimizer.param_groups[0]
+    if type(outer.optimizer) is not torch.optim.SGD or not group["nesterov"] or group["fused"]:
+        outer.step(phi, D)
+        return
+    group["foreach"] = True
+    outer.step(phi, D)
+    group["foreach"] = False

@@ -1,10 +1,11 @@
 """D-PSGD: a local step, then every model becomes the weighted average of its neighbours' (Lian et al. 2017, arXiv 1705.09056)."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from torch import Tensor
 
 from gossip.algorithm import Algorithm, Gradient, ModelState
+from gossip.compress.rounding import MessageDtype, dtype_of
 from gossip.network.network import Network
 from gossip.state.optimizer import LocalOptimizer, OptimizerFactory, sgd
 
@@ -28,6 +29,8 @@ class DPSGD(Algorithm):
 
     Args:
         optimizer: makes the local optimizer from parameters, for example `functools.partial(torch.optim.SGD, lr=0.1)`.
+        message_dtype: "bfloat16" or "float16" to send rounded models q: x_i ← x_i + Σ_j W_ij q_j − q_i. The mean of the models is
+            conserved, and they agree up to the rounding error.
 
     >>> import torch, gossip, graphs
     >>> b, x0 = torch.arange(4.0)[:, None].double(), torch.zeros(1).double()       # f_i(x) = (x − b_i)² / 2
@@ -38,12 +41,16 @@ class DPSGD(Algorithm):
     """
 
     optimizer: OptimizerFactory = sgd
+    message_dtype: MessageDtype = field(default=None, kw_only=True)
 
     requires = frozenset({"doubly_stochastic", "contractive"})
     overlaps = True
     may_be_left_out = True
     reads_gradient = False
     mixes = ("x",)
+
+    def __post_init__(self) -> None:
+        dtype_of(self.message_dtype)
 
     def init(self, x: Tensor, net: Network) -> ModelState:
         return ModelState(x, LocalOptimizer(self.optimizer, x))

@@ -1,7 +1,7 @@
 """NoLoCo: DiLoCo by gossip, an outer step towards the average of neighbours (Kolehmainen et al. 2025, arXiv 2506.10911)."""
 
 import math
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from math import gcd
 
@@ -10,6 +10,7 @@ from torch import Tensor
 
 from gossip.algorithm import Algorithm, Gradient
 from gossip.algorithms.diloco import State
+from gossip.compress.rounding import MessageDtype, dtype_of, rounded
 from gossip.network.network import Network
 from gossip.state.optimizer import OptimizerFactory, sgd
 from gossip.step_size.pull import largest_pull
@@ -38,6 +39,8 @@ class NoLoCo(Algorithm):
         outer: makes the outer optimizer from parameters; any element-wise torch optimizer.
         pull: c.
         fragments: cut the row into so many parts and exchange one of them in turn, see `DiLoCo`.
+        message_dtype: "bfloat16" or "float16" to send rounded rows, as in `DPSGD`. It leaves the mean of G as it is.
+        offload: keep φ, the message and the outer optimizer in host memory.
 
     >>> import gossip, graphs
     >>> b = torch.arange(8.0)[:, None]                                           # f_i(x) = (x − b_i)² / 2
@@ -51,11 +54,14 @@ class NoLoCo(Algorithm):
     outer: OptimizerFactory = partial(torch.optim.SGD, lr=0.7, momentum=0.5)
     pull: float = 1.0
     fragments: int = 1
+    message_dtype: MessageDtype = field(default=None, kw_only=True)
+    offload: bool = field(default=False, kw_only=True)
 
     lends = True
     reads_gradient = False
 
     def __post_init__(self) -> None:
+        dtype_of(self.message_dtype)
         within("pull", self.pull, 0, math.inf)
         whole("fragments", self.fragments, 1)
         if not self.pull:
@@ -102,7 +108,7 @@ class NoLoCo(Algorithm):
         return (state.x,)
 
     def init(self, x: Tensor, net: Network) -> State:
-        return State.begin(x, self.optimizer, self.outer, self.fragments)
+        return State.begin(x, self.optimizer, self.outer, self.fragments, self.offload)
 
     def compute(self, state: State, grad: Gradient) -> State:
         state.opt.step(state.x, grad(state.x))
@@ -110,7 +116,7 @@ class NoLoCo(Algorithm):
 
     def send(self, state: State, net: Network) -> None:
         x, phi, sent, _ = state.fragment(net.round)
-        net.send(torch.add(x, phi, alpha=self.pull - 1, out=sent))
+        net.send(rounded(torch.add(x.to(phi.device), phi, alpha=self.pull - 1, out=sent), self.message_dtype))
 
     def receive(self, state: State, net: Network) -> State:
         x, phi, sent, outer = state.fragment(net.round)

@@ -1,12 +1,13 @@
 """SGP: push-sum gossip for directed graphs, de-biased by a weight that travels along (Assran et al. 2019, arXiv 1811.10792)."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
 
 from gossip.algorithm import Algorithm, Gradient
+from gossip.compress.rounding import MessageDtype, dtype_of
 from gossip.network.network import Network
 from gossip.state.optimizer import LocalOptimizer, OptimizerFactory, sgd
 
@@ -33,6 +34,7 @@ class SGP(Algorithm):
 
     Args:
         optimizer: makes the local optimizer from parameters; it steps the numerator x along gradients at z.
+        message_dtype: "bfloat16" or "float16" to send x rounded, as in `DPSGD`; w is exact, and both sums are conserved.
 
     >>> import torch, gossip, graphs
     >>> b, x0 = torch.arange(4.0)[:, None].double(), torch.zeros(1).double()       # f_i(x) = (x − b_i)² / 2
@@ -42,12 +44,16 @@ class SGP(Algorithm):
     """
 
     optimizer: OptimizerFactory = sgd
+    message_dtype: MessageDtype = field(default=None, kw_only=True)
 
     requires = frozenset({"column_stochastic", "contractive"})
     mixes = ("x", "w")
     overlaps = True
     may_be_left_out = True
     reads_gradient = False
+
+    def __post_init__(self) -> None:
+        dtype_of(self.message_dtype)
 
     def init(self, x: Tensor, net: Network) -> State:
         return State(x, x.new_ones(len(x), 1), x.clone(), LocalOptimizer(self.optimizer, x))

@@ -1,6 +1,7 @@
 """SparseLoCo: DiLoCo that sends a small part of each change, with error feedback (Sarfi et al. 2025, arXiv 2508.15706)."""
 
-from dataclasses import dataclass
+import itertools
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -9,8 +10,12 @@ from torch import Tensor
 
 from gossip.algorithm import Algorithm, Gradient
 from gossip.compress import Compressor, TopK
-from gossip.compress.compressor import compress, memory_of
+from gossip.compress.coding.sparse import Sparse
+from gossip.compress.compressor import Indexed, compress, memory_of
+from gossip.network.block import at_a_time
 from gossip.network.network import Network
+from gossip.network.payload import Payload
+from gossip.state.host import beside, placed
 from gossip.state.optimizer import LocalOptimizer, OptimizerFactory, sgd
 
 
@@ -53,6 +58,7 @@ class SparseLoCo(Algorithm):
         outer: makes the outer optimizer from parameters.
         beta: β in [0, 1].
         over_senders: False for the mean over all workers, A = (1/n) Σ_i q_i.
+        offload: keep φ, e and the outer optimizer in host memory, and compress there.
 
     >>> import gossip, graphs                                                    # two workers whose changes are constant
     >>> delta = torch.tensor([[4.0, 3.0, 2.0, 1.0], [1.0, 2.0, 3.0, 4.0]])
@@ -69,6 +75,7 @@ class SparseLoCo(Algorithm):
     outer: OptimizerFactory = partial(torch.optim.SGD, lr=1.0)
     beta: float = 0.95
     over_senders: bool = True
+    offload: bool = field(default=False, kw_only=True)
 
     requires = frozenset()
     averages_all = True
@@ -90,9 +97,10 @@ class SparseLoCo(Algorithm):
         return state.e
 
     def init(self, x: Tensor, net: Network) -> State:
-        phi, own = x.clone(), memory_of(self.compressor, x)
+        phi = placed(x, self.offload).clone()
+        own = memory_of(self.compressor, phi)
         return State(
-            x, phi, torch.zeros_like(x), own, LocalOptimizer(self.optimizer, x), LocalOptimizer(self.outer, phi)
+            x, phi, torch.zeros_like(phi), own, LocalOptimizer(self.optimizer, x), LocalOptimizer(self.outer, phi)
         )
 
     def compute(self, state: State, grad: Gradient) -> State:
@@ -100,25 +108,48 @@ class SparseLoCo(Algorithm):
         return state
 
     def send(self, state: State, net: Network) -> None:
-        e = torch.add(state.phi, state.e, alpha=self.beta, out=state.e).sub_(state.x)
+        e = torch.add(state.phi, state.e, alpha=self.beta, out=state.e).sub_(state.x.to(state.e.device))
         q = compress(self.compressor, e, net.keys(), state.own)
         net.send_to_all(q)
-        e.sub_(q.dense())
+        if isinstance(sent := _decoded(q), Sparse):
+            sent.add_to(e, -1.0)
+        else:
+            e.sub_(sent)
 
     def receive(self, state: State, net: Network) -> State:
-        state.x.copy_(mean_over_senders(net, self.over_senders))
-        state.outer.step(state.phi, state.x)
-        state.x.copy_(state.phi)
+        with beside(state.x, state.phi) as x:
+            x[1:] = mean_over_senders(net, self.over_senders, out=x[:1])
+            state.outer.step(state.phi, x)
+            x.copy_(state.phi)
         return state
 
 
-def mean_over_senders(net: Network, senders_only: bool = True) -> Tensor:
+def mean_over_senders(net: Network, senders_only: bool = True, out: Tensor | None = None) -> Tensor:
     """(1, d): the mean of what all workers sent, coordinate by coordinate over those that sent something but 0, or over all."""
-    sent = net.receive_from_all()
-    total = next(sent).clone()
-    senders = (total != 0).to(total)
-    is_sender = torch.empty_like(total)  # 0 or 1; with a sum of two dtypes the loop takes three times as long
-    for q in sent:
-        total.add_(q)
-        senders.add_(torch.ne(q, 0, out=is_sender))
-    return total.div_(senders.clamp_(min=1) if senders_only else net.n)
+    messages = net.decoded_from_all(_decoded)
+    first, _ = head = next(messages)
+    if out is None:
+        out = first.values.new_empty(1, first.d) if isinstance(first, Sparse) else torch.empty_like(first[:1])
+    total = out.zero_()[0]
+    senders = torch.zeros_like(total, dtype=torch.uint8 if net.n < 256 else torch.int32)
+    for rows, i in itertools.chain([head], messages):
+        if isinstance(rows, Sparse):
+            index, values = rows.index[i].long(), rows.values[i]
+            total.scatter_add_(0, index, values)
+            senders.scatter_add_(0, index, (values != 0).to(senders.dtype))
+        else:
+            total.add_(rows[i])
+            senders.add_(rows[i] != 0)
+    if not senders_only:
+        return out.div_(net.n)
+    size = max(1, min(len(total), at_a_time(total.device)))  # in parts, as the counts are converted first
+    for part, counts in zip(total.split(size), senders.clamp_(min=1).split(size)):
+        part.div_(counts)
+    return out
+
+
+def _decoded(payload: Payload) -> Sparse | Tensor:
+    """A message as values with their indices if it is sparse, else as rows (m, d)."""
+    while isinstance(payload, Indexed):
+        payload = payload.indexed()
+    return payload if isinstance(payload, Sparse) else payload.dense()

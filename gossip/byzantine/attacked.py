@@ -63,9 +63,9 @@ class AttackedNetwork(Network):
         self._parts = ()
         super().send_each(*parts)
 
-    def start_average(self, x: Tensor, served: bool = False) -> None:
+    def start_average(self, x: Tensor, served: bool = False, *, in_place: bool = False) -> None:
         self._refuse_all()
-        super().start_average(x, served)
+        super().start_average(x, served, in_place=in_place)
 
     def send_to_all(self, payload: Payload) -> None:
         self._refuse_all()

@@ -39,6 +39,7 @@ def describe(
     Returns:
         "parameters": for each its name, shape, strides and dtype; its "keys" in the model's state dict, several if it is tied;
         and for a shard, the "full" shape and its "offset" in it. "buffers": the keys of each, none if it is not persistent.
+        "keys": all keys of the model, also those of frozen parameters.
     """
     keys = {} if model is None else _keys(model)
     described = []
@@ -49,7 +50,11 @@ def describe(
             p = p.to_local()
         described.append(entry | {"shape": tuple(p.shape)})
     known = {} if model is None else dict(model.named_buffers())
-    return {"parameters": described, "buffers": {name: keys.get(id(known.get(name)), []) for name in buffers}}
+    return {
+        "parameters": described,
+        "buffers": {name: keys.get(id(known.get(name)), []) for name in buffers},
+        "keys": [key for each in keys.values() for key in each],
+    }
 
 
 def _keys(model: nn.Module) -> dict[int, list[str]]:

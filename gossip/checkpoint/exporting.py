@@ -2,6 +2,7 @@
 
 import logging
 import math
+import os
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
@@ -10,8 +11,9 @@ import torch
 from torch import Tensor, nn
 
 from gossip.checkpoint import storage
-from gossip.checkpoint.average import average_buffers, average_row
+from gossip.checkpoint.average import average_buffers, average_row, honest
 from gossip.checkpoint.description import describe, inferred, plain_name, views
+from gossip.checkpoint.lazy import LazyTensor
 from gossip.checkpoint.schema import CheckpointError, readable
 from gossip.state.layout import Layout
 
@@ -27,7 +29,7 @@ def export(
     Parameters have the dtype of the model, tied ones appear under all their names, and the shards of FSDP2 are put together.
 
     Args:
-        path: a checkpoint, single or sharded; or a list with the file of each group of FSDP2 ranks.
+        path: a checkpoint, single or sharded; the folder of a run; or a list with the file of each group of FSDP2 ranks.
         out: a file to which the state dict is also written, by `torch.save`.
         model: a module like the one that was trained; it is not changed. It supplies what a checkpoint lacks: frozen
             parameters, and names if `wrap` did not know them.
@@ -43,22 +45,35 @@ def export(
     >>> nn.Linear(2, 1).load_state_dict(gossip.export(f"{folder}/run.pt"))
     <All keys matched successfully>
     """
-    paths = [Path(path)] if isinstance(path, str | Path) else [Path(each) for each in path]
-    weights = state_dict_of([table for each in paths for table in storage.read_shards(each)], model)
+    paths = [Path(path)] if isinstance(path, str | os.PathLike) else [Path(each) for each in path]
+    if len(paths) == 1 and paths[0].is_dir():
+        paths = [file for file in sorted(paths[0].glob("live-*.pt")) if "." not in file.stem] or [
+            paths[0] / "checkpoint.pt"
+        ]
+    if out is not None and any(Path(out).resolve() == each.resolve() for each in paths):
+        raise ValueError(f"out={out} is the checkpoint itself. A run cannot resume from an export. Give another file.")
+    tables = [table for each in paths for table in storage.read_shards(each)]
+    with readable("model"):
+        weights = _state_dict(tables if "round" in tables[0] else [_of_live_workers(tables)], model)
     if out is not None:
-        write_weights(Path(out), weights, paths)
+        with storage.replacing(Path(out)) as file:
+            torch.save(weights, file)
     return weights
 
 
-def write_weights(out: Path, weights: dict[str, Tensor], sources: list[Path]) -> None:
-    """Write an exported model, but never over a checkpoint that it was made from."""
-    if any(out.resolve() == source.resolve() for source in sources):
-        raise ValueError(f"out={out} is the checkpoint itself. A run cannot resume from an export. Give another file.")
-    with storage.replacing(out) as file:
-        torch.save(weights, file)
+def _of_live_workers(files: list[dict[str, Any]]) -> dict[str, Any]:
+    """One table from the files that the workers of a live run of the command write."""
+    if len(files) != files[0]["n"]:
+        log.warning("The export is the average of %d of the run's %d workers.", len(files), files[0]["n"])
+    leaves = {
+        k: LazyTensor.cat([LazyTensor.of(file["leaves"][k]) for file in files])
+        for k, v in files[0]["leaves"].items()
+        if v.ndim
+    }
+    return files[0] | {"leaves": leaves, "buffers": [file.get("buffers", [{}])[0] for file in files]}
 
 
-def state_dict_of(tables: list[dict[str, Any]], model: nn.Module | None = None) -> dict[str, Tensor]:
+def _state_dict(tables: list[dict[str, Any]], model: nn.Module | None = None) -> dict[str, Tensor]:
     """The average model of the tables of all its shards."""
     shards = [table.get("shard") for table in tables]
     if len({table.get("steps") for table in tables}) != 1 or len(set(map(str, shards))) < len(shards):
@@ -69,22 +84,22 @@ def state_dict_of(tables: list[dict[str, Any]], model: nn.Module | None = None) 
     weights: dict[str, Tensor] = {}
     blocks: dict[str, dict[tuple[int, ...], int]] = {}  # of sharded parameters: offset → number of values
     for table in tables:
-        with readable("model"):
-            row = average_row(table)
-            layout = _layout(table, row, model)
-            for entry, view in zip(layout["parameters"], views(row, layout["parameters"])):
-                _place(weights, blocks, entry, view)
-            for name, buffer in average_buffers(_buffers(table, list(layout["buffers"]))).items():
-                weights = weights | {key: buffer for key in layout["buffers"].get(name, ()) if key not in weights}
+        row = average_row(table)
+        layout = _layout(table, row, model)
+        for entry, view in zip(layout["parameters"], views(row, layout["parameters"])):
+            _place(weights, blocks, entry, view)
+        for name, buffer in average_buffers(_buffers(table, list(layout["buffers"]))).items():
+            weights |= {key: buffer for key in layout["buffers"].get(name, ()) if key not in weights}
     if missing := [key for key, sizes in blocks.items() if sum(sizes.values()) != weights[key].numel()]:
         raise CheckpointError(
             f"The checkpoint holds only some shards of {missing[0]}. Each group of ranks saved its own file. Give all of them."
         )
     if model is not None:
         return _completed(weights, model)
-    first = tables[0].get("workers", [{}])[0]
-    if any(first.get("frozen", ())) or (first.get("buffers") and not first.get("layout")):
-        log.warning("The export lacks frozen parameters or unnamed buffers. Load it with strict=False, or pass model=.")
+    first = tables[0].get("workers", tables)[0]
+    lacking = set(first["layout"].get("keys", ())) - weights.keys() if first.get("layout") else first.get("buffers")
+    if lacking or any(first.get("frozen", ())):
+        log.warning("The export lacks frozen parameters or some buffers. Load it with strict=False, or pass the model.")
     return weights
 
 
@@ -117,7 +132,7 @@ def _layout(table: dict[str, Any], row: Tensor, model: nn.Module | None) -> dict
     if model is None:
         raise CheckpointError(
             "The checkpoint does not name its parameters. A state dict needs names. Call gossip.export(path, model=model) with "
-            "a module whose parameters have the optimizer's order."
+            "a module whose parameters have the optimizer's order. To the command, give the run's task options."
         )
     named = {plain_name(name): p for name, p in model.named_parameters() if p.requires_grad}
     order = [name for name in map(plain_name, first.get("names", ())) if name in named]
@@ -136,7 +151,9 @@ def _buffers(table: dict[str, Any], names: list[str]) -> dict[str, Any]:
     """Each buffer by its name, with a value for each worker."""
     if "workers" in table:
         return dict(zip(names, zip(*(worker["buffers"] for worker in table["workers"]))))
-    workers = table.get("buffers", [{}])  # a simulation saves those that the forward pass writes
+    workers = (
+        list(honest(table, table["buffers"])) if "buffers" in table else [{}]
+    )  # a simulation saves those that the forward pass writes
     shared = [name for name in workers[0] if all(isinstance(worker.get(name), Tensor) for worker in workers)]
     return {name: [worker[name] for worker in workers] for name in shared}
 

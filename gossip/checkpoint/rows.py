@@ -78,7 +78,8 @@ def restore(table: dict[str, Any], state: State, net: Network) -> int:
     for name, node in nodes.items():
         if isinstance(node, RowOptimizer):
             saved = {k.removeprefix(f"{name}."): v for k, v in table["leaves"].items() if k.startswith(f"{name}.")}
-            device = next(iter(tree.leaves(state).values())).device
+            stepped = node.optimizer.param_groups[0]["params"] if type(node) is LocalOptimizer else nodes.values()
+            device = next(rows.device for rows in stepped if isinstance(rows, Tensor))
             rows = {k: v[net.workers].to(device) if v.ndim else v.clone() for k, v in saved.items()}
             with readable(name):
                 node.load(rows, table["plain"][name])

@@ -110,7 +110,9 @@ def largest(x: Tensor, k: int) -> tuple[Tensor, Tensor]:
     if k == d:
         index = torch.arange(d, device=x.device).expand(len(x), d)
     elif x.device.type == "cpu":
-        index = torch.from_numpy(_of_short_rows(_bits(x), k))
+        index = torch.cat(
+            [torch.from_numpy(_of_short_rows(_bits(rows), k)) for rows in x.split(max(1, 2 * _BLOCK // d))]
+        )
     else:
         index = _of_rows(x.abs(), k)
     return index, x.gather(1, index)

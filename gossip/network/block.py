@@ -69,6 +69,11 @@ class Block:
         """into[i] += scale · Σ_j weight[i, j] · source[j], in place; rows (m, …) and (r, …), which may be the same tensor."""
         if source.device != into.device:
             source = source.to(into.device)
+        if source.dtype != into.dtype and into.ndim == source.ndim == 2:  # a 16-bit message, widened in parts
+            width = max(_LONG, min(into.shape[1], at_a_time(into.device) // max(1, len(source) * into.element_size())))
+            for columns, narrow in zip(into.split(width, 1), source.split(width, 1)):
+                Block.add(self, columns, narrow.to(into.dtype), scale)
+            return
         if self.shape == (1, 1):  # without views, which cost more than the sum of small rows
             for _, _, w in self.entries:
                 into.add_(source, alpha=scale * w)

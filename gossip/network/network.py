@@ -450,12 +450,17 @@ class Network:
         self.start_average(x, served)
         self.finish_average(x)
 
-    def start_average(self, x: Tensor, served: bool = False) -> None:
-        """Start an average, so that the caller can compute meanwhile. Do not use the rows until `finish_average`."""
+    def start_average(self, x: Tensor, served: bool = False, *, in_place: bool = False) -> None:
+        """Start an average, so that the caller can compute meanwhile. Do not use the rows until `finish_average`.
+
+        `in_place`: the rows may be overwritten, which saves a process with one worker a copy.
+        """
         refuse_second(self._averaged, self.round)
         if self._replayed is not None:
             x, self._replayed = self._replayed[0].to(x.device), None
-        if x.device.type == "cpu":  # a third of the time of x.sum(0)
+        if in_place and len(x) == 1 and x.is_contiguous():
+            total = x
+        elif x.device.type == "cpu":  # a third of the time of x.sum(0)
             total = (x.new_ones(1, len(x)) @ x.reshape(len(x), -1)).view(1, *x.shape[1:])
         else:  # a product may round its factors (TF32)
             total = x.sum(0, keepdim=True)
@@ -495,6 +500,10 @@ class Network:
 
     def receive_from_all(self) -> Iterator[Tensor]:
         """The decompressed message (1, d) of each worker in order, the same in every process."""
+        return (rows[i : i + 1] for rows, i in self.decoded_from_all(lambda payload: payload.dense()))
+
+    def decoded_from_all(self, decode: Callable[[Payload], Any]) -> Iterator[tuple[Any, int]]:
+        """For each worker in order: what `decode` makes of the payload of its process, and its row in that."""
         if self._gathered is None:
             raise RuntimeError(
                 f"Nothing was sent to all in round {self.round}, so nothing can be received. Call net.send_to_all first."
@@ -505,15 +514,15 @@ class Network:
         for worker in range(self.n):
             q, i = place[worker]
             if q != read:  # one process at a time, as all may need too much memory
-                read, rows = q, payload.like(tuple(part.to(device) for part in processes[q])).dense()
-            yield rows[i : i + 1]
+                read, rows = q, decode(payload.like(tuple(part.to(device) for part in processes[q])))
+            yield rows, i
 
     def together(self, x: Tensor) -> bool:
         """Whether the rows (m, d) of all workers are equal, to the last bit; not metered."""
         equal = bool((x == x[:1]).all())
         if self.transport is None or self.placement.alone:
             return equal
-        digest = hashlib.blake2b(x[0].cpu().numpy().tobytes()).digest() if equal else None
+        digest = hashlib.blake2b(x[0].cpu().contiguous().numpy().data).digest() if equal else None
         digests = self.transport.gather(digest, "compare the models at the start")
         return None not in digests and len(set(digests)) == 1
 

@@ -185,9 +185,11 @@ class Staging:
         return copy.copy_(x)
 
     def sums(self, specs: tuple[Spec, ...], like: tuple[Tensor, ...]) -> tuple[Tensor, ...]:
-        """Persistent buffers of zeros, one like each of these tensors."""
+        """Persistent buffers of zeros, one like each of these tensors, but of at least 32 bits."""
         if specs not in self._sums:
-            self._sums[specs] = tuple(torch.empty(p.shape, dtype=p.dtype, device=p.device) for p in like)
+            self._sums[specs] = tuple(
+                p.new_empty(p.shape, dtype=torch.promote_types(p.dtype, torch.float32)) for p in like
+            )
         for total in self._sums[specs]:
             total.zero_()
         return self._sums[specs]

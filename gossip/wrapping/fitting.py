@@ -35,15 +35,6 @@ class Misfit(CheckpointError):
         return f"The state dict does not fit: {self.reason}. Load it into the same algorithm and model."
 
 
-def misfit(saved: dict[str, Any], row: ModelRow, leaves: dict[str, Tensor], kinds: dict[str, str]) -> str:
-    """The reason why a state dict does not fit, see `fitted`; an empty string if it fits."""
-    try:
-        fitted(WorkerState.from_dict(saved), row, leaves, kinds)
-    except CheckpointError as error:
-        return getattr(error, "reason", str(error))
-    return ""
-
-
 def fitted(
     state: WorkerState, row: ModelRow, leaves: dict[str, Tensor], kinds: dict[str, str], local_steps: int = 1
 ) -> WorkerState:

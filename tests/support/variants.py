@@ -76,7 +76,7 @@ def choices(cls: type) -> dict[str, list]:
     for field in dataclasses.fields(cls):
         if field.name == "compressor":
             found[field.name] = [c for c in map(coarse, ordered) if c.delta(D) > 0 and stood(cls, c)]
-        elif isinstance(field.default, bool):
+        elif isinstance(field.default, bool) and field.name != "offload":  # which changes nothing on a CPU
             found[field.name] = [field.default, not field.default]
     return found
 

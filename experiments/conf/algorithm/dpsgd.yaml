@@ -1,2 +1,3 @@
 _target_: gossip.DPSGD
 optimizer: ${optimizer}
+message_dtype: null  # bfloat16 or float16 for 16-bit messages

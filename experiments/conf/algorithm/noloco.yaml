@@ -7,3 +7,5 @@ outer:
   momentum: 0.5
 pull: 1.0  # towards the neighbours, in units of the outer learning rate
 fragments: 1  # parts of the model that are exchanged in turn
+message_dtype: null  # bfloat16 or float16 for 16-bit messages
+offload: false  # keep the state of exchanges in host memory

@@ -9,3 +9,4 @@ outer:
   lr: 1.0
 beta: 0.95  # share of what was not sent that is kept
 over_senders: true  # a coordinate's mean over the workers that sent it; false for all
+offload: false  # keep the state of exchanges in host memory

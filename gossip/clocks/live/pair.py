@@ -190,6 +190,8 @@ def kept_until_receive(algorithm: Algorithm, x: Tensor) -> frozenset[str]:
     >>> sorted(kept_until_receive(gossip.MoniquaSGD(theta=1.0), x)), sorted(kept_until_receive(gossip.DPSGD(), x))
     (['own', 'sent'], [])
     """
+    if type(algorithm).send is Algorithm.send:  # which writes nothing
+        return frozenset()
     return frozenset(
         name.partition(".")[0]
         for name, leaf in tree.nodes(_two_workers(algorithm, x, Network(PAIR))).items()

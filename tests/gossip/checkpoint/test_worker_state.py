@@ -45,7 +45,7 @@ def train(model, optimizer, steps=3, inputs=INPUTS):
         optimizer.zero_grad()
         (model(inputs) - inputs).square().mean().backward()
         optimizer.step()
-    return dict(model.state_dict())
+    return {key: value.clone() for key, value in model.state_dict().items()}
 
 
 @pytest.mark.parametrize("wrapper", ["_orig_mod", "module"])
