@@ -24,7 +24,7 @@ from experiments.config.command_line import cause_of
 from experiments.config.described import described, digest
 from experiments.config.options import composed, kept
 from experiments.data.tasks import intake, own
-from experiments.data.tasks.sources import Tensors
+from experiments.data.tasks.sources import Collate, Tensors
 from experiments.record import records
 from experiments.record.settings import word
 from experiments.result import Result
@@ -57,6 +57,7 @@ def run(
     lr: float | None = None,
     folder: str | Path | None = "runs",
     data: Mapping[str, Any] | None = None,
+    collate_fn: Collate | None = None,
     **options: Any,
 ) -> Result:
     """Train with n workers in this process, and record it.
@@ -74,8 +75,9 @@ def run(
         optimizer: a name ("momentum", "adam") or a factory, ``partial(torch.optim.SGD, lr=0.1)``.
         lr: its learning rate. Without `optimizer`, it replaces that of the algorithm's own optimizer.
         folder: where the record goes, into a new folder DATE/TIME; None keeps it only as long as the result.
-        data: `loss`, `metrics`, `labels`, `columns`, `augment`, `collate_fn` and `num_workers` of
+        data: `loss`, `metrics`, `labels`, `columns`, `augment` and `num_workers` of
             `experiments.data.tasks.supervised.Supervised`.
+        collate_fn: makes a batch of a list of samples, as for a DataLoader: (inputs, targets), or a dict with `labels`.
         options: further keys of the command: ``seed=1, epochs=5, compressor="topk", **{"compressor.ratio": 0.1}``.
 
     Raises ValueError for what does not fit, with the rule and the remedy.
@@ -88,6 +90,8 @@ def run(
       (1): Linear(in_features=4, out_features=2, bias=True)
     ))
     """
+    if collate_fn is not None:
+        data = {**(data or {}), "collate_fn": collate_fn}
     whole = hasattr(model, "gradient") and hasattr(model, "evaluate")
     if algorithm is None or graph is None:
         words = tuple(_word(key, options[key]) for key in ("recipe", "study") if key in options)
@@ -151,7 +155,7 @@ def _task(config: dict[str, Any], model: Any, train: Any, test: Any, partition: 
         "kind": "experiments.data.tasks.own.of",
         "model": described(model),
         **_digests(task),
-        **described(data),
+        **described({key: value for key, value in data.items() if key != "num_workers"}),  # it changes no result
         **common,
     }
     return task

@@ -57,7 +57,10 @@ def digest(*values: Any) -> str:
 
 
 def _digest(parts: Any) -> str:
-    return hashlib.blake2b(b"".join(parts), digest_size=8).hexdigest()
+    hashed = hashlib.blake2b(digest_size=8)
+    for part in parts:  # one at a time, as they may be all weights of a large model
+        hashed.update(part)
+    return hashed.hexdigest()
 
 
 def _contents(values: Any) -> bytes:
