@@ -19,7 +19,7 @@ from typing import Any
 import hydra
 from omegaconf import DictConfig, OmegaConf
 
-from experiments.config import command_line
+from experiments.config import command_line, restarts
 from experiments.record.settings import word
 from experiments.runners.outcome import under_torchrun
 
@@ -47,7 +47,7 @@ def cli() -> None:
         sys.stdout.reconfigure(errors="replace")  # a console without ‖ ends no run
     warnings.formatwarning = lambda message, *_, **__: f"warning: {message}\n"  # without the line of code
     logging.raiseExceptions = False  # nor does a full disk end it by its log
-    sys.argv[1:] = command_line.words(sys.argv[1:], CONF)
+    sys.argv[1:] = restarts.continued(command_line.words(sys.argv[1:], CONF))
     rank = os.environ["RANK"] if under_torchrun() else "0"
     if rank == "0":
         command_line.handle_signals()

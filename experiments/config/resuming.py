@@ -12,19 +12,11 @@ from omegaconf import DictConfig, OmegaConf
 from experiments.record import records
 from experiments.record.files import printable
 from experiments.record.latest import located
-from experiments.record.settings import differences, word
+from experiments.record.settings import FREE, differences, word
 from experiments.runners.loop import CHECKPOINT
 from experiments.runners.trainer import Setup, resumable
 
 log = logging.getLogger(__name__)
-FREE = {
-    "rounds",
-    "epochs",
-    "evaluate_every",
-    "evaluate_every_epochs",
-    "launch",
-    "device",
-}  # may change without a warning
 OF_OPTIMIZER = {
     "optimizer",
     "scheduler",

@@ -13,6 +13,14 @@ _OUTPUT = {"track", "progress", "resume", "resume_average", "checkpoint_every"} 
 
 # A checkpoint can only be resumed by a run that has these in common with its own.
 _IDENTITY = {"seed", "dtype", "algorithm", "compressor", "task", "partition"}
+FREE = {
+    "rounds",
+    "epochs",
+    "evaluate_every",
+    "evaluate_every_epochs",
+    "launch",
+    "device",
+}  # may change when a run is resumed
 
 
 def encode(value: Any) -> Any:

@@ -22,12 +22,13 @@ from pathlib import Path
 from typing import Any
 
 from experiments.record import keys, records, tensorboard, workers
-from experiments.record.settings import dump, encode, setting
+from experiments.record.settings import FREE, differences, dump, encode, setting
 
 GROUPS = ("eval", "consensus", "train", "idle", "staleness", "live", "nonfinite")  # of metrics, plotted over rounds
 _QUIET: dict[str, Any] = {"silent": True, "console": "off", "save_code": False, "disable_git": True}
 _QUIET |= {"x_disable_stats": True, "x_save_requirements": False}
 OFFLINE = "GOSSIP_WANDB_OFFLINE"  # set once no server has answered
+ONLINE_ID = "wandb-id.txt"  # in the folder of a run that was online
 log = logging.getLogger(__name__)
 
 
@@ -61,10 +62,12 @@ class Tracker(Off):
     """A W&B run, or TensorBoard's files, bound to the process that opened them.
 
     Calls from another process or after `finish` are ignored, and so are all errors of the service, each with one warning in the
-    log. Leaving a `with` block finishes the run, as failed if an exception passes.
+    log. Leaving a `with` block finishes the run, as failed if an exception passes. Rows up to the round `sent` are
+    skipped, because a resumed online run has them already.
     """
 
-    def __init__(self, run: Any, folder: Path, service: str = "W&B") -> None:
+    def __init__(self, run: Any, folder: Path, service: str = "W&B", sent: float | None = None) -> None:
+        self._sent = sent
         self._run, self._folder, self._pid, self._service = run, folder, os.getpid(), service
         self._warned: set[str] = set()
         self._finished = False
@@ -75,7 +78,7 @@ class Tracker(Off):
 
         All x-axes are in the same call, as metrics without them would be missing in a plot over another axis.
         """
-        if self._usable("log"):
+        if self._usable("log") and (self._sent is None or row["round"] > self._sent):
             count = sum(isinstance(v, float) and not math.isfinite(v) for v in row.values())
             self._safely(lambda: self._run.log({**row, "nonfinite": count} if count else dict(row)))
 
@@ -168,6 +171,9 @@ def tracker(
             return Off()
         if mode == "online" and (reason := _unreachable(wandb.setup().settings.base_url, timeout / 2)):
             raise ConnectionError(reason)
+        continued = _online_id(config, Path(folder)) if mode == "online" else None
+        if not swept and os.environ.get("WANDB_RUN_ID") not in (None, "", continued):
+            continued = None
         run = wandb.init(
             project=os.environ.get("WANDB_PROJECT") or "gossip-sgd",
             entity=os.environ.get("WANDB_ENTITY") or None,
@@ -176,7 +182,9 @@ def tracker(
             job_type=os.environ.get("WANDB_JOB_TYPE") or str(config.get("study") or "train"),
             tags=_tags(config),
             name=os.environ.get("WANDB_NAME") or _name(config),
-            id=id,
+            id=continued or id,
+            resume="allow" if continued else None,
+            allow_val_change=True if continued else None,
             config=encode(config),
             mode=mode,  # type: ignore[arg-type]
             reinit="create_new",
@@ -186,6 +194,10 @@ def tracker(
             run.define_metric(axis)
         for names in GROUPS:
             run.define_metric(f"{names}/*", step_metric="round")
+        sent = run.summary.get("round") if continued else None
+        if mode == "online":
+            Path(folder).mkdir(parents=True, exist_ok=True)
+            Path(folder, ONLINE_ID).write_text(run.id, encoding="utf-8")
     except Exception as error:
         reason = f"{type(error).__name__}: {' '.join(str(error).split())[:200]}"
         text = f"W&B did not start, the run goes on {'offline' if mode == 'online' else 'without it'} ({reason})"
@@ -196,7 +208,22 @@ def tracker(
         os.environ[OFFLINE] = "1"
         return tracker(track, config, folder, timeout, swept)
     log.info("W&B: %s", run.url if mode == "online" else mode)  # an offline run warns that it has none
-    return Tracker(run, Path(folder))
+    return Tracker(run, Path(folder), sent=sent)
+
+
+def _online_id(config: Mapping[str, Any], folder: Path) -> str | None:
+    """The id of the online run that this one continues. A resume with other settings, in another folder, is a new run."""
+    sources = [folder]
+    if config.get("resume") and not config.get("resume_average") and Path(config["resume"], records.METRICS).exists():
+        changed = differences(records.read(config["resume"]).config, config)
+        if all(FREE.intersection(key.split(".")) for key in changed):
+            sources.append(Path(config["resume"]))
+    for source in sources:
+        if (source / ONLINE_ID).exists():
+            return (source / ONLINE_ID).read_text(encoding="utf-8").strip()
+        if files := sorted(source.glob("wandb/run-*/run-*.wandb")):  # of earlier releases
+            return files[-1].stem.removeprefix("run-")
+    return None
 
 
 def media(folder: Path, seconds: float) -> dict[str, Any]:

@@ -18,7 +18,7 @@ from hydra.types import RunMode
 from omegaconf import DictConfig
 
 import gossip
-from experiments.config import command_line, resuming, schema, sweep, unused
+from experiments.config import command_line, restarts, resuming, schema, sweep, unused
 from experiments.config.command_line import message
 from experiments.record import lock, records, writing
 from experiments.record.keys import default_metric, higher_is_better
@@ -72,6 +72,7 @@ def run(
     )
     if launch.under_torchrun():
         return _at_rank(config, folder, keep, write)
+    restarts.remember(folder.resolve())
     if config["launch"]["kind"] == "here":
         return write(lambda emit: train(config, setup, emit, folder=folder, keep=keep))
 
@@ -116,6 +117,7 @@ def _at_rank(
             raise
 
     try:
+        restarts.remember(transport.gather(str(folder.resolve()), "share the folder of the run")[0])
         result = write(share) if rank == 0 else share(lambda row: None)
     except Exception as error:  # without a disconnect, as the others wait in an exchange and not in a barrier
         text = str(error) if isinstance(error, launch.WorkerError) else traceback.format_exc()

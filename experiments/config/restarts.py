@@ -1,0 +1,46 @@
+"""`torchrun --max-restarts`: a restarted command continues in the folder of its first attempt, from the last checkpoint."""
+
+import hashlib
+import os
+from collections.abc import Sequence
+from pathlib import Path
+
+from experiments.record import records
+from experiments.record.settings import word
+
+NOTE = "GOSSIP_RESTART_NOTE"  # the variable with the file in which this process notes the run's folder
+
+
+def continued(words: Sequence[str]) -> list[str]:
+    """The command's arguments for this attempt. Without a checkpoint, the run starts anew and its cut record is set aside."""
+    if {"-m", "--multirun"} & set(words) or (note := _note(words)) is None:
+        return list(words)
+    os.environ[NOTE] = str(note)
+    if not note.exists():
+        return list(words)
+    folder, options = Path(note.read_text(encoding="utf-8")), []
+    writes = os.environ["RANK"] == "0"
+    if writes:
+        options.append(word("hydra.run.dir", str(folder)))
+    if (folder / "checkpoint.pt").exists():
+        options += [word("resume", str(folder)), "resume_average=false"]
+    elif writes and (folder / records.METRICS).exists():
+        os.replace(folder / records.METRICS, folder / f"cut.{records.METRICS}")
+    replaced = {option.partition("=")[0] for option in options}
+    return [*options, *(each for each in words if each.lstrip("+").partition("=")[0] not in replaced)]
+
+
+def remember(folder: str | Path) -> None:
+    """Note the run's folder for the next attempt, if there can be one."""
+    if note := os.environ.get(NOTE):
+        Path(f"{note}.new").write_text(str(folder), encoding="utf-8")
+        os.replace(f"{note}.new", note)
+
+
+def _note(words: Sequence[str]) -> Path | None:
+    """A file for this command and process in the log folder of its torchrun, LOGS/attempt_N/LOCAL_RANK/error.json."""
+    error_file = Path(os.environ.get("TORCHELASTIC_ERROR_FILE", ""))
+    if os.environ.get("TORCHELASTIC_MAX_RESTARTS", "0") == "0" or len(error_file.parents) < 4:
+        return None
+    command = hashlib.blake2b(repr([w for w in words if not w.startswith("hydra")]).encode(), digest_size=8).hexdigest()
+    return error_file.parents[2] / f"gossip-{command}-{error_file.parent.name}"
