@@ -14,6 +14,7 @@ COMMANDS = {
     "data": ("experiments.data", "show or save how data are split among workers"),
     "watch": ("experiments.watch", "follow a run or a sweep"),
     "calibrate": ("experiments.calibrate", "measure compute and link times for simulations"),
+    "store": ("gossip.membership.store", "run the store at which elastic workers meet"),
     "graphs": ("graphs", "inspect, draw and design communication graphs"),
     "studies": ("experiments.studies", "check published results"),
 }

@@ -43,6 +43,7 @@ from gossip.cost.timeline import Sent, Timeline, seconds_per_round
 from gossip.cost.watch import Watch
 from gossip.devices import local_device
 from gossip.faults import Faults
+from gossip.membership.admission import RunFinished
 from gossip.network.meter import Meter
 from gossip.network.network import Network
 from gossip.network.placement import Placement
@@ -107,6 +108,7 @@ __all__ = [
     "Oracle",
     "Payload",
     "PeerError",
+    "RunFinished",
     "PerLayer",
     "Placement",
     "Planned",

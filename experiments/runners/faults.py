@@ -10,11 +10,14 @@ from torch import Tensor
 import gossip
 import graphs
 from experiments.runners.buffers import restore_buffers
-from experiments.runners.supervisor import Member, align_optimizers, neighbour
+from experiments.runners.supervisor import Member
 from experiments.runners.synchronous import SynchronousRun
 from gossip.faults import Kill, Remains, remains
-from gossip.membership.transport import listed
-from gossip.network.transport_join import abandon
+from gossip.membership.group import Status, Statuses, View, listed
+from gossip.membership.handover import choose_donors, hand_over
+from gossip.membership.recovery import recover
+from gossip.membership.rendezvous import hang_up
+from gossip.oracle.buffers import portable
 from gossip.state import tree
 
 log = logging.getLogger(__name__)
@@ -42,7 +45,7 @@ class FaultyRun(SynchronousRun):
         self.returned: set[Kill] = set()  # deaths whose return has taken place
         self._alive: tuple[int, ...] = tuple(range(config["n"]))
         self._cut: frozenset[tuple[int, int]] = frozenset()  # the links that the present network lacks
-        self.sent = torch.zeros(config["n"], dtype=torch.int64)  # bits, on earlier networks
+        self.sent = torch.zeros(config["n"], dtype=torch.int64)  # bits that are in no meter, from before a death
         self.net: Any = None  # None while the processes regroup
         self.backup: Any = None  # this worker's model before its last exchange; None until it has one
         super().__init__(config, setup)
@@ -113,11 +116,10 @@ class FaultyRun(SynchronousRun):
         """Replace the network by one of the workers that are left."""
         if self.watch is not None:
             _ = self.watch.timeline  # reads the old network's meter before that is gone
-        if self.net is not None:
-            self.sent[self.workers] += self.net.meter.bits[self.net.workers]
         self._alive, n = left.workers, len(left.workers)
         placement = gossip.Placement.even(n, n, self.transport.rank) if self.transport else None
         self.connect(left.schedule, placement, self.transport)
+        self.net.meter.ids = left.workers
 
     # -- planned changes -------------------------------------------------------------------------------------------
 
@@ -145,16 +147,17 @@ class FaultyRun(SynchronousRun):
 
     def _restart(self, left: Remains) -> None:
         """Restart the algorithm on the workers that are left: each from its own model, a returning one from a neighbour's."""
-        x, before = self.models, self._alive
-        candidates = set(before) & set(left.workers)
-        sources = [w if w in before else neighbour(self.setup.topology, w, candidates) for w in left.workers]
-        rows = torch.tensor([before.index(s) for s in sources]) if self.member is None else torch.tensor([0])
-        new = [row for row, worker in enumerate(left.workers) if worker not in before]
-        self.buffers.update([left.workers[row] for row in new], self.buffers.of(sources[row] for row in new))
+        before = self._alive
+        statuses = {w: Status(self.engine.steps, phase="paused") for w in left.workers if w in before}
+        newcomers = tuple(w for w in left.workers if w not in before)
+        view = View(0, left.workers, left.schedule, self.transport, statuses, newcomers)
+        donors = choose_donors(view, statuses or before)
+        rows = torch.tensor([before.index(donors.get(w, w)) for w in left.workers] if self.member is None else [0])
+        gone = ~torch.isin(self.workers, torch.tensor(left.workers))
+        self.sent[self.workers[gone]] = self.bits[gone]
+        self.buffers.update(donors, self.buffers.of(donors.values()))
         self._connect(left)
-        self.engine.restart(self.net, x[rows].clone(), rows)
-        for optimizer in tree.optimizers(self.engine.state).values():  # of all workers where models must stay equal
-            optimizer.forget(None if new and self.algorithm.averages_all else new)
+        recover(self.engine, view, self.net, self.models[rows], rows)
         if self.member is not None:
             self.backup = self.models.clone()
 
@@ -241,7 +244,7 @@ class FaultyRun(SynchronousRun):
         """Disconnect, together with the others; a later death is no loss any more."""
         if self.member is not None and self.active:
             gossip.disconnect()
-            self.member.survivors.finish()
+            self.member.membership.rendezvous.finish()
 
     def recover(self, reason: str) -> None:
         """Regroup after a worker was lost."""
@@ -250,15 +253,13 @@ class FaultyRun(SynchronousRun):
         self._regroup(self._alive)
 
     def _disconnect(self) -> None:
-        if self.net is not None and self.member is not None:
-            self.sent[self.member.worker] += self.net.meter.bits[self.net.workers[0]]
         self.net = self.transport = self.watch = None
-        abandon()
+        hang_up()
 
     def _admit(self, returning: list[int]) -> None:
         """Invite restarted workers and regroup with them."""
         gossip.disconnect()
-        self.member.survivors.invite(returning, self._alive)
+        self.member.membership.invite(returning)
         self._disconnect()
         self._regroup(self._alive)
 
@@ -274,32 +275,42 @@ class FaultyRun(SynchronousRun):
 
     def _regroup(self, members: Collection[int]) -> None:
         """Connect to the members that are left and go on at the latest round; a worker without a model takes a neighbour's."""
-        while self.active:
-            group = self.member.regroup(self.done, self.backup, members, self._remains, self._report_loss)
-            if group is None:
-                self.active = False
-                return
-            left, self.transport, round, new, models = group
-            source = None
-            if self.backup is None:
-                self.after = round
-                candidates = set(left.workers) - set(new)
-                source = neighbour(self.setup.topology, self.member.worker, candidates) if candidates else None
-                self.backup = self.task.initial()[None] if source is None else models[left.workers.index(source)]
-            self.done = round
-            try:
-                self._connect(left)
-                self.engine.restart(self.net, self.backup.clone(), torch.tensor([0]))
-                self.engine.steps = round * self.config["local_steps"]
-                align_optimizers(self.engine.state, self.transport, bool(new) and self.algorithm.averages_all)
-                if new and self.buffers:
-                    each = self.buffers.gather(self.net, self.workers)
-                    if source is not None:
-                        self.buffers.update(self.workers, [each[left.workers.index(source)]])
-                if new:
-                    self._report_return(new, round)
-                return
-            except gossip.PeerError as error:  # some algorithms exchange with all workers when they restart
-                log.info("%s", error)
+        if self.active:
+            self.member.membership.members = tuple(members)
+            view = self.member.membership.regroup(self._status, self._select, self._restore)
+            self.active = view is not None
+        if not self.active:
             self._disconnect()
-            members = left.workers
+
+    def _status(self) -> Status | None:
+        return None if self.backup is None else Status(self.done * self.config["local_steps"])
+
+    def _select(self, statuses: Statuses) -> Remains:
+        rounds = [status.step // self.config["local_steps"] for status in statuses.values() if status]
+        left = self._remains(tuple(statuses), max(rounds))
+        if not any(statuses[worker] for worker in left.workers):  # the largest part of the graph has no model
+            left = self._remains(tuple(worker for worker, status in statuses.items() if status), max(rounds))
+        if died := sorted(set(self.member.membership.members) - set(statuses)):
+            self._report_loss(died, left, min(rounds))
+        return left
+
+    def _restore(self, view: View) -> None:
+        self.done = round = view.step // self.config["local_steps"]
+        own, optimizers = [self.member.worker], tree.optimizers(self.engine.state)
+
+        def capture() -> tuple[Any, ...]:
+            saved = {name: (optimizer.tensors, optimizer.plain) for name, optimizer in optimizers.items()}
+            return self.backup, saved, portable(self.buffers.of(own))
+
+        if (received := hand_over(view, choose_donors(view, view.statuses), capture)) is not None:
+            model, saved, buffers = received
+            self.backup, self.after = model.to(self.models), round
+            self.buffers.load(own, buffers)
+            for name, (tensors, plain) in saved.items():
+                optimizers[name].load({k: v.to(self.backup.device) if v.ndim else v for k, v in tensors.items()}, plain)
+        if view.newcomers:
+            self._report_return(list(view.newcomers), round)
+        self.transport, self.watch = view.transport, None
+        self._connect(Remains(view.workers, view.schedule, (view.workers,)))
+        recover(self.engine, view, self.net, self.backup)
+        self.engine.steps = view.step

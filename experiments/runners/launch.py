@@ -260,7 +260,7 @@ def _run_child(settings: ChildSettings, pipe: Any, target: Callable[..., Any], a
             folder, restarts = membership
             member = Member(folder, rank, restarts, timeout, partial(send, "item"))
             if not restarts:
-                member.survivors.agree(None, range(size))  # all begin together, except those that have died already
+                member.membership.await_start(range(size))
                 send("begun", None)
             result = target(rank, None, partial(send, "row"), *args, member=member)
         send("result", result)

@@ -165,7 +165,7 @@ class Worker:
             self.member.inject(faults, self.done, paused)
             if due := {k.worker for k in faults.kills if k.back is not None and k.back <= self.done} - invited:
                 invited |= due
-                self.member.survivors.invite(due, ())
+                self.member.membership.invite(due)
             started = time.perf_counter()
             g, losses = self.setup.task.gradient(z, rows, int(row.step_counts[worker]))
             self.loss = float(losses[0])

@@ -2,41 +2,22 @@
 
 import contextlib
 import json
-import logging
 import multiprocessing.process
 import os
 import signal
 import time
 from collections.abc import Callable, Collection
 from pathlib import Path
-from typing import Any, NamedTuple
-
-from torch import Tensor
+from typing import Any
 
 import gossip
 from experiments.runners.outcome import WorkerError
-from gossip.faults import Remains
-from gossip.membership.rendezvous import Incidents, Survivors
-from gossip.membership.transport import listed
-from gossip.network.transport_join import abandon
-from gossip.state import tree
-
-log = logging.getLogger(__name__)
-TRIES = 5  # attempts of the same workers to connect
-
-
-class Group(NamedTuple):
-    """The workers that go on together, and from which round. `newcomers` have no model yet; only then `models` has all models."""
-
-    remains: Remains
-    transport: gossip.Transport
-    round: int
-    newcomers: list[int]
-    models: list[Tensor | None]
+from gossip.membership.group import Membership, listed
+from gossip.membership.rendezvous import Incidents, Rendezvous
 
 
 class Member:
-    """A worker process in a run with faults: it injects its own faults, and regroups with the others after a loss.
+    """A worker process in a run with faults: it injects its own faults, and learns of deaths from the launcher.
 
     Args:
         folder: the launcher's, shared by all processes.
@@ -46,12 +27,12 @@ class Member:
         send: sends an item to the launcher, such as a `Pause` that is due.
 
     Attributes:
-        survivors: finds the others and connects to them, after each loss anew.
+        membership: finds the others and connects to them, after each loss anew.
     """
 
     def __init__(self, folder: str, worker: int, restarts: int, timeout: float, send: Callable[[Any], None]) -> None:
         self.folder, self.worker, self.restarts, self.timeout, self.send = folder, worker, restarts, timeout, send
-        self.survivors = Survivors(str(Path(folder, "survivors")), worker, self.incidents, timeout)
+        self.membership = Membership(Rendezvous(str(Path(folder, "survivors")), worker, self.incidents, timeout))
 
     def inject(self, faults: gossip.Faults, round: float, paused: set[int], after: float = -1) -> None:
         """Die or ask for a pause, if a fault of this worker is due after round `after` and until `round`.
@@ -73,50 +54,8 @@ class Member:
 
     def await_invitation(self) -> list[int] | None:
         """Block a restarted worker until the others invite it; returns who they are, or None if the run ends without it."""
-        return self.survivors.invited(Path(self.folder, "over.json").exists)
-
-    def regroup(
-        self,
-        done: int,
-        model: Tensor | None,
-        members: Collection[int],
-        remains: Callable[[tuple[int, ...], int], Remains],
-        report_loss: Callable[[list[int], Remains, int], None],
-    ) -> Group | None:
-        """Agree on the members that are left and connect to them; again if another one dies meanwhile.
-
-        Args:
-            done: rounds that this worker has done.
-            model: of this worker; None if it was restarted.
-            remains: (workers alive, round) → those that go on, and their mixing.
-            report_loss: called with (dead workers, those that go on, round).
-
-        Returns:
-            None if this worker does not go on, or the run is over.
-        """
-        tries = 0
-        while True:
-            rounds = self.survivors.agree(None if model is None else done, members)  # None for a restarted worker
-            known = [round for round in rounds.values() if round is not None]
-            if not known or self.worker not in rounds:
-                return None
-            left = remains(tuple(rounds), max(known))
-            if died := sorted(set(members) - set(rounds)):
-                report_loss(died, left, min(known))
-            if self.worker not in left.workers:
-                return None
-            tries = tries + 1 if left.workers == members else 0
-            members, newcomers = left.workers, [w for w in left.workers if rounds[w] is None]
-            try:
-                transport = self.survivors.meet(members)
-                models = transport.gather(model) if newcomers else []
-                return Group(left, transport, max(known), newcomers, models)
-            except gossip.PeerError as error:
-                log.info("%s", error)
-                if tries == TRIES:  # nobody has died, so something else is wrong
-                    raise RuntimeError(str(error)) from error
-            transport = None
-            abandon()
+        invited = self.membership.await_invitation(Path(self.folder, "over.json").exists)
+        return list(self.membership.members) if invited else None
 
 
 class Supervisor:
@@ -267,19 +206,3 @@ def _write(path: Path, value: Any) -> None:
 
 def _read(path: Path) -> Any:
     return json.loads(path.read_text()) if path.exists() else None
-
-
-def neighbour(topology: Any, worker: int, candidates: set[int]) -> int:
-    """The worker's neighbour of lowest number among the candidates; the lowest candidate if none is a neighbour."""
-    near = [t for s, t in topology.edge_index.T.tolist() if s == worker and t in candidates]
-    return min(near or candidates)
-
-
-def align_optimizers(state: Any, transport: gossip.Transport, reset: bool) -> None:
-    """Give all workers the same learning rate after a loss or a return; `reset` clears their buffers, too."""
-    optimizers: list[Any] = list(tree.optimizers(state).values())
-    ticks = transport.gather([optimizer.ticks for optimizer in optimizers], "agree on the learning rate")
-    for optimizer, latest in zip(optimizers, map(max, zip(*ticks))):
-        optimizer.catch_up(latest)
-        if reset:
-            optimizer.forget()

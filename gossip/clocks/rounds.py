@@ -36,6 +36,7 @@ class Rounds:
         steps: local steps done; `rounds`: exchanges done.
         unmixed: local steps that no message has carried yet.
         in_flight: whether a message was sent and not received yet.
+        resumes_at: no overlapped message departs before this step, which other workers had reached when one was lost.
 
     >>> import torch, graphs, gossip
     >>> net, x = gossip.Network(graphs.as_schedule(graphs.complete(2))), torch.tensor([[0.0], [2.0]])
@@ -64,6 +65,7 @@ class Rounds:
         # local steps during which a message is on its way
         self.flight = local_steps if overlap is True else int(overlap)
         self.in_flight, self._where = False, where
+        self.resumes_at = 0
         self.count_unmixed()
 
     @property
@@ -94,7 +96,8 @@ class Rounds:
     @property
     def departs(self) -> bool:
         """Whether this round's message leaves before the next local step."""
-        return not self.in_flight and self.local_steps - self.steps % self.local_steps <= self.flight
+        due = self.local_steps - self.steps % self.local_steps <= self.flight
+        return due and not self.in_flight and self.steps >= self.resumes_at
 
     def count_unmixed(self) -> None:
         """How many steps no message has carried, by the number of steps alone."""

@@ -1,5 +1,6 @@
 """After the death of a process, the others agree in a shared store on the remaining ones, and connect again."""
 
+import contextlib
 import datetime
 import json
 import time
@@ -7,67 +8,20 @@ from collections import Counter
 from collections.abc import Callable, Collection
 from typing import Any
 
+import torch
 import torch.distributed as dist
 
-from gossip.network.transport import TIMEOUT, PeerError, Transport
-from gossip.network.transport_join import as_store
+from gossip.network.transport import OPEN, TIMEOUT, PeerError, Transport
+from gossip.network.transport_join import abandon, as_store
+from gossip.network.transport_store import CONNECT, PAUSE, Incidents, Watched
 
-CONNECT = 10.0  # seconds, the limit for connections between processes that are ready
-PAUSE = 0.01  # seconds between two reads of the store
-Incidents = tuple[list[int], list[int]]  # the workers that died, and those that were restarted; some several times
-
-
-class Watched(getattr(dist, "Store", object)):  # a torch may be built without stores
-    """A store whose waits end as soon as it is known that no process will set the key.
-
-    Args:
-        store: contains the keys.
-        failure: returns the reason why the keys will not be set, or an empty string.
-        timeout: the longest wait in seconds, also if a wait asks for more.
-    """
-
-    def __init__(self, store: Any, failure: Callable[[], str], timeout: float) -> None:
-        super().__init__()
-        self.store, self.failure, self.limit = store, failure, timeout
-
-    def wait(self, keys: list[str], timeout: Any = None) -> None:
-        """Wait until all keys are set."""
-        deadline = time.monotonic() + self.limit
-        while not self.store.check(keys):
-            if reason := self.failure():
-                raise RuntimeError(reason)
-            if time.monotonic() > deadline:
-                raise RuntimeError(f"nobody has set {', '.join(keys)} within {self.limit:g} s")
-            time.sleep(PAUSE / 5)
-
-    def get(self, key: str) -> bytes:
-        """Wait for the value of a key."""
-        self.wait([key])
-        return self.store.get(key)
-
-    def set(self, key: str, value: Any) -> None:
-        self.store.set(key, value)
-
-    def check(self, keys: list[str]) -> bool:
-        return self.store.check(keys)
-
-    def add(self, key: str, value: int) -> int:
-        return self.store.add(key, value)
-
-    def compare_set(self, key: str, expected_value: Any, desired_value: Any) -> bytes:
-        return self.store.compare_set(key, expected_value, desired_value)
-
-    def delete_key(self, key: str) -> bool:
-        return self.store.delete_key(key)
-
-    def set_timeout(self, timeout: Any) -> None:
-        """Ignored: the waits of this store have their own limit."""
+UNUSED_TAG = (1 << 31) - 1  # of no message
 
 
-class Survivors:
+class Rendezvous:
     """The processes of a run that may die at any time, also while the others connect.
 
-    The groups of connected processes (`world`) are numbered. A process that loses a neighbour closes its connections, so all
+    The groups of connected processes are numbered. A process that loses a neighbour closes its connections, so all
     others soon notice the loss. Each writes its status to the store (`agree`). When one sees that all others have done so or have
     died, it writes the list of members of the next group. These connect (`meet`). After another death, they repeat all this.
 
@@ -78,14 +32,14 @@ class Survivors:
         timeout: the longest wait in seconds. Processes that come later are left out.
 
     Attributes:
-        world: the number of the present group.
+        generation: the number of the present group.
         restarts: how often each member was restarted before it joined.
 
     >>> import torch.distributed as dist                       # two threads in place of processes, and a third that is dead
     >>> from concurrent.futures import ThreadPoolExecutor
     >>> store = dist.HashStore()
     >>> def survive(worker):
-    ...     return Survivors(store, worker, lambda: ([1], []), timeout=5).agree(f"at round {worker}", (0, 1, 2))
+    ...     return Rendezvous(store, worker, lambda: ([1], []), timeout=5).agree(f"at round {worker}", (0, 1, 2))
     >>> with ThreadPoolExecutor(2) as pool:
     ...     list(pool.map(survive, (0, 2)))
     [{0: 'at round 0', 2: 'at round 2'}, {0: 'at round 0', 2: 'at round 2'}]
@@ -93,7 +47,32 @@ class Survivors:
 
     def __init__(self, store: Any, worker: int, incidents: Callable[[], Incidents], timeout: float = TIMEOUT) -> None:
         self.store, self.worker, self.incidents, self.timeout = as_store(store), worker, incidents, timeout
-        self.world, self.restarts = 0, Counter[int]()
+        self.generation, self.restarts = 0, Counter[int]()
+
+    def worker_of(self, process: int) -> int:
+        """The worker id of a process."""
+        return process
+
+    @property
+    def finished(self) -> bool:
+        """Whether the run has ended regularly."""
+        return self.store.check(["finished"])
+
+    def finished_with(self, generation: int) -> bool:
+        """Whether the members of this generation have ended the run."""
+        return self._read("finished") == generation
+
+    def superseded(self, generation: int) -> bool:
+        """Whether some process has begun to agree on the generation after this one."""
+        return self.store.check([f"world {generation + 1}/arrived"])
+
+    def scratch(self, name: str) -> Any:
+        """A part of the store for the present generation."""
+        return dist.PrefixStore(f"world {self.generation} {name}", self.store)
+
+    def latest(self) -> list[Any] | None:
+        """The generation and the processes of the latest meeting, if there was one."""
+        return self._read("latest")
 
     def dead(self, members: Collection[int], newcomers: Collection[int] = ()) -> set[int]:
         """The workers that have died since they joined, or before they could join."""
@@ -112,16 +91,18 @@ class Survivors:
             Worker → its status, in order. This worker is missing if the others have continued without it. The result is empty if
             the others have finished.
         """
-        self.world += 1
-        prefix = f"world {self.world}"
+        self.generation += 1
+        prefix = f"world {self.generation}"
         self.store.set(f"{prefix}/{self.worker}", json.dumps(status))
+        self.store.append(f"{prefix}/arrived", f"{self.worker} ")
         deadline = time.monotonic() + self.timeout
         while not self.store.check([f"{prefix}/members"]):
-            if self.store.check(["finished"]):
+            if self.finished:
                 return {}
+            arrived = set(map(int, read_words(self.store, f"{prefix}/arrived")))
             newcomers = self._read(f"{prefix}/invited") or []
             expected, dead = {*members, *newcomers}, self.dead(members, newcomers)
-            present = [w for w in sorted(expected - dead) if self.store.check([f"{prefix}/{w}"])]
+            present = sorted((expected - dead) & arrived)
             if expected <= {*present, *dead} or time.monotonic() > deadline:
                 self.store.compare_set(f"{prefix}/members", "", json.dumps(present))
             else:
@@ -129,7 +110,7 @@ class Survivors:
         # the others may have agreed before this process read the invitations
         self.dead((), self._read(f"{prefix}/invited") or [])
         left = self._read(f"{prefix}/members")
-        return {w: self._read(f"{prefix}/{w}") for w in left}
+        return dict(zip(left, map(json.loads, self.store.multi_get([f"{prefix}/{w}" for w in left]))))
 
     def meet(self, workers: tuple[int, ...]) -> Transport:
         """Connect to the agreed members, whose ranks have this order.
@@ -139,42 +120,72 @@ class Survivors:
         """
 
         def failure() -> str:
-            dead = sorted(self.dead(workers))
+            if self.superseded(self.generation):
+                return "another worker has given up this meeting"
+            dead = sorted(map(self.worker_of, self.dead(workers)))
             return f"worker {', '.join(map(str, dead))} died meanwhile" if dead else ""
 
+        if not self.superseded(self.generation):
+            self.store.set("latest", json.dumps([self.generation, workers]))
         # torch keeps no reference to the Python object, which its methods need
-        self._meeting = store = Watched(
-            dist.PrefixStore(f"world {self.world} meets", self.store), failure, self.timeout
-        )
+        self._meeting = store = Watched(self.scratch("meets"), failure, self.timeout)
         connecting = min(self.timeout, CONNECT)
         bound, rank = datetime.timedelta(seconds=connecting), workers.index(self.worker)
         try:
             dist.init_process_group("gloo", store=store, rank=rank, world_size=len(workers), timeout=bound)
             return Transport(None, self.timeout, connecting)
         except RuntimeError as error:
-            raise PeerError(f"worker {self.worker} could not meet {workers}: {error}") from error
+            raise PeerError(f"worker {self.worker_of(self.worker)} could not meet the others: {error}") from error
 
     def finish(self) -> None:
         """Record that all processes have finished, so that losses no longer matter."""
-        self.store.set("finished", "")
+        with contextlib.suppress(RuntimeError):  # a store that has ended admits nobody anyway
+            self.store.set("finished", str(self.generation))
 
     # -- restarted workers -----------------------------------------------------------------------------------------
 
     def invite(self, newcomers: Collection[int], members: Collection[int]) -> None:
         """Invite restarted workers to the next group. All members must call it before `agree`, or none."""
-        self.store.set(f"world {self.world + 1}/invited", json.dumps(sorted(newcomers)))
+        self.store.set(f"world {self.generation + 1}/invited", json.dumps(sorted(newcomers)))
         for worker in newcomers:
-            self.store.set(f"invitation of {worker}", json.dumps([self.world, sorted(members), dict(self.restarts)]))
+            self.store.set(
+                f"invitation of {worker}", json.dumps([self.generation, sorted(members), dict(self.restarts)])
+            )
 
     def invited(self, ended: Callable[[], bool]) -> list[int] | None:
         """Wait for the invitation of this restarted worker. Returns the members for `agree`, or None if it came too late."""
-        while (invitation := self._read(f"invitation of {self.worker}")) is None or invitation[0] < self.world:
-            if ended() or self.store.check(["finished"]):
+        while (invitation := self._read(f"invitation of {self.worker}")) is None or invitation[0] < self.generation:
+            if ended() or self.finished:
                 return None
             time.sleep(PAUSE)
-        self.world, members, restarts = invitation
+        self.generation, members, restarts = invitation
         self.restarts = Counter({int(w): count for w, count in restarts.items()})
         return members
 
     def _read(self, key: str) -> Any:
-        return json.loads(self.store.get(key)) if self.store.check([key]) else None
+        return read_json(self.store, key)
+
+
+def read_json(store: Any, key: str) -> Any:
+    """The value of a key, without waiting; None if it is not set."""
+    return json.loads(store.get(key)) if store.check([key]) else None
+
+
+def read_words(store: Any, key: str) -> list[str]:
+    """The words that processes have appended to a key."""
+    return store.get(key).decode().split() if store.check([key]) else []
+
+
+def hang_up() -> None:
+    """Close all connections of this process, so that whoever waits for it notices at once.
+
+    Dropping a group is not enough while a message is in flight. But gloo closes a group's connections when a wait times out.
+    """
+    for transport in OPEN:
+        for group in (transport._exchanges, transport._collectives):
+            for peer in set(range(transport.size)) - {transport.rank}:
+                with contextlib.suppress(RuntimeError):
+                    group.recv([torch.empty(1, device="cpu")], peer, UNUSED_TAG).wait(
+                        datetime.timedelta(milliseconds=1)
+                    )
+    abandon()

@@ -1,157 +1,101 @@
-"""A transport that survives the death of processes: the remaining ones repeat an interrupted collective."""
+"""A transport that survives the loss of processes: the remaining ones repeat an interrupted collective."""
 
-import logging
 from collections.abc import Callable
-from typing import Any
+from typing import Any, TypeVar
 
 from torch import Tensor
 
-from gossip.membership.detectors import Liveness
-from gossip.membership.rendezvous import Survivors
+from gossip.membership.group import View
 from gossip.network.transport import PeerError, Transport
-from gossip.network.transport_join import BEFORE_DISCONNECT, abandon, address
 
-log = logging.getLogger("gossip")
-TRIES = 5  # attempts of the same workers to connect
+T = TypeVar("T")
 
 
 class FaultTolerantTransport:
-    """Replaces a `Transport` of all processes. Other attributes are those of the present one, `now`.
+    """The collectives of whoever is in the run. Other attributes are those of the present view's `Transport`, `now`.
 
-    A collective ends when all processes have its result. If one dies before, the remaining processes connect again and repeat
-    it, unless all of them have the result. A failed exchange with neighbours is not repeated: the caller uses `recover`.
+    A collective ends when all processes have its result. If one is lost before, the others regroup and repeat it, unless all of
+    them have the result.
 
     Args:
-        transport: of the default group. It is closed at the first loss.
-        remains: returns the workers that go on together, from those that are alive (both by their first ranks).
-        changed: called after each loss with the new transport in `now`, which it may use.
+        transport: of the first view.
+        on_loss: regroups after a failure, whose text it gets; returns the new view, or None if the others have finished.
 
     Attributes:
-        workers: the first ranks of the remaining processes, in the order of their present ranks.
-        steps: the number of steps of this process; its owner updates it.
-        resumed_at: the largest number of steps of any process at the latest loss. Processes with fewer steps do not exchange yet.
+        completed: the number of collectives whose result this process has.
+        alone: whether this worker has joined and not stepped yet. The others are inside their next step already, so its
+            collectives cover itself only, and `size` is 1.
     """
 
-    def __init__(
-        self,
-        transport: Transport,
-        remains: Callable[[tuple[int, ...]], tuple[int, ...]],
-        changed: Callable[[], None],
-    ) -> None:
-        self.now, self.remains, self.changed = transport, remains, changed
-        self.workers, self.own = tuple(range(transport.size)), transport.rank
-        self.steps = self.resumed_at = self._calls = 0
-        store = transport.store("survivors")
-        self.liveness = Liveness(store, self.own, address(), transport.size)
-        self.survivors = Survivors(store, self.own, lambda: (self.liveness.dead(), []), transport.timeout)
-        BEFORE_DISCONNECT[id(self)] = self.end
-        transport.barrier("publish the ports that show losses")
+    def __init__(self, transport: Transport, on_loss: Callable[[str], View | None]) -> None:
+        self.now = transport
+        self.on_loss = on_loss
+        self.completed = 0
+        self.alone = False
+        self._contributors: int | None = None
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self.now, name)
 
+    @property
+    def size(self) -> int:
+        """The number of workers. After a collective it counts those in the result, so `sum_(x) / size` is their mean."""
+        return 1 if self.alone else self._contributors or self.now.size
+
+    def begin_step(self) -> None:
+        """From now on, this worker is at the same place in its program as the others."""
+        self.alone, self._contributors = False, None
+
     def sum_(self, x: Tensor, what: str = "sum", *, checked: bool = True) -> Tensor:
         """See `Transport.sum_`."""
-        before = x.clone()
-        return self._repeated(lambda: self.now.sum_(x.copy_(before), what, checked=checked))
+        if self.alone:
+            return x
+        return x.copy_(self.repeat(lambda now: now.sum_(x.clone(), what, checked=checked)))
+
+    def broadcast_(self, x: Tensor, source: int = 0, what: str = "broadcast") -> Tensor:
+        """See `Transport.broadcast_`. The source is a rank among the workers that are left."""
+        return x if self.alone else x.copy_(self.repeat(lambda now: now.broadcast_(x.clone(), source, what)))
 
     def gather(self, item: Any, what: str = "gather") -> list[Any]:
         """See `Transport.gather`."""
-        return self._repeated(lambda: self.now.gather(item, what))
+        return [item] if self.alone else self.repeat(lambda now: now.gather(item, what))
 
     def collect(self, item: Any, what: str = "collect") -> list[Any]:
         """See `Transport.collect`."""
-        return self._repeated(lambda: self.now.collect(item, what))
+        return [item] * (self.now.rank == 0) if self.alone else self.repeat(lambda now: now.collect(item, what))
 
     def deal(self, items: list[Any], what: str = "deal") -> Any:
         """See `Transport.deal`. After a loss, it works only if all items are the same."""
-        size = self.now.size
+        size, first = self.size, items[0] if items else None
 
-        def deal() -> Any:
-            if self.now.size != size and any(item is not items[0] for item in items):
+        def deal(now: Transport) -> Any:
+            if now.size != size and any(item is not first for item in items):
                 raise RuntimeError(
                     f"A worker was lost while rank 0 was about to {what}. The others go on without it. Do it again."
                 )
-            return self.now.deal(items if self.now.size == size else (items or [None])[:1] * self.now.size, what)
+            return now.deal(items if now.size == size else [first] * now.size, what)
 
-        return self._repeated(deal)
+        return first if self.alone else self.repeat(deal)
 
     def barrier(self, what: str = "barrier") -> None:
         """See `Transport.barrier`."""
-        self._repeated(lambda: self.now.barrier(what))
+        if not self.alone:
+            self.repeat(lambda now: now.barrier(what))
 
-    def end(self) -> None:
-        """End together, so that later losses no longer matter."""
-        self.barrier("end together")
-        self.survivors.finish()
-        self.now.ends_with_barrier = False  # there has just been one
-        self.liveness.close()
-
-    def _repeated(self, act: Callable[[], Any]) -> Any:
-        self._calls += 1
+    def repeat(self, act: Callable[[Transport], T]) -> T:
+        """Call `act` with the present transport until all members have completed it. It may hold several collectives."""
+        before = self.completed
+        result: Any = None
         while True:
-            result, done = None, False
+            self.completed, self._contributors, size = before, None, self.now.size
             try:
-                result = act()
-                done = True
+                result = act(self.now)
+                self.completed += 1
                 self.now.barrier("confirm the last collective")
                 return result
             except PeerError as error:
-                lost = str(error)  # not the error itself, whose traceback would keep the connections open
-            if self.recover(lost, done):
+                reason = str(error)  # not the error itself, whose traceback would keep the connections open
+            view = self.on_loss(reason)
+            if view is None or all(status.collectives > before for status in view.statuses.values()):
+                self._contributors = size
                 return result
-
-    def recover(self, lost: str, done: bool = True) -> bool:
-        """Connect to the remaining processes.
-
-        Args:
-            lost: the reason, for messages.
-            done: whether this process has the result of its last collective.
-
-        Returns:
-            Whether all remaining processes have that result.
-
-        Raises:
-            PeerError: the others have continued without this process, or no edges connect it to them any more.
-        """
-        log.info("%s", lost)
-        own, members, before, tries = [self.steps, self._calls, done], self.workers, self.workers, 0
-        while True:
-            abandon()
-            agreed = self.survivors.agree(own, members)
-            if not agreed and done:  # the others have finished, so they have the result, too
-                return True
-            left = self.remains(tuple(agreed)) if self.own in agreed else ()
-            if self.own not in left:
-                raise PeerError(
-                    f"Worker {self.own} was left out, and workers {left or tuple(agreed)} go on. It came too late, or only "
-                    f"lost workers connected it to them. Look for the first loss. {lost}"
-                )
-            tries = tries + 1 if left == members else 0
-            members = left
-            try:
-                self.now = self.survivors.meet(left)
-                self.workers, self.resumed_at = left, max(steps for steps, *_ in agreed.values())
-                self.changed()
-                break
-            except PeerError as error:
-                if tries == TRIES:  # no worker is lost, so something else is wrong
-                    raise
-                lost = str(error)
-        lost_workers = [w for w in before if w not in left]
-        if lost_workers:
-            log.warning("%s lost at step %d; %d go on", listed(lost_workers), self.resumed_at, len(left))
-        else:
-            text = "Step %d: one worker did not answer in time. None was lost, and all are connected again. Raise the timeout."
-            log.warning(text, self.resumed_at)
-        return done and min(agreed.values()) >= own
-
-
-def listed(workers: list[int], verb: bool = False) -> str:
-    """The subject of a sentence about these workers, and its verb.
-
-    >>> listed([3]), listed([0, 4], verb=True)
-    ('worker 3', 'workers 0, 4 are')
-    """
-    several = len(workers) > 1
-    return f"worker{'s' * several} {', '.join(map(str, workers))}{(' are' if several else ' is') * verb}"

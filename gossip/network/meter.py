@@ -1,5 +1,7 @@
 """Counts sent messages and bits per directed edge of workers, which are the same in every placement, and the sent bytes."""
 
+from collections.abc import Sequence
+
 import torch
 from torch import Tensor
 
@@ -14,10 +16,12 @@ class Meter:
 
     Attributes:
         log: None, or a list to which `record` appends its arguments.
+        ids: the worker id of each of the n rows; they differ from 0…n − 1 once workers are absent.
     """
 
     def __init__(self, n: int) -> None:
         self.n = n
+        self.ids: Sequence[int] = range(n)
         self.wire_bytes = 0
         self.log: list[tuple[Edges, int, int]] | None = None
         self._pending: dict[int, list] = {}  # id of Edges → [Edges, messages, bits]: O(1) per round
@@ -62,6 +66,19 @@ class Meter:
     def bits(self) -> Tensor:
         """(n,) int64: bits sent by each worker that this process hosts (0 for the others)."""
         return self._per_worker(1)
+
+    def continue_from(self, former: "Meter", ids: Sequence[int]) -> None:
+        """Start with the counts of the meter before a change of members, for the workers `ids`.
+
+        What a worker has sent to workers that are gone stays in its totals, on the edge to itself.
+        """
+        former._fold()
+        row_of = {worker: row for row, worker in enumerate(ids)}
+        rows = torch.tensor([row_of.get(worker, -1) for worker in former.ids])
+        source, target = rows[former._codes // former.n], rows[former._codes % former.n]
+        codes, kept = source * self.n + torch.where(target < 0, source, target), source >= 0
+        self.ids, self.wire_bytes = ids, former.wire_bytes
+        self._codes, self._counts = codes[kept], former._counts[:, kept]
 
     def state_dict(self) -> dict[str, Tensor]:
         """The counts per edge, for a checkpoint."""

@@ -11,7 +11,7 @@ import sys
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 from urllib.parse import unquote, urlparse
 
 import torch
@@ -19,12 +19,16 @@ import torch.distributed as dist
 
 from gossip.devices import local_device, local_rank
 from gossip.network.transport import OPEN, TIMEOUT, PeerError, Transport, over_gloo, refuse_timeout
+from gossip.network.transport_elastic import ElasticTransport
 from gossip.network.transport_launched import number_given, set_variables
 from gossip.network.transport_nccl import Unavailable, agreed_backend, backend_of
+from gossip.network.waits import logger
 
 BEFORE_DISCONNECT: dict[int, Callable[[], Any]] = {}  # called by `disconnect` on every rank, oldest first
 _STORES: dict[tuple, tuple[tuple[dist.Store, Any, Any], int]] = {}  # address → (store, rank, size), former uses
 _timeout: float = TIMEOUT  # seconds, of the first `connect`
+_elastic: ElasticTransport | None = None  # from `connect(elastic=True)` until `disconnect`
+START_AFTER = 10.0  # seconds
 ELSEWHERE = "192.0.2.1"  # an address of no host (RFC 5737), reached like any other in the Internet
 
 
@@ -37,6 +41,10 @@ def connect(
     group: dist.ProcessGroup | None = None,
     *,
     device: torch.device | str = "auto",
+    elastic: bool = False,
+    run: str = "",
+    min_workers: int = 1,
+    start_after: float = START_AFTER,
 ) -> Transport:
     """Connect to the other processes and return the transport.
 
@@ -50,11 +58,28 @@ def connect(
     none (see `gossip.local_device`). `backend="nccl"` sends models straight from GPU to GPU, and needs one GPU for each process.
     "auto" takes NCCL where that is so. "gloo" works everywhere, through main memory.
 
+    With `elastic=True`, workers may start late, leave and return. `rank` is then a stable worker id, `size` the graph's n, and
+    `store` one that outlives the workers: "tcp://HOST:PORT" of `gossip-sgd store`, or a file on one machine. The workers meet in
+    `wrap(…, on_loss="continue")`. The run starts when all n are there, or when at least `min_workers` are and no other has come
+    for `start_after` seconds. A worker that gives another name as `run` is turned away.
+
     There is no encryption and no authentication. Gloo and torch's store accept everybody who can reach their ports, and
     torchrun's store listens at all interfaces of its host. So use a private network or a firewall. Received data can change
     numbers or end the run, but it is never unpickled or executed.
     """
-    global _timeout
+    global _timeout, _elastic
+    if not elastic and (run, min_workers, start_after) != ("", 1, START_AFTER):
+        raise ValueError(
+            "run, min_workers and start_after have no effect without elastic=True. Add it, or leave them out."
+        )
+    if _elastic is not None and (rank, size, store, group) == (None,) * 4:
+        _elastic.set_timeout(timeout)
+        return cast("Transport", _elastic)
+    if _elastic is not None or elastic and (group is not None or dist.is_initialized()):
+        raise ValueError(
+            "An elastic connection cannot share a process with another process group, as it makes a new one whenever the "
+            "members change. Leave out group= and init_process_group, or call gossip.disconnect() first."
+        )
     timeout = _timeout if timeout is None else timeout
     refuse_timeout(timeout)
     rank, size = (None if given is None else int(given) for given in (rank, size))  # text, if from os.environ
@@ -71,6 +96,13 @@ def connect(
             )
         host = os.environ.get("MASTER_ADDR", "") if store is None else urlparse(store).hostname or "localhost"
         _use_interface_to(host)
+        if elastic:
+            if backend not in ("gloo", "auto"):
+                logger.warning(
+                    "Messages go through gloo instead of %s: elastic=True must outlive a failed exchange.", backend
+                )
+            _elastic = ElasticTransport(own, count, store, timeout, run, min_workers, start_after)
+            return cast("Transport", _elastic)
         bound = datetime.timedelta(seconds=timeout)
         try:
             _initialise(store, rank, size, backend, bound, device)
@@ -287,7 +319,11 @@ def disconnect() -> None:
     while an exception is handled, so `finally: gossip.disconnect()` does not hide it. The same processes can `connect` again
     afterwards.
     """
+    global _elastic
+    connection, _elastic = _elastic, None
     if sys.exc_info()[0] is not None:
+        if connection is not None:
+            connection.on_close()
         BEFORE_DISCONNECT.clear()
         abandon()
     while BEFORE_DISCONNECT:

@@ -16,8 +16,10 @@ from torch import Tensor, nn
 from gossip.algorithm import Algorithm
 from gossip.checkpoint.schema import CheckpointError, seal
 from gossip.checkpoint.state import WorkerState
+from gossip.membership.transport import FaultTolerantTransport
 from gossip.network.meter import Meter
 from gossip.network.transport import Transport, ranks_of
+from gossip.network.transport_elastic import ElasticTransport
 from gossip.state import tree
 from gossip.state.optimizer import RowOptimizer
 from gossip.wrapping import row_state
@@ -27,6 +29,7 @@ from gossip.wrapping.data_parallel import ALSO_AVERAGED, holders
 from gossip.wrapping.fitting import INTEGRATIONS, Misfit, fitted
 from gossip.wrapping.gradient import Closure
 from gossip.wrapping.model_row import DIGESTED, ModelRow
+from gossip.wrapping.registered import RegisteredState
 from gossip.wrapping.row_checks import WRAPPED, facts, local
 from graphs import Schedule
 
@@ -60,6 +63,8 @@ class WrappedOptimizer(torch.optim.Optimizer):
         inner: the user's optimizer.
         row: the parameters as a row.
         worker: the id of this worker.
+        members: the ids of the workers in the run.
+        joined: whether this worker came into a running elastic run, and began with the state of a neighbour.
     """
 
     clock: ClassVar[str]
@@ -72,9 +77,11 @@ class WrappedOptimizer(torch.optim.Optimizer):
         super().__init__(optimizer.param_groups, optimizer.defaults)
         self.inner, self._model, self._transport, self._averaged = optimizer, model, transport, False
         self.worker = transport.rank
+        self.members, self.joined = tuple(range(transport.size)), False
+        self._elastic, self._registered = isinstance(transport, ElasticTransport), RegisteredState()
         self._first_gradient: dict[str, str] = {}  # a digest, until it is compared
         self._compared = self._has_stepped = self._told_of_ddp = False
-        self._ranks = ranks_of(transport.group)
+        self._ranks = set[int]() if self._elastic else ranks_of(transport.group)
         self._share()
         self._look_for_data_parallel()
 
@@ -83,13 +90,18 @@ class WrappedOptimizer(torch.optim.Optimizer):
         self.inner.state = Moments(dict, self.inner.state)
         vars(self).update(param_groups=self.inner.param_groups, state=self.inner.state)
 
-    def _agree(self, algorithm: Algorithm, options: dict[str, Any], broadcast: bool) -> None:
-        """Refuse to start unless every rank has the same options; then all start from rank 0's model and optimizer."""
-        transport = self._transport
-        transport.agree(facts(self.row, algorithm) | options | {"broadcast": broadcast})
-        if not broadcast:
-            return
-        for tensor in (self.row.x, *self.row.rest):
+    def _agree(self, algorithm: Algorithm, options: dict[str, Any], broadcast: bool) -> dict[str, Any]:
+        """Refuse to start unless every rank has the same facts, and return them. An elastic worker compares them on entry."""
+        common = {"clock": self.clock} | facts(self.row, algorithm) | options | {"broadcast": broadcast}
+        if not self._elastic:
+            self._transport.agree(common)
+            if broadcast:
+                self._broadcast(self._transport, self.row.x)
+        return common
+
+    def _broadcast(self, transport: Transport, x: Tensor) -> None:
+        """Start all from rank 0's row x, the rest of its model, and its optimizer."""
+        for tensor in (x, *self.row.rest):
             transport.broadcast_(tensor, what="start all at the model")
         has_stepped = transport.gather(len(self.inner.state) > 0, "compare the optimizers' steps")
         if any(has_stepped):
@@ -116,6 +128,7 @@ class WrappedOptimizer(torch.optim.Optimizer):
             self._share()
         self._accept_writes()
         self.row.begin_step()
+        self._registered.begin_step()
         if not self._has_stepped:
             self._has_stepped = True
             self._look_for_data_parallel()
@@ -228,6 +241,23 @@ class WrappedOptimizer(torch.optim.Optimizer):
         """Refuse a collective call at a time when other workers would never answer it."""
 
     # -- the worker's state ------------------------------------------------------------------------------------------
+
+    def register_state(self, **objects: Any) -> None:
+        """Hand these objects' state to workers that join an elastic run, as in `register_state(scheduler=scheduler)`.
+
+        Call it between `wrap` and the first step. At a worker that has joined, it loads the donor's state into the objects.
+
+        Args:
+            objects: with `state_dict()`, of tensors and plain Python types, and `load_state_dict()`.
+        """
+        self._registered.register(objects, self.param_groups)
+
+    def _collectively(self, act: Callable[[Transport], Any]) -> Any:
+        """Call `act` with the processes, and again after a loss. A newcomer skips it before its first step, and gets None."""
+        transport: Any = self._transport
+        if not isinstance(transport, FaultTolerantTransport):
+            return act(transport)
+        return None if transport.alone else transport.repeat(act)
 
     def worker_state(self) -> WorkerState:
         """Everything that this worker needs to continue. It communicates nothing, and its tensors are views."""

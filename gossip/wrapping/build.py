@@ -134,8 +134,8 @@ def wrap(
         on_loss: what happens when a worker is lost. "stop": its neighbours raise a `PeerError`, and soon all others do.
             "continue": the others continue with new weights W on the remaining edges. A warning names the lost workers, and the
             exchange that failed is left out. This needs all ranks, a store that survives each of them, and a launcher that does
-            not stop the others. No worker can join later. The live clock always continues. A loss closes the transport of
-            `connect`, so train one optimizer only, and sum your own metrics by `optimizer.transport`.
+            not stop the others. After `connect(elastic=True)`, workers can also join and return. The live clock always
+            continues. Train one optimizer only, and sum your own metrics by `optimizer.transport`.
 
     Raises:
         Incompatible: the algorithm refuses the schedule, the overlap or the clock.

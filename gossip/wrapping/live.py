@@ -19,7 +19,8 @@ from gossip.network.transport_join import BEFORE_DISCONNECT
 from gossip.step_size.search import prepare
 from gossip.wrapping.base import RunFacts, WrappedOptimizer
 from gossip.wrapping.gradient import LoopGradient
-from graphs import Schedule
+from gossip.wrapping.live_member import LiveMember
+from graphs import Schedule, complete
 
 
 class LiveOptimizer(WrappedOptimizer):
@@ -84,18 +85,21 @@ class LiveOptimizer(WrappedOptimizer):
         refuse_unless_pairwise(algorithm)
         topology = edges_of(schedule)
         super().__init__(optimizer, model, transport)
-        self._schedule = schedule
+        self._schedule, self._seed = schedule, seed
         self.local_steps, self.reweight, self._finished = local_steps, reweight, False
-        facts = {"clock": "live", "local_steps": local_steps, "seed": seed, "edges": topology.edge_index.tolist()}
-        self._agree(algorithm, facts, broadcast)
+        facts = {"local_steps": local_steps, "seed": seed, "edges": topology.edge_index.tolist()}
+        facts = self._agree(algorithm, facts, broadcast)
         row = self.row
         algorithm = prepare(algorithm, schedule, row.layout.d, row.layout)
-        token = transport.gather(os.urandom(8).hex())[0]
+        if self._elastic:  # alone, until it has entered the run
+            topology, rank, token = complete(1), 0, "alone"
+        else:
+            rank, token = transport.rank, transport.gather(os.urandom(8).hex())[0]
         self.live = Live(
             algorithm,
             row.x,
             topology,
-            transport.rank,
+            rank,
             transport.store(f"live-{token}"),
             start=lambda net: row.state_of(algorithm, net),
             seed=seed,
@@ -108,11 +112,14 @@ class LiveOptimizer(WrappedOptimizer):
         row.show(self.z)
         row.refresh()
         BEFORE_DISCONNECT[id(self)] = self.finish
+        self._member = LiveMember(self, schedule, transport) if self._elastic else None
+        if self._member is not None:
+            self._member.start(facts, broadcast)
 
     @property
     def total(self) -> int:
         """The number of local steps of all workers, as far as this one knows."""
-        return self.live.total
+        return self.live.total + (0 if self._member is None else self._member.offset)
 
     @property
     def steps(self) -> int:
@@ -129,6 +136,8 @@ class LiveOptimizer(WrappedOptimizer):
                 "local. Build a new optimizer over the parameters and wrap it."
             )
         evaluated = self._begin_step(closure)
+        if self._member is not None:
+            self._member.before_step()
         with self.live.hold() as x:
             grad = LoopGradient(self.row.whole, self.live.algorithm, evaluated, getattr(self, "grad_scale", None), x)
             self.live.step(None if self._overflow else grad, self.z, self.live.scale() if self.reweight else 1.0)
@@ -146,17 +155,21 @@ class LiveOptimizer(WrappedOptimizer):
     @torch.no_grad()
     def finish(self, rounds: int | None = None) -> dict[str, Any]:
         """End together (see `Live.finish`): every model becomes the exact average of all. If a worker was lost, the others
-        approach their average by some rounds of gossip."""
+        approach their average by some rounds of gossip; in an elastic run, they average exactly."""
 
         def average(x: Tensor) -> Tensor:
             return self.transport.sum_(x.clone(), "average").div_(self.transport.size)
 
         BEFORE_DISCONNECT.pop(id(self), None)
         self._accept_writes()
-        try:
-            report = self.live.finish(rounds, average)
-        finally:
-            self.transport.ends_with_barrier = self.live.all_finished
+        if self._member is not None:
+            self._member.finish(average=rounds != 0 and not self._finished)
+            report = self.report() | {"averaged": rounds != 0}
+        else:
+            try:
+                report = self.live.finish(rounds, average)
+            finally:
+                self.transport.ends_with_barrier = self.live.all_finished
         self.z.copy_(self.live.x)
         self.row.refresh()
         self._finished = True
@@ -181,11 +194,11 @@ class LiveOptimizer(WrappedOptimizer):
 
     def report(self) -> dict[str, Any]:
         """Steps, exchanges, staleness, seconds waited, and each worker's share of all steps."""
-        return self.live.report()
+        return self.live.report() | ({} if self._member is None else self._member.report())
 
     def _run_facts(self) -> RunFacts:
         live = self.live
-        return RunFacts(live.algorithm, live.state, self._schedule, live.seed, self.local_steps, live.meter)
+        return RunFacts(live.algorithm, live.state, self._schedule, self._seed, self.local_steps, live.meter)
 
     @property
     def _leaves(self) -> dict[str, Tensor]:

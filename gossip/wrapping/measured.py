@@ -28,7 +28,7 @@ def report(net: Network) -> dict[str, float]:
         "seconds waited": waited,
         "seconds exchanging": exchanging,
         "overlap": max(0.0, 1 - waited / exchanging) if exchanging else 0.0,
-    } | {f"seconds waited for {j}": s for j, s in sorted(transport.waited_for.items())}
+    } | {f"seconds waited for {meter.ids[j]}": s for j, s in sorted(transport.waited_for.items())}
 
 
 @contextlib.contextmanager

@@ -7,7 +7,9 @@ import torch
 from torch import nn
 
 from gossip.algorithm import Algorithm, check, refuse_to_skip
+from gossip.membership.schedules import refuse_unless_restarts
 from gossip.network.transport import Transport
+from gossip.network.transport_elastic import ElasticTransport
 from gossip.wrapping.buckets import refuse_whole_rows
 from graphs import Incompatible, Schedule
 from graphs.numbers import WHOLE, whole
@@ -24,7 +26,6 @@ CONFLICTS = (
     ("clock", "buffers", "buffers are local under the live clock"),
     ("clock", "interval", "live workers never wait for each other"),
     ("clock", "integrity", "live messages have no checksums"),
-    ("on_loss", "overlap", "a failed exchange is dropped whole"),
     ("on_loss", "buckets", "a failed exchange is dropped whole"),
     ("on_loss", "interval", "the remaining workers must take equally many steps"),
     ("on_loss", "integrity", "a damaged message would count as a lost worker"),
@@ -101,6 +102,8 @@ class WrapOptions:
                 'on_loss="continue" cannot be used with process_group: all ranks connect again after a loss. Leave one out.'
             )
         check(algorithm, schedule, overlap=self.overlap, local_steps=self.local_steps, force=self.force)
+        if self.on_loss == "continue":
+            refuse_unless_restarts(algorithm, schedule)
         if self.interval and not algorithm.steps_locally:
             raise Incompatible(
                 f"interval={self.interval}, but {type(algorithm).__name__} {algorithm.one_step}. It has no local steps. Leave "
@@ -117,6 +120,16 @@ class WrapOptions:
 
     def check_transport(self, transport: Transport, schedule: Schedule) -> None:
         """Refuse options that do not fit the connected processes."""
+        if isinstance(transport, ElasticTransport):
+            if self.on_loss == "stop" and self.clock != "live":
+                raise ValueError(
+                    'wrap got on_loss="stop" after connect(elastic=True), where workers come and go. Set on_loss="continue".'
+                )
+            if transport.members is not None:
+                raise ValueError(
+                    "This elastic connection has an optimizer already. A worker joins a run with one. Put all parameters into "
+                    "it, or disconnect and connect with another run=."
+                )
         if schedule.n != transport.size:
             raise ValueError(
                 f"The mixing has {schedule.n} workers and there are {transport.size} processes. There is one worker per "
@@ -141,7 +154,7 @@ class WrapOptions:
             ),
         }
         own = next((reason for reason, applies in reasons.items() if applies), "")
-        if reason := max(transport.gather(own, "choose the backend"), key=bool):
+        if reason := next(filter(None, transport.gather(own, "choose the backend")), ""):
             transport.stage(reason)
 
     def optimizer_arguments(self) -> dict[str, Any]:

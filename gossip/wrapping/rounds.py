@@ -27,8 +27,8 @@ from gossip.wrapping.buckets import BucketRounds
 from gossip.wrapping.buffers import MixedBuffers, mixable, renew
 from gossip.wrapping.gradient import LoopGradient
 from gossip.wrapping.measured import report, traced
-from gossip.wrapping.surviving import Surviving, edges_of
-from graphs import Incompatible, Schedule
+from gossip.wrapping.surviving import LockstepMember
+from graphs import Incompatible, Schedule, static
 
 
 class GossipOptimizer(WrappedOptimizer):
@@ -44,10 +44,7 @@ class GossipOptimizer(WrappedOptimizer):
     Attributes:
         run: the `Rounds` of this worker's row.
         skipped: the number of local updates that were skipped because of an overflow.
-        net: the network, whose `meter` counts the sent messages.
     """
-
-    net: Network
 
     clock = "lockstep"
 
@@ -84,23 +81,30 @@ class GossipOptimizer(WrappedOptimizer):
             "schedule": schedule.digest,
             "on_loss": on_loss,
         }
-        self._agree(algorithm, options, broadcast)
+        facts = self._agree(algorithm, options, broadcast)
         row = self.row
         algorithm = prepare(algorithm, schedule, row.layout.d, row.layout)
         placement = Placement.even(schedule.n, transport.size, transport.rank)
         verify(schedule, placement.blocks, plans=64)
-        self.net = net = network(nonfinite, algorithm)(schedule, placement, transport, seed, integrity=integrity)
-        net.background, net.channel = bool(overlap), transport.agreements - 1
+        if self._elastic:  # alone, until it has entered the run
+            net = Network(static(torch.ones(1, 1)), seed=seed)
+        else:
+            net = network(nonfinite, algorithm)(schedule, placement, transport, seed, integrity=integrity)
+            net.background, net.channel = bool(overlap), transport.agreements - 1
         state = row.state_of(algorithm, net)
         made = partial(BucketRounds, row=row, count=buckets, integrity=integrity) if buckets > 1 else Rounds
         self.run: Rounds = made(algorithm, net, state, local_steps=local_steps, overlap=overlap, where=row.not_finite)
         row.show(self.run.models)
         row.refresh()
         self._buffers = MixedBuffers(model) if mix_buffers and model is not None and mixable(model) else None
-        self._surviving: Surviving | None = None
-        if on_loss == "continue":
-            self._surviving = Surviving(self, edges_of(schedule, algorithm), transport)
-            self._transport = cast("Transport", self._surviving.transport)
+        self._member = LockstepMember(self, schedule, transport) if on_loss == "continue" else None
+        if self._member is not None:
+            self._member.start(facts, broadcast)
+
+    @property
+    def net(self) -> Network:
+        """The network of the present members, whose `meter` counts the sent messages."""
+        return self.run.net
 
     @property
     def algorithm(self) -> Algorithm:
@@ -143,6 +147,8 @@ class GossipOptimizer(WrappedOptimizer):
         """
         self._refuse_averaged("step()")
         evaluated = self._begin_step(closure)
+        if self._member is not None:
+            self._member.before_step()
         counts = self._counts and time.perf_counter() - self._last_exchange >= self._interval
         if self._joining and counts:
             self._any_active(1)
@@ -153,12 +159,11 @@ class GossipOptimizer(WrappedOptimizer):
                 "A GradScaler cannot be used with buckets. They use gradients during the backward pass, before these can be "
                 "unscaled. Leave one out."
             )
+        self._send(after_step=False)  # first, so that what it does to the row is no request for another gradient
         if self._overflow:
             self.skipped += 1
             self.run.compute(None, counts)
         else:
-            if self.run.departs:  # first, so that what `send` does to the row is no request for another gradient
-                self.run.send()
             self.run.compute(LoopGradient(self.row.whole, self.algorithm, evaluated, scale), counts)
         self._exchange(counts)
         return None if evaluated is None else evaluated.loss
@@ -166,13 +171,19 @@ class GossipOptimizer(WrappedOptimizer):
     def _exchange(self, counts: bool = True) -> None:
         """Exchange if it is due; with overlap, send the next message as soon as it is complete."""
         if counts:
-            if self._attempt(self.run.exchange):
+            if self.steps % self.local_steps == 0 and self._attempt(self.run.exchange):
                 self._exchange_buffers()
             self._last_exchange = time.perf_counter()
-            if self.run.departs:
-                self.run.send()
+            self._send(after_step=True)
         self._note_flight()
         self._show()
+
+    def _send(self, after_step: bool) -> None:
+        """With overlap, send this round's message if it is due."""
+        if self._member is not None:
+            self._member.send(after_step)
+        elif self.run.departs:
+            self.run.send()
 
     def _exchange_buffers(self) -> None:
         """After an exchange of the models, mix the buffers if that is wanted."""
@@ -188,7 +199,7 @@ class GossipOptimizer(WrappedOptimizer):
 
     def _attempt(self, exchange: Callable[[], Any]) -> bool:
         """Exchange. False if none was due, or if it failed because a worker was lost and the others continue."""
-        return exchange() is not False if self._surviving is None else self._surviving.attempt(exchange)
+        return exchange() is not False if self._member is None else self._member.attempt(exchange)
 
     def _refuse_others(self) -> None:
         if any(other != id(self) for other in self._transport.unfinished):
@@ -228,7 +239,7 @@ class GossipOptimizer(WrappedOptimizer):
         Every step inside costs one more small all-reduce. Averages are always over all workers: under AllReduce, one whose loop
         has ended contributes a gradient of zero. Evaluate after the block, not inside.
         """
-        if self._surviving is not None:
+        if self._member is not None:
             raise Incompatible(
                 'join() cannot be used with on_loss="continue". The remaining workers must take equally many steps. Leave out '
                 "one of the two."
@@ -315,7 +326,7 @@ class GossipOptimizer(WrappedOptimizer):
         if self.run.in_flight:
             with torch.no_grad():
                 self.row.absorb()
-                self.run.receive()
+                self._attempt(self.run.receive)
                 self._note_flight()
                 self._show()
 
@@ -351,6 +362,7 @@ class GossipOptimizer(WrappedOptimizer):
             x = state.leaves["x"].to(self.row.x.device)
             self._copy_leaves(run.algorithm.restart(run.state, x, torch.tensor([0]), self.net))
         run.steps, self.skipped = state.steps, state.skipped
+        run.resumes_at = 0
         run.count_unmixed()
         run.unmixed = run.unmixed if state.unmixed is None else state.unmixed
         if isinstance(run, BucketRounds):
@@ -388,10 +400,15 @@ class GossipOptimizer(WrappedOptimizer):
         self._refuse_joining("average_")
         loaded = self.row.shown.clone() if self.row.written() and self.row.writes is not None else None
         self._land()
-        x = self.run.models.clone() if loaded is None else loaded
-        x = self._transport.sum_(x, "average_: average").div_(self._transport.size)
-        self._copy_leaves(self.run.algorithm.restart(self.run.state, x, torch.tensor([0]), self.net))
-        self.run.unmixed = 0
+
+        def average(transport: Transport) -> None:
+            x = transport.sum_((self.run.models if loaded is None else loaded).clone(), "average_: average")
+            self._copy_leaves(
+                self.run.algorithm.restart(self.run.state, x.div_(transport.size), torch.tensor([0]), self.net)
+            )
+            self.run.unmixed = 0
+
+        self._collectively(average)
 
 
 def average_(optimizer: WrappedOptimizer) -> None:

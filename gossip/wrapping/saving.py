@@ -1,7 +1,6 @@
 """`save` and `load`: after a crash, a run in your own training loop continues exactly where it was saved."""
 
 import re
-from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -80,7 +79,7 @@ def save(
         part = _part(optimizer, transport, extra)
         return checkpoint.save(path, part, transport, keep=keep, sharded=sharded, background=background, ranks=ranks)
 
-    return _surviving_losses(optimizer, write)
+    return optimizer._collectively(write)
 
 
 def load(
@@ -90,6 +89,8 @@ def load(
 
     Rank 0 reads a single file one worker at a time, and sends each rank its part. Of a sharded checkpoint, each rank reads its
     own. Parameters and buffers are matched by name. Nothing is changed at any rank unless it fits at every rank.
+
+    A worker that has just joined an elastic run has a newer state already. It loads nothing, and gets None.
 
     Args:
         path: the file at rank 0.
@@ -125,9 +126,10 @@ def load(
             )
         return own, state, transport.gather(report[0], "load: share the steps")
 
-    own, state, steps = _surviving_losses(optimizer, read)
-    if own is None:
+    found = optimizer._collectively(read)
+    if found is None or found[0] is None:
         return None
+    own, state, steps = found
     with readable("state"):
         optimizer._load(state, restart=average)
         optimizer._resume_counts(steps, own["wire_bytes"])
@@ -144,12 +146,6 @@ def _refuse_other(optimizer: Any, call: str) -> None:
         )
     optimizer._refuse_joining(call)
     optimizer._refuse_averaged(call)
-
-
-def _surviving_losses(optimizer: WrappedOptimizer, act: Callable[[Transport], Any]) -> Any:
-    """Call `act` with the processes; under `on_loss="continue"`, again with the remaining ones after a loss."""
-    transport: Any = optimizer.transport
-    return act(transport) if isinstance(transport, Transport) else transport._repeated(lambda: act(transport.now))
 
 
 def _ranks_of_all_shards(optimizer: WrappedOptimizer, transport: Transport) -> list[int] | None:

@@ -126,7 +126,7 @@ def test_noise_goes_on_after_an_average_or_a_loss_in_a_loop_of_ones_own(tmp_path
         on_loss="continue",
     )
     steps = []
-    for between in (lambda: gossip.average_(optimizer), lambda: optimizer._surviving._restart(), lambda: None):
+    for between in (lambda: gossip.average_(optimizer), lambda: optimizer._member.regroup(""), lambda: None):
         before, x.grad = x.detach().clone(), torch.zeros(D)
         optimizer.step()
         steps.append(x.detach() - before)

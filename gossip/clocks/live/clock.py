@@ -21,11 +21,11 @@ from gossip.clocks.live.edge import BODY, HEADER, Closed, Edge, serve, start_thr
 from gossip.clocks.live.last_rounds import mix, rounds_needed
 from gossip.clocks.live.pair import PairNetwork, kept_until_receive, refuse_unless_pairwise
 from gossip.clocks.live.protocol import ANSWER, COPY, END, MODEL, NOTE, REQUEST, Progress
-from gossip.membership.rendezvous import Incidents
 from gossip.network.meter import Meter
 from gossip.network.payload import naming
 from gossip.network.transport import TIMEOUT, PeerError
 from gossip.network.transport_join import as_store
+from gossip.network.transport_store import Incidents
 from gossip.state import tree
 from gossip.state.optimizer import LocalOptimizer
 from graphs import Topology
@@ -133,6 +133,7 @@ class Live:
         self.error: BaseException | None = None
         self.ending = self._averaged = self.received_model = self.all_finished = False
         self._answering = answers
+        self._requests: list[Edge] = []  # for a copy of the model; they wait until this worker has one
         self._last: Tensor | None = None  # the model after `finish`
         net = self._network(-1, Meter(topology.n))
         self.state = algorithm.init(x, net) if start is None else start(net)
@@ -188,6 +189,14 @@ class Live:
 
     known = property(lambda self: self.step_counts, doc="The former name of `step_counts`.")
     whole = property(lambda self: self.all_finished, doc="The former name of `all_finished`.")
+
+    def continue_from(self, former: "Live", ids: tuple[int, ...], steps: list[int]) -> None:
+        """Take over the counts of the clock before a change of members, whose ids and steps are given."""
+        with self.lock:
+            self.step_counts.copy_(torch.tensor(steps))
+            self.meter.continue_from(former.meter, ids)
+            for name in ("exchanges", "answers", "busy", "dropped", "waited", "_reply_seconds", "_staleness"):
+                setattr(self, name, getattr(former, name))
 
     def leave(self) -> None:
         """End now, without the other workers: to them, this worker is lost. After `finish`, this does nothing."""
@@ -394,11 +403,14 @@ class Live:
             if kind in (MODEL, ANSWER):
                 self._complete(edge, kind, number)
             elif kind == REQUEST:
-                self._post(edge, COPY, self.x.cpu().clone())
+                self._requests.append(edge)
             elif model is not None and not self.received_model:
                 rows = torch.zeros(1, dtype=torch.int64)
                 self.state = self.algorithm.restart(self.state, model.to(self.x), rows, edge.net)
                 self.received_model = True
+            while self._requests and (self.received_model or not self.restarts):
+                if (asking := self._requests.pop()).open:
+                    self._post(asking, COPY, self.x.cpu().clone())
             self.lock.notify_all()
         if kind in (MODEL, ANSWER):  # without the lock: the neighbour may be paused
             edge.wait_until_sent()

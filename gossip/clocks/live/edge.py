@@ -5,14 +5,14 @@ import datetime
 import threading
 import time
 from collections.abc import Callable, Iterator
-from typing import Any
+from typing import Any, cast
 
 import torch
 import torch.distributed as dist
 from torch import Tensor
 
 from gossip.clocks.live.pair import PairNetwork
-from gossip.membership.rendezvous import CONNECT, Watched
+from gossip.network.transport_store import CONNECT, Watched
 
 HEADER, BODY, MIX, UNUSED = range(4)  # tags: a header, the data after it, the last rounds, and a tag that nobody sends
 
@@ -107,6 +107,11 @@ class Edge:
         """Close the connection, which ends the waits at both ends: gloo closes a pair when one of its waits times out."""
         with contextlib.suppress(RuntimeError, AttributeError):
             self.group.recv([torch.empty(1)], self.peer_rank, UNUSED).wait(datetime.timedelta(milliseconds=1))
+
+    def release(self) -> None:
+        """Free the connection and the memory of an edge whose clock has finished, without waiting for garbage collection."""
+        self.group = self.net = cast("Any", None)
+        self.open, self.works, self.notes, self.memory, self._initial = False, [], [], {}, {}
 
 
 def serve(edge: Edge, clock: Any) -> None:

@@ -11,7 +11,7 @@ import torch
 import torch.distributed as dist
 
 import gossip
-from gossip.membership.rendezvous import Survivors, Watched
+from gossip.membership.rendezvous import Rendezvous, Watched
 from gossip.network import transport_join
 from tests.support import launch
 
@@ -22,7 +22,7 @@ def agreed(incidents, members, words, timeout=5.0, invited=()):
 
     def come(worker):
         seconds, word = words[worker]
-        survivors = Survivors(store, worker, incidents, timeout)
+        survivors = Rendezvous(store, worker, incidents, timeout)
         time.sleep(seconds)
         if worker not in invited:
             survivors.invite(invited, members)
@@ -71,7 +71,7 @@ def _meets(rank, size, store, home):
         (home / str(rank)).touch()
         os.kill(os.getpid(), signal.SIGKILL)
 
-    survivors, members = Survivors(store.removeprefix("file://"), rank, incidents, 300.0), range(size)
+    survivors, members = Rendezvous(store.removeprefix("file://"), rank, incidents, 300.0), range(size)
     if rank == size - 1:
         die()
     while True:
@@ -97,6 +97,6 @@ def test_who_returns_is_alive_also_to_those_who_find_all_agreed(worker):
     store = dist.HashStore()
     for key, value in {"0": "at round 4", "1": None, "invited": [1], "members": [0, 1]}.items():
         store.set(f"world 1/{key}", json.dumps(value))
-    survivors = Survivors(store, worker, lambda: ([1], [1]), timeout=5)
+    survivors = Rendezvous(store, worker, lambda: ([1], [1]), timeout=5)
     assert list(survivors.agree(None, (0,))) == [0, 1]
     assert survivors.dead((0, 1)) == set()

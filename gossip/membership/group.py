@@ -1,0 +1,149 @@
+"""The members of a run, and the one loop that changes them: agree, connect, restore, and repeat after a further loss."""
+
+import logging
+from collections.abc import Callable, Collection
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from gossip.faults import Remains
+from gossip.membership.rendezvous import Rendezvous, hang_up
+from gossip.network.transport import PeerError, Transport
+from graphs import Schedule
+
+log = logging.getLogger("gossip")
+TRIES = 5  # attempts of the same workers to connect
+NEWCOMER_TRIES = 2  # fewer, so that a newcomer whom the others cannot reach gives up before they do
+
+
+class Status(NamedTuple):
+    """What a worker that has a model tells the others when they regroup.
+
+    Attributes:
+        step: local steps done.
+        collectives: collectives of a `FaultTolerantTransport` whose result it has.
+        phase: "starting" before the first view; "paused" at the beginning of a step, with nothing in flight; "finished" after
+            its last step; "interrupted" anywhere else.
+    """
+
+    step: int
+    collectives: int = 0
+    phase: str = "interrupted"
+
+
+Statuses = dict[int, Status | None]  # by worker id; None for a newcomer, which has no state yet
+
+
+@dataclass(frozen=True)
+class View:
+    """The workers that train together until the next change. A worker id is stable; a rank is a position in `workers`.
+
+    Attributes:
+        generation: grows with every agreement.
+        workers: their ids, ascending.
+        schedule: their mixing, by rank.
+        transport: connects them; None in a simulation.
+        statuses: of the workers that came with a state.
+        newcomers: the workers that came without one.
+    """
+
+    generation: int
+    workers: tuple[int, ...]
+    schedule: Schedule
+    transport: Transport | None = None
+    statuses: dict[int, Status] = field(default_factory=dict)
+    newcomers: tuple[int, ...] = ()
+
+    @property
+    def step(self) -> int:
+        """The largest number of local steps of any member."""
+        return max((status.step for status in self.statuses.values()), default=0)
+
+    def all_in(self, phase: str) -> bool:
+        """Whether all workers that came with a state were in this phase."""
+        return all(status.phase == phase for status in self.statuses.values())
+
+
+class Membership:
+    """One process's part in the changes of a run's members.
+
+    Args:
+        rendezvous: where the processes agree and connect.
+        members: the processes of the present view, as the rendezvous numbers them.
+    """
+
+    def __init__(self, rendezvous: Rendezvous, members: Collection[int] = ()) -> None:
+        self.rendezvous = rendezvous
+        self.members = tuple(members)
+
+    def await_start(self, members: Collection[int]) -> None:
+        """Wait until each of these processes has started or died."""
+        self.rendezvous.agree(None, members)
+
+    def invite(self, newcomers: Collection[int]) -> None:
+        """Let these processes take part in the next `regroup`."""
+        self.rendezvous.invite(newcomers, self.members)
+
+    def await_invitation(self, give_up: Callable[[], bool]) -> bool:
+        """Wait until the members have invited this process to `regroup`; False if the run has ended, or on `give_up()`."""
+        members = self.rendezvous.invited(give_up)
+        self.members = tuple(members or ())
+        return members is not None
+
+    def regroup(
+        self,
+        status: Callable[[], Status | None],
+        select: Callable[[Statuses], Remains],
+        restore: Callable[[View], None],
+    ) -> View | None:
+        """Close all connections, and continue with the members that are left and the invited newcomers.
+
+        Args:
+            status: of this worker now; None while it has no state.
+            select: chooses the workers that continue and their schedule. It gets the same statuses in every process.
+            restore: prepares this worker for a view. It may communicate, and is called again if a worker is lost meanwhile.
+
+        Returns:
+            The new view, or None if this worker is not in it, no worker with a state is left, or the run has finished.
+
+        Raises:
+            RuntimeError: the same workers have failed to connect several times.
+        """
+        rendezvous, tries = self.rendezvous, 0
+        while True:
+            hang_up()
+            agreed = rendezvous.agree(status(), self.members)
+            statuses = {rendezvous.worker_of(p): Status(*said) if said else None for p, said in agreed.items()}
+            if rendezvous.worker not in agreed or not any(statuses.values()):
+                return None
+            workers, schedule, _ = select(statuses)
+            members = tuple(p for p in agreed if rendezvous.worker_of(p) in workers)
+            if rendezvous.worker not in members:
+                return None
+            tries = tries + 1 if members == self.members else 1
+            self.members = members
+            known = {w: said for w in workers if (said := statuses[w])}
+            newcomers = tuple(w for w in workers if w not in known)
+            try:
+                transport = rendezvous.meet(members)
+                view = View(rendezvous.generation, workers, schedule, transport, known, newcomers)
+                restore(view)
+                transport.barrier("confirm the new members")
+                return view
+            except PeerError as error:
+                log.info("%s", error)
+                if tries >= (TRIES if status() else NEWCOMER_TRIES):
+                    hang_up()
+                    raise RuntimeError(
+                        f"Workers {workers} failed {tries} times to connect, although none was lost. Each must reach all "
+                        f"others. Check GLOO_SOCKET_IFNAME and the firewall. {error}"
+                    ) from error
+
+
+def listed(workers: list[int], verb: bool = False) -> str:
+    """The subject of a sentence about these workers, and its verb.
+
+    >>> listed([3]), listed([0, 4], verb=True)
+    ('worker 3', 'workers 0, 4 are')
+    """
+    several = len(workers) > 1
+    return f"worker{'s' * several} {', '.join(map(str, workers))}{(' are' if several else ' is') * verb}"

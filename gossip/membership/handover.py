@@ -1,0 +1,66 @@
+"""Each newcomer gets the state of one donor, a neighbour that has a state."""
+
+import time
+from collections import Counter
+from collections.abc import Callable, Collection
+from typing import Any, cast
+
+import torch
+
+from gossip.membership.group import View
+from gossip.network.plain import decode, encode
+from gossip.network.transport import FIRST, Transport
+from graphs.properties import entries
+
+LARGEST_SLICE = 1 << 28  # bytes
+
+
+def choose_donors(view: View, candidates: Collection[int]) -> dict[int, int]:
+    """Newcomer → donor: of the candidates that are its neighbours (else of all), the lowest one that serves fewest others.
+
+    >>> import graphs
+    >>> choose_donors(View(1, (0, 1, 2, 3), graphs.as_schedule(graphs.ring(4)), newcomers=(0, 2)), (1, 3))
+    {0: 1, 2: 3}
+    """
+    donors, load = {}, Counter[int]()
+    for newcomer in view.newcomers if candidates else ():
+        near: set[int] = set()
+        for round in view.schedule.rounds:
+            targets, sources, _ = entries(view.schedule(round))
+            near |= {view.workers[rank] for rank in sources[targets == view.workers.index(newcomer)].tolist()}
+        donors[newcomer] = donor = min(near & set(candidates) or candidates, key=lambda w: (load[w], w))
+        load[donor] += 1
+    return donors
+
+
+def hand_over(view: View, donors: dict[int, int], capture: Callable[[], Any]) -> Any:
+    """Send what `capture()` returns from the donors to their newcomers, all at once. Every member must call it.
+
+    The bytes travel in slices, after each of which all members meet. Slices grow only while they take a small part of the
+    timeout. So a transfer over a slow link may last longer than the timeout, and nobody takes it for a loss.
+
+    Returns:
+        At a newcomer the whole state of its donor, in main memory; None elsewhere.
+    """
+    if not donors:
+        return None
+    transport = cast("Transport", view.transport)
+    own = view.workers[transport.rank]
+    targets = [view.workers.index(newcomer) for newcomer, donor in donors.items() if donor == own]
+    source = view.workers.index(donors[own]) if own in donors else None
+    data = encode(capture()) if targets else bytearray()
+    lengths = transport.gather(len(data), "announce the state for newcomers")
+    if source is not None:
+        data = bytearray(lengths[source])
+    start, size = 0, FIRST
+    while start < max(lengths):
+        began = time.monotonic()
+        if start < len(data):
+            piece = [torch.frombuffer(data, dtype=torch.uint8)[start : start + size]]
+            incoming = {} if source is None else {source: piece}
+            transport.start(transport.prepare(dict.fromkeys(targets, piece), incoming, headers=False), round=-1)
+            transport.finish()
+        start += size
+        slowest = max(transport.gather(time.monotonic() - began, "hand the state to newcomers"))
+        size = min(2 * size, LARGEST_SLICE) if slowest < transport.timeout / 16 else max(size // 2, FIRST)
+    return None if source is None else decode(data)

@@ -1,0 +1,70 @@
+"""Continues rounds after the members have changed: the same for `wrap`, the command's processes and simulated faults."""
+
+from typing import Any, cast
+
+import torch
+from torch import Tensor
+
+from gossip.clocks.rounds import Rounds
+from gossip.membership.group import View
+from gossip.network.network import Network
+from gossip.network.transport import Transport
+from gossip.state import tree
+from gossip.state.optimizer import LocalOptimizer, RowOptimizer
+
+
+@torch.no_grad()
+def recover(run: Rounds, view: View, net: Network, x: Tensor, rows: Tensor | None = None) -> None:
+    """Continue on the network of a new view. Every member must call it.
+
+    A message in flight is dropped, the algorithm restarts its memory, and the meter keeps its counts. Processes also align their
+    learning rates and, if the algorithm keeps all models equal, their optimizers' buffers.
+
+    Args:
+        run: changed in place. In a process, its tensors keep their memory, of which a model's parameters may be views.
+        view: the new members.
+        net: a new network with the view's schedule and transport.
+        x: (m, d), the models from which the hosted workers continue; not changed.
+        rows: (m,), in a simulation the former row whose optimizer buffers each worker gets.
+    """
+    net.meter.continue_from(run.net.meter, view.workers)
+    run.net, former = net, run.state
+    run.restart(net, x.clone(), torch.tensor([0]) if rows is None else rows)
+    if view.transport is None:
+        return
+    run.state = tree.mapped(_in_place, former, run.state)
+    _align_schedulers(run.state, view.transport)
+    if run.algorithm.averages_all and not view.all_in("paused"):
+        for optimizer in tree.optimizers(run.state).values():
+            _equalise(optimizer, net)
+
+
+def _in_place(name: str, old: Tensor | RowOptimizer, new: Any) -> Any:
+    """A leaf of the new state, in the old memory if it has the same shape. Optimizers keep their buffers."""
+    if isinstance(old, RowOptimizer):
+        return old
+    return old.copy_(new) if old.shape == new.shape else new
+
+
+def _align_schedulers(state: Any, transport: Transport) -> None:
+    """Advance the LR schedulers in an algorithm's state to the furthest of all workers."""
+    optimizers = [each for each in tree.optimizers(state).values() if isinstance(each, LocalOptimizer)]
+    if not optimizers:
+        return
+    ticks = transport.gather([optimizer.ticks for optimizer in optimizers], "agree on the learning rate")
+    for optimizer, latest in zip(optimizers, map(max, zip(*ticks))):
+        optimizer.catch_up(latest)
+
+
+def _equalise(optimizer: RowOptimizer, net: Network) -> None:
+    """Give an optimizer the same buffers at every worker: their average, and the largest count of steps.
+
+    Some workers may have received the last average, and stepped, while others missed it. With different buffers, models that
+    should be equal would drift apart.
+    """
+    tensors = optimizer.tensors
+    if len(set(map(tuple, cast("Transport", net.transport).gather(list(tensors))))) > 1:  # some have not stepped yet
+        optimizer.forget()
+    elif tensors:
+        equal = {name: net.common(t) if t.ndim else net.gather(t[None]).max() for name, t in tensors.items()}
+        optimizer.load(equal, optimizer.plain)

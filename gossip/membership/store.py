@@ -1,0 +1,55 @@
+"""`gossip-sgd store HOST:PORT` runs the key-value store of an elastic run apart from its workers, until it is interrupted.
+
+It holds addresses and decisions, never models. It has no authentication, so give it an address in a private network.
+"""
+
+import argparse
+import contextlib
+import signal
+import socket
+import sys
+import time
+from collections.abc import Sequence
+from urllib.parse import urlparse
+
+import torch.distributed as dist
+
+
+def serve(address: str) -> "dist.TCPStore":
+    """A store that listens on this address only, for as long as the returned object lives. Port 0 chooses a free port.
+
+    >>> store = serve("127.0.0.1:0")
+    >>> store.host, store.port > 0
+    ('127.0.0.1', True)
+    """
+    host = port = None
+    with contextlib.suppress(ValueError):
+        url = urlparse(f"tcp://{address.removeprefix('tcp://')}")
+        host, port = url.hostname, url.port
+    if not host or port is None:
+        raise ValueError(f"{address!r} is no address. It needs a host and a port. Give 10.0.0.1:29400, say.")
+    try:
+        listener = socket.create_server((host, port), family=socket.AF_INET6 if ":" in host else socket.AF_INET)
+    except OSError as error:
+        raise OSError(f"Cannot listen on {address}: {error}. Give an address of this host and a free port.") from error
+    port = listener.getsockname()[1]
+    return dist.TCPStore(host, port, is_master=True, wait_for_workers=False, master_listen_fd=listener.detach())
+
+
+def main(argv: Sequence[str] | None = None) -> None:
+    """The command."""
+    parser = argparse.ArgumentParser(prog="gossip-sgd store", description=__doc__)
+    parser.add_argument("address", help="HOST:PORT at which the workers reach this host; port 0 chooses a free one")
+    try:
+        store = serve(parser.parse_args(argv).address)
+    except (OSError, ValueError) as error:
+        sys.exit(f"error: {error}")
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    with contextlib.suppress(KeyboardInterrupt):
+        print(f"tcp://{f'[{store.host}]' if ':' in store.host else store.host}:{store.port}", flush=True)
+        while True:
+            time.sleep(1)
+
+
+if __name__ == "__main__":
+    main()

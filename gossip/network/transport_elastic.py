@@ -1,0 +1,109 @@
+"""What `connect(…, elastic=True)` returns: a connection to the store of a run whose workers come and go."""
+
+import datetime
+import math
+import os
+import socket
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+from urllib.parse import unquote, urlparse
+
+import torch.distributed as dist
+
+from gossip.network.transport import refuse_timeout
+from graphs.numbers import whole, within
+
+COLLECTIVES = ("sum_", "broadcast_", "gather", "collect", "deal", "barrier")
+
+
+class ElasticTransport:
+    """A worker's place in an elastic run. It meets the others in `wrap`, and then has the collectives of `optimizer.transport`.
+
+    See `connect` for the arguments.
+
+    Attributes:
+        rank: the worker id, which never changes.
+        size: the graph's n. The number of present workers is `optimizer.transport.size`.
+        members: `optimizer.transport`, once this worker has joined.
+        on_close: called by `disconnect`.
+    """
+
+    backend, staged = "gloo", True
+
+    def __init__(
+        self,
+        rank: int | None,
+        size: int | None,
+        store: str | None,
+        timeout: float,
+        run: str,
+        min_workers: int,
+        start_after: float,
+    ) -> None:
+        if rank is None or size is None:
+            raise ValueError(
+                f"connect(elastic=True) got rank={rank} and size={size}. It needs this worker's id and the graph's n. Pass "
+                "both, or set RANK and WORLD_SIZE."
+            )
+        if whole("min_workers", min_workers, 1) > size:
+            raise ValueError(
+                f"min_workers={min_workers} is more than size={size}. The run would never start. Lower it."
+            )
+        within("start_after", start_after, 0, math.inf)
+        self.rank, self.size, self.timeout = rank, size, timeout
+        self.run, self.min_workers, self.start_after = run, min_workers, min(start_after, timeout)
+        self.members: Any = None
+        self.on_close: Callable[[], None] = lambda: None
+        self._store = _open(
+            store or f"tcp://{os.environ.get('MASTER_ADDR', '')}:{os.environ.get('MASTER_PORT', '')}", timeout
+        )
+
+    def store(self, name: str) -> Any:
+        """The store, with a separate set of keys for each name."""
+        return dist.PrefixStore(f"gossip/{name}", self._store)
+
+    def set_timeout(self, timeout: float | None) -> None:
+        """Use the timeout that `wrap` was given, if any."""
+        if timeout is not None:
+            refuse_timeout(timeout)
+            self.timeout = timeout
+
+    def settle(self) -> None:
+        """Complete the exchange in flight, if this worker has joined."""
+        if self.members is not None:
+            self.members.settle()
+
+    def __getattr__(self, name: str) -> Any:
+        if name not in COLLECTIVES:
+            raise AttributeError(f"{type(self).__name__!r} object has no attribute {name!r}")
+        if self.members is None:
+            raise RuntimeError(
+                f"transport.{name} was used before wrap. With elastic=True, a worker meets the others in wrap. Use "
+                f"optimizer.transport.{name} after it."
+            )
+        return getattr(self.members, name)
+
+
+def _open(address: str, timeout: float) -> Any:
+    """A client of the store at a URL. A store that starts later is awaited."""
+    url = urlparse(address)
+    if url.scheme == "file" and Path(unquote(url.path)).parent.is_dir():
+        return dist.FileStore(unquote(url.path), -1)
+    if url.scheme != "tcp" or not url.hostname or not url.port:
+        raise ValueError(
+            f'store="{address}" cannot be used. Give "tcp://HOST:PORT" of `gossip-sgd store`, or a file in an existing folder.'
+        )
+    deadline = time.monotonic() + timeout
+    while True:  # torch would wait as well, but longer than the timeout and deaf to signals
+        try:
+            socket.create_connection((url.hostname, url.port), max(0.1, deadline - time.monotonic())).close()
+            return dist.TCPStore(url.hostname, url.port, timeout=datetime.timedelta(seconds=timeout))
+        except OSError as error:
+            if time.monotonic() > deadline:
+                raise RuntimeError(
+                    f"No store answered at {address} within {timeout:g} s ({error}). With elastic=True, no worker hosts it. "
+                    f"Start `gossip-sgd store {url.netloc}` on that host."
+                ) from error
+        time.sleep(0.2)

@@ -1,0 +1,58 @@
+"""A store for processes that may die while they connect."""
+
+import time
+from collections.abc import Callable
+from typing import Any
+
+import torch.distributed as dist
+
+CONNECT = 10.0  # seconds, the limit for connections between processes that are ready
+PAUSE = 0.01  # seconds between two reads of the store
+Incidents = tuple[list[int], list[int]]  # the workers that died, and those that were restarted; some several times
+
+
+class Watched(getattr(dist, "Store", object)):  # a torch may be built without stores
+    """A store whose waits end as soon as it is known that no process will set the key.
+
+    Args:
+        store: contains the keys.
+        failure: returns the reason why the keys will not be set, or an empty string.
+        timeout: the longest wait in seconds, also if a wait asks for more.
+    """
+
+    def __init__(self, store: Any, failure: Callable[[], str], timeout: float) -> None:
+        super().__init__()
+        self.store, self.failure, self.limit = store, failure, timeout
+
+    def wait(self, keys: list[str], timeout: Any = None) -> None:
+        """Wait until all keys are set."""
+        deadline = time.monotonic() + self.limit
+        while not self.store.check(keys):
+            if reason := self.failure():
+                raise RuntimeError(reason)
+            if time.monotonic() > deadline:
+                raise RuntimeError(f"nobody has set {', '.join(keys)} within {self.limit:g} s")
+            time.sleep(PAUSE / 5)
+
+    def get(self, key: str) -> bytes:
+        """Wait for the value of a key."""
+        self.wait([key])
+        return self.store.get(key)
+
+    def set(self, key: str, value: Any) -> None:
+        self.store.set(key, value)
+
+    def check(self, keys: list[str]) -> bool:
+        return self.store.check(keys)
+
+    def add(self, key: str, value: int) -> int:
+        return self.store.add(key, value)
+
+    def compare_set(self, key: str, expected_value: Any, desired_value: Any) -> bytes:
+        return self.store.compare_set(key, expected_value, desired_value)
+
+    def delete_key(self, key: str) -> bool:
+        return self.store.delete_key(key)
+
+    def set_timeout(self, timeout: Any) -> None:
+        """Ignored: the waits of this store have their own limit."""

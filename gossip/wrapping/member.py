@@ -1,0 +1,261 @@
+"""A wrapped optimizer as a member of a run whose workers change: what both clocks have in common."""
+
+import dataclasses
+import logging
+from abc import ABC, abstractmethod
+from typing import Any, Generic, NoReturn, TypeVar, cast
+
+import torch
+from torch import Tensor
+
+from gossip import checkpoint
+from gossip.algorithm import Algorithm
+from gossip.checkpoint import WorkerState
+from gossip.faults import Remains
+from gossip.membership.admission import Application
+from gossip.membership.changes import Change, Changes
+from gossip.membership.detectors import Liveness
+from gossip.membership.group import Membership, Status, Statuses, View, listed
+from gossip.membership.handover import choose_donors, hand_over
+from gossip.membership.presence import Presence
+from gossip.membership.rendezvous import Rendezvous, hang_up
+from gossip.membership.schedules import restrict
+from gossip.membership.transport import FaultTolerantTransport
+from gossip.network.transport import PeerError, Transport
+from gossip.network.transport_elastic import ElasticTransport
+from gossip.network.transport_join import BEFORE_DISCONNECT, address
+from gossip.wrapping.base import WrappedOptimizer
+from graphs import Schedule
+
+log = logging.getLogger("gossip")
+APPLICATIONS = 20  # of a newcomer; one fails if a member is lost at the same moment
+Optimizer = TypeVar("Optimizer", bound=WrappedOptimizer)
+
+
+class Member(ABC, Generic[Optimizer]):
+    """Regroups with the other workers after a loss and, in an elastic run, when workers join and leave.
+
+    Args:
+        optimizer: one that has not stepped yet.
+        algorithm, schedule: of the run, for all n workers.
+        transport: as `connect` returned it.
+
+    Attributes:
+        view: the present members.
+        transport: their collectives, which survive losses.
+    """
+
+    membership: Membership
+
+    def __init__(self, optimizer: Optimizer, algorithm: Algorithm, schedule: Schedule, transport: Transport) -> None:
+        self.optimizer = optimizer
+        self.algorithm = algorithm
+        self.schedule = schedule
+        self.worker = transport.rank
+        self.view = View(0, tuple(range(schedule.n)), schedule, transport)
+        self.transport = FaultTolerantTransport(transport, self.regroup)
+        self.changes: Changes | None = None
+        self._connection = transport if isinstance(transport, ElasticTransport) else None
+        self._presence: Presence | Liveness | None = None
+        self._phase: str | None = None  # of the present regrouping, see `Status`; None without a state
+        self._broadcasts = False
+
+    # -- what a clock provides -------------------------------------------------------------------------------------
+
+    @property
+    @abstractmethod
+    def model(self) -> Tensor:
+        """(1, d), the model from which this worker continues after `suspend`."""
+
+    @abstractmethod
+    def suspend(self) -> None:
+        """Stop exchanging, before the workers regroup."""
+
+    @abstractmethod
+    def admits(self, statuses: list[Status]) -> bool:
+        """Whether newcomers can join members that have these statuses."""
+
+    @abstractmethod
+    def restore(self, view: View) -> None:
+        """Prepare the algorithm for a view, together with its other members. It is repeated after a further loss."""
+
+    @abstractmethod
+    def resume(self, former: View) -> None:
+        """Exchange again, in the view that has replaced the former one."""
+
+    # -- start and end ---------------------------------------------------------------------------------------------
+
+    def start(self, facts: dict[str, Any], broadcast: bool) -> None:
+        """Take part in the run. In an elastic one, this waits until the worker has founded or joined it."""
+        self.optimizer._transport = cast("Transport", self.transport)
+        if self._connection is None:
+            self._watch(self.transport.now)
+        else:
+            self._broadcasts = broadcast
+            try:
+                self._enter(self._connection, facts)
+            except BaseException:
+                self.close()
+                raise
+        BEFORE_DISCONNECT[id(self)] = self.end
+
+    def _watch(self, transport: Transport) -> None:
+        store = transport.store("survivors")
+        self._presence = ports = Liveness(store, self.worker, address(), transport.size)
+        rendezvous = Rendezvous(store, self.worker, lambda: (ports.dead(), []), transport.timeout)
+        self.membership = Membership(rendezvous, self.view.workers)
+        transport.barrier("publish the ports that show losses")
+
+    def _enter(self, connection: ElasticTransport, facts: dict[str, Any]) -> None:
+        for _ in range(APPLICATIONS):
+            self._presence = presence = Presence(connection)
+            self.membership, founds = Application(presence, facts).wait()
+            presence.heartbeats.watch(self.membership.members)
+            self._phase = "starting" if founds else None
+            if (view := self._next_view()) is not None:
+                self.changes = Changes(presence, self.membership, view)
+                self.transport.alone = self.optimizer.joined = not founds
+                connection.members, connection.on_close = self.transport, self.close
+                self._adopt(view)
+                return
+            presence.close()  # apply again under a new ticket, so that nobody expects a state of the old one
+        raise PeerError(
+            f"Worker {self.worker} was invited {APPLICATIONS} times and never admitted. Each time a member was lost meanwhile. "
+            "Look at the members' logs."
+        )
+
+    def end(self) -> None:
+        """End together, so that later losses no longer matter."""
+        if not self.transport.alone:
+            self.transport.settle()
+            self.transport.barrier("end together")
+            self.membership.rendezvous.finish()
+        self.transport.now.ends_with_barrier = False
+        self.close()
+
+    def close(self) -> None:
+        """To the others, this worker has ended now."""
+        BEFORE_DISCONNECT.pop(id(self), None)
+        if self.changes is not None:
+            self.changes.close()
+        if self._presence is not None:
+            self._presence.close()
+
+    def _leave(self) -> NoReturn:
+        log.warning("worker %d leaves at step %d, on SIGTERM", self.worker, self.optimizer.steps)
+        self.close()
+        hang_up()
+        raise SystemExit(0)
+
+    # -- changes ---------------------------------------------------------------------------------------------------
+
+    def apply(self, change: Change, phase: str) -> None:
+        """Carry out a planned change: leave, or regroup with the newcomers."""
+        if self.changes is not None and self.changes.leaving:
+            self.suspend()
+            self._leave()
+        self.membership.invite(change.newcomers)
+        self.regroup("", phase)
+
+    def regroup(self, reason: str, phase: str = "interrupted") -> View | None:
+        """Continue with the workers that are left; returns their view, or None if they have finished.
+
+        Args:
+            reason: the failure, if there was one.
+            phase: of this worker, see `Status`.
+
+        Raises:
+            PeerError: the others have continued without this worker, or no edges connect it to them any more.
+        """
+        if reason:
+            log.info("%s", reason)
+        self._phase, before = phase, self.membership.members
+        if (view := self._next_view()) is not None:
+            self._report(before, view, reason)
+            self._adopt(view)
+        elif not self.membership.rendezvous.finished_with(self.view.generation):
+            self.close()
+            raise PeerError(
+                f"Worker {self.worker} was left out, and the others go on. It came too late, or only lost workers connected "
+                f"it to them. Look for the first loss. {reason}"
+            )
+        return view
+
+    @torch.no_grad()
+    def _next_view(self) -> View | None:
+        hang_up()
+        self.suspend()
+        self.await_background_save()
+        return self.membership.regroup(self._status, self._select, self._restore)
+
+    def await_background_save(self) -> None:
+        """A checkpoint belongs to one view, so it ends before the next one begins."""
+        try:
+            checkpoint.wait()
+        except PeerError as error:
+            log.warning("A background save was cut off by a loss. The former checkpoint remains. %s", error)
+
+    def _adopt(self, view: View) -> None:
+        former, self.view = self.view, view
+        self.transport.now = cast("Transport", view.transport)
+        self.optimizer.members = view.workers
+        if self.changes is not None:
+            self.changes.follow(view)
+        with torch.no_grad():
+            self.resume(former)
+
+    def _status(self) -> Status | None:
+        return None if self._phase is None else Status(self.optimizer.steps, self.transport.completed, self._phase)
+
+    def _select(self, statuses: Statuses) -> Remains:
+        known = {worker: status for worker, status in statuses.items() if status}
+        workers = tuple(statuses if self.admits(list(known.values())) else known)
+        return restrict(self.schedule, workers, self.algorithm, bridge=self._connection is not None)
+
+    def _restore(self, view: View) -> None:
+        if self._broadcasts and view.all_in("starting"):
+            with self.optimizer.row.in_place():
+                self.optimizer._broadcast(cast("Transport", view.transport), self.model)
+        donors = choose_donors(view, [worker for worker, status in view.statuses.items() if status.phase == "paused"])
+        if (state := hand_over(view, donors, self._capture)) is not None:
+            self._load(state)
+            self._phase = "paused"
+        self.restore(view)
+
+    def _report(self, before: tuple[int, ...], view: View, reason: str) -> None:
+        worker_of, now = self.membership.rendezvous.worker_of, set(self.membership.members)
+        gone = set(before) - now
+        left = {p for p in gone if isinstance(self._presence, Presence) and self._presence.departs(p)}
+        for verb, processes in {"lost": gone - left, "left": left, "joined": now - set(before)}.items():
+            if processes:
+                log.warning(
+                    "%s %s at step %d; %d go on", listed(sorted(map(worker_of, processes))), verb, view.step, len(now)
+                )
+        if now == set(before) and "no answer" in reason:
+            text = "Step %d: one worker did not answer in time. None was lost, and all are connected again. Raise the timeout."
+            log.warning(text, view.step)
+
+    # -- the hand-over ---------------------------------------------------------------------------------------------
+
+    def _capture(self) -> dict[str, Any]:
+        """What a newcomer gets. The algorithm's memory is left out, as it restarts from the model."""
+        optimizer = self.optimizer
+        optimizer._show()  # or what has just been received would count as a write by the loop
+        return {
+            "worker": dataclasses.replace(optimizer.worker_state().for_newcomer(), leaves={}).to_dict(),
+            "model": self.model,
+            "rest": optimizer.row.rest,
+            "registered": optimizer._registered.capture(),
+            "collectives": self.transport.completed,
+            "compared": optimizer._compared,
+        }
+
+    def _load(self, state: dict[str, Any]) -> None:
+        optimizer = self.optimizer
+        for tensor, value in zip(optimizer.row.rest, state["rest"], strict=True):
+            tensor.copy_(value)
+        donor = WorkerState.from_dict(state["worker"])
+        optimizer.load_worker_state(dataclasses.replace(donor, leaves=optimizer._leaves))
+        self.model.copy_(state["model"])
+        optimizer._registered.receive(state["registered"], optimizer.param_groups)
+        self.transport.completed, optimizer._compared = state["collectives"], state["compared"]
