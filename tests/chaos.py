@@ -4,6 +4,8 @@ Every schedule is a run of the command with random faults, drawn from (seed, num
 and messages are lost. Faults can happen at the same time, at the start, during an evaluation or a checkpoint, and in the last
 round. The run must always end within `BOUND` seconds in a documented way. Its record must be readable, no process may be left,
 and the accuracy must be within two points of the run without faults. Every third schedule checks the sum of all models instead.
+
+With `wrap=1` the schedules drive a user's elastic loop instead, see `tests.chaos_wrap`.
 """
 
 import math
@@ -22,6 +24,8 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import torch
+
+from tests import chaos_wrap
 
 BOUND = 240.0  # seconds that a schedule may take, on a busy machine
 ROUNDS, LAST = 200, 150  # rounds of a run; faults begin before round 150, or in the last one
@@ -134,7 +138,7 @@ def _edges(topology: str, n: int) -> list[tuple[int, int]]:
 
 def configured(schedule: Schedule, faults: bool = True) -> dict[str, Any]:
     """The resolved config of a run."""
-    from tests import configs
+    from tests.support import configs
 
     options = [f"algorithm={schedule.algorithm}", *ALGORITHMS[schedule.algorithm], *schedule.options]
     options += [f"n={schedule.n}", f"rounds={ROUNDS}", f"seed={schedule.number}", "partition=iid", "optimizer.lr=0.3"]
@@ -267,14 +271,15 @@ def _left(before: set[int]) -> list[str]:
 
 def main(words: list[str]) -> int:
     """The command; exits with 1 if a schedule failed."""
-    options = {"schedules": 100, "seed": 0, "first": 0, "only": -1} | {
+    options = {"schedules": 100, "seed": 0, "first": 0, "only": -1, "wrap": 0} | {
         k: int(v) for k, _, v in (w.partition("=") for w in words)
     }
     numbers = [options["only"]] if options["only"] >= 0 else range(options["first"], options["schedules"])
+    draw, attempt = (chaos_wrap.drawn, chaos_wrap.tried) if options["wrap"] else (drawn, tried)
     failed = []
     for number in numbers:
-        schedule, began = drawn(options["seed"], number), time.monotonic()
-        wrong = tried(schedule)
+        schedule, began = draw(options["seed"], number), time.monotonic()
+        wrong = attempt(schedule)
         print(
             f"{'FAILED' if wrong else 'held  '} {time.monotonic() - began:5.1f} s  {schedule}",
             *wrong,

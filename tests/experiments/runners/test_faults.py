@@ -226,7 +226,7 @@ class Task:
 def settings(n, rounds, every=1):
     """What the trainer reads of a config."""
     config = {"n": n, "rounds": rounds, "seed": 0, "local_steps": 1, "evaluate_every": every}
-    return config | {"overlap": False, "checkpoint_every": 0, "resume": None, "nonfinite": "stop"}
+    return configured() | config
 
 
 def simulated(faults, topology, rounds=12, algorithm=None, every=1, cost=None):

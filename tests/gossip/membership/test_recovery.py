@@ -1,0 +1,64 @@
+"""`wrap` and the command recover alike: counts go on, and models that should be equal stay equal."""
+
+import os
+import signal
+
+import pytest
+import torch
+
+import gossip
+import graphs
+from experiments.runners import trainer
+from experiments.runners.launch import run_processes
+from tests.support import configs, launch, values
+
+
+def _trains(rank, size, store, algorithm, elastic, death):
+    gossip.connect(rank, size, store, **({"elastic": True, "min_workers": size} if elastic else {}))
+    x = torch.nn.Parameter(torch.arange(8.0) + rank)
+    options = {"on_loss": "continue" if elastic or death else "stop", "overlap": not death}
+    optimizer = gossip.wrap(torch.optim.Adam([x], lr=0.1), algorithm, graphs.ring(size), **options)
+    for step in range(30):
+        if step == death:
+            optimizer.transport.barrier()
+            if rank == 0:
+                os.kill(os.getpid(), signal.SIGKILL)
+        x.grad = x.detach() - rank
+        optimizer.step()
+    report = optimizer.report()
+    gossip.disconnect()
+    return x.tolist(), report["messages"], report["bits"], report["rounds timed"]
+
+
+def test_the_meter_goes_on_after_a_loss(tmp_path):
+    for _, messages, bits, timed in values(launch(_trains, 3, tmp_path, gossip.DPSGD(), False, 20)[1:]):
+        assert 20 * 2 + 9 <= messages <= 21 * 2 + 9  # round 21 may have failed
+        assert bits == messages * 8 * 32
+        assert timed >= 29
+
+
+def test_an_elastic_run_without_changes_has_the_same_bits(tmp_path):
+    algorithm = gossip.Choco(compressor=gossip.RandK(0.5), gamma=0.3)
+    plain, elastic = (values(launch(_trains, 3, tmp_path, algorithm, flag, None)) for flag in (False, True))
+    assert plain == elastic
+
+
+def _misses_an_average(rank, transport, send, config, member):
+    finish = gossip.Network.finish_average
+
+    def broken(net, into):
+        finish(net, into)
+        if (rank, net.n, net.round) == (1, 3, 3):
+            raise gossip.PeerError("the last part did not come")
+
+    gossip.Network.finish_average = broken
+    trainer.hosted(rank, transport, send, config, None, False, member)
+
+
+def test_the_command_keeps_one_model_although_a_worker_missed_the_last_average():
+    options = ("task=quadratic", "n=3", "algorithm=allreduce", "optimizer=momentum", "dtype=float64", "rounds=10")
+    config = configs.config(*options, "launch=workers", "faults=kill", "faults.worker=2", "faults.round=4")
+    rows = []
+    run_processes(_misses_an_average, (config,), 3, rows.append, faults=gossip.Faults())
+    assert (rows[-1]["round"], rows[-1]["workers"]) == (10, 2)
+    assert rows[-1]["consensus/distance"] == pytest.approx(0, abs=1e-24)

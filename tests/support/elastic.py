@@ -1,0 +1,277 @@
+"""Elastic runs of real processes on loopback, which a test starts, signals and watches by their logs."""
+
+import contextlib
+import gc
+import json
+import logging
+import multiprocessing
+import os
+import signal
+import subprocess
+import sys
+import time
+import traceback
+from pathlib import Path
+
+import torch
+
+import gossip
+import graphs
+from gossip.membership import store
+from gossip.network.transport import Transport
+from gossip.wrapping import member
+from tests.support.preloaded import PRELOADED
+
+# name → n → (algorithm, mixing, options of wrap)
+METHODS = {
+    "ring": lambda n: (gossip.DPSGD(), graphs.ring(n), {}),
+    "star": lambda n: (gossip.DPSGD(), graphs.star(n), {"buffers": "mix"}),
+    "one-peer": lambda n: (gossip.DPSGD(), graphs.one_peer_exponential(n), {}),
+    "overlap": lambda n: (gossip.DPSGD(), graphs.base_graph(n), {"overlap": True}),
+    "choco": lambda n: (gossip.Choco(compressor=gossip.TopK(0.5), gamma=0.6), graphs.ring(n), {"overlap": True}),
+    "push-sum": lambda n: (gossip.SGP(), graphs.push(graphs.exponential(n)), {"local_steps": 2}),
+    "allreduce": lambda n: (gossip.AllReduce(), graphs.complete(n), {}),
+    "diloco": lambda n: (gossip.DiLoCo(), graphs.complete(n), {"local_steps": 3, "overlap": 2}),
+    "noloco": lambda n: (gossip.NoLoCo(), graphs.matchings(graphs.complete(n)), {"local_steps": 2}),
+    "live": lambda n: (gossip.DPSGD(), graphs.ring(n), {"clock": "live"}),
+    "live choco": lambda n: (gossip.Choco(compressor=gossip.TopK(0.5), gamma=0.5), graphs.path(n), {"clock": "live"}),
+}
+EVERY = 6  # steps between two evaluations
+
+
+def rate(step):
+    """The factor of the learning rate."""
+    return 1 / (1 + step / 1000)
+
+
+class Witness:
+    """Registered state, by which a newcomer learns what its donor had."""
+
+    def __init__(self, describe, padding):
+        self.describe, self.padding, self.donor = describe, torch.zeros(padding), None
+
+    def state_dict(self):
+        return {"donor": self.describe(), "padding": self.padding}
+
+    def load_state_dict(self, state):
+        self.donor = state["donor"]
+
+
+def train(rank, n, folder, note, method, width=3, padding=0, pace=0.02, **connect):
+    """A user's script. Worker i wants all weights to be i. It ends some steps without gradients after the file `end` appears."""
+    gossip.connect(rank, n, elastic=True, **connect)
+    torch.manual_seed(os.getpid())
+    model = torch.nn.Linear(width, 2).double()
+    model.bias.requires_grad_(False)  # stays at the random value of the first worker
+    model.register_buffer("seen", torch.zeros(1))
+    algorithm, mixing, options = METHODS[method](n)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.5)
+    optimizer = gossip.wrap(optimizer, algorithm, mixing, model=model, on_loss="continue", **options)
+    scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, rate)
+
+    def describe():
+        momentum = optimizer.state.get(model.weight, {}).get("momentum_buffer", torch.zeros(()))
+        tensors = {"weight": model.weight, "frozen": model.bias, "momentum": momentum, "seen": model.seen}
+        return {"worker": rank, "steps": optimizer.steps} | {k: float(t.detach().mean()) for k, t in tensors.items()}
+
+    witness = Witness(describe, padding)
+    optimizer.register_state(scheduler=scheduler, witness=witness)
+    note(entered=describe(), donor=witness.donor)
+    bits = 0
+
+    def step(pull):
+        nonlocal bits
+        assert optimizer.param_groups[0]["lr"] == 0.1 * rate(optimizer.steps)
+        optimizer.zero_grad()
+        ((model.weight - rank).square().sum() / 2 * pull).backward()
+        optimizer.step()
+        scheduler.step()
+        model.seen += 1
+        bits, before = optimizer.report()["bits"], bits
+        assert bits >= before
+
+    while True:
+        if optimizer.steps % EVERY == 0:  # at the top of the loop, where a newcomer comes after the others
+            counts = optimizer.transport.sum_(torch.tensor([1, int((folder / "end").exists())]))
+            assert counts[0] == optimizer.transport.size
+            if counts[1]:
+                break
+        step(1.0)
+        note(members=optimizer.members, steps=optimizer.steps)
+        time.sleep(pace)
+    for _ in range(8 * EVERY):
+        step(0.0)
+    optimizer.finish()
+    note(ended=describe(), distance=optimizer.consensus_distance())
+    gossip.disconnect()
+
+
+def _disturb_hand_over(folder, rank, note):
+    """The file `trap-RANK` kills this worker after the first slice of a hand-over; `slow` limits its bytes per second."""
+    hand_over, finish = member.hand_over, Transport.finish
+
+    def disturbed_finish(transport):
+        size = sum(buffer.numel() for (buffer,) in transport._pending[0][1].buffers)
+        if (folder / "slow").exists():
+            time.sleep(size / float((folder / "slow").read_text()))
+        finish(transport)
+        for trap in (f"trap-{rank}", *["trap-donor"] * bool(transport.bytes)):
+            with contextlib.suppress(FileNotFoundError):
+                (folder / trap).unlink()
+                note(trapped=True)
+                os.kill(os.getpid(), signal.SIGKILL)
+
+    def disturbed(view, *args):
+        view.transport.finish = lambda: disturbed_finish(view.transport)
+        try:
+            return hand_over(view, *args)
+        finally:
+            del view.transport.finish
+
+    member.hand_over = disturbed
+
+
+def _process(path, script, rank, n, options):
+    gc.freeze()
+    os.environ["GLOO_SOCKET_IFNAME"] = "lo"
+    torch.set_num_threads(1)
+    os.dup2(os.open(path.with_suffix(".log"), os.O_CREAT | os.O_WRONLY | os.O_APPEND), 2)
+    logging.basicConfig(level=logging.INFO, format="%(asctime)s %(message)s", force=True)
+    notes = {}
+
+    def note(**more):
+        notes.update(more)
+        path.with_suffix(".new").write_text(json.dumps(notes))
+        path.with_suffix(".new").replace(path)
+
+    _disturb_hand_over(path.parent, rank, note)
+    try:
+        script(rank, n, path.parent, note, **options)
+    except Exception:
+        note(error=traceback.format_exc())
+        os._exit(1)
+
+
+class Worker:
+    """A process, with what it has noted so far."""
+
+    def __init__(self, path, *args):
+        context = multiprocessing.get_context("forkserver")
+        context.set_forkserver_preload([*PRELOADED, __name__])
+        self.path, self.process = path, context.Process(target=_process, args=(path, *args), daemon=True)
+        self.process.start()
+
+    def __getitem__(self, key):
+        return json.loads(self.path.read_text()).get(key) if self.path.exists() else None
+
+    @property
+    def log(self):
+        return self.path.with_suffix(".log").read_text()
+
+    def signal(self, number):
+        os.kill(self.process.pid, number)
+
+    def wait(self):
+        """The exit code."""
+        self.process.join(120)
+        assert self.process.exitcode is not None, f"{self.path} did not end"
+        return self.process.exitcode
+
+
+class Cluster(contextlib.AbstractContextManager):
+    """A store and its workers. The default timeout is longer than any wait here, so a run that waits for it fails."""
+
+    def __init__(self, folder: Path, n, script=train, **options):
+        self.folder, self.n, self.script, self.server = folder, n, script, store.serve("127.0.0.1:0")
+        self.options = {"store": f"tcp://127.0.0.1:{self.server.port}", "timeout": 300} | options
+        self.workers, self.started = {}, []
+
+    def spawn(self, rank, **options):
+        """A process that need not become a member."""
+        path = self.folder / f"{len(self.started)}-worker-{rank}.json"
+        self.started.append(Worker(path, self.script, rank, self.n, self.options | options))
+        return self.started[-1]
+
+    def start(self, *ranks, **options):
+        self.workers |= {rank: self.spawn(rank, **options) for rank in ranks}
+
+    def found(self, *ranks):
+        self.start(*ranks, min_workers=len(ranks), start_after=0)
+        self.settle()
+
+    def stop(self, rank, number=signal.SIGKILL):
+        """Signal a worker; returns its exit code."""
+        worker = self.workers.pop(rank)
+        worker.signal(number)
+        return worker.wait()
+
+    def until(self, condition):
+        """Wait for a condition, while no worker fails."""
+        deadline = time.monotonic() + 120
+        while not condition():
+            for rank, worker in list(self.workers.items()):
+                if worker.process.exitcode:
+                    assert worker["trapped"], f"{worker.path}: {worker.process.exitcode}, {worker['error']}"
+                    del self.workers[rank]
+            assert time.monotonic() < deadline, {r: (w["members"], w["steps"]) for r, w in self.workers.items()}
+            time.sleep(0.03)
+
+    def settle(self):
+        """Wait until all running workers step together."""
+        steps = {rank: worker["steps"] or 0 for rank, worker in self.workers.items()}
+        self.until(
+            lambda: all(w["members"] == sorted(self.workers) and w["steps"] > steps[r] for r, w in self.workers.items())
+        )
+
+    def finish(self):
+        """End a run of `train`, and check what must hold after any faults."""
+        self.settle()
+        (self.folder / "end").touch()
+        self.until(lambda: all(worker.process.exitcode == 0 for worker in self.workers.values()))
+        exact = self.options["method"] in ("allreduce", "live", "live choco")
+        for worker in self.workers.values():
+            assert worker["distance"] < (1e-20 if exact else 0.02), worker["distance"]
+            assert -self.n < worker["ended"]["weight"] < 2 * self.n
+        assert len({worker["ended"]["steps"] for worker in self.workers.values()}) == 1
+        entered = [worker for worker in self.started if worker["entered"]]
+        assert len({worker["entered"]["frozen"] for worker in entered}) == 1, "a worker without state was a donor"
+        for worker in entered:
+            own, donor = worker["entered"], worker["donor"]
+            assert own["steps"] == (donor["steps"] if donor else 0)
+            assert not donor or own["seen"] == donor["seen"]
+
+    def __exit__(self, *error):
+        for worker in self.started:
+            worker.process.kill()
+            worker.process.join(10)
+        del self.server
+
+
+@contextlib.contextmanager
+def running(command, output: Path, **variables):
+    """A command that writes to a file, in that file's folder. It is ended with its children on leaving."""
+    env = os.environ | {"PYTHONPATH": str(Path(__file__).parents[2]), "GLOO_SOCKET_IFNAME": "lo"} | variables
+    with output.open("a") as file:
+        process = subprocess.Popen(
+            command, stdout=file, stderr=file, env=env, cwd=output.parent, start_new_session=True
+        )
+    try:
+        yield process
+    finally:
+        process.terminate()
+        try:
+            process.wait(60)
+        finally:
+            with contextlib.suppress(ProcessLookupError):
+                os.killpg(process.pid, signal.SIGKILL)
+
+
+@contextlib.contextmanager
+def torchrun(processes, words, output: Path, **variables):
+    """`torchrun --max-restarts` on loopback; with --standalone, its store would listen on all interfaces."""
+    server = store.serve("127.0.0.1:0")
+    command = [sys.executable, "-m", "torch.distributed.run", f"--nproc-per-node={processes}", "--max-restarts=5"]
+    command += ["--rdzv-backend=c10d", f"--rdzv-endpoint=127.0.0.1:{server.port}", "--rdzv-conf=is_host=false"]
+    command += ["--local-addr=127.0.0.1", f"--log-dir={output.parent / 'torchrun'}", *words]
+    with running(command, output, TORCH_DISABLE_SHARE_RDZV_TCP_STORE="1", **variables) as process:
+        yield process
