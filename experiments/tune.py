@@ -20,8 +20,9 @@ from hydra.core.override_parser.overrides_parser import OverridesParser
 
 from experiments.config import command_line
 from experiments.config.options import answered, config, refused, separated, whole
+from experiments.record import metrics
 from experiments.record.files import say
-from experiments.record.keys import default_metric, value
+from experiments.record.keys import tuning_metric, value
 from experiments.record.settings import word
 from experiments.runners.building import build
 from experiments.runners.pool import parallel_map
@@ -40,6 +41,7 @@ over=…         '{optimizer.lr: loguniform(1e-3, 1), algorithm.gamma: [0.1, 0.3
 trials=18      points of each method, where there are ranges
 sampler=even   or optuna: points that learn from those before, for many options (pip install '.[tune]' in the clone)
 metric=…       what is tuned for (the accuracy of the average model, or what comes near)
+validation=0.1 holds out this share of the training samples, and tunes on it instead of the test set
 seeds=1        runs of each trial; their seeds begin at 1000, so that no reported run has them
 rounds=…       of the longest trials
 jobs=0         processes; 0: one per core
@@ -110,15 +112,17 @@ def _tuned(arguments: Sequence[str], say: Callable[[str], None]) -> None:
     figure(found, metric).savefig(path, dpi=150)
     say(f"figure: {path}")
     if commands:
-        commands.append(shlex.join(["python", "-m", "experiments.compare", f"{folder}/runs", f"y={metric}"]))
+        commands.append(
+            shlex.join(["python", "-m", "experiments.compare", f"{folder}/runs", f"y={metric.replace('/val_', '/')}"])
+        )
         say("\n".join(["to run them as tuned, on other seeds, and compare:", *commands]))
 
 
 def _metric(asked: str, task: Any) -> str:
     """The metric that is asked for, or the first accuracy of the average model; ValueError where the task does not measure it."""
-    measured = {f"eval/average/{name}": 0.0 for name in task.evaluate(task.initial()[None])}
+    measured = metrics.measured(task, metrics.Here(), task.initial()[None], torch.zeros(1), individually=False)
     if not asked:
-        return default_metric(measured)
+        return tuning_metric(measured)
     if asked.startswith("eval/average/"):
         value(measured, asked)
     return asked

@@ -32,7 +32,7 @@ objective: workers    # the mean loss over workers, or over samples: workers the
 clip: null            # largest 2-norm of a worker's gradient; null: any
 local_steps: 1        # local steps per round
 local_epochs: null    # sets local_steps
-warmup_epochs: 0      # in which the learning rate rises linearly
+warmup_epochs: 0.0    # in which the learning rate rises linearly
 warmup_from: null     # the learning rate of the first step; null: near 0
 decay_norms: true     # false: no weight decay on normalisation layers
 decay_biases: true    # false: none on biases
@@ -48,6 +48,8 @@ nonfinite: stop       # a worker's model holds NaN: stop, or skip, and it goes o
 evaluate_every: 25    # rounds
 evaluate_every_epochs: null  # sets evaluate_every
 evaluate_workers: true  # false: only the average model is tested, except at the end
+validation: 0.0       # share of the training samples that is held out, for the metrics val_…
+worker_tests: 0.0     # share of its samples that is each worker's own test set, for the metrics local_…
 final_average: false  # after the last round every worker takes the average model
 checkpoint_every: 0   # rounds; 0: no checkpoint
 resume: null          # folder of a run to go on from
@@ -99,6 +101,8 @@ hydra:
                         exchange, and goes on from its neighbours' average
       evaluate_every    rounds between evaluations
       evaluate_workers  false: only the average model is tested, except at the end
+      validation        share of the training samples that is held out: the metrics val_…, which tune then uses
+      worker_tests      share of its samples that is each worker's own test set: the metrics local_…
       final_average     after the last round every worker takes the average model
       checkpoint_every  rounds between checkpoints, 0 for none; resume=FOLDER goes on from a run's
       resume_average    resume from the average model, also with another n

@@ -68,6 +68,8 @@ class Schema:
     decay_norms: bool = True
     decay_biases: bool = True
     per_layer: bool = False
+    validation: float = 0.0
+    worker_tests: float = 0.0
     evaluate_workers: bool = True
     final_average: bool = False
 

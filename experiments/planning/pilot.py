@@ -140,10 +140,10 @@ def _task(node: str) -> Any:
 def _row(run: Any, metric: str) -> dict[str, float]:
     """An evaluation: of the average model alone where nothing else is asked for, which n models would take n times as long."""
     x, task = run.models, run.setup.task
-    if metric.startswith(AVERAGE):
+    if metric.startswith(AVERAGE) and getattr(task, "held_out", None) is None:
         found = task.evaluate(as_double(x).mean(0, keepdim=True).to(x))
         row = {AVERAGE + name: float(each) for name, each in found.items()}
     else:
-        row = metrics.measured(task, run.net, x, run.losses, run.alive)
+        row = metrics.measured(task, run.net, x, run.losses, run.alive, individually=not metric.startswith(AVERAGE))
     value(row, metric)
     return row | {"round": run.round, "megabytes": float(run.bits.double().mean()) / 8e6}

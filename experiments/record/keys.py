@@ -1,7 +1,7 @@
 """The names of metrics and of x-axes; without torch, whose import takes longer than a comparison."""
 
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 
 GROWING = ("accuracy", "acc", "auc", "auroc", "auprc", "f1", "precision", "recall", "r2", "top1", "top5", "iou", "dice")
 GROWING += ("acc1", "acc5", "hits", "hit_rate", "bleu", "rouge", "map")
@@ -30,6 +30,15 @@ def default_metric(names: Iterable[str]) -> str:
     """
     average = [name for name in names if name.startswith("eval/average/")]
     return next(filter(higher_is_better, average), average[0] if average else "")
+
+
+def tuning_metric(names: Collection[str]) -> str:
+    """The `default_metric` on the validation set; on the test set only if there is none.
+
+    >>> tuning_metric(["eval/average/accuracy", "eval/average/val_loss", "eval/average/val_accuracy"])
+    'eval/average/val_accuracy'
+    """
+    return default_metric(name for name in names if "/val_" in name) or default_metric(names)
 
 
 def value(row: Mapping[str, float], metric: str) -> float:

@@ -9,6 +9,7 @@ and every x-axis, in one row. The functions do not depend on which process hosts
 | `eval/mean/<name>` | the mean over workers of their own models' metric |
 | `eval/worst/<name>` | the worst worker's: the lowest accuracy (and other `keys.GROWING`), the highest of any other metric |
 | `eval/best/<name>` | the best worker's |
+| `eval/…/val_<name>`, `eval/…/local_<name>` | on the validation set, and on each worker's own test set |
 | `consensus/distance`, `consensus/norm` | (1/n) Σ ‖xᵢ − x̄‖², and ‖x̄‖², to compare it with |
 | `train/loss`, `train/lr` | mean over workers of the last batch loss; the learning rate of the next step |
 | `train/compression` | how many times smaller than a model the sent messages are, on average (algorithms with a compressor) |
@@ -197,10 +198,11 @@ def measured(
     buffers, rows = buffers_of(task), range(len(x)) if isinstance(net, Here) else net.workers.tolist()
     hosted = [workers[i] for i in rows] if workers else rows
     common = buffers.average(buffers.gather(net, hosted) if buffers else [])
-    with buffers.by_row([common] * len(x) if merged else buffers.of(hosted)):
-        per_worker = {name: net.gather(values) for name, values in task.evaluate(x).items()} if individually else {}
-    with buffers.by_row([common]):
-        of_average = task.evaluate(average)
+    own = [common] * len(x) if merged else buffers.of(hosted)
+    found = _common_tests(task, x, own) | _own_tests(task, x, own, hosted) if individually else {}
+    per_worker = {name: net.gather(values) for name, values in found.items()}
+    local = _own_tests(task, average.expand_as(x), [common] * len(x), hosted)
+    of_average = _common_tests(task, average, [common]) | {name: net.gather(v).mean() for name, v in local.items()}
     squared = net.gather(squared)
     row = Evaluation(evaluation(per_worker, of_average, squared, net.gather(losses)))
     if individually and len(squared) <= MOST:
@@ -214,3 +216,22 @@ def measured(
         if bad:
             row |= {"nonfinite/workers": len(bad), "nonfinite/first": workers[bad[0]] if workers else bad[0]}
     return row
+
+
+def _common_tests(task: Any, x: Tensor, buffers: Sequence[Any]) -> dict[str, Tensor]:
+    """The metrics of rows with these buffers on the test set, and on the validation set if there is one."""
+    validation = getattr(getattr(task, "held_out", None), "validation", None)
+    with buffers_of(task).by_row(buffers):
+        validated = {} if validation is None else task.evaluate(x, validation)
+        return {**task.evaluate(x), **{f"val_{name}": values for name, values in validated.items()}}
+
+
+def _own_tests(task: Any, x: Tensor, buffers: Sequence[Any], workers: Sequence[int]) -> dict[str, Tensor]:
+    """The metrics of each row on the test set of its worker, if workers have their own."""
+    if not (tests := getattr(getattr(task, "held_out", None), "tests", ())):
+        return {}
+    found = []
+    for row, own, worker in zip(x, buffers, workers):
+        with buffers_of(task).by_row([own]):
+            found.append(task.evaluate(row[None], tests[worker]))
+    return {f"local_{name}": torch.cat([each[name] for each in found]) for name in found[0]}

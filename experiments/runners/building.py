@@ -11,6 +11,7 @@ from omegaconf import OmegaConf
 
 import gossip
 import graphs
+from experiments.data.tasks.held_out import hold_out
 from experiments.runners import asynchronous, live
 from experiments.runners.launch import under_torchrun
 from experiments.runners.protocol import with_protocol
@@ -57,13 +58,14 @@ def _part(nodes: Any, objects: Mapping[str, Any], name: str) -> Any:
 
 
 def task_of(config: Mapping[str, Any], task: Any = None) -> Task:
-    """The task of a config, or the one that is given, checked against the config."""
+    """The task of a config, or the one that is given, without the samples that the config holds out."""
     if task is None:
         task = instantiate(OmegaConf.create({"task": config["task"]}).task)  # errors name the key
     if task.n != config["n"]:
         raise ValueError(
             f"n={config['n']} and the task has {task.n} workers. Both must be the same. Leave task.n=${{n}} as it is."
         )
+    hold_out(task, config["validation"], config["worker_tests"], config["seed"])
     return task
 
 

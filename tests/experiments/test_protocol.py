@@ -11,10 +11,12 @@ from torch import nn
 
 import experiments
 import gossip
-from experiments import train
+from experiments import train, tune
 from experiments.config import epochs
 from experiments.config.options import config
-from experiments.record import records
+from experiments.data.tasks import own
+from experiments.data.tasks.held_out import hold_out
+from experiments.record import metrics, records
 from experiments.runners import trainer
 from experiments.runners.building import build
 from gossip.state.decay import WithoutDecay, exempt
@@ -132,6 +134,8 @@ def test_adpsgd_is_dpsgd_under_the_clock_of_its_launch(tmp_path):
         ("warmup_epochs=-1", "warmup_epochs=-1 is negative"),
         ("task=quadratic decay_norms=false", "no torch model"),
         ("scheduler=multistep scheduler.milestones=[-1]", "finite and above 0"),
+        ("validation=0.5 worker_tests=0.5", "sum below 1"),
+        ("task=quadratic validation=0.1", "numbered samples"),
         ("algorithm=adpsgd clock=lockstep", "AD-PSGD has no rounds"),
     ],
 )
@@ -143,3 +147,49 @@ def test_wrong_options_are_refused(options, words):
 def test_a_task_without_samples_has_no_epochs():
     with pytest.raises(ValueError, match="epochs=2 counts epochs.*no fixed number of samples"):
         epochs.lengths(config([]) | {"epochs": 2}, SimpleNamespace(n=16))
+
+
+def test_held_out_samples_are_not_trained_on_and_are_of_their_worker():
+    x, y = torch.arange(200.0)[:, None], torch.arange(200) // 100
+    task = own.of("logreg", (x, y), (x, y), 2, lambda labels, n, seed: torch.arange(200).split(100), batch=70)
+    for _ in range(2):  # the second call takes no more
+        hold_out(task, validation=0.1, worker_tests=0.2, seed=0)
+    used = [
+        task.batch(torch.arange(2), 0)[0],
+        *(part.inputs for part in (task.held_out.validation, *task.held_out.tests)),
+    ]
+    assert torch.cat([part.flatten() for part in used]).sort().values.tolist() == list(range(200))
+    experts = torch.tensor([[0.0, 0, 2, 0], [0, 0, 0, 1]])  # each always predicts its own class
+    row = metrics.measured(task, metrics.Here(), experts, torch.zeros(2))
+    assert (row["eval/worst/local_accuracy"], row["eval/average/local_accuracy"]) == (1, 0.5)
+    assert row["eval/mean/val_accuracy"] == row["eval/mean/accuracy"] == 0.5
+
+
+def test_held_out_sets_and_the_final_average_agree_between_placements(tmp_path):
+    options = [
+        "n=5",
+        "batch=20",
+        "epochs=1",
+        "validation=0.1",
+        "worker_tests=0.2",
+        "final_average=true",
+        "dtype=float64",
+    ]
+    here, blocks = (rows_of(tmp_path / name, *options, f"launch={name}")[-1] for name in ("here", "blocks"))
+    assert here["round"] == 11  # of the 1,005 samples that are left
+    assert here | {"seconds": 0} == pytest.approx(blocks | {"seconds": 0}, abs=1e-10)
+
+
+def test_a_final_average_gives_all_the_average_model_for_one_all_reduce(tmp_path):
+    options = ["n=5", "rounds=4", "partition=dirichlet", "evaluate_workers=false"]
+    apart, merged = (rows_of(tmp_path / value, *options, f"final_average={value}") for value in ("false", "true"))
+    assert "eval/mean/loss" not in apart[0]
+    assert apart[-1]["eval/worst/loss"] > apart[-1]["eval/average/loss"] == pytest.approx(merged[-1]["eval/worst/loss"])
+    assert merged[-1]["bits"] - apart[-1]["bits"] == pytest.approx(2 * 4 / 5 * 650 * 32)
+
+
+def test_tune_chooses_on_the_validation_set(tmp_path):
+    words = ["over={optimizer.lr: [0.001, 1.0]}", "validation=0.1", "epochs=5", "jobs=1", f"out={tmp_path}", *SMALL]
+    assert tune.main(words, (said := []).append) == 0
+    assert "eval/average/val_accuracy" in (tmp_path / "trials.jsonl").read_text()
+    assert said[-1].endswith("y=eval/average/accuracy")

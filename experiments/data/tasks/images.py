@@ -54,17 +54,23 @@ def _pixels(file: Path, size: int, grey: bool) -> np.ndarray:
 
     try:
         with Image.open(file) as opened:
-            if opened.mode == "F":
-                raise ValueError("its pixels are fractions of an unknown range")
-            image = opened
-            if opened.mode[0] == "I":  # 16 bits per pixel, of which `convert` would make everything above 255 white
-                image = Image.fromarray((np.asarray(opened).clip(0, 65535) // 257).astype(np.uint8))
-            if image.has_transparency_data:  # `convert` would leave the colours that nobody sees, mostly black
-                image = image.convert("RGBA")
-                image = Image.alpha_composite(Image.new("RGBA", image.size, "white"), image)
-            pixels = np.asarray(image.convert("L" if grey else "RGB").resize((size, size), Image.Resampling.BILINEAR))
+            return pixels_of(opened, size, grey)
     except (OSError, ValueError, SyntaxError, Image.DecompressionBombError) as error:
         raise ValueError(
             f"{file} cannot be read as an image ({error}). All files of the folder are used. Mend or remove it."
         ) from None
+
+
+def pixels_of(image: Any, size: int, grey: bool) -> np.ndarray:
+    """A PIL image as (3 or 1, size, size) uint8."""
+    from PIL import Image
+
+    if image.mode == "F":
+        raise ValueError("its pixels are fractions of an unknown range")
+    if image.mode[0] == "I":  # 16 bits per pixel, of which `convert` would make everything above 255 white
+        image = Image.fromarray((np.asarray(image).clip(0, 65535) // 257).astype(np.uint8))
+    if image.has_transparency_data:  # `convert` would leave the colours that nobody sees, mostly black
+        image = image.convert("RGBA")
+        image = Image.alpha_composite(Image.new("RGBA", image.size, "white"), image)
+    pixels = np.asarray(image.convert("L" if grey else "RGB").resize((size, size), Image.Resampling.BILINEAR))
     return pixels.reshape(size, size, -1).transpose(2, 0, 1)

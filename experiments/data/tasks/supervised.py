@@ -18,6 +18,7 @@ from experiments.data.tasks.batches import BLANK, batches_of
 from experiments.data.tasks.defaults import Trial
 from experiments.data.tasks.evaluation import activations, evaluated
 from experiments.data.tasks.feeding import Feeder
+from experiments.data.tasks.held_out import HeldOut
 from experiments.data.tasks.sources import BLOCK, TARGETS, Collate, Loaded, Source, Stream, Tensors
 from gossip import devices
 from gossip.oracle.calls import Batch, mapped, take, tensors
@@ -73,6 +74,7 @@ class Supervised:
     """
 
     _weights: Tensor | None = None  # (n,) of the workers in F; None: all equal
+    held_out: HeldOut | None = None
     inputs, targets = _part("train", "inputs"), _part("train", "targets")
     test_inputs, test_targets = _part("test", "inputs"), _part("test", "targets")
 
@@ -154,9 +156,15 @@ class Supervised:
                 f"the partition is of {len(self.partition.labels)} samples, and train has {train.size}. Give `labels` of "
                 "all training samples, and only of these."
             )
-        self.batches = batches_of(self.partition, batch, self._seed)
+        self._batch = batch
+        self.train_on(self.partition)
+
+    def train_on(self, partition: Partition) -> None:
+        """Let the workers draw their batches from these parts of the training samples."""
+        self.partition, self.batches = partition, batches_of(partition, self._batch, self._seed)
+        vars(self).pop("_pads", None)
         self.size = int(self.partition.sizes.sum())
-        self.batch_size = batch if batch is not None else self.size / self.n
+        self.batch_size = self._batch if self._batch is not None else self.size / self.n
 
     def _refuse_lone_samples(self, batch: int) -> None:
         """Refuse BatchNorm with batches of one sample, which it cannot normalise."""

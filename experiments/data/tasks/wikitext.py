@@ -40,16 +40,16 @@ def wikitext2(path: str | None = None, test: str = "test", **options: Any) -> Su
     for split, file in zip(SPLITS, SOURCE.get(path)):
         lines = read(file).removesuffix("\n").split("\n")
         words = [[vocabulary.setdefault(word, len(vocabulary)) for word in (*line.split(), "<eos>")] for line in lines]
-        tokens[split] = torch.from_numpy(np.concatenate(words))
+        tokens[split] = [torch.tensor(line) for line in words]
         if split == "train":
             titles = np.cumsum([bool(re.fullmatch("= [^=].* =", line.strip())) for line in lines])
-            columns["article"] = titles.clip(min=1).repeat([len(line) for line in words])
+            columns["article"] = titles.clip(min=1)
     return next_token(tokens["train"], tokens[test], len(vocabulary), columns, "WikiText-2", **options)
 
 
 def next_token(
-    train: Tensor,
-    test: Tensor,
+    texts: Sequence[Tensor],
+    test_texts: Sequence[Tensor],
     vocabulary: int,
     columns: Mapping[str, np.ndarray],
     about: str,
@@ -60,20 +60,22 @@ def next_token(
     test_samples: int | None = None,
     **run: Any,
 ) -> Supervised:
-    """Language modelling on two sequences of tokens, with the metric `perplexity`.
+    """Language modelling on texts of tokens, which are joined, with the metric `perplexity`.
 
     Args:
-        columns: {name: a value for each training token}; a sample has that of its first token.
+        columns: {name: a value for each training text}; a sample has that of its first token.
         context: T. A sample is T tokens, and its targets are the next one after each. A shorter rest is left out.
         test_samples: use only the first so many test samples.
         run: batch, seed, dtype and device, see `Supervised`. A sample's label is the tenth of the text in which it lies.
     """
+    train, test = torch.cat(list(texts)), torch.cat(list(test_texts))
     if not 0 < context < min(len(train), len(test)):
         raise ValueError(
             f"task.context={context} with {len(train)} tokens to train on and {len(test)} to test. A sample has at least one "
             "token, and fewer than each text. Use another context, or longer texts."
         )
     samples, tests = train.unfold(0, context + 1, context), test.unfold(0, context + 1, context)[:test_samples]
+    owner = np.searchsorted(np.cumsum([len(text) for text in texts]), np.arange(len(samples)) * context, side="right")
     return Supervised(
         maker(model, (context,), vocabulary, context=context, vocabulary=vocabulary),
         (samples[:, :-1], samples[:, 1:]),
@@ -83,7 +85,7 @@ def next_token(
         loss=entropy,
         metrics={"perplexity": (entropy, torch.exp)},
         labels=torch.arange(len(samples)) * 10 // len(samples),
-        columns={name: values[::context][: len(samples)] for name, values in columns.items()},
+        columns={name: values[owner] for name, values in columns.items()},
         about=f"{about}: {len(train)} tokens to train on, a vocabulary of {vocabulary}",
         **run,
     )

@@ -1,0 +1,27 @@
+# A data set of Hugging Face `datasets`: images, numbers or texts with a target, or texts for a language model
+defaults:
+  - _self_
+  - model: null  # by the data: cnn, mlp or lstm
+_target_: experiments.data.tasks.hf.hf
+_convert_: all
+path: ???         # a name on the Hub, a folder, or a format such as parquet
+name: null        # its configuration
+data_files: null
+train: train      # a split, or a slice of one
+test: null        # a split, or a share of train; null: test, else validation, else 0.1
+input: null       # a column or a list of them; null: the image, else the texts, else all numbers
+target: auto      # a column; null: predict the next token
+kind: auto        # classification, regression
+tokenizer: null   # null: that of task.model=transformers, else bytes
+context: 128      # tokens of a sample, at most
+size: null        # pixels to which images are scaled; null: the shorter side of the first
+standardise: false
+augment: false
+split_seed: 0
+model: null
+n: ${n}
+partition: ${partition}
+batch: ${batch}
+seed: ${seed}
+dtype: ${dtype}
+device: ${device}
