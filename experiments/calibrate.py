@@ -18,6 +18,7 @@ from experiments.config.options import config as config_of
 from experiments.config.options import number, separated
 from experiments.record.files import printable
 from experiments.runners import launch
+from experiments.runners.devices import devices_of
 from experiments.runners.timing import measure, steps
 from experiments.runners.trainer import build
 from gossip.cost.measured import Measured, exchanges, links
@@ -57,14 +58,17 @@ def _calibrated(options: Sequence[str], own: dict[str, str]) -> int:
     for path in filter(None, (own["out"], own["trace"])):  # before anything is measured
         Path(path).parent.mkdir(parents=True, exist_ok=True)
     if launch.under_torchrun():
-        transport = gossip.connect(timeout=120)
+        transport = gossip.connect(backend=config["backend"], timeout=120, device=config["device"])
         every, measured = measure(transport.rank, transport, None, config, seconds)
         rank = transport.rank
         gossip.disconnect()
     else:
         if config["n"] < 2:
             raise ValueError("n=1 has no links to measure, and links need two workers. Give n=2 or more.")
-        every, measured = launch.run_processes(measure, (config, seconds), config["n"], timeout=120)[0]
+        devices = devices_of(config["device"], config["n"])
+        every, measured = launch.run_processes(
+            measure, (config, seconds), config["n"], timeout=120, devices=devices, backend=config["backend"]
+        )[0]
     if rank:
         return 0
     Path(own["out"]).write_text(document(every, links(measured), config), encoding="utf-8")

@@ -15,6 +15,7 @@ COMMANDS = {
     "watch": ("experiments.watch", "follow a run or a sweep"),
     "calibrate": ("experiments.calibrate", "measure compute and link times for simulations"),
     "store": ("gossip.membership.store", "run the store at which elastic workers meet"),
+    "doctor": ("experiments.doctor", "check the devices and the network of a machine or a cluster"),
     "graphs": ("graphs", "inspect, draw and design communication graphs"),
     "studies": ("experiments.studies", "check published results"),
 }

@@ -105,12 +105,13 @@ def checked_device(device: torch.device | str) -> torch.device:
     kind = accelerator()
     if device == "auto":
         return kind or CPU
-    names = ["cpu", "auto"]
+    names = ["cpu"]
     if kind is not None:
         names += [kind.type, *(f"{kind.type}:{i}" for i in range(torch.accelerator.device_count()))]
     if str(device) not in (*names, "cpu:0"):
         raise ValueError(
-            f"device={device} is not available to torch {torch.__version__} on this host. Use one of {', '.join(names)}."
+            f"device={str(device)!r} cannot be used here. Torch {torch.__version__} finds {', '.join(names)}. Give device=cpu, "
+            "which always works, or install torch for your GPU."
         )
     return torch.device(device)
 

@@ -42,7 +42,8 @@ compile: false        # gradients, by a C++ compiler; auto: if the run is long e
 dtype: float32
 precision: full       # bf16: forward passes under autocast; models and messages stay float32
 buffers: local        # BatchNorm's statistics: each worker keeps its own, or mix: they are mixed by W after each round
-device: cpu
+device: cpu           # cuda: each process takes its own GPU; cuda:1, mps
+backend: auto         # between processes: nccl, gloo, or auto, which is nccl where the GPUs and the options allow it
 force: false          # run although the algorithm refuses the schedule
 nonfinite: stop       # a worker's model holds NaN: stop, or skip, and it goes on from its neighbours' average
 evaluate_every: 25    # rounds
@@ -107,7 +108,8 @@ hydra:
       checkpoint_every  rounds between checkpoints, 0 for none; resume=FOLDER goes on from a run's
       resume_average    resume from the average model, also with another n
       track             W&B: offline (no account needed), online; tensorboard; off
-      dtype, device     float32 or float64; cpu or cuda
+      dtype, device     float32 or float64; cpu, cuda (each process takes its own GPU), cuda:1 or mps
+      backend           between processes: nccl, gloo, or auto, which is nccl where the GPUs and the options allow it
       precision         full, or bf16: forward passes under autocast
       buffers           local: each worker keeps its own BatchNorm statistics; mix: they are mixed by W after each round
       progress          the progress bar

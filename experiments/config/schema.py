@@ -72,6 +72,7 @@ class Schema:
     worker_tests: float = 0.0
     evaluate_workers: bool = True
     final_average: bool = False
+    backend: str = "auto"
 
 
 def _clock(default: str, algorithm: str, launch: str) -> str:
@@ -141,6 +142,7 @@ def check(config: dict[str, Any]) -> None:
     for name, choices in {
         "objective": ("workers", "samples"),
         "track": keys.TRACKERS,
+        "backend": ("auto", "nccl", "gloo"),
         "dtype": ("float32", "float64"),
         "precision": ("full", "bf16"),
         "buffers": ("local", "mix"),
@@ -150,15 +152,11 @@ def check(config: dict[str, Any]) -> None:
             raise ValueError(f"{name}={config[name]!r} is not one of {', '.join(str(c).lower() for c in choices)}")
     if config["track"] == "tensorboard":
         tensorboard.check()
-    import torch  # here, as --help does not need it
+    from gossip.devices import checked_device  # here, as --help does not need torch
 
-    try:
-        torch.empty(0, device=config["device"])
-    except (RuntimeError, AssertionError) as error:
-        reason = str(error).splitlines()[0]
-        raise ValueError(
-            f"device={config['device']!r} cannot be used here ({reason}). Give device=cpu, which always works."
-        ) from error
+    kind = checked_device(config["device"])
+    if config["device"] == "auto":
+        raise ValueError(f"device=auto names no device. A record says where it was computed. Give device={kind}.")
     for name in ("optimizer", "compressor"):
         if name not in config["algorithm"] and name in (_signature(config["algorithm"].get("_target_"))[0] or ()):
             raise ValueError(

@@ -19,6 +19,7 @@ FREE = {
     "evaluate_every",
     "evaluate_every_epochs",
     "launch",
+    "backend",
     "device",
 }  # may change when a run is resumed
 
@@ -119,7 +120,7 @@ def refuse_another_run(table: Mapping[str, Any], config: Mapping[str, Any]) -> N
     from gossip.checkpoint.schema import CheckpointError  # here, as it imports torch, which --help does not need
 
     for key, (saved, current) in differences(table["run"], config).items() if "run" in table else ():
-        if key.partition(".")[0] in _IDENTITY and key.rpartition(".")[2] != "n":
+        if key.partition(".")[0] in _IDENTITY and key.rpartition(".")[2] not in ("n", "device"):
             raise CheckpointError(
                 f"The checkpoint in {config['resume']} is of a run with {key}={saved}, and this one has {key}={current}. "
                 f"A run goes on as it was begun. Resume with {key}={saved}, or start a run of its own."

@@ -13,6 +13,7 @@ import gossip
 import graphs
 from experiments.data.tasks.held_out import hold_out
 from experiments.runners import asynchronous, live
+from experiments.runners.devices import select_device
 from experiments.runners.launch import under_torchrun
 from experiments.runners.protocol import with_protocol
 from gossip.algorithm import refuse_to_skip
@@ -74,6 +75,7 @@ def build(config: Mapping[str, Any], objects: Mapping[str, Any] | None = None) -
 
     `objects` are parts that exist already, by name: topology, schedule, algorithm and task.
     """
+    select_device(config)
     nodes = OmegaConf.create(dict(config))
     part = partial(_part, nodes, objects or {})
     clock, topology, schedule, algorithm = clock_of(config), part("topology"), part("schedule"), part("algorithm")
@@ -110,9 +112,8 @@ def build(config: Mapping[str, Any], objects: Mapping[str, Any] | None = None) -
     algorithm = gossip.prepare(algorithm, schedule, len(start), getattr(task, "layout", None))
     _adapt(task, algorithm, config)
     try:
-        algorithm.init(
-            start.expand(schedule.n, -1).clone(), gossip.Network(schedule)
-        )  # it checks the optimizer's options
+        # This checks the optimizer's options; on the CPU, as the rows of all workers may not fit one GPU.
+        algorithm.init(start.cpu().expand(schedule.n, -1).clone(), gossip.Network(schedule))
     except (ArithmeticError, TypeError) as error:
         raise ValueError(
             f"{type(algorithm).__name__} cannot start ({error}). Look at optimizer.* and scheduler.*."

@@ -25,6 +25,7 @@ from experiments.record.keys import default_metric, higher_is_better
 from experiments.record.latest import link_latest
 from experiments.record.recording import recorded
 from experiments.runners import launch, live, pool
+from experiments.runners.devices import Backend, backend_for, devices_of, spread
 from experiments.runners.supervisor import Losses
 from experiments.runners.trainer import Setup, build, hosted, train
 from gossip.compress.compressor import lossless
@@ -71,15 +72,19 @@ def run(
         recorded, config=config, setup=setup, folder=folder, begun=begun, say=say, progress=progress, **options
     )
     if launch.under_torchrun():
-        return _at_rank(config, folder, keep, write)
+        return _at_rank(config, folder, keep, write, backend_for(config, setup), say)
     restarts.remember(folder.resolve())
     if config["launch"]["kind"] == "here":
         return write(lambda emit: train(config, setup, emit, folder=folder, keep=keep))
+    devices = devices_of(config["device"], processes)
+    backend = backend_for(config, setup, devices)
+    _announce(backend, config, say)
 
     def started(emit: Callable[[Any], None]) -> Any:
         losses = Losses(emit, config["rounds"])
         options: dict[str, Any] = {"timeout": config["launch"]["timeout"], "threads": threads, "logs": folder}
         options |= {"receive": losses, "on_loss": losses.add, "faults": setup.faults}
+        options |= {"devices": devices, "backend": backend.name}
         if setup.clock == "live":
             viewer = live.Viewer(config, setup, losses)
             options |= {"receive": viewer.receive, "on_loss": viewer.remove, "faults": setup.faults or gossip.Faults()}
@@ -90,16 +95,30 @@ def run(
     return write(started)
 
 
+def _announce(backend: Backend, config: dict[str, Any], say: Callable[[str], object]) -> None:
+    """Say which backend a run on accelerators has. On CPUs there is no choice."""
+    if config["device"] != "cpu":
+        log.info("%s", backend)
+        say(str(backend))
+
+
 def _at_rank(
-    config: dict[str, Any], folder: Path, keep: bool | int, write: Callable[[Any], Any]
+    config: dict[str, Any],
+    folder: Path,
+    keep: bool | int,
+    write: Callable[[Any], Any],
+    backend: Backend,
+    say: Callable[[str], object],
 ) -> torch.Tensor | None:
     """Run this process's share of a run started by torchrun; rank 0 writes the record."""
     try:
         ready(timeout=min(60.0, config["launch"]["timeout"]))
-        transport = gossip.connect(timeout=config["launch"]["timeout"])
+        transport = gossip.connect(backend=backend.name, timeout=config["launch"]["timeout"], device=config["device"])
     except RuntimeError as error:  # another rank's failure, or advice on how to start the others
         raise launch.WorkerError(str(error)) from error
     rank, failures = transport.rank, transport.store("failure")
+    if rank == 0:
+        _announce(backend._replace(name=transport.backend), config, say)
 
     def share(emit: Callable[[Any], None]) -> Any:
         try:
@@ -255,7 +274,13 @@ def _job(cfg: DictConfig, conf: Path, folder: Path, swept: bool, rank: int) -> i
     if trimmed:
         log.info("%s: options of other choices of the sweep, not used here", ", ".join(trimmed))
     output: dict[str, Any] = {"progress": " ".join(overrides)} if swept else {"say": partial(print, flush=True)}
-    run(config, folder, **output, choices=choices, overrides=overrides)
+    with contextlib.ExitStack() as stack:
+        if swept and config.get("device", "cpu") != "cpu":
+            schema.check(config)
+            stack.enter_context(
+                spread(config["device"], launch.world(config), Path(hydra_config.sweep.dir), hydra_config.job.num)
+            )
+        run(config, folder, **output, choices=choices, overrides=overrides)
     swept = swept or "WANDB_SWEEP_ID" in os.environ  # an agent of W&B gives up after some exit codes
     diverged = rank == 0 and not swept and records.read(folder).status["status"] == "diverged"
     return DIVERGED if diverged else 0

@@ -14,7 +14,7 @@ import tempfile
 import threading
 import time
 import traceback
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple, cast
@@ -45,6 +45,8 @@ class ChildSettings(NamedTuple):
     level: int  # of the logs, as in the parent
     member: tuple[str, int] | None
     environment: Mapping[str, str]
+    device: torch.device | str = "cpu"
+    backend: str = "gloo"
 
 
 def world(config: Mapping[str, Any]) -> int:
@@ -119,12 +121,14 @@ def run_processes(
     logs: str | Path | None = None,
     faults: gossip.Faults | None = None,
     on_loss: Callable[[int], None] = lambda worker: None,
+    devices: Sequence[torch.device] = (),
+    backend: str = "gloo",
 ) -> list[Any]:
     """Run `target(rank, transport, send, *args)` in new processes on this machine and return their results, by rank.
 
     `send` passes an item to `receive` in this process, and returns when that has returned. The first failure ends all processes
     within seconds and is raised here as `WorkerError` with the worker's traceback. The processes end when this one does, even if
-    it is killed.
+    it is killed. `devices` has the device of each process, and `backend` is that of `gossip.connect`.
 
     With `faults`, the transport is None and targets get `member=Member(…)`, which connects the processes, after each loss anew.
     A killed process is no failure then: `on_loss` is called with its rank, and its result is None.
@@ -142,7 +146,19 @@ def run_processes(
             ours, theirs = context.Pipe()
             member = None if faults is None else (folder, restarts)
             level = logging.getLogger().level
-            settings = ChildSettings(rank, processes, store, timeout, threads, logs, level, member, dict(os.environ))
+            settings = ChildSettings(
+                rank,
+                processes,
+                store,
+                timeout,
+                threads,
+                logs,
+                level,
+                member,
+                dict(os.environ),
+                devices[rank] if devices else "cpu",
+                backend,
+            )
             child = context.Process(
                 target=_run_child,
                 args=(settings, theirs, target, args),
@@ -228,7 +244,7 @@ def _terminate(children: Iterable[multiprocessing.process.BaseProcess], grace: f
 
 
 def _run_child(settings: ChildSettings, pipe: Any, target: Callable[..., Any], args: tuple) -> None:
-    rank, size, store, timeout, threads, logs, level, membership, environment = settings
+    rank, size, store, timeout, threads, logs, level, membership, environment, device, backend = settings
     set_environment(environment)
     gc.freeze()  # garbage collection over everything that the fork server has imported takes half a second
     _end_with_parent()
@@ -252,8 +268,9 @@ def _run_child(settings: ChildSettings, pipe: Any, target: Callable[..., Any], a
                 format=f"[%(asctime)s][rank {rank}][%(name)s][%(levelname)s] %(message)s",
             )
         torch.set_num_threads(threads)
+        gossip.local_device(device)
         if membership is None:
-            transport = gossip.connect(rank, size, store, timeout=timeout)
+            transport = gossip.connect(rank, size, store, backend, timeout, device=device)
             result = target(rank, transport, partial(send, "row"), *args)
             gossip.disconnect()
         else:

@@ -73,15 +73,20 @@ def parallel_map(
 ) -> Iterator[Any]:
     """Like `map`, in so many processes (0: one per core), with a progress bar."""
     context = start_context(["experiments.runners.trainer"])
-    with ProcessPoolExecutor(processes or cores(), context, _initialise, (dict(os.environ),)) as pool:
+    with ProcessPoolExecutor(
+        processes or cores(), context, _initialise, (dict(os.environ), context.Value("i", 0))
+    ) as pool:
         with start_method(context.get_start_method()):
             results = tqdm(pool.map(function, *arguments), total=len(arguments[0]), unit=unit)
         yield from results
 
 
-def _initialise(environment: Mapping[str, str]) -> None:
+def _initialise(environment: Mapping[str, str], started: Any) -> None:
     set_environment(environment)
     torch.set_num_threads(1)
+    with started.get_lock():  # so that the processes take different GPUs
+        os.environ["LOCAL_RANK"] = str(started.value)
+        started.value += 1
 
 
 def set_environment(environment: Mapping[str, str]) -> None:

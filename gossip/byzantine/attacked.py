@@ -7,6 +7,7 @@ from torch import Tensor
 
 from gossip import rng
 from gossip.byzantine.attacks import Attack, Seen
+from gossip.devices import upload
 from gossip.network.network import Network
 from gossip.network.payload import Payload
 from graphs import Incompatible, Schedule
@@ -87,7 +88,7 @@ class AttackedNetwork(Network):
             if messages is not None:
                 t, k = slots
                 change = self.weights[t, k].view(-1, *[1] * (part.ndim - 1)).to(part) * (messages - heard[t, k])
-                buffer.index_add_(0, t, change.to(buffer), alpha=scale)
+                buffer.index_add_(0, upload(t, buffer.device), change.to(buffer), alpha=scale)
 
     def receive_each(self, *into: Tensor) -> tuple[Tensor, ...]:
         buffers = super().receive_each(*into)

@@ -9,6 +9,7 @@ import torch
 from torch import Tensor
 
 from gossip import rng
+from gossip.devices import upload
 from graphs.numbers import several, whole
 
 
@@ -38,7 +39,7 @@ class Seen(NamedTuple):
     def around(self) -> tuple[Tensor, Tensor, Tensor]:
         """Messages of each target (first) and its neighbours (S, K + 1, d), which of them are honest, and the number of these."""
         t = self.targets
-        honest = torch.cat([torch.ones_like(self.honest[t, :1]), self.honest[t]], 1)
+        honest = upload(torch.cat([torch.ones_like(self.honest[t, :1]), self.honest[t]], 1), self.own.device)
         return torch.cat([self.own[t][:, None], self.heard[t]], 1), honest, honest.sum(1, keepdim=True)
 
 

@@ -7,14 +7,15 @@ import torch
 from torch import Tensor
 
 from gossip.checkpoint.lazy import CHUNK, LazyTensor, loaded
+from gossip.devices import widest
 from gossip.state.buffers import SINGULAR
 
 
 def mean(tensors: Iterable[Any]) -> Tensor:
-    """The mean of tensors of one shape, computed in float64."""
+    """The mean of tensors of one shape, computed in float64 if their device has it."""
     stream = map(loaded, tensors)
     total, count = next(stream), 1
-    dtype, total = total.dtype, total.to(torch.float64, memory_format=torch.contiguous_format, copy=True)
+    dtype, total = total.dtype, total.to(widest(total.device), memory_format=torch.contiguous_format, copy=True)
     for tensor in stream:
         count += 1
         for part, more in zip(total.view(-1).split(CHUNK // 8), tensor.reshape(-1).split(CHUNK // 8)):

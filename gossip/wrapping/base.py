@@ -16,6 +16,7 @@ from torch import Tensor, nn
 from gossip.algorithm import Algorithm
 from gossip.checkpoint.schema import CheckpointError, seal
 from gossip.checkpoint.state import WorkerState
+from gossip.devices import as_double
 from gossip.membership.transport import FaultTolerantTransport
 from gossip.network.meter import Meter
 from gossip.network.transport import Transport, ranks_of
@@ -171,7 +172,7 @@ class WrappedOptimizer(torch.optim.Optimizer):
 
     def _distance(self, x: Tensor) -> float:
         """(1/n) Σ_i ‖x_i − x̄‖² over all ranks, in float64: in float32, the mean of equal rows may differ from them."""
-        transport, x = self._transport, x.double()
+        transport, x = self._transport, as_double(x)
         mean = transport.sum_(x.clone(), "consensus_distance: average").div_(transport.size)
         distance = float(transport.sum_((x - mean).square().sum(), "consensus_distance: sum")) / transport.size
         self._compare_gradients()

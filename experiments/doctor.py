@@ -1,0 +1,157 @@
+"""`gossip-sgd doctor`: what each process runs on, and whether a few real rounds equal their simulation."""
+
+import math
+import os
+import platform
+import socket
+import sys
+import time
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any
+
+import numpy as np
+import torch
+
+import gossip
+import graphs
+from experiments.runners.outcome import under_torchrun
+from gossip import devices, rng
+from gossip.network.transport_join import address
+from gossip.network.transport_launched import launched
+from gossip.network.transport_nccl import backend_of
+
+USAGE = """gossip-sgd doctor [device=auto] [backend=auto] [processes=N] [timeout=30]
+torchrun --nproc-per-node 8 --no-python gossip-sgd doctor
+
+Prints the versions, device, backend and network interface of each process. Then it runs a few rounds of the main algorithms
+between the processes, and compares them with a simulation on the CPU. The exit code is 1 if anything fails.
+
+device=auto    the accelerator if there is one; or cpu, cuda, mps
+backend=auto   nccl if each process has its own GPU; or nccl, gloo
+processes=N    how many to start without torchrun, srun or mpirun; by default one for each GPU, at least 2
+timeout=30     seconds, the longest wait for another process
+"""
+DEFAULTS = {"device": "auto", "backend": "auto", "processes": "", "timeout": "30"}
+ROUNDS, PARAMETERS = 5, 20_000  # so many parameters that averages go through NCCL
+SGD = partial(torch.optim.SGD, lr=0.1)
+CHECKS = {
+    "D-PSGD": (gossip.DPSGD(SGD), graphs.ring),
+    "CHOCO-SGD, top-k": (gossip.Choco(SGD, gossip.TopK(0.01), 0.02), graphs.ring),
+    "SGP": (gossip.SGP(SGD), graphs.one_peer_exponential),
+    "all-reduce": (gossip.AllReduce(SGD), graphs.ring),
+}
+
+
+def versions() -> str:
+    """The software of this process."""
+    parts = [f"gossip-sgd {gossip.__version__}", f"torch {torch.__version__}", f"numpy {np.__version__}"]
+    parts += [f"{name} {v}" for name, v in (("CUDA", torch.version.cuda), ("ROCm", torch.version.hip)) if v]
+    if backend_of(devices.accelerator() or devices.CPU) == "nccl":
+        parts.append(f"NCCL {'.'.join(map(str, torch.cuda.nccl.version()))}")
+    return ", ".join([*parts, f"Python {platform.python_version()}", platform.platform()])
+
+
+def description(device: torch.device, transport: gossip.Transport) -> str:
+    """Host, device, backend and interface of this process, and the variables that influence them."""
+    name = str(device)
+    if device.type != "cpu":
+        module = torch.get_device_module(device)
+        model = f"{module.get_device_name(device)}, " if hasattr(module, "get_device_name") else ""
+        name += f" ({model}{torch.accelerator.device_count()} visible)"
+    interface = f"{os.environ.get('GLOO_SOCKET_IFNAME', 'default')} ({address()})"
+    variables = [
+        f"{k}={v}" for k, v in sorted(os.environ.items()) if k.startswith("NCCL_") or k.endswith("_VISIBLE_DEVICES")
+    ]
+    parts = f"host {socket.gethostname()}", f"device {name}", f"backend {transport.backend}", f"interface {interface}"
+    return ", ".join([*parts, *variables])
+
+
+def deviation(algorithm: gossip.Algorithm, graph: Any, device: torch.device, transport: gossip.Transport) -> float:
+    """The largest difference between this worker's model and its simulation, after some rounds on f_i(x) = ‖x − b_i‖² / 2."""
+    # In float32, rounding would now and then change which coordinates top-k keeps.
+    b = rng.normal(rng.key(0, "doctor", torch.arange(transport.size)), PARAMETERS, devices.widest(device))
+    own = b[transport.rank].to(device)
+    x = torch.nn.Parameter(torch.zeros_like(own))
+    optimizer = gossip.wrap(SGD([x]), algorithm, graph, transport=transport)
+    for _ in range(ROUNDS):
+        optimizer.zero_grad()
+        ((x - own).square().sum() / 2).backward()
+        optimizer.step()
+    *_, last = gossip.simulate(
+        lambda rows, *_: rows - b, algorithm, graph, ROUNDS, x0=torch.zeros_like(b[0]), every=ROUNDS
+    )
+    return float((x.detach().cpu() - last.x[transport.rank]).abs().max().nan_to_num(math.inf))
+
+
+def examine(rank: int, transport: gossip.Transport, say: Callable[[str], Any], device: str) -> bool:
+    """Run the checks at every rank; rank 0 says the results. Returns whether all have passed."""
+    own, passed = devices.local_device(device), True
+    say = say if rank == 0 else lambda text: None
+    software = versions()
+    for other, (text, theirs) in enumerate(transport.gather((description(own, transport), software))):
+        say(f"rank {other}: {text}" + (f"\n  with other versions: {theirs}" if theirs != software else ""))
+    for name, (algorithm, family) in CHECKS.items():
+        begun = time.perf_counter()
+        errors = transport.gather(deviation(algorithm, family(transport.size), own, transport))
+        wrong = [other for other, error in enumerate(errors) if error > 1e-5]
+        verdict = f"FAILED at ranks {wrong}" if wrong else "ok"
+        say(
+            f"{name}: {verdict}, {max(errors):.1e} from the simulation after {ROUNDS} rounds, {time.perf_counter() - begun:.1f} s"
+        )
+        passed &= not wrong
+    say("All checks passed." if passed else "Some checks failed.")
+    return passed
+
+
+def parsed(arguments: Sequence[str]) -> dict[str, str]:
+    """The options with their defaults. It needs no Hydra, which a cluster's training environment may lack."""
+    options = dict(DEFAULTS)
+    for word in arguments:
+        key, _, value = word.partition("=")
+        if key not in DEFAULTS:
+            raise ValueError(f"{word} is no option of doctor. Choose from {', '.join(DEFAULTS)}, written key=value.")
+        if key == "backend" and value not in ("auto", "nccl", "gloo"):
+            raise ValueError(f"{word} is not one of auto, nccl, gloo. Give one of these.")
+        allowed = {"processes": range(2, 65), "timeout": range(1, 3601)}.get(key)
+        if allowed and not (value.isdecimal() and int(value) in allowed):
+            raise ValueError(f"{word} is no whole number from {allowed[0]} to {allowed[-1]}. Give one.")
+        options[key] = value
+    devices.checked_device(options["device"])
+    return options
+
+
+def run(options: dict[str, str]) -> bool:
+    """Examine the launcher's processes, or some new ones on this host."""
+    device, backend, timeout = options["device"], options["backend"], float(options["timeout"])
+    say = partial(print, flush=True)
+    if under_torchrun():
+        transport = gossip.connect(backend=backend, timeout=timeout, device=device)
+        passed = examine(transport.rank, transport, say, device)
+        gossip.disconnect()
+        return passed
+    from experiments.runners import launch
+    from experiments.runners.devices import devices_of
+
+    count = int(options["processes"] or max(2, 0 if device == "cpu" else torch.accelerator.device_count()))
+    places = devices_of(device, count)
+    return launch.run_processes(examine, (device,), count, say, timeout=timeout, devices=places, backend=backend)[0]
+
+
+def main(arguments: Sequence[str]) -> int:
+    """The command; returns its exit code."""
+    if {"-h", "--help"} & set(arguments):
+        print(USAGE)
+        return 0
+    os.environ.update(launched())
+    if not under_torchrun() or os.environ["RANK"] == "0":
+        print(versions(), flush=True)  # first, as a report of any failure needs them
+    try:
+        return 0 if run(parsed(arguments)) else 1
+    except (ValueError, RuntimeError, OSError) as error:
+        print(f"error on {socket.gethostname()}: {error}", file=sys.stderr, flush=True)
+        return 1
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))

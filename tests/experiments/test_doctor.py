@@ -1,0 +1,36 @@
+"""The doctor describes each rank, and notices a rank that computes something else."""
+
+import os
+
+import pytest
+import torch
+
+from experiments import doctor
+from tests.support import under_torchrun
+
+
+def examined(broken):
+    if broken and os.environ["RANK"] == "1":
+        doctor.SGD = lambda params: torch.optim.SGD(params, lr=0.1, maximize=True)
+    print("exit code", doctor.main(["device=cpu", "timeout=100"]))
+
+
+def test_a_healthy_cluster_passes(tmp_path):
+    first, *others = under_torchrun(3, tmp_path, examined, False)
+    assert f"torch {torch.__version__}" in first
+    assert first.count("device cpu, backend gloo, interface lo (127.0.0.1)") == 3
+    assert first.count(": ok,") == len(doctor.CHECKS)
+    assert first.endswith("All checks passed.\nexit code 0\n")
+    assert others == ["exit code 0\n"] * 2
+
+
+def test_wrong_numbers_fail_at_every_rank(tmp_path):
+    first, second = under_torchrun(2, tmp_path, examined, True)
+    assert "D-PSGD: FAILED at ranks [0, 1]" in first
+    assert second == "exit code 1\n"
+
+
+@pytest.mark.parametrize("word", ["gpus=2", "backend=mpi", "processes=1000", "timeout=soon", "device=nowhere"])
+def test_a_wrong_option_is_named(word, capsys):
+    assert doctor.main([word]) == 1
+    assert word.partition("=")[2] in capsys.readouterr().err

@@ -1,0 +1,109 @@
+"""In one process, every algorithm and compressor computes on an accelerator what it computes on the CPU."""
+
+import dataclasses
+from functools import partial
+
+import pytest
+import torch
+
+import gossip
+import graphs
+from gossip import rng
+from gossip.compress.cast import FORMATS
+from gossip.compress.coding import tiles
+from tests.support import made_once, values
+from tests.support.accelerator import assert_equal, emulated_only, failure, launch_on_accelerator, methods, selected
+from tests.support.variants import COMPRESSORS, VARIANTS, coarse, fields, schedule_for
+
+pytestmark = pytest.mark.timeout(1800)  # one launch of processes runs many cases
+
+
+def drawn(m, d):
+    return rng.normal(rng.key(0, "device", torch.arange(m)), d, torch.float32)
+
+
+def simulated(algorithm, device, schedule=None, **options):
+    schedule = schedule or schedule_for(algorithm)
+    b = drawn(schedule.n, 50).to(device)
+    x0 = torch.zeros(50, device=device)
+    *_, last = gossip.simulate(lambda x, workers, _: x - b[workers], algorithm, schedule, 4, x0=x0, every=4, **options)
+    assert last.x.device == x0.device
+    assert last.x.isfinite().all()
+    return last.x
+
+
+def averaged(device):
+    return gossip.consensus(drawn(5, 3).to(device), graphs.ring(5), rounds=3, history=True)
+
+
+def same(run, *args, **options):
+    return lambda kind: assert_equal(run(*args, kind, **options), run(*args, "cpu", **options))
+
+
+def compresses(compressor, kind):
+    """Long rows in several tiles, ties, zeros, extreme sizes and half precision; decoded from the sent parts alone."""
+    short, key = drawn(3, 1001), rng.key(0, "key", torch.arange(3))
+    extreme = short * torch.tensor([[0.0], [1e-25], [1e25]])
+    for x in (drawn(2, tiles.TILE + 1003), short.round(), extreme, short.bfloat16()):
+        payload, expected = (compressor(rows, key[: len(x)]) for rows in (x.to(kind), x))
+        assert {part.device.type for part in payload.parts()} == {kind}
+        assert payload.bits == pytest.approx(expected.bits, rel=0.01 * (expected.used is not None))
+        error = (payload.like(payload.parts()).dense().cpu() - expected.dense()).abs()
+        close = error <= max(1e-4, torch.finfo(x.dtype).eps) * expected.dense().abs().amax(1, keepdim=True)
+        assert close.double().mean() > 0.999  # the last digit of a norm decides a random rounding now and then
+    short[1] = torch.nan
+    if not getattr(compressor, "lossless", False):
+        with pytest.raises(gossip.NotFinite, match="Row 1"):
+            compressor(short.to(kind), key)
+
+
+def diverges(kind):
+    g = torch.tensor([[0.0], [0.0], [torch.nan], [0.0]], device=kind)
+    with pytest.raises(gossip.NotFinite, match="worker 2"):
+        list(gossip.simulate(lambda *_: g, gossip.DPSGD(), graphs.ring(4), 1, x0=torch.zeros(1, device=kind)))
+
+
+def noisy(algorithm):
+    options = {"clip": 1.0, "sigma": 0.5, "correlated": 0.5, "secret": 1}
+    return dataclasses.replace(algorithm, **{k: v for k, v in options.items() if k in fields(algorithm)})
+
+
+METHODS, CHOCO = methods(), gossip.Choco(compressor=gossip.TopK(0.2), gamma=0.2)
+FORMS = [*map(coarse, COMPRESSORS), *map(gossip.Cast, FORMATS), gossip.TopK(0.01), gossip.TopK(0.1, chunk=64)]
+FORMS += [cls(bucket=64) for cls in COMPRESSORS if "bucket" in fields(cls)]
+FORMS += [gossip.RangeCoded(gossip.QSGD()), gossip.PerLayer(gossip.Threshold())]
+CASES = selected(
+    {name: same(simulated, a) for name, a in (VARIANTS | METHODS).items()}
+    | {f"{name}, overlap": same(simulated, a, overlap=True) for name, a in METHODS.items() if a.overlaps}
+    | {f"{name}, noise": same(simulated, noisy(a)) for name, a in METHODS.items() if "sigma" in fields(a)}
+    | {
+        f"{type(a).__name__}, asynchronous": same(simulated, a, clock=gossip.Asynchronous())
+        for a in (gossip.DPSGD(), gossip.SGP(), CHOCO)
+    }
+    | {repr(compressor): partial(compresses, compressor) for compressor in FORMS}
+    | {
+        "gamma=auto": same(simulated, gossip.Choco(compressor=gossip.Sign(), gamma="auto")),
+        "local steps": same(simulated, gossip.DPSGD(), local_steps=2),
+        "a large sparse graph": same(simulated, gossip.DPSGD(), schedule=graphs.as_schedule(graphs.ring(300))),
+        "consensus": same(averaged),
+        "a diverged worker is named": diverges,
+    }
+)
+
+
+def run_cases(rank, size, store, kind):
+    tiles.DEVICE_TILE = tiles.TILE + 40  # so that short tests have several tiles, which are not the CPU's
+    return {name: failure(case, kind) for name, case in CASES.items()}
+
+
+@pytest.fixture(scope="module", params=["device", pytest.param("no float64", marks=emulated_only)])
+def failures(request, tmp_path_factory):
+    def run():
+        return launch_on_accelerator(run_cases, 1, tmp_path_factory.mktemp("device"), float64=request.param == "device")
+
+    return values(made_once(tmp_path_factory, f"simulated on {request.param}", run))[0]
+
+
+@pytest.mark.parametrize("name", CASES)
+def test_the_device_equals_the_cpu(failures, name):
+    assert not failures[name], failures[name]
