@@ -14,7 +14,7 @@ AT_ONCE := -n 3 --dist worksteal --max-worker-restart 0
 $(VENV)/.installed: pyproject.toml constraints.txt
 	$(PYTHON) -m venv $(VENV)
 	$(RUN) -m pip install -q -c constraints.txt torch
-	$(RUN) -m pip install -q -c constraints.txt -e '.[dev,data,lightning,transformers]'
+	$(RUN) -m pip install -q -c constraints.txt -e '.[dev,data,hf,lightning,transformers]'
 	touch $@
 
 demo: $(VENV)/.installed

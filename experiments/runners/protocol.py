@@ -53,10 +53,10 @@ def _scheduler(config: Mapping[str, Any], task: Any) -> Callable[..., Any] | Non
     return partial(Warmup, steps=steps, start=config["warmup_from"], scheduler=scheduler, delay=cosine)
 
 
-def adpsgd(optimizer: Any) -> gossip.Algorithm:
+def adpsgd(optimizer: Any, message_dtype: str | None = None) -> gossip.Algorithm:
     """AD-PSGD (Lian et al. 2018, arXiv 1710.06952): the updates of D-PSGD in pairs of workers, which wait for no others.
 
     `algorithm=adpsgd` also chooses the clock that makes it so. In Python give `gossip.DPSGD` the clock `gossip.Asynchronous()`
     in `simulate`, or "live" in `wrap`.
     """
-    return gossip.DPSGD(optimizer)
+    return gossip.DPSGD(optimizer, message_dtype=message_dtype)
