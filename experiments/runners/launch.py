@@ -45,7 +45,7 @@ class ChildSettings(NamedTuple):
     level: int  # of the logs, as in the parent
     member: tuple[str, int] | None
     environment: Mapping[str, str]
-    device: torch.device | str = "cpu"
+    device: str = "cpu"
     backend: str = "gloo"
 
 
@@ -156,7 +156,7 @@ def run_processes(
                 level,
                 member,
                 dict(os.environ),
-                devices[rank] if devices else "cpu",
+                str(devices[rank]) if devices else "cpu",
                 backend,
             )
             child = context.Process(
