@@ -46,8 +46,15 @@ def cli() -> None:
     if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(errors="replace")  # a console without ‖ ends no run
     warnings.formatwarning = lambda message, *_, **__: f"warning: {message}\n"  # without the line of code
+    warnings.filterwarnings(
+        "once", r"(gossip|graphs|experiments)\.\S+ is deprecated\. Use ", DeprecationWarning
+    )  # such as a former `_target_`
     logging.raiseExceptions = False  # nor does a full disk end it by its log
     sys.argv[1:] = restarts.continued(command_line.words(sys.argv[1:], CONF))
+    if {"-m", "--multirun"} & set(sys.argv):
+        from experiments.config import swept_options
+
+        sys.argv[1:] = swept_options.accepted(sys.argv[1:], CONF)
     rank = os.environ["RANK"] if under_torchrun() else "0"
     if rank == "0":
         command_line.handle_signals()

@@ -23,7 +23,7 @@ import torch
 
 import gossip
 from experiments.runners.outcome import WorkerError, under_torchrun
-from experiments.runners.pool import cores, set_environment, start_context
+from experiments.runners.pool import cores, set_environment, start_context, start_method
 from experiments.runners.replies import GRACE, Replies
 from experiments.runners.supervisor import Member, Supervisor
 from gossip.network.transport_join import refuse_few_files
@@ -135,8 +135,6 @@ def run_processes(
     """
     loaded = [name for name in PRELOAD if name in sys.modules]
     context = start_context(["torch", "torch.distributed", "gossip", __name__, target.__module__, *loaded])
-    # The default must be set as well, or a joblib worker's own start method wins.
-    multiprocessing.set_start_method(context.get_start_method(), force=True)
     results: list[Any] = [None] * processes
     with tempfile.TemporaryDirectory(prefix="gossip-") as folder:
         store = Path(folder, "store").as_uri()
@@ -166,7 +164,8 @@ def run_processes(
                 daemon=True,
             )
             try:
-                child.start()
+                with start_method(context.get_start_method()):
+                    child.start()
             except (AttributeError, TypeError, pickle.PicklingError) as error:
                 _terminate([child for _, child in children.values()], 0.0)
                 raise ValueError(
@@ -298,10 +297,11 @@ def _end_with_parent() -> None:
         return
     from multiprocessing import forkserver
 
-    server: Any = forkserver._forkserver
-    if server._forkserver_pid is None and server._forkserver_alive_fd is not None:
-        os.close(server._forkserver_alive_fd)
-        server._forkserver_alive_fd = None
+    with contextlib.suppress(AttributeError):  # without these internals, `_end_with_launcher` ends all but stopped ones
+        server: Any = forkserver._forkserver
+        if server._forkserver_pid is None and server._forkserver_alive_fd is not None:
+            os.close(server._forkserver_alive_fd)
+            server._forkserver_alive_fd = None
     ctypes.CDLL(None).prctl(1, signal.SIGKILL)  # PR_SET_PDEATHSIG
 
 

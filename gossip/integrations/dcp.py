@@ -33,7 +33,9 @@ class GossipState:
 
     def __init__(self, optimizer: WrappedOptimizer, *, random: bool = True) -> None:
         if not isinstance(optimizer, WrappedOptimizer):
-            raise TypeError(f"GossipState got a {type(optimizer).__name__}. Pass the optimizer that gossip.wrap returned.")
+            raise TypeError(
+                f"GossipState got a {type(optimizer).__name__}. Pass the optimizer that gossip.wrap returned."
+            )
         self.optimizer, self.random = optimizer, random
         transport = optimizer.transport
         self._key = f"worker {transport.rank} of {transport.size}"

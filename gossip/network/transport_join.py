@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import datetime
 import os
+import re
 import socket
 import struct
 import sys
@@ -83,7 +84,7 @@ def connect(
     timeout = _timeout if timeout is None else timeout
     refuse_timeout(timeout)
     rank, size = (None if given is None else int(given) for given in (rank, size))  # text, if from os.environ
-    store = Path(store).absolute().as_uri() if store is not None and ":/" not in str(store) else store
+    store = Path(store).absolute().as_uri() if store is not None and not re.match(r"\w\w+:/", str(store)) else store
     if store is None and not dist.is_initialized():
         set_variables()
     refuse_few_files(size or int(os.environ.get("WORLD_SIZE") or 1))
@@ -243,9 +244,18 @@ def _remedy(store: str | None, start: str, host: str, error: Exception) -> str:
     )
 
 
+def _path_of(url: str) -> str:
+    """The path in a file URL. On Windows it may begin with a drive or a server."""
+    parts = urlparse(url)
+    if sys.platform != "win32":
+        return unquote(parts.path)
+    server = "" if parts.netloc in ("", "localhost") else f"//{parts.netloc}"
+    return re.sub(r"^/+(?=[A-Za-z]:)", "", unquote(server + parts.path))
+
+
 def _file_store(url: str, rank: int | None, size: int | None) -> dist.Store:
     """A store in a file, whose URL may be quoted. If its folder does not exist, torch would wait for minutes."""
-    path = Path(unquote(urlparse(url).path))
+    path = Path(_path_of(url))
     if rank is None or size is None or not path.parent.is_dir():
         wrong = "needs rank and size as well" if rank is None or size is None else f"has no folder {path.parent}"
         raise ValueError(
@@ -273,11 +283,11 @@ def refuse_few_files(size: int) -> None:
 def interface(host: str) -> str | None:
     """The network interface by which this machine reaches a host, or None if it cannot be determined.
 
-    >>> interface("localhost") in ("lo", "lo0")
+    >>> interface("localhost") in ("lo", "lo0", None)
     True
     """
     if host in ("localhost", "127.0.0.1"):
-        return "lo0" if sys.platform == "darwin" else "lo"
+        return {"linux": "lo", "darwin": "lo0"}.get(sys.platform)  # elsewhere gloo chooses
     with contextlib.suppress(ImportError, OSError), socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
         import fcntl
 

@@ -1,0 +1,167 @@
+"""The installed product: its version and bounds, its command beside a user's namesakes, other systems, and its caller's state."""
+
+import itertools
+import multiprocessing
+import os
+import random
+import re
+import subprocess
+import sys
+import tomllib
+from pathlib import Path, PureWindowsPath
+from types import SimpleNamespace
+
+import pytest
+import torch
+
+import experiments
+import gossip
+from experiments import console
+from experiments.config import extending, options, resuming, swept_options
+from experiments.record import latest, records
+from experiments.runners import job, pool
+from experiments.train import CONF
+from gossip.network import transport_join
+from gossip.network.block import full_precision
+from gossip.network.transport_launched import launched
+from tests.support import script
+
+ROOT = Path(__file__).parent.parent
+PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+SMALL = ["task=quadratic", "n=2", "rounds=2", "track=off", "progress=false"]
+
+
+def python(folder: Path, *words: str) -> subprocess.CompletedProcess:
+    """Run Python in a folder that is first on its import path."""
+    path = os.pathsep.join([".", str(ROOT), str(ROOT / "experiments" / "entry")])
+    return subprocess.run(
+        [sys.executable, *words],
+        cwd=folder,
+        env=os.environ | {"PYTHONPATH": path},
+        capture_output=True,
+        text=True,
+        timeout=280,
+    )
+
+
+def test_there_is_one_version(tmp_path):
+    assert gossip.__version__ == experiments.__version__ == PROJECT["version"]
+    assert f"\n## {gossip.__version__}\n" in (ROOT / "CHANGELOG.md").read_text()
+    assert python(tmp_path, "-m", "gossip_sgd", "--version").stdout == f"gossip-sgd {gossip.__version__}\n"
+
+
+def test_the_oldest_versions_are_the_declared_bounds():
+    pins = dict(re.findall(r"(\S+)==(\S+)", (ROOT / "tests" / "oldest.txt").read_text()))
+    required = dict(re.findall(r"([\w-]+)>=([\d.]+)", str(PROJECT["dependencies"])))
+    bounds = required | dict(re.findall(r"([\w-]+)>=([\d.]+)", str(PROJECT["optional-dependencies"])))
+    assert required.keys() <= pins.keys()
+    assert [name for name, pin in pins.items() if not re.fullmatch(rf"{bounds[name]}(\.0)*", pin)] == []
+
+
+@pytest.mark.parametrize("command", console.COMMANDS)
+def test_each_command_has_help(command, tmp_path):
+    code, output = script("from experiments.console import main; main()", tmp_path, command, "--help")
+    assert code == 0, output
+    assert f"gossip-sgd {command}" in output
+
+
+def test_an_unknown_command_is_refused(monkeypatch, capsys):
+    monkeypatch.setattr(sys, "argv", ["gossip-sgd", "trian"])
+    assert console.main() == 2
+    assert "Choose from train, compare" in capsys.readouterr().err
+
+
+def test_the_command_and_its_workers_run_beside_namesakes(tmp_path):
+    (tmp_path / "experiments").mkdir()
+    for name in ("experiments/__init__.py", "graphs.py"):
+        (tmp_path / name).write_text("raise SystemExit('the wrong module')")
+    (tmp_path / "mine.py").write_text("from graphs import path")
+    ran = python(tmp_path, "-m", "gossip_sgd", "train", *SMALL, "launch=workers", "topology._target_=mine.path")
+    assert ran.returncode == 0, ran.stderr
+    assert records.read(tmp_path / "runs" / "latest").complete
+    assert re.search(
+        r"graphs\.py hides the package `graphs`.*Rename it", python(tmp_path, "-c", "import gossip").stderr
+    )
+
+
+def test_a_sweep_sets_an_option_of_its_choices_even_without_the_internals_of_hydra(tmp_path):
+    program = (
+        "import random, sys; sys.modules['experiments.config.composing'] = None\n"
+        "from experiments.train import cli; state = random.getstate(); cli(); assert random.getstate() == state"
+    )
+    words = ["algorithm=choco", "compressor=topk,randk", "compressor.ratio=0.5", f"hydra.sweep.dir={tmp_path / 's'}"]
+    code, output = script(program, tmp_path, "-m", *SMALL, *words)
+    assert code == 0, output
+    assert "reads the config files anew" in output
+    assert [records.read(tmp_path / "s" / k).config["compressor"]["ratio"] for k in "01"] == [0.5, 0.5]
+    with pytest.raises(SystemExit, match=r"with compressor=sign\. Write \+\+compressor\.ratio"):
+        swept_options.accepted(["compressor=topk,sign", "compressor.ratio=0.1"], CONF)
+    assert extending.extends(
+        ["compressor=topk,randk", "++compressor.ratio=1"], ["compressor=topk", "compressor.ratio=1"]
+    )
+
+
+def test_a_run_leaves_the_start_method_and_the_random_state(tmp_path):
+    config, state = options.config([*SMALL, "launch=workers"]), random.getstate()
+    with pool.start_method():
+        for method in (None, "spawn"):
+            multiprocessing.set_start_method(method, force=True)
+            job.run(config, tmp_path / str(method))
+            assert multiprocessing.get_start_method(allow_none=True) == method
+    extending.jobs(["seed=shuffle(range(0,4))"])
+    assert random.getstate() == state
+
+
+@pytest.mark.skipif(not hasattr(torch.backends, "fp32_precision"), reason="torch before 2.9 has a single setting")
+def test_tf32_is_left_as_it_was_on_each_level():
+    levels = torch.backends, torch.backends.cudnn, torch.backends.cuda.matmul
+    for values in itertools.product(("none", "ieee", "tf32"), repeat=3):
+        for level, value in zip(levels, values):
+            level.fp32_precision = value
+        with full_precision():
+            inside = levels[-1].fp32_precision
+        after = []
+        for level in levels:  # a level shows its own value once those above have none
+            after.append(level.fp32_precision)
+            level.fp32_precision = "none"
+        assert inside != "tf32"
+        assert tuple(after) == values
+
+
+def test_srun_with_pmi2_is_srun(monkeypatch):
+    srun = {"PROCID": "1", "STEP_NUM_TASKS": "4", "STEP_TASKS_PER_NODE": "4", "STEP_LAUNCHER_PORT": "40000"}
+    for name, value in srun.items():
+        monkeypatch.setenv(f"SLURM_{name}", value)
+    plain = launched()
+    monkeypatch.setenv("PMI_RANK", "1")
+    monkeypatch.setenv("PMI_SIZE", "4")
+    assert launched() == plain
+    assert {"MASTER_ADDR", "MASTER_PORT"} <= plain.keys()
+    monkeypatch.setenv("PMI_SIZE", "8")  # MPICH's mpirun, which starts its helpers by srun
+    assert launched()["WORLD_SIZE"] == "8"
+
+
+def test_store_and_interface_on_windows(monkeypatch):
+    monkeypatch.setattr(transport_join, "sys", SimpleNamespace(platform="win32"))
+    for url, path in {
+        "file:///C:/My%20Temp/store": r"C:\My Temp\store",
+        r"file://C:\Temp\store": r"C:\Temp\store",
+        "file://server/share/store": r"\\server\share\store",
+    }.items():
+        assert PureWindowsPath(transport_join._path_of(url)) == PureWindowsPath(path)
+    assert transport_join.interface("localhost") is None
+
+
+def test_runs_latest_without_the_right_to_make_links(monkeypatch, tmp_path, capsys):
+    def refused(*_):
+        raise OSError(1314, "A required privilege is not held")
+
+    runs = tmp_path / "runs"
+    (runs / "linked").mkdir(parents=True)
+    latest.link_latest(runs / "linked")
+    monkeypatch.setattr(Path, "symlink_to", refused)
+    for rounds in (1, 2):
+        job.run(options.config(SMALL, rounds=rounds), runs / str(rounds))
+    assert capsys.readouterr().err.count("cannot be a link") == 1
+    assert experiments.load(runs / "latest")["round"].max() == 2
+    assert resuming.source({"resume": runs / "latest" / "checkpoint.pt"}) == runs / "2"
