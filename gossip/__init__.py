@@ -50,6 +50,7 @@ from gossip.network.placement import Placement
 from gossip.network.transport import PeerError, Transport
 from gossip.network.transport_join import connect, disconnect
 from gossip.oracle import Oracle
+from gossip.oracle.calls import sequence_cross_entropy
 from gossip.planning import Planned, plan
 from gossip.simulation import Record, Task, consensus, consensus_distance, simulate
 from gossip.state.layout import Layout
@@ -152,6 +153,7 @@ __all__ = [
     "scheduled",
     "seconds_per_round",
     "sgd",
+    "sequence_cross_entropy",
     "simulate",
     "two_level",
     "work",

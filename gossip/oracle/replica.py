@@ -36,7 +36,12 @@ def copied(model: nn.Module, shared: Iterable[Tensor] | None = None) -> nn.Modul
             memo[id(tensor)] = tensor
     for module in model.modules():  # `weight_norm` leaves a computed weight, which deepcopy refuses
         memo |= {id(t): t.detach() for t in vars(module).values() if isinstance(t, Tensor) and not t.is_leaf}
-    return copy.deepcopy(model, memo)
+    with torch.enable_grad():
+        model = copy.deepcopy(model, memo)
+    for p in model.parameters():
+        if not p.is_leaf:  # TorchScript copies by a differentiable clone
+            p.detach_().requires_grad_()
+    return model
 
 
 def assign(model: nn.Module, buffers: Mapping[str, Any]) -> None:

@@ -12,7 +12,7 @@ from torch.func import functional_call, vmap
 from torch.nn.attention import SDPBackend, sdpa_kernel
 
 from gossip.oracle import modules
-from gossip.oracle.calls import Batch, Loss, arguments, logits, scalar_loss, signature, take
+from gossip.oracle.calls import Batch, Loss, arguments, logits, mapped, scalar_loss, signature, take
 from gossip.oracle.replica import Buffers, Replica, copied
 from gossip.state.layout import Layout
 
@@ -39,9 +39,14 @@ class Vectorised:
     ) -> tuple[Tensor, list[Buffers]]:
         """Losses (m,) and new buffers of rows x (m, d); their gradients are written into g (m, d)."""
         of_row, stacks, masks = partial(self.loss_of_row, loss), _stacked(buffers), {}
+        if (
+            self._training not in self._tried
+        ):  # a pass that works in place and then fails must leave the batch to the loop
+            batch = mapped(torch.clone, batch)
         with self._guarded(self._training), torch.enable_grad():
             if self.masks.layers:
-                first, row = take(batch, 0), self.layout.views(x[0]) | {k: b[0].clone() for k, b in stacks.items()}
+                first = mapped(torch.clone, take(batch, 0))
+                row = self.layout.views(x[0]) | {k: b[0].clone() for k, b in stacks.items()}
                 masks = self.masks.drawn(partial(of_row, row, *first), signature(first), x, keys)
             leaves = {k: v.detach().requires_grad_() for k, v in self.layout.views(x).items()}
             losses = vmap(of_row, (0, 0, None if batch[1] is None else 0))(leaves | masks | stacks, *batch)
@@ -52,6 +57,7 @@ class Vectorised:
     def predict(self, x: Tensor, inputs: Any, buffers: Sequence[Buffers]) -> Any:
         """Outputs (k, b, …) of k rows on the same inputs, in evaluation mode."""
         module, tensors = self._evaluating.module, self.layout.views(x) | _stacked(buffers)
+        inputs = mapped(torch.clone, inputs)  # a first layer may work in place
         with self._guarded(self._evaluating), torch.no_grad():
             return vmap(lambda own: logits(functional_call(module, own, *arguments(inputs))))(tensors)
 

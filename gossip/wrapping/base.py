@@ -22,10 +22,10 @@ from gossip.network.meter import Meter
 from gossip.network.transport import Transport, ranks_of
 from gossip.network.transport_elastic import ElasticTransport
 from gossip.state import tree
+from gossip.state.buffers import MixedBuffers, mixable
 from gossip.state.optimizer import RowOptimizer
 from gossip.wrapping import row_state
 from gossip.wrapping.buckets import release
-from gossip.wrapping.buffers import MixedBuffers, mixable
 from gossip.wrapping.data_parallel import ALSO_AVERAGED, holders
 from gossip.wrapping.fitting import INTEGRATIONS, Misfit, fitted
 from gossip.wrapping.gradient import Closure

@@ -21,10 +21,10 @@ from gossip.network.skipping import SkippingNetwork, network
 from gossip.network.transport import Transport
 from gossip.network.verify import verify
 from gossip.state import tree
+from gossip.state.buffers import MixedBuffers, mixable, renew
 from gossip.step_size.search import prepare
 from gossip.wrapping.base import RunFacts, WrappedOptimizer
 from gossip.wrapping.buckets import BucketRounds
-from gossip.wrapping.buffers import MixedBuffers, mixable, renew
 from gossip.wrapping.gradient import LoopGradient
 from gossip.wrapping.measured import report, traced
 from gossip.wrapping.surviving import LockstepMember

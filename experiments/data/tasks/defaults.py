@@ -99,7 +99,7 @@ class Trial:
 
     def refuse_too_few_outputs(self, loss: losses.Loss, classes: int) -> None:
         """Refuse a model with fewer outputs than the default cross-entropy needs."""
-        axis = {functional.cross_entropy: 1, sequence_cross_entropy: -1}.get(loss)
+        axis = 1 if loss is functional.cross_entropy else -1 if loss is sequence_cross_entropy else None
         if axis and isinstance(self.scores, Tensor) and self.scores.ndim > 1 and self.scores.shape[axis] < classes:
             raise ValueError(
                 f"the model has {self.scores.shape[axis]} outputs, and the targets are classes up to {classes - 1}. "

@@ -140,7 +140,9 @@ def _padded(*blocks: Tensor) -> Tensor:
 
 @torch.no_grad()
 def activations(model: torch.nn.Module, inputs: Any) -> int:
-    """How many numbers the modules of a model put out for a batch."""
+    """How many numbers the modules of a model put out for a batch; a guess for TorchScript."""
+    if any(isinstance(module, torch.jit.ScriptModule) for module in model.modules()):  # it takes no hooks
+        return 100 * sum(t.numel() for t in tensors(inputs))
     sizes: list[int] = []
     model = copied(model).eval()
     for module in model.modules():

@@ -1,6 +1,7 @@
 """Turns what a user gives as `train` or `test` into a `Source`, and finds what a task needs to know of all its samples."""
 
 import hashlib
+import itertools
 import warnings
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
@@ -29,6 +30,7 @@ def source(data: Any, name: str, collate_fn: Collate | None = None, num_workers:
     """
     if isinstance(data, Source):
         return data
+    data = unpacked(data)
     if isinstance(data, DataLoader):
         raise ValueError(
             f"{name} is a DataLoader. Each worker draws batches of its own samples. Give its dataset, with batch=… and its "
@@ -77,10 +79,19 @@ def source(data: Any, name: str, collate_fn: Collate | None = None, num_workers:
     return found
 
 
+def unpacked(data: Any) -> Any:
+    """An iterator of two items, such as `map(torch.tensor, (x, y))`, as a pair; anything else as it is."""
+    if not isinstance(data, Iterator) or isinstance(data, IterableDataset):
+        return data
+    items = tuple(itertools.islice(data, 3))
+    return items if len(items) == 2 else data
+
+
 def _is_pair(data: Any, collate_fn: Collate | None) -> bool:
     if not isinstance(data, tuple | list) or len(data) != 2:
         return False
-    return isinstance(data, tuple) or not (collate_fn or all(isinstance(item, Mapping | tuple) for item in data))
+    samples = all(isinstance(item, Mapping) or (isinstance(item, tuple) and len(item) <= 3) for item in data)
+    return isinstance(data, tuple) or not (collate_fn or samples)
 
 
 def _stacked_unless_random(data: Any) -> Tensors | None:

@@ -14,7 +14,7 @@ from experiments.data.samples import scale
 from experiments.data.tasks import intake
 from experiments.data.tasks.batches import BLANK
 from experiments.data.tasks.defaults import Trial
-from experiments.data.tasks.sources import Source, Stream
+from experiments.data.tasks.sources import TARGETS, Source, Stream
 from experiments.data.tasks.supervised import Supervised
 from gossip.oracle.calls import mapped, tensors
 
@@ -65,9 +65,10 @@ def of(
         if not y.is_floating_point():
             classes = _classes(train, test, _asks_for_classes(model), default_loss)
         outputs = max(classes) + 1 if classes else y.shape[1:].numel()
-    if isinstance(x, Tensor) and isinstance(test_x, Tensor):
-        run["scale"] = run.get("scale", scale(x, test_x))
-    shape = next((t.shape[1:] for t in tensors(x) if t is not y), ())
+    inputs, test_inputs = _without_targets(x), _without_targets(test_x)
+    if len(inputs) == len(test_inputs) == 1:
+        run["scale"] = run.get("scale", scale(inputs[0], test_inputs[0]))
+    shape = inputs[0].shape[1:] if inputs else ()
     task = Supervised(
         model if isinstance(model, nn.Module) else maker(model, shape, outputs), train, test, partition, n, **run
     )
@@ -77,6 +78,10 @@ def of(
         trial.refuse_too_few_outputs(task.loss, outputs if classes else 0)
         trial.refuse_misfit(task.loss, task.metrics)
     return task
+
+
+def _without_targets(inputs: Any) -> list[Tensor]:
+    return tensors([v for key, v in inputs.items() if key not in TARGETS] if isinstance(inputs, dict) else inputs)
 
 
 def _classes(train: Source, test: Source, thorough: bool, default_loss: bool) -> set[int]:
@@ -109,5 +114,5 @@ def _made(data: Any) -> Any:
     """What a function returns; but a function that returns an iterator is a stream."""
     if not callable(data) or isinstance(data, Iterable | torch.utils.data.Dataset):
         return data
-    made = seeded(0, data)
+    made = seeded(0, lambda: intake.unpacked(data()))
     return data if isinstance(made, Iterator) else made

@@ -115,6 +115,14 @@ def test_every_form_of_the_same_samples_gives_the_same_task(form, batch):
     assert_close(task.evaluate(x), plain.evaluate(x), rtol=1e-5, atol=1e-6)
 
 
+def test_pairs_may_be_unzipped_and_bytes_are_pixels_in_any_form():
+    pixels = (X * 30 + 128).byte()
+    records = [{"label": y, "image": x} for x, y in zip(pixels, Y)]
+    for train in (zip(*zip(pixels, Y)), list(zip(*zip(pixels, Y))), map(np.asarray, (pixels, Y)), records):
+        task = own.of("logreg", train, (pixels, Y), 3)
+        assert_close(task.batch(ALL, 0)[0], pixels[task.batches(ALL, 0)] / 255)
+
+
 def test_what_cannot_be_read_is_refused_with_a_remedy(monkeypatch):
     for train, options, words in [
         (endless(), {}, "only once.*Give the function"),
@@ -154,7 +162,7 @@ def test_a_language_model_of_hugging_face_needs_no_wrapper(lora):
     for g, index in zip(task.gradient(task.initial().repeat(3, 1), ALL, 0)[0], task.batches(ALL, 0)):
         loss = model(**padded([texts[i] for i in index])).loss
         assert_close(g, parameters_to_vector(torch.autograd.grad(loss, trained)))
-    result = experiments.run(model, texts, texts, n=3, rounds=4, batch=4, data={"collate_fn": padded}, **QUIET)
+    result = experiments.run(model, texts, texts, n=3, rounds=4, batch=4, collate_fn=padded, **QUIET)
     assert seen == ({frozen.weight.data_ptr()} if lora else set())
     outputs, following = result.model(**padded(texts)), padded(texts)["labels"][:, 1:]
     right = (outputs.logits[:, :-1].argmax(-1) == following)[following >= 0]

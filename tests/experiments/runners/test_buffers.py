@@ -13,8 +13,13 @@ PROBLEM = """
 import torch
 from torch import nn
 
+class Jittered(torch.utils.data.TensorDataset):
+    def __getitem__(self, i):
+        x, y = super().__getitem__(i)
+        return x + 0.1 * torch.randn(4), y
+
 x = torch.randn(60, 4) + 3
-train = test = x, (x[:, 0] > 3).long()
+train = test = Jittered(x, (x[:, 0] > 3).long())
 
 def model():
     return nn.Sequential(nn.Linear(4, 5), nn.BatchNorm1d(5), nn.Dropout(0.1), nn.Linear(5, 2))

@@ -139,6 +139,29 @@ def test_training_equals_that_of_a_module_for_each_worker(name, threads):
         assert_close(template.state_dict(), start, rtol=0, atol=0)
 
 
+@pytest.mark.filterwarnings("ignore:.*torch.jit")
+def test_a_scripted_model_has_the_gradients_of_the_plain_one(threads):
+    model = nn.Sequential(nn.Linear(6, 3), nn.BatchNorm1d(3))
+    plain, scripted = Oracle(model), Oracle(torch.jit.script(model))
+    x, inputs, targets = torch.randn(M, 27), torch.randn(M, B, 6), torch.randint(3, (M, B))
+    with torch.no_grad():
+        assert_close(scripted(x, inputs, targets), plain(x, inputs, targets))
+    assert_close(scripted.predict(x, inputs[0]), plain.predict(x, inputs[0]))
+
+
+def test_predictions_leave_the_inputs_alone():
+    inputs = -torch.ones(B, 2)
+    Oracle(nn.Sequential(nn.ReLU(inplace=True), nn.Linear(2, 1))).predict(torch.ones(M, 3), inputs)
+    assert (inputs == -1).all()
+
+
+def test_statistics_that_are_not_finite_start_anew_when_a_worker_is_healed():
+    oracle, inputs = Oracle(nn.BatchNorm1d(1)), torch.tensor([[[0.0], [torch.nan]], [[9.0], [11.0]]])
+    oracle(torch.ones(2, 2), inputs, inputs)
+    oracle.buffers.exchange(SimpleNamespace(healed=True), torch.arange(2), mix=False)
+    assert [float(own["running_mean"]) for own in oracle.buffers.of(range(2))] == [0, 1]
+
+
 def test_each_thread_takes_workers_and_an_error_in_one_ends_all(threads):
     seen = set()
 

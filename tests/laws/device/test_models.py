@@ -1,0 +1,28 @@
+"""Ordinary models and Datasets give on an accelerator what they give on the CPU."""
+
+import pytest
+import torch
+from torch import nn
+
+import experiments
+from tests.support import values
+from tests.support.accelerator import launch_on_accelerator
+
+
+def _compare(rank, size, store, kind):
+    torch.manual_seed(0)
+    x, y = torch.randn(25, 4), torch.arange(25) % 2
+    records = [{"input": a, "label": b} for a, b in zip(x, y)]
+    weighted = {"loss": nn.CrossEntropyLoss(torch.tensor([1.0, 3.0]))}
+    model = nn.Sequential(nn.Linear(4, 5), nn.BatchNorm1d(5), nn.Linear(5, 2))
+    common = {"n": 3, "rounds": 2, "folder": None, "progress": False}
+    for data, options in (((x, y), {"buffers": "mix"}), (records, {"batch": None, "data": weighted})):
+        here, there = (
+            experiments.run(model, data, data, device=device, **options, **common) for device in ("cpu", kind)
+        )
+        assert there["eval/mean/loss"] == pytest.approx(here["eval/mean/loss"], rel=1e-4)
+        torch.testing.assert_close(there.model.cpu().state_dict(), here.model.state_dict(), rtol=1e-4, atol=1e-5)
+
+
+def test_buffers_datasets_and_class_weights_follow_the_device(tmp_path):
+    values(launch_on_accelerator(_compare, 1, tmp_path))
