@@ -44,6 +44,11 @@ class Presence:
         self._thread.start()
         atexit.register(self.close)
 
+    @property
+    def connected(self) -> bool:
+        """Whether the heartbeats still reach the store."""
+        return self._thread.is_alive()
+
     def alive(self, tickets: Collection[int]) -> list[int]:
         """Those of the processes that have neither ended nor been silent for the timeout."""
         return [ticket for ticket in tickets if not (self.heartbeats.silent(ticket) or self.ports.ended(ticket))]

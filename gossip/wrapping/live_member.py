@@ -47,10 +47,13 @@ class LiveMember(Member["LiveOptimizer"]):
     def finish(self, average: bool) -> None:
         """Answer the others and take part in changes until all have finished; then average the models exactly."""
         self.transport.begin_step()
+        changes = cast("Changes", self.changes)
         while not self._finished:
             self.optimizer.live.finish(rounds=0)
-            if cast("Changes", self.changes).leaving:
+            if changes.leaving:
                 self._leave()
+            if not changes.presence.connected:  # without a store, the members cannot change
+                break
             self.regroup("", "finished")
         if average:
             self.transport.sum_(self.model, "average").div_(self.transport.size)

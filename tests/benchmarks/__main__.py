@@ -25,6 +25,7 @@ GROUPS = (
     "compress",
     "cost",
     "device",
+    "elastic",
     "engine",
     "hosts",
     "models",

@@ -1,5 +1,7 @@
 """connect(elastic=True): workers start late, die, leave and come back, in real processes."""
 
+import gc
+import os
 import signal
 import time
 
@@ -10,7 +12,7 @@ import gossip
 import graphs
 from gossip.membership import store
 from tests import chaos_wrap
-from tests.support import slow_unless
+from tests.support import launch, slow_unless, values
 from tests.support.elastic import METHODS, Cluster
 
 pytestmark = pytest.mark.timeout(300)
@@ -108,8 +110,9 @@ def test_a_silent_host_is_replaced_and_cannot_come_back(method, tmp_path):
         cluster.finish()
 
 
-def test_training_outlives_its_store(tmp_path):
-    with Cluster(tmp_path, 2, method="ring") as cluster:
+@pytest.mark.parametrize("method", ["ring", "live"])
+def test_training_outlives_its_store(method, tmp_path):
+    with Cluster(tmp_path, 2, method=method) as cluster:
         cluster.found(0, 1)
         cluster.server = None
         cluster.until(lambda: "The store cannot be reached" in cluster.workers[0].log)
@@ -122,6 +125,26 @@ def test_training_outlives_its_store(tmp_path):
 )
 def test_a_fault_of_the_chaos_schedules(event):
     assert chaos_wrap.tried(chaos_wrap.Schedule("0 0", "overlap", 4, [0, 1, 3], [event])) == []
+
+
+def _regroups(rank, size, store, clock):
+    gossip.connect(rank, size, store, elastic=True, min_workers=size)
+    gc.disable()
+    x, files = torch.nn.Parameter(torch.zeros(2)), {}
+    optimizer = gossip.wrap(torch.optim.SGD([x]), gossip.DPSGD(), graphs.path(2), on_loss="continue", clock=clock)
+    while (generation := optimizer._member.view.generation) < 10:
+        files[generation] = len(os.listdir("/dev/fd"))
+        optimizer._member.changes.request()
+        x.grad = torch.ones(2)
+        optimizer.step()
+        time.sleep(0.02)
+    gossip.disconnect()
+    return files[9] - files[3]
+
+
+@pytest.mark.parametrize("clock", ["lockstep", "live"])
+def test_changes_leave_no_connections_open(clock, tmp_path):
+    assert max(values(launch(_regroups, 2, tmp_path, clock))) < 6
 
 
 def test_mistakes_are_named(tmp_path, monkeypatch):

@@ -2,6 +2,7 @@
 
 import os
 import signal
+import time
 
 import pytest
 import torch
@@ -10,7 +11,7 @@ import gossip
 import graphs
 from experiments.runners import trainer
 from experiments.runners.launch import run_processes
-from tests.support import configs, launch, values
+from tests.support import configs, launch, until, values, variants
 
 
 def _trains(rank, size, store, algorithm, elastic, death):
@@ -62,3 +63,48 @@ def test_the_command_keeps_one_model_although_a_worker_missed_the_last_average()
     run_processes(_misses_an_average, (config,), 3, rows.append, faults=gossip.Faults())
     assert (rows[-1]["round"], rows[-1]["workers"]) == (10, 2)
     assert rows[-1]["consensus/distance"] == pytest.approx(0, abs=1e-24)
+
+
+def _joins(rank, size, store, folder, algorithms, clock):
+    """Worker 2 joins the other two, in one run for each algorithm. Live, worker 0 has finished by then."""
+    results = {}
+    for algorithm in algorithms:
+        name = type(algorithm).__name__
+        until(lambda: rank < 2 or (folder / name).exists())  # noqa: B023
+        gossip.connect(rank, size, f"{store}-{name}", elastic=True, min_workers=2, start_after=0, timeout=60)
+        x = torch.nn.Parameter(torch.ones(4, 4, dtype=torch.float64))
+        optimizer = gossip.wrap(
+            torch.optim.SGD([x], lr=0.01), algorithm, graphs.path(size), on_loss="continue", clock=clock
+        )
+        (folder / name).touch()
+        taken = together = 0
+        while together < 4 and (clock, rank) != ("live", 0):
+            optimizer.zero_grad()
+            optimizer.step(lambda: (x - rank).square().sum().backward())  # noqa: B023
+            taken, together = taken + 1, together + (len(optimizer.members) == size)
+            time.sleep(0.02)
+        optimizer.finish()
+        results[name] = x.detach().clone(), taken, optimizer.total if clock == "live" else optimizer.steps
+        gossip.disconnect()
+    return results
+
+
+def test_a_live_worker_that_has_finished_takes_part_in_a_join(tmp_path):
+    results = values(launch(_joins, 3, tmp_path, tmp_path, [gossip.SGP()], "live"))
+    models, taken, totals = zip(*(each["SGP"] for each in results))
+    assert totals == (sum(taken),) * 3
+    assert all(torch.equal(x, models[0]) for x in models)
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(400)
+def test_every_algorithm_that_restarts_admits_a_newcomer(tmp_path):
+    path = graphs.as_schedule(graphs.path(3))
+    firsts = {type(a): a for a in reversed(variants.VARIANTS.values()) if "optimizer" in variants.fields(a)}
+    algorithms = [a for a in firsts.values() if a.restarts and variants.accepts(a, path)]
+    results = values(launch(_joins, 3, tmp_path, tmp_path, algorithms, "lockstep", timeout=380))
+    assert len(results[0]) > 25
+    for name in results[0]:
+        models, _, steps = zip(*(each[name] for each in results))
+        assert len(set(steps)) == 1, name
+        assert torch.stack(models).isfinite().all(), name
