@@ -12,6 +12,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from gossip.checkpoint.lazy import mapped, row_major
 from gossip.checkpoint.schema import without_room
 
 VERSION = 3
@@ -26,7 +27,17 @@ def upgrade_table(table: dict[str, Any]) -> dict[str, Any]:
         new |= {"run": {}, "workers": [upgrade_state_dict(worker) for worker in table["workers"]]}
     if table["version"] == 1 and "trace" in table:
         new["trace"] = table["trace"] | {"_since": [math.inf] * len(table["trace"]["steps"])}
+    if table["version"] == 2 and "workers" in table:
+        new["workers"] = mapped(_with_own_axes, table["workers"])
     return new
+
+
+def _with_own_axes(tensor: Tensor) -> Tensor:
+    """Version 2 stored channels-last tensors with the right memory, but with their axes rotated twice."""
+    if tensor.ndim not in (4, 5) or tensor.stride() == row_major(tensor.shape):
+        return tensor
+    in_memory = tensor.movedim(-1, 1)
+    return in_memory.movedim(-1, 1) if in_memory.stride() == row_major(in_memory.shape) else tensor
 
 
 def upgrade_state_dict(saved: Mapping[str, Any]) -> dict[str, Any]:

@@ -33,6 +33,8 @@ def encode(value: Any) -> bytearray:
     >>> decode(encode(torch.tensor([[1.5], [2.0]], dtype=torch.bfloat16)))
     tensor([[1.5000],
             [2.0000]], dtype=torch.bfloat16)
+    >>> decode(encode(torch.ones(2, 3, 4, 5).to(memory_format=torch.channels_last))).shape
+    torch.Size([2, 3, 4, 5])
     >>> encode([print])  # doctest: +ELLIPSIS
     Traceback (most recent call last):
     TypeError: A builtin_function_or_method cannot be sent to other processes. ...
@@ -115,7 +117,7 @@ def _made(description: Any, data: memoryview, at: int) -> tuple[Any, int]:
         raw = torch.empty(size, dtype=torch.uint8)
         if size:
             raw.copy_(torch.frombuffer(data[at : at + size], dtype=torch.uint8))
-        back = sorted(range(len(shape)), key=order.index)
+        back = [order.index(axis) for axis in range(len(shape))]
         return raw.view(dtype).view(shape).permute(back), at + size
     made = []
     for item in items:

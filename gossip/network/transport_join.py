@@ -26,6 +26,8 @@ from gossip.network.transport_nccl import Unavailable, agreed_backend, backend_o
 from gossip.network.waits import logger
 
 BEFORE_DISCONNECT: dict[int, Callable[[], Any]] = {}  # called by `disconnect` on every rank, oldest first
+# Kept until `disconnect`: if only some ranks had garbage-collected a transport, they would end with different barriers.
+_connected: list[Transport] = []
 _STORES: dict[tuple, tuple[tuple[dist.Store, Any, Any], int]] = {}  # address → (store, rank, size), former uses
 _timeout: float = TIMEOUT  # seconds, of the first `connect`
 _elastic: ElasticTransport | None = None  # from `connect(elastic=True)` until `disconnect`
@@ -123,7 +125,8 @@ def connect(
         )
     elif not over_gloo(None) and "MASTER_ADDR" in os.environ:  # the user's group is of NCCL, so gloo is not set up yet
         _use_interface_to(os.environ["MASTER_ADDR"])
-    return Transport(group, timeout)
+    _connected.append(Transport(group, timeout))
+    return _connected[-1]
 
 
 def _use_interface_to(host: str) -> None:
@@ -361,5 +364,6 @@ def abandon(abort: bool = True) -> None:
     """Leave without a barrier, because a process is lost. All connections are closed, so that no process continues to wait."""
     while OPEN:
         OPEN.pop().close(abort)
+    _connected.clear()
     if dist.is_initialized():
         dist.destroy_process_group()
