@@ -110,6 +110,6 @@ def ring_edges(workers: Tensor, n: int, d: int) -> Edges:
     >>> ring_edges(torch.arange(4), 4, 8).size.tolist()
     [12, 12, 12, 12]
     """
-    chunks = torch.tensor([len(c) for c in torch.arange(d).tensor_split(n)])
+    chunks = d // n + (torch.arange(n) < d % n)
     sizes = 2 * d - chunks[(workers + 1) % n] - chunks[(workers + 2) % n]
     return Edges(workers, (workers + 1) % n, sizes)

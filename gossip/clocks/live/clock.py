@@ -137,6 +137,8 @@ class Live:
         self._last: Tensor | None = None  # the model after `finish`
         net = self._network(-1, Meter(topology.n))
         self.state = algorithm.init(x, net) if start is None else start(net)
+        if sum(isinstance(node, Tensor) for node in tree.nodes(self.state).values()) == 1:
+            self._start = None  # a state that is only the model has no public copies to start there
         self.edges = self._edges()
         if restarts:
             self.store.set(f"restarts/{rank}", str(restarts))
