@@ -53,6 +53,8 @@ validation: 0.0       # share of the training samples that is held out, for the 
 worker_tests: 0.0     # share of its samples that is each worker's own test set, for the metrics local_…
 final_average: false  # after the last round every worker takes the average model
 checkpoint_every: 0   # rounds; 0: no checkpoint
+checkpoint_sharded: false     # each process writes its own part
+checkpoint_background: false  # the same, in a thread while training continues
 resume: null          # folder of a run to go on from
 resume_average: false # every worker starts at the average model, also with another n
 track: offline        # W&B: off, offline, online; or tensorboard

@@ -40,6 +40,8 @@ class Schema:
     nonfinite: str = "stop"
     evaluate_every: int = 25
     checkpoint_every: int = 0
+    checkpoint_sharded: bool = False
+    checkpoint_background: bool = False
     resume: str | None = None
     resume_average: bool = False
     track: str = "offline"

@@ -15,6 +15,7 @@ from torch import Tensor
 import gossip
 from experiments.record import metrics
 from experiments.runners.buffers import restore_buffers, saved_buffers
+from gossip import checkpoint
 from gossip.algorithm import refuse_local_steps
 from gossip.oracle.buffers import buffers_of
 
@@ -136,8 +137,12 @@ class EventRun:
         return row | metrics.staleness(self.queue.staleness)
 
     def table(self) -> dict[str, Any]:
-        """A checkpoint; every process must call it."""
-        table = self.events.table(self.queue.updates // self.work)
+        """A copy of the whole checkpoint; every process must call it."""
+        return checkpoint.gathered(self.part(), self.net)
+
+    def part(self) -> dict[str, Any]:
+        """This process's part of a checkpoint; every process must call it."""
+        table = self.events.part(self.queue.updates // self.work)
         return table | saved_buffers(self.buffers, self.net, self.events.workers)
 
     def restore(self, table: dict[str, Any]) -> int:

@@ -182,11 +182,11 @@ class FaultyRun(SynchronousRun):
 
     # -- checkpoints -----------------------------------------------------------------------------------------------
 
-    def table(self) -> dict[str, Any]:
+    def part(self) -> dict[str, Any]:
         """A checkpoint of the workers that are left; the bits that a dead process had sent are unknown."""
         sent = self.sent.clone()
         sent[list(self._alive)] = self.net.gather(self.sent[self.workers])
-        return super().table() | {"alive": list(self._alive), "sent": sent}
+        return super().part() | {"alive": list(self._alive), "sent": sent}
 
     def restore(self, table: dict[str, Any]) -> int:
         """Go on from a checkpoint, with the workers that were alive then; returns its round."""

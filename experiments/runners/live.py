@@ -5,6 +5,7 @@ import math
 import tempfile
 import time
 from collections.abc import Callable, Mapping
+from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -13,11 +14,14 @@ from torch import Tensor
 
 import gossip
 from experiments.record import metrics
-from experiments.record.settings import identity, refuse_another_run
+from experiments.record.settings import refuse_another_run
 from experiments.record.workers import Evaluation
 from experiments.runners.buffers import restore_buffers
+from experiments.runners.saving import run_fields
 from experiments.runners.supervisor import Member
 from gossip import checkpoint
+from gossip.checkpoint.lazy import loaded
+from gossip.checkpoint.transfer import normalised
 from gossip.clocks.live.checks import edges_of
 from gossip.clocks.live.clock import Live
 from gossip.clocks.live.pair import refuse_unless_pairwise
@@ -64,13 +68,14 @@ def resumable(config: Mapping[str, Any], setup: Any) -> int:
             "resume_average=true with clock=live. Each worker of a live run continues from its own checkpoint. Resume with the "
             "same n, and without resume_average."
         )
-    tables = [_saved(config, worker) for worker in range(config["n"])]
+    steps = 0
     with tempfile.TemporaryDirectory(prefix="gossip-") as folder:
         topology, x = complete(1), setup.task.initial()[None].clone()
         trial = Live(setup.algorithm, x, topology, 0, str(Path(folder, "store")), answers=False)
-        for table in tables:
-            trial.load_state_dict(table)
-    return sum(table["steps"] for table in tables) // (config["n"] * config["local_steps"])
+        for worker in range(config["n"]):
+            trial.load_state_dict(table := loaded(_saved(config, worker)))
+            steps += table["steps"]
+    return steps // (config["n"] * config["local_steps"])
 
 
 def _file(folder: str | Path, worker: int) -> Path:
@@ -79,7 +84,7 @@ def _file(folder: str | Path, worker: int) -> Path:
 
 
 def _saved(config: Mapping[str, Any], worker: int) -> dict[str, Any]:
-    table = checkpoint.read(_file(config["resume"], worker))
+    table = checkpoint.read(_file(config["resume"], worker), lazy=True)
     if table["n"] != config["n"]:
         raise ValueError(
             f"The checkpoint in {config['resume']} holds n={table['n']} workers, and this run has n={config['n']}. Each worker "
@@ -199,16 +204,23 @@ class Worker:
         if not every or self.folder is None or not (last or self.done >= self.saved + every):
             return
         self.saved = int(self.done) // every * every
-        table = {"version": checkpoint.VERSION, "n": self.config["n"], "run": identity(self.config)}
+        table = {"version": checkpoint.VERSION, "n": self.config["n"]} | run_fields(self.config, self.setup)
         table["seconds"] = time.perf_counter() - self.began
         if own := self.buffers[self.worker]:
             table["buffers"] = [portable(own)]
-        checkpoint.write(_file(self.folder, self.worker), table | self.row.state_dict(), keep=2)
+        checkpoint.wait()
+        write = partial(
+            checkpoint.write, _file(self.folder, self.worker), normalised(table | self.row.state_dict()), keep=2
+        )
+        if self.config.get("checkpoint_background") and not last:
+            checkpoint.BackgroundSave(write)
+        else:
+            write()
 
     def restore(self) -> None:
         """Load this worker's checkpoint, and the step counts of all others from theirs."""
         tables = [_saved(self.config, worker) for worker in range(self.config["n"])]
-        self.row.load_state_dict(tables[self.worker])
+        self.row.load_state_dict(loaded(tables[self.worker]))
         restore_buffers(self.buffers, tables[self.worker], torch.tensor([0]), torch.tensor([self.worker]))
         self.began -= tables[self.worker].get("seconds", 0.0)
         with self.row.lock:

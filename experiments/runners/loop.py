@@ -13,8 +13,8 @@ from torch import Tensor
 import gossip
 from experiments.record import metrics
 from experiments.record.divergence import Divergence
-from experiments.record.settings import identity
 from experiments.runners.outcome import WorkerError
+from experiments.runners.saving import run_fields
 from gossip import checkpoint
 
 CHECKPOINT = "checkpoint.pt"
@@ -75,8 +75,8 @@ class Run(Protocol):
         """Further metrics of this kind of run."""
         ...
 
-    def table(self) -> dict[str, Any]:
-        """A checkpoint."""
+    def part(self) -> dict[str, Any]:
+        """This process's part of a checkpoint."""
         ...
 
     def restore(self, table: dict[str, Any]) -> int:
@@ -144,9 +144,11 @@ class Loop:
                     todo = [self.evaluate, *[self.save] * self._saves(run.over)] if run.net is not None else []
                 elif todo:
                     if not todo[0]():
+                        checkpoint.wait()
                         return
                     todo.pop(0)
                 elif run.over:
+                    checkpoint.wait()
                     run.end()
                     return
                 else:
@@ -214,9 +216,13 @@ class Loop:
         return {key: value + self._more.get(key, 0) for key, value in self._work().items()}
 
     def save(self) -> bool:
-        """Write a checkpoint at rank 0."""
-        table = self.run.table()
-        if self.run.net.placement.rank == 0 and self.folder is not None:
-            extras = {"seconds": self.seconds, "worked": self._worked(), "run": identity(self.config)}
-            checkpoint.write(self.folder / CHECKPOINT, table | extras, keep=2)
+        """Write a checkpoint into the folder of rank 0."""
+        run, background = self.run, self.config.get("checkpoint_background", False)
+        transport = None if run.net.placement.alone else run.net.transport
+        folder = (
+            str(self.folder) if transport is None else transport.gather(str(self.folder), "save: name the folder")[0]
+        )
+        part = run.part() | run_fields(self.config, run.setup) | {"seconds": self.seconds, "worked": self._worked()}
+        sharded = background or self.config.get("checkpoint_sharded", False)
+        checkpoint.save(Path(folder, CHECKPOINT), part, transport, keep=2, sharded=sharded, background=background)
         return True

@@ -13,6 +13,7 @@ from experiments.record import metrics
 from experiments.runners.buffers import restore_buffers, saved_buffers
 from gossip import checkpoint
 from gossip.attacked import AttackedNetwork
+from gossip.checkpoint.rows import models_leaf
 from gossip.clocks.rounds import Rounds, checked_gradient
 from gossip.network.skipping import SkippingNetwork, network
 from gossip.network.verify import verify
@@ -161,8 +162,13 @@ class SynchronousRun:
         return row
 
     def table(self) -> dict[str, Any]:
-        """A checkpoint; every process must call it."""
-        table = checkpoint.table(self.engine.state, self.net, self.round)
+        """A copy of the whole checkpoint; every process must call it."""
+        return checkpoint.gathered(self.part(), self.net)
+
+    def part(self) -> dict[str, Any]:
+        """This process's part of a checkpoint; every process must call it."""
+        table = checkpoint.part(self.engine.state, self.net, self.round)
+        table["models"] = models_leaf(self.algorithm, self.engine.state)
         table |= saved_buffers(self.buffers, self.net, self.workers)
         return table if self.watch is None else table | {"timeline": self.watch.timeline.state_dict()}
 

@@ -17,6 +17,7 @@ from torch import Tensor
 from gossip.checkpoint.lazy import LazyTensor, is_dense, loaded, mapped, row_major
 from gossip.checkpoint.schema import CheckpointError, digest, seal
 
+_LARGE = ("leaves", "workers", "optimizers")  # the fields of a table that stay on disk
 _ALIGNMENT = 64  # of tensors in the file, for torch.load(mmap=True)
 _HEADER = 30 + 20 + 4  # bytes of a zip entry's header, of its zip64 field, and of the start of the padding field
 
@@ -106,7 +107,7 @@ def load(path: Path, lazy: bool) -> Any:
         mapped(tensors.append, table)
         if all(_offset(tensor) is not None and is_dense(tensor) for tensor in tensors):
             table = mapped(located, table)
-            table = {key: value if key in ("leaves", "workers") else loaded(value) for key, value in table.items()}
+            table = {key: value if key in _LARGE else loaded(value) for key, value in table.items()}
             return mapped(lambda tensor: tensor if tensor.ndim else loaded(tensor), table)
     return torch.load(path, map_location="cpu", weights_only=True)
 

@@ -37,6 +37,7 @@ class WorkerState:
         buffers: those of the model; None if they were not saved.
         frozen: digests of the frozen parameters, which are not saved.
         in_flight: the message that was sent and not applied yet, under `overlap`.
+        message_dtype: the algorithm's option of this name, with which that message was made.
         meter: messages and bits by edge; None leaves the meter as it is.
         unmixed, skipped: local steps that no message has carried yet, and those left out because of an overflow.
         version: of the format that it was saved in.
@@ -59,6 +60,7 @@ class WorkerState:
     buffers: list[Tensor] | None = None
     frozen: dict[str, str] = field(default_factory=dict)
     in_flight: list[Tensor] | None = None
+    message_dtype: str = "None"
     meter: dict[str, Tensor] | None = None
     unmixed: int | None = None
     skipped: int = 0

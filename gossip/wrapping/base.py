@@ -263,7 +263,13 @@ class WrappedOptimizer(torch.optim.Optimizer):
     def worker_state(self) -> WorkerState:
         """Everything that this worker needs to continue. It communicates nothing, and its tensors are views."""
         self._refuse_averaged("state_dict()")
-        return WorkerState(clock=self.clock, worker=self.worker, **self._capture(), **row_state.capture(self.row))
+        return WorkerState(
+            clock=self.clock,
+            worker=self.worker,
+            message_dtype=self._message_dtype,
+            **self._capture(),
+            **row_state.capture(self.row),
+        )
 
     def load_worker_state(self, state: WorkerState) -> None:
         """Continue from a `worker_state`; the model's parameters and buffers are restored too, matched by name.
@@ -317,6 +323,8 @@ class WrappedOptimizer(torch.optim.Optimizer):
         run, leaves = self._run_facts(), self._leaves
         if state.clock != self.clock:
             raise Misfit(f"it is of the {state.clock} clock, and this run has the {self.clock} clock")
+        if state.in_flight is not None and state.message_dtype != self._message_dtype:
+            raise Misfit(f"its message in flight has message_dtype={state.message_dtype}, not {self._message_dtype}")
         if state.worker not in (None, self.worker):
             whose = f"of worker {state.worker}, and this is worker {self.worker}"
             if self.clock == "lockstep" and set(leaves) != {"x"} and not run.algorithm.averages_all:
@@ -348,6 +356,10 @@ class WrappedOptimizer(torch.optim.Optimizer):
             device = own.optimizer.param_groups[0]["params"][0].device
             own.forget()
             own.load({k: v.to(device if v.ndim else "cpu", copy=True) for k, v in tensors.items()}, deepcopy(plain))
+
+    @property
+    def _message_dtype(self) -> str:
+        return str(getattr(self._run_facts().algorithm, "message_dtype", None)).removeprefix("torch.")
 
     @property
     def _leaves(self) -> dict[str, Tensor]:

@@ -128,8 +128,12 @@ class AsynchronousRun:
 
     def table(self, round: int = 0) -> dict[str, Any]:
         """A checkpoint, see `gossip.checkpoint`: all workers' rows, gradients not applied yet, and the event queue."""
+        return checkpoint.gathered(self.part(round), self.net)
+
+    def part(self, round: int = 0) -> dict[str, Any]:
+        """The part of `table` that this process hosts, as views."""
         self.evaluate_begun()
-        return checkpoint.table(self.progress, self.net, round) | {"trace": self.queue.state_dict()}
+        return checkpoint.part(self.progress, self.net, round) | {"trace": self.queue.state_dict()}
 
     def restore(self, table: dict[str, Any]) -> int:
         """Go on from a checkpoint, in whatever placement; returns its round."""

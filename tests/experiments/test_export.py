@@ -1,0 +1,62 @@
+"""The command saves sharded and in the background, resumes in another placement, and exports its average model."""
+
+import pytest
+import torch
+
+import gossip
+from experiments import export, train
+from experiments.runners.building import build
+from experiments.runners.saving import model_of
+from tests.support.configs import config
+
+SMALL = ("n=3", "topology=path", "optimizer=momentum", "dtype=float64", "track=off", "progress=false")
+
+
+def run(folder, *words):
+    folder.mkdir()
+    return train.run(config(*SMALL, *words), folder, keep=True)
+
+
+@pytest.mark.parametrize(
+    ("method", "saving"),
+    [
+        (["algorithm=choco", "compressor=sign"], ["launch=workers"]),
+        (
+            ["algorithm=diloco", "algorithm.message_dtype=int8", "cost=wan"],
+            ["launch=workers", "checkpoint_background=true"],
+        ),
+        (["algorithm=sgp", "clock=asynchronous", "cost=stragglers"], ["checkpoint_sharded=true"]),
+    ],
+    ids=["streamed", "background", "sharded"],
+)
+def test_every_way_to_save_resumes_and_exports(tmp_path, method, saving):
+    method = ["task=quadratic", *method]
+    middle = run(tmp_path / "first", *method, *saving, "rounds=4", "checkpoint_every=1")[-1]
+    assert (tmp_path / "first" / "checkpoint.pt.shards").exists() == saving[-1].startswith("checkpoint")
+    torch.testing.assert_close(gossip.export(tmp_path / "first"), {"x": middle.mean(0)})
+    resumed = run(tmp_path / "resumed", *method, "rounds=7", f"resume={tmp_path / 'first'}")
+    torch.testing.assert_close(resumed[-1], run(tmp_path / "whole", *method, "rounds=7")[-1], rtol=0, atol=1e-12)
+
+
+def test_live_workers_save_in_the_background_and_are_exported(tmp_path):
+    live = ["task=quadratic", "clock=live", "launch=workers", "clock.consensus=0", "checkpoint_background=true"]
+    run(tmp_path / "run", *live, "rounds=10", "checkpoint_every=2")
+    rows = [torch.load(tmp_path / "run" / f"live-{worker}.pt")["leaves"]["x"] for worker in range(3)]
+    torch.testing.assert_close(gossip.export(tmp_path / "run"), {"x": torch.cat(rows).mean(0)})
+
+
+def test_the_command_exports_a_model_that_loads(tmp_path, capsys):
+    folder, out = tmp_path / "lr=0.1", tmp_path / "model.pt"
+    last = run(folder, "task=digits", "rounds=2", "checkpoint_every=2")[-1]
+    model = model_of(build(config(*SMALL, "task=digits")).task)
+    for options in ([], ["task=digits"]):
+        assert export.main([str(folder), f"out={out}", *options]) == 0
+        model.load_state_dict(torch.load(out))
+        torch.testing.assert_close(torch.nn.utils.parameters_to_vector(model.parameters()), last.mean(0))
+    for words, error in (
+        ([], "No checkpoint was given"),
+        ([str(tmp_path)], "no checkpoint at"),
+        ([str(out)], "but no checkpoint"),
+    ):
+        assert export.main([*words, f"out={tmp_path / 'other.pt'}"]) == 2
+        assert error in capsys.readouterr().err
