@@ -57,8 +57,8 @@ def folder(tmp_path, monkeypatch):
     """An empty working directory whose modules can be imported, and in which `connect` makes a single worker."""
     monkeypatch.chdir(tmp_path)
     monkeypatch.syspath_prepend(tmp_path)
-    connect = gossip.connect
-    monkeypatch.setattr(gossip, "connect", lambda **options: connect(0, 1, (tmp_path / "store").as_uri(), **options))
+    connect, alone = gossip.connect, (0, 1, (tmp_path / "store").as_uri())
+    monkeypatch.setattr(gossip, "connect", lambda *place, **options: connect(*(place or alone), **options))
     yield tmp_path
     gossip.disconnect()
     for module in tmp_path.glob("*.py"):
