@@ -43,7 +43,7 @@ def heterogeneity(task: Any, x: Tensor | None = None) -> Heterogeneity:
 def _gradient(task: Any, x: Tensor, worker: int) -> Tensor:
     """∇fᵢ(x) in float64, over all samples of worker i if the task has samples."""
     if not hasattr(task, "batches"):
-        return task.gradient(x, torch.tensor([worker]), 0)[0][0].double()
+        return task.gradient(x, torch.tensor([worker]), 0)[0][0].cpu().double()
     task, part, first = copy.copy(task), task.partition[worker], torch.tensor([0])
     total, weights = torch.zeros(x.shape[1], dtype=torch.float64), 0.0
     for samples in part.split(BATCH):

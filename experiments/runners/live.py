@@ -193,7 +193,7 @@ class Worker:
 
     def _send_snapshot(self, round: int, report: dict[str, Any] | None = None) -> None:
         with self.row.hold() as x:
-            model = x.clone()
+            model = x.to("cpu", copy=True)
         seconds = time.perf_counter() - self.began
         buffers = portable(self.buffers[self.worker])
         self.send(Snapshot(self.worker, round, model, self.loss, self.row.bits, seconds, report, buffers))
@@ -282,7 +282,10 @@ class Viewer:
 
     def _row(self, round: int, snapshots: list[Snapshot]) -> Evaluation:
         task, count = self.setup.task, len(snapshots)
-        x, losses = torch.cat([s.x for s in snapshots]), torch.tensor([s.loss for s in snapshots])
+        x, losses = (
+            torch.cat([s.x for s in snapshots]).to(self.config["device"]),
+            torch.tensor([s.loss for s in snapshots]),
+        )
         workers = [s.worker for s in snapshots]
         buffers_of(task).load(workers, [s.buffers or {} for s in snapshots])
         bits, seconds = sum(s.bits for s in snapshots) / count, sum(s.seconds for s in snapshots) / count

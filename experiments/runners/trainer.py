@@ -130,8 +130,9 @@ def hosted(
             config, setup, member.send, member, folder
         )  # this `send` does not wait until the launcher has evaluated
         return None
-    if member is not None:
-        return train(config, setup, send, None, transport, folder, keep, member)
-    placement = gossip.Placement.even(config["n"], transport.size, rank)
-    transport.agree({**flat(config), "data": getattr(setup.task, "digest", "")})
-    return train(config, setup, send, placement, transport, folder, keep)
+    placement = None
+    if member is None:
+        placement = gossip.Placement.even(config["n"], transport.size, rank)
+        transport.agree({**flat(config), "data": getattr(setup.task, "digest", "")})
+    trajectory = train(config, setup, send, placement, transport, folder, keep, member)
+    return None if trajectory is None else trajectory.cpu()  # the launcher may have another GPU

@@ -3,6 +3,7 @@
 import os
 import re
 import traceback
+from dataclasses import replace
 
 import pytest
 import torch
@@ -12,7 +13,7 @@ from gossip import devices
 from gossip.compress.compressor import unbiased
 from gossip.network.transport_nccl import backend_of
 from tests.support import emulator, launch
-from tests.support.variants import ALGORITHMS, COMPRESSORS, VARIANTS, coarse, early
+from tests.support.variants import ALGORITHMS, COMPRESSORS, VARIANTS, coarse, early, fields
 
 REAL = os.environ.get("GOSSIP_TEST_DEVICE") == "real"
 ONLY = os.environ.get("GOSSIP_TEST_CASES", "")  # a pattern; `-k` cannot select among cases that share their processes
@@ -75,6 +76,12 @@ def methods() -> dict[str, gossip.Algorithm]:
     """Every algorithm, with a lossy compressor if it takes one, and every compressor in an algorithm that accepts it."""
     found = {type(a).__name__: a for a in VARIANTS.values() if early(a)}
     assert len(found) == len(ALGORITHMS)
+    found |= {
+        f"{name}, 16 bits": replace(a, message_dtype="bfloat16")
+        for name, a in found.items()
+        if "message_dtype" in fields(a)
+    }
+    found["DiLoCo, 8 bits"] = replace(found["DiLoCo"], message_dtype="int8")
     for compressor in map(coarse, COMPRESSORS):
         kind = gossip.LEAD if unbiased(compressor) else gossip.Choco
         found[f"compressor {type(compressor).__name__}"] = kind(compressor=compressor, gamma=0.2)

@@ -11,8 +11,16 @@ import graphs
 from gossip import rng
 from gossip.compress.cast import FORMATS
 from gossip.compress.coding import tiles
-from tests.support import made_once, values
-from tests.support.accelerator import assert_equal, emulated_only, failure, launch_on_accelerator, methods, selected
+from tests.support import made_once, slow_unless, values
+from tests.support.accelerator import (
+    REAL,
+    assert_equal,
+    emulated_only,
+    failure,
+    launch_on_accelerator,
+    methods,
+    selected,
+)
 from tests.support.variants import COMPRESSORS, VARIANTS, coarse, fields, schedule_for
 
 pytestmark = pytest.mark.timeout(1800)  # one launch of processes runs many cases
@@ -96,7 +104,7 @@ def run_cases(rank, size, store, kind):
     return {name: failure(case, kind) for name, case in CASES.items()}
 
 
-@pytest.fixture(scope="module", params=["device", pytest.param("no float64", marks=emulated_only)])
+@pytest.fixture(scope="module", params=[slow_unless(REAL, "device"), pytest.param("no float64", marks=emulated_only)])
 def failures(request, tmp_path_factory):
     def run():
         return launch_on_accelerator(run_cases, 1, tmp_path_factory.mktemp("device"), float64=request.param == "device")
