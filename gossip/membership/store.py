@@ -14,6 +14,8 @@ from urllib.parse import urlparse
 
 import torch.distributed as dist
 
+from gossip.network.transport_join import listening_at
+
 
 def serve(address: str) -> "dist.TCPStore":
     """A store that listens on this address only, for as long as the returned object lives. Port 0 chooses a free port.
@@ -33,7 +35,7 @@ def serve(address: str) -> "dist.TCPStore":
     except OSError as error:
         raise OSError(f"Cannot listen on {address}: {error}. Give an address of this host and a free port.") from error
     port = listener.getsockname()[1]
-    return dist.TCPStore(host, port, is_master=True, wait_for_workers=False, master_listen_fd=listener.detach())
+    return dist.TCPStore(host, port, is_master=True, wait_for_workers=False, **listening_at(listener.detach()))
 
 
 def main(argv: Sequence[str] | None = None) -> None:

@@ -224,8 +224,14 @@ def _own_store(
         listener = socket.create_server((address, port)).detach()
     except (OSError, ValueError):  # torch reports the mistake
         return None
-    options = {"multi_tenant": True, "master_listen_fd": listener}
+    options = {"multi_tenant": True, **listening_at(listener)}
     return dist.TCPStore(host, port, int(count), True, bound, **options), 0, int(count)
+
+
+def listening_at(descriptor: int) -> dict[str, Any]:
+    """The options with which a TCPStore serves an open socket. The libuv server of older versions of torch cannot."""
+    libuv = torch.__version__ >= "2.9" and sys.platform != "win32" and os.environ.get("USE_LIBUV", "1") == "1"
+    return {"master_listen_fd": descriptor, "use_libuv": libuv}
 
 
 def _remedy(store: str | None, start: str, host: str, error: Exception) -> str:

@@ -94,6 +94,7 @@ def _live_workers_resume_at_their_own_steps(transport, folder):
 
 def _dcp_keeps_the_workers_apart(transport, folder):
     import torch.distributed.checkpoint as dcp
+
     from gossip.integrations.dcp import GossipState
 
     model, optimizer = start(transport, overlap=True)
