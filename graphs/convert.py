@@ -9,6 +9,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from graphs.limits import check_messages
 from graphs.numbers import whole, worker_count
 from graphs.properties import entries, tensor
 from graphs.topology import Topology, indices
@@ -284,6 +285,7 @@ def join(
         )
         if removed:
             warnings.warn(f"{removed} removed: a topology holds each message once and no loops.", stacklevel=3)
+    check_messages(n, len(source) * (1 if directed else 2))
     if not directed:
         source, target = torch.cat([source, target]), torch.cat([target, source])
         lengths = None if lengths is None else torch.cat([lengths, lengths])

@@ -6,6 +6,7 @@ import math
 import torch
 
 from graphs.convert import join
+from graphs.limits import check_messages
 from graphs.numbers import whole, worker_count
 from graphs.topology import Topology
 
@@ -67,6 +68,7 @@ def ramanujan(p: int = 5, q: int = 13) -> Topology:
     (1092, True, 18, True)
     """
     p, q = whole("p", p, 2), whole("q", q, 2)
+    check_messages(q * (q * q - 1) // 2, (p + 1) * q * (q * q - 1) // 2)
     if p == q or p % 4 != 1 or q % 4 != 1 or _prime(p) != p or _prime(q) != q:
         raise ValueError(
             f"p is {p} and q is {q}. They must be different primes, both 1 mod 4. Try (5, 13) or (17, 13)."

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 import torch
 
 from graphs.convert import join
+from graphs.limits import check_messages
 from graphs.numbers import whole, worker_count
 from graphs.topology import Topology
 
@@ -76,6 +77,7 @@ def complete(n: int) -> Topology:
     1.0
     """
     n = worker_count(n)
+    check_messages(n, n * (n - 1))
     i = torch.arange(n)
     source, target = torch.meshgrid(i, i, indexing="ij")
     return join(n, source.flatten(), target.flatten(), directed=True)
@@ -135,7 +137,8 @@ def _composite(n: int) -> int:
 
 
 def _lattice(shape: tuple[int, ...], wrap: bool) -> Topology:
-    n = math.prod(shape)
+    n = worker_count(math.prod(shape))
+    check_messages(n, 2 * len(shape) * n)
     index = torch.arange(n).reshape(shape)
     source, target = [], []
     for axis, side in enumerate(shape):
@@ -175,7 +178,8 @@ def hypercube(dimension: int | None = None, *, n: int | None = None) -> Topology
             )
         dimension = n.bit_length() - 1
     m = whole("dimension", dimension, 0)
-    i = torch.arange(worker_count(1 << m))
+    check_messages(worker_count(1 << m), m << m)
+    i = torch.arange(1 << m)
     bits = [torch.empty(0, dtype=torch.int64)] + [i ^ (1 << k) for k in range(m)]
     return join(1 << m, i.repeat(m), torch.cat(bits), directed=True)
 
@@ -207,6 +211,7 @@ def circulant(n: int, offsets: Sequence[int], directed: bool = False) -> Topolog
         raise ValueError(
             f"offsets {list(offsets)} hold a multiple of n = {n}, and no worker sends to itself. Leave it out."
         )
+    check_messages(n, n * len(shifts) * (1 if directed else 2))
     i = torch.arange(n)
     empty = torch.empty(0, dtype=torch.int64)
     return join(n, i.repeat(len(shifts)), torch.cat([empty, *((i + s) % n for s in shifts)]), directed)
@@ -265,8 +270,11 @@ def cliques(n: int, count: int) -> Topology:
     n, count = worker_count(n), whole("count", count, 1)
     if count > n:
         raise ValueError(f"count is {count} and n is {n}. Every clique needs a worker. Try count={n}.")
+    check_messages(n, n * n // count)
     group = torch.arange(n) * count // n
-    source, target = (group[:, None] == group[None, :]).nonzero(as_tuple=True)
+    later = torch.arange(n)[:, None] + torch.arange(1, n // count + 1)
+    source, offset = (later * count // n == group[:, None]).nonzero(as_tuple=True)
+    target = later[source, offset]
     last = (group[1:] != group[:-1]).nonzero().flatten()
     return join(n, torch.cat([source, last]), torch.cat([target, last + 1]))
 

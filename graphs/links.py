@@ -12,12 +12,26 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from graphs import delimited
+from graphs.files import ENDS, names_ends, worker_numbers
+from graphs.limits import check_memory
 from graphs.numbers import floats, whole, within
 from graphs.topology import Topology
 
 __all__ = ["Links", "fibre", "table"]
 
 FIBRE = 2.0e5  # km/s: light in glass, two thirds of its speed in vacuum
+SECONDS = {"s": 1.0, "sec": 1.0, "seconds": 1.0, "ms": 1e-3, "milliseconds": 1e-3, "us": 1e-6, "μs": 1e-6, "ns": 1e-9}
+_PREFIXES = {"": 1.0, "k": 1e3, "K": 1e3, "M": 1e6, "m": 1e6, "G": 1e9, "g": 1e9, "Mi": 2**20, "Gi": 2**30}
+_RATES = {"B/s": 1, "Bps": 1, "bytes/s": 1, "bit/s": 1 / 8, "b/s": 1 / 8, "bps": 1 / 8, "bit": 1 / 8}
+_BYTES_PER_SECOND = {
+    prefix + unit: scale * size for prefix, scale in _PREFIXES.items() for unit, size in _RATES.items()
+}
+_COLUMNS = {
+    **ENDS,
+    "latency": "(latency|delay).*|seconds",
+    "bandwidth": "(bandwidth|bw|rate|capacity|throughput|speed).*",
+}
 
 
 @dataclass(frozen=True)
@@ -212,7 +226,7 @@ def routes(topology: Topology, detour: float = 0.0) -> tuple[np.ndarray, np.ndar
     from scipy.sparse import csr_array
     from scipy.sparse.csgraph import shortest_path
 
-    n, (i, j) = topology.n, topology.edge_index.numpy()
+    n, (i, j) = topology.n, topology.edge_index.int().numpy()
     length = np.ones(len(i)) if topology.lengths is None else topology.lengths.numpy()
     weight = length + detour + 1e-7  # the last term prefers fewer links, and scipy reads a 0 as no link
     distance, predecessors = shortest_path(
@@ -234,15 +248,28 @@ def routes(topology: Topology, detour: float = 0.0) -> tuple[np.ndarray, np.ndar
     return km, hops
 
 
-def table(path: str | Path, n: int | None = None, nic: float = math.inf, both_ways: bool = True) -> Links:
+def table(
+    path: str | Path,
+    n: int | None = None,
+    nic: float = math.inf,
+    both_ways: bool = True,
+    *,
+    renumber: bool = False,
+    separator: str | None = None,
+    decimal: str | None = None,
+    header: bool | None = None,
+    encoding: str | None = None,
+) -> Links:
     """Links from a file with one link a line: source, target, latency in seconds, bandwidth in bytes per second.
 
     Args:
-        path: a text file; numbers are separated by comma or space, # starts a comment.
+        path: a text file. Under a header the columns may have any order, and units such as latency_ms or bandwidth (Mbit/s).
         n: workers, by default up to the largest number in the file. A link that the file does not name has a latency of
             infinity: messages over it never arrive.
         nic: bytes per second of every host's card.
         both_ways: whether a line stands for both directions, unless the reverse has its own line.
+        renumber: number the ids from 0 in ascending order. This also happens if the file has exactly n ids.
+        separator, decimal, header, encoding: see `graphs.delimited.read`; found from the file by default.
 
     >>> import tempfile
     >>> with tempfile.TemporaryDirectory() as folder:
@@ -257,27 +284,18 @@ def table(path: str | Path, n: int | None = None, nic: float = math.inf, both_wa
             f"path={str(path)!r} is no file. It has a line per link: source, target, latency, bandwidth. Give the path of "
             "one."
         )
+    sheet = delimited.read(path, names_ends, separator=separator, decimal=decimal, header=header, encoding=encoding)
     lines: list[tuple[int, int, float, float]] = []
-    for number, line in enumerate(path.read_text(encoding="utf-8").splitlines(), 1):
-        words = line.split("#")[0].replace(",", " ").split()
-        if not words:
-            continue
-        try:
-            i, j, seconds, rate = int(words[0]), int(words[1]), float(words[2]), float(words[3])
-            if len(words) > 4 or min(i, j) < 0 or (n is not None and max(i, j) >= n):
-                raise ValueError
-        except (ValueError, IndexError):
-            below = "" if n is None else f" and below n={n}"
-            raise ValueError(
-                f"{path.name}, line {number}: {line.strip()!r} is no link. A line holds the numbers of two workers, from 0 on"
-                f"{below}, the latency in seconds and the bandwidth in bytes per second, as 0,1,0.02,1e6. Correct it."
-            ) from None
-        lines.append((i, j, seconds, rate))
-    if not lines and n is None:
+    if sheet.lines:
+        lines, n = _links(sheet, n, renumber)
+    elif n is None:
         raise ValueError(
             f"{path.name} names no link. It has a line per link: source, target, latency, bandwidth. Add them."
         )
-    n = 1 + max(max(i, j) for i, j, *_ in lines) if n is None else n
+    check_memory(
+        f"The links between {n} workers of {path}", 64 * n * n, "Use fewer, or set renumber=True for sparse ids"
+    )
+    sheet.report()
     latency, bandwidth = torch.full((2, n, n), math.inf, dtype=torch.float64)
     latency.fill_diagonal_(0.0)
     for flip in (True, False) if both_ways else (False,):
@@ -285,6 +303,29 @@ def table(path: str | Path, n: int | None = None, nic: float = math.inf, both_wa
             pair = (j, i) if flip else (i, j)
             latency[pair], bandwidth[pair] = seconds, rate
     return Links(latency, bandwidth, nic=nic)
+
+
+def _links(sheet: delimited.Sheet, n: int | None, renumber: bool) -> tuple[list[tuple[int, int, float, float]], int]:
+    """(source, target, seconds, bytes per second) of each row, and the number of workers."""
+    columns = sheet.locate(_COLUMNS)
+    if missing := [role for role in _COLUMNS if role not in columns]:
+        raise ValueError(
+            f"{sheet.where(0)} is no link, as none of its {sheet.width} columns is known to be the {missing[0]}. A link is "
+            "source, target, latency, bandwidth, as 0,1,0.02,1e6. Name the columns in a header, or set separator."
+        )
+    ends = np.stack([sheet.quantity(columns[end], end) for end in ENDS], 1)
+    seconds = sheet.quantity(columns["latency"], "latency", SECONDS)
+    rates = sheet.quantity(columns["bandwidth"], "bandwidth", _BYTES_PER_SECOND)
+    wrong = ((ends < 0) | (ends != ends.round()) | np.isinf(ends)).any(1)
+    wrong |= ((seconds < 0) | (rates <= 0)) & (ends[:, 0] != ends[:, 1])
+    if wrong.any():
+        raise ValueError(
+            f"{sheet.where(int(wrong.argmax()))} is no link. Workers are whole numbers from 0, the latency is at least 0, and "
+            "the bandwidth above 0. Correct the line."
+        )
+    sheet.notes += [f"{role} from column {sheet.name(k)}" for role, k in columns.items()]
+    ids, n, _ = worker_numbers(sheet, [int(end) for end in ends.flat], n, renumber)
+    return list(zip(ids[::2], ids[1::2], seconds.tolist(), rates.tolist())), n
 
 
 def _table(value: Any) -> Any:

@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 from torch import Tensor
 
-MOST_WORKERS = 2**31
+MOST_WORKERS = 2**26
 WHOLE = int | np.integer  # a loop over an array gives numpy's integers
 NUMBER = int | float | np.number
 
@@ -49,12 +49,12 @@ def within(name: str, value: Any, least: float, below: float) -> None:
 
 
 def worker_count(n: Any) -> int:
-    """`n`, checked to be an int from 1 to 2³¹, so that n² keys fit into int64."""
+    """`n`, checked to be an int from 1 to 2²⁶, the limit on workers."""
     n = whole("n", n, 1)
     if n > MOST_WORKERS:
         raise ValueError(
-            f"n is {n}, beyond {MOST_WORKERS} workers. Labels that are not 0 … n−1 must be renumbered. graphs.from_networkx does "
-            "that."
+            f"n is {n}, beyond the limit of {MOST_WORKERS:,} workers. Labels that are not 0 … n−1 must be renumbered. "
+            "graphs.from_networkx does that."
         )
     return n
 

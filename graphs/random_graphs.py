@@ -11,6 +11,7 @@ import numpy as np
 import torch
 
 from graphs.convert import join
+from graphs.limits import check_memory, check_messages
 from graphs.numbers import number, whole, worker_count
 from graphs.streams import stream
 from graphs.topology import Topology
@@ -54,6 +55,7 @@ def random_regular(
             f"degree is {degree} and n is {n}. The degree must be {rule}. Try degree={max(0, min(degree, n) - 1)}."
         )
     random = stream(seed)
+    check_messages(n, n * degree)
     complement = degree > (n - 1) // 2
 
     def draw() -> Topology:
@@ -109,6 +111,7 @@ def erdos_renyi(n: int, p: float, seed: int = 0, *, allow_disconnected: bool = F
     if not 0 <= number("p", p) <= 1:
         raise ValueError(f"p is {p!r}. It must lie between 0 and 1. For a mean degree of k, take p = k/(n−1).")
     random, total = stream(seed), n * (n - 1) // 2
+    check_messages(n, 2 * p * total)
 
     def draw() -> Topology:
         # geometric gaps between present edges: O(edges) time and exactly independent trials
@@ -164,6 +167,7 @@ def watts_strogatz(
             f"degree is {degree} and n is {n}. It must be even and below n. Try degree={min(n - 1, degree) // 2 * 2}."
         )
     _probability(p)
+    check_messages(n, n * degree)
     random = stream(seed)
 
     def draw() -> Topology:
@@ -200,6 +204,7 @@ def barabasi_albert(n: int, links: int = 2, seed: int = 0) -> Topology:
     if n <= links:
         raise ValueError(f"links is {links} and n is {n}. links must be smaller than n. Choose fewer.")
     random = stream(seed)
+    check_messages(n, 2 * (n - links) * links)
     pairs = [(0, j) for j in range(1, links + 1)]
     ends = [worker for pair in pairs for worker in pair]
     for new in range(links + 1, n):
@@ -228,6 +233,7 @@ def geometric(n: int, radius: float, seed: int = 0, *, allow_disconnected: bool 
             f"radius is {radius!r}. It must be positive. Random graphs connect above √(ln n / (πn)) = {_radius(n):.3g}."
         )
     random = stream(seed)
+    check_messages(n, n * n * min(1.0, math.pi * radius**2))
 
     def draw() -> Topology:
         points = random.random_sample((n, 2))
@@ -256,10 +262,11 @@ def stochastic_block(
     >>> stochastic_block([10, 10, 12], 0.6, 0.05, seed=0).n
     32
     """
-    group = np.repeat(np.arange(len(sizes)), [whole("a group size", size, 1) for size in sizes])
+    n = whole("the number of workers", sum(whole("a group size", size, 1) for size in sizes), 1)
+    check_memory(f"Drawing all pairs of {n} workers", 18 * n * n, "Use smaller groups")
+    group = np.repeat(np.arange(len(sizes)), list(sizes))
     _probability(inside)
     _probability(across)
-    n = whole("the number of workers", len(group), 1)
     random = stream(seed)
 
     def draw() -> Topology:

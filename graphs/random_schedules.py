@@ -12,6 +12,7 @@ import torch
 from torch import Tensor
 
 from graphs.connectivity import laplacian
+from graphs.limits import check_memory
 from graphs.numbers import number, whole, worker_count
 from graphs.properties import from_edge_weights, matrix
 from graphs.random_graphs import random_regular
@@ -155,6 +156,8 @@ def epidemic(n: int, s: int, seed: int = 0, local: bool = False) -> Schedule:
         raise ValueError(
             f"n is {n} and s is {s}. No {s}-regular graph has an odd n·s. Choose s={s + 1 if s + 1 < n else s - 1}."
         )
+    if local:
+        check_memory(f"Drawing the peers of n={n} workers", 16 * n * n, "Use fewer workers, or local=False")
     return Schedule(n, partial(_epidemic_round, n, s, seed, local), None, 64, partial(_epidemic_moment, n, s, local))
 
 

@@ -9,6 +9,7 @@ from torch import Tensor
 
 from experiments.data.partition import Partition, checked
 from experiments.data.paths import existing
+from graphs.delimited import decode
 
 
 def save(partition: Partition, path: str | Path) -> None:
@@ -29,7 +30,7 @@ def load(labels: Tensor, n: int, seed: int = 0, *, path: str) -> Partition:
     """
     y = torch.from_numpy(checked(labels, n, 0)[0])
     try:
-        data = json.loads(existing(path).read_text(encoding="utf-8"))
+        data = json.loads(decode(existing(path))[0])
         parts = tuple(torch.tensor(part) for part in data["workers"])
         if any(part.ndim != 1 for part in parts):
             raise ValueError("a worker has a list of sample numbers")

@@ -11,6 +11,8 @@ import torch
 from torch import Tensor
 
 from gossip import rng
+from graphs import delimited
+from graphs.links import SECONDS
 from graphs.numbers import NUMBER, floats, several
 
 
@@ -165,8 +167,9 @@ class Trace:
     .. math:: T_i^t = \\mathrm{table}[t \\bmod \\mathrm{lines}, i]
 
     Args:
-        path: a text file (numbers separated by comma or space, # starts a comment), or a .npy of shape (lines, workers).
+        path: a text file, or a .npy of shape (lines, workers).
             A single column is used for all workers.
+        separator, decimal, header, encoding: see `graphs.delimited.read`; found from the file by default.
 
     >>> import tempfile
     >>> with tempfile.TemporaryDirectory() as folder:
@@ -176,6 +179,10 @@ class Trace:
     """
 
     path: str | Path
+    separator: str | None = None
+    decimal: str | None = None
+    header: bool | None = None
+    encoding: str | None = None
 
     def __post_init__(self) -> None:
         self._table  # noqa: B018  so that a wrong file is refused now
@@ -193,8 +200,15 @@ class Trace:
             if path.suffix == ".npy":
                 table = np.load(path)
             else:
-                lines = [line.split("#")[0].replace(",", " ") for line in path.read_text(encoding="utf-8").splitlines()]
-                table = np.array([[float(word) for word in line.split()] for line in lines if line.strip()])
+                sheet = delimited.read(
+                    path, separator=self.separator, decimal=self.decimal, header=self.header, encoding=self.encoding
+                )
+                counters = [
+                    k for k, name in enumerate(sheet.names) if delimited.fold(name) in ("", "step", "round", "index")
+                ]
+                columns = [sheet.quantity(k, "time", SECONDS) for k in range(sheet.width) if k not in counters]
+                table = np.array(columns).T
+                sheet.report()
             times = torch.from_numpy(np.asarray(table, dtype=np.float64))
         except ValueError as error:
             raise ValueError(

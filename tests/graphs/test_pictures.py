@@ -218,8 +218,6 @@ def test_files_of_every_kind(tmp_path):
         ("c.txt", "0 1 far\n", "is no number"),
         ("d.txt", "0 1 2\n1 2\n", "1 of 2 lines"),
         ("e.doc", "0 1\n", "ends in '.doc'"),
-        ("f.csv", ",source,target\n0,0,1\n1,1,2\n", "line 1:  . source . target is no edge"),
-        ("f.csv", "0,1,0,1\n1,0,1,0\n0,1,0,1\n1,0,1,0\n", "adjacency matrix by numpy.loadtxt"),
         ("g.graphml", "0 1\n", "g.graphml cannot be read by networkx"),
     ]:
         (tmp_path / name).write_text(text)
@@ -229,5 +227,5 @@ def test_files_of_every_kind(tmp_path):
         from_file(tmp_path / "none.txt")
     for n in (2, 3):
         np.savetxt(tmp_path / "matrix.txt", np.ones((n, n)))
-        with pytest.raises(ValueError, match=rf"matrix of {n} workers.*numpy\.loadtxt"):
+        with pytest.raises(ValueError, match=rf"matrix of {n} workers.*matrix=True"):
             from_file(tmp_path / "matrix.txt")

@@ -9,4 +9,9 @@ links:
   n: ${n}
   nic: .inf        # bytes per second of each host's card
   both_ways: true  # a line stands for both directions, unless the other has a line of its own
+  renumber: false  # number the ids from 0; also done if the file has exactly n
+  separator: null  # null: found from the file; or comma, semicolon, tab, space
+  decimal: null    # or point, comma
+  header: null     # or true, false
+  encoding: null   # or a name such as cp1251
 average: ring

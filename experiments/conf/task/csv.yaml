@@ -8,6 +8,10 @@ target: ???     # the column to be predicted
 kind: auto      # classification, regression
 test: 0.2       # share of the rows, or the column that says which are tested
 drop: []        # columns that the model must not see
+separator: null  # null: found from the file; or comma, semicolon, tab, space
+decimal: null    # or point, comma
+header: null     # or true, false
+encoding: null   # or a name such as cp1251
 split_seed: 0
 n: ${n}
 partition: ${partition}

@@ -5,6 +5,10 @@ defaults:
 _target_: experiments.data.tasks.movielens.movielens
 path: ???
 test: 0.2  # share of the ratings, or a second file
+separator: null  # null: found from the file; or comma, semicolon, tab, space
+decimal: null    # or point, comma
+header: null     # or true, false
+encoding: null   # or a name such as cp1251
 split_seed: 0
 n: ${n}
 partition: ${partition}

@@ -1,6 +1,8 @@
 """A file in the format of LIBSVM (a9a, rcv1, epsilon), task=libsvm: each line is `label index:value …`."""
 
+import io
 import zlib
+from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -9,6 +11,7 @@ import torch
 from experiments.data import samples
 from experiments.data.paths import existing
 from experiments.data.tasks.supervised import Supervised
+from graphs.delimited.decoding import OPENERS, decode
 
 LARGEST = 4 * 2**30  # bytes of a file's numbers including the zeros
 
@@ -42,9 +45,13 @@ def read(*paths: str) -> Any:
     """
     from sklearn.datasets import load_svmlight_files
 
-    files, path = [str(existing(path)) for path in paths], " or ".join(paths)
+    files, path = [existing(path) for path in paths], " or ".join(paths)
     try:
-        arrays: Any = load_svmlight_files(files)
+        arrays: Any = load_svmlight_files([_source(file) for file in files])
+    except OverflowError:
+        raise ValueError(
+            f"{path} has a feature index above {2**31 - 1}, the largest allowed. Renumber the features, or hash them to fewer."
+        ) from None
     except (ValueError, OSError, EOFError, zlib.error) as error:
         raise ValueError(
             f"{path} is no file in the format of LIBSVM ({error}). A line is: label index:value index:value."
@@ -52,3 +59,11 @@ def read(*paths: str) -> Any:
     if not all(len(labels) for labels in arrays[1::2]):
         raise ValueError(f"{path} has no samples. A line is: label index:value index:value. Look at the file.")
     return arrays
+
+
+def _source(file: Path) -> str | io.BytesIO:
+    """The path, if scikit-learn can stream the file; else its text in UTF-8 with Unix line ends."""
+    with OPENERS.get(file.suffix.lower(), open)(file, "rb") as opened:
+        start = opened.read(2**16)
+    plain = start.isascii() and b"\0" not in start and (b"\n" in start or b"\r" not in start)
+    return str(file) if plain and file.suffix != ".xz" else io.BytesIO(decode(file)[0].encode())

@@ -1,6 +1,9 @@
 """Ratings of films, task=movielens: a user's file in the format of MovieLens-100k's u.data (Harper and Konstan 2015)."""
 
+import contextlib
+import re
 from collections.abc import Callable, Sequence
+from datetime import UTC, datetime
 from typing import Any
 
 import numpy as np
@@ -14,6 +17,14 @@ from experiments.data.recommender import Factorisation
 from experiments.data.samples import held_out, targets
 from experiments.data.tasks.losses import squared_error
 from experiments.data.tasks.supervised import Supervised
+from graphs import delimited
+
+COLUMNS = {
+    "user": "(user|customer|reviewer)(id)?|uid",
+    "item": "(item|movie|film|product|book)(id)?|iid|isbn",
+    "rating": "(book)?ratings?|stars|score",
+    "time": "(unix)?time(stamp)?|ts|date",
+}
 
 
 def movielens(
@@ -23,17 +34,25 @@ def movielens(
     model: Callable[..., nn.Module] | str = Factorisation,
     test: float | str = 0.2,
     split_seed: int = 0,
+    *,
+    separator: str | None = None,
+    decimal: str | None = None,
+    header: bool | None = None,
+    encoding: str | None = None,
     **run: Any,
 ) -> Supervised:
     """The task: predict the rating of a (user, item), minus the mean of the training ratings; `rmse` is in stars.
 
-    `test` is the share of test ratings, or a second file, such as u1.test beside u1.base.
+    `test` is the share of test ratings, or a second file, such as u1.test beside u1.base. For `separator`, `decimal`,
+    `header` and `encoding` see `graphs.delimited.read`.
+
     With `partition=by_column partition.column=user` all ratings of a user are at one worker. Then only this worker trains the
     user's parameters, and the average of n workers moves by 1/n of its steps. So use a learning rate that grows with n.
     """
-    table = read(path)
+    form = {"separator": separator, "decimal": decimal, "header": header, "encoding": encoding}
+    table = read(path, **form)
     if isinstance(test, str):
-        test_table = read(test)
+        test_table = read(test, **form)
         tested = np.repeat([False, True], [len(table), len(test_table)])
         table = np.concatenate([table, test_table])
     else:
@@ -57,17 +76,41 @@ def movielens(
     )
 
 
-def read(path: str) -> np.ndarray:
-    """(N, 4) the columns user, item, rating and time of a file."""
-    rule = "A line of MovieLens-100k's u.data is: user, item, rating, time, with tabs between them. Give such a file."
-    rows: list[list[float]] = []
-    for number, line in enumerate(existing(path).read_text("latin-1").splitlines(), 1):
-        try:
-            rows.append([float(part) for part in line.split("\t")])
-        except ValueError:
-            rows.append([])
-        if len(rows[-1]) != 4 or not np.isfinite(rows[-1]).all():
-            raise ValueError(f"line {number} of {path} is {line[:60]!r}. {rule}")
-    if not rows:
-        raise ValueError(f"{path} is empty. {rule}")
-    return np.array(rows)
+def read(path: str, **form: Any) -> np.ndarray:
+    """(N, 4) the columns user, item, rating and time of a file such as u.data, ratings.dat or ratings.csv.
+
+    Without a column of times, the order of the lines stands for it. `form` are options of `graphs.delimited.read`.
+    """
+    rule = "A line holds user, item, rating and perhaps the time"
+    sheet = delimited.read(existing(path), _names_ratings, prefix="task.", **form)
+    if not sheet.lines:
+        raise ValueError(f"{path} is empty. {rule}. Give such a file.")
+    columns, needed = sheet.locate(COLUMNS), ("user", "item", "rating")
+    if missing := [role for role in needed if role not in columns]:
+        raise ValueError(
+            f"{sheet.where(0)}: none of the {sheet.width} columns is known to be the {missing[0]}. {rule}. Name the columns in "
+            "a header, or set task.separator."
+        )
+    table = np.stack([*(sheet.quantity(columns[role], role) for role in needed), _times(sheet, columns.get("time"))], 1)
+    if (infinite := np.isinf(table).any(1)).any():
+        raise ValueError(
+            f"{sheet.where(int(infinite.argmax()))} holds an infinity. {rule}. Correct or remove the line."
+        )
+    sheet.notes += [f"{role} from column {sheet.name(k)}" for role, k in columns.items()]
+    sheet.report()
+    return table
+
+
+def _names_ratings(row: list[str], below: Sequence[list[str]]) -> bool:
+    return all(any(re.fullmatch(COLUMNS[role], delimited.fold(cell)) for cell in row) for role in ("user", "rating"))
+
+
+def _times(sheet: delimited.Sheet, k: int | None) -> np.ndarray:
+    """Seconds, from numbers or ISO dates; without a column, the numbers of the lines."""
+    if k is None:
+        return np.array(sheet.lines)
+    if sheet.numbers(k) is None:
+        with contextlib.suppress(ValueError):
+            dates = map(datetime.fromisoformat, sheet.column(k))
+            return np.array([date.replace(tzinfo=date.tzinfo or UTC).timestamp() for date in dates])
+    return sheet.quantity(k, "time")

@@ -1,71 +1,56 @@
-"""Numbers in a text column of a CSV file, as spreadsheets write them: 1,234.50 or 1.234,50, all in %, $ or €, perhaps."""
+"""The types of a table's columns: numbers in any notation, truth values, or text."""
 
-import re
-import unicodedata
 from collections.abc import Collection
 from typing import Any
 
-# of spreadsheets; they count as missing values
-ERRORS = ["#N/A", "#DIV/0!", "#NAME?", "#NULL!", "#NUM!", "#REF!", "#VALUE!"]
+import numpy as np
 
-_POINT = re.compile(r"[+-]?(\d{1,3}(,\d{3})+|\d+)(\.\d+)?")
-_COMMA = re.compile(r"[+-]?(\d{1,3}([. ]\d{3})+|\d+)(,\d+)?")
+from graphs.delimited import Sheet
+from graphs.delimited.notation import BLANK, clean, is_missing, is_number, parse, unit
 
 
-def cleaned(table: Any, texts: Collection[str] = ()) -> Any:
-    """The table with its text stripped of spaces at both ends, and with numbers in columns that hold nothing else.
+def frame(sheet: Sheet, texts: Collection[str] = ()) -> Any:
+    """A pandas frame of a sheet. Columns in `texts` stay text if they are ambiguous.
 
-    The columns `texts` stay text. Raises ValueError if two columns have one name, or if a column could be read in both notations,
-    with different numbers.
-
-    >>> import pandas
-    >>> table = pandas.DataFrame({" price ": ["1.234,50", "7,25", None], "city": ["Rome", "Rome ", "Paris"]})
-    >>> cleaned(table).to_dict("list")
-    {'price': [1234.5, 7.25, nan], 'city': ['Rome', 'Rome', 'Paris']}
+    Raises ValueError if two names differ only in spaces, or if a number has two meanings.
     """
-    table = table.rename(columns=lambda name: str(name).strip())
-    if twice := table.columns[table.columns.duplicated()].tolist():
-        raise ValueError(
-            f"two columns are called {twice[0]}, apart from spaces. Each needs a name of its own. Rename one."
-        )
-    for column in table.select_dtypes(exclude=["number", "bool"]):
-        text = table[column].map(_normalised, na_action="ignore")
-        numbers = None if column in texts else _numbers(text.dropna(), column)
-        table[column] = text if numbers is None else numbers.reindex(table.index)
-    return table
+    import pandas
+
+    columns: dict[str, Any] = {}
+    for k, raw in enumerate(sheet.names or map(str, range(sheet.width))):
+        name = raw.strip() or f"Unnamed: {k}"
+        if name in columns and (copies := sheet.names[:k].count(raw)):
+            sheet.notes.append(f"another column {name} is called {name}.{copies}")
+            name = f"{name}.{copies}"
+        if name in columns:
+            raise ValueError(
+                f"{sheet.path}, line {sheet.header_line}: two columns are called {name}, apart from spaces. Rename one."
+            )
+        try:
+            numbers = sheet.numbers(k)
+        except ValueError:
+            if name not in texts:
+                raise
+            numbers = None
+        columns[name] = _words(sheet.column(k)) if numbers is None or np.isnan(numbers).all() else numbers
+    return pandas.DataFrame(columns)
 
 
 def stray(column: Any) -> str | None:
     """A value of a text column that is no number, if most of the others are numbers; else None."""
-    import pandas
-
-    values = column.dropna()
-    is_number = pandas.to_numeric(values, errors="coerce").notna()
-    return str(values[~is_number].iloc[0]) if 0.5 < is_number.mean() < 1 else None
-
-
-def _normalised(value: Any) -> Any:
-    """Text without spaces at its ends, and in one form of Unicode: full-width digits become plain ones."""
-    return unicodedata.normalize("NFKC", value).strip() if isinstance(value, str) else value
-
-
-def _numbers(values: Any, column: str) -> Any:
-    """The values as numbers, if all are numbers in one notation; else None."""
-    if values.empty or not values.map(lambda value: isinstance(value, str)).all():
+    counts = column.dropna().astype(str).value_counts(sort=False)
+    words = [value for value in counts.index if not is_number(value)]
+    if all(map(is_missing, words)):  # numbers in several notations or units
+        return next((value for value in counts.index if parse(value) is None or unit(value)), None)
+    if 2 * counts[words].sum() >= counts.sum():
         return None
-    for unit in "%$€£¥":
-        if values.str.contains(unit, regex=False).all():
-            values = values.str.replace(unit, "", regex=False).str.strip()
-    read = []
-    if values.map(_POINT.fullmatch).notna().all():
-        read.append(values.str.replace(",", "").astype(float))
-    if values.map(_COMMA.fullmatch).notna().all():
-        read.append(values.str.replace("[. ]", "", regex=True).str.replace(",", ".").astype(float))
-    if len(read) == 2 and not read[0].equals(read[1]):
-        k = int((read[0] != read[1]).argmax())
-        raise ValueError(
-            f"column {column} holds {values.iloc[k]}, which may be {read[0].iloc[k]:g} or {read[1].iloc[k]:g}. A number has "
-            "one meaning. Write it without a separator of thousands, and with a decimal point, or leave out the column by "
-            f"task.drop=[{column}]."
-        )
-    return read[0] if read else None
+    return min(words, key=is_missing)
+
+
+def _words(cells: list[str]) -> np.ndarray:
+    """Text or truth values, with None for missing ones."""
+    values: dict[str, Any] = {cell: None if cell in BLANK else clean(cell) for cell in set(cells)}
+    truth = {"true": True, "false": False}
+    if (present := {cell.lower() for cell in values if not is_missing(cell)}) and present <= truth.keys():
+        return np.array([truth.get(cell.lower()) for cell in cells])
+    return np.array([values[cell] for cell in cells], dtype=object)

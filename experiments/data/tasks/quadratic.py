@@ -10,6 +10,7 @@ import torch
 from torch import Tensor
 
 from gossip import rng
+from graphs.limits import check_memory
 from graphs.numbers import whole
 
 
@@ -107,6 +108,7 @@ def quadratic(
     [1.0, 2.0, 4.0, 8.0]
     """
     n, d, type_ = whole("n", n, 1), whole("d", d, 1), getattr(torch, dtype)
+    check_memory(f"Drawing the optima of n={n} workers with d={d}", 32 * n * d, "Lower n or task.d")
     b = 1 + spread * rng.normal(rng.key(seed, "optima", torch.arange(n)), d)
     ends = [float(c) for c in curvature] if isinstance(curvature, Sequence) else [float(curvature)] * 2
     if len(ends) != 2 or min(ends) <= 0:
@@ -145,6 +147,7 @@ def random_quadratic(
             f"mu = {mu}, zeta2 = {zeta2}, r0 = {r0} are not all in range. mu is in (0, 1], and the others are finite and "
             "not negative. Give such."
         )
+    check_memory(f"The matrices of n={n} workers with d={d}", 16 * n * d * d, "Lower n or task.d")
     generator = torch.Generator().manual_seed(whole("seed", seed, 0))
     A, offsets, direction = (
         torch.randn(*s, dtype=torch.float64, generator=generator) for s in ((n, d, d), (n, d), (d,))

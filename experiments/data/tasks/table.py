@@ -1,8 +1,8 @@
 """A user's table, task=csv: a CSV or Parquet file, one column of which is predicted from the others. Needs the extra `lab`."""
 
-import gzip
 import re
-from collections.abc import Collection
+from array import array
+from collections.abc import Collection, Sequence
 from decimal import Decimal
 from typing import Any
 
@@ -12,6 +12,10 @@ from experiments.data import samples
 from experiments.data.paths import existing
 from experiments.data.tasks import notation
 from experiments.data.tasks.supervised import Supervised
+from graphs import delimited
+from graphs.delimited.notation import clean, is_number, is_word
+from graphs.delimited.sheet import INDEX
+from graphs.limits import check_memory
 
 TESTED, VALIDATION = ("true", "1", "1.0", "test"), ("val", "valid", "validation")  # rows, as a column marks them
 CATEGORIES = 50  # most features of a text column; its rarer categories share one
@@ -24,25 +28,31 @@ def csv(
     test: float | str = 0.2,
     drop: list[str | int] | str | int | None = None,
     split_seed: int = 0,
+    *,
+    separator: str | None = None,
+    decimal: str | None = None,
+    header: bool | None = None,
+    encoding: str | None = None,
     **run: Any,
 ) -> Supervised:
     """The task.
 
     Args:
-        path: a .csv or .csv.gz file (comma, semicolon, tab or | between columns, names in the first line) or a .parquet file.
-            Numbers may have a decimal comma and separators of thousands.
-        target: the column to predict.
+        path: delimited text, which may be compressed, or a .parquet file.
+        target: the column to predict. With header=False, columns are called 0, 1, …
         kind: classification, regression, or auto: see `experiments.data.samples.targets`.
         test: the share of test rows, or a column that marks them with true, 1 or "test". Rows marked "val" or "validation" are
             left out; they are the test rows if there are no others.
         drop: columns that the model must not see.
         split_seed: for the choice of test rows; the same for all runs.
+        separator, decimal, header, encoding: see `graphs.delimited.read`; found from the file by default.
         run: options of `experiments.data.samples.Samples.task`.
 
     Numbers are standardised by the training rows, and missing ones filled with their median. Text is one-hot encoded, and missing
     text is a category; columns of mostly different text (names, addresses) are left out. The report has the details.
     """
-    return read(path, target, kind, test, drop, split_seed).task(**run)
+    form = {"separator": separator, "decimal": decimal, "header": header, "encoding": encoding}
+    return read(path, target, kind, test, drop, split_seed, **form).task(**run)
 
 
 def read(
@@ -52,17 +62,19 @@ def read(
     test: float | str = 0.2,
     drop: list[str | int] | str | int | None = None,
     split_seed: int = 0,
+    **form: Any,
 ) -> samples.Samples:
-    """The file's rows as samples."""
+    """The file's rows as samples. `form` are options of `graphs.delimited.read`."""
     # names may be numbers
     target, left_out = str(target), [str(name) for name in ([drop] if isinstance(drop, str | int) else drop or [])]
-    table = load(path, left_out)
-    for column in [target, *left_out, *([test] if isinstance(test, str) else [])]:
-        if column not in table.columns:
-            names = ", ".join(map(str, table.columns))
-            remedy = "The first line must name the columns" if "Unnamed: " in names else "Choose one of these"
-            raise ValueError(f"{path} has no column {column}. It has {names}. {remedy}.")
-    about = [f"{path}: {len(table)} rows"]
+    table = load(path, left_out, target, **form)
+    target, left_out = _column(table, target, path), [_column(table, name, path) for name in left_out]
+    test = _column(table, test, path) if isinstance(test, str) else test
+    lines = table.attrs.pop("lines", None)
+    about = [table.attrs.pop("report", f"{path}: {len(table)} rows")]
+    counters = [name for name, column in table.items() if _counts_rows(name, column)]  # before rows are left out
+    if kind != "classification":
+        _refuse_stray_target(table[target], lines, path)
     if missing := int(table[target].isna().sum()):
         table = table[table[target].notna()].reset_index(drop=True)
         about.append(f"{missing} rows without {target} are left out")
@@ -75,13 +87,16 @@ def read(
     about.append(y.description)
     tested = _marked(table[test], test) if isinstance(test, str) else samples.held_out(y, test, split_seed)
     hidden = {target, *left_out, *([test] if isinstance(test, str) else [])}
-    x = _features(table.drop(columns=list(hidden)), tested, about)
+    x = _features(table.drop(columns=list(hidden)), tested, counters, about)
     columns = {str(name): _plain(column[~tested]) for name, column in table.items()}
     return samples.split(x, y, tested, about="\n".join(about), columns=columns)
 
 
-def load(path: str, drop: Collection[str] = ()) -> Any:
-    """The file as a pandas frame. Columns in `drop` are not read as numbers, whatever their notation."""
+def load(path: str, drop: Collection[str] = (), target: str | None = None, **form: Any) -> Any:
+    """The file as a pandas frame; `attrs["report"]` says how text was read, and `attrs["lines"]` has the line of each row.
+
+    Columns in `drop` may have any notation. The name `target` helps to find the header below titles.
+    """
     try:
         import pandas
     except ImportError:
@@ -89,33 +104,86 @@ def load(path: str, drop: Collection[str] = ()) -> Any:
             "task=csv reads tables with pandas, which is not installed. Run pip install '.[lab]' in the clone."
         ) from None
     file = existing(path)
-    try:
-        if file.suffix.lower() in (".parquet", ".pq"):
+    if file.suffix.lower() in (".parquet", ".pq"):
+        try:
             return _with_floats(pandas.read_parquet(file).rename(columns=str))
-        opened = gzip.open if file.suffix == ".gz" else open
-        with opened(file, "rt", encoding="utf-8-sig") as lines:
-            header = re.sub('"[^"]*"', "", lines.readline())  # names may hold commas
-        named = header.lower().startswith("sep=")  # Excel's line that names the separator
-        separator = header[4] if named else max(",;\t|", key=header.count)
-        options: dict[str, Any] = {"sep": separator, "skiprows": int(named), "skipinitialspace": True}
-        table = pandas.read_csv(file, na_values=notation.ERRORS, **options)
-        if not isinstance(table.index, pandas.RangeIndex) and table.iloc[:, -1].isna().all():
-            options["index_col"] = False  # rows end in a separator; other cells without a name are the row names of R
-            table = pandas.read_csv(file, na_values=notation.ERRORS, **options)
-    except UnicodeDecodeError:
-        raise ValueError(f"{path} is no text in UTF-8. Save it as UTF-8, or as Parquet.") from None
-    except (ValueError, ImportError, OSError) as error:
+        except (ValueError, ImportError, OSError) as error:
+            raise ValueError(f"{path} cannot be read as a table ({str(error).strip()}).") from None
+
+    def names_target(row: list[str], below: Sequence[list[str]]) -> bool:
+        return any(_alike(cell, target or "") for cell in row)
+
+    is_header = names_target if target and is_word(target) else None
+    sheet = delimited.read(file, is_header, table=True, prefix="task.", **form)
+    if not sheet.width:
+        raise ValueError(f"{path} cannot be read as a table, as it is empty. Export it again.")
+    if form.get("header") is None:
+        _refuse_sample_as_header(sheet)
+    if target and sheet.names.count(target) > 1 and f"{target}.1" not in drop:
         raise ValueError(
-            f"{path} cannot be read as a table ({str(error).strip()}). Its first line names the columns."
-        ) from None
-    table = notation.cleaned(table.reset_index(drop=True), drop)
-    # among words NA and None are words, too: a continent, or a class
-    texts = [k for k, name in enumerate(table) if table[name].hasnans and _holds_words(table[name].dropna())]
-    if texts:
-        words = pandas.read_csv(file, dtype=str, keep_default_na=False, na_values=["", *notation.ERRORS], **options)
-        for k in texts:
-            table.isetitem(k, table.iloc[:, k].astype(object).fillna(words.iloc[:, k].reset_index(drop=True)))
+            f"{path}, line {sheet.header_line}: two columns are called {target}, so one may reveal the other. Rename one, or "
+            f"leave out the second by task.drop=[{target}.1]."
+        )
+    table = notation.frame(sheet, drop)
+    table.attrs |= {"report": sheet.report(), "lines": array("q", sheet.lines)}
     return table
+
+
+def _alike(name: str, other: str) -> bool:
+    return clean(name).casefold().removeprefix("# ") == clean(other).casefold()
+
+
+def _column(table: Any, name: str, path: str) -> str:
+    """The table's spelling of a column's name, which may differ in case."""
+    matches = [name] if name in table.columns else [column for column in table.columns if _alike(column, name)]
+    if len(matches) != 1:
+        raise ValueError(
+            f"{path} has no column {name}. It has {', '.join(table.columns):.500}. Choose one of these, or set task.separator; "
+            "task.header=false calls the columns 0, 1, …"
+        )
+    return matches[0]
+
+
+def _refuse_sample_as_header(sheet: delimited.Sheet) -> None:
+    """Refuse a header of numbers and of values of its own columns, unless it counts the columns as pandas does."""
+    names = [name.strip() for name in sheet.names]
+    numbers = [name for name in names if is_number(name)]
+    counts = any(numbers == [str(k + start) for k in range(len(numbers))] for start in (0, 1))
+    if not counts and all(name in sheet.column(k) for k, name in enumerate(names) if is_word(name)):
+        raise ValueError(
+            f"{sheet.path}, line {sheet.header_line}: the first line holds numbers, not names ({', '.join(names):.60}). Set "
+            "task.header=false, which calls the columns 0, 1, …, or task.header=true if these are names."
+        )
+
+
+def _refuse_stray_target(column: Any, lines: Sequence[int] | None, path: str) -> None:
+    """Refuse text among values to predict, which would turn a regression into a classification."""
+    if column.dtype.kind in "iufb" or (value := notation.stray(column)) is None:
+        return
+    numbers = [cell for cell in column.dropna().astype(str).unique() if is_number(cell)]
+    if len(numbers) > samples.FEW or not all(cell.lstrip("+-").isdigit() for cell in numbers):
+        row = int((column.astype(str) == value).argmax())
+        place = f"row {row + 1}" if lines is None else f"line {lines[row]}"
+        raise ValueError(
+            f"{path}, {place}: the target {column.name} is {value!r:.40}, unlike the numbers around it. Correct or empty the "
+            "cell, or set task.kind=classification if these are classes."
+        )
+
+
+def _counts_rows(name: str, column: Any) -> bool:
+    """Whether a column numbers the rows. In data that were sorted by their target, it would reveal the target."""
+    if column.dtype.kind not in "iuf":
+        return False
+    values = column.dropna().to_numpy(dtype=np.float64)
+    if len(values) < 2 or not np.isfinite(values).all() or (values % 1).any():
+        return False
+    steps, folded = np.diff(values), delimited.fold(name)
+    successive, distinct = (abs(steps) == 1).mean(), len(np.unique(values)) == len(values)
+    if re.fullmatch(r"Unnamed: 0(\.\d+)?", name):  # the index of pandas
+        return True
+    if INDEX.fullmatch(folded) or re.search("[ _](?i:id)$|[a-z]I[dD]$", name):
+        return distinct or (steps == 1).mean() >= 0.95  # filtered or shuffled; or of several files
+    return distinct and (successive == 1 or (len(values) >= 10 and successive >= 0.75))
 
 
 def _with_floats(table: Any) -> Any:
@@ -129,11 +197,6 @@ def _with_floats(table: Any) -> Any:
                 f"column {column} holds lists. A cell is a number or text. Leave it out of the file, or use task=arrays."
             )
     return table
-
-
-def _holds_words(values: Any) -> bool:
-    """Whether a column holds text, and not booleans, or numbers with some stray text."""
-    return values.empty or (values.map(lambda value: isinstance(value, str)).any() and notation.stray(values) is None)
 
 
 def _plain(column: Any) -> np.ndarray:
@@ -159,7 +222,7 @@ def _marked(column: Any, name: str) -> np.ndarray:
     return tested
 
 
-def _features(table: Any, tested: np.ndarray, about: list[str]) -> np.ndarray:
+def _features(table: Any, tested: np.ndarray, counters: Collection[str], about: list[str]) -> np.ndarray:
     """(N, features) float64; medians, deviations and categories are those of the training rows."""
     from sklearn.compose import make_column_transformer
     from sklearn.impute import SimpleImputer
@@ -168,11 +231,11 @@ def _features(table: Any, tested: np.ndarray, about: list[str]) -> np.ndarray:
 
     training = table[~tested]
     useless = {c: "one value" for c in table if training[c].nunique() + int(training[c].isna().any()) < 2}
-    # in a file sorted by its target, row numbers would reveal the target
-    useless |= {c: "row numbers" for c in table if table[c].dtype.kind in "iu" and (table[c].diff()[1:] == 1).all()}
+    useless |= {c: "row numbers" for c in table if c in counters}
     numbers = [c for c in table if c not in useless and table[c].dtype.kind in "iufb"]
     texts = [c for c in table if c not in useless and c not in numbers]
     useless |= {c: "mostly different text" for c in texts if training[c].nunique() > max(CATEGORIES, len(training) / 2)}
+    useless |= {c: "row names" for c in texts if c == "Unnamed: 0" and table[c].is_unique}
     if stray := {c: value for c in texts if (value := notation.stray(table[c])) is not None}:
         values = ", ".join(f"{column} ({value!r:.40})" for column, value in stray.items())
         about.append(f"read as text, although most values are numbers: {values}. Mend such values if numbers are meant")
@@ -195,6 +258,8 @@ def _features(table: Any, tested: np.ndarray, about: list[str]) -> np.ndarray:
             )
     for column in texts:
         table[column] = _plain(table[column]).astype(object)
+    width = len(numbers) + sum(min(CATEGORIES, training[c].nunique()) for c in texts)
+    check_memory(f"{len(table)} rows of {width} features", 24 * len(table) * width, "Leave out columns by task.drop")
     one_hot = OneHotEncoder(max_categories=CATEGORIES, handle_unknown="infrequent_if_exist", sparse_output=False)
     transformer = make_column_transformer(
         (make_pipeline(SimpleImputer(strategy="median"), StandardScaler()), numbers), (one_hot, texts)

@@ -220,7 +220,6 @@ def test_datasets_and_pairs_in_memory(tmp_path):
     for wrong, words in [
         (X, "train is ndarray. It is a pair"),
         ((X, Y.astype(str)), "targets of train are <U21. Models take numbers"),
-        ([(X, Y)] * 3, "train is list"),
         ((X, np.where(Y == 0, np.nan, 0.5)), "sample .* of train holds NaN"),  # the learning rate was blamed
     ]:
         with pytest.raises(ValueError, match=words):
@@ -251,19 +250,6 @@ def test_numbers_drawn_without_a_seed_are_the_same_in_every_process(tmp_path):
     assert np.array_equal(a.x, b.x)
     assert torch.equal(a.w, b.w)
     assert torch.equal(torch.get_rng_state(), before)
-
-
-def test_random_transforms_are_drawn_once_and_said_to_be():
-    class Noisy(torch.utils.data.Dataset):
-        def __len__(self):
-            return 9
-
-        def __getitem__(self, i):
-            return torch.rand(2) + np.random.rand(), i % 3  # noqa: NPY002
-
-    with pytest.warns(UserWarning, match="train is a Dataset whose items change"):
-        a, b = (own.of("logreg", Noisy(), (torch.rand(3, 2), torch.arange(3)), n=2) for _ in range(2))
-    assert torch.equal(a.inputs, b.inputs)
 
 
 def test_a_loss_that_compares_every_output_with_every_target_is_refused():

@@ -155,7 +155,10 @@ def test_ratings_may_have_a_test_file_and_others_are_refused(ratings):
     other.write_text("5\t100\t3\t0\n5\t999\t4\t0\n")  # an item that nobody has rated
     task = movielens.movielens(str(ratings), n=2, test=str(other))
     assert (task.size, len(task.test_targets)) == (1200, 2)
-    for content, words in [("5\t100\t3\t0\n5,100,3,0\n", "line 2 of .* is '5,100,3,0'.*with tabs"), ("", "is empty")]:
+    for content, words in [
+        ("5\t100\t3\t0\n5\t100\tgood\t0\n", "line 2: the rating 'good' is no number"),
+        ("", "is empty"),
+    ]:
         other.write_text(content)
         with pytest.raises(ValueError, match=words):
             movielens.movielens(str(other), n=2)

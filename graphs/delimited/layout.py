@@ -1,0 +1,149 @@
+"""Finds the separator of delimited text, and the rows that are no data: comments, titles, header, units and totals."""
+
+import csv
+import re
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from itertools import chain, islice
+
+from graphs.delimited.notation import ERRORS, clean, is_number, is_word
+
+Row = list[str]
+HeaderTest = Callable[
+    [Row, Sequence[Row]], bool
+]  # whether a row, above these others, has the names that a reader expects
+
+HEAD = 200  # rows from which the layout is found
+SEPARATORS = {"\t": "tabs", "::": "::", ";": "semicolons", "|": "bars", ",": "commas", " ": "spaces"}  # by preference
+COMMENTS = ("#", "%", "//", "```")
+_TOTAL = re.compile(r"((grand)?totals?|sum|summe|gesamt|mean|average|合计|合計)")
+_PLAIN = r"[+-]?(?:(?:\d+(?:\.\d*)?|\.\d+)(?:[eE][+-]?\d+)?|inf)"
+_NUMBERS = re.compile(rf"{_PLAIN}(?:(?:\s*,\s*|\s+){_PLAIN})+", re.ASCII)
+_END = "\x1f"
+
+
+def fold(name: str) -> str:
+    """A column's name for comparisons: its letters and digits, in lower case.
+
+    >>> fold(" User_ID ")
+    'userid'
+    """
+    return re.sub(r"[\W_]", "", clean(name).casefold())
+
+
+def uncommented(line: str) -> str:
+    """A line of a list without its comment, and without the attributes {…} that networkx writes."""
+    if line.startswith(tuple(ERRORS)):
+        return line
+    if line.lstrip().startswith(COMMENTS):
+        return ""
+    found = re.match(r'((?:[^"#{]|"[^"]*")*+)[#{]', line)
+    return found[1] if found else line
+
+
+def respaced(line: str, separator: str) -> str:
+    """A line of a list with this separator. Lists of plain numbers may mix commas, tabs and spaces."""
+    has_decimal_commas = separator == "\t" and "\t" in line and "," in line
+    if has_decimal_commas or line.startswith("\t") or not _NUMBERS.fullmatch(line.strip()):
+        return line
+    return separator.join(line.replace(",", " ").split())
+
+
+def rows(lines: Iterable[str], separator: str) -> Iterator[tuple[int, Row]]:
+    """The line number and the cells of each row that is not blank. Raises `csv.Error` for a quote that is never closed."""
+    if separator == " ":
+        lines = (line.replace("\t", " ").replace("\xa0", " ").strip() for line in lines)
+    elif len(separator) > 1:
+        lines = (line.replace(separator, "\t") for line in lines)
+    csv.field_size_limit(max(csv.field_size_limit(), 2**31 - 1))  # cells may hold whole documents
+    delimiter = separator if len(separator) == 1 else "\t"
+    reader = csv.reader(chain((line + "\n" for line in lines), [_END]), delimiter=delimiter, skipinitialspace=True)
+    number = 1
+    for row in reader:
+        if row == [_END]:
+            return
+        if row and row[-1].endswith(_END):
+            raise csv.Error(f"line {number}: a quote is never closed")
+        if any(map(str.strip, row)):
+            yield number, row
+        number = reader.line_num + 1
+
+
+def find_separator(lines: Iterable[str]) -> str:
+    """The separator that gives the most rows of equal width; spaces if no other splits most rows.
+
+    >>> find_separator(["mass, kg;label", "0,25;a"]), find_separator(["A ring, small", "0 1", "1 2"])
+    (';', ' ')
+    """
+    content = (line for line in lines if line.strip() and not re.match(r"\s*([#%]+\s|```)", line))
+    # without quoted text, and without tabs that only align the columns
+    text = re.sub(r"(?<=[,;])\t+", "", re.sub(r'(?<!\w)"[^"]*"', "x", "\n".join(islice(content, HEAD))))
+    sample = text.split("\n")
+
+    def score(separator: str) -> int:
+        counts = [line.strip().count(separator) and line.count(separator) for line in sample]
+        split = [count for count in counts if count]
+        below_titles = len(split) > 1 and all(counts[-len(split) :])
+        if not (2 * len(split) >= len(counts) or below_titles):
+            return 0
+        return len(split) + max(Counter(split).values())
+
+    best = max((separator for separator in SEPARATORS if separator != " "), key=score)
+    return best if score(best) else " "
+
+
+def filled(row: Row) -> int:
+    """The width of a row without the empty cells at its end."""
+    return next((k for k in range(len(row), 0, -1) if row[k - 1].strip()), 0)
+
+
+def usual_width(head: Sequence[Row]) -> int:
+    """The most common width of the lower half of these rows, which has no titles."""
+    return Counter(map(filled, head[len(head) // 2 :])).most_common(1)[0][0]
+
+
+def find_start(head: Sequence[Row], is_header: HeaderTest | None, table: bool) -> tuple[int, bool]:
+    """The index of the first row below the titles, and whether that row names the columns."""
+    width = usual_width(head)
+    named = [
+        k for k, row in enumerate(head) if is_header and len(row) >= max(2, width - 1) and is_header(row, head[k + 1 :])
+    ]
+    if named and not any(filled(row) >= width and not any(map(is_word, row)) for row in head[: named[0]]):
+        return named[0], True
+    if table:
+        full = (k for k, row in enumerate(head) if filled(row) >= max(2, width - 1))
+        return next(full, 0), True
+    numeric = [not any(map(is_word, row[:2])) for row in head]
+    first = numeric.index(True) if any(numeric) else 0
+    if first and sum(numeric) >= 0.7 * (len(head) - first):  # words above a list of numbers
+        words = Counter(cell for row in {tuple(row[:2]) for row in head} for cell in set(row) if is_word(cell))
+        if max(words.values()) == 1:  # else they are the names of workers
+            while first and filled(head[first - 1]) == width and any(map(is_number, head[first - 1][:2])):
+                first -= 1
+            has_names = first > 0 and filled(head[first - 1]) == width
+            return first - has_names, has_names
+    start = next((k for k, row in enumerate(head) if filled(row) > 1 or not is_word(row[0])), 0)
+    above = _above_numbers(head[start], head[start + 1 :])
+    return start, any(is_word(cell) for k, cell in above.items() if k > 1) and not any(map(is_number, head[start]))
+
+
+def is_units(row: Row, below: Sequence[Row]) -> bool:
+    """Whether the row under the header holds units: words above the columns of numbers, and no value of another column."""
+    if any(re.search(r"(?<![\w^])\d", cell) for cell in row):
+        return False
+    if not "".join(row).strip("-[]() "):
+        return True
+    recurs = any(a == b and is_word(a) for other in below for a, b in zip(row, other))
+    return not recurs and any(map(is_word, _above_numbers(row, below).values()))
+
+
+def is_total(row: Row) -> bool:
+    """Whether a row has a word such as Total, and besides it only numbers."""
+    words = [cell for cell in row if is_word(cell)]
+    return len(words) == 1 and bool(_TOTAL.fullmatch(fold(words[0])))
+
+
+def _above_numbers(row: Row, below: Sequence[Row]) -> dict[int, str]:
+    """The cells of a row in those columns that hold numbers in the next rows."""
+    columns = ([other[k] for other in below[:10] if k < len(other)] for k in range(len(row)))
+    return {k: row[k] for k, cells in enumerate(columns) if any(map(is_number, cells)) and not any(map(is_word, cells))}

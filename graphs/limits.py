@@ -1,0 +1,43 @@
+"""Limits on sizes, checked before memory is taken."""
+
+import contextlib
+from functools import cache
+from pathlib import Path
+
+MAX_MESSAGES = 2**28  # directed edges of a graph: a complete graph of 16,384 workers
+_BYTES_PER_MESSAGE = 80  # while a graph is built: ends, keys, their order and copies
+
+
+@cache
+def memory() -> int:
+    """Bytes of this machine's main memory, or the limit of its container if that is lower."""
+    import psutil
+
+    total = psutil.virtual_memory().total
+    for name in ("memory.max", "memory/memory.limit_in_bytes"):
+        with contextlib.suppress(OSError, ValueError):  # no control group, or "max"
+            total = min(total, int(Path("/sys/fs/cgroup", name).read_text()))
+    return total
+
+
+def check_memory(what: str, size: float, remedy: str) -> None:
+    """Raise `ValueError` if `size` bytes exceed the machine's memory."""
+    if size > memory():
+        raise ValueError(
+            f"{what} would need at least {size / 1e9:,.1f} GB. The limit is this machine's memory, "
+            f"{memory() / 1e9:,.1f} GB. {remedy}."
+        )
+
+
+def check_messages(n: int, messages: float) -> None:
+    """Raise `ValueError` if a graph of n workers with so many directed edges is too large to build.
+
+    >>> check_messages(50_000, 50_000 * 49_999)  # doctest: +ELLIPSIS
+    Traceback (most recent call last):
+    ValueError: A graph of n=50000 workers with 2,499,950,000 directed edges is too large. The limit is 268,435,456 edges. ...
+    """
+    what = f"A graph of n={n} workers with {messages:,.0f} directed edges"
+    remedy = "Use fewer workers or a sparser graph"
+    if messages > MAX_MESSAGES:
+        raise ValueError(f"{what} is too large. The limit is {MAX_MESSAGES:,} edges. {remedy}.")
+    check_memory(what, messages * _BYTES_PER_MESSAGE, remedy)

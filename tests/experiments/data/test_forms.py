@@ -1,0 +1,108 @@
+"""Tables and ratings in any ordinary form give the result of a clean file."""
+
+from random import Random
+
+import numpy as np
+import pandas
+import pytest
+
+from experiments.data.tasks import libsvm, movielens, table
+from tests.support import forms
+
+BODY = "".join(f"{k * 7 % 11}.5,{'ab'[k // 10]}\n" for k in range(20))
+
+
+def read(folder, text, target="y", **options):
+    (folder / "t.csv").write_text(text, encoding="utf-8")
+    return table.read(str(folder / "t.csv"), target, **options)
+
+
+def test_a_table_in_a_random_form_reads_back(tmp_path):
+    names, words = ["mass, kg", "count", "note", "y"], ["café", "a;b|c", 'the "best"', "two\nlines", "#1", "x, y"]
+    for seed in range(300):
+        random = Random(seed)
+        rows = [
+            [random.randint(-3000, 3000) + 0.25, random.randrange(9), random.choice(words), random.choice("+-")]
+            for _ in range(random.choice([5, 12, 30, 230]))
+        ]
+        rows[random.randrange(5)][random.randrange(2)] = None
+        found = table.load(str(forms.write(tmp_path, random, *forms.shuffled(random, names, rows))), target="y")
+        assert found.shape == (len(rows), 4), seed
+        found = found.rename(columns=str.lower)[names].astype(object)
+        assert found.where(found.notna(), None).to_numpy().tolist() == rows, seed
+
+
+def test_ratings_in_a_random_form_read_back(tmp_path):
+    for seed in range(100):
+        random = Random(seed)
+        rows = [[random.randint(1, 9), k, random.randint(1, 10) / 2, 10**9 + k] for k in range(8)]
+        form = random.choice([(None, rows), forms.shuffled(random, ["userId", "movieId", "rating", "timestamp"], rows)])
+        assert movielens.read(str(forms.write(tmp_path, random, *form))).tolist() == rows, seed
+    (tmp_path / "ratings.dat").write_text("1::2::3::4\n")
+    assert movielens.read(str(tmp_path / "ratings.dat")).tolist() == [[1, 2, 3, 4]]
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        f"x,y\nkg,\n{BODY}",
+        f"x,y\n{BODY}110.0,Total\nSource: our lab\n",
+        f"# x,y\n{BODY}",
+        f"Exported,today\n\nx,y\n# the first half\n{BODY}",
+        f"x,y\n{BODY}3.5,?\n",
+        "x,y\n" + BODY.replace("\n", ",\n"),
+    ],
+    ids=["units", "footer", "numpy", "titles", "no target", "trailing commas"],
+)
+def test_what_surrounds_the_data_changes_nothing(tmp_path, text):
+    found, clean = read(tmp_path, text), read(tmp_path, f"x,y\n{BODY}")
+    assert [part.tolist() for part in found.train] == [part.tolist() for part in clean.train]
+
+
+@pytest.mark.parametrize(("name", "share"), [(None, 0.5), ("id", 0.5), ("PassengerId", 0.5), ("k", None)])
+def test_row_numbers_are_no_feature_after_rows_were_dropped_or_shuffled(tmp_path, name, share):
+    frame = pandas.DataFrame({"x": np.arange(60) * 7 % 11, "y": np.arange(60) // 30}).drop([4, 40])
+    frame = frame.sample(frac=share, random_state=0) if share else frame
+    assert read(tmp_path, frame.to_csv(index_label=name)).train[0].shape[1] == 1
+
+
+@pytest.mark.parametrize(
+    ("text", "values"),
+    [
+        ("x;z\n400;0,1\n1.251;2\n", [400, 1251]),
+        ("x;z\n0,100;a\n1,251;b\n", [0.1, 1.251]),
+        ("x,z\n4,a\n1.251,b\n", [4, 1.251]),
+    ],
+)
+def test_the_rest_of_the_file_settles_the_decimal_mark(tmp_path, text, values):
+    (tmp_path / "t.csv").write_text(text)
+    assert table.load(str(tmp_path / "t.csv"))["x"].tolist() == values
+
+
+@pytest.mark.parametrize(
+    ("text", "target", "words"),
+    [
+        (BODY, "1", "line 1: the first line holds numbers.*task.header=false"),
+        ("x;y\n400;a\n1.251;b\n", "y", "line 3.*1.251 or 1251.*task.decimal"),
+        (f"x,y\n{BODY}1,5,a\n", "y", "line 22 has 3 cells"),
+        (f'x,y\n1,"a\n{BODY}', "y", "line 2: a quote is never closed"),
+        (f"x,y\n{BODY}high,a\nhigh,b\n", "x", "line 22: the target x is 'high'.*task.kind"),
+        ("y,x,y\na,1,a\n", "y", "line 1: two columns are called y"),
+    ],
+    ids=["no header", "thousands", "cells", "quote", "stray target", "target twice"],
+)
+def test_an_ambiguous_table_is_refused_with_its_line(tmp_path, text, target, words):
+    with pytest.raises(ValueError, match=f"t.csv, {words}"):
+        read(tmp_path, text, target)
+
+
+def test_a_table_without_a_header_keeps_its_first_row(tmp_path):
+    assert "20 rows" in read(tmp_path, BODY, 1, header=False).about
+
+
+def test_libsvm_with_a_byte_order_mark_or_too_large_an_index(tmp_path):
+    (tmp_path / "a").write_text("1 1:2\n", encoding="utf-8-sig")
+    assert libsvm.read(str(tmp_path / "a"))[0].toarray().tolist() == [[2]]
+    (tmp_path / "a").write_text(f"1 {2**33}:2\n")
+    with pytest.raises(ValueError, match="a has a feature index above 2147483647"):
+        libsvm.read(str(tmp_path / "a"))
