@@ -2,6 +2,7 @@
 
 import argparse
 import sys
+from collections import Counter
 from collections.abc import Iterable
 from importlib import import_module
 from pkgutil import iter_modules
@@ -12,17 +13,37 @@ from experiments.studies.published.claim import Outcome, checked
 NAMES = [module.name for module in iter_modules(published.__path__) if module.name != "claim"]
 PAGE = """# Published results, computed anew
 
-Each number of the literature, or of a closed form, beside what this toolkit finds; seconds are of one core. This page is what
+Each expected number, with where it is from, beside what this toolkit finds; seconds are of one core. This page is what
 `python -m experiments.studies --markdown` prints.
 """
-HEAD = ("source", "setting", "quantity", "published", "ours", "difference", "agrees", "seconds", "remark")
+HEAD = (
+    "method or source",
+    "setting",
+    "quantity",
+    "expected from",
+    "expected",
+    "ours",
+    "difference",
+    "agrees",
+    "seconds",
+    "remark",
+)
 
 
 def cells(outcome: Outcome) -> tuple[str, ...]:
     """A row of the table."""
     claim, verdict = outcome.claim, "yes" if outcome.agrees else "NO"
     numbers = (f"{claim.published:.6g}", f"{outcome.found:.6g}", f"{outcome.difference:.1e}")
-    return claim.source, claim.setting, claim.quantity, *numbers, verdict, f"{outcome.seconds:.1f}", claim.remark
+    return (
+        claim.source,
+        claim.setting,
+        claim.quantity,
+        claim.origin,
+        *numbers,
+        verdict,
+        f"{outcome.seconds:.1f}",
+        claim.remark,
+    )
 
 
 def printed(outcomes: Iterable[Outcome], markdown: bool) -> list[Outcome]:
@@ -40,8 +61,8 @@ def printed(outcomes: Iterable[Outcome], markdown: bool) -> list[Outcome]:
 
 def line(row: Iterable[str]) -> str:
     """Columns of fixed width, numbers to the right."""
-    widths = (47, 45, 45, 12, 12, 10, 6, 7, 0)
-    return "  ".join(f"{cell:<{w}}" if k < 3 else f"{cell:>{w}}" for k, (cell, w) in enumerate(zip(row, widths)))
+    widths = (47, 45, 45, 17, 12, 12, 10, 6, 7, 0)
+    return "  ".join(f"{cell:<{w}}" if k < 4 else f"{cell:>{w}}" for k, (cell, w) in enumerate(zip(row, widths)))
 
 
 def main(arguments: list[str]) -> int:
@@ -64,6 +85,8 @@ def main(arguments: list[str]) -> int:
     done = printed(checked(c for c in claims if not (options.fast and c.slow)), options.markdown)
     agreeing = sum(outcome.agrees for outcome in done)
     print(f"\n{agreeing} of {len(done)} results agree, in {sum(o.seconds for o in done):.0f} s.")
+    origins = Counter(outcome.claim.origin for outcome in done)
+    print("Expected values from:", ", ".join(f"{origin} {count}" for origin, count in origins.most_common()))
     return int(agreeing < len(done))
 
 

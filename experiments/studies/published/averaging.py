@@ -7,7 +7,7 @@ import torch
 
 import gossip
 import graphs
-from experiments.studies.published.claim import Claim, each
+from experiments.studies.published.claim import CODE, FORMULA, SPECIFICATION, Claim, each
 
 BASE = "Takezawa et al. 2023, arXiv 2305.11420"
 LENGTHS = {  # rounds until the average is exact: (n, k) → (Base-(k+1), Simple Base-(k+1))
@@ -80,13 +80,14 @@ def length(make: object, setting: str) -> float:
 
 
 CLAIMS: list[Claim] = [
-    *each(BASE, "rounds, Base-(k+1)", settings(0), partial(length, graphs.base_graph)),
-    *each(BASE, "rounds, Simple Base-(k+1)", settings(1), partial(length, graphs.simple_base_graph)),
+    *each(BASE, "rounds, Base-(k+1)", settings(0), partial(length, graphs.base_graph), origin=CODE),
+    *each(BASE, "rounds, Simple Base-(k+1)", settings(1), partial(length, graphs.simple_base_graph), origin=CODE),
     *each(
         "DSGD-CECA, arXiv 2306.00256",
         "rounds",
         {"7 workers": 3.0, "33 workers": 6.0, "100 workers": 7.0},
         lambda k: ceca(int(k.split()[0])),
+        origin=FORMULA,
     ),
     *each(
         "Ying et al. 2021, arXiv 2110.13363",
@@ -94,6 +95,7 @@ CLAIMS: list[Claim] = [
         {f"{n} workers": v for n, v in OFF.items()},
         lambda k: error_after_a_period(int(k.split()[0])),
         within=1e-4,
+        origin=SPECIFICATION,
     ),
 ]
 CLAIMS += [
@@ -104,6 +106,7 @@ CLAIMS += [
         value,
         partial(distance, setting),
         within,
+        origin=SPECIFICATION,
     )
     for setting, (_, _, rounds, value, within) in CHOCO.items()
 ]

@@ -7,20 +7,27 @@ from typing import NamedTuple
 
 import torch
 
+# Where an expected value is from.
+PAPER = "paper"  # printed in the source
+CODE = "authors' code"  # output of the authors' code, or stored in their notebooks
+FORMULA = "closed form"
+SPECIFICATION = "own specification"  # computed for this project from its reading of the method, by a separate program
+
 
 class Claim(NamedTuple):
-    """One number of the literature, and how to compute it here.
+    """One expected number, and how to compute it here.
 
     Attributes:
-        source: the paper with its arXiv number, or "closed form".
+        source: the paper of the method, or "closed form". The number need not be from there: see `origin`.
         setting: graph, sizes and options.
         quantity: what the number is.
-        published: the number as it was printed, or the value of the formula.
+        published: the expected number.
         ours: computes it here.
         within: relative difference up to which the two agree; what the printed digits or the sampling allow.
         slow: takes more than some seconds, so `fast` leaves it out.
         remark: what is known of a difference.
         at_most: whether a smaller number agrees too, as of a better solution of the same problem.
+        origin: where the expected number is from: `PAPER`, `CODE`, `FORMULA` or `SPECIFICATION`.
     """
 
     source: str
@@ -32,6 +39,7 @@ class Claim(NamedTuple):
     slow: bool = False
     remark: str = ""
     at_most: bool = False
+    origin: str = SPECIFICATION
 
 
 class Outcome(NamedTuple):

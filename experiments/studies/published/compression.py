@@ -6,7 +6,7 @@ import torch
 from torch import Tensor
 
 import gossip
-from experiments.studies.published.claim import Claim
+from experiments.studies.published.claim import FORMULA, Claim
 from gossip import rng
 
 D = 2000
@@ -41,7 +41,15 @@ SOURCES = {  # name: (source, compressor, closed form, within)
 }
 
 CLAIMS: list[Claim] = [
-    Claim(source, f"{name}, d = 2,000, Gaussian", "relative squared error", value, lambda c=c: lost(c, rows()), within)
+    Claim(
+        source,
+        f"{name}, d = 2,000, Gaussian",
+        "relative squared error",
+        value,
+        lambda c=c: lost(c, rows()),
+        within,
+        origin=FORMULA,
+    )
     for name, (source, c, value, within) in SOURCES.items()
 ]
 CLAIMS += [
@@ -52,6 +60,7 @@ CLAIMS += [
         1 / 8,
         lambda: lost(gossip.Natural(), torch.full((400, D), 4 / 3, dtype=torch.float64)),
         0.01,
+        origin=FORMULA,
     ),
     Claim(
         "closed form",
@@ -59,6 +68,7 @@ CLAIMS += [
         "relative squared error",
         0.9,
         lambda: lost(gossip.TopK(0.1), torch.ones(4, D, dtype=torch.float64)),
+        origin=FORMULA,
     ),
     Claim(
         "Alistarh et al. 2017, arXiv 1610.02132",
@@ -68,6 +78,7 @@ CLAIMS += [
         lambda: lost(gossip.QSGD(1), rows()),
         0.02,
         remark="‖x‖₁/‖x‖₂ − 1, below the bound √d",
+        origin=FORMULA,
     ),
     Claim(
         "closed form",
@@ -77,5 +88,6 @@ CLAIMS += [
         lambda: lost(gossip.TopK(0.01), torch.randn(400, D, generator=torch.Generator().manual_seed(1))),
         0.005,
         remark="the limit for long rows",
+        origin=FORMULA,
     ),
 ]

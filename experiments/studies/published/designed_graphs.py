@@ -6,7 +6,7 @@ from typing import Any
 import numpy as np
 
 import graphs
-from experiments.studies.published.claim import Claim
+from experiments.studies.published.claim import CODE, PAPER, Claim
 from graphs.max_plus import Delays
 from graphs.properties import entries
 
@@ -79,7 +79,7 @@ def milliseconds(method: str, setting: str, nic: float) -> float:
     return 1e3 * graphs.cycle_time(graph, on, bytes, compute, pipelined=True)
 
 
-def rows(table: dict[str, tuple[float, ...]], nic: float, source: str) -> list[Claim]:
+def rows(table: dict[str, tuple[float, ...]], nic: float, source: str, origin: str) -> list[Claim]:
     """A claim for each number of a table."""
     claims = []
     for setting, numbers in table.items():
@@ -91,11 +91,21 @@ def rows(table: dict[str, tuple[float, ...]], nic: float, source: str) -> list[C
             place = f"{setting}, {8 * nic / 1e9:g} Gbit/s"
             ours = partial(milliseconds, method, setting, nic)
             claims.append(
-                Claim(source, place, f"ms a round, {method}", published, ours, within, remark=remark, at_most=better)
+                Claim(
+                    source,
+                    place,
+                    f"ms a round, {method}",
+                    published,
+                    ours,
+                    within,
+                    remark=remark,
+                    at_most=better,
+                    origin=origin,
+                )
             )
     return claims
 
 
-CLAIMS = rows(FAST, 1.25e9, "Do et al. 2023, arXiv 2207.09657, table 3") + rows(
-    SLOW, 12.5e6, "Marfoq et al. 2020, arXiv 2010.12229"
+CLAIMS = rows(FAST, 1.25e9, "Do et al. 2023, arXiv 2207.09657, table 3", PAPER) + rows(
+    SLOW, 12.5e6, "Marfoq et al. 2020, arXiv 2010.12229", CODE
 )

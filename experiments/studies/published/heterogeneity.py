@@ -10,7 +10,7 @@ from torch import Tensor
 
 import gossip
 import graphs
-from experiments.studies.published.claim import Claim, each
+from experiments.studies.published.claim import CODE, Claim, each
 from experiments.studies.published.quadratics import sgd
 
 SOURCE = "RelaySGD, arXiv 2110.04175, figure 7"
@@ -154,14 +154,22 @@ def by_weight(setting: str) -> float:
 
 
 CLAIMS: list[Claim] = [
-    Claim(SOURCE, f"{method}, ζ² = {zeta2:g}", "rounds to 1e-6", rounds, partial(ours, method, zeta2))
+    Claim(SOURCE, f"{method}, ζ² = {zeta2:g}", "rounds to 1e-6", rounds, partial(ours, method, zeta2), origin=CODE)
     for method, points in TUNED.items()
     for zeta2, (rounds, _) in points.items()
 ]
 CLAIMS += [
-    Claim("RelaySGD, arXiv 2110.04175, figure 2", method, "rounds to 1e-6", rounds, partial(by_size, method))
+    Claim(
+        "RelaySGD, arXiv 2110.04175, figure 2", method, "rounds to 1e-6", rounds, partial(by_size, method), origin=CODE
+    )
     for method, (rounds, _) in LARGER.items()
 ]
 CLAIMS += each(
-    "RelaySGD, arXiv 2110.04175, appendix", "f(x̄) − f* after 995 rounds", WEIGHTS, by_weight, within=1e-11, slow=True
+    "RelaySGD, arXiv 2110.04175, appendix",
+    "f(x̄) − f* after 995 rounds",
+    WEIGHTS,
+    by_weight,
+    within=1e-11,
+    slow=True,
+    origin=CODE,
 )

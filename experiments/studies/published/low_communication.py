@@ -8,7 +8,7 @@ from torch import Tensor
 
 import gossip
 import graphs
-from experiments.studies.published.claim import Claim, each
+from experiments.studies.published.claim import FORMULA, SPECIFICATION, Claim, each
 from experiments.studies.published.quadratics import sgd
 
 DELTA = torch.tensor([[4.0, 3.0, 2.0, 1.0], [1.0, 2.0, 3.0, 4.0]], dtype=torch.float64)
@@ -86,6 +86,7 @@ CLAIMS: list[Claim] = [
         {"2 fragments, 4 steps each": -0.7053962119, "the same, a message in flight for a step": 0.47385656},
         lambda setting: streaming(int("flight" in setting)),
         within=1e-7,
+        origin=SPECIFICATION,
     ),
     Claim(
         "Streaming DiLoCo, arXiv 2501.18512",
@@ -93,6 +94,7 @@ CLAIMS: list[Claim] = [
         "limit, that of 3 steps",
         -0.386 / 0.928,
         overlapped_limit,
+        origin=FORMULA,
     ),
     *each(
         "NoLoCo, arXiv 2506.10911",
@@ -101,6 +103,7 @@ CLAIMS: list[Claim] = [
         lambda setting: noloco(float(setting.split()[-1])),
         within=0.01,
         remark="above 1 the models drift apart",
+        origin=SPECIFICATION,
     ),
     Claim(
         "SparseLoCo, arXiv 2508.15706",
@@ -108,6 +111,7 @@ CLAIMS: list[Claim] = [
         "x₁ after 3 rounds",
         -11.8,
         lambda: third_round(gossip.SparseLoCo(sgd(1.0), gossip.TopK(0.25)), DELTA, 0),
+        origin=SPECIFICATION,
     ),
     Claim(
         "DeMo, arXiv 2411.19870",
@@ -115,6 +119,7 @@ CLAIMS: list[Claim] = [
         "x₂ after 3 rounds",
         -0.3,
         lambda: third_round(gossip.DeMo(sgd(0.1), gossip.TopK(0.25), chunk=4), DEMO, 1),
+        origin=SPECIFICATION,
     ),
     *each(
         "Walk Proximal Gradient, Mao et al. 2019",
@@ -122,6 +127,7 @@ CLAIMS: list[Claim] = [
         {"4 workers in turn, 4 visits": 0.0268718262, "4 workers in turn, 8 visits": 0.0565165250},
         lambda setting: walking(gossip.Walkman(sgd(0.05), dual=False), int(setting.split()[-2]), ROUND),
         within=1e-8,
+        origin=SPECIFICATION,
     ),
     Claim(
         "Walkman, arXiv 1804.06568",
@@ -129,6 +135,7 @@ CLAIMS: list[Claim] = [
         "limit, the optimum 2/11",
         2 / 11,
         lambda: walking(gossip.Walkman(sgd(0.05)), 1000, COMPLETE),
+        origin=FORMULA,
     ),
     Claim(
         "API-BCD, arXiv 2202.03263",
@@ -136,5 +143,6 @@ CLAIMS: list[Claim] = [
         "limit of worker 0, (h b + z)/(h + 1)",
         (1 + REST) / 2,
         lambda: walking(gossip.APIBCD(sgd(0.1)), 800, COMPLETE),
+        origin=FORMULA,
     ),
 ]

@@ -4,7 +4,7 @@ import torch
 
 import gossip
 import graphs
-from experiments.studies.published.claim import Claim, each
+from experiments.studies.published.claim import FORMULA, Claim, each
 from experiments.studies.published.quadratics import sgd
 from gossip import privacy
 
@@ -26,6 +26,7 @@ CLAIMS: list[Claim] = [
         {"σ = 10, 100 steps": 5.298525912, "σ = 4, 10 steps": 4.106067823},
         lambda k: privacy.epsilon_renyi(float(k.split()[2][:-1]), int(k.split()[3])),
         within=1e-9,
+        origin=FORMULA,
     ),
     *each(
         "Muffliato, arXiv 2206.05091",
@@ -33,6 +34,7 @@ CLAIMS: list[Claim] = [
         {"ring 8, 5 rounds, distance 1": 2.6866864512, "ring 8, 5 rounds, distance 3": 0.2102395447},
         lambda k: float(privacy.pairwise_loss(graphs.ring(8), 5)[0, int(k.split()[-1])]),
         within=1e-9,
+        origin=FORMULA,
     ),
     *each(
         "DECOR, arXiv 2405.01031",
@@ -40,5 +42,6 @@ CLAIMS: list[Claim] = [
         {"ring 8, before the exchange": 2.0, "ring 8, after it": 2 / 9},
         lambda k: correlated("after" in k),
         within=0.01,
+        origin=FORMULA,
     ),
 ]

@@ -8,7 +8,7 @@ from torch import Tensor
 
 import gossip
 import graphs
-from experiments.studies.published.claim import Claim, each
+from experiments.studies.published.claim import FORMULA, SPECIFICATION, Claim, each
 
 RING = graphs.metropolis(graphs.ring(16))
 Make = Callable[[gossip.OptimizerFactory], gossip.Algorithm]
@@ -104,6 +104,7 @@ CLAIMS: list[Claim] = [
         {f"ring 16, {method}": value for method, (*_, value) in LIMITS.items()},
         limit,
         within=0.01,
+        origin=FORMULA,
     ),
     *each(
         "Alghunaim 2023, arXiv 2302.00620",
@@ -111,6 +112,7 @@ CLAIMS: list[Claim] = [
         {"ring 8, local exact diffusion, 5 local steps": 0.5252566601},
         lambda _: float((local_exact_diffusion() - 3.6).abs().max()),
         within=1e-8,
+        origin=SPECIFICATION,
     ),
     *each(
         "Lin et al. 2021, arXiv 2102.04761",
@@ -118,6 +120,7 @@ CLAIMS: list[Claim] = [
         {"QG-DSGDm on one worker, f = x²/2": 3.66818941},
         lambda _: float(end(gossip.QGDSGDm(sgd(0.05)), graphs.complete(1), [1], [0], 5, start=5.0)),
         within=1e-8,
+        origin=SPECIFICATION,
     ),
     *each(
         "closed form",
@@ -125,12 +128,14 @@ CLAIMS: list[Claim] = [
         {"ring 16, D-PSGD": 0.010131, "ring 16, D-PSGD overlapped": 0.018030},
         lambda setting: noise_floor("overlapped" in setting),
         within=0.01,
+        origin=FORMULA,
     ),
     *each(
         "closed form",
         "limit of local SGD, h = (1, 3), b = (1, −1)",
         {f"{tau} local steps": local_sgd_limit(tau) for tau in (1, 2, 5, 20)},
         lambda setting: two_workers(gossip.DPSGD(sgd(0.1)), int(setting.split()[0]), 400),
+        origin=FORMULA,
     ),
     *each(
         "DiLoCo, arXiv 2311.08105",
@@ -138,5 +143,6 @@ CLAIMS: list[Claim] = [
         {"1 round": 0.5913027, "2 rounds": -2.0572583079, "3 rounds": -2.6591939342, "10 rounds": -0.3368714125},
         lambda setting: two_workers(gossip.DiLoCo(sgd(0.1)), 5, int(setting.split()[0]), 5.0),
         within=1e-6,
+        origin=SPECIFICATION,
     ),
 ]

@@ -13,7 +13,7 @@ from torch.nn import functional
 
 import gossip
 import graphs
-from experiments.studies.published.claim import Claim, each
+from experiments.studies.published.claim import SPECIFICATION, Claim, each
 from experiments.studies.published.quadratics import sgd
 from gossip import rng
 
@@ -80,6 +80,7 @@ CLAIMS: list[Claim] = [
         0.01 if method == "Aug-DGM" else 1e-4,
         slow=rounds > 1000,
         remark="here the first tracked gradients are mixed too" if method == "Aug-DGM" else "",
+        origin=SPECIFICATION,
     )
     for method, (algorithm, overlap, values) in KNOWN.items()
     for rounds, value in values.items()
@@ -121,4 +122,5 @@ CLAIMS += each(
     within=0.25,
     slow=True,
     remark="random samples; the reference varies by 15 % between seeds",
+    origin=SPECIFICATION,
 )

@@ -6,7 +6,7 @@ import torch
 
 import gossip
 import graphs
-from experiments.studies.published.claim import Claim, each
+from experiments.studies.published.claim import SPECIFICATION, Claim, each
 from gossip import attacks
 
 POINTS = torch.tensor([[0, 0], [1, 0], [0, 2], [-3, 0], [8, 6]], dtype=torch.float64)
@@ -61,6 +61,7 @@ CLAIMS: list[Claim] = [
         "x₂ of worker 0 after a round",
         {f"{rule}, one attacker among 5": value for rule, value in RULES.items()},
         lambda setting: after_a_round(gossip.RobustGossip(rule=setting.split(",")[0])),
+        origin=SPECIFICATION,
     ),
     Claim(
         "Allouah et al. 2023, arXiv 2302.01772",
@@ -68,6 +69,7 @@ CLAIMS: list[Claim] = [
         "x₂ of worker 0 after a round",
         0.8,
         lambda: after_a_round(gossip.RobustGossip(rule="mean", premix=True)),
+        origin=SPECIFICATION,
     ),
     Claim(
         "He et al. 2022, arXiv 2202.01545",
@@ -75,6 +77,7 @@ CLAIMS: list[Claim] = [
         "x₂ of worker 0 after a round",
         0.32,
         lambda: after_a_round(gossip.ClippedGossip(tau=1.0)),
+        origin=SPECIFICATION,
     ),
     *(
         Claim(
@@ -84,6 +87,7 @@ CLAIMS: list[Claim] = [
             value,
             partial(across, rule, bridge, weight, epsilon),
             1e-3,
+            origin=SPECIFICATION,
         )
         for (rule, bridge, weight, epsilon), value in BRIDGE.items()
     ),

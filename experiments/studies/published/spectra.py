@@ -5,7 +5,7 @@ import math
 import torch
 
 import graphs
-from experiments.studies.published.claim import Claim, each
+from experiments.studies.published.claim import CODE, FORMULA, SPECIFICATION, Claim, each
 
 KNOWN = {  # setting → (a topology's mixing matrix, its closed form)
     "ring 16": (lambda: graphs.metropolis(graphs.ring(16)), (1 + 2 * math.cos(math.pi / 8)) / 3),
@@ -49,13 +49,20 @@ def epidemic(setting: str, rounds: int = 1000) -> float:
 
 
 CLAIMS: list[Claim] = [
-    *each("closed form", "|λ₂|", {k: v for k, (_, v) in KNOWN.items()}, lambda k: graphs.slem(KNOWN[k][0]())),
+    *each(
+        "closed form",
+        "|λ₂|",
+        {k: v for k, (_, v) in KNOWN.items()},
+        lambda k: graphs.slem(KNOWN[k][0]()),
+        origin=FORMULA,
+    ),
     *each(
         "BEER, arXiv 2201.13320 (notebook)",
         "|λ₂|",
         {k: v for k, (_, v) in FASTEST.items()},
         lambda k: graphs.slem(graphs.fdla(FASTEST[k][0]())),
         within=1e-4,
+        origin=CODE,
     ),
     *each(
         "Vogels et al. 2022, arXiv 2206.03093",
@@ -63,6 +70,7 @@ CLAIMS: list[Claim] = [
         {k: v for k, (_, v) in NEIGHBOURS.items()},
         lambda k: graphs.effective_neighbours(NEIGHBOURS[k][0](), 0.95),
         within=1e-4,
+        origin=CODE,
     ),
     *each(
         "MATCHA, arXiv 1905.09435",
@@ -70,6 +78,7 @@ CLAIMS: list[Claim] = [
         {k: v for k, (_, v) in MATCHA.items()},
         lambda k: graphs.matcha_plan(graphs.ring(8), MATCHA[k][0]).rho,
         within=1e-4,
+        origin=SPECIFICATION,
     ),
     *each(
         "Epidemic Learning, arXiv 2310.01972",
@@ -77,6 +86,7 @@ CLAIMS: list[Claim] = [
         {k: (1 - s / (n - 1)) / (s + 1) for k, (n, s) in EPIDEMIC.items()},
         epidemic,
         within=0.02,
+        origin=FORMULA,
     ),
     Claim(
         "EquiTopo, arXiv 2210.07881",
@@ -84,6 +94,7 @@ CLAIMS: list[Claim] = [
         "|λ₂|",
         0.8,
         lambda: graphs.slem(graphs.uniform(graphs.exponential(300))),
+        origin=FORMULA,
     ),
     *each(
         "EquiTopo, arXiv 2210.07881",
@@ -91,5 +102,6 @@ CLAIMS: list[Claim] = [
         {"U-EquiStatic 300, 9 offsets": 0.634469192, "D-EquiStatic 300, 9 offsets": 0.708908870},
         lambda k: graphs.slem(graphs.equistatic_weights(300, 0, directed=k.startswith("D"))),
         within=1e-8,
+        origin=CODE,
     ),
 ]

@@ -4,7 +4,7 @@ from functools import partial
 
 import gossip
 import graphs
-from experiments.studies.published.claim import Claim
+from experiments.studies.published.claim import FORMULA, Claim
 from gossip.clocks.asynchronous.events import EventQueue, Graph
 
 N, BYTES = 16, 102.4e6  # workers, the float32 parameters of ResNet-50
@@ -44,6 +44,7 @@ CLAIMS: list[Claim] = [
         s * (N - 1 + 1 / s) / N,
         partial(speed_up, s),
         0.01,
+        origin=FORMULA,
     )
     for s in (2, 10, 100)
 ]
@@ -54,6 +55,7 @@ CLAIMS += [
         f"seconds a round, {method}",
         formula(method, setting),
         partial(seconds, method, setting),
+        origin=FORMULA,
     )
     for setting in LINKS
     for method in ("all-reduce", "ring", "one-peer")

@@ -50,3 +50,10 @@ def test_cycle_times_of_designed_graphs_are_those_of_the_literature():
 def test_all_fast_results_agree(capsys):
     assert command.main(["--fast", "--markdown"]) == 0
     assert len(capsys.readouterr().out.splitlines()) > 80
+
+
+def test_a_value_of_the_own_specification_is_not_credited_to_the_paper(capsys, monkeypatch):
+    monkeypatch.setattr(robustness, "CLAIMS", robustness.CLAIMS[:1])
+    assert command.main(["robustness", "--markdown"]) == 0
+    assert "| own specification |" in capsys.readouterr().out
+    assert {claim.origin for claim in designed_graphs.CLAIMS} == {"paper", "authors' code"}
