@@ -5,6 +5,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from functools import cached_property
 from typing import Any
 
+import torch
 from torch import Tensor, nn
 
 from gossip.oracle.calls import mapped
@@ -19,7 +20,6 @@ class WorkerBuffers:
         statistics: the running statistics of normalisation layers, with which every worker starts.
         held: the buffers of the workers that have taken a step in this process.
 
-    >>> import torch
     >>> from gossip import Oracle
     >>> oracle = Oracle(nn.BatchNorm1d(1, momentum=1.0), nn.functional.mse_loss)
     >>> inputs = torch.tensor([[[0.0], [2.0]], [[4.0], [6.0]]])
@@ -80,6 +80,11 @@ class WorkerBuffers:
             for name in own.keys() - self._initial.keys():
                 self._model.get_submodule(name.rpartition(".")[0])
         self.update(workers, self._here(saved))
+
+    def named(self, saved: Sequence[Tensor]) -> Buffers:
+        """A worker's buffers from the list that `gossip.save` keeps, without those that are still the model's."""
+        pairs = zip(dense(self._model).items(), saved, strict=True)
+        return {n: new for (n, b), new in pairs if n in self.statistics or not torch.equal(written(b).cpu(), new.cpu())}
 
     def gather(self, net: Any, workers: Iterable[int] | Tensor) -> list[Buffers]:
         """The buffers of all workers of a network, in its order; `workers` are hosted here. Every process must call it."""

@@ -138,7 +138,8 @@ class Looped:
         with torch.enable_grad(), replica.holding(job.buffers) as written, replica.at(self.layout.pieces(job.x)):
             value = scalar_loss(loss, self._forward(replica, job.batch[0]), job.batch[1])
             grads = backward(value, replica.parameters)
-        torch._foreach_copy_(self.layout.pieces(job.g), [g.to_dense() if g.is_sparse else g for g in grads])
+        with torch.no_grad():  # in older versions of torch, the zeros of unused parameters require gradients
+            torch._foreach_copy_(self.layout.pieces(job.g), [g.to_dense() if g.is_sparse else g for g in grads])
         return value.detach(), written
 
     def _in_threads(self, loss: Loss, jobs: Sequence[Job], lanes: int, draws: bool) -> list[tuple[Tensor, Buffers]]:
