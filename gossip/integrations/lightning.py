@@ -54,6 +54,8 @@ class GossipStrategy(DDPStrategy):
             for inner in self.optimizers
         ]
         self.optimizers = [training.optimizer for training in self._trainings]
+        for training in self._trainings:  # Lightning clips only gradients that it unscales itself
+            training.optimizer._step_supports_amp_scaling = False
         self._log_every = self.broadcast(trainer.log_every_n_steps if trainer.loggers else 0)
 
     def optimizer_step(self, optimizer: Any, closure: Callable[[], Any], model: Any = None, **kwargs: Any) -> Any:
@@ -154,8 +156,8 @@ class GossipStrategy(DDPStrategy):
 
 @contextlib.contextmanager
 def _exchanging_after_overflow(optimizer: Any) -> Iterator[None]:
-    """Lightning clips only gradients that it unscales itself, and then skips a step that overflows. The neighbours still wait."""
-    optimizer._step_supports_amp_scaling, steps = False, optimizer.steps
+    """A GradScaler skips a step that overflows, but the neighbours wait for its exchange."""
+    steps = optimizer.steps
     yield
     if optimizer.steps == steps:
         optimizer.found_inf = 1.0

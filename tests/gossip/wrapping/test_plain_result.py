@@ -1,0 +1,131 @@
+"""What the differential test cannot reach: closures, loaded weights under every algorithm, and mistakes across ranks."""
+
+import logging
+from dataclasses import dataclass
+from logging.handlers import BufferingHandler
+
+import pytest
+import torch
+from torch import nn
+from torch.optim import SGD, AdamW
+
+import gossip
+import graphs
+from tests.gossip.wrapping.test_wrap_refused import ONE, alone, net, trained  # noqa: F401  alone is a fixture
+from tests.support import launch, values
+
+# ruff: noqa: F811
+
+
+@dataclass(frozen=True)
+class SAM(gossip.DPSGD):
+    in_place: bool = False
+    reads_gradient = True
+
+    def compute(self, state, grad):
+        g = grad(state.x)
+        ascent = 0.5 * g / g.norm(dim=1, keepdim=True)
+        g = grad(state.x.add_(ascent) if self.in_place else state.x + ascent)
+        state.opt.step(state.x.sub_(ascent) if self.in_place else state.x, g)
+        return state
+
+
+@pytest.mark.parametrize("clock", ["lockstep", "live"])
+@pytest.mark.parametrize("in_place", [False, True])
+def test_a_closure_is_evaluated_where_the_algorithm_asks(alone, in_place, clock):
+    x, draws = nn.Parameter(torch.zeros(1)), []
+    optimizer = gossip.wrap(SGD([x], lr=0.1), SAM(in_place=in_place), ONE, transport=alone, clock=clock)
+
+    def closure():
+        draws.append(float(torch.rand(())))
+        loss = (x - 3).square().sum() / 2
+        loss.backward()
+        return loss.item()
+
+    for _ in range(5):
+        optimizer.zero_grad()
+        before = x.item()
+        assert optimizer.step(closure) == pytest.approx((before - 3) ** 2 / 2)
+    assert x.item() == pytest.approx(3.5 * (1 - 0.9**5))  # 1.43328; plain SGD has 3 in place of 3.5
+    assert draws[::2] == draws[1::2]
+    assert len(set(draws)) == 5
+    with pytest.raises(gossip.Incompatible, match="SAM evaluates the loss at other weights.*needs a closure"):
+        optimizer.step()
+
+
+def _loaded(rank, size, store):
+    transport, found = gossip.connect(rank, size, store), {}
+    names = "DPSGD Choco SGP DiLoCo NoLoCo SparseLoCo SlowMo DecentLaM QGDSGDm QGAdam ExactDiffusion EXTRA KGT GradientTracking"
+    for name in names.split():
+        for dtype in (torch.float32, torch.bfloat16):
+            model = nn.Linear(3, 2000).to(dtype)
+            algorithm = getattr(gossip, name)(**({"gamma": 0.5} if name == "Choco" else {}))
+            optimizer = gossip.wrap(SGD(model.parameters(), lr=0), algorithm, graphs.complete(2), transport=transport)
+            trained(model, optimizer, 12)
+            model.weight.data[700, 1] = 5
+            refusal = ""
+            try:
+                trained(model, optimizer, 1)
+            except RuntimeError as error:
+                refusal = str(error)
+                gossip.average_(optimizer)
+            trained(model, optimizer, 13)
+            found[name, dtype] = model.weight[700, 1].item(), refusal
+    return found
+
+
+def test_written_weights_stay_at_once_or_after_the_advised_call(tmp_path):
+    for (name, _), (weight, refusal) in values(launch(_loaded, 2, tmp_path))[0].items():
+        assert weight == pytest.approx(5), name
+        accepts = name in ("DPSGD", "Choco", "ExactDiffusion", "GradientTracking")
+        assert not refusal if accepts else "gossip.average_(optimizer)" in refusal, name
+
+
+def test_a_projection_after_each_step_is_part_of_the_local_progress(alone):
+    x = nn.Parameter(torch.zeros(3))
+    optimizer = gossip.wrap(SGD([x], lr=0.1), gossip.DiLoCo(), ONE, transport=alone, local_steps=4)
+    for _ in range(20):
+        x.grad = -torch.ones(3)
+        optimizer.step()
+        x.data.clamp_(max=0.25)
+    assert x.tolist() == [0.25] * 3
+
+
+@pytest.mark.parametrize("algorithm", [gossip.DPSGD(), gossip.AllReduce(), gossip.GradientTracking()])
+def test_a_parameter_that_nobody_uses_does_not_decay(alone, algorithm):
+    model, spare = net(), nn.Parameter(torch.ones(2))
+    inner = AdamW([*model.parameters(), spare], lr=0.1, weight_decay=0.1)
+    trained(model, gossip.wrap(inner, algorithm, ONE, transport=alone), 20)
+    assert spare.tolist() == [1, 1]
+
+
+def test_a_shell_around_an_optimizer_belongs_outside(alone):
+    class Shell(torch.optim.Optimizer):
+        def __init__(self, optimizer):
+            self.param_groups = optimizer.param_groups
+
+    with pytest.raises(TypeError, match="put Shell around the wrapped optimizer"):
+        gossip.wrap(Shell(SGD(net().parameters())), gossip.DPSGD(), ONE, transport=alone)
+
+
+def _mistakes(rank, size, store):
+    transport, graph = gossip.connect(rank, size, store), graphs.complete(2)
+    with pytest.raises(ValueError, match="lr of parameter group 0"):
+        gossip.wrap(SGD(net().parameters(), lr=0.1 * (rank + 1)), gossip.AllReduce(), graph, transport=transport)
+    logging.getLogger("gossip").addHandler(heard := BufferingHandler(100))
+    own_node = [torch.distributed.new_group([r]) for r in range(size)][rank]
+    counts = []
+    for group, late in ((own_node, False), (None, False), (None, True)):
+        model = net(torch.bfloat16)
+        parallel = None if late else nn.parallel.DistributedDataParallel(model, process_group=group)
+        optimizer = gossip.wrap(SGD(model.parameters()), gossip.DPSGD(), graph, transport=transport)
+        counts.append(len(heard.buffer))
+        trained(parallel or nn.parallel.DistributedDataParallel(model), optimizer, 3)
+        counts.append(len(heard.buffer))
+    return counts, heard.buffer[0].getMessage()
+
+
+def test_different_rates_of_replicas_and_ddp_over_the_workers_are_named_at_once(tmp_path):
+    for counts, warning in values(launch(_mistakes, 2, tmp_path)):
+        assert counts == [0, 0, 1, 1, 1, 2]
+        assert "gossip.integrations.lightning.GossipStrategy" in warning
