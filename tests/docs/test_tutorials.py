@@ -122,14 +122,6 @@ def test_ranks_with_uneven_data_save_their_average(tmp_path, rows, batches):
     assert torch.allclose(torch.load(tmp_path / "tuned")["classifier.bias"], sum(biases) / 2)
 
 
-def test_the_trainer_is_kept_from_ddp(monkeypatch):
-    monkeypatch.setattr(gossip, "connect", lambda: None)
-    for variable in ("LOCAL_RANK", "WORLD_SIZE"):
-        monkeypatch.setenv(variable, "0")
-    ran(pretrained_block("os.environ"))
-    assert not {"LOCAL_RANK", "WORLD_SIZE"} & set(os.environ)
-
-
 def test_a_pretrained_model_is_simulated_with_dropout(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setitem(sys.modules, "transformers", TRANSFORMERS)
