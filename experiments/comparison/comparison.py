@@ -75,7 +75,7 @@ def compare(
     runs: str | Path | Sequence[str | Path],
     x: str | Sequence[str] = "round",
     y: str | Sequence[str] | None = None,
-    by: str | Sequence[str] = "algorithm",
+    by: str | Sequence[str] | None = None,
     *,
     target: float | None = None,
     at: tuple[str, float] | None = None,
@@ -90,6 +90,8 @@ def compare(
 ) -> Comparison:
     """Table and figure of all runs under some folders; options as in `python -m experiments.compare --help`.
 
+    Without `by`, runs are grouped by everything in which they differ, except the seed.
+
     The table has for each group the final value of every y, the best value of the first y over the run, and the final x (the cost
     of the run). With a target it also has the x of the first evaluation at which the first y reaches the target, without
     interpolation. With `at=("megabytes", 10)` every run ends at its last evaluation within that budget.
@@ -101,7 +103,7 @@ def compare(
     chosen = labels.choices(all_runs)
     of_interest, missing = selection.selected(all_runs, where or {}, chosen)
     unique, more = selection.without_duplicates(of_interest)
-    bys = keys_of(by)
+    bys = selection.distinguishing(unique) if by is None else keys_of(by)
     for key in bys:
         selection.check_config_key(key, all_runs)
     groups = selection.groups(unique, bys, chosen)

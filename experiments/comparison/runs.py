@@ -125,6 +125,22 @@ def without_duplicates(runs: list[Run]) -> tuple[list[Run], list[str]]:
     return [r for r in runs if id(r) in newest], notes
 
 
+def distinguishing(runs: list[Run]) -> list[str]:
+    """The algorithm, and the further config keys that are needed so that runs in a group differ only in their seed."""
+    configs = [setting(run.config) for run in {run.setting: run for run in runs}.values()]
+    present = dict.fromkeys(key for config in configs for key in config)
+    # Keys of which others hold copies come first, so that these are the ones that are kept: the topology before the schedule.
+    plain = [key for key in present if not any(isinstance(config.get(key), Mapping) for config in configs)]
+    order = ["algorithm", *plain, "topology", "weights", "partition", *present]
+    keys = [key for key in dict.fromkeys(order) if key in present]
+    values = {key: [dump(config.get(key)) for config in configs] for key in keys}
+    chosen, count = keys[:1], len(set(values[keys[0]])) if keys else 0
+    for key in keys[1:]:
+        if (more := len(set(zip(*(values[k] for k in (*chosen, key)))))) > count:
+            chosen, count = [*chosen, key], more
+    return chosen or ["algorithm"]
+
+
 def groups(runs: list[Run], by: Sequence[str], chosen: labels.Choices) -> dict[tuple[str, ...], list[Run]]:
     """Groups of runs with equal values of the `by` keys, each under a unique name: a tuple with a word for each key."""
     settings = list({run.setting: run for run in runs}.values())

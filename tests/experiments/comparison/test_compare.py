@@ -159,7 +159,7 @@ def test_components_are_called_what_they_were_chosen_as(tmp_path):
     assert [row["label"] for row in compare(tmp_path, by="clock", figure=False).rows] == labels
     (row,) = compare(tmp_path, by="clock", where={"clock": "lockstep"}, figure=False).rows
     assert (row["label"], row["runs"]) == ("lockstep", 1)
-    assert compare(tmp_path, where={"clock": "swarm"}, figure=False).rows[0]["runs"] == 2
+    assert compare(tmp_path, by="algorithm", where={"clock": "swarm"}, figure=False).rows[0]["runs"] == 2
     with pytest.raises(ValueError, match="clock=swam. The runs have clock=lockstep, asynchronous, swarm"):
         compare(tmp_path, where={"clock": "swam"})
     (note,) = compare(tmp_path, by="algorithm", figure=False).notes
@@ -602,3 +602,28 @@ def test_a_page_of_a_numeric_key_without_a_figure(tmp_path):
     text = (tmp_path / "a" / "page.html").read_text()
     assert text.count("<span data-row=") == 14
     assert "show all curves" in text
+
+
+def test_by_default_only_seeds_are_averaged(sweep):
+    result = compare(sweep, figure=False)
+    assert result.by == "algorithm,topology"
+    assert result.table() == compare(sweep, by="algorithm,topology", figure=False).table()
+
+
+@pytest.mark.parametrize(
+    ("one", "other", "by"),
+    [
+        ("n=4", "n=8", "algorithm,n"),
+        ("batch=8", "batch=16", "algorithm,batch"),
+        ("weights=metropolis", "weights=max_degree", "algorithm,weights"),
+        ("partition.alpha=0.1", "partition.alpha=1.0", "algorithm,partition"),
+        ("optimizer.lr=0.1", "optimizer.lr=0.2", "algorithm"),
+    ],
+)
+def test_the_default_groups_name_an_option_and_not_its_copies(tmp_path, one, other, by):
+    from tests.support import configs
+
+    for k, option in enumerate((one, one, other, other)):
+        write(tmp_path / str(k), configs.config(option, f"seed={k % 2}"))
+    result = compare(tmp_path, figure=False)
+    assert (result.by, [row["runs"] for row in result.rows]) == (by, [2, 2])
