@@ -1,33 +1,43 @@
 """Differential privacy: the (ε, δ) of noisy gradients, and how much workers learn of each other by gossip."""
 
 import math
+import os
+import warnings
+from typing import Any
 
 import torch
 from torch import Tensor
 
-from gossip import rng
+from gossip import devices, rng
 from graphs import Schedule, Topology, as_schedule
 from graphs.numbers import NUMBER
 
 
-def epsilon(sigma: float, steps: int, delta: float = 1e-5) -> float:
+def epsilon(sigma: float, steps: int, delta: float = 1e-5, *, sensitivity: float = 1.0) -> float:
     """The ε of (ε, δ)-differential privacy after `steps` gradients with noise of `sigma` times the clipping norm.
 
     .. math::
-        δ = Φ(μ/2 − ε/μ) − e^ε Φ(−μ/2 − ε/μ), \\quad μ = \\sqrt{T} / σ
+        δ = Φ(μ/2 − ε/μ) − e^ε Φ(−μ/2 − ε/μ), \\quad μ = Δ \\sqrt{T} / σ
 
-    Exact for T releases of the Gaussian mechanism with every example in every batch (Balle and Wang 2018, arXiv 1805.06530). For
-    batches that are drawn at random the true ε is smaller; the package `dp-accounting` computes it.
+    Exact for T releases of the Gaussian mechanism (Balle and Wang 2018, arXiv 1805.06530), where T counts the batches that an
+    example is in, at most once each. A recorded run has its own value as `privacy/epsilon`.
 
     Args:
         sigma: σ > 0, the noise multiplier.
         steps: T.
         delta: δ in (0, 1), far below 1 / (number of examples).
+        sensitivity: Δ, in clipping norms. 1 holds only if each example is clipped, and neighbouring data sets differ by one
+            example whose gradient is replaced by zero. Give 2 if it is replaced by any other example, or if batches are clipped.
 
     >>> round(epsilon(10.0, 100), 3), round(epsilon_renyi(10.0, 100), 3)
     (4.377, 5.299)
+    >>> round(epsilon(20.0, 300), 2), round(epsilon(20.0, 300, sensitivity=2), 2)
+    (3.71, 8.39)
     """
     _refuse_invalid(sigma, steps, delta)
+    if not 0 < sensitivity < math.inf:
+        raise ValueError(f"sensitivity={sensitivity!r} is not a positive number. Give 2 for one replaced example.")
+    sigma = sigma / sensitivity
     mu = math.sqrt(steps) / sigma
     low, high = 0.0, epsilon_renyi(sigma, steps, delta)
     for _ in range(100):
@@ -50,32 +60,45 @@ def pairwise_loss(mixing: Schedule | Tensor | Topology, rounds: int, sigma: floa
     """How much worker v learns of the value of worker u in Muffliato: (n, n) Rényi losses, row u, column v.
 
     .. math::
-        \\frac{α}{2 σ^2} Σ_{t < T} Σ_{w ∈ N_v} \\frac{(W^t)_{wu}^2}{‖(W^t)_w‖^2}
+        \\frac{α}{2 σ^2} (P_v)_{uu}
 
-    All values have sensitivity 1. They get noise N(0, σ²), and are then mixed T times. Worker v sees the messages of its
-    neighbours. Distant workers learn less than near ones (Cyffers et al. 2022, arXiv 2206.05091).
+    All values have sensitivity 1. They get noise N(0, σ²) once, and are then mixed T times (Cyffers et al. 2022, arXiv
+    2206.05091). P_v projects on the span of all that v sees: its own value, and the rows (W^t)_w of its neighbours w for t < T.
+    The loss is exact, and α / (2 σ²) means that v can solve for the noisy value of u. A sum of the losses of single messages is
+    no upper bound, because messages share their noise.
 
     Args:
-        mixing: a symmetric W; of a schedule, the first W is used.
+        mixing: a topology, a mixing matrix or a schedule.
         rounds: T.
         sigma: σ.
         order: α > 1 of the Rényi divergence.
 
     >>> import graphs
-    >>> [round(float(v), 6) for v in pairwise_loss(graphs.ring(8), 5)[0, 1:4]]
-    [2.686686, 1.051537, 0.21024]
+    >>> [round(float(v), 6) for v in pairwise_loss(graphs.ring(8), 3)[0, 1:5]]
+    [1.0, 1.0, 1.0, 0.0]
     """
-    W = as_schedule(mixing)(0).to_dense()
-    hears = ((W != 0) & ~torch.eye(len(W), dtype=torch.bool)).to(W)
-    power, loss = torch.eye(len(W), dtype=W.dtype), torch.zeros_like(W)
-    for _ in range(rounds):
-        loss += (power / power.norm(dim=1, keepdim=True)).square().T @ hears.T
-        power = W @ power
+    schedule = as_schedule(mixing)
+    eye = torch.eye(schedule.n, dtype=torch.float64)
+    loss = torch.zeros_like(eye)
+    for v in range(schedule.n):
+        basis = eye[:0]
+        for t in reversed(
+            range(rounds)
+        ):  # an orthonormal basis in each round keeps the directions that W^t would shrink
+            W, known = schedule(t).to_dense().to(eye), len(basis)
+            seen = torch.cat([eye[(W[v] != 0) | (eye[v] != 0)], basis @ W])
+            _, values, directions = torch.linalg.svd(seen, full_matrices=False)
+            basis = directions[values > 1e-11]
+            if schedule.period == 1 and len(basis) == known:
+                break
+        loss[:, v] = basis.square().sum(0)
     return loss * order / (2 * sigma**2)
 
 
-def noisy(g: Tensor, clip: float, sigma: float, key: Tensor, out: Tensor) -> Tensor:
-    """Rows g (m, d) of norm at most `clip`, with noise of standard deviation sigma · clip from the keys (m,), in `out`.
+def noisy(g: Tensor, clip: float, sigma: float, key: Tensor | None, out: Tensor) -> Tensor:
+    """Rows g (m, d) of norm at most `clip`, with noise of standard deviation sigma · clip, in `out`.
+
+    The noise is drawn from the keys (m,), or from the operating system if they are None.
 
     >>> g = torch.tensor([[3.0, 4.0], [0.3, 0.4]])
     >>> noisy(g, 1.0, 0.0, torch.arange(2), out=torch.empty(2, 2))
@@ -83,7 +106,33 @@ def noisy(g: Tensor, clip: float, sigma: float, key: Tensor, out: Tensor) -> Ten
             [0.3000, 0.4000]])
     """
     torch.mul(g, (clip / g.norm(dim=1, keepdim=True)).clamp(max=1), out=out)
-    return out.add_(rng.normal(key, g.shape[1], g.dtype), alpha=clip * sigma) if sigma else out
+    if not sigma:
+        return out
+    noise = _secret_normal(g) if key is None else rng.normal(key, g.shape[1], g.dtype)
+    return out.add_(noise, alpha=clip * sigma)
+
+
+def _secret_normal(like: Tensor) -> Tensor:
+    """Standard normal numbers from the operating system's cryptographic generator, which has no state to save or repeat."""
+    words = torch.frombuffer(bytearray(os.urandom(8 * like.numel() + 8)), dtype=torch.int64)[1:]
+    uniform = words.bitwise_and_(2**52 - 1).double().add_(0.5).mul_(2.0**-52)
+    return devices.upload(torch.special.ndtri(uniform).view(like.shape), like.device, like.dtype)
+
+
+def with_clipped_examples(task: Any, clip: float, batch: int) -> Any:
+    """The task for noise that is scaled to the mean of `batch` examples, each clipped to `clip`. The given one is not changed.
+
+    Raises `ValueError` if the task does not clip so, and warns if that cannot be seen.
+    """
+    if hasattr(task, "with_clipped_examples"):
+        return task.with_clipped_examples(clip, batch)
+    rule = f"PrivateSGD(batch={batch}) divides its noise by {batch}, for a mean of {batch} distinct, clipped examples"
+    remedy = f"Use gossip.Oracle(…, clip={clip:g}) on such batches, or batch=1 to clip whole batches"
+    if not hasattr(task, "oracle"):
+        warnings.warn(f"{rule}. Nothing here clips them, so your gradients must. {remedy}.", stacklevel=3)
+    elif (task.oracle.clip or math.inf) > clip or getattr(task, "batch_size", batch) < batch:
+        raise ValueError(f"{rule}. {type(task).__name__} has no such gradients. {remedy}.")
+    return task
 
 
 def refuse_noise(clip: float | None, sigma: float | None, name: str = "sigma") -> None:

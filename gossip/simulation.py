@@ -8,7 +8,7 @@ import torch
 from torch import Tensor
 
 from gossip.algorithm import Algorithm, check, refuse_local_steps
-from gossip.algorithms import DPSGD, Choco
+from gossip.algorithms import DPSGD, Choco, PrivateSGD
 from gossip.attacked import AttackedNetwork
 from gossip.attacks import Attack
 from gossip.clocks.asynchronous.options import Asynchronous
@@ -22,10 +22,12 @@ from gossip.local_steps import LocalSteps
 from gossip.network.network import Network
 from gossip.network.payload import naming
 from gossip.oracle.buffers import buffers_of
+from gossip.privacy import with_clipped_examples
 from gossip.state.buffers import mixes
 from gossip.state.heap import keep_freed_memory
 from gossip.step_size.search import prepare
 from graphs import Schedule, Topology, as_schedule
+from graphs.limits import check_memory
 from graphs.numbers import whole
 
 
@@ -113,6 +115,8 @@ def simulate(
     schedule, rounds, every = as_schedule(mixing), whole("rounds", rounds, 0), whole("every", every, 1)
     _check(algorithm, schedule, clock, cost, attack, overlap=overlap, local_steps=local_steps, force=force)
     n, x = schedule.n, _start(task, x0, schedule.n)
+    if isinstance(algorithm, PrivateSGD) and algorithm.batch > 1:
+        task = with_clipped_examples(task, cast("float", algorithm.clip), algorithm.batch)
     function: Any = getattr(task, "gradient", task)
     algorithm = prepare(algorithm, schedule, x.shape[1], getattr(task, "layout", None))
     kept, mix = buffers_of(task), mixes(buffers)
@@ -207,6 +211,13 @@ def _check(
         )
 
 
+def check_rows(n: int, row: Tensor, copies: int = 2) -> None:
+    """Refuse n rows that cannot fit the main memory so many times: by default as models and as gradients."""
+    if row.is_cpu:
+        what = f"n={n} workers with d={row.numel():,} parameters each"
+        check_memory(what, copies * n * row.nbytes, "Use fewer workers or a smaller model")
+
+
 def _start(task: Any, x0: Tensor | None, n: int) -> Tensor:
     """A new tensor (n, d), the rows at which a run starts."""
     if x0 is None:
@@ -221,6 +232,8 @@ def _start(task: Any, x0: Tensor | None, n: int) -> Tensor:
         raise ValueError(
             f"The task has {workers} workers and the mixing {n}. Both must have the same n. Change one of them."
         )
+    if x0.ndim < 2:
+        check_rows(n, x0)
     x = _mixable(x0.reshape(-1).expand(n, -1) if x0.ndim < 2 else x0).clone(memory_format=torch.contiguous_format)
     if x0.ndim > 2 or x.shape[0] != n:
         raise ValueError(

@@ -22,6 +22,7 @@ from omegaconf.errors import (
 )
 
 from experiments.config import schema
+from experiments.config.secret import masked
 from experiments.record.settings import flat
 from experiments.runners.outcome import WorkerError, under_torchrun
 
@@ -45,7 +46,7 @@ def words(arguments: Sequence[str], conf: Path) -> list[str]:
         for word in arguments
         if word not in many
     )
-    rest = [_plain(word, conf) for options in files for word in options]
+    rest = [masked(_plain(word, conf)) for options in files for word in options]
     for word in rest:
         if word.startswith("-"):
             _refuse_flag(word)

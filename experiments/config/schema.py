@@ -16,6 +16,7 @@ from hydra.core.config_store import ConfigStore
 from omegaconf import DictConfig, OmegaConf, flag_override
 
 from experiments.config import epochs
+from experiments.config.secret import mask
 from experiments.record import keys, tensorboard
 
 
@@ -107,6 +108,7 @@ def resolved(config: DictConfig, given: Sequence[str] = (), task: Any = None) ->
         given: the overrides, or their keys. Of `epochs` and `rounds` the later one counts.
         task: the task whose samples make an epoch, if it is not the config's.
     """
+    mask(config)
     overruled = {name: None for name in epochs.overruled(given) if name in config}
     plain = cast("dict[str, Any]", OmegaConf.to_container(config, resolve=True)) | overruled
     if all(plain.get(name) is None for name in epochs.REPLACES):

@@ -15,7 +15,7 @@ from hydra.experimental.callback import Callback
 from omegaconf import DictConfig, OmegaConf
 from tqdm import tqdm
 
-from experiments.config import extending
+from experiments.config import extending, secret
 from experiments.record import lock, progress, records, writing
 from experiments.record.columns import Columns
 from experiments.record.definition import DEFINITION, definition
@@ -32,6 +32,7 @@ class Sweep(Callback):
     def __init__(self) -> None:
         self.bar: tqdm | None = None
         self.ended: list[progress.Progress] = []
+        self.reported: set[str] = set()
         self.lock = contextlib.ExitStack()
 
     def __getstate__(self) -> dict[str, Any]:
@@ -73,7 +74,7 @@ class Sweep(Callback):
         if not (folder / DEFINITION).exists():
             writing.refuse_former(folder)
         begun = definition(folder)
-        former = begun.get("overrides")
+        former = begun.get("overrides") and [secret.masked(word) for word in begun["overrides"]]
         order = [f"{k}={v}" for k, v in params.items()] + task  # the order in which the sweeper numbers jobs
         extended = is_grid and former is not None and extending.extends(order, former, loader)
         if former is not None and former != overrides and not extended:
@@ -104,8 +105,17 @@ class Sweep(Callback):
         """Advance the bar, and show the failures and the best run so far."""
         if self.bar is not None:
             self.ended.append(progress.read(Path(config.hydra.runtime.output_dir)))
+            self._report_files(_read(Path(config.hydra.runtime.output_dir)))
             self.bar.update()
             self.bar.set_postfix_str(printable(progress.summary(self.ended)))
+
+    def _report_files(self, run: records.Run) -> None:
+        """Print how a job has read its files, unless another has read them alike."""
+        lines = run.header.get("read")
+        text = "\n".join(printable(line, 2000) for line in lines) if isinstance(lines, list) else ""
+        if text and text not in self.reported:
+            self.reported.add(text)
+            tqdm.write(text)
 
     def on_multirun_end(self, config: DictConfig, **kwargs: Any) -> None:
         """Close the bar, print a line for each job that is not done, and the counts; exit with 1 if any failed."""
@@ -115,6 +125,8 @@ class Sweep(Callback):
             self.bar.update(len(runs) - self.bar.n)
             self.bar.close()
         self.lock.close()
+        for run in runs:  # also those of other processes
+            self._report_files(run)
         print(summary(folder), flush=True)
         ended = [run.status["status"] in records.RESULTS for run in runs]
         if not all(ended) or len(ended) < (definition(folder).get("jobs") or 0):

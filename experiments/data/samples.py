@@ -16,6 +16,7 @@ from experiments.data.tasks.supervised import Supervised
 
 KINDS = ("auto", "classification", "regression")
 FEW = 20  # up to so many different whole numbers are classes
+MAX_CLASSES = 2**16
 
 
 class Targets(NamedTuple):
@@ -102,6 +103,11 @@ def targets(values: Any, name: str = "the target", kind: str = "auto") -> Target
     if len(different) == 1:
         raise ValueError(
             f"{name} is {different[0]} everywhere. Classification needs two classes or more. Take another one."
+        )
+    if len(different) > MAX_CLASSES:
+        raise ValueError(
+            f"{name} has {len(different):,} classes. The limit is {MAX_CLASSES:,}. Choose another target if this one is an id, "
+            "or set task.kind=regression if these are values."
         )
     names = tuple(str(int(v)) if whole else str(v) for v in different.tolist())
     counts = np.unique(y, return_counts=True)[1]

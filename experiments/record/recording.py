@@ -47,13 +47,15 @@ def recorded(
         progress: the title of the progress bar, in a sweep.
         choices, overrides: the chosen file of each config group, and the overrides of the command, for the record.
     """
-    if (report := getattr(setup.task, "report", None)) is not None:
-        log.info("%s", report())
-        say(report())
+    report = getattr(setup.task, "report", str)()
+    if report := "\n".join([*(line for line in setup.read if line not in report), report]).strip():
+        log.info("%s", report)
+        say(report)
     topology = setup.topology if hasattr(setup.topology, "edge_index") else None
     partition = getattr(setup.task, "partition", None)
     split = picture.to_record(partition) if isinstance(partition, Partition) else None
     header = writing.header(config, topology, choices=choices or {}, mixing=mixing_of(setup.schedule), split=split)
+    header["read"] = list(setup.read)
     planned, resumed = config["rounds"], config["resume"]
     in_place = resumed is not None and Path(resumed).resolve() == folder.resolve()
     quiet = not config["progress"] or (bool(progress) and not sys.stderr.isatty())  # a sweep's log needs no inner bars

@@ -31,6 +31,8 @@ def upgraded(config: Mapping[str, Any], choices: Mapping[str, str] | None = None
     root = _renamed(config)
     if not {"algorithm", "task", "launch"} <= root.keys():  # not a config of `experiments.train`
         return root
+    if isinstance(root["algorithm"], dict) and root["algorithm"].get("secret"):
+        root["algorithm"]["secret"] = True  # the number itself was once recorded
     _share_copies(root, {key: node for key, node in root.items() if isinstance(node, dict) and _kind(node)})
     added: list[tuple[dict[str, Any], str]] = []
     _complete(root, _file("", "train"), "", choices or {}, added)

@@ -84,6 +84,11 @@ class EventRun:
         return self.queue.updates / self.net.n
 
     @property
+    def step_counts(self) -> list[int]:
+        """Local steps of each worker."""
+        return list(self.queue.steps)
+
+    @property
     def over(self) -> bool:
         """Whether all gradients are applied."""
         return self.queue.updates >= self.config["rounds"] * self.work

@@ -20,7 +20,8 @@ from gossip.algorithm import refuse_to_skip
 from gossip.attacked import AttackedNetwork
 from gossip.attacks import Attack, LabelFlip
 from gossip.faults import Kill, Pause
-from graphs import Schedule
+from gossip.simulation import check_rows
+from graphs import Schedule, delimited
 
 
 class Task(gossip.Task, Protocol):
@@ -42,6 +43,7 @@ class Setup(NamedTuple):
     faults: gossip.Faults | None = None
     attack: Attack | None = None
     clock: gossip.Asynchronous | Literal["live"] | None = None  # None: rounds in lockstep
+    read: tuple[str, ...] = ()  # how the user's files were read
 
 
 def clock_of(config: Mapping[str, Any]) -> gossip.Asynchronous | Literal["live"] | None:
@@ -76,6 +78,14 @@ def build(config: Mapping[str, Any], objects: Mapping[str, Any] | None = None) -
     `objects` are parts that exist already, by name: topology, schedule, algorithm and task.
     """
     select_device(config)
+    with delimited.reports() as read:
+        setup = _build(config, objects)
+    if (config["task"] or {}).get("path"):
+        read += getattr(setup.task, "about", "").splitlines()
+    return setup._replace(read=tuple(dict.fromkeys(read)))
+
+
+def _build(config: Mapping[str, Any], objects: Mapping[str, Any] | None) -> Setup:
     nodes = OmegaConf.create(dict(config))
     part = partial(_part, nodes, objects or {})
     clock, topology, schedule, algorithm = clock_of(config), part("topology"), part("schedule"), part("algorithm")
@@ -109,8 +119,11 @@ def build(config: Mapping[str, Any], objects: Mapping[str, Any] | None = None) -
     task = task_of(config, (objects or {}).get("task"))
     algorithm = with_protocol(algorithm, config, task)
     start = task.initial()
+    check_rows(schedule.n, start, 1 if under_torchrun() else 2)
     algorithm = gossip.prepare(algorithm, schedule, len(start), getattr(task, "layout", None))
-    _adapt(task, algorithm, config)
+    if getattr(algorithm, "batch", 1) > 1:
+        task = _clip_examples(task, algorithm)
+    _adapt(task, config)
     try:
         # This checks the optimizer's options; on the CPU, as the rows of all workers may not fit one GPU.
         algorithm.init(start.cpu().expand(schedule.n, -1).clone(), gossip.Network(schedule))
@@ -130,18 +143,18 @@ def build(config: Mapping[str, Any], objects: Mapping[str, Any] | None = None) -
     return setup
 
 
-def _adapt(task: Any, algorithm: Any, config: Mapping[str, Any]) -> None:
-    """Let the task clip examples, weigh its workers and compile its gradients, if the algorithm or the config asks for it."""
-    if getattr(algorithm, "batch", 1) > 1:
-        _clip_examples(task, algorithm)
+def _adapt(task: Any, config: Mapping[str, Any]) -> None:
+    """Let the task weigh its workers and compile its gradients, if the config asks for it."""
     if config["objective"] == "samples":
         _weigh(task)
     _set_precision(task, config.get("precision", "full"))
     _compile(task, config)
 
 
-def _clip_examples(task: Any, algorithm: Any) -> None:
-    """Let the task clip each example, as the algorithm's noise is for a batch of clipped examples."""
+def _clip_examples(task: Any, algorithm: Any) -> Any:
+    """The task that clips each example, as the algorithm's noise is for a batch of clipped examples."""
+    if hasattr(task, "with_clipped_examples"):
+        return task.with_clipped_examples(algorithm.clip, algorithm.batch)
     size = getattr(task, "batch_size", None)
     if not hasattr(task, "oracle") or size != algorithm.batch:
         raise ValueError(
@@ -149,6 +162,7 @@ def _clip_examples(task: Any, algorithm: Any) -> None:
             "It is the number of examples whose gradients are clipped each. Set algorithm.batch=${batch}, or 1 to clip the batch."
         )
     task.oracle.clip = algorithm.clip
+    return task
 
 
 def _weigh(task: Any) -> None:

@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 
 import gossip
-from experiments.record import metrics
+from experiments.record import metrics, privacy
 from experiments.record.divergence import Divergence
 from experiments.runners.outcome import WorkerError
 from experiments.runners.saving import run_fields
@@ -98,7 +98,7 @@ class Loop:
         folder: for checkpoints.
         keep: True keeps the models of all evaluations, a number those of the last ones.
         seconds: wall time of the run so far.
-        worked: its steps, `samples` and `epoch` so far, if it is resumed.
+        worked: its steps, `samples`, `epoch` and private `releases` so far, if it is resumed.
         recover: goes on after a worker was lost, for the given reason; None if the run needs all its workers.
     """
 
@@ -127,8 +127,15 @@ class Loop:
         # (n, d) at each evaluation; NaN for workers that are lost
         self.trajectory: deque[Tensor] = deque(maxlen=None if keep is True else int(keep))
         self._diverged = Divergence()
+        worked = dict(worked or {})
+        # Private releases count from the start, unless the resumed run had other batches: then they are added to its count.
+        self._released = 0.0
+        self._since: list[int] | None = None
+        released = worked.pop("releases", None)
+        if released is not None and (released != self._releases() or config["resume_average"]):
+            self._released, self._since = released, self._step_counts()
         # what the resumed run has done more than its rounds say, as it had another batch, local_steps or n
-        self._more = {key: value - self._work()[key] for key, value in (worked or {}).items()}
+        self._more = {key: value - self._work()[key] for key, value in worked.items()}
 
     @torch.no_grad()
     def __call__(self, begun: bool = False) -> None:
@@ -196,6 +203,8 @@ class Loop:
         row = metrics.measured(task, net, x, run.losses, run.alive, individually=individually, merged=merged)
         row |= metrics.axes(run.round, bits, self.seconds, run.simulated) | self._worked()
         row.steps = row.pop("steps")
+        if "releases" in row:
+            row |= privacy.metrics(task, run.setup.algorithm, row.pop("releases"))
         row |= run.metrics()
         if getattr(run.setup.algorithm, "compressor", None) is not None:
             row |= metrics.compression(net, x)
@@ -213,7 +222,16 @@ class Loop:
         return {"steps": steps} | metrics.work(self.run.setup.task, steps, self.config["n"])
 
     def _worked(self) -> dict[str, float]:
-        return {key: value + self._more.get(key, 0) for key, value in self._work().items()}
+        worked = {key: value + self._more.get(key, 0) for key, value in self._work().items()}
+        return worked | ({"releases": self._releases()} if privacy.is_private(self.run.setup.algorithm) else {})
+
+    def _step_counts(self) -> list[int]:
+        return getattr(self.run, "step_counts", None) or [int(self.run.steps)] * self.config["n"]
+
+    def _releases(self) -> float:
+        """The most noisy gradients that any example was part of. Each recovery may have repeated a round."""
+        repeated = len(self._recovered) * self.config["local_steps"]
+        return self._released + repeated + privacy.releases(self.run.setup.task, self._step_counts(), self._since)
 
     def save(self) -> bool:
         """Write a checkpoint into the folder of rank 0."""

@@ -33,14 +33,15 @@ class PrivateSGD(Algorithm):
         g_i ← g_i \\min(1, C / ‖g_i‖) + \\mathcal N(0, (σ C / B)^2), \\quad x_i ← x_i − η g_i, \\quad
         x_i ← Σ_j W_{ij} x_j \\; (T \\text{ times})
 
-    C bounds the influence of a worker's whole batch. The influence of one example is bounded if each example's gradient is
-    clipped before the mean: `gossip.Oracle(…, clip=C)` does that, and B is then the batch's size. After s steps the workers
-    have (ε, δ)-privacy with ε = `gossip.privacy.epsilon(σ, s, δ)`, whatever is done with the gradients later: other optimizers,
-    more gossip. With T > 1 (Muffliato) distant workers learn less, see `gossip.privacy.pairwise_loss`. A message is one model,
-    and there are T a round. Without noise and C = ∞ it is D-PSGD. No overlapped form.
+    With B = 1 the gradient of a whole batch is clipped. With B > 1 it must be the sum of the clipped gradients of at most B
+    distinct examples, divided by B; the command and `simulate` arrange that for the toolkit's tasks. In both cases, replacing one
+    example moves g by at most 2 C / B. An example that was in s batches so has (ε, δ)-privacy with
+    ε = `gossip.privacy.epsilon(σ, s, δ, sensitivity=2)`, whatever is done with the gradients later. For T > 1 (Muffliato) see
+    `gossip.privacy.pairwise_loss`. A message is one model, and there are T a round. Without noise and C = ∞ it is D-PSGD. No
+    overlapped form.
 
-    The noise follows from the run's seed, so that a run can be repeated; whoever knows the seed can subtract it. Give real
-    workers a `secret` each. A checkpoint holds the keys that noise is drawn from, so keep it secret, too.
+    By default the noise follows from the run's seed: a run can be repeated, and whoever knows the seed can subtract the noise.
+    To protect real data, set `secret=True`.
 
     Args:
         optimizer: makes the local optimizer from parameters.
@@ -48,14 +49,15 @@ class PrivateSGD(Algorithm):
         sigma: σ ≥ 0, the noise multiplier; there is no value that fits all.
         batch: B.
         exchanges: T.
-        secret: this worker's own random number.
+        secret: draw all noise from the operating system. It is then fresh however a run is continued, and no checkpoint or
+            record can reveal it. Any number but 0 counts as True, and is not kept.
 
     >>> import gossip, graphs
     >>> b = torch.arange(8.0)[:, None]                                           # f_i(x) = (x − b_i)² / 2
     >>> algorithm = PrivateSGD(clip=4.0, sigma=1.0, exchanges=3)
     >>> *_, last = gossip.simulate(lambda x, workers, step: x - b, algorithm, graphs.ring(8), 50, x0=torch.zeros(1))
-    >>> bool((last.x.mean() - 3.5).abs() < 1), round(gossip.privacy.epsilon(1.0, 50), 1)
-    (True, 54.4)
+    >>> bool((last.x.mean() - 3.5).abs() < 1), round(gossip.privacy.epsilon(1.0, 50, sensitivity=2))
+    (True, 159)
     """
 
     optimizer: OptimizerFactory = sgd
@@ -63,7 +65,7 @@ class PrivateSGD(Algorithm):
     sigma: float | None = None
     batch: int = 1
     exchanges: int = 1
-    secret: int = field(default=0, repr=False)
+    secret: bool | int = field(default=0, repr=False)
 
     lends = True
 
@@ -71,6 +73,7 @@ class PrivateSGD(Algorithm):
         refuse_noise(self.clip, self.sigma)
         whole("batch", self.batch, 1)
         whole("exchanges", self.exchanges, 1)
+        object.__setattr__(self, "secret", True if self.secret else 0)
 
     def rate(self, W: Tensor) -> float | None:
         return None if self.sigma else slem(W) ** self.exchanges
@@ -79,7 +82,7 @@ class PrivateSGD(Algorithm):
         return () if self.sigma else (state.x,)
 
     def init(self, x: Tensor, net: Network) -> State:
-        key = rng.key(net.seed, f"noise {self.secret}", net.workers).to(x.device)
+        key = rng.key(net.seed, "noise 0", net.workers).to(x.device)
         return State(x, torch.zeros_like(x), key, torch.zeros_like(key), LocalOptimizer(self.optimizer, x))
 
     def restart(self, state: State, x: Tensor, rows: Tensor, net: Network) -> State:
@@ -90,7 +93,8 @@ class PrivateSGD(Algorithm):
 
     def compute(self, state: State, grad: Gradient) -> State:
         sigma = cast("float", self.sigma) / self.batch
-        noisy(grad(state.x), cast("float", self.clip), sigma, rng.key(0, "step", state.key, state.t), out=state.g)
+        key = None if self.secret else rng.key(0, "step", state.key, state.t)
+        noisy(grad(state.x), cast("float", self.clip), sigma, key, out=state.g)
         state.t.add_(1)
         state.opt.step(state.x, state.g)
         return state

@@ -126,7 +126,13 @@ class Oracle:
             self._dense.kernel = None
 
     def __call__(
-        self, x: Tensor, inputs: Any, targets: Any = None, keys: Tensor | None = None, workers: Tensor | None = None
+        self,
+        x: Tensor,
+        inputs: Any,
+        targets: Any = None,
+        keys: Tensor | None = None,
+        workers: Tensor | None = None,
+        counted: Tensor | None = None,
     ) -> tuple[Tensor, Tensor]:
         """Gradients (m, d), borrowed until the next call, and losses (m,) of rows x (m, d).
 
@@ -136,6 +142,7 @@ class Oracle:
             targets: (m, b, …); None for a model that returns its loss.
             keys: (m,) int64, the randomness of each row's random layers (dropout), see `gossip.rng`.
             workers: (m,) whose buffers the rows use and update; by default row i is worker i.
+            counted: (m, b) with `clip`, which examples are part of the sum that is divided by b; by default all.
         """
         m = x.shape[0]
         if _rows(inputs, m) != m or _rows(targets, m) != m:
@@ -153,10 +160,17 @@ class Oracle:
         g, losses = self._of_batches(x.repeat_interleave(b, 0), examples, example_keys, None)
         self.buffers.reset()  # these rows were examples, not workers
         g.mul_((self.clip / g.norm(dim=1, keepdim=True)).clamp(max=1))
+        if counted is not None:
+            g.mul_(counted.reshape(-1, 1).to(g))
         return g.view(m, b, self.layout.d).sum(1).div_(max(1, b)), losses.view(m, b).nanmean(1)  # a blank has no loss
 
     def each(
-        self, x: Tensor, batches: Sequence[Batch], keys: Tensor | None = None, workers: Tensor | None = None
+        self,
+        x: Tensor,
+        batches: Sequence[Batch],
+        keys: Tensor | None = None,
+        workers: Tensor | None = None,
+        counted: Tensor | None = None,
     ) -> tuple[Tensor, Tensor]:
         """The same as a call, for a list of (inputs, targets), one for each row. Their sizes and shapes may differ.
 
@@ -177,7 +191,9 @@ class Oracle:
         g, losses = torch.empty_like(x), x.new_empty(len(x))
         for rows in alike.values():
             inputs, targets = mapped(_stack, *(batches[i] for i in rows))
-            g[rows], losses[rows] = self(x[rows], inputs, targets, take(keys, rows), torch.tensor(ids)[rows])
+            g[rows], losses[rows] = self(
+                x[rows], inputs, targets, take(keys, rows), torch.tensor(ids)[rows], take(counted, rows)
+            )
         return g, losses
 
     def predict(

@@ -1,14 +1,19 @@
 """`wrap(optimizer, algorithm, mixing)` makes any torch optimizer decentralized, in an ordinary training loop under torchrun."""
 
 import inspect
+import logging
+import warnings
 from typing import Any, Literal, TypedDict, Unpack, overload
 
 import torch
 from torch import Tensor, nn
+from torch.utils.weak import WeakIdKeyDictionary
 
 from gossip.algorithm import Algorithm
+from gossip.algorithms import Decor, PrivateSGD
 from gossip.network.transport import Transport
 from gossip.network.transport_join import connect
+from gossip.privacy import with_clipped_examples
 from gossip.wrapping.live import LiveOptimizer
 from gossip.wrapping.options import WrapOptions
 from gossip.wrapping.rounds import GossipOptimizer
@@ -176,8 +181,31 @@ def wrap(
     transport = _connected(transport, process_group, timeout)
     options.check_transport(transport, schedule)
     options.choose_backend(transport, optimizer)
+    _warn_of_weak_noise(algorithm, optimizer, seed)
     kind = LiveOptimizer if options.clock == "live" else GossipOptimizer
     return kind(optimizer, algorithm, schedule, transport=transport, model=model, **options.optimizer_arguments())
+
+
+_NOISE_SEEDS = WeakIdKeyDictionary()  # parameter → the seed of the public noise that it was last wrapped with
+
+
+def _warn_of_weak_noise(algorithm: Any, optimizer: torch.optim.Optimizer, seed: int) -> None:
+    """Say where the noise of a private algorithm protects less than it seems to."""
+    if not isinstance(algorithm, PrivateSGD | Decor) or not algorithm.sigma:
+        return
+    if isinstance(algorithm, PrivateSGD) and algorithm.batch > 1 and algorithm.clip:
+        with_clipped_examples(None, algorithm.clip, algorithm.batch)  # warns, as the gradients are the user's
+    if getattr(algorithm, "secret", False):
+        return
+    remedy = "To protect real data, use PrivateSGD(secret=True)."
+    logging.getLogger(__name__).warning("The noise follows from the seed, so every worker can subtract it. %s", remedy)
+    parameters = [p for group in optimizer.param_groups for p in group["params"]]
+    if any(_NOISE_SEEDS.get(p) == seed for p in parameters):
+        warnings.warn(
+            f"This model was wrapped with seed={seed} before, and draws the same noise again. {remedy}", stacklevel=3
+        )
+    for p in parameters:
+        _NOISE_SEEDS[p] = seed
 
 
 def _connected(transport: Transport | None, group: Any, timeout: float | None) -> Transport:

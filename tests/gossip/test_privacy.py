@@ -47,9 +47,29 @@ def test_epsilon_is_that_of_the_worst_event(sigma):
     assert float(torch.trapezoid((p - math.exp(e) * q).clamp(min=0), z)) == pytest.approx(1e-3, rel=1e-3)
 
 
-def test_muffliato_tells_far_workers_less():
-    known = [2.6866864512, 1.0515370021, 0.2102395447]
-    assert pairwise_loss(graphs.ring(8), 5)[0, 1:4].tolist() == pytest.approx(known, abs=1e-9)
+def test_epsilon_is_that_of_opacus():
+    gdp = pytest.importorskip("opacus.accountants.analysis.gdp")
+    for sigma, steps in [(20, 300), (4, 10), (1, 3)]:
+        expected = gdp.eps_from_mu(mu=2 * math.sqrt(steps) / sigma, delta=1e-5)
+        assert epsilon(sigma, steps, sensitivity=2) == pytest.approx(expected, rel=1e-7)
+
+
+def test_on_a_ring_a_worker_recovers_every_noisy_value_that_reaches_it():
+    assert pairwise_loss(graphs.ring(8), 5)[0, 1:5].tolist() == pytest.approx([1.0] * 4)
+    assert pairwise_loss(graphs.path(40), 35)[:, 0].tolist() == pytest.approx([1.0] * 36 + [0.0] * 4)
+
+
+@pytest.mark.parametrize("mixing", [graphs.star(5), graphs.torus(4, 4), graphs.one_peer_exponential(8)])
+def test_the_pairwise_loss_is_the_divergence_of_all_messages_together(mixing):
+    schedule = graphs.as_schedule(mixing)
+    power, seen = torch.eye(schedule.n, dtype=torch.float64), []
+    for t in range(3):
+        W = schedule(t).to_dense()
+        seen.append(power[W[1] != 0])
+        power = W @ power
+    A = torch.cat(seen)  # worker 1 sees N(A x, σ² A Aᵀ)
+    divergence = 3 / 2 * (A.T @ torch.linalg.pinv(4 * A @ A.T, rtol=1e-10) @ A).diagonal()
+    assert torch.allclose(pairwise_loss(mixing, 3, sigma=2.0, order=3.0)[:, 1], divergence)
 
 
 # -- what it costs ---------------------------------------------------------------------------------------------------------
@@ -176,3 +196,36 @@ def test_the_command_clips_examples_where_the_noise_is_for_a_batch(tmp_path):
     assert g.norm(dim=1).max() <= 0.3
     with pytest.raises(ValueError, match="algorithm.batch=5 with task=Supervised and batches of 4"):
         build(config(*options, "algorithm.batch=5"))
+
+
+def test_secret_noise_has_the_stated_size_and_follows_from_no_state():
+    algorithm = PrivateSGD(sgd(1.0), clip=1.0, sigma=2.0, secret=918273645)
+    x = torch.cat([noise(algorithm), noise(algorithm)])
+    assert x.std(1).tolist() == pytest.approx([2.0] * 2 * N, rel=0.05)  # ten standard errors
+    assert x.corrcoef().triu(1).abs().max() < 0.07
+    assert algorithm.secret is True
+
+
+def test_a_second_wrap_draws_fresh_noise_or_warns(tmp_path):
+    transport = gossip.connect(0, 1, f"file://{tmp_path / 'store'}")
+    x = torch.nn.Parameter(torch.zeros(100))
+
+    def step(secret):
+        algorithm = PrivateSGD(clip=1.0, sigma=1.0, secret=secret)
+        optimizer = gossip.wrap(torch.optim.SGD([x], lr=1.0), algorithm, graphs.complete(1), transport=transport)
+        before, x.grad = x.detach().clone(), torch.zeros(100)
+        optimizer.step()
+        return x.detach() - before
+
+    try:
+        assert (step(123) - step(123)).abs().max() > 0.1
+        step(0)
+        with pytest.warns(UserWarning, match="same noise again.*secret=True"):
+            step(0)
+    finally:
+        gossip.disconnect()
+
+
+def test_noise_for_clipped_examples_warns_where_nothing_clips_them():
+    with pytest.warns(UserWarning, match="divides its noise by 32"):
+        next(gossip.simulate(PROBLEM.gradient, PrivateSGD(sgd(), 1.0, 1.0, batch=32), RING, 1, x0=start()))

@@ -1,5 +1,5 @@
 # @package _global_
-# DP-D-SGD: gradients are clipped, noise is added, then gossip; `gossip.privacy.epsilon` says what it buys. To clip the gradient of each
+# DP-D-SGD: gradients are clipped, noise is added, then gossip; the run records privacy/epsilon. To clip the gradient of each
 # example rather than that of a batch: algorithm.batch='${batch}'.
 # lr: best of the grid of `python -m experiments.studies.tune recipe=dp_sgd`.
 defaults:

@@ -45,7 +45,7 @@ class Batches:
             raise ValueError(
                 f"batch = {batch} is below 1. It is the number of samples in a step. Give null for all of them."
             )
-        self.batch, self.seed = batch, seed
+        self.batch, self.seed, self._parts = batch, seed, parts
         if batch is None:
             self._rows = torch.nn.utils.rnn.pad_sequence(list(parts), batch_first=True, padding_value=-1)
             return
@@ -74,6 +74,22 @@ class Batches:
             positions = positions.reshape(len(rows), self._steps, self.batch).swapaxes(0, 1)
             self._next, self._first, self._workers = self._stream.take(positions), step, rows.copy()
         return torch.from_numpy(self._next[step - self._first])
+
+    def distinct(self, workers: Tensor, step: int | Tensor) -> Tensor:
+        """(m, b) True for one copy of each sample in a batch. A batch that spans several epochs may repeat samples."""
+        ordered, place = self(workers, step).sort(dim=1, stable=True)
+        first = ordered.diff(dim=1, prepend=ordered[:, :1] - 1) != 0
+        return torch.empty_like(first).scatter_(1, place, first)
+
+    def most_uses(self, begin: Tensor, end: Tensor) -> int:
+        """A bound on the batches that hold any one sample, in each worker's steps from `begin` (n,) to before `end` (n,).
+
+        A sample is in at most one batch for each step, and for each epoch that these steps touch.
+        """
+        sizes, uses = torch.tensor([len(part) for part in self._parts]), end - begin
+        if self.batch is not None:
+            uses = uses.minimum((end * self.batch - 1) // sizes - begin * self.batch // sizes + 1)
+        return int(torch.cat(list(self._parts)).bincount(uses.repeat_interleave(sizes).double()).max())
 
     def _positions(self, workers: np.ndarray, first: int | np.ndarray, count: int) -> np.ndarray:
         """(m, count) positions in the cached stream, for `count` samples from number `first` of each endless stream."""
@@ -142,6 +158,9 @@ class Reshuffled(Batches):
     def __call__(self, workers: Tensor, step: int | Tensor) -> Tensor:
         stream, draw = torch.zeros(1, dtype=torch.int64), super().__call__
         return torch.cat([draw(stream, place) for place in (step * self._n + workers).tolist()])
+
+    def most_uses(self, begin: Tensor, end: Tensor) -> int:
+        return super().most_uses(self._n * begin.min()[None], self._n * end.max()[None])
 
 
 def batches_of(partition: Partition, batch: int | None, seed: int) -> Batches:

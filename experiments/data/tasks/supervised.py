@@ -215,6 +215,24 @@ class Supervised:
         else:
             self._flipped = dict.fromkeys(workers, last)
 
+    def with_clipped_examples(self, clip: float, batch: int) -> "Supervised":
+        """The same task, whose gradient sums the clipped gradients of a batch's distinct examples, divided by `batch`."""
+        if isinstance(self.train, Stream) or self._weights is not None:
+            raise ValueError(
+                f"algorithm.batch={batch} with a stream or with objective=samples. Examples could repeat unseen in a batch, or "
+                "weigh more than the noise hides. Set algorithm.batch=1 to clip the batch."
+            )
+        sizes = [self.batches.batch] if self.batches.batch else self.partition.sizes.unique().tolist()
+        if sizes != [batch]:
+            raise ValueError(
+                f"algorithm.batch={batch} with task=Supervised and batches of {', '.join(map(str, sizes))}. It is the number of "
+                "examples whose gradients are clipped each. Set algorithm.batch=${batch}, or 1 to clip the batch."
+            )
+        task = copy.copy(self)
+        task.oracle = copy.copy(self.oracle)
+        task.oracle.clip = clip
+        return task
+
     def weigh_by_samples(self) -> None:
         """Let F be the mean loss over all samples: the losses and gradients of worker i are scaled by n mᵢ / Σ m.
 
@@ -270,11 +288,14 @@ class Supervised:
 
     def gradient(self, x: Tensor, workers: Tensor, step: int | Tensor) -> tuple[Tensor, Tensor]:
         keys = gossip.rng.key(self._seed, "dropout", workers, step) if self.oracle.draws else None
+        counted = None
+        if self.oracle.clip is not None and not isinstance(self.train, Stream) and self.batches.batch is not None:
+            counted = self.batches.distinct(workers.cpu(), step.cpu() if isinstance(step, Tensor) else step)
         stacked = isinstance(self.train, Tensors) and not self._flipped
         if stacked and (self.batches.batch is not None or self._pads):
-            g, losses = self.oracle(x, *self.batch(workers, step), keys, workers)
+            g, losses = self.oracle(x, *self.batch(workers, step), keys, workers, counted)
         else:
-            g, losses = self.oracle.each(x, self.each_batch(workers, step), keys, workers)
+            g, losses = self.oracle.each(x, self.each_batch(workers, step), keys, workers, counted)
         if self._weights is None:
             return g, losses
         weights = devices.upload(self._weights[workers.cpu()], self.device)

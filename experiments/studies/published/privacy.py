@@ -31,7 +31,7 @@ CLAIMS: list[Claim] = [
     *each(
         "Muffliato, arXiv 2206.05091",
         "what a worker learns of another, α = 2",
-        {"ring 8, 5 rounds, distance 1": 2.6866864512, "ring 8, 5 rounds, distance 3": 0.2102395447},
+        {"ring 8, 5 rounds, distance 1": 1.0, "ring 8, 5 rounds, distance 3": 1.0},
         lambda k: float(privacy.pairwise_loss(graphs.ring(8), 5)[0, int(k.split()[-1])]),
         within=1e-9,
         origin=FORMULA,

@@ -5,7 +5,11 @@ from random import Random
 import numpy as np
 import pandas
 import pytest
+import torch
 
+import gossip
+import graphs
+from experiments.data import samples
 from experiments.data.tasks import libsvm, movielens, table
 from tests.support import forms
 
@@ -106,3 +110,10 @@ def test_libsvm_with_a_byte_order_mark_or_too_large_an_index(tmp_path):
     (tmp_path / "a").write_text(f"1 {2**33}:2\n")
     with pytest.raises(ValueError, match="a has a feature index above 2147483647"):
         libsvm.read(str(tmp_path / "a"))
+
+
+def test_too_many_classes_or_parameters_are_refused():
+    with pytest.raises(ValueError, match="100,000 classes. The limit is 65,536"):
+        samples.targets(np.arange(100_000).repeat(2), kind="classification")
+    with pytest.raises(ValueError, match="n=8 workers with d=.*limit"):
+        next(gossip.simulate(lambda x, *_: x, gossip.DPSGD(), graphs.ring(8), 1, x0=torch.zeros(1).expand(10**13)))

@@ -1,0 +1,53 @@
+"""The privacy that a run has spent, from the batches that it has drawn.
+
+Two data sets are neighbours if one training example is replaced by any other. That moves a clipped gradient by at most twice the
+clipping norm. The order of examples follows from the seed and is public, so sampling amplifies nothing: each batch that holds an
+example is one Gaussian mechanism for it, and the others reveal nothing about it.
+"""
+
+import math
+import warnings
+from collections.abc import Sequence
+from typing import Any
+
+import torch
+
+import gossip
+from experiments.data.tasks.batches import Batches
+from gossip.oracle.buffers import buffers_of
+from gossip.privacy import epsilon
+
+DELTA = 1e-5
+
+
+def is_private(algorithm: Any) -> bool:
+    """Whether each worker adds noise of its own to clipped gradients."""
+    return isinstance(algorithm, gossip.PrivateSGD | gossip.Decor) and bool(algorithm.sigma)
+
+
+def releases(task: Any, steps: Sequence[int], start: Sequence[int] | None = None) -> int:
+    """The most batches that any example was in, from each worker's step `start` (0 by default) to its `steps`."""
+    end = torch.tensor(steps)
+    begin = torch.zeros_like(end) if start is None else torch.tensor(start)
+    batches = getattr(task, "batches", None)
+    if isinstance(batches, Batches):
+        return batches.most_uses(begin, end)
+    return int((end - begin).max())
+
+
+def metrics(task: Any, algorithm: Any, count: float) -> dict[str, float]:
+    """(ε, δ) of an example that was in `count` batches; ε is infinite if the model's buffers learn without noise."""
+    spent = epsilon(algorithm.sigma, int(count), DELTA, sensitivity=2) if count else 0.0
+    if count and _keeps_statistics(task):
+        warnings.warn(
+            "The model keeps running statistics of its data without noise, so privacy/epsilon is infinite. Use GroupNorm or "
+            "LayerNorm in place of BatchNorm.",
+            stacklevel=2,
+        )
+        spent = math.inf
+    return {"privacy/epsilon": spent, "privacy/delta": DELTA, "privacy/releases": count}
+
+
+def _keeps_statistics(task: Any) -> bool:
+    buffers = buffers_of(task)
+    return bool(buffers) and bool(buffers.statistics)

@@ -1,0 +1,96 @@
+"""The ε that a run records holds for the batches that it has drawn, and its secret is in no file."""
+
+import math
+from functools import partial
+
+import pytest
+import torch
+
+import experiments
+import gossip
+import graphs
+from experiments import train
+from experiments.data.partition import Partition
+from experiments.data.tasks.batches import Batches, Reshuffled
+from experiments.data.tasks.supervised import Supervised
+from experiments.record import records
+from gossip.privacy import epsilon
+from tests.experiments.test_cli import here  # noqa: F401
+from tests.support.configs import config
+
+PRIVATE = ("recipe=dp_sgd", "algorithm.sigma=20", "task/model=logreg", "n=4", "track=off", "progress=false")
+
+
+def task_with(first, size, reshuffle=False, as_list=False):
+    """Two workers whose gradients at 0 are all zero, but for the first example."""
+    x, y, model = torch.zeros(2 * size, 1), torch.ones(2 * size, 1), torch.nn.Linear(1, 1, bias=False)
+    x[0] = first
+    torch.nn.init.zeros_(model.weight)
+
+    def halves(labels, n, seed):
+        return Partition(torch.arange(2 * size).split(size), labels, reshuffle=reshuffle)
+
+    return Supervised(model, list(zip(x, y)) if as_list else (x, y), (x, y), halves, 2, batch=8)
+
+
+@pytest.mark.parametrize("options", [{}, {"reshuffle": True}, {"as_list": True}])
+@pytest.mark.parametrize("size", [1, 3, 9])
+def test_one_example_moves_a_gradient_by_at_most_its_share(size, options):
+    a, b = (task_with(first, size, **options).with_clipped_examples(1.0, 8) for first in (1e3, -1e3))
+    x, workers = torch.zeros(2, 1), torch.arange(2)
+    moved = [float((a.gradient(x, workers, t)[0] - b.gradient(x, workers, t)[0]).abs().max()) for t in range(20)]
+    assert max(moved) == pytest.approx(2 / 8)
+
+
+@pytest.mark.parametrize("batch", [1, 8])
+def test_simulate_clips_what_the_noise_is_scaled_for(batch):
+    algorithm = gossip.PrivateSGD(partial(torch.optim.SGD, lr=1.0), clip=1.0, sigma=4.0, batch=batch)
+    tasks = task_with(1e3, 2), task_with(-1e3, 2)
+    a, b = (float(next(gossip.simulate(task, algorithm, graphs.complete(2), 1)).x.sum()) for task in tasks)
+    assert a - b == pytest.approx(2 / batch, abs=1e-5)
+    assert tasks[0].oracle.clip is None
+
+
+@pytest.mark.parametrize("kind", [Batches, Reshuffled])
+@pytest.mark.parametrize("ranges", [((0, 2), (2, 30)), ((0, 11), (11, 30)), ((0, 20), (10, 30))])
+def test_the_counted_uses_bound_those_that_are_drawn(kind, ranges):
+    batches = kind([torch.arange(*r) for r in ranges], 4, seed=0)
+    for begin, end in [((0, 0), (1, 1)), ((0, 0), (25, 25)), ((3, 2), (9, 30))]:
+        drawn = [batches(torch.tensor([w]), t).unique() for w in range(2) for t in range(begin[w], end[w])]
+        uses, bound = int(torch.cat(drawn).bincount().max()), batches.most_uses(torch.tensor(begin), torch.tensor(end))
+        assert uses <= bound
+        assert begin != (0, 0) or bound <= uses + 2
+
+
+def test_a_run_records_the_epsilon_of_its_worst_worker_also_when_resumed(tmp_path):
+    def last(name, *options):
+        train.run(config(*PRIVATE, "partition=iid", "checkpoint_every=12", *options), tmp_path / name)
+        return records.read(tmp_path / name).rows[-1]
+
+    row = last("a", "rounds=12", "algorithm.batch=32")  # 12 batches of 32 begin a second epoch of 359 samples
+    assert (row["privacy/releases"], row["privacy/epsilon"]) == (2, pytest.approx(epsilon(10, 2)))
+    resumed = ("rounds=24", "algorithm.batch=32", f"resume={tmp_path / 'a'}")
+    assert last("b", *resumed)["privacy/releases"] == 3
+    with pytest.warns(UserWarning, match="average"):
+        assert last("c", *resumed, "n=2", "resume_average=true")["privacy/releases"] == 2 + 2
+    assert last("d", "rounds=12", "batch=400")["privacy/releases"] == 12
+
+
+def test_running_statistics_have_no_privacy():
+    data = torch.rand(16, 2), torch.arange(16) % 2
+    model = torch.nn.Sequential(torch.nn.BatchNorm1d(2), torch.nn.Linear(2, 2))
+    with pytest.warns(UserWarning, match="running statistics"):
+        result = experiments.run(model, data, data, n=2, rounds=2, recipe="dp_sgd", folder=None, progress=False)
+    assert (result.status, result["privacy/epsilon"]) == ("done", math.inf)
+
+
+def test_a_sweep_records_how_it_read_its_files_but_not_the_secret(here, tmp_path, capsys):  # noqa: F811
+    (tmp_path / "t.csv").write_text("x;y\n" + "".join(f"{k % 7},5;{k % 2}\n" for k in range(40)))
+    (tmp_path / "g.txt").write_text("1 2\n2 3\n3 4\n")
+    files = ("task=csv", "task.path=t.csv", "task.target=y", "topology=file", "topology.path=g.txt", "partition=iid")
+    here("-m", *PRIVATE, *files, "rounds=1", "seed=0,1", "algorithm.secret=918273645", "hydra.sweep.dir=s")
+    printed, header = capsys.readouterr().out, records.read(tmp_path / "s" / "1").header
+    for words in ("decimal comma", "y: 2 classes", "ids 1 to 4 are workers 0 to 3"):
+        assert printed.count(words) == str(header["read"]).count(words) == 1
+    assert header["config"]["algorithm"]["secret"] is True
+    assert not [path for path in tmp_path.rglob("*") if path.is_file() and b"918273645" in path.read_bytes()]
