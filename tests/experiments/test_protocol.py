@@ -7,6 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 import torch
+from PIL import Image
 from torch import nn
 
 import experiments
@@ -136,6 +137,7 @@ def test_adpsgd_is_dpsgd_under_the_clock_of_its_launch(tmp_path):
         ("scheduler=multistep scheduler.milestones=[-1]", "finite and above 0"),
         ("validation=0.5 worker_tests=0.5", "sum below 1"),
         ("task=quadratic validation=0.1", "numbered samples"),
+        ("algorithm=demo per_layer=true", "not layers"),
         ("algorithm=adpsgd clock=lockstep", "AD-PSGD has no rounds"),
     ],
 )
@@ -193,3 +195,13 @@ def test_tune_chooses_on_the_validation_set(tmp_path):
     assert tune.main(words, (said := []).append) == 0
     assert "eval/average/val_accuracy" in (tmp_path / "trials.jsonl").read_text()
     assert said[-1].endswith("y=eval/average/accuracy")
+
+
+def test_a_folder_of_images_is_standardised_and_augmented(tmp_path):
+    for k in range(10):
+        (tmp_path / str(k % 2)).mkdir(exist_ok=True)
+        Image.new("L", (8, 8), 100 + 50 * (k % 2)).save(tmp_path / str(k % 2) / f"{k}.png")
+    options = ["task=images", f"task.path={tmp_path}", "task.standardise=true", "task.augment=true", "n=2"]
+    task = build(config(options)).task
+    assert task.tested(0, 2)[0].unique().tolist() == pytest.approx([-1, 1], abs=1e-5)
+    assert task.batch(torch.arange(2), 0)[0].unique().tolist() == pytest.approx([-5, -1, 1], abs=1e-5)  # −5: black
