@@ -9,7 +9,7 @@ unexport PYTHONDONTWRITEBYTECODE
 # One more than the two cores that the suite is measured on: some tests wait. Neighbours in a file share what they have started.
 AT_ONCE := -n 3 --dist worksteal --max-worker-restart 0
 
-.PHONY: demo test test-gpu test-data test-all lint bench docs data clean
+.PHONY: demo test test-gpu test-data test-all test-oldest lint bench docs data clean
 
 $(VENV)/.installed: pyproject.toml constraints.txt
 	$(PYTHON) -m venv $(VENV)
@@ -38,6 +38,18 @@ test-gpu: $(VENV)/.installed
 
 test-all: lint
 	GOSSIP_EXAMPLES=200 $(RUN) -m pytest $(AT_ONCE)
+
+# The doctests and the tests closest to other libraries, with the lower bounds of pyproject.toml. OLDEST may name an existing
+# environment, such as one with a CPU build of torch from conda-forge. Old libraries warn of each other's deprecations.
+OLDEST ?= $(VENV)/oldest
+test-oldest:
+	test -x $(OLDEST)/bin/python || $(PYTHON) -m venv $(OLDEST)
+	$(OLDEST)/bin/python -m pip install -q -r tests/oldest.txt pytest pytest-timeout hypothesis topohub
+	$(OLDEST)/bin/python -m pytest -m "not slow and not data" -W ignore::DeprecationWarning --ignore gossip/integrations \
+		graphs gossip experiments tests/releases tests/test_install.py tests/graphs/test_topology.py tests/graphs/test_solvers.py \
+		tests/gossip/state tests/gossip/oracle/test_oracle.py tests/gossip/wrapping/test_wrap.py \
+		tests/gossip/membership/test_survivors.py tests/experiments/config/test_composing.py \
+		tests/experiments/record/test_tracking.py tests/experiments/comparison tests/experiments/test_tuning.py
 
 bench: $(VENV)/.installed
 	$(RUN) -m tests.benchmarks only=$(only)

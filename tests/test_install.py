@@ -112,7 +112,6 @@ def test_a_run_leaves_the_start_method_and_the_random_state(tmp_path):
     assert random.getstate() == state
 
 
-@pytest.mark.skipif(not hasattr(torch.backends, "fp32_precision"), reason="torch before 2.9 has a single setting")
 def test_tf32_is_left_as_it_was_on_each_level():
     levels = torch.backends, torch.backends.cudnn, torch.backends.cuda.matmul
     for values in itertools.product(("none", "ieee", "tf32"), repeat=3):

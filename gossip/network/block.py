@@ -35,16 +35,12 @@ def full_precision() -> Iterator[None]:
     """Disable TF32 for CUDA products of float32: it would round averages to 10 bits. A user may allow it for gradients."""
     products: Any = torch.backends.cuda.matmul
     with ExitStack() as stack:
-        if not hasattr(products, "fp32_precision"):  # torch before 2.9
-            stack.callback(torch.set_float32_matmul_precision, torch.get_float32_matmul_precision())
-            torch.set_float32_matmul_precision("highest")
-        else:
-            # A level without a value reports that of the level above. So go from the top, and change only those with their own.
-            levels: tuple[Any, ...] = torch.backends, torch.backends.cudnn, products
-            for level in levels:
-                if products.fp32_precision == level.fp32_precision == "tf32":
-                    stack.callback(setattr, level, "fp32_precision", "tf32")
-                    level.fp32_precision = "ieee"
+        # A level without a value reports that of the level above. So go from the top, and change only those with their own.
+        levels: tuple[Any, ...] = torch.backends, torch.backends.cudnn, products
+        for level in levels:
+            if products.fp32_precision == level.fp32_precision == "tf32":
+                stack.callback(setattr, level, "fp32_precision", "tf32")
+                level.fp32_precision = "ieee"
         yield
 
 

@@ -128,10 +128,7 @@ class Transport:
         self._bound = () if connecting is None else (datetime.timedelta(seconds=timeout),)
         groups: tuple[Any, ...] = (self._exchanges, self._collectives)
         for made in groups if self._bound else ():
-            if hasattr(made, "set_timeout"):
-                made.set_timeout(*self._bound)
-            else:  # older versions of torch
-                made._get_backend(torch.device("cpu"))._set_default_timeout(*self._bound)
+            made.set_timeout(*self._bound)
         self.ends_with_barrier, self.agreements, self.order = True, 0, next(_ORDER)
         self.staged, self.stretches = self._nccl is None, True
         self._noted: set[str] = set()
