@@ -30,8 +30,7 @@ MOVED: dict[str, list[str]] = {
     "gossip.asynchronous_run": ["gossip.clocks.asynchronous.run", "gossip.clocks.asynchronous.server"],
     "gossip.buckets": ["gossip.wrapping.buckets"],
     "gossip.buffers": ["gossip.state.buffers"],
-    "gossip.wrapping.buffers": ["gossip.state.buffers"],
-    "gossip.checkpoint_file": ["gossip.checkpoint.storage"],
+    "gossip.checkpoint_file": ["gossip.checkpoint.storage", "gossip.checkpoint.migrations"],
     "gossip.clocks.live.exchanges": ["gossip.clocks.live.clock"],
     "gossip.compress.codes": ["gossip.compress.coding.codes"],
     "gossip.compress.entropy": ["gossip.compress.range_coded", "gossip.compress.coding.range_coder"],
@@ -73,7 +72,8 @@ MOVED: dict[str, list[str]] = {
     "gossip.tree": ["gossip.state.tree"],
     "gossip.wire": ["gossip.network.message"],
     "gossip.wrap": ["gossip.wrapping.build"],
-    "gossip.wrapping.resuming": ["gossip.wrapping.rounds"],
+    "gossip.wrapping.buffers": ["gossip.state.buffers"],
+    "gossip.wrapping.resuming": ["gossip.wrapping.rounds", "gossip.checkpoint.state"],
 }
 # A function, class or constant: its present name.
 RENAMED: dict[str, str] = {
@@ -92,6 +92,7 @@ RENAMED: dict[str, str] = {
     "gossip.probe.resolved": "gossip.prepare",
     "gossip.resolved": "gossip.prepare",
     "gossip.stable": "gossip.step_size.search.stable",
+    "gossip.wrapping.resuming.Resumable": "gossip.GossipOptimizer",
 }
 
 

@@ -48,8 +48,11 @@ def jobs(overrides: Sequence[str], loader: Any = None) -> list[frozenset[str]]:
 
 
 def _job(words: Sequence[str]) -> frozenset[str]:
-    """What identifies a job. An option may gain `++` when the sweep gets more choices."""
-    return frozenset(str(word).removeprefix("++") for word in words)
+    """What identifies a job. An option may gain `++` when the sweep gets more choices.
+
+    A sweep of the first release continues with that release's default, schedule.seed=0. Each job's config is checked anyway.
+    """
+    return frozenset(str(word).removeprefix("++") for word in words) - {"schedule.seed=0"}
 
 
 def extends(overrides: Sequence[str], former: Sequence[str], loader: Any = None) -> bool:
@@ -72,7 +75,7 @@ def renumber(folder: Path, overrides: Sequence[str], loader: Any = None) -> None
     if len(numbers) < len(all_jobs):  # the same job twice: their folders cannot be told apart
         return
     paths = [path for path in folder.iterdir() if path.name.removeprefix(MOVED).isdecimal() and not path.is_symlink()]
-    moves = {path: numbers[words] for path in paths if (words := _overrides(path)) in numbers}
+    moves = {path: numbers[words] for path in paths if (words := _overrides(path)) is not None and words in numbers}
     moves = {path: number for path, number in moves.items() if path.name != number}
     unused = itertools.count(time.time_ns())  # so that no former call has left such a name
     temporary = {p: p if p.name.startswith(MOVED) else p.with_name(f"{MOVED}{next(unused)}") for p in moves}
@@ -85,11 +88,11 @@ def renumber(folder: Path, overrides: Sequence[str], loader: Any = None) -> None
         temporary[path].rename(folder / number)
 
 
-def _overrides(job: Path) -> frozenset[str]:
-    """The overrides of a job, from its run.json or Hydra's files, which exist earlier; empty if nothing has begun."""
+def _overrides(job: Path) -> frozenset[str] | None:
+    """The overrides of a job, from its run.json or Hydra's files, which exist earlier; None if nothing has begun."""
     limit = records.LARGEST[records.RUN]
     with contextlib.suppress(OSError, ValueError, TypeError, KeyError):
         return _job(json_object(contents(job / records.RUN, limit))["overrides"])
     with contextlib.suppress(OSError, ValueError, TypeError, yaml.YAMLError):
         return _job(yaml.safe_load(contents(job / ".hydra" / "overrides.yaml", limit)))
-    return frozenset()
+    return None

@@ -12,7 +12,7 @@ import gossip
 import graphs
 from experiments import tune
 from experiments.compare import compare
-from experiments.config import options
+from experiments.config import extending, options
 from experiments.record import records, upgrade
 from experiments.record.settings import differences, encode, identity
 from tests.releases.snapshot import SNAPSHOTS, SWEEP, TUNE, resolved
@@ -93,3 +93,9 @@ def test_a_search_continues_and_its_recipe_is_read(release, tmp_path, monkeypatc
     monkeypatch.chdir(tmp_path)
     assert tune.main(TUNE, print) == 0
     assert (tmp_path / "tuned" / trials.name).read_text() == trials.read_text()
+
+
+def test_a_sweep_continues_with_the_former_seed_of_its_schedule():
+    former = ["schedule=matchings", "seed=0,1"]
+    assert extending.extends([*former, "schedule.seed=0"], former)
+    assert not extending.extends([*former, "schedule.seed=1"], former)
