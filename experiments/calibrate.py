@@ -1,6 +1,6 @@
 """Measure what a local step and a message really take here, and write the cost file that `cost=file` reads.
 
-python -m experiments.calibrate algorithm=dpsgd task=digits n=4 out=cost.yaml
+gossip-sgd calibrate algorithm=dpsgd task=digits n=4 out=cost.yaml
 torchrun --nnodes 4 --node-rank $i --master-addr ADDRESS --nproc-per-node 1 -m experiments.calibrate n=4 out=cost.yaml
 """
 
@@ -25,12 +25,12 @@ from gossip.cost.measured import Measured, exchanges, links
 
 __all__ = ["Measured", "exchanges", "links", "main", "read", "steps"]
 
-USAGE = """python -m experiments.calibrate out=cost.yaml [trace=steps.csv] [seconds=1] [any option of experiments.train]
+USAGE = """gossip-sgd calibrate out=cost.yaml [trace=steps.csv] [seconds=1] [any option of experiments.train]
 
 Times this run's local steps (gradient, optimizer, compression) and the messages between its n workers, each in a process
 of its own on this machine, or on the hosts of torchrun, and writes a cost file:
 
-    python -m experiments.train cost=file cost.path=cost.yaml …
+    gossip-sgd train cost=file cost.path=cost.yaml …
 
 out=cost.yaml     the cost file
 trace=steps.csv   also the seconds of every step, a column per worker, for cost/work=trace

@@ -1,6 +1,6 @@
 """Which graph, algorithm and compressor reach a target first on these links? Measured links, simulated pilots, one table.
 
-python -m experiments.plan links=measure n=4 task=digits target=0.9
+gossip-sgd plan links=measure n=4 task=digits target=0.9
 """
 
 import math
@@ -25,7 +25,7 @@ from experiments.planning.report import figure, wrapped
 from experiments.planning.sources import cost_options
 from experiments.record.files import say
 
-USAGE = """python -m experiments.plan links=… target=0.9 [option=value …] [any option of experiments.train]
+USAGE = """gossip-sgd plan links=… target=0.9 [option=value …] [any option of experiments.train]
 
 Finds the graph, algorithm, compressor and local steps that reach a target in the fewest seconds on given links. Links and local
 steps are measured or read; how many rounds a run takes, pilots on your task find out in simulation.
@@ -42,8 +42,8 @@ seeds=8           pilots of each of the best
 out=FOLDER        for planned.yaml, plan.png and cost.yaml (default runs/plans/DATE)
 --explain         which of the measured numbers decided
 
-python -m experiments.train recipe=FOLDER/planned.yaml    runs the best as it stands
-python -m experiments.plan check FOLDER                   runs the first two and the all-reduce for real: predicted, measured
+gossip-sgd train recipe=FOLDER/planned.yaml    runs the best as it stands
+gossip-sgd plan check FOLDER                   runs the first two and the all-reduce for real: predicted, measured
 """
 OWN = {"links": "", "target": "", "metric": "eval/average/accuracy", "steps": "1,4,16", "seeds": "8", "out": ""}
 
@@ -85,13 +85,13 @@ def _planned(arguments: Sequence[str], say: Callable[[str], None]) -> None:
     keep(found, folder)
     figure(found).savefig(folder / "plan.png", dpi=150)
     say(f"figure: {folder / 'plan.png'}")
-    say(f"run it: python -m experiments.train {shlex.quote(f'recipe={folder}/planned.yaml')}")
+    say(f"run it: gossip-sgd train {shlex.quote(f'recipe={folder}/planned.yaml')}")
     say(f"in your own loop: {wrapped(best)}")
 
 
 def _checked(arguments: Sequence[str], say: Callable[[str], None]) -> None:
     if len(arguments) != 2:
-        raise ValueError("check takes the folder of a plan. Write python -m experiments.plan check runs/plans/DATE.")
+        raise ValueError("check takes the folder of a plan. Write gossip-sgd plan check runs/plans/DATE.")
     check(Path(arguments[1]), say)
 
 

@@ -1,7 +1,7 @@
 """The command: one run, or a sweep with -m, from a Hydra config to a record on disk.
 
-python -m experiments.train algorithm=choco compressor=topk topology=ring n=16 task=digits
-python -m experiments.train -m algorithm=dpsgd,choco topology=ring,torus seed=0,1,2
+gossip-sgd train algorithm=choco compressor=topk topology=ring n=16 task=digits
+gossip-sgd train -m algorithm=dpsgd,choco topology=ring,torus seed=0,1,2
 torchrun --nproc-per-node 4 -m experiments.train launch=blocks n=16
 
 It exits with 0, with 1 after an error, and with 3 after a single run that has diverged.
@@ -42,7 +42,7 @@ def _main(cfg: DictConfig) -> float | None:
 
 
 def cli() -> None:
-    """`python -m experiments.train`."""
+    """`gossip-sgd train`."""
     if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(errors="replace")  # a console without ‖ ends no run
     warnings.formatwarning = lambda message, *_, **__: f"warning: {message}\n"  # without the line of code

@@ -1,6 +1,6 @@
 """The best learning rate, γ or any other option of each method, at equal budget and on seeds of their own.
 
-python -m experiments.tune over='{optimizer.lr: loguniform(1e-3,1)}' algorithm=dpsgd,exact_diffusion topology=ring,torus
+gossip-sgd tune over='{optimizer.lr: loguniform(1e-3,1)}' algorithm=dpsgd,exact_diffusion topology=ring,torus
 """
 
 import itertools
@@ -32,7 +32,7 @@ from experiments.tuning import ranges, sampling
 from experiments.tuning.halving import Trial, Tuner, lengths, measured, words
 from experiments.tuning.report import figure, table
 
-USAGE = """python -m experiments.tune over='{key: values, …}' [option=value …] [any option of experiments.train]
+USAGE = """gossip-sgd tune over='{key: values, …}' [option=value …] [any option of experiments.train]
 
 Tunes the options in `over` for every method, and says which values are best. An option with several values, as in
 algorithm=dpsgd,choco, stands for several methods, which get equally many trials. All train a little, and the best third goes on.
@@ -106,15 +106,13 @@ def _tuned(arguments: Sequence[str], say: Callable[[str], None]) -> None:
         file = re.sub(r"[^\w.-]+", "-", name)
         (folder / f"{file}.yaml").write_text(text, encoding="utf-8")
         place = f"recipe={folder}/{file}.yaml", word("hydra.sweep.dir", f"{folder}/runs/{file}")
-        commands.append(shlex.join(["python", "-m", "experiments.train", "-m", *place, "seed=0,1,2"]))
+        commands.append(shlex.join(["gossip-sgd", "train", "-m", *place, "seed=0,1,2"]))
     say(f"\n{table(found, metric)}\n")
     path = folder / "tuned.png"
     figure(found, metric).savefig(path, dpi=150)
     say(f"figure: {path}")
     if commands:
-        commands.append(
-            shlex.join(["python", "-m", "experiments.compare", f"{folder}/runs", f"y={metric.replace('/val_', '/')}"])
-        )
+        commands.append(shlex.join(["gossip-sgd", "compare", f"{folder}/runs", f"y={metric.replace('/val_', '/')}"]))
         say("\n".join(["to run them as tuned, on other seeds, and compare:", *commands]))
 
 

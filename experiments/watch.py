@@ -1,6 +1,6 @@
 """A running sweep in the terminal: what is done, what runs, how long it will take, and the best runs so far.
 
-python -m experiments.watch runs/latest
+gossip-sgd watch runs/latest
 """
 
 import contextlib
@@ -21,7 +21,7 @@ from experiments.record.latest import located
 from experiments.record.progress import Progress, Watcher, alive, distinct_overrides, ranked, remaining_seconds
 from experiments.record.settings import word
 
-USAGE = """python -m experiments.watch [FOLDER] [option=value …]
+USAGE = """gossip-sgd watch [FOLDER] [option=value …]
 
 Shows how far the runs in FOLDER (runs/latest) have come, while they run in other processes, and ends with them. Ctrl-C ends the
 view, never the runs.

@@ -1,4 +1,4 @@
-"""`python -m graphs ring n=16` prints the numbers of a graph as a table and saves its picture."""
+"""`gossip-sgd graphs ring n=16` prints the numbers of a graph as a table and saves its picture."""
 
 import argparse
 import ast
@@ -20,11 +20,11 @@ from graphs.pictures import CYCLE, STYLES, start
 from graphs.properties import entries
 
 HELP = """
-  python -m graphs ring n=16
-  python -m graphs geant year=2012
-  python -m graphs germany50 --json
-  python -m graphs compare ring torus exponential base_graph n=64
-  python -m graphs design on=gaia bandwidth=125e6 nic=125e6 bytes=5.6e6 compute=0.025
+  gossip-sgd graphs ring n=16
+  gossip-sgd graphs geant year=2012
+  gossip-sgd graphs germany50 --json
+  gossip-sgd graphs compare ring torus exponential base_graph n=64
+  gossip-sgd graphs design on=gaia bandwidth=125e6 nic=125e6 bytes=5.6e6 compute=0.025
 
 A name is a function of `graphs` that makes a topology or a schedule, or a real network (graphs.real_names()). Arguments
 are key=value. With `compare`, each function gets the arguments that it accepts.
@@ -184,7 +184,7 @@ def picture(by_name: dict[str, Any], path: Path) -> None:
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run the command: print the table and save the picture. An error is printed as one paragraph, and 2 is returned."""
     parser = argparse.ArgumentParser(
-        "python -m graphs", epilog=HELP, formatter_class=argparse.RawDescriptionHelpFormatter
+        "gossip-sgd graphs", epilog=HELP, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("names", nargs="+", metavar="NAME | key=value")
     parser.add_argument("--json", action="store_true", help="print JSON and save no figure")
@@ -202,7 +202,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         names = names[1:] if compare else names
         if not names or (len(names) > 1 and not compare):
             raise ValueError(
-                "One graph is given, as in `python -m graphs ring n=16`, or several after `compare`. Give one, or write "
+                "One graph is given, as in `gossip-sgd graphs ring n=16`, or several after `compare`. Give one, or write "
                 "compare first."
             )
         by_name = {name: make(name, options, strict=not compare) for name in names}

@@ -239,7 +239,7 @@ def _list(result: Comparison) -> str:
     for label, members in result.members.items():
         for run in members:
             overrides = [o for o in run.status.get("overrides", []) if isinstance(o, str)]
-            command = shlex.join(["python", "-m", "experiments.train", *map(printable, overrides)])
+            command = shlex.join(["gossip-sgd", "train", *map(printable, overrides)])
             status = f"{run.status['status']}, {run.progress}"
             rows.append([label, str(run.config.get("seed")), status, str(run.folder), command])
     more = f"<p>and {len(rows) - _RUNS} more</p>" if len(rows) > _RUNS else ""
@@ -256,4 +256,4 @@ def _text_table(header: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
 
 
 def _code(text: str) -> str:
-    return f"<code>{escape(text)}</code>" if text.startswith("python -m ") else escape(text)
+    return f"<code>{escape(text)}</code>" if text.startswith("gossip-sgd ") else escape(text)

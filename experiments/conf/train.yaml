@@ -1,4 +1,4 @@
-# python -m experiments.train algorithm=choco compressor=topk topology=ring n=16 task=digits
+# gossip-sgd train algorithm=choco compressor=topk topology=ring n=16 task=digits
 defaults:
   - schema
   - compressor: identity  # before the algorithm, which may choose another default
@@ -70,14 +70,14 @@ hydra:
   job:
     chdir: false
   help:
-    app_name: python -m experiments.train
+    app_name: gossip-sgd train
     header: |
       Gossip SGD: one decentralized training run, or a sweep of them with -m.
 
-        python -m experiments.train algorithm=choco compressor=topk topology=ring n=16 task=digits
-        python -m experiments.train -m algorithm=dpsgd,choco compressor=sign topology=ring,torus seed=0,1,2
-        python -m experiments.train study=demo -m         # a study sets everything, the sweep included
-        python -m experiments.train recipe=choco_sign     # a method with its tuned learning rate and γ
+        gossip-sgd train algorithm=choco compressor=topk topology=ring n=16 task=digits
+        gossip-sgd train -m algorithm=dpsgd,choco compressor=sign topology=ring,torus seed=0,1,2
+        gossip-sgd train study=demo -m         # a study sets everything, the sweep included
+        gossip-sgd train recipe=choco_sign     # a method with its tuned learning rate and γ
 
       n                 workers
       rounds            each is local_steps gradient steps per worker, then one exchange
@@ -116,7 +116,7 @@ hydra:
       buffers           local: each worker keeps its own BatchNorm statistics; mix: they are mixed by W after each round
       progress          the progress bar
 
-      A record lies in runs/DATE/TIME and runs/latest; python -m experiments.compare --help reads records.
+      A record lies in runs/DATE/TIME and runs/latest; gossip-sgd compare --help reads records.
   callbacks:
     sweep:
       _target_: experiments.config.sweep.Sweep

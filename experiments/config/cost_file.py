@@ -42,9 +42,7 @@ def read(path: str) -> gossip.Cost:
     Raises ValueError if there is no such file, or if it has other keys than a cost file, or values that are no numbers.
     """
     if not Path(path).exists():
-        raise ValueError(
-            f"cost.path={path} is no file. python -m experiments.calibrate out={path} measures one and writes it."
-        )
+        raise ValueError(f"cost.path={path} is no file. gossip-sgd calibrate out={path} measures one and writes it.")
     try:
         data = contents(Path(path), LARGEST)
         if b"&" in data or data.count(b"[") > 10**4:  # a short file with aliases can expand to more than the memory
@@ -69,7 +67,7 @@ def read(path: str) -> gossip.Cost:
         reason = " ".join(str(error).split())[:200]
         raise ValueError(
             f"cost.path={path} is no cost file ({reason}). It holds the seconds of a step and the figures of the links. "
-            "Write one by python -m experiments.calibrate out=cost.yaml."
+            "Write one by gossip-sgd calibrate out=cost.yaml."
         ) from None
 
 

@@ -1,1 +1,1 @@
-"""Data, models and tasks, and partitions of samples among workers; `python -m experiments.data` prints and draws one."""
+"""Data, models and tasks, and partitions of samples among workers; `gossip-sgd data` prints and draws one."""

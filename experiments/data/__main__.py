@@ -1,6 +1,6 @@
 """Shows a partition before a run: the samples of each worker, as a table and a picture, and the heterogeneity as a number.
 
-python -m experiments.data task=digits n=8 partition=dirichlet partition.alpha=0.1 out=split.png save=split.json
+gossip-sgd data task=digits n=8 partition=dirichlet partition.alpha=0.1 out=split.png save=split.json
 """
 
 import sys
@@ -16,11 +16,11 @@ from experiments.data.heterogeneity import heterogeneity
 from experiments.data.picture import draw
 from experiments.data.split_file import save
 
-USAGE = """python -m experiments.data [any option of experiments.train] [out=split.png] [save=split.json]
+USAGE = """gossip-sgd data [any option of experiments.train] [out=split.png] [save=split.json]
 
 Prints the samples of each worker, and how much the workers' gradients differ at the start.
 
-    python -m experiments.data task=csv task.path=data.csv task.target=label n=8 partition=dirichlet partition.alpha=0.1
+    gossip-sgd data task=csv task.path=data.csv task.target=label n=8 partition=dirichlet partition.alpha=0.1
 
 out=split.png    a picture, .png, .svg or .pdf
 save=split.json  the split as a file, for partition=file partition.path=split.json

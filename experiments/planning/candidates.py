@@ -84,7 +84,7 @@ class Candidate:
         return plain
 
     def words(self) -> list[str]:
-        """The options with which `python -m experiments.train` runs it."""
+        """The options with which `gossip-sgd train` runs it."""
         words = [*self.options, f"local_steps={self.local_steps}", f"overlap={str(self.overlap).lower()}"]
         words.append(f"optimizer.lr={self.config()['optimizer']['lr']:g}")
         if self.made is not None:

@@ -1,4 +1,4 @@
-"""Published and closed-form results beside what this toolkit finds: `python -m experiments.studies [NAME …] [--fast]`."""
+"""Published and closed-form results beside what this toolkit finds: `gossip-sgd studies [NAME …] [--fast]`."""
 
 import argparse
 import sys
@@ -14,7 +14,7 @@ NAMES = [module.name for module in iter_modules(published.__path__) if module.na
 PAGE = """# Published results, computed anew
 
 Each expected number, with where it is from, beside what this toolkit finds; seconds are of one core. This page is what
-`python -m experiments.studies --markdown` prints.
+`gossip-sgd studies --markdown` prints.
 """
 HEAD = (
     "method or source",
@@ -69,7 +69,7 @@ def main(arguments: list[str]) -> int:
     """Run the named groups, or all; the exit status is 1 if a result does not agree."""
     documents = {name: (import_module(f"{published.__name__}.{name}").__doc__ or "").splitlines()[0] for name in NAMES}
     parser = argparse.ArgumentParser(
-        prog="python -m experiments.studies",
+        prog="gossip-sgd studies",
         description="Compute published and closed-form results anew and print one table.",
         epilog="groups:\n" + "\n".join(f"  {name:<16} {text}" for name, text in documents.items()),
         formatter_class=argparse.RawDescriptionHelpFormatter,

@@ -2,7 +2,7 @@
 
 torchrun --nnodes 4 … -m experiments.studies.planning_hosts cost.yaml    # on every host
 
-The cost file is one that `python -m experiments.plan links=measure` has written on the same hosts; only rank 0 reads it. Rounds
+The cost file is one that `gossip-sgd plan links=measure` has written on the same hosts; only rank 0 reads it. Rounds
 in lockstep lead to the same models on any hosts. So a candidate takes the measured seconds of a round times the rounds that
 pilots need with seeds that the planner has not seen. Candidates that are predicted to take `FAR` times as long are left out.
 """

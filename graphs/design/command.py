@@ -1,4 +1,4 @@
-"""`python -m graphs design on=gaia bytes=5e6` compares all designs for given links and draws them on the map."""
+"""`gossip-sgd graphs design on=gaia bytes=5e6` compares all designs for given links and draws them on the map."""
 
 import inspect
 from pathlib import Path

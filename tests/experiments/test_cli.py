@@ -1,4 +1,4 @@
-"""`python -m experiments.train` as users type it: records, sweeps that go on, errors in a paragraph, parts of their own."""
+"""`gossip-sgd train` as users type it: records, sweeps that go on, errors in a paragraph, parts of their own."""
 
 import io
 import json

@@ -92,7 +92,7 @@ def test_the_command_tunes_each_method_and_leaves_options_that_run(tmp_path, cap
     assert tune.main([*words, *QUADRATIC, "algorithm=dpsgd,exact_diffusion", f"out={tmp_path}"]) == 0
     printed = capsys.readouterr().out
     assert "algorithm=dpsgd" in printed
-    assert printed.endswith(f"python -m experiments.compare {tmp_path}/runs y={DISTANCE}\n")
+    assert printed.endswith(f"gossip-sgd compare {tmp_path}/runs y={DISTANCE}\n")
     assert (tmp_path / "tuned.png").stat().st_size > 5_000
     for name in ("dpsgd", "exact_diffusion"):
         options = yaml.safe_load((tmp_path / f"algorithm-{name}.yaml").read_text())

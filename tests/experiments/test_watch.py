@@ -125,4 +125,4 @@ def test_a_run_before_its_first_evaluation(tmp_path):
 
 def test_an_empty_folder_and_the_help(tmp_path):
     assert looked(tmp_path) == (0, [f"{tmp_path}: no run has begun"])
-    assert looked("--help")[1][0].startswith("python -m experiments.watch [FOLDER]")
+    assert looked("--help")[1][0].startswith("gossip-sgd watch [FOLDER]")

@@ -1,3 +1,3 @@
-# What `python -m experiments.calibrate` has measured.
+# What `gossip-sgd calibrate` has measured.
 _target_: experiments.calibrate.read
 path: ???

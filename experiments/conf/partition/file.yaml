@@ -1,4 +1,4 @@
-# A split that was written by python -m experiments.data save=FILE, or by hand
+# A split that was written by gossip-sgd data save=FILE, or by hand
 _target_: experiments.data.split_file.load
 _partial_: true
 path: ???

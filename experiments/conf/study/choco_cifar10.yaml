@@ -1,6 +1,6 @@
 # @package _global_
 # CHOCO-SGD's table on a ring (Koloskova et al. 2020, arXiv 1907.09356, table 1), with the rates of its authors' scripts.
-# python -m experiments.train -m study=choco_cifar10 device=cuda
+# gossip-sgd train -m study=choco_cifar10 device=cuda
 defaults:
   - override /optimizer: momentum
   - override /scheduler: multistep

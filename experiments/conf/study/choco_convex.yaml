@@ -1,6 +1,6 @@
 # @package _global_
 # CHOCO-SGD's logistic regression on LIBSVM's epsilon, 400,000 samples of 2,000 features (arXiv 1902.00340).
-# python -m experiments.train -m study=choco_convex task.data=epsilon_normalized.bz2
+# gossip-sgd train -m study=choco_convex task.data=epsilon_normalized.bz2
 defaults:
   - override /scheduler: inverse_time
   - override /task: logistic

@@ -1,6 +1,6 @@
 # @package _global_
 # CHOCO-SGD's ResNet-20 on the Davis graph, with a fixed split (arXiv 1907.09356, table 3).
-# python -m experiments.train -m study=choco_davis device=cuda
+# gossip-sgd train -m study=choco_davis device=cuda
 defaults:
   - override /optimizer: momentum
   - override /scheduler: multistep

@@ -1,6 +1,6 @@
 # @package _global_
 # CHOCO-SGD's LSTM on the Davis graph, with a fixed split (arXiv 1907.09356, table 3).
-# python -m experiments.train -m study=choco_wikitext2 device=cuda
+# gossip-sgd train -m study=choco_wikitext2 device=cuda
 defaults:
   - override /scheduler: multistep
   - override /topology: davis

@@ -1,4 +1,4 @@
-# Any CSV or Parquet file: python -m experiments.train task=csv task.path=data.csv task.target=label
+# Any CSV or Parquet file: gossip-sgd train task=csv task.path=data.csv task.target=label
 defaults:
   - model: mlp
   - _self_

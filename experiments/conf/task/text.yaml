@@ -1,4 +1,4 @@
-# The next character of any text in UTF-8, a file or a folder of them: python -m experiments.train task=text task.path=FILE
+# The next character of any text in UTF-8, a file or a folder of them: gossip-sgd train task=text task.path=FILE
 defaults:
   - model: gpt
   - _self_

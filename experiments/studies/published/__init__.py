@@ -1,1 +1,1 @@
-"""Published and closed-form results, each beside the number that this toolkit finds: `python -m experiments.studies`."""
+"""Published and closed-form results, each beside the number that this toolkit finds: `gossip-sgd studies`."""

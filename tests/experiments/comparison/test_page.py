@@ -41,8 +41,8 @@ def test_what_a_record_says_is_text(made):
     assert "<img src=x" not in made
     assert "alert(1)</script>" not in made
     assert made.count("<script") == 3
-    assert "python -m experiments.train seed=0" not in made
-    assert "python -m experiments.train algorithm.name=DPSGD seed=0" in made
+    assert "gossip-sgd train seed=0" not in made
+    assert "gossip-sgd train algorithm.name=DPSGD seed=0" in made
 
 
 def test_only_the_page_s_own_scripts_are_allowed(made):

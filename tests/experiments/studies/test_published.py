@@ -1,4 +1,4 @@
-"""`python -m experiments.studies`: published results beside ours (experiments/studies/published)."""
+"""`gossip-sgd studies`: published results beside ours (experiments/studies/published)."""
 
 import math
 from functools import partial

@@ -1,5 +1,5 @@
 # One Slurm job per run of a sweep, by submitit: pip install '.[slurm]' in the clone, then
-# python -m experiments.train -m hydra/launcher=slurm hydra.launcher.account=… hydra.launcher.partition=… seed=0,1,2
+# gossip-sgd train -m hydra/launcher=slurm hydra.launcher.account=… hydra.launcher.partition=… seed=0,1,2
 defaults:
   - submitit_slurm
   - _self_
