@@ -1,0 +1,163 @@
+"""Small runs that every release can make: they save a checkpoint in the middle, or resume from it.
+
+To store the checkpoints of a release with the models at which its runs end, run this in a checkout of that release:
+
+    PYTHONPATH=. python PATH/TO/runs.py PATH/TO/version-N.tar.xz
+"""
+
+import importlib
+import multiprocessing
+import sys
+import tarfile
+import tempfile
+from pathlib import Path
+
+import torch
+from hydra import compose, initialize_config_dir
+from torch import nn
+
+import gossip
+import graphs
+from experiments import train
+
+N, MIDDLE, END = 3, 3, 6
+SIGN = ["compressor=sign", "algorithm.gamma=0.3"]
+ALGORITHMS = {
+    "allreduce": (gossip.AllReduce(), []),
+    "choco": (gossip.Choco(compressor=gossip.Sign(), gamma=0.3), SIGN),
+    "deepsqueeze": (gossip.DeepSqueeze(compressor=gossip.Sign(), gamma=0.3), SIGN),
+    "dpsgd": (gossip.DPSGD(), []),
+    "ef_dpsgd": (gossip.EFDPSGD(compressor=gossip.Sign(), gamma=0.3), SIGN),
+    "exact_diffusion": (gossip.ExactDiffusion(), []),
+    "gradient_tracking": (gossip.GradientTracking(), []),
+    "moniqua": (gossip.MoniquaSGD(theta=4.0), ["algorithm.theta=4.0"]),
+    "sgp": (gossip.SGP(), []),
+}
+COMPRESSORS = {
+    "topk": gossip.TopK(0.3),
+    "randk": gossip.RandK(0.3),
+    "qsgd": gossip.QSGD(4),
+    "lowrank": gossip.LowRank(1),
+    "warmup": gossip.WarmUp(gossip.TopK(0.2), stages=1, rounds=2),
+}
+
+
+def commands(version):
+    """The overrides of each run of the command."""
+    runs = {name: [f"algorithm={name}", *words] for name, (_, words) in ALGORITHMS.items()}
+    for name in ("allreduce", "choco", "deepsqueeze", "dpsgd", "gradient_tracking", "moniqua", "sgp"):
+        runs[f"{name}-asynchronous"] = [*runs[name], "clock=asynchronous", "cost=stragglers"]
+    runs["exact_diffusion-local"] = [*runs["exact_diffusion"], "local_steps=2"]
+    runs["dpsgd-timed"] = ["cost=wan", "optimizer=adam", "scheduler=step"]
+    runs["dpsgd-hybrid"] = ["clock=hybrid", "cost=lan", "n=4", "clock.groups=2"]
+    runs["dpsgd-bound"] = ["clock=swarm", "cost=stragglers", "clock.bound=1", "local_steps=2"]
+    if version > 1:
+        runs |= {name: [f"algorithm={name}", "local_steps=2"] for name in ("diloco", "noloco", "sparseloco")}
+        runs["sparseloco"] += ["compressor=identity"]
+    else:  # Version 2 corrected how these two use gradients. Without momentum, or without further steps, both agree.
+        runs["sgp-asynchronous"] += ["optimizer=sgd"]
+        runs["exact_diffusion-local"] += ["scheduler=step", "scheduler.step_size=6", "scheduler.gamma=0.0"]
+    return runs
+
+
+def loops(version):
+    """The algorithm and the options of `wrap` for each run of a training loop."""
+    runs = {name: (algorithm, {}) for name, (algorithm, _) in ALGORITHMS.items()}
+    if version > 1:
+        runs |= {"diloco": (gossip.DiLoCo(fragments=2), {}), "noloco": (gossip.NoLoCo(), {})}
+    for name, (algorithm, _) in list(runs.items()):
+        if algorithm.overlaps:
+            runs[f"{name}-overlap"] = algorithm, {"overlap": True}
+    for name in ("ef_dpsgd", "exact_diffusion"):
+        runs[f"{name}-local"] = runs[name][0], {"local_steps": 2}
+    for name, compressor in COMPRESSORS.items():
+        runs[f"choco-{name}"] = gossip.Choco(compressor=compressor, gamma=0.3), {"overlap": True}
+    return runs | {"live": (gossip.DPSGD(), {"clock": "live", "local_steps": 100})}
+
+
+def command(folder, *words):
+    """The models (n, d) at the end of a run of the command."""
+    common = ["task=quadratic", "task.d=4", f"n={N}", "topology=path", "dtype=float64", "track=off", "progress=false"]
+    schema = importlib.import_module(f"experiments.{'config.' * (gossip.checkpoint.VERSION > 1)}schema")
+    with initialize_config_dir(str(train.CONF), version_base="1.3"):
+        config = schema.resolved(compose("train", [*common, "optimizer=momentum", "optimizer.lr=0.01", *words]))
+    folder.mkdir(parents=True)
+    trajectory = train.run(config, folder, keep=True)
+    return None if trajectory is None else trajectory[-1].clone()
+
+
+def network():
+    torch.manual_seed(0)
+    return nn.Sequential(nn.Linear(3, 4), nn.BatchNorm1d(4)).double()
+
+
+def loop(transport, algorithm, options, steps, before=lambda optimizer: None, middle=lambda optimizer: None):
+    """This worker's parameters and buffers after some steps, as one vector."""
+    model = network()
+    inner = torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9)
+    mixing = graphs.push(graphs.path(N)) if isinstance(algorithm, gossip.SGP) else graphs.path(N)
+    optimizer = gossip.wrap(inner, algorithm, mixing, model=model, transport=transport, **options)
+    before(optimizer)
+    for step in steps:
+        if step == MIDDLE:
+            middle(optimizer)
+        data = torch.arange(35.0).double().view(5, 7).mul(1 + step + 0.3 * transport.rank).sin()
+        optimizer.zero_grad()
+        (model(data[:, :3]) - data[:, 3:]).square().mean().backward()
+        optimizer.step()
+    tensors = model.parameters() if "clock" in options else model.state_dict().values()
+    end = torch.cat([tensor.detach().double().flatten() for tensor in tensors])
+    optimizer.finish()
+    return end
+
+
+def convolutions(transport):
+    """A channels-last model of one worker, after a step that makes its momentum equal to its weights."""
+    shapes = [(2, 3, (4, 5)), (3, 3, 3), (3, 2, 1), (1, 2, 3), (2, 2, (1, 3)), (2, 2, (3, 1))]
+    model = nn.Sequential(*(nn.Conv2d(*shape) for shape in shapes)).to(memory_format=torch.channels_last)
+    inner = torch.optim.SGD(model.named_parameters(), lr=0.0, momentum=0.9)
+    optimizer = gossip.wrap(inner, gossip.DPSGD(), graphs.complete(1), transport=transport)
+    sum(p.square().sum() / 2 for p in model.parameters()).backward()
+    optimizer.step()
+    return model, optimizer
+
+
+def _store_loops(rank, folder, store):
+    transport, version, ends = gossip.connect(rank, N, store, timeout=60), gossip.checkpoint.VERSION, {}
+    for name, (algorithm, options) in loops(version).items():
+
+        def save(optimizer, name=name):
+            if version == 1 and name.endswith("-local"):  # version 2 corrected where local steps take their gradients
+                optimizer.param_groups[0]["lr"] = 0.0
+            torch.save(optimizer.state_dict(), folder / f"{name}.{rank}.state_dict")
+            if name != "live" and (version > 1 or "ef_dpsgd" not in name):  # the releases could not save these
+                gossip.save(folder / f"{name}.pt", optimizer, epoch=rank)
+
+        ends[name] = loop(transport, algorithm, options, range(END), middle=save)
+    torch.save(ends, folder / f"loops.{rank}.ends")
+    gossip.disconnect()
+
+
+def _store(archive, scratch):
+    folder, version, ends = scratch / "stored", gossip.checkpoint.VERSION, {}
+    folder.mkdir()
+    for name, words in commands(version).items():
+        command(folder / name, *words, f"rounds={MIDDLE}", f"checkpoint_every={MIDDLE}")
+        ends[name] = command(scratch / name, *words, f"rounds={END}", f"resume={folder / name}")
+    torch.save(ends, folder / "commands.ends")
+    with multiprocessing.get_context("fork").Pool(N) as pool:
+        pool.starmap(_store_loops, [(rank, folder, (scratch / "store").as_uri()) for rank in range(N)])
+    if version > 1:
+        command(folder / "live", "clock=live", "launch=workers", "clock.pace=0.01", "rounds=8", "checkpoint_every=100")
+        model, optimizer = convolutions(gossip.connect(0, 1, (scratch / "alone").as_uri()))
+        gossip.save(folder / "channels_last.pt", optimizer, weights=list(model.parameters()))
+        gossip.disconnect()
+    with tarfile.open(archive, "w:xz") as tar:
+        for file in sorted(folder.rglob("*")):
+            if file.suffix in (".pt", ".state_dict", ".ends"):
+                tar.add(file, file.relative_to(folder))
+
+
+if __name__ == "__main__":
+    with tempfile.TemporaryDirectory() as scratch:
+        _store(sys.argv[1], Path(scratch))
