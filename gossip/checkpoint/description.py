@@ -59,7 +59,7 @@ def describe(
 
 def _keys(model: nn.Module) -> dict[int, list[str]]:
     """The state dict keys of each tensor, by its id. `state_dict()` itself runs hooks, which may communicate."""
-    model = getattr(model, "_orig_mod", model)
+    model = dict(model.named_children()).get("_orig_mod", model)
     model = model.module if isinstance(model, nn.parallel.DistributedDataParallel) else model
     keys: dict[int, list[str]] = {}
     for path, module in model.named_modules(remove_duplicate=False):

@@ -10,6 +10,7 @@ import socket
 import struct
 import sys
 import time
+import weakref
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any, cast
@@ -27,7 +28,7 @@ from gossip.network.waits import logger
 
 BEFORE_DISCONNECT: dict[int, Callable[[], Any]] = {}  # called by `disconnect` on every rank, oldest first
 # Kept until `disconnect`: if only some ranks had garbage-collected a transport, they would end with different barriers.
-_connected: list[Transport] = []
+_connected: weakref.WeakKeyDictionary[Any, list[Transport]] = weakref.WeakKeyDictionary()  # by default group
 _STORES: dict[tuple, tuple[tuple[dist.Store, Any, Any], int]] = {}  # address → (store, rank, size), former uses
 _timeout: float = TIMEOUT  # seconds, of the first `connect`
 _elastic: ElasticTransport | None = None  # from `connect(elastic=True)` until `disconnect`
@@ -125,8 +126,9 @@ def connect(
         )
     elif not over_gloo(None) and "MASTER_ADDR" in os.environ:  # the user's group is of NCCL, so gloo is not set up yet
         _use_interface_to(os.environ["MASTER_ADDR"])
-    _connected.append(Transport(group, timeout))
-    return _connected[-1]
+    transport = Transport(group, timeout)
+    _connected.setdefault(dist.group.WORLD, []).append(transport)
+    return transport
 
 
 def _use_interface_to(host: str) -> None:

@@ -181,16 +181,13 @@ class WrappedOptimizer(torch.optim.Optimizer):
     @contextlib.contextmanager
     def _estimated(self, batches: Iterable[Any] | None) -> Iterator[None]:
         """Inside, the BatchNorm statistics are those of the batches, if any are given. Afterwards they are restored."""
-        buffers = self.row.buffers
-        saved = [b.clone() for b in buffers]
+        saved = row_state.copied_buffers(self.row)
         try:
             if batches is not None:
                 self._estimate(batches)
             yield
         finally:
-            with torch.no_grad():
-                for b, old in zip(buffers, saved):
-                    b.copy_(old)
+            row_state.load_buffers(self.row, saved)
 
     def _estimate(self, batches: Iterable[Any]) -> None:
         if self._model is None:

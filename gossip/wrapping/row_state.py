@@ -47,9 +47,21 @@ def restore(row: ModelRow, state: WorkerState) -> None:
         for p, moments in optimizer.state.items():
             if isinstance(p, Tensor) and isinstance(moments, dict):
                 moments.update({name: _in_format_of(p, value) for name, value in moments.items()})
-    if row.model is None or state.layout is None:
+    if state.layout is not None:
+        load_buffers(row, dict(zip(state.layout["buffers"], state.buffers or ())))
+
+
+def copied_buffers(row: ModelRow) -> dict[str, Tensor]:
+    """Copies of the model's buffers by name."""
+    return {} if row.model is None else {name: written(buffer).clone() for name, buffer in dense(row.model).items()}
+
+
+@torch.no_grad()
+def load_buffers(row: ModelRow, buffers: dict[str, Tensor]) -> None:
+    """Overwrite the model's buffers of these names, whatever size they have now."""
+    if row.model is None:
         return
-    for name, saved in zip(state.layout["buffers"], state.buffers or ()):
+    for name, saved in buffers.items():
         path, _, last = name.rpartition(".")
         module = row.model.get_submodule(path)
         buffer = getattr(module, last)

@@ -29,6 +29,7 @@ GROUPS = (
     "engine",
     "hosts",
     "models",
+    "large",
     "peers",
     "scale",
     "spectra",

@@ -1,5 +1,6 @@
 """Streamed, sharded and background checkpoints hold the same state, and a kill at any moment leaves a whole one."""
 
+import gc
 import itertools
 import os
 import shutil
@@ -113,6 +114,8 @@ def _at_each_rank(rank, size, store, check, folder):
     lazy.CHUNK = transfer.CHUNK = 1000  # so that tensors and rows cross the borders of chunks
     torch.manual_seed(rank)
     check(gossip.connect(rank, size, store, timeout=60), folder)
+    if rank == 0:
+        gc.collect()  # of a transport that the others still have
     gossip.disconnect()
 
 

@@ -141,7 +141,10 @@ def test_unusual_optimizers_and_buffers_resume_to_the_last_bit(wrap, tmp_path, k
     ends, inputs = [], INPUTS.view(-1, 4)
     for resumes in (False, True):
         model, inner = unusual(kind)
-        optimizer = wrap(model, inner)
+        optimizer = wrap(model, inner, buffers="mix")
+        if kind == "quantization":
+            with optimizer.average_model():
+                model(inputs)  # the observers get their size here, and lose it again
         if resumes:
             gossip.load(tmp_path / "run.pt", optimizer)
         else:
