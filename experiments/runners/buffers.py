@@ -5,7 +5,6 @@ from typing import Any
 
 from torch import Tensor
 
-from gossip.checkpoint import stacked
 from gossip.checkpoint.lazy import loaded
 from gossip.checkpoint.schema import readable
 from gossip.oracle.buffers import WorkerBuffers, portable
@@ -22,8 +21,6 @@ def restore_buffers(
 ) -> None:
     """Give the hosted workers the buffers in these rows of a checkpoint, or the average of all its rows."""
     with readable("buffers"):
-        each = loaded(stacked(dict(table)).get("buffers", [])) if buffers or "buffers" in table else []
-        if any(each):
-            each = [own if isinstance(own, dict) else buffers.named(own) for own in each]
+        if each := loaded(table.get("buffers", [])):
             own = [buffers.average(each)] * len(rows) if average else [each[row] for row in rows.tolist()]
             buffers.load(workers, own)

@@ -212,8 +212,6 @@ def stacked(table: dict[str, Any]) -> dict[str, Any]:
     options = {k: v for k, v in group.items() if k not in ("params", "foreach")}
     plain[local] = {"kind": table["kind"], "group": options, "scheduler": None}
     reset = [] if any(map(any, buffers)) else [local]
-    if workers[0].get("buffers"):  # of the model, as lists
-        table = table | {"buffers": [worker["buffers"] for worker in workers]}
     return {k: v for k, v in table.items() if k != "workers"} | {"leaves": leaves, "plain": plain, "reset": reset}
 
 

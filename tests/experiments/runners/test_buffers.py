@@ -4,11 +4,10 @@ import pytest
 import torch
 
 import gossip
-import graphs
 from experiments.record import records
 from experiments.runners import job
 from experiments.runners.building import build
-from tests.support import configs, launch, slow_unless, values
+from tests.support import configs, slow_unless
 
 PROBLEM = """
 import torch
@@ -57,9 +56,9 @@ def test_resume_average_starts_all_with_the_pooled_statistics(run, tmp_path):
     assert [int(own["1.num_batches_tracked"]) for own in saved] == [8] * 4
 
 
-@pytest.mark.parametrize("kind", [slow_unless(True, "here"), slow_unless(False, "workers")])
-def test_a_returning_worker_takes_the_statistics_of_its_neighbour(kind, run, tmp_path):
-    run("run", "topology=ring", "faults=rejoin", "checkpoint_every=8", f"launch={kind}")
+@pytest.mark.parametrize("launch", [slow_unless(True, "here"), slow_unless(False, "workers")])
+def test_a_returning_worker_takes_the_statistics_of_its_neighbour(launch, run, tmp_path):
+    run("run", "topology=ring", "faults=rejoin", "checkpoint_every=8", f"launch={launch}")
     saved = gossip.checkpoint.read(tmp_path / "run/checkpoint.pt")["buffers"]
     assert saved[1]["1.num_batches_tracked"] == saved[0]["1.num_batches_tracked"] >= 8
 
@@ -73,23 +72,6 @@ def test_live_workers_are_evaluated_and_resumed_with_their_statistics(run, tmp_p
     task = build(records.read(tmp_path / "second").config).task
     task.oracle.buffers.load(range(2), [t["buffers"][0] for t in tables])
     assert float(task.evaluate(torch.cat([t["leaves"]["x"] for t in tables]))["loss"].mean()) == pytest.approx(mean)
-
-
-def _save(rank, size, store, path):
-    exec(PROBLEM, problem := {})
-    model, transport = problem["model"]().double(), gossip.connect(rank, size, store)
-    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-    optimizer = gossip.wrap(optimizer, gossip.DPSGD(), graphs.path(size), model=model, transport=transport)
-    model[1].num_batches_tracked += 100 * (rank + 1)
-    gossip.save(path, optimizer)
-    gossip.disconnect()
-
-
-def test_a_simulation_goes_on_with_the_statistics_of_real_workers(run, tmp_path):
-    values(launch(_save, 2, tmp_path, tmp_path / "checkpoint.pt"))
-    run("run", "n=2", "checkpoint_every=8", f"resume={tmp_path}")
-    saved = gossip.checkpoint.read(tmp_path / "run/checkpoint.pt")["buffers"]
-    assert [int(own["1.num_batches_tracked"]) for own in saved] == [108, 208]
 
 
 def test_buffers_are_mixed_in_rounds_only(run):
