@@ -14,7 +14,7 @@ import torch
 from torch import Tensor, nn
 
 from gossip.algorithm import Algorithm
-from gossip.checkpoint.schema import CheckpointError, seal
+from gossip.checkpoint.schema import CheckpointError, digest, seal
 from gossip.checkpoint.state import WorkerState
 from gossip.devices import as_double
 from gossip.membership.transport import FaultTolerantTransport
@@ -102,7 +102,9 @@ class WrappedOptimizer(torch.optim.Optimizer):
 
     def _broadcast(self, transport: Transport, x: Tensor) -> None:
         """Start all from rank 0's row x, the rest of its model, and its optimizer."""
-        for tensor in (x, *self.row.rest):
+        rest = self.row.rest  # a frozen pretrained model is equal already, and would take minutes on a slow link
+        digests = transport.gather([digest(tensor) for tensor in rest], "compare frozen parameters and buffers")
+        for tensor in (x, *(tensor for tensor, *each in zip(rest, *digests) if len(set(each)) > 1)):
             transport.broadcast_(tensor, what="start all at the model")
         has_stepped = transport.gather(len(self.inner.state) > 0, "compare the optimizers' steps")
         if any(has_stepped):
