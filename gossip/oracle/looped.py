@@ -131,13 +131,13 @@ class Looped:
         return self._step(self._replica(0), loss, job, _backward)
 
     def _step(
-        self, replica: Replica, loss: Loss, job: Job, backward: Callable[..., Sequence[Tensor]]
+        self, replica: Replica, loss: Loss, job: Job, backward: Callable[..., Sequence[Tensor | None]]
     ) -> tuple[Tensor, Buffers]:
         if job.key is not None:
             rng.seed_torch(job.key, job.x.device)
         with torch.enable_grad(), replica.holding(job.buffers) as written, replica.at(self.layout.pieces(job.x)):
             value = scalar_loss(loss, self._forward(replica, job.batch[0]), job.batch[1])
-            grads = backward(value, replica.parameters)
+            grads = self.layout.filled(backward(value, replica.parameters), replica.parameters)
         with torch.no_grad():  # in older versions of torch, the zeros of unused parameters require gradients
             torch._foreach_copy_(self.layout.pieces(job.g), [g.to_dense() if g.is_sparse else g for g in grads])
         return value.detach(), written
@@ -156,9 +156,9 @@ class Looped:
             for event in (stopped, *drawn):
                 event.set()
 
-        def backward(i: int, value: Tensor, parameters: list[Tensor]) -> Sequence[Tensor]:
+        def backward(i: int, value: Tensor, parameters: list[Tensor]) -> Sequence[Tensor | None]:
             drawn[i].set()
-            return torch.autograd.grad(value, parameters, materialize_grads=True)
+            return torch.autograd.grad(value, parameters, allow_unused=True)
 
         def work(lane: int, replica: Replica) -> bool:
             if resized := torch.get_num_threads() != threads // lanes:
@@ -227,10 +227,10 @@ class Looped:
             raise
 
 
-def _backward(loss: Tensor, parameters: Sequence[Tensor]) -> list[Tensor]:
-    """The gradients by `backward`, which reentrant checkpointing needs; zeros for unused parameters."""
+def _backward(loss: Tensor, parameters: Sequence[Tensor]) -> list[Tensor | None]:
+    """The gradients by `backward`, which reentrant checkpointing needs; None for unused parameters."""
     loss.backward()
-    grads = [torch.zeros_like(p) if p.grad is None else p.grad for p in parameters]
+    grads = [p.grad for p in parameters]
     for p in parameters:
         p.grad = None
     return grads

@@ -50,7 +50,8 @@ class Vectorised:
                 masks = self.masks.drawn(partial(of_row, row, *first), signature(first), x, keys)
             leaves = {k: v.detach().requires_grad_() for k, v in self.layout.views(x).items()}
             losses = vmap(of_row, (0, 0, None if batch[1] is None else 0))(leaves | masks | stacks, *batch)
-            grads = torch.autograd.grad(losses.sum(), list(leaves.values()), materialize_grads=True)
+            grads = torch.autograd.grad(losses.sum(), list(leaves.values()), allow_unused=True)
+        grads = self.layout.filled(grads, leaves.values())
         with torch.no_grad():  # in older versions of torch, the zeros of unused parameters require gradients
             torch._foreach_copy_(self.layout.pieces(g), [grad.to_dense() if grad.is_sparse else grad for grad in grads])
         return losses.detach().to(x.dtype), [dict(zip(stacks, own)) for own in zip(*stacks.values())]

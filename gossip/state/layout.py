@@ -61,6 +61,16 @@ class Layout:
         """The length of a row."""
         return sum(self.sizes)
 
+    @cached_property
+    def unused(self) -> set[int]:
+        """The indices of parameters that some backward pass did not reach; see `gossip.state.optimizer.skipping_unused`."""
+        return set()
+
+    def filled(self, grads: Sequence[Tensor | None], params: Iterable[Tensor]) -> list[Tensor]:
+        """The gradients of the parameters, with zeros for those that have none. These are noted in `unused`."""
+        self.unused.update(i for i, grad in enumerate(grads) if grad is None)
+        return [torch.zeros_like(p) if grad is None else grad for grad, p in zip(grads, params)]
+
     def not_finite(self, x: Tensor) -> str:
         """Text for errors: the first parameter of rows (m, d) that holds NaN or an infinity; "" if none does.
 

@@ -11,6 +11,7 @@ import torch
 from torch import Tensor
 
 from gossip.state import unwrapped
+from gossip.state.layout import Layout
 
 OptimizerFactory = Callable[[Iterable[Tensor]], Any]  # parameters → torch optimizer, or (optimizer, LR scheduler)
 
@@ -58,6 +59,27 @@ def _clip(optimizer: OptimizerFactory, norm: float, params: Iterable[Tensor]) ->
 
     made = optimizer(params)
     (made[0] if isinstance(made, tuple) else made).register_step_pre_hook(clip)
+    return made
+
+
+def skipping_unused(optimizer: OptimizerFactory, layout: Layout) -> OptimizerFactory:
+    """An optimizer that leaves a parameter without a gradient alone, as torch's do: no weight decay and no momentum move it.
+
+    A row has no gradient for a parameter if that is in `layout.unused`, and all its numbers in g are zero. Step counts, as in
+    Adam's bias correction, belong to the whole row.
+
+    >>> layout, x = Layout.of(torch.nn.Linear(1, 1)), torch.ones(1, 2)
+    >>> layout.unused.add(1)
+    >>> LocalOptimizer(skipping_unused(partial(torch.optim.SGD, lr=1.0, weight_decay=0.5), layout), x).step(x, 0 * x)
+    >>> x.tolist()
+    [[0.5, 1.0]]
+    """
+    return partial(_with_layout, optimizer, layout)
+
+
+def _with_layout(optimizer: OptimizerFactory, layout: Layout, params: Iterable[Tensor]) -> Any:
+    made = optimizer(params)
+    (made[0] if isinstance(made, tuple) else made).row_layout = layout
     return made
 
 
@@ -168,11 +190,31 @@ class LocalOptimizer(RowOptimizer):
         self._param.data, self._param.grad = x, g
         if unwrapped.only_subtracts(self.optimizer):
             x.add_(g, alpha=-self.optimizer.param_groups[0]["lr"])
+        elif (layout := getattr(self.optimizer, "row_layout", None)) and layout.unused and x.shape[1] == layout.d:
+            self._step_used(x, g, layout)
         else:
             unwrapped.step(self.optimizer)
         if self.scheduler is not None:
             vars(self.optimizer)["_opt_called"] = True  # a scheduler warns unless the optimizer has stepped first
             self.scheduler.step()
+
+    def _step_used(self, x: Tensor, g: Tensor, layout: Layout) -> None:
+        """Step, and then restore the numbers and buffers of each parameter in the rows that have no gradient for it."""
+
+        def pieces(rows: Tensor) -> list[Tensor]:
+            return [piece for i, piece in enumerate(rows.split(layout.sizes, 1)) if i in layout.unused]
+
+        def stepped() -> dict[str, Tensor]:
+            buffers = self.optimizer.state.get(self._param, {}).items()
+            return {"": x} | {name: b for name, b in buffers if isinstance(b, Tensor) and b.shape == x.shape}
+
+        used = [piece.any(1, keepdim=True) for piece in pieces(g)]
+        before = {name: [piece.clone() for piece in pieces(rows)] for name, rows in stepped().items()}
+        unwrapped.step(self.optimizer)
+        for name, rows in stepped().items():
+            start = float(self.optimizer.param_groups[0].get(BEGINS_AT.get(name, ""), 0))
+            for i, piece in enumerate(pieces(rows)):
+                piece.copy_(torch.where(used[i], piece, before[name][i] if name in before else start))
 
     @property
     def lr(self) -> float:
@@ -284,7 +326,7 @@ _known_row_wise: set[str] = set()
 def _innermost(factory: OptimizerFactory) -> Any:
     inner: Any = factory
     while isinstance(inner, partial):
-        inner = inner.args[0] if inner.func in (_pair, _clip) else inner.func
+        inner = inner.args[0] if inner.func in (_pair, _clip, _with_layout) else inner.func
     return inner
 
 

@@ -118,9 +118,9 @@ class Nodes:
     def initial(self) -> Tensor:
         return self._initial.clone()
 
-    def _outputs(self, row: Tensor, view: View, buffers: Buffers) -> tuple[Tensor, Buffers]:
+    def _outputs(self, params: dict[str, Tensor], view: View, buffers: Buffers) -> tuple[Tensor, Buffers]:
         with self._replica.holding(buffers) as written:
-            outputs = functional_call(self._replica.module, self.layout.views(row), (view.x, view.edge_index))
+            outputs = functional_call(self._replica.module, params, (view.x, view.edge_index))
         return outputs[view.counted], written
 
     def gradient(self, x: Tensor, workers: Tensor, step: int | Tensor) -> tuple[Tensor, Tensor]:
@@ -130,11 +130,12 @@ class Nodes:
         with fork_rng(self.device), torch.enable_grad():
             for i, (worker, key) in enumerate(zip(workers.tolist(), keys)):
                 gossip.rng.seed_torch(key, self.device)
-                row, view = x[i].detach().requires_grad_(), self.views[worker]
-                outputs, written = self._outputs(row, view, self.buffers[worker])
+                params, view = self.layout.views(x[i].detach().requires_grad_()), self.views[worker]
+                outputs, written = self._outputs(params, view, self.buffers[worker])
                 self.buffers.update([worker], [written])
                 loss = functional.cross_entropy(outputs, view.y, reduction="sum") * (self.n / self.size)
-                (g[i],) = torch.autograd.grad(loss, row)
+                grads = torch.autograd.grad(loss, list(params.values()), allow_unused=True)
+                self.layout.flatten(zip(params, self.layout.filled(grads, params.values())), out=g[i])
                 losses[i] = loss.detach()
         return g, losses
 
@@ -143,7 +144,9 @@ class Nodes:
         """Accuracy and loss of each row on the test nodes, with all edges."""
         self._replica.module.eval()
         each, y = self.buffers.for_rows(len(x)), self.whole.y
-        outputs = torch.stack([self._outputs(row, self.whole, buffers)[0] for row, buffers in zip(x, each)])
+        outputs = torch.stack(
+            [self._outputs(self.layout.views(row), self.whole, buffers)[0] for row, buffers in zip(x, each)]
+        )
         loss = torch.stack([functional.cross_entropy(output, y) for output in outputs])
         return {"accuracy": widen(outputs.argmax(-1) == y).mean(1), "loss": loss}
 

@@ -108,8 +108,7 @@ class Supervised:
             if isinstance(samples, Tensors):
                 intake.refuse_not_finite(name, samples, self.dtype)
         module = (copied(model) if isinstance(model, nn.Module) else seeded(seed, model)).to(self.device, self.dtype)
-        self.layout = gossip.Layout.of(module)
-        self._initial = self.layout.flatten(module).detach().clone()
+        self._initial = gossip.Layout.of(module).flatten(module).detach().clone()
         self.feeder = Feeder(module, train.first(1)[0], scale, self.dtype, self.device)
         self.scale, self.train, self.test = self.feeder.scale, self.feeder.stored(train), self.feeder.stored(test)
         self._flipped: dict[int, int] = {}  # the workers whose labels are flipped as they are read, and the last class
@@ -122,6 +121,7 @@ class Supervised:
         self.metrics = trial.metrics(self.loss, self.test) if metrics is None else metrics
         self._predicts = isinstance(trial.outputs, Tensor) and trial.outputs.ndim > 0  # and returns nothing else
         self.oracle = gossip.Oracle(module, self.loss)
+        self.layout = self.oracle.layout
         self._refuse_lone_samples(batch or int(self.partition.sizes.min()))
 
     def _deal(
