@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 import gossip.loading  # noqa: F401  must come first
 from gossip import algorithms, compress, deprecated, links, rng, work
-from gossip.algorithm import Algorithm, Gradient, ModelState, State, check
+from gossip.algorithm import Algorithm, Gradient, GradientWithLoss, ModelState, State, check
 from gossip.algorithms import *  # noqa: F403  one name per file
 from gossip.checkpoint import CheckpointError, export
 from gossip.clocks.asynchronous.options import Asynchronous
@@ -44,6 +44,7 @@ from gossip.cost.watch import Watch
 from gossip.devices import local_device
 from gossip.faults import Faults
 from gossip.membership.admission import RunFinished
+from gossip.multi_gossip import MultiGossip
 from gossip.network.meter import Meter
 from gossip.network.network import Network
 from gossip.network.placement import Placement
@@ -90,6 +91,7 @@ __all__ = [
     "Faults",
     "GossipOptimizer",
     "Gradient",
+    "GradientWithLoss",
     "Identity",
     "Incompatible",
     "LInf",
@@ -101,6 +103,7 @@ __all__ = [
     "LowRank",
     "Meter",
     "Moniqua",
+    "MultiGossip",
     "Natural",
     "Network",
     "NotFinite",

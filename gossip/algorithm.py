@@ -3,7 +3,7 @@
 import warnings
 from abc import ABC, abstractmethod
 from collections.abc import Callable
-from typing import Any, ClassVar, NamedTuple
+from typing import Any, ClassVar, NamedTuple, Protocol
 
 from torch import Tensor
 
@@ -27,6 +27,18 @@ REMEDIES = {
 }
 
 
+class GradientWithLoss(Protocol):
+    """The `grad` of an algorithm that `reevaluates`. All calls in one `compute` use the same batch and random numbers."""
+
+    def __call__(self, x: Tensor, /) -> Tensor:
+        """The gradients (m, d) at rows x (m, d), valid until the next call of either method."""
+        ...
+
+    def loss(self, x: Tensor, /) -> Tensor:
+        """The losses (m,) at rows x (m, d), such as the models of neighbours."""
+        ...
+
+
 class Algorithm(ABC):
     """Base of all algorithms: frozen dataclasses whose fields are their options.
 
@@ -47,6 +59,12 @@ class Algorithm(ABC):
         steps_locally: whether several local steps between exchanges are defined.
         one_step: if they are not, the reason: what the algorithm does in every step.
         reads_gradient: whether `compute` uses the gradient itself, and not only by the optimizer. Otherwise `wrap` copies none.
+        reevaluates: whether `compute` calls `grad` at other rows than the models, or calls `grad.loss`. This needs the lockstep
+            clock, and under `wrap` a closure.
+        needs_progress: whether an exchange is only correct after a local step. The asynchronous clock then refuses groups.
+        averages_gradients: whether it is the optimizer's step along the average gradient, and nothing else. The asynchronous
+            clock then runs a parameter server.
+        adapts_gamma: whether it scales `gamma` during the run, so that there is no stability limit to probe.
         exact: whether a constant learning rate reaches the exact optimum even if the workers' data differ.
         errors_vanish: whether compression errors vanish near a fixed point, because differences are compressed, not models.
         averages_all: whether it averages over all workers (`net.average`), so all must exchange at the same time.
@@ -67,6 +85,10 @@ class Algorithm(ABC):
     steps_locally: ClassVar[bool] = True
     one_step: ClassVar[str] = "exchanges after every step"
     reads_gradient: ClassVar[bool] = True
+    reevaluates: ClassVar[bool] = False
+    needs_progress: ClassVar[bool] = False
+    averages_gradients: ClassVar[bool] = False
+    adapts_gamma: ClassVar[bool] = False
     exact: ClassVar[bool] = False
     errors_vanish: ClassVar[bool] = True
     averages_all: ClassVar[bool] = False
@@ -121,7 +143,7 @@ class Algorithm(ABC):
     def communicate(self, state: State, net: Network) -> State:
         """Send, then receive. If neither is overridden, the rows are mixed in place, without a copy if possible."""
         exact = getattr(self, "message_dtype", None) is None
-        if exact and type(self).send is Algorithm.send and type(self).receive is Algorithm.receive:
+        if exact and self._only_mixes:
             net.mix(*self._mixed(state))
             return state
         net.at_once = self.lends
@@ -129,6 +151,10 @@ class Algorithm(ABC):
         state = self.receive(state, net)
         net.at_once = False
         return state
+
+    @property
+    def _only_mixes(self) -> bool:
+        return type(self).send is Algorithm.send and type(self).receive is Algorithm.receive
 
     def _mixed(self, state: State) -> tuple[Tensor, ...]:
         if not self.mixes:
@@ -168,6 +194,10 @@ class Algorithm(ABC):
     def check(self, schedule: Schedule) -> None:
         """Raise `Incompatible` unless the schedule has every property that the algorithm requires."""
         require(self, schedule, *sorted(self.requires))
+        self._check_options(schedule)
+
+    def _check_options(self, schedule: Schedule) -> None:  # noqa: B027
+        """Raise `Incompatible` if an option does not suit a schedule that has the required properties."""
 
 
 def require(algorithm: Algorithm, schedule: Schedule, *properties: str) -> None:
@@ -206,6 +236,7 @@ def check(
             "message is in flight. Give no more than there are."
         )
     if overlap and not algorithm.overlaps:
+        name += " with these options" if type(algorithm).overlaps else ""
         raise Incompatible(
             f"overlap={overlap}, but {name} has no overlapped form. Only an algorithm that states one can overlap. Set "
             f"overlap=False, or use {'EXTRA or DIGing, which are exact too' if algorithm.exact else 'DPSGD, Choco or SGP'}."

@@ -238,8 +238,8 @@ def choices(cost: Cost, n: int, bytes: float) -> list[Choice]:
 
 def _seconds(algorithm: Algorithm, mixing: Any, cost: Cost, bytes: float) -> float:
     """Of a round; CHOCO sends signs, a bit for each float32."""
-    size = bytes / 32 if isinstance(algorithm, Choco) else bytes
-    return seconds_per_round(cost, mixing, size, rounds=32, all_reduce=isinstance(algorithm, AllReduce))
+    size = bytes / 32 if hasattr(algorithm, "compressor") else bytes
+    return seconds_per_round(cost, mixing, size, rounds=32, all_reduce=algorithm.averages_all)
 
 
 def _slowdown(mixing: Schedule | Topology, compressor: Compressor | None = None) -> float:

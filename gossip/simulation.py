@@ -1,5 +1,6 @@
 """A run in a notebook: gossip averaging alone, or an algorithm on a task, all rows here."""
 
+import contextlib
 import warnings
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple, Protocol, cast
@@ -19,6 +20,7 @@ from gossip.cost.timeline import Timeline
 from gossip.cost.watch import Watch
 from gossip.devices import widest
 from gossip.local_steps import LocalSteps
+from gossip.multi_gossip import Momentum
 from gossip.network.network import Network
 from gossip.network.payload import naming
 from gossip.oracle.buffers import buffers_of
@@ -26,7 +28,7 @@ from gossip.privacy import with_clipped_examples
 from gossip.state.buffers import mixes
 from gossip.state.heap import keep_freed_memory
 from gossip.step_size.search import prepare
-from graphs import Schedule, Topology, as_schedule
+from graphs import Incompatible, Schedule, Topology, as_schedule
 from graphs.limits import check_memory
 from graphs.numbers import whole
 
@@ -144,17 +146,29 @@ def simulate(
     )
     losses, begun, done = torch.full((n,), float("nan")), 0, 0
 
-    def oracle(x: Tensor, step: int) -> Tensor:
+    def oracle(x: Tensor, step: int) -> Any:
         nonlocal losses, done
         done = step + 1
         with torch.enable_grad():  # the task may use autograd
             result = function(x, net.workers, step)
         if isinstance(result, tuple):
-            result, losses = result
+            losses = result[1]
         return result
 
+    @contextlib.contextmanager
+    def aside() -> Iterator[None]:
+        nonlocal losses
+        reported = losses.clone() if isinstance(losses, Tensor) else losses
+        with kept.unchanged():
+            yield
+        losses = reported
+
     start = algorithm.init(x, net)
-    states = lockstep(algorithm, oracle, net, start, rounds, 0, local_steps, overlap) if rounds else [(0, start)]
+    states = (
+        lockstep(algorithm, oracle, net, start, rounds, 0, local_steps, overlap, aside=aside)
+        if rounds
+        else [(0, start)]
+    )
     for k, state in states:
         if k:
             kept.exchange(net, net.workers, mix)
@@ -253,6 +267,7 @@ def consensus(
     seed: int = 0,
     history: bool = False,
     force: bool = False,
+    accelerated: bool = False,
 ) -> Tensor | tuple[Tensor, Tensor]:
     """Gossip averaging: the rows after some rounds of x ← W x, or of CHOCO-Gossip if a compressor is given.
 
@@ -265,6 +280,8 @@ def consensus(
             large makes the rows drift apart, and gives a warning.
         history: also return (1/n) Σ ‖x_i − x̄‖² after each round, (rounds,) float64.
         force: allow weights that do not preserve the average, with a warning.
+        accelerated: x_{k+1} = (1 + θ) W x_k − θ x_{k−1} with θ = `graphs.gossip_momentum(W)`, for a fixed symmetric W and without
+            compression. `graphs.mixing_time(W, eps, accelerated=True)` is the number of rounds that it needs.
 
     >>> import graphs
     >>> x, distance = consensus(torch.arange(16.0, dtype=torch.float64), graphs.ring(16), rounds=10, history=True)
@@ -282,16 +299,23 @@ def consensus(
             f"gamma={gamma!r} without a compressor. γ is the step size of CHOCO-Gossip, which compresses. Pass "
             "compressor=gossip.Identity() to use it."
         )
+    if accelerated and compressor is not None:
+        raise ValueError("accelerated=True with a compressor. Momentum needs exact messages. Leave out one of the two.")
+    if accelerated and (problem := schedule.offence("static")):
+        raise Incompatible(f"{problem}. Accelerated gossip needs one fixed W. Pass a matrix or a topology.")
     algorithm: Algorithm = DPSGD() if compressor is None else Choco(compressor=compressor, gamma=gamma)
     check(algorithm, schedule, force=force)
     net = Network(schedule, seed=seed)
     rows = _mixable(x.detach()).reshape(len(x), -1).clone(memory_format=torch.contiguous_format)
     algorithm = prepare(algorithm, schedule, rows.shape[1])
     state = algorithm.init(rows, net)
+    momentum = Momentum([rows], schedule(0)) if accelerated else None
     distances = []
     for k in range(rounds):
         net.begin(k)
         state = algorithm.communicate(state, net)
+        if momentum is not None:
+            momentum.extrapolate()
         if history:
             distances.append(consensus_distance(rows))
     if compressor is not None:

@@ -7,6 +7,7 @@
 """
 
 from graphs import deprecated, design
+from graphs.acceleration import accelerated_contraction, gossip_momentum
 from graphs.advice import advise
 from graphs.clustered_weights import two_level
 from graphs.connectivity import algebraic_connectivity, fiedler_vector, laplacian
@@ -110,6 +111,7 @@ __all__ = [
     "Schedule",
     "Topology",
     "abilene",
+    "accelerated_contraction",
     "advise",
     "algebraic_connectivity",
     "arpanet",
@@ -161,6 +163,7 @@ __all__ = [
     "geant40",
     "geometric",
     "germany50",
+    "gossip_momentum",
     "grid",
     "hypercube",
     "isotropic_rate",

@@ -8,6 +8,7 @@ import torch
 from torch import Tensor
 
 from graphs import cayley
+from graphs.acceleration import contractions, gossip_momentum
 from graphs.numbers import whole
 from graphs.properties import TOLERANCE, Incompatible, checked, closed_groups, csr, offence, without_rounding
 from graphs.schedules import Schedule, as_schedule
@@ -25,7 +26,7 @@ __all__ = [
 ]
 
 
-def predict_consensus(W: Any, x0: Any, rounds: int) -> Tensor:
+def predict_consensus(W: Any, x0: Any, rounds: int, *, accelerated: bool = False) -> Tensor:
     """The consensus distance (1/n) Σ_i ‖x_i − x̄‖² after 0, 1, …, `rounds` rounds from the start x0: (rounds + 1,) float64.
 
     Exact: x0 itself is mixed, and its mean is subtracted in every round, so that small distances keep their digits.
@@ -34,6 +35,7 @@ def predict_consensus(W: Any, x0: Any, rounds: int) -> Tensor:
         W: a matrix or a schedule; x̄ is the mean in that round, which W need not preserve.
         x0: (n,) or (n, d), a row per worker.
         rounds: number of rounds.
+        accelerated: with the momentum of `gossip_momentum`, for a fixed symmetric W.
 
     >>> from graphs import metropolis, ring
     >>> curve = predict_consensus(metropolis(ring(16)), torch.arange(16.0), 100)
@@ -45,12 +47,15 @@ def predict_consensus(W: Any, x0: Any, rounds: int) -> Tensor:
     if x.shape[:1] != (schedule.n,):
         raise ValueError(f"x0 has shape {tuple(x.shape)}. It needs one row per worker, ({schedule.n}, …).")
     x = x.reshape(schedule.n, -1)
+    if accelerated and (problem := schedule.offence("static")):
+        raise Incompatible(f"{problem}. Accelerated gossip needs one fixed W. Pass a matrix or a topology.")
+    theta, previous = gossip_momentum(schedule(0)) if accelerated else 0.0, x - x.mean(0)
     curve = torch.empty(rounds + 1, dtype=torch.float64)
     for k in range(rounds + 1):
         x = x - x.mean(0)
         curve[k] = (x * x).sum() / schedule.n
         if k < rounds:
-            x = schedule(k) @ x
+            x, previous = (schedule(k) @ x).lerp_(previous, -theta), x
     return curve
 
 
@@ -78,16 +83,19 @@ def consensus_bound(W: Any, x0: Any, rounds: int) -> Tensor:
     return start * slem(W) ** (2 * torch.arange(rounds + 1, dtype=torch.float64))
 
 
-def mixing_time(W: Any, eps: float = 1e-3) -> float:
+def mixing_time(W: Any, eps: float = 1e-3, *, accelerated: bool = False) -> float:
     """The fewest rounds t with ‖Wᵗ − 1πᵀ‖₂ ≤ eps: from any start, the disagreement falls to eps times its first value.
 
     π is uniform for a doubly stochastic W. A symmetric or normal W needs ⌈ln(1/eps) / ln(1/SLEM)⌉. For any other W,
     powers are computed (`ValueError` beyond 1,500 workers). If the norm falls to eps, grows again and falls once more, t may be
     the later round; a nonnegative doubly stochastic W never does that. Infinite when the gap is 0; 0 for one worker.
+    With `accelerated`, they are rounds of gossip with momentum on a symmetric W, see `gossip_momentum`.
 
     >>> from graphs import complete, metropolis, ring
     >>> mixing_time(metropolis(ring(16)), 1e-3), mixing_time(metropolis(complete(4)), 1e-3)
     (133, 1)
+    >>> mixing_time(metropolis(ring(32)), 1e-6), mixing_time(metropolis(ring(32)), 1e-6, accelerated=True)
+    (1072, 104)
     """
     if not 0 < eps < 1:
         raise ValueError(f"eps is {eps!r}. It must lie strictly between 0 and 1.")
@@ -98,6 +106,8 @@ def mixing_time(W: Any, eps: float = 1e-3) -> float:
     share = gap(W)
     if share <= 0:
         return math.inf
+    if accelerated:
+        return next(rounds for rounds, factor in enumerate(contractions(W)) if factor <= eps)
     if offence(W, "symmetric") is None or cayley.group(W) is not None:
         return max(1, math.ceil(math.log(eps) / math.log1p(-share) - 1e-9)) if share < 1 - 1e-12 else 1
     if n > DENSE:

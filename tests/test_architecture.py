@@ -26,6 +26,7 @@ ROOMS = (
     "state",
     "compress",
     "algorithm",
+    "multi_gossip",
     "byzantine",
     "robust",
     "privacy",
@@ -111,6 +112,18 @@ def test_rooms_of_gossip_import_in_one_order():
                 wrong.append(f"{path.relative_to(ROOT)} imports gossip.{other}")
     assert wrong == []
     assert {p.relative_to(ROOT).with_suffix("").parts[1] for p in FILES["gossip"]} == {*ROOMS, "__init__"}
+
+
+def test_engines_ask_what_an_algorithm_can_do_and_never_test_its_class():
+    classes = set(importlib.import_module("gossip.algorithms").__all__)
+    wrong = [
+        f"{path.relative_to(ROOT)}:{node.lineno}"
+        for path in FILES["gossip"] + [f for f in FILES["experiments"] if f.parent.name == "runners"]
+        for node in ast.walk(parsed(path))
+        if isinstance(node, ast.Call) and getattr(node.func, "id", "") in ("isinstance", "issubclass")
+        if classes & set(re.findall(r"\w+", ast.unparse(node.args[1])))
+    ]
+    assert wrong == []
 
 
 def test_errors_are_a_few_short_sentences():

@@ -22,6 +22,7 @@ from experiments.runners.supervisor import Member
 from gossip import checkpoint
 from gossip.checkpoint.lazy import loaded
 from gossip.checkpoint.transfer import normalised
+from gossip.clocks.gradient import StaleGradient
 from gossip.clocks.live.checks import edges_of
 from gossip.clocks.live.clock import Live
 from gossip.clocks.live.pair import refuse_unless_pairwise
@@ -177,7 +178,8 @@ class Worker:
             self.loss = float(losses[0])
             if pace is not None:
                 time.sleep(max(0.0, pace - (time.perf_counter() - started)))
-            row.step(lambda x, g=g: g, z, row.scale() if reweight else 1.0)
+            with row.hold() as x:
+                row.step(StaleGradient(g, x, row.algorithm), z, row.scale() if reweight else 1.0)
             if int(row.step_counts[worker]) % steps == 0:
                 row.exchange()
             self._save()

@@ -1,7 +1,8 @@
 """A run in rounds, on the rows of all workers or on this process's share of them."""
 
+import contextlib
 import math
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -14,6 +15,7 @@ from experiments.runners.buffers import restore_buffers, saved_buffers
 from gossip import checkpoint
 from gossip.attacked import AttackedNetwork
 from gossip.checkpoint.rows import models_leaf
+from gossip.clocks.gradient import BatchGradient
 from gossip.clocks.rounds import Rounds, checked_gradient
 from gossip.network.skipping import SkippingNetwork, network
 from gossip.network.verify import verify
@@ -141,11 +143,19 @@ class SynchronousRun:
     def compute(self) -> None:
         """One local step."""
         t = self.engine.steps
-        self.engine.compute(lambda x: checked_gradient(self._gradient, x, t))
+        self.engine.compute(BatchGradient(lambda x: checked_gradient(self._gradient, x, t), self._aside))
 
-    def _gradient(self, x: Tensor, step: int) -> Tensor:
+    def _gradient(self, x: Tensor, step: int) -> tuple[Tensor, Tensor]:
         g, self.losses = self.task.gradient(x, self.workers, step)
-        return g
+        return g, self.losses
+
+    @contextlib.contextmanager
+    def _aside(self) -> Iterator[None]:
+        """Evaluations inside change neither the buffers nor the recorded loss."""
+        losses = torch.as_tensor(self.losses).clone()
+        with self.buffers.unchanged():
+            yield
+        self.losses = losses
 
     @property
     def workers(self) -> Tensor:

@@ -1,5 +1,6 @@
 """The algorithms of the field, one file each."""
 
+from gossip.algorithms.adagossip import AdaGossip
 from gossip.algorithms.allreduce import AllReduce
 from gossip.algorithms.api_bcd import APIBCD
 from gossip.algorithms.aug_dgm import AugDGM
@@ -13,21 +14,26 @@ from gossip.algorithms.decentlam import DecentLaM
 from gossip.algorithms.decor import Decor
 from gossip.algorithms.deepsqueeze import DeepSqueeze
 from gossip.algorithms.demo import DeMo
+from gossip.algorithms.dfedsam import DFedSAM
 from gossip.algorithms.diging import DIGing
 from gossip.algorithms.diloco import DiLoCo
 from gossip.algorithms.dpsgd import DPSGD
+from gossip.algorithms.dsgd_ac import DSGDAC
 from gossip.algorithms.ecd_psgd import ECDPSGD
 from gossip.algorithms.ef_dpsgd import EFDPSGD
 from gossip.algorithms.exact_diffusion import ExactDiffusion
 from gossip.algorithms.extra import EXTRA
 from gossip.algorithms.gradient_tracking import GradientTracking
+from gossip.algorithms.gt_hsgd import GTHSGD
 from gossip.algorithms.kgt import KGT
 from gossip.algorithms.lead import LEAD
 from gossip.algorithms.momentum_tracking import MomentumTracking
 from gossip.algorithms.moniqua import MoniquaSGD
 from gossip.algorithms.noloco import NoLoCo
 from gossip.algorithms.power_gossip import PowerGossip
+from gossip.algorithms.private_heads import PrivateHeads
 from gossip.algorithms.private_sgd import PrivateSGD
+from gossip.algorithms.proxskip import ProxSkip
 from gossip.algorithms.push_diging import PushDIGing
 from gossip.algorithms.qg_adam import QGAdam
 from gossip.algorithms.qg_dsgdm import QGDSGDm
@@ -43,6 +49,7 @@ from gossip.algorithms.walkman import Walkman
 
 __all__ = [
     "APIBCD",
+    "AdaGossip",
     "AllReduce",
     "AugDGM",
     "BEER",
@@ -51,8 +58,10 @@ __all__ = [
     "ClippedGossip",
     "CompressedPushSum",
     "DAMSGrad",
+    "DFedSAM",
     "DIGing",
     "DPSGD",
+    "DSGDAC",
     "DeMo",
     "DecentLaM",
     "Decor",
@@ -62,6 +71,7 @@ __all__ = [
     "EFDPSGD",
     "EXTRA",
     "ExactDiffusion",
+    "GTHSGD",
     "GradientTracking",
     "KGT",
     "LEAD",
@@ -69,7 +79,9 @@ __all__ = [
     "MoniquaSGD",
     "NoLoCo",
     "PowerGossip",
+    "PrivateHeads",
     "PrivateSGD",
+    "ProxSkip",
     "PushDIGing",
     "QGAdam",
     "QGDSGDm",

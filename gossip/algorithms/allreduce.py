@@ -55,6 +55,7 @@ class AllReduce(Algorithm):
     lends = True
     requires = frozenset()
     averages_all = True
+    averages_gradients = True
     may_be_left_out = True
     exact = True
     steps_locally = False

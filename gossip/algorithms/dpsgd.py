@@ -4,14 +4,15 @@ from dataclasses import dataclass, field
 
 from torch import Tensor
 
-from gossip.algorithm import Algorithm, Gradient, ModelState
+from gossip.algorithm import Gradient, ModelState
 from gossip.compress.rounding import MessageDtype, dtype_of
+from gossip.multi_gossip import MultiGossip
 from gossip.network.network import Network
 from gossip.state.optimizer import LocalOptimizer, OptimizerFactory, sgd
 
 
 @dataclass(frozen=True)
-class DPSGD(Algorithm):
+class DPSGD(MultiGossip):
     """Decentralized parallel SGD.
 
     .. math:: x_i ← Σ_j W_{ij} (x_j − η g_j(x_j))
@@ -31,6 +32,7 @@ class DPSGD(Algorithm):
         optimizer: makes the local optimizer from parameters, for example `functools.partial(torch.optim.SGD, lr=0.1)`.
         message_dtype: "bfloat16" or "float16" to send rounded models q: x_i ← x_i + Σ_j W_ij q_j − q_i. The mean of the models is
             conserved, and they agree up to the rounding error.
+        gossip_steps, accelerated: the number of exchanges in a round, and whether they use momentum; see `MultiGossip`.
 
     >>> import torch, gossip, graphs
     >>> b, x0 = torch.arange(4.0)[:, None].double(), torch.zeros(1).double()       # f_i(x) = (x − b_i)² / 2
@@ -50,6 +52,7 @@ class DPSGD(Algorithm):
     mixes = ("x",)
 
     def __post_init__(self) -> None:
+        super().__post_init__()
         dtype_of(self.message_dtype)
 
     def init(self, x: Tensor, net: Network) -> ModelState:

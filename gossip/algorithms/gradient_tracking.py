@@ -6,7 +6,8 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from gossip.algorithm import Algorithm, Gradient
+from gossip.algorithm import Gradient
+from gossip.multi_gossip import MultiGossip
 from gossip.network.network import Network
 from gossip.state.optimizer import LocalOptimizer, OptimizerFactory, sgd
 
@@ -21,7 +22,7 @@ class State(NamedTuple):
 
 
 @dataclass(frozen=True)
-class GradientTracking(Algorithm):
+class GradientTracking(MultiGossip):
     """Gradient tracking, the variant that mixes the stepped models and the tracked gradients.
 
     .. math::
@@ -33,6 +34,7 @@ class GradientTracking(Algorithm):
 
     Args:
         optimizer: makes the local optimizer from parameters; it steps x along y.
+        gossip_steps, accelerated: the number of exchanges in a round, and whether they use momentum; see `MultiGossip`.
 
     >>> import torch, gossip, graphs
     >>> b, x0 = torch.arange(4.0)[:, None].double(), torch.zeros(1).double()       # f_i(x) = (x − b_i)² / 2

@@ -53,6 +53,7 @@ class KGT(Algorithm):
 
     lends = True
     exact = True
+    needs_progress = True
     reads_gradient = False
 
     def __post_init__(self) -> None:

@@ -1,11 +1,13 @@
 """Rounds: the one place that knows the order of a round. `lockstep`, `simulate`, `wrap` and runs with faults drive it."""
 
+import contextlib
 from collections.abc import Callable, Iterator
 from typing import Any
 
 from torch import Tensor
 
 from gossip.algorithm import Algorithm, Gradient, State
+from gossip.clocks.gradient import Aside, BatchGradient
 from gossip.local_steps import LocalSteps
 from gossip.network.network import Network
 from gossip.network.parcel import versions
@@ -14,7 +16,7 @@ from gossip.state import tree
 from graphs.numbers import whole
 
 LOOKED_AT = 1 << 16  # numbers of the model of a worker without others, after a round
-StepGradient = Callable[[Tensor, int], Tensor]  # rows (m, d) and the number of the local step → gradients (m, d)
+StepGradient = Callable[[Tensor, int], Any]  # rows (m, d) and the local step → gradients (m, d), perhaps with losses
 
 
 class Rounds:
@@ -196,10 +198,13 @@ def lockstep(
     start: int = 0,
     local_steps: LocalSteps = 1,
     overlap: bool | int = False,
+    *,
+    aside: Aside = contextlib.nullcontext,
 ) -> Iterator[tuple[int, State]]:
     """Run rounds `start` to `rounds` − 1, yielding (rounds done, state) after each; see `Rounds`.
 
     `local_steps` may be a function, for example `lambda round, x: 1 + round // 100`; `start` is 0 then, and `overlap` a bool.
+    `aside()` is the context in which a batch is evaluated again, see `BatchGradient`.
 
     >>> import torch, graphs, gossip
     >>> net, algorithm = gossip.Network(graphs.as_schedule(graphs.complete(2))), gossip.DPSGD()
@@ -217,7 +222,7 @@ def lockstep(
     for k in range(start, rounds):
         count = whole("local_steps", local_steps(k, run.models), 1) if callable(local_steps) else each
         for left in reversed(range(count)):
-            run.compute(lambda x, t=t: checked_gradient(gradient, x, t), counts=left < each)
+            run.compute(BatchGradient(lambda x, t=t: checked_gradient(gradient, x, t), aside), counts=left < each)
             t += 1
         run.exchange()
         yield k + 1, run.state

@@ -565,6 +565,13 @@ class Network:
         workers = torch.full_like(self.workers, -1) if shared else self.workers
         return rng.key(self.seed, "network", self.round, self._draws, workers)
 
+    def coin(self, p: float) -> bool:
+        """True with probability p, without communication: the same for all workers, and at every call in a round.
+
+        An algorithm that uses it sets `follows_rounds`.
+        """
+        return bool(rng.uniform(rng.key(self.seed, "coin", torch.tensor([self.round])), 1) < p)
+
     def uniform(self, d: int, dtype: torch.dtype = torch.float64) -> Tensor:
         """(m, d) random numbers in [0, 1), which do not depend on the placement."""
         return rng.uniform(self.keys(), d, dtype)

@@ -67,6 +67,15 @@ class WorkerBuffers:
         finally:
             self.held = before
 
+    @contextlib.contextmanager
+    def unchanged(self) -> Iterator[None]:
+        """What is written inside is dropped."""
+        before, self.held = self.held, dict(self.held)
+        try:
+            yield
+        finally:
+            self.held = before
+
     def for_rows(self, rows: int) -> list[Buffers]:
         """Buffers for models of unknown origin: each worker's own if there is a row for each, else those of the average."""
         return self.of(sorted(self.held)) if rows == len(self.held) else [self.average()] * rows

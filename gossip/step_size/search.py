@@ -115,7 +115,7 @@ def gamma_is_unstable(algorithm: Algorithm, mixing: Schedule | Tensor | Topology
     [False, True]
     """
     schedule, plain = as_schedule(mixing), _plain(algorithm)
-    if schedule.n == 1 or not d:
+    if schedule.n == 1 or not d or algorithm.adapts_gamma:
         return False
     compressor = plain.compressor
     trial = surrogate_of(compressor, d)
@@ -195,11 +195,17 @@ def _outcome(trial: _Trial) -> bool:
 
 
 def prepare(
-    algorithm: Algorithm, mixing: Schedule | Tensor | Topology, d: int, layout: Layout | None = None
+    algorithm: Algorithm,
+    mixing: Schedule | Tensor | Topology,
+    d: int,
+    layout: Layout | None = None,
+    *,
+    named: Layout | None = None,
 ) -> Algorithm:
     """The algorithm for models of d numbers: γ becomes a number, and the parts that need the layout get it (`bind`).
 
     `gamma=None` is the compressor's start value, smaller if short rows keep less than its ratio; "auto" is that of a probe.
+    If `layout` lacks the names of the parameters, the algorithm itself is bound to `named`, which has them.
 
     >>> import graphs, gossip
     >>> gossip.prepare(gossip.Choco(compressor=gossip.TopK(0.2), gamma="auto"), graphs.ring(8), 50).gamma
@@ -208,7 +214,7 @@ def prepare(
     options = _fields(algorithm)
     compressor = options.get("compressor")
     if layout is not None and hasattr(algorithm, "bind"):
-        algorithm = algorithm.bind(layout)  # type: ignore[operator]
+        algorithm = algorithm.bind(named or layout)  # type: ignore[operator]
     if layout is not None and hasattr(compressor, "bind"):
         algorithm = dataclasses.replace(algorithm, compressor=compressor.bind(layout))  # type: ignore[type-var]
     for name in {"optimizer", "outer"} & options.keys() if layout is not None else ():

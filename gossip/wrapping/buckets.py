@@ -272,7 +272,8 @@ def refuse_whole_rows(algorithm: Algorithm) -> None:
     graphs.properties.Incompatible: buckets cannot be used with Decor. ...
     """
     x, models = torch.linspace(1, 2, 8, dtype=torch.float64).view(2, 4), []
-    for columns in (slice(0, 4), slice(0, 2), slice(2, 4)) if algorithm.mixes else ():
+    once = getattr(algorithm, "gossip_steps", 1) == 1 and not algorithm.reevaluates
+    for columns in (slice(0, 4), slice(0, 2), slice(2, 4)) if algorithm.mixes and once else ():
         net = Network(static(torch.full((2, 2), 0.5, dtype=torch.float64)))
         state = algorithm.init(x[:, columns].clone(), net)
         for k in range(2):
@@ -283,6 +284,6 @@ def refuse_whole_rows(algorithm: Algorithm) -> None:
     # except for rounding, as a processor may add four columns in another order than two
     if not models or not torch.allclose(models[0], torch.cat(models[1:], 1), rtol=1e-12, atol=0):
         raise Incompatible(
-            f"buckets cannot be used with {type(algorithm).__name__}. They need an exchange that is x ← W x, and a local step "
-            "that treats each number separately. Leave buckets out, or use DPSGD, SGP or GradientTracking."
+            f"buckets cannot be used with {type(algorithm).__name__}. They need an exchange that is x ← W x once, and a "
+            "local step that treats each number separately. Leave buckets out, or use DPSGD, SGP or GradientTracking."
         )

@@ -74,6 +74,15 @@ class LoopGradient:
         scale, self.scale = self.scale, None  # gradients are unscaled in place, once
         return self.part.gradient(scale, self.algorithm.reads_gradient)
 
+    def loss(self, x: Tensor) -> Tensor:
+        """The closure's loss (1,) at the row x (1, d)."""
+        value = self.closure.loss if self.closure is not None and self._is_model(x) else self._evaluate(x)
+        if value is None:
+            raise ValueError(
+                f"{type(self.algorithm).__name__} reads the loss, but the closure has returned None. End it with `return loss`."
+            )
+        return torch.as_tensor(value, dtype=x.dtype, device=x.device).detach().reshape(1).clone()
+
     def _is_model(self, x: Tensor) -> bool:
         if (self._version, self._steps) != (self.part.row.x._version, self.part.steps):
             return False

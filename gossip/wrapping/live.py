@@ -90,7 +90,7 @@ class LiveOptimizer(WrappedOptimizer):
         facts = {"local_steps": local_steps, "seed": seed, "edges": topology.edge_index.tolist()}
         facts = self._agree(algorithm, facts, broadcast)
         row = self.row
-        algorithm = prepare(algorithm, schedule, row.layout.d, row.layout)
+        algorithm = prepare(algorithm, schedule, row.layout.d, row.layout, named=row.named_layout)
         if self._elastic:  # alone, until it has entered the run
             topology, rank, token = complete(1), 0, "alone"
         else:

@@ -102,6 +102,13 @@ class ModelRow(RowOptimizer):
         self.stand_ins |= {p: self._master_of[p] for p in params}
 
     @cached_property
+    def named_layout(self) -> Layout:
+        """The layout with the parameters' own names, if all are known."""
+        names = tuple(name for name, p in zip(self.names, self.every) if p.requires_grad)
+        known = all(names) and len(set(names)) == len(names)
+        return dataclasses.replace(self.layout, names=names) if known else self.layout
+
+    @cached_property
     def whole(self) -> Part:
         """All parameters."""
         return Part(self, slice(None), slice(None))
@@ -226,7 +233,7 @@ class ModelRow(RowOptimizer):
             refuse_momentum(self.optimizer)
             # schedulers may add momentum later
             self.optimizer.register_step_pre_hook(lambda optimizer, *_: refuse_momentum(optimizer))
-        self._algorithm, self.averaged = type(algorithm).__name__, algorithm.averages_all and hasattr(algorithm, "by")
+        self._algorithm, self.averaged = type(algorithm).__name__, algorithm.averages_gradients
         self._remembers_model = not algorithm.accepts_writes and any(map(self._is_copy, tree.nodes(state).values()))
         return tree.replaced(state, dict.fromkeys(replaced, self))
 

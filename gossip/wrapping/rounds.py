@@ -83,7 +83,7 @@ class GossipOptimizer(WrappedOptimizer):
         }
         facts = self._agree(algorithm, options, broadcast)
         row = self.row
-        algorithm = prepare(algorithm, schedule, row.layout.d, row.layout)
+        algorithm = prepare(algorithm, schedule, row.layout.d, row.layout, named=row.named_layout)
         placement = Placement.even(schedule.n, transport.size, transport.rank)
         verify(schedule, placement.blocks, plans=64)
         if self._elastic:  # alone, until it has entered the run

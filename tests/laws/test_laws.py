@@ -56,6 +56,7 @@ from tests.support.variants import (
     coarse,
     draws,
     early,
+    fields,
     final,
     interchangeable,
     is_mini_batch_sgd,
@@ -467,7 +468,7 @@ def test_law_7_same_seed_same_bits(name):
     schedule = schedule_for(algorithm)
     first, again, other = (final(algorithm, schedule, problem, 10, seed=seed) for seed in (5, 5, 6))
     assert torch.equal(first, again)
-    assert torch.equal(first, other) != (draws(algorithm) or walks(algorithm))
+    assert torch.equal(first, other) != (draws(algorithm) or walks(algorithm) or "p" in fields(algorithm))
 
 
 @each_variant

@@ -52,6 +52,7 @@ SCHEDULES = {
 NEEDED = {
     "theta": 4.0,
     "clip": math.inf,
+    "private": (),
     "sigma": 0.0,
     "correlated": 0.0,
 }  # options that have no value for all cases

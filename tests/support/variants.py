@@ -46,6 +46,7 @@ PLAIN = {
     "premix": False,
     "beta": 0.0,
     "beta1": 0.0,
+    "rho": 0.0,
 }  # options with which an algorithm is a linear recursion
 
 
@@ -76,7 +77,8 @@ def choices(cls: type) -> dict[str, list]:
     for field in dataclasses.fields(cls):
         if field.name == "compressor":
             found[field.name] = [c for c in map(coarse, ordered) if c.delta(D) > 0 and stood(cls, c)]
-        elif isinstance(field.default, bool) and field.name != "offload":  # which changes nothing on a CPU
+        # offload changes nothing on a CPU; accelerated needs several gossip_steps, and has its own tests
+        elif isinstance(field.default, bool) and field.name not in ("offload", "accelerated"):
             found[field.name] = [field.default, not field.default]
     return found
 

@@ -13,7 +13,6 @@ import torch
 from torch import Tensor
 
 from gossip.algorithm import REMEDIES, Algorithm
-from gossip.algorithms.allreduce import AllReduce
 from gossip.clocks.asynchronous.events import EventQueue, Graph
 from gossip.clocks.asynchronous.refusals import refuse_in_groups, refuse_in_pairs, refuse_without_rounds
 from gossip.clocks.asynchronous.run import AsynchronousRun, WorkerGradient
@@ -267,7 +266,7 @@ def meeting(algorithm: Algorithm) -> str:
     >>> [meeting(algorithm) for algorithm in (gossip.DPSGD(), gossip.SGP(), gossip.AllReduce())]
     ['average', 'push', 'server']
     """
-    if isinstance(algorithm, AllReduce):
+    if algorithm.averages_gradients:
         return "server"
     pushes = "column_stochastic" in algorithm.requires and "doubly_stochastic" not in algorithm.requires
     return "push" if pushes else "average"
@@ -282,7 +281,7 @@ def message_bytes(algorithm: Algorithm, x: Tensor) -> float:
     """
     from graphs import static
 
-    if isinstance(algorithm, AllReduce):
+    if algorithm.averages_gradients:
         return float(x.numel() * x.element_size())
     pair = torch.full((2, 2), 0.5, dtype=torch.float64)
     net = Network(static(pair))

@@ -3,8 +3,8 @@
 import torch
 
 from gossip.algorithm import Algorithm
-from gossip.algorithms.kgt import KGT
 from gossip.clocks.asynchronous.groups import Graph
+from gossip.clocks.gradient import needs_lockstep
 from gossip.compress.compressor import counting, made_of
 from graphs import Incompatible, Topology, pairwise
 
@@ -22,6 +22,8 @@ def refuse_without_rounds(algorithm: Algorithm) -> None:
             f"{name} {algorithm.one_step}. Under the asynchronous clock workers exchange more often than they step. Use "
             "clock=lockstep, or GradientTracking."
         )
+    if algorithm.reevaluates:
+        raise needs_lockstep(algorithm)
     if algorithm.follows_rounds:
         raise Incompatible(
             f"{name} under the asynchronous clock. With these options it sends other parts in other rounds, and here there are "
@@ -49,9 +51,9 @@ def refuse_in_pairs(algorithm: Algorithm, graph: Graph) -> None:
 
 
 def refuse_in_groups(algorithm: Algorithm) -> None:
-    """Raise `Incompatible` for K-GT: a group's worker meets one outside without a local step since its last exchange."""
-    if isinstance(algorithm, KGT):
+    """Raise `Incompatible` if an exchange needs a local step before it: a group's worker meets one outside without any."""
+    if algorithm.needs_progress:
         raise Incompatible(
-            "KGT under the asynchronous clock with groups. It sends the mean of the local steps since the last exchange, and "
-            "there are none when groups meet, so it would not be exact. Use GradientTracking, or groups=null."
+            f"{type(algorithm).__name__} under the asynchronous clock with groups. It needs local steps since the last exchange, "
+            "and there are none when groups meet, so it would not be exact. Use GradientTracking, or groups=null."
         )

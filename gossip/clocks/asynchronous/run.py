@@ -24,6 +24,7 @@ from gossip.clocks.asynchronous.subset_state import (
     write,
 )
 from gossip.clocks.asynchronous.waves import Waves
+from gossip.clocks.gradient import StaleGradient
 from gossip.clocks.rounds import checked_gradient
 from gossip.network.payload import NotFinite, naming, refuse_in
 from gossip.network.subset import HALF, PUSH, SubsetNetwork
@@ -232,7 +233,8 @@ class AsynchronousRun:
         optimizers: Any = tree.optimizers(some).values() if self._weigh else ()
         for optimizer in optimizers:
             optimizer.factor = some.w  # of the step: tracked gradients must add up to those of all workers
-        changed(some, self.algorithm.compute(some, lambda x: g))
+        grad = StaleGradient(g, self.algorithm.params(some), self.algorithm)
+        changed(some, self.algorithm.compute(some, grad))
 
     def _gradients(self, rows: Tensor) -> Tensor:
         """The gradients that these rows began."""

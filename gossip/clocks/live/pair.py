@@ -10,6 +10,7 @@ from torch import Tensor
 from gossip import rng
 from gossip.algorithm import Algorithm, State
 from gossip.clocks.finite import FiniteNetwork, finite
+from gossip.clocks.gradient import needs_lockstep
 from gossip.compress.compressor import counting, made_of
 from gossip.network.meter import Meter
 from gossip.network.network import Network
@@ -101,6 +102,10 @@ class PairNetwork(FiniteNetwork):
             "Use clock=lockstep."
         )
 
+    def coin(self, p: float) -> bool:
+        """Refused, because the workers have no common rounds."""
+        raise Incompatible("net.coin under the live clock. Its workers have no common rounds. Use clock=lockstep.")
+
     def together(self, x: Tensor) -> bool:
         """Whether all workers start with this model."""
         return self._start is not None and torch.equal(x, self._start)
@@ -156,6 +161,7 @@ def refuse_unless_pairwise(algorithm: Algorithm) -> None:
             f"{name} averages over all workers. Under the live clock these meet in pairs and never all at once. {others}"
         )
     if not algorithm.overlaps:
+        name += " with these options" if type(algorithm).overlaps else ""
         raise Incompatible(
             f"{name} has no overlapped form. Under the live clock models move while a message is in flight. {others}"
         )
@@ -163,6 +169,8 @@ def refuse_unless_pairwise(algorithm: Algorithm) -> None:
         raise Incompatible(
             f"{name} {algorithm.one_step}. Under the live clock workers exchange whenever a neighbour is free. {others}"
         )
+    if algorithm.reevaluates:
+        raise needs_lockstep(algorithm)
     if (part := counting(getattr(algorithm, "compressor", None))) is not None:
         raise Incompatible(
             f"{type(part).__name__} cannot run under the live clock. The size of its messages changes with their number, and "

@@ -272,8 +272,9 @@ def test_every_algorithm_is_resumed_bit_by_bit(tmp_path):
                 if step == MIDDLE and not begin:
                     gossip.save(tmp_path / "run.pt", optimizer)
                 optimizer.zero_grad()
-                (model(torch.ones(1, 3, dtype=torch.float64)) - 0.1 * step).square().sum().backward()
-                optimizer.step()
+                optimizer.step(
+                    lambda m=model, t=step: (m(torch.ones(1, 3).double()) - 0.1 * t).square().sum().backward()
+                )
             ends.append(optimizer.row.x.clone())
         assert torch.equal(*ends), cls.__name__
     gossip.disconnect()

@@ -97,6 +97,8 @@ CASES = {
     "state gossip, Adam": (gossip.StateGossip(partial(Adam, lr=0.01)), _RING, 1),
     "slowmo, averaged buffers": (gossip.SlowMo(_momentum, period=2, buffers="average"), _RING, 1),
     "allreduce by a server": (gossip.AllReduce(_momentum, by="server"), _RING, 1),
+    "private heads": (gossip.PrivateHeads(_momentum, ["first.bias", "second.bias"]), _RING, 2),
+    "adagossip": (gossip.AdaGossip(_momentum, gossip.TopK(0.2)), _RING, 1),
     "d2": (gossip.ExactDiffusion(partial(SGD, lr=0.05), lazy=False), (_RING.n, 0.5), 1),
 }
 
@@ -131,14 +133,18 @@ def _wrapped_runs(rank, size, store, everything):
             algorithm,
             _mixing(mixing),
             local_steps=local_steps,
+            model=model,
             transport=transport,
             seed=7,
         )
         rows = []
         for step in range(STEPS):
             optimizer.zero_grad()
-            _backward(model, rank, step)
-            optimizer.step()
+            if algorithm.reevaluates:
+                optimizer.step(partial(_backward, model, rank, step))
+            else:
+                _backward(model, rank, step)
+                optimizer.step()
             rows.append(_flat(model))
         said[name] = (torch.stack(rows), int(optimizer.net.meter.bits.sum()), optimizer.rounds)
     gossip.disconnect()

@@ -1,0 +1,3 @@
+_target_: gossip.DFedSAM
+optimizer: ${optimizer}
+rho: 0.01

@@ -1,0 +1,3 @@
+_target_: gossip.GTHSGD
+optimizer: ${optimizer}
+beta: 0.1

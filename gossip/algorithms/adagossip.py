@@ -1,0 +1,94 @@
+"""AdaGossip: CHOCO-SGD with an adaptive consensus step size for each coordinate (Aketi et al. 2024, arXiv 2404.05919)."""
+
+from dataclasses import dataclass
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor
+
+from gossip.algorithm import Algorithm, Gradient
+from gossip.compress import Compressor, Identity
+from gossip.compress.compressor import memory_of
+from gossip.compress.difference import compress_difference
+from gossip.network.network import Network
+from gossip.state.optimizer import LocalOptimizer, OptimizerFactory, sgd
+from gossip.step_size.limits import check_gamma
+from graphs.numbers import number
+
+
+class State(NamedTuple):
+    """x, hat, lag, own: as in `Choco`, where lag is e; u: the running mean of e²; weight: (m, 1), 1 − βᵗ."""
+
+    x: Tensor
+    hat: Tensor
+    lag: Tensor
+    u: Tensor
+    weight: Tensor
+    own: Any
+    opt: Any
+
+
+@dataclass(frozen=True)
+class AdaGossip(Algorithm):
+    """The local step and the messages of `Choco`, with a consensus step that is normalized as in Adam.
+
+    .. math::
+        e_i &= Σ_j W_{ij} (\\hat x_j − \\hat x_i), \\quad u_i ← β u_i + (1 − β) e_i^2 \\\\
+        x_i &← x_i + \\min(1, γ / (\\sqrt{u_i / (1 − β^t)} + 10^{−8})) \\, e_i
+
+    Workers scale differently, so the mean model is not conserved. With coarse compression, the models agree only up to some
+    multiples of γ. No overlapped form.
+
+    Args:
+        optimizer: makes the local optimizer from parameters.
+        compressor: a contraction.
+        gamma: γ, the typical distance by which an exchange moves a coordinate. It has the unit of the parameters, so tune it
+            like Adam's learning rate; there is no "auto".
+        beta: β in [0, 1).
+
+    >>> import gossip, graphs
+    >>> x0 = torch.tensor([[1.0, 50.0], [-1.0, -50.0]])
+    >>> next(gossip.simulate(lambda x, *_: 0 * x, AdaGossip(gamma=0.25), graphs.complete(2), 1, x0=x0)).x[0]
+    tensor([ 0.7500, 49.7500])
+    """
+
+    optimizer: OptimizerFactory = sgd
+    compressor: Compressor = Identity()
+    gamma: float = 0.01
+    beta: float = 0.999
+
+    requires = frozenset({"doubly_stochastic", "symmetric", "static", "contractive"})
+    reads_gradient = False
+    errors_vanish = False
+    adapts_gamma = True
+    accepts_writes = True
+    memory = frozenset({"hat", "lag", "u", "weight", "own"})
+
+    def __post_init__(self) -> None:
+        check_gamma(number("gamma", self.gamma), self.compressor)
+        if not 0 <= self.beta < 1:
+            raise ValueError(f"beta={self.beta!r} is not in [0, 1). It is the decay of a running mean. Start at 0.999.")
+
+    def rate(self, W: Tensor) -> None:
+        """None: the recursion is not linear."""
+
+    def init(self, x: Tensor, net: Network) -> State:
+        lag, u, weight = torch.zeros_like(x), torch.zeros_like(x), x.new_zeros(len(x), 1)
+        return State(x, net.common(x), lag, u, weight, memory_of(self.compressor, x), LocalOptimizer(self.optimizer, x))
+
+    def compute(self, state: State, grad: Gradient) -> State:
+        state.opt.step(state.x, grad(state.x))
+        return state
+
+    def send(self, state: State, net: Network) -> None:
+        q = compress_difference(self.compressor, state.x, state.hat, net, state.own)
+        net.send(q)
+        q.add_to(state.hat)
+
+    def receive(self, state: State, net: Network) -> State:
+        net.receive(state.lag)
+        state.u.mul_(self.beta).addcmul_(state.lag, state.lag, value=1 - self.beta)
+        state.weight.mul_(self.beta).add_(1 - self.beta)
+        size = torch.div(state.u, state.weight, out=net.room(state.u)).sqrt_().add_(1e-8)
+        state.x.addcdiv_(state.lag, size.clamp_(min=self.gamma), value=self.gamma)
+        return state

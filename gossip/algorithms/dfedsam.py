@@ -1,0 +1,52 @@
+"""DFedSAM: sharpness-aware local steps, each with two gradients on one batch (Shi et al. 2023, arXiv 2302.04083)."""
+
+import math
+from dataclasses import dataclass
+
+import torch
+from torch import Tensor
+
+from gossip.algorithm import Algorithm, Gradient, ModelState
+from gossip.network.network import Network
+from gossip.state.optimizer import LocalOptimizer, OptimizerFactory, sgd
+
+
+@dataclass(frozen=True)
+class DFedSAM(Algorithm):
+    """Local steps of sharpness-aware minimization, then x ← W x.
+
+    .. math:: x_i ← x_i − η \\, g_i(x_i + ρ \\, g_i(x_i) / ‖g_i(x_i)‖_2)
+
+    With ρ = 0 it is `DPSGD`. Under `wrap` it needs `step(closure)`. A message is one model. No overlapped form.
+
+    Args:
+        optimizer: makes the local optimizer from parameters.
+        rho: ρ ≥ 0, the length of the ascent step.
+
+    >>> import gossip, graphs
+    >>> *_, last = gossip.simulate(lambda x, *_: x - 3, DFedSAM(rho=0.5), graphs.ring(4), 5, x0=torch.zeros(1))
+    >>> round(float(last.x[0]), 4), round(3.5 * (1 - 0.9**5), 4)  # gradient descent towards 3 + ρ
+    (1.4333, 1.4333)
+    """
+
+    optimizer: OptimizerFactory = sgd
+    rho: float = 0.01
+
+    mixes = ("x",)
+    reevaluates = True
+    may_be_left_out = True
+
+    def __post_init__(self) -> None:
+        if not 0 <= self.rho < math.inf:
+            raise ValueError(
+                f"rho={self.rho!r} is not a finite number of at least 0. It is the length of the ascent step. Start at 0.01."
+            )
+
+    def init(self, x: Tensor, net: Network) -> ModelState:
+        return ModelState(x, LocalOptimizer(self.optimizer, x))
+
+    def compute(self, state: ModelState, grad: Gradient) -> ModelState:
+        g = grad(state.x)
+        norm = torch.linalg.vector_norm(g, dim=1, keepdim=True).clamp_(min=1e-12)
+        state.opt.step(state.x, grad(torch.addcdiv(state.x, g, norm, value=self.rho)))
+        return state

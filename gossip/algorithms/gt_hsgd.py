@@ -1,0 +1,92 @@
+"""GT-HSGD: gradient tracking of a variance-reduced estimate, with two gradients on one batch (Xin et al. 2021, ICML)."""
+
+from dataclasses import dataclass
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor
+
+from gossip.algorithm import Algorithm, Gradient
+from gossip.network.network import Network
+from gossip.state.optimizer import LocalOptimizer, OptimizerFactory, sgd
+from graphs import slem
+
+
+class State(NamedTuple):
+    """x: models; last: x⁻; v: local estimates of the gradient; y: tracked estimates; begun: (m, 1), 1 after the first step."""
+
+    x: Tensor
+    last: Tensor
+    v: Tensor
+    y: Tensor
+    begun: Tensor
+    opt: Any
+
+
+@dataclass(frozen=True)
+class GTHSGD(Algorithm):
+    """Gradient tracking with the hybrid estimator of STORM. Both gradients are of this step's batch; x⁻ is the previous model.
+
+    .. math::
+        v_i^+ &= g_i(x_i) + (1 − β) (v_i − g_i(x_i^−)) \\\\
+        y_i &← Σ_j W_{ij} (y_j + v_j^+ − v_j), \\quad x_i ← Σ_j W_{ij} (x_j − η y_j)
+
+    The first v is the gradient of one ordinary batch. Without noise, v is the gradient for every β. Under `wrap` it needs
+    `step(closure)`. A round has two messages of one model each. No overlapped form.
+
+    Args:
+        optimizer: makes the local optimizer from parameters; it steps x along y.
+        beta: β in [0, 1]: 1 is the plain stochastic gradient, 0 is SARAH.
+
+    >>> import gossip, graphs
+    >>> b, x0 = torch.arange(4.0)[:, None].double(), torch.zeros(1).double()       # f_i(x) = (x − b_i)² / 2
+    >>> *_, last = gossip.simulate(lambda x, *_: x - b, GTHSGD(), graphs.ring(4), 300, x0=x0)
+    >>> last.x.flatten().round(decimals=6).tolist()
+    [1.5, 1.5, 1.5, 1.5]
+    """
+
+    optimizer: OptimizerFactory = sgd
+    beta: float = 0.1
+
+    lends = True
+    exact = True
+    reevaluates = True
+    accepts_writes = True
+    steps_locally = False
+    one_step = "steps when the neighbours' gradients have arrived"
+
+    def __post_init__(self) -> None:
+        if not 0 <= self.beta <= 1:
+            raise ValueError(
+                f"beta={self.beta!r} is not in [0, 1]. It is the weight of the new gradient. Start at 0.1."
+            )
+
+    def rate(self, W: Tensor) -> float | None:
+        """The SLEM for β = 1. For other β none is declared, as the method is then not mini-batch SGD at W = 11ᵀ/n."""
+        return slem(W) if self.beta == 1 else None
+
+    def invariant(self, state: State) -> tuple[Tensor, ...]:
+        return state.x, state.y
+
+    def init(self, x: Tensor, net: Network) -> State:
+        zeros = torch.zeros_like
+        return State(x, x.clone(), zeros(x), zeros(x), x.new_zeros(len(x), 1), LocalOptimizer(self.optimizer, x))
+
+    def compute(self, state: State, grad: Gradient) -> State:
+        keep = (1 - self.beta) * state.begun
+        v = torch.addcmul(grad(state.x), keep, state.v)
+        v.addcmul_(keep, grad(state.last), value=-1)
+        state.y.add_(v).sub_(state.v)
+        state.v.copy_(v)
+        state.last.copy_(state.x)
+        state.begun.fill_(1)
+        return state
+
+    def send(self, state: State, net: Network) -> None:
+        net.send(state.y)
+
+    def receive(self, state: State, net: Network) -> State:
+        net.receive(state.y)
+        state.opt.step(state.x, state.y)
+        net.mix(state.x)
+        return state

@@ -1,0 +1,123 @@
+"""Private heads: D-PSGD in which some parameters, chosen by name, are trained but never sent."""
+
+import dataclasses
+import fnmatch
+import itertools
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from functools import cached_property
+
+import torch
+from torch import Tensor
+
+from gossip.algorithm import Algorithm, Gradient, ModelState
+from gossip.network.network import Network
+from gossip.state.layout import Layout
+from gossip.state.optimizer import LocalOptimizer, OptimizerFactory, sgd
+
+
+@dataclass(frozen=True)
+class PrivateHeads(Algorithm):
+    """Personalized models: a shared body u, and a head v that each worker keeps to itself.
+
+    .. math:: u_i ← Σ_j W_{ij} (u_j − η ∇_u f_j(u_j, v_j)), \\quad v_i ← v_i − η ∇_v f_i(u_i, v_i)
+
+    Judge it on each worker's own test set (`worker_tests=`). A message is one body. Operations on whole models still include
+    the heads: the broadcast at the start, checkpoints, the average model and the hand-over to a newcomer. No overlapped form.
+
+    Args:
+        optimizer: makes the local optimizer from parameters.
+        private: names of parameters or modules, or patterns such as "*.bias". None is the last layer, or nothing in a task
+            without layers. `wrap` knows the names from `model=`, or from an optimizer of `named_parameters()`.
+        layout: that of the model, which the engines fill in.
+
+    >>> import gossip, graphs
+    >>> heads = PrivateHeads(private="bias", layout=Layout.of(torch.nn.Linear(2, 1)))
+    >>> x0 = torch.tensor([[0.0, 0.0, 0.0], [2.0, 2.0, 2.0]])
+    >>> next(gossip.simulate(lambda x, *_: 0 * x, heads, graphs.complete(2), 1, x0=x0)).x.tolist()
+    [[1.0, 1.0, 0.0], [1.0, 1.0, 2.0]]
+    """
+
+    optimizer: OptimizerFactory = sgd
+    private: str | Sequence[str] | None = None
+    layout: Layout | None = field(default=None, repr=False)
+
+    lends = True
+    unites = False
+    reads_gradient = False
+
+    def __post_init__(self) -> None:
+        if self.private is not None:
+            names = [self.private] if isinstance(self.private, str | int) else self.private
+            object.__setattr__(self, "private", tuple(map(str, names)))
+
+    def bind(self, layout: Layout) -> "PrivateHeads":
+        """The algorithm for this model; `ValueError` if the names do not fit it."""
+        bound = dataclasses.replace(self, layout=layout)
+        if not bound._shared:
+            raise ValueError(
+                f"private={self.private!r} covers the whole model, so nothing would be sent. Name only some of {_listed(layout)}."
+            )
+        return bound
+
+    @cached_property
+    def _shared(self) -> list[slice]:
+        """The ranges of columns that are sent."""
+        if self.layout is None and self.private:
+            raise ValueError(
+                f"private={self.private!r} names parameters, but the task has no model. Pass layout=gossip.Layout.of(model)."
+            )
+        if self.layout is None or self.private == ():
+            return [slice(None)]
+        private, ranges, start = _selected(self.layout, self.private), [], 0
+        for kept, group in itertools.groupby(zip(self.layout.names, self.layout.sizes), lambda p: p[0] in private):
+            stop = start + sum(size for _, size in group)
+            if not kept:
+                ranges.append(slice(start, stop))
+            start = stop
+        return ranges
+
+    def rate(self, W: Tensor) -> None:
+        """None: the heads never agree."""
+
+    def invariant(self, state: ModelState) -> tuple[Tensor, ...]:
+        return (state.x,)
+
+    def init(self, x: Tensor, net: Network) -> ModelState:
+        return ModelState(x, LocalOptimizer(self.optimizer, x))
+
+    def compute(self, state: ModelState, grad: Gradient) -> ModelState:
+        state.opt.step(state.x, grad(state.x))
+        return state
+
+    def send(self, state: ModelState, net: Network) -> None:
+        net.send(torch.cat([state.x[:, columns] for columns in self._shared], 1))
+
+    def receive(self, state: ModelState, net: Network) -> ModelState:
+        parts = [state.x[:, columns] for columns in self._shared]
+        body = torch.cat(parts, 1)
+        net.receive(body)
+        for part, mixed in zip(parts, body.split([part.shape[1] for part in parts], 1)):
+            part.copy_(mixed)
+        return state
+
+
+def _selected(layout: Layout, patterns: Sequence[str] | None) -> set[str]:
+    """The names of the parameters that match a pattern, or those of the last layer."""
+    last = layout.names[-1]
+    if last.startswith("parameter "):
+        raise ValueError(
+            "PrivateHeads chooses parameters by name, and this optimizer's have none. Pass model= to gossip.wrap."
+        )
+    selected: set[str] = set()
+    for pattern in patterns or [last.rpartition(".")[0] or last]:
+        found = {name for name in layout.names if fnmatch.fnmatchcase(f"{name}.", f"{pattern}.*")}
+        if not found:
+            raise ValueError(f"private={pattern!r} matches no trained parameter. Choose from {_listed(layout)}.")
+        selected |= found
+    return selected
+
+
+def _listed(layout: Layout) -> str:
+    names = layout.names
+    return ", ".join(names if len(names) <= 12 else (*names[:4], "…", *names[-8:]))

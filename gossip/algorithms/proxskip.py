@@ -1,0 +1,99 @@
+"""ProxSkip: corrected local steps, and an exchange only when a common coin says so (Mishchenko et al. 2022, arXiv 2202.09357)."""
+
+import math
+from dataclasses import dataclass
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor
+
+from gossip.algorithm import Algorithm, Gradient
+from gossip.network.network import Network
+from gossip.state.optimizer import LocalOptimizer, OptimizerFactory, sgd
+
+
+class State(NamedTuple):
+    """x: models; y: control variates in units of a step (their mean is 0)."""
+
+    x: Tensor
+    y: Tensor
+    opt: Any
+
+
+@dataclass(frozen=True)
+class ProxSkip(Algorithm):
+    """Decentralized ProxSkip. Each round takes the step z_i = x_i − η g_i(x_i) − y_i, and then with probability p
+
+    .. math:: x_i ← z_i + \\frac{1}{2χ} (Σ_j W_{ij} z_j − z_i), \\quad y_i ← y_i + β (z_i − x_i).
+
+    Otherwise x ← z, and nothing is sent. All workers compute the same coin from the run's seed. With p = χ = 1 it is
+    `ExactDiffusion`. A message is one model. No overlapped form.
+
+    Args:
+        optimizer: makes the local optimizer from parameters.
+        p: the probability of an exchange, in (0, 1].
+        chi: χ ≥ 1, which damps the mixing.
+        dual_step: β in (0, 1]; p if None.
+
+    >>> import gossip, graphs
+    >>> b, x0 = torch.arange(4.0)[:, None].double(), torch.zeros(1).double()       # f_i(x) = (x − b_i)² / 2
+    >>> *_, last = gossip.simulate(lambda x, *_: x - b, ProxSkip(p=0.3), graphs.ring(4), 600, x0=x0)
+    >>> last.x.flatten().round(decimals=4).tolist(), round(last.messages / (8 * 600), 1)
+    ([1.5, 1.5, 1.5, 1.5], 0.3)
+    """
+
+    optimizer: OptimizerFactory = sgd
+    p: float = 0.5
+    chi: float = 1.0
+    dual_step: float | None = None
+
+    requires = frozenset({"doubly_stochastic", "symmetric", "static", "contractive"})
+    lends = True
+    exact = True
+    reads_gradient = False
+    steps_locally = False
+    one_step = "tosses a coin for an exchange after every step"
+
+    def __post_init__(self) -> None:
+        if not 0 < self.p <= 1:
+            raise ValueError(f"p={self.p!r} is not in (0, 1]. It is the probability of an exchange. Start at 0.5.")
+        if not 1 <= self.chi < math.inf:
+            raise ValueError(f"chi={self.chi!r} is not a finite number of at least 1. It damps the mixing. Start at 1.")
+        if self.dual_step is not None and not 0 < self.dual_step <= 1:
+            raise ValueError(
+                f"dual_step={self.dual_step!r} is not in (0, 1]. It is the step size of the control variates. Leave it out."
+            )
+
+    @property
+    def follows_rounds(self) -> bool:
+        return True
+
+    def rate(self, W: Tensor) -> None:
+        """None: it depends on the coins."""
+
+    def invariant(self, state: State) -> tuple[Tensor, ...]:
+        return state.x, state.y
+
+    def init(self, x: Tensor, net: Network) -> State:
+        return State(x, torch.zeros_like(x), LocalOptimizer(self.optimizer, x))
+
+    def compute(self, state: State, grad: Gradient) -> State:
+        state.opt.step(state.x, grad(state.x))
+        return self.skip(state)
+
+    def skip(self, state: State) -> State:
+        """The correction alone."""
+        state.x.sub_(state.y)
+        return state
+
+    def send(self, state: State, net: Network) -> None:
+        if net.coin(self.p):
+            net.send(state.x)
+
+    def receive(self, state: State, net: Network) -> State:
+        if net.coin(self.p):
+            pull = net.room(state.x).zero_()
+            net.receive(pull, scale=0.5 / self.chi)
+            state.x.add_(pull)
+            state.y.sub_(pull, alpha=self.dual_step or self.p)
+        return state

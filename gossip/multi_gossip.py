@@ -1,0 +1,86 @@
+"""Several exchanges in a round, plain or accelerated by momentum."""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from functools import lru_cache
+
+from torch import Tensor
+
+from gossip.algorithm import Algorithm, State
+from gossip.network.network import Network
+from graphs import Incompatible, Schedule, accelerated_contraction, gossip_momentum, mixing_time, slem
+from graphs.numbers import whole
+
+_momentum_of = lru_cache(16)(gossip_momentum)  # a static schedule returns the same tensor in every round
+
+
+class Momentum:
+    """Turns exchanges z ← W z of some rows into z_{k+1} = (1 + θ) W z_k − θ z_{k−1}. It holds two copies of the rows."""
+
+    def __init__(self, rows: Sequence[Tensor], W: Tensor) -> None:
+        self.rows, self.theta = rows, _momentum_of(W)
+        self._previous, self._current = ([z.clone() for z in rows] for _ in range(2))
+
+    def extrapolate(self) -> None:
+        """Call this after each exchange."""
+        for z, previous in zip(self.rows, self._previous):
+            previous.copy_(z.lerp_(previous, -self.theta))
+        self._previous, self._current = self._current, self._previous
+
+
+@dataclass(frozen=True, kw_only=True)
+class MultiGossip(Algorithm):
+    """Base of algorithms whose exchange of the leaves in `mixes` can be repeated within a round.
+
+    .. math:: z_{k+1} = (1 + θ) W z_k − θ z_{k−1}, \\quad z_{−1} = z_0 = x, \\quad x ← z_K
+
+    Each exchange needs the result of the one before, so these options exclude overlap, buckets and the live clock.
+
+    Args:
+        gossip_steps: K, the number of exchanges in a round, all with the W of that round.
+        accelerated: θ is `graphs.gossip_momentum(W)` instead of 0. W must be fixed and symmetric.
+
+    >>> import gossip, graphs
+    >>> W = graphs.metropolis(graphs.ring(32))
+    >>> [round(gossip.DPSGD(gossip_steps=20, accelerated=a).rate(W), 1) for a in (False, True)]
+    [0.8, 0.2]
+    """
+
+    gossip_steps: int = 1
+    accelerated: bool = False
+
+    def __post_init__(self) -> None:
+        whole("gossip_steps", self.gossip_steps, 1)
+        if not self._single:
+            vars(self).update(overlaps=False, may_be_left_out=False)
+        if self.accelerated:
+            vars(self).update(requires=self.requires | {"static", "symmetric"})
+
+    @property
+    def _single(self) -> bool:
+        return self.gossip_steps == 1 and not self.accelerated
+
+    @property
+    def _only_mixes(self) -> bool:
+        return self._single and type(self).send is Algorithm.send and type(self).receive is MultiGossip.receive
+
+    def _check_options(self, schedule: Schedule) -> None:
+        if self.accelerated and (factor := accelerated_contraction(schedule(0), self.gossip_steps)) >= 1:
+            raise Incompatible(
+                f"accelerated=True with gossip_steps={self.gossip_steps} multiplies disagreement by {factor:.3g} on this graph. "
+                f"Momentum overshoots in the first exchanges. Set gossip_steps="
+                f"{mixing_time(schedule(0), 0.5, accelerated=True)}, which halves it."
+            )
+
+    def rate(self, W: Tensor) -> float | None:
+        return accelerated_contraction(W, self.gossip_steps) if self.accelerated else slem(W) ** self.gossip_steps
+
+    def receive(self, state: State, net: Network) -> State:
+        momentum = Momentum(self._mixed(state), net.schedule(0)) if self.accelerated else None
+        for step in range(self.gossip_steps):
+            if step:
+                self.send(state, net)
+            state = super().receive(state, net)
+            if momentum is not None:
+                momentum.extrapolate()
+        return state
