@@ -13,7 +13,7 @@ import torch
 from torch import Tensor
 
 import gossip
-from experiments.record import metrics, privacy
+from experiments.record import metrics
 from experiments.record.settings import refuse_another_run
 from experiments.record.workers import Evaluation
 from experiments.runners.buffers import restore_buffers
@@ -44,7 +44,6 @@ class Snapshot(NamedTuple):
     seconds: float
     report: dict[str, Any] | None  # only at the end
     buffers: dict[str, Any] | None = None
-    step_counts: tuple[int, ...] = ()  # of all workers, as far as this one knows
 
 
 def check(config: Mapping[str, Any], setup: Any, torchrun: bool) -> None:
@@ -199,8 +198,7 @@ class Worker:
             model = x.to("cpu", copy=True)
         seconds = time.perf_counter() - self.began
         buffers = portable(self.buffers[self.worker])
-        counts = tuple(self.row.step_counts.tolist())
-        self.send(Snapshot(self.worker, round, model, self.loss, self.row.bits, seconds, report, buffers, counts))
+        self.send(Snapshot(self.worker, round, model, self.loss, self.row.bits, seconds, report, buffers))
 
     def _save(self, last: bool = False) -> None:
         """Write this worker's checkpoint if it is due."""
@@ -302,9 +300,6 @@ class Viewer:
         row |= metrics.axes(round, bits, seconds)
         row.steps = round * self.config["local_steps"]
         row |= metrics.work(task, row.steps, self.config["n"])
-        if privacy.is_private(self.setup.algorithm):
-            counts = [max(known) for known in zip(*(s.step_counts for s in snapshots))]
-            row |= privacy.metrics(task, self.setup.algorithm, privacy.releases(task, counts))
         row["workers"] = count
         reports = [s.report for s in snapshots if s.report is not None]
         if reports:

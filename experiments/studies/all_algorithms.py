@@ -1,111 +1,175 @@
-"""Every algorithm on two graphs, each with the learning rate that suits it: which one to take.
+"""Every algorithm on two graphs, tuned at equal gradients and at equal bytes.
 
-A small neural network on digits, split by Dirichlet(0.1) over 16 workers: accuracy after 200 local steps of each worker, and
-after each has sent as many bytes as 40 models have. With `fashion` the same on Fashion-MNIST at half its resolution, on the ring
-alone. The learning rate, and γ where there is one, are searched by halving and doubling, for every algorithm, graph and budget,
-on a seed that no reported run uses; other options are the defaults. Then three seeds run. What has run is kept in
-`runs/all_algorithms`, so the study goes on where it was interrupted.
+A small neural network on digits, split by Dirichlet(0.1) over 16 workers. With `fashion` the same on Fashion-MNIST at half its
+resolution, on the ring alone. There are two budgets: 200 gradients per worker, and the bytes of 40 models per worker, however
+many steps that takes. For every algorithm, graph and budget, the learning rate and the options that decide the method are
+searched by halving and doubling, on a seed that no reported run uses. Then three seeds run.
 
-python -m experiments.studies.all_algorithms [fashion]
+python -m experiments.studies.all_algorithms [fashion] [ALGORITHM ...]
+
+With names, such as Choco BEER, only these rows are computed; the others are those of the manual. Scores and figure are written to
+`runs/all_algorithms`. Finished runs are kept there too, so an interrupted study continues; delete the folder after changing code.
 """
 
 import dataclasses
+import math
 from collections.abc import Mapping
 from functools import cache, partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 import torch
 
 import gossip
 import graphs
-from experiments.comparison.statistics import Stat
 from experiments.data import models
 from experiments.data.partition import dirichlet
 from experiments.data.tasks import digits, fashion
 from experiments.data.tasks.supervised import Supervised
 from experiments.runners.pool import parallel_map
-from experiments.studies import SEEDS, TUNING, climbed, command, remembered
+from experiments.studies import SEEDS, TUNING, climbed, command, ranking, remembered
+from experiments.studies.ranking import BUDGETS, MODELS, STEPS, Score
 
-if TYPE_CHECKING:
-    from matplotlib.figure import Figure
-
-N, STEPS, MODELS = 16, 200, 40  # workers; the budgets of each: local steps, and bytes in models
-BUDGETS = (f"{STEPS} steps", f"the bytes of {MODELS} models")
+N = 16
+MAX_ROUNDS = 100_000  # in which a method must have spent its bytes
 FOLDER = Path("runs/all_algorithms")
 GRAPHS = {
     "ring": graphs.as_schedule(graphs.ring(N)),
     "one-peer": graphs.one_peer_exponential(N),
-    "tree": graphs.as_schedule(graphs.relay_tree(N)),  # for those that stand neither
+    "tree": graphs.as_schedule(graphs.relay_tree(N)),  # for algorithms that accept neither of the first two
     "CECA": graphs.one_peer_ceca(N),
 }
-LOCAL = {"DiLoCo": 5, "NoLoCo": 5, "SparseLoCo": 5, "KGT": 5}  # made for several local steps in a round
-SMALL = {"DAMSGrad", "QGAdam", "DeMo"}  # steps do not shrink with the gradient
-NEEDED: dict[str, dict[str, Any]] = {"MoniquaSGD": {"theta": 2.0}}  # options without a default
-ELSEWHERE = {"PrivateSGD", "Decor", "RobustGossip"}  # what they reach is a matter of their noise or their rule
-COMPRESSORS = (gossip.Sign(), gossip.LInf(2), gossip.LInf(8))  # the first that an algorithm takes
-FINE = {"ECDPSGD"}  # diverges with all but the last
+COMPRESSORS = {
+    "sign": gossip.Sign(),
+    "top 1/32": gossip.TopK(1 / 32, chunk=4096),
+    "top 1/128": gossip.TopK(1 / 128, chunk=4096),
+    **{f"{bits} bits": gossip.LInf(bits, bucket=512) for bits in (2, 4, 8)},
+}
 
 
-class Score(NamedTuple):
-    """What a method reaches with a budget: its η and γ, and the accuracy of the workers' and of the average model in percent."""
+@dataclasses.dataclass(frozen=True)
+class Search:
+    """How an algorithm is run and tuned.
 
-    options: Mapping[str, float]
-    workers: Stat
-    average: Stat
+    Attributes:
+        start: start values of tuned fields, besides lr = 0.4 and gamma = 0.5. "outer" is the outer optimizer's learning rate.
+        compressors: the candidates of `COMPRESSORS`, if the algorithm takes one.
+        local_steps: per round.
+        gradients: how many all workers together use in a step.
+    """
+
+    start: Mapping[str, float] = dataclasses.field(default_factory=dict)
+    compressors: tuple[str, ...] = ("sign",)
+    local_steps: int = 1
+    gradients: int = N
+
+
+SEARCHES = {
+    "APIBCD": Search({"pull": 1.0}, gradients=1),
+    "DAMSGrad": Search({"lr": 0.0125}),
+    "DeMo": Search({"lr": 0.0125}, ("top 1/128", "sign")),
+    "DiLoCo": Search({"outer": 0.7}, local_steps=5),
+    "ECDPSGD": Search(compressors=("8 bits",)),  # diverges with fewer
+    "KGT": Search(local_steps=5),
+    "LEAD": Search({"gamma": 0.25}, ("2 bits", "4 bits")),
+    "MoniquaSGD": Search({"theta": 8.0}),
+    "NoLoCo": Search({"outer": 0.7}, local_steps=5),
+    "QGAdam": Search({"lr": 0.0125}),
+    "RandomWalk": Search({"lr": 0.1}, gradients=1),
+    "SparseLoCo": Search({"outer": 1.0}, ("top 1/32", "sign"), local_steps=5),
+    "Walkman": Search({"lr": 0.2}, gradients=1),
+}
+ELSEWHERE = {"PrivateSGD", "Decor", "RobustGossip"}  # their accuracy depends on their noise or their rule
 
 
 class Method(NamedTuple):
-    """An algorithm on a graph of `GRAPHS`, with the number of a compressor if it has one."""
+    """An algorithm on a graph of `GRAPHS` and a data set."""
 
     name: str
     graph: str
-    compressor: int | None
     data: str
 
-    def made(self, lr: float, gamma: float | None = None) -> gossip.Algorithm:
-        """With a learning rate and a consensus step size."""
-        chosen: dict[str, Any] = {**NEEDED.get(self.name, {}), "optimizer": partial(torch.optim.SGD, lr=lr)}
-        if self.compressor is not None:
-            chosen["compressor"] = COMPRESSORS[self.compressor]
-        return getattr(gossip, self.name)(**chosen, **({} if gamma is None else {"gamma": gamma}))
+    @property
+    def search(self) -> Search:
+        """How it is run and tuned."""
+        return SEARCHES.get(self.name, Search())
 
-    def run(self, rounds: int, seed: int, **options: float) -> tuple[float, float, float]:
-        """Mean accuracy of the workers' models, that of the average model (0 if it diverged), and bytes of a worker."""
-        torch.set_num_threads(1)
-        task, steps = problem(self.data, seed), LOCAL.get(self.name, 1)
-        try:
-            algorithm, how = self.made(**options), {"local_steps": steps, "seed": seed}
-            last = next(gossip.simulate(task, algorithm, GRAPHS[self.graph], rounds, every=rounds, **how))
-        except ValueError:  # γ beyond its range, or a message that is not finite or whose parts are too far apart
-            return 0.0, 0.0, 0.0
-        if not last.x.isfinite().all():
-            return 0.0, 0.0, 0.0
-        *workers, average = task.evaluate(torch.cat([last.x, last.x.mean(0, keepdim=True)]))["accuracy"].tolist()
-        return 100 * sum(workers) / N, 100 * average, last.bits / 8 / N
+    def starts(self) -> list[dict[str, Any]]:
+        """The options from which the search starts, once for each compressor."""
+        fields = {field.name for field in dataclasses.fields(getattr(gossip, self.name))}
+        start = {"lr": 0.4, **({"gamma": 0.5} if "gamma" in fields else {}), **self.search.start}
+        return (
+            [{**start, "compressor": name} for name in self.search.compressors] if "compressor" in fields else [start]
+        )
 
-    def end(self, rounds: int, seed: int, **options: float) -> tuple[float, float, float]:
-        """The same, once."""
-        point = f"{' '.join(map(str, self))} {rounds} {seed} {options}"
-        return remembered(FOLDER / "ends.jsonl", point, lambda: self.run(rounds, seed, **options))
+    def made(self, lr: float, **options: Any) -> gossip.Algorithm:
+        """The algorithm with these options."""
+        algorithm = getattr(gossip, self.name)
+        if "compressor" in options:
+            options["compressor"] = COMPRESSORS[options["compressor"]]
+        if "outer" in options:
+            options["outer"] = partial(algorithm.outer, lr=options["outer"])
+        return algorithm(optimizer=partial(torch.optim.SGD, lr=lr), **options)
 
-    def score(self, budget: str) -> Score:
-        """Search its options, then run the seeds."""
-        rounds = STEPS // LOCAL.get(self.name, 1)
-        if budget == BUDGETS[1]:
-            model = 4 * problem(self.data, 0).layout.d
-            rounds = min(rounds, int(MODELS * model / (self.end(12, TUNING, lr=0.001)[2] / 12)))
-        options = {"lr": 0.0125 if self.name in SMALL else 0.4}
-        if "gamma" in {f.name for f in dataclasses.fields(getattr(gossip, self.name))}:
-            options["gamma"] = 0.0625 if self.name == "LEAD" else 0.5  # from 0.5 the search meets nothing but chance
-        for key, begin in list(options.items()):
+    def train(self, task: Supervised, budget: str, seed: int, options: Mapping[str, Any]) -> gossip.Record:
+        """The last round within the budget. Bytes are read from the meter."""
+        steps = self.search.local_steps
+        simulate = partial(
+            gossip.simulate, task, self.made(**options), GRAPHS[self.graph], local_steps=steps, seed=seed
+        )
+        if budget == "gradients":
+            rounds = STEPS * N // (steps * self.search.gradients)
+            return next(simulate(rounds, every=rounds))
+        records = simulate(MAX_ROUNDS)
+        last = next(records)
+        for record in records:
+            if record.bits > MODELS * N * 32 * task.layout.d:
+                return last
+            last = record
+        raise RuntimeError(f"{self.name} has not spent its bytes after {MAX_ROUNDS} rounds. Compress less.")
 
-            def accuracy(value: float, key: str = key) -> float:
-                return self.end(rounds, TUNING, **options | {key: value})[0]
+    def run(self, budget: str, seed: int, options: Mapping[str, Any]) -> dict[str, float] | None:
+        """Accuracy of the workers' models and of their average in percent, and gradients per worker; None if the run failed."""
 
-            options[key] = climbed(accuracy, begin)
-        ends = [self.end(rounds, seed, **options) for seed in SEEDS]
-        return Score(options, Stat.over(e[0] for e in ends), Stat.over(e[1] for e in ends))
+        def compute() -> dict[str, float] | None:
+            torch.set_num_threads(1)
+            task = problem(self.data, seed)
+            try:
+                last = self.train(task, budget, seed, options)
+            except ValueError:  # an option beyond its range, divergence, or models further apart than Moniqua's θ
+                return None
+            if not last.x.isfinite().all():
+                return None
+            *workers, average = task.evaluate(torch.cat([last.x, last.x.mean(0, keepdim=True)]))["accuracy"].tolist()
+            gradients = last.round * self.search.local_steps * self.search.gradients / N
+            return {
+                "workers": round(100 * sum(workers) / N, 4),
+                "average": round(100 * average, 4),
+                "gradients": gradients,
+            }
+
+        return remembered(FOLDER / "ends.jsonl", f"{' '.join(self)} {budget} {seed} {options}", compute)
+
+    def tuned(self, budget: str) -> dict[str, Any]:
+        """The best options on the tuning seed, searched one after the other."""
+
+        def accuracy(options: dict[str, Any]) -> float:
+            # θ must bound the distances of other seeds as well, so it needs a margin
+            if "theta" in options and not self.run(budget, TUNING, options | {"theta": options["theta"] / 2}):
+                return -math.inf
+            end = self.run(budget, TUNING, options)
+            return end["workers"] if end else -math.inf
+
+        def climb(options: dict[str, Any]) -> dict[str, Any]:
+            for key in [key for key in options if key != "compressor"]:
+                options[key] = climbed(lambda value, key=key: accuracy(options | {key: value}), options[key])
+            return options
+
+        return max(map(climb, self.starts()), key=accuracy)
+
+    def score(self, budget: str, options: dict[str, Any]) -> Score:
+        """The reported seeds with these options."""
+        return Score(self.name, self.graph, budget, options, [self.run(budget, seed, options) for seed in SEEDS])
 
 
 def problem(data: str, seed: int) -> Supervised:
@@ -127,90 +191,40 @@ def samples(data: str) -> Any:
 
 
 def methods(name: str, data: str) -> list[Method]:
-    """On both graphs, or on the ring alone where it uses none (and see above); on a special one where it stands no other."""
-    compresses = "compressor" in {f.name for f in dataclasses.fields(getattr(gossip, name))}
+    """The algorithm on the usual graphs that it accepts, or else on a special one."""
 
-    def fitting(graph: str) -> Method | None:
-        for compressor in range(2 * (name in FINE), len(COMPRESSORS)) if compresses else (None,):
-            method = Method(name, graph, compressor, data)
-            try:
-                gossip.check(method.made(0.1), GRAPHS[graph], local_steps=LOCAL.get(name, 1))
-            except (graphs.Incompatible, ValueError):
-                continue
-            return method
-        return None
+    def fits(graph: str) -> bool:
+        method = Method(name, graph, data)
+        algorithm = method.made(**method.starts()[0])
+        try:
+            gossip.check(algorithm, GRAPHS[graph], local_steps=method.search.local_steps)
+        except (graphs.Incompatible, ValueError):
+            return False
+        return True
 
     usual = ("ring", "one-peer") if getattr(gossip, name).requires and data == "digits" else ("ring",)
-    found = [method for graph in usual if (method := fitting(graph))]
-    return found or [method for graph in ("tree", "CECA") if (method := fitting(graph))]
+    return [Method(name, graph, data) for graph in [*filter(fits, usual)] or filter(fits, ("tree", "CECA"))]
 
 
-def scores(name: str, data: str) -> tuple[str, dict[tuple[str, str], Score]]:
-    """Its name with its compressor, and (graph, budget) → score."""
-    found = methods(name, data)
-    compressor = found[0].compressor
-    label = name if compressor is None else f"{name}, {type(COMPRESSORS[compressor]).__name__}"
-    return label, {(method.graph, budget): method.score(budget) for method in found for budget in BUDGETS}
-
-
-Table = Mapping[str, Mapping[tuple[str, str], Score]]
-
-
-def table(found: Table) -> str:
-    """Accuracies of the workers' models in percent, with η and γ for the budget of steps."""
-    usual = [graph for graph in ("ring", "one-peer") if any((graph, BUDGETS[0]) in row for row in found.values())]
-    columns = [(graph, budget) for budget in BUDGETS for graph in usual]
-    lines = ["| algorithm | " + " | ".join(map(", ".join, columns)) + " | η (γ) |"]
-    lines.append("|---" + "|---:" * (len(columns) + 1) + "|")
-    for name, row in found.items():
-        other = next((graph for graph, _ in row if graph not in ("ring", "one-peer")), None)
-        cells = [str(row[c].workers) if c in row else "" for c in columns]
-        if other:
-            cells[0], cells[len(usual)] = (f"{row[other, budget].workers} ({other})" for budget in BUDGETS)
-        options = [score.options for (_, budget), score in row.items() if budget == BUDGETS[0]]
-        tuned = ", ".join(f"{o['lr']:g}" + (f" ({o['gamma']:g})" if "gamma" in o else "") for o in options)
-        lines.append(f"| {' | '.join([name, *cells, tuned])} |")
-    return "\n".join(lines)
-
-
-def figure(found: Table) -> "Figure":
-    """A line for each algorithm, a panel for each budget: workers' models filled, the average model hollow."""
-    from matplotlib.backends.backend_agg import FigureCanvasAgg
-    from matplotlib.figure import Figure
-
-    drawn = Figure(figsize=(10, 1.2 + 0.22 * len(found)), layout="constrained")
-    FigureCanvasAgg(drawn)
-    looks = {"ring": ("o", "#0072B2"), "one-peer": ("s", "#D55E00"), "tree": ("^", "#009E73"), "CECA": ("D", "#CC79A7")}
-    panels = drawn.subplots(1, 2, sharey=True)
-    for panel, budget in zip(panels, BUDGETS):
-        for graph, (marker, color) in looks.items():
-            there = [(line, row[graph, budget]) for line, row in enumerate(found.values()) if (graph, budget) in row]
-            lines = [line for line, _ in there]
-            panel.plot([s.average.mean for _, s in there], lines, marker, color=color, mfc="none", alpha=0.6)
-            panel.plot([s.workers.mean for _, s in there], lines, marker, color=color, label=graph if there else None)
-        panel.set(title=f"after {budget}", xlabel="accuracy, %", xlim=(0, 100))
-        panel.set_yticks(range(len(found)), list(found))
-        panel.grid(color="0.9")
-        panel.set_axisbelow(True)
-    panels[0].invert_yaxis()
-    title = "filled: the workers' models; hollow: their average"
-    drawn.legend(*panels[0].get_legend_handles_labels(), loc="outside lower center", ncols=4, title=title)
-    return drawn
+def scores(name: str, data: str) -> list[Score]:
+    """An algorithm's row: its tuned score for each graph and budget."""
+    return [method.score(budget, method.tuned(budget)) for method in methods(name, data) for budget in BUDGETS]
 
 
 def main(words: list[str]) -> None:
-    """Run everything, print the table, draw the figure."""
-    data = " ".join(words) or "digits"
-    if data not in ("digits", "fashion"):
-        raise ValueError(f"{data} is neither digits nor fashion. The study has these data. Give one of them.")
-    names = sorted(set(gossip.algorithms.__all__) - ELSEWHERE)
-    found = dict(parallel_map(scores, names, [data] * len(names), unit="algorithm"))
-    best = sorted(found, key=lambda name: -max(s.workers.mean for (_, b), s in found[name].items() if b == BUDGETS[0]))
-    found = {name: found[name] for name in best}
-    print(table(found))
-    path = FOLDER / f"{data}.png"
-    figure(found).savefig(path, dpi=150)
-    print(f"figure: {path}")
+    """Compute the named rows or all, print the table, and write scores and figure."""
+    data = "fashion" if "fashion" in words else "digits"
+    known = sorted(set(gossip.algorithms.__all__) - ELSEWHERE)
+    names = [word for word in dict.fromkeys(words) if word != data] or known
+    if unknown := [name for name in names if name not in known]:
+        raise ValueError(f"{unknown[0]} is not in this study. Give digits or fashion, and any of {', '.join(known)}.")
+    found = [score for score in ranking.load(data) if score.algorithm not in names]
+    for row in parallel_map(scores, names, [data] * len(names), unit="algorithm"):
+        found += row
+    print(ranking.table(found))
+    ranking.save(found, FOLDER / f"{data}.jsonl")
+    ranking.figure(found).savefig(FOLDER / f"{data}.png", dpi=150)
+    print(f"scores: {FOLDER / data}.jsonl\nfigure: {FOLDER / data}.png")
 
 
 if __name__ == "__main__":

@@ -8,6 +8,7 @@ attack at most. Accuracies are those of the average of the honest workers' model
 python -m experiments.studies.attacks
 """
 
+import math
 from collections.abc import Mapping, Sequence
 from functools import partial
 from pathlib import Path
@@ -63,7 +64,7 @@ def methods(byzantine: int) -> dict[str, gossip.Algorithm]:
 def accuracy(
     point: str, algorithm: gossip.Algorithm, topology: graphs.Topology, attack: attacks.Attack | None
 ) -> float:
-    """Of the average of the honest workers' models in percent; the mean over seeds, 0 if one diverged."""
+    """Of the average of the honest workers' models in percent; the mean over seeds, NaN if one diverged."""
 
     def compute() -> float:
         torch.set_num_threads(1)
@@ -76,7 +77,7 @@ def accuracy(
             try:
                 last = next(run)
             except ValueError:  # models that are not finite
-                return 0.0
+                return math.nan
             honest = last.x[[i for i in range(topology.n) if i not in bad]]
             ends.append(100 * float(task.evaluate(honest.mean(0, keepdim=True))["accuracy"]))
         return sum(ends) / len(ends)
@@ -92,7 +93,7 @@ def table(topology: graphs.Topology, rows: Mapping[str, gossip.Algorithm], attac
         for name, attack in ATTACKS.items()
     ]
     found = list(parallel_map(accuracy, *zip(*cells), unit="cell"))
-    words = [f"{a:.1f}" if a >= found[0] - TOLERANCE else f"**{a:.1f}**" for a in found]
+    words = [f"{a:.1f}" if a >= found[0] - TOLERANCE else f"**{a:.1f}**".replace("nan", "diverged") for a in found]
     lines = [f"| rule | {' | '.join(ATTACKS)} |", "|---" + "|---:" * len(ATTACKS) + "|"]
     lines += [
         f"| {rule} | {' | '.join(words[k * len(ATTACKS) : (k + 1) * len(ATTACKS)])} |" for k, rule in enumerate(rows)

@@ -2,12 +2,13 @@
 
 Each of 8 workers has an eighth of the roles. D-PSGD and CHOCO-SGD with signs on a ring, DiLoCo with 10 local steps and an
 all-reduce, all with Adam, take equally many gradient steps. The learning rate of each is searched by halving and doubling, in a
-third of the steps and on a seed that no reported run uses. What has run is kept in `runs/shakespeare`, so the study goes on where
-it was interrupted.
+third of the steps and on a seed that no reported run uses. DiLoCo's outer learning rate and momentum are first chosen from a
+grid in the same way. What has run is kept in `runs/shakespeare`, so the study goes on where it was interrupted.
 
 python -m experiments.studies.shakespeare
 """
 
+import math
 from collections.abc import Mapping
 from functools import cache, partial
 from pathlib import Path
@@ -22,7 +23,7 @@ from experiments.data.tasks import shakespeare
 from experiments.data.tasks.supervised import Supervised
 from experiments.data.transformer import GPT
 from experiments.result import Result
-from experiments.studies import command, compared, titled, tuned
+from experiments.studies import TUNING, command, compared, remembered, titled, tuned
 
 N, BATCH, STEPS, EVERY = 8, 8, 300, 50  # the last two in gradient steps
 METHODS: Mapping[str, Mapping[str, Any]] = {
@@ -31,6 +32,10 @@ METHODS: Mapping[str, Mapping[str, Any]] = {
     "diloco": {"local_steps": 10},
     "allreduce": {},
 }
+OUTER = [
+    {"algorithm.outer.lr": lr, "algorithm.outer.momentum": beta} for lr in (0.7, 1.0, 1.4) for beta in (0.3, 0.6, 0.9)
+]
+LR = 0.032  # where the search starts
 METRIC, FOLDER = "eval/average/bits_per_character", Path("runs/shakespeare")
 
 
@@ -42,20 +47,29 @@ def task(seed: int) -> Supervised:
     return shakespeare.shakespeare(n=N, partition=roles, model=model, context=32, batch=BATCH, seed=seed)
 
 
-def trained(algorithm: str, lr: float, seed: int, folder: Path | None) -> Result:
+def trained(algorithm: str, lr: float, seed: int, folder: Path | None, **overrides: float) -> Result:
     """A method with a learning rate; a trial has a third of the steps, and is evaluated at its end only."""
-    chosen = METHODS[algorithm]
+    chosen: dict[str, Any] = {**METHODS[algorithm], **overrides}
     local = chosen.get("local_steps", 1)
     steps, every = (STEPS, EVERY) if folder else (STEPS // 3, STEPS // 3)
     options: dict[str, Any] = {
         "rounds": steps // local,
         "evaluate_every": every // local,
-        "batch": BATCH,
         "seed": seed,
         "progress": False,
         **chosen,
     }
     return experiments.run(task(seed), algorithm=algorithm, optimizer="adam", lr=lr, folder=folder, **options)
+
+
+def outer_trial(outer: Mapping[str, float]) -> float:
+    """Bits per character of DiLoCo with these options of the outer optimizer, on the tuning seed."""
+
+    def compute() -> float:
+        result = trained("diloco", LR, TUNING, None, **outer)
+        return result[METRIC] if result.status == "done" else math.inf
+
+    return remembered(FOLDER / "outer.jsonl", str(outer), compute)
 
 
 def table(comparison: Comparison) -> str:
@@ -75,8 +89,11 @@ def table(comparison: Comparison) -> str:
 def main() -> None:
     """Tune, run and compare."""
     torch.set_num_threads(1)
+    outer = min(OUTER, key=outer_trial)
+    print("diloco:", *(f"{key}={value:g}" for key, value in outer.items()))
     for algorithm in METHODS:
-        tuned(FOLDER / algorithm, partial(trained, algorithm), METRIC, lr=0.032)
+        overrides = outer if algorithm == "diloco" else {}
+        tuned(FOLDER / algorithm, partial(trained, algorithm, **overrides), METRIC, LR)
     metrics = [METRIC, "eval/mean/bits_per_character"]
     compared("shakespeare", FOLDER, table, x=["megabytes"], y=metrics, by=["algorithm"], plot=[METRIC], xscale="log")
 

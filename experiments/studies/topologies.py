@@ -60,7 +60,6 @@ def trained(graph: str, lr: float, seed: int, folder: Path | None) -> Result:
     options: dict[str, Any] = {
         "rounds": ROUNDS,
         "evaluate_every": every,
-        "batch": BATCH,
         "seed": seed,
         "progress": False,
     }

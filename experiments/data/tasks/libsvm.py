@@ -47,7 +47,8 @@ def read(*paths: str) -> Any:
 
     files, path = [existing(path) for path in paths], " or ".join(paths)
     try:
-        arrays: Any = load_svmlight_files([_source(file) for file in files])
+        sources: Any = [_source(file) for file in files]
+        arrays: Any = load_svmlight_files(sources)
     except OverflowError:
         raise ValueError(
             f"{path} has a feature index above {2**31 - 1}, the largest allowed. Renumber the features, or hash them to fewer."
