@@ -231,8 +231,8 @@ def _own_store(
 
 
 def listening_at(descriptor: int) -> dict[str, Any]:
-    """The options with which a TCPStore serves an open socket. The libuv server of older versions of torch cannot."""
-    libuv = torch.__version__ >= "2.9" and sys.platform != "win32" and os.environ.get("USE_LIBUV", "1") == "1"
+    """The options with which a TCPStore serves an open socket. Builds of torch for Windows may lack libuv."""
+    libuv = sys.platform != "win32" and os.environ.get("USE_LIBUV", "1") == "1"
     return {"master_listen_fd": descriptor, "use_libuv": libuv}
 
 
