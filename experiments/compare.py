@@ -1,6 +1,6 @@
 """Runs side by side: one table and one figure, mean ± standard error over seeds, from the records on disk alone.
 
-    python -m experiments.compare RUNS… x=bits y=eval/average/accuracy by=algorithm
+    gossip-sgd compare RUNS… x=bits y=eval/average/accuracy by=algorithm
 
 The runs may be somebody else's: nothing in their folders is executed or resolved, and a folder that holds no valid record is
 named and left out.
@@ -33,7 +33,7 @@ from experiments.record.settings import dump, flat
 
 __all__ = ["Comparison", "Stat", "compare", "find", "main"]
 
-USAGE = """python -m experiments.compare RUNS… [option=value …] [key=value …]
+USAGE = """gossip-sgd compare RUNS… [option=value …] [key=value …]
 
 RUNS are folders, searched for runs at any depth: runs/latest, a sweep's folder, one run; or wandb:ENTITY/PROJECT.
 
@@ -60,7 +60,7 @@ what comes out
   xscale=log              or linear, or auto; yscale= alike (auto)
 
 Several keys are separated by commas. An example:
-    python -m experiments.compare runs/latest x=megabytes,round by=algorithm,topology target=0.9 \\
+    gossip-sgd compare runs/latest x=megabytes,round by=algorithm,topology target=0.9 \\
         y=eval/average/accuracy,eval/mean/accuracy,eval/worst/accuracy,consensus/distance
 """
 
@@ -127,7 +127,7 @@ def _compared(arguments: Sequence[str], say: Callable[[str], None], cores: bool)
     if page not in (None, "null"):
         from experiments.comparison.page import page as made
 
-        command = shlex.join(["python", "-m", "experiments.compare", *arguments])
+        command = shlex.join(["gossip-sgd", "compare", *arguments])
         _written(
             Path(page), "page", lambda: replace(Path(page), lambda file: file.write(made(result, command).encode()))
         )

@@ -134,7 +134,7 @@ def plan(
     S = mean of 1/(1 − λ²) over the spectrum of a symmetric W but its 1, and 1 for exact averages. The second factor guesses
     how many times the rounds of exact averages are needed: with noise they grow like 1/√p (Koloskova et al. 2020, arXiv
     2003.10422), and half of them are taken to be free of it. Where workers' data differ much, rather let
-    `python -m experiments.plan` run pilots on the task itself.
+    `gossip-sgd plan` run pilots on the task itself.
 
     Args:
         model: the worker's own. Neither its parameters nor its buffers change.

@@ -88,7 +88,7 @@ def compare(
     xscale: str = "auto",
     yscale: str = "auto",
 ) -> Comparison:
-    """Table and figure of all runs under some folders; options as in `python -m experiments.compare --help`.
+    """Table and figure of all runs under some folders; options as in `gossip-sgd compare --help`.
 
     Without `by`, runs are grouped by everything in which they differ, except the seed.
 
