@@ -8,6 +8,7 @@ from abc import abstractmethod
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
 from copy import deepcopy
+from functools import cache
 from typing import Any, ClassVar, NamedTuple
 
 import torch
@@ -75,6 +76,7 @@ class WrappedOptimizer(torch.optim.Optimizer):
         transport.settle()  # the last exchange of another optimizer may be in flight
         self.row = ModelRow(optimizer, model)
         release(self.row.params)
+        _exclude_from_compilation(type(self))
         super().__init__(optimizer.param_groups, optimizer.defaults)
         self.inner, self._model, self._transport, self._averaged = optimizer, model, transport, False
         self.worker = transport.rank
@@ -432,3 +434,9 @@ class WrappedOptimizer(torch.optim.Optimizer):
             f"A {type(self).__name__} cannot be copied or pickled. It is connected to other processes. Save its "
             "state_dict(), or the whole run by gossip.save."
         )
+
+
+@cache
+def _exclude_from_compilation(cls: Any) -> None:
+    """torch.compile cannot trace an exchange. A decorator on `step` would import the compiler with this package."""
+    cls.step = torch.compiler.disable(cls.step)

@@ -126,7 +126,6 @@ class LiveOptimizer(WrappedOptimizer):
         """Local steps of this worker."""
         return int(self.live.step_counts[self.live.rank])
 
-    @torch._disable_dynamo  # torch.compile cannot trace an exchange; the public form would import _dynamo here, for seconds
     @torch.no_grad()
     def step(self, closure: Callable[[], Any] | None = None) -> Any:  # type: ignore[override]
         """Step the row along the snapshot's gradient. Then begin an exchange, if one is due and a neighbour is free."""

@@ -136,7 +136,6 @@ class GossipOptimizer(WrappedOptimizer):
         """The number of exchanges so far."""
         return self.run.rounds
 
-    @torch._disable_dynamo  # torch.compile cannot trace an exchange; the public form would import _dynamo here, for seconds
     @torch.no_grad()
     def step(self, closure: Callable[[], Any] | None = None) -> Any:  # type: ignore[override]
         """A local step; after `local_steps` of them, or when the `interval` is over, also an exchange.
