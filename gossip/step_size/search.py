@@ -18,7 +18,7 @@ from gossip.network.network import Network
 from gossip.network.payload import NotFinite
 from gossip.state.by_shape import bound
 from gossip.state.layout import Layout
-from gossip.state.optimizer import sgd
+from gossip.state.optimizer import sgd, skipping_unused
 from gossip.step_size.limits import step_size
 from graphs import Schedule, Topology, as_schedule
 
@@ -218,7 +218,9 @@ def prepare(
     if layout is not None and hasattr(compressor, "bind"):
         algorithm = dataclasses.replace(algorithm, compressor=compressor.bind(layout))  # type: ignore[type-var]
     for name in {"optimizer", "outer"} & options.keys() if layout is not None else ():
-        algorithm = dataclasses.replace(algorithm, **{name: bound(options[name], layout)})  # type: ignore[type-var]
+        factory = bound(options[name], layout)
+        factory = skipping_unused(factory, layout) if layout and name == "optimizer" else factory
+        algorithm = dataclasses.replace(algorithm, **{name: factory})  # type: ignore[type-var]
     if options.get("gamma") == "auto":
         log.info("probing γ of %s with %s: some seconds", type(algorithm).__name__, compressor)
         algorithm = dataclasses.replace(algorithm, gamma=probe(algorithm, mixing, d).gamma)  # type: ignore[type-var]
