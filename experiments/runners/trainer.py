@@ -17,9 +17,11 @@ from experiments.runners.loop import CHECKPOINT, Loop
 from experiments.runners.supervisor import Member
 from experiments.runners.synchronous import SynchronousRun
 from gossip import checkpoint
+from gossip.checkpoint.schema import refuse_malformed
 from graphs import Schedule
 
 log = logging.getLogger(__name__)
+LARGEST_TRIAL = 1 << 28  # bytes; a larger checkpoint is not tried in the launcher, and each process checks its own rows
 
 
 def started(
@@ -49,6 +51,11 @@ def resumable(config: Mapping[str, Any], setup: Setup) -> int:
     if setup.clock == "live":
         return _refuse_finished(config, live.resumable(config, setup))
     table = saved(config, setup.algorithm, setup.schedule)
+    refuse_malformed(table)
+    large = sum(leaf.nbytes for leaf in table["leaves"].values()) > LARGEST_TRIAL
+    if large and setup.faults is None and table["n"] == config["n"]:
+        checkpoint.compare_graphs(table, setup.schedule, setup.algorithm)
+        return _refuse_finished(config, table["round"])
     run = started(config, setup)
     done = run.restore(table)
     schedule = run.net.schedule if setup.faults is not None else setup.schedule

@@ -14,7 +14,7 @@ from typing import IO, Any, NamedTuple
 import torch
 from torch import Tensor
 
-from gossip.checkpoint.lazy import LazyTensor, is_dense, loaded, mapped, row_major
+from gossip.checkpoint.lazy import LazyTensor, is_dense, loaded, mapped, new_chunk, row_major
 from gossip.checkpoint.schema import CheckpointError, digest, seal
 
 _LARGE = ("leaves", "workers", "optimizers")  # the fields of a table that stay on disk
@@ -86,12 +86,14 @@ def load(path: Path, lazy: bool) -> Any:
     """The content of a file, read in torch's safe mode. With `lazy`, the rows and the workers' tensors stay on disk."""
     opened = _identity(path.stat())
     with zipfile.ZipFile(path) as archive:
-        if damaged := archive.testzip():  # torch does not check the checksums
+        lazy = lazy and archive.namelist()[:1] == [
+            "archive/version"
+        ]  # by `dump`; other files were in memory as a whole
+        if not lazy and (damaged := archive.testzip()):  # which torch does not check; a large file is left to its seal
             raise CheckpointError(f"the checksum of its part {damaged} is wrong")
-        streamed = archive.namelist()[:1] == ["archive/version"]  # by `dump`; other files were in memory as a whole
 
     def read(start: int, stop: int) -> Tensor:
-        data = torch.empty(stop - start, dtype=torch.uint8)
+        data = new_chunk(stop - start)
         with path.open("rb") as file:
             file.seek(start)
             if _identity(os.fstat(file.fileno())) != opened or file.readinto(data.numpy().data) != len(data):
@@ -102,7 +104,7 @@ def load(path: Path, lazy: bool) -> Any:
         strides = row_major(tensor.shape) if tensor.is_contiguous() else tensor.stride()
         return LazyTensor.at(read, _offset(tensor), tensor.shape, strides, tensor.dtype)
 
-    if lazy and streamed:
+    if lazy:
         table, tensors = torch.load(path, map_location="meta", weights_only=True), []
         mapped(tensors.append, table)
         if all(_offset(tensor) is not None and is_dense(tensor) for tensor in tensors):

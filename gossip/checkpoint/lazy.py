@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+import numpy
 import torch
 from torch import Tensor
 
@@ -106,9 +107,19 @@ def chained(tensors: Sequence[LazyTensor]) -> Read:
             end = min(stop, offsets[i + 1])
             pieces.append(tensors[i].read(start - offsets[i], end - offsets[i]))
             start = end
-        return pieces[0] if len(pieces) == 1 else torch.cat(pieces)
+        return joined(pieces)
 
     return read
+
+
+def new_chunk(size: int) -> Tensor:
+    """Room for so many bytes. It comes from NumPy, as glibc does not reuse torch's aligned blocks well."""
+    return torch.from_numpy(numpy.empty(size, numpy.uint8))
+
+
+def joined(pieces: list[Tensor]) -> Tensor:
+    """Ranges of bytes as one."""
+    return pieces[0] if len(pieces) == 1 else torch.cat(pieces, out=new_chunk(sum(map(len, pieces))))
 
 
 def row_major(shape: Sequence[int]) -> tuple[int, ...]:

@@ -134,8 +134,10 @@ def shards_in_use(path: Path) -> list[str]:
         pattern = re.compile(rf"{re.escape(path.stem)}(\.\d+)?{re.escape(path.suffix)}")
         for file in path.parent.iterdir():
             if pattern.fullmatch(file.name) and file.is_file() and file.stat().st_size < _LARGEST_INDEX:
-                with contextlib.suppress(CheckpointError):
+                try:
                     names += [entry["file"] for entry in read_file(file, lazy=True).get("parts", ())]
+                except CheckpointError:  # perhaps only for a moment, and it may list any of them
+                    return [part.name for part in shards_folder(path).iterdir()]
     return names
 
 

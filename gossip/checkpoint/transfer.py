@@ -6,7 +6,7 @@ from typing import Any, TypeVar
 import torch
 from torch import Tensor
 
-from gossip.checkpoint.lazy import CHUNK, LazyTensor, Read, chained, loaded, mapped
+from gossip.checkpoint.lazy import CHUNK, LazyTensor, Read, chained, joined, loaded, mapped, new_chunk
 from gossip.checkpoint.schema import CheckpointError
 from gossip.network.plain import decode, encode
 from gossip.network.transport import OutOfStep, PeerError, Transport
@@ -66,7 +66,7 @@ class Pages:
                 if self._key != (fetch, first):
                     self._key, self._page = (fetch, first), fetch(first, min(first + CHUNK, size))
                 pieces.append(self._page[max(0, start - first) : stop - first])
-            return pieces[0] if len(pieces) == 1 else torch.cat(pieces)
+            return joined(pieces)
 
         return read
 
@@ -90,7 +90,7 @@ def send(transport: Transport, value: Any, source: int, target: int, what: str =
         return None
 
     def receive(start: int, stop: int) -> Tensor:
-        return transport.pass_(torch.empty(stop - start, dtype=torch.uint8), source, target, what)
+        return transport.pass_(new_chunk(stop - start), source, target, what)
 
     length, size = transport.pass_(torch.zeros(2, dtype=torch.int64), source, target, what).tolist()
     return loaded(unpacked(decode(receive(0, length).numpy().data), Pages().reader(receive, size)))
@@ -108,7 +108,7 @@ def pull(transport: Transport, values: list[Any], use: Callable[[list[list[Any]]
     def reader(rank: int, index: int, size: int) -> Read:
         def fetch(start: int, stop: int) -> Tensor:
             transport.deal([(rank, index, start, stop)] * transport.size, what)
-            return transport.pass_(torch.empty(stop - start, dtype=torch.uint8), rank, 0, what)
+            return transport.pass_(new_chunk(stop - start), rank, 0, what)
 
         return pages.reader(fetch, size) if rank else packed[index].read
 

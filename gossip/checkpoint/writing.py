@@ -165,7 +165,7 @@ def _write_sharded(path: Path, part: dict[str, Any], group: Any, keep: int) -> N
         storage.write(
             path, {"version": storage.VERSION, "n": part["n"], "round": part["round"], "parts": entries}, keep
         )
-        storage.remove_shards(path, used := storage.shards_in_use(path))
+        storage.remove_shards(path, used := storage.shards_in_use(path) + [entry["file"] for entry in entries])
         return used
 
     used, error = attempt(commit) if group.rank == 0 else (None, None)

@@ -29,7 +29,8 @@ def run(folder, *words):
     ],
     ids=["streamed", "background", "sharded"],
 )
-def test_every_way_to_save_resumes_and_exports(tmp_path, method, saving):
+def test_every_way_to_save_resumes_and_exports(tmp_path, method, saving, monkeypatch):
+    monkeypatch.setattr("experiments.runners.trainer.LARGEST_TRIAL", 0)
     method = ["task=quadratic", *method]
     middle = run(tmp_path / "first", *method, *saving, "rounds=4", "checkpoint_every=1")[-1]
     assert (tmp_path / "first" / "checkpoint.pt.shards").exists() == saving[-1].startswith("checkpoint")

@@ -219,5 +219,5 @@ def test_a_file_is_written_and_read_in_chunks(tmp_path, monkeypatch):
     path.write_bytes(path.read_bytes().replace(x[2].numpy().tobytes(), bytes(400)) + b" ")
     with pytest.raises(gossip.CheckpointError, match="changed while it was read"):
         rows[[2]]
-    with pytest.raises(gossip.CheckpointError, match="checksum"):
+    with pytest.raises(gossip.CheckpointError, match="changed after it was saved: leaves.x"):
         checkpoint.read(path, lazy=True)
