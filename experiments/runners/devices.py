@@ -88,7 +88,8 @@ def _varies(compressor: Any) -> bool:
 def spread(device: str, processes: int, sweep: Path, number: int) -> Iterator[None]:
     """Move job `number` of a sweep to other GPUs than those of the jobs that run beside it on this host.
 
-    A job holds the first free slot while it runs, so the next job gets the GPUs of whichever one ends first.
+    Slot s stands for GPU s modulo their number. A job holds the first free ones in a row, one for each of its processes, so
+    the next job gets the GPUs of whichever one ends first.
     """
     kind = checked_device(device)
     with contextlib.ExitStack() as stack:
@@ -96,10 +97,16 @@ def spread(device: str, processes: int, sweep: Path, number: int) -> Iterator[No
             slots = Path(
                 tempfile.gettempdir(), f"gossip-gpus-{hashlib.sha256(bytes(sweep.resolve())).hexdigest()[:16]}"
             )
-            for slot in itertools.count(0 if lock.fcntl else number):  # without locks, every slot seems free
-                (slots / str(slot)).mkdir(parents=True, exist_ok=True)
-                with contextlib.suppress(lock.Locked):
-                    stack.enter_context(lock.hold(slots / str(slot)))
-                    local_device(torch.device(kind.type, slot * processes % count))
+            for first in itertools.count(
+                0 if lock.fcntl else number * processes, processes
+            ):  # without locks, all seem free
+                try:
+                    for slot in range(first, first + processes):
+                        (slots / str(slot)).mkdir(parents=True, exist_ok=True)
+                        stack.enter_context(lock.hold(slots / str(slot)))
+                except lock.Locked:
+                    stack.close()
+                else:
+                    local_device(torch.device(kind.type, first % count))
                     break
         yield
