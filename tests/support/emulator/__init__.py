@@ -17,7 +17,7 @@ from pathlib import Path
 
 import torch
 
-from tests.support.emulator import nccl
+from tests.support.emulator import nccl, operations
 
 SOURCE = Path(__file__).with_name("device.cpp")
 COMPILER = shutil.which(os.environ.get("CXX", "c++"))
@@ -70,6 +70,7 @@ def install(devices: int = 4, float64: bool = True) -> None:
         set_rng_state=lambda state, device=None: torch.set_rng_state(state),
     )
     torch._register_device_module("gpu", module)
+    operations.register()
     nccl.register()
 
 

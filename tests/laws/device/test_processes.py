@@ -1,0 +1,298 @@
+"""Across processes, over gloo and under NCCL's rules, `wrap` and blocks of workers on accelerators equal those on the CPU."""
+
+import time
+from functools import cache, partial
+
+import pytest
+import torch
+from torch import nn
+
+import gossip
+import graphs
+from gossip.network.plain import decode, encode
+from gossip.network.transport_join import BEFORE_DISCONNECT, abandon
+from gossip.wrapping.options import WrapOptions
+from tests.support import launch, made_once, slow_unless, until, values
+from tests.support.accelerator import (
+    REAL,
+    assert_equal,
+    attach,
+    failure,
+    launch_on_accelerator,
+    methods,
+    require,
+    selected,
+)
+from tests.support.elastic import Cluster
+from tests.support.placed import pairs, start
+from tests.support.variants import accepts, fields, schedule_for
+
+pytestmark = pytest.mark.timeout(1800)  # one launch of processes runs many cases
+SIZE = 3
+SETTINGS = ["gloo", "nccl"] + ["no float64"] * (not REAL)
+GRAPHS = [graphs.as_schedule(g) for g in (graphs.ring(SIZE), graphs.path(SIZE), graphs.one_peer_ceca(SIZE))]
+WIDE = 2000  # hidden units of a model whose collectives are large enough for NCCL
+
+
+class Loop:
+    """A user's training loop."""
+
+    def __init__(self, transport, device, folder, algorithm, graph=None, width=8, dtype=torch.float32, **options):
+        torch.manual_seed(transport.rank)
+        layers = nn.Linear(6, width), nn.Tanh(), nn.BatchNorm1d(width), nn.Linear(width, 2)
+        self.model, self.x = nn.Sequential(*layers).to(device, dtype), torch.randn(16, 6).to(device, dtype)
+        self.transport, self.folder = transport, folder
+        graph = graph or next(g for g in GRAPHS if accepts(algorithm, g))
+        inner = torch.optim.SGD(self.model.parameters(), lr=0.1 / width, momentum=0.5 * (algorithm == DPSGD))
+        self.optimizer = gossip.wrap(inner, algorithm, graph, transport=transport, model=self.model, **options)
+
+    def loss(self):
+        return (self.model(self.x) - self.x[:, :2]).square().mean()
+
+    def train(self, steps=2):
+        for _ in range(steps):
+            self.optimizer.zero_grad()
+            self.loss().backward()
+            self.optimizer.step()
+
+    def result(self):
+        self.optimizer.finish()
+        assert all(p.isfinite().all() for p in self.model.parameters())
+        return self.model.state_dict(), self.optimizer.report()["bits"]
+
+
+def wrapped(algorithm, between=lambda loop: None, **options):
+    def run(*where):
+        loop = Loop(*where, algorithm, **options)
+        loop.train()
+        found = between(loop)
+        loop.train()
+        return loop.result(), found
+
+    return run
+
+
+def resumed(algorithm, sharded=False, background=False, **options):
+    def run(transport, device, folder):
+        loop = Loop(transport, device, folder, algorithm, **options)
+        loop.train()
+        saving = gossip.save(folder / "run", loop.optimizer, sharded=sharded, background=background)
+        loop.train(1)  # which loading undoes
+        if background:
+            saving.result()
+        gossip.load(folder / "run", loop.optimizer)
+        loop.train(1)
+        return loop.result(), gossip.export(folder / "run", model=loop.model) if sharded else None
+
+    return run
+
+
+def live(algorithm, **options):
+    """Who meets whom depends on time, so this compares what does not: without steps, workers move and keep their mean."""
+
+    def run(transport, device, folder):
+        loop = Loop(transport, device, folder, algorithm, clock="live", broadcast=False, **options)
+        loop.optimizer.param_groups[0]["lr"], weight = 0.0, loop.model[0].weight
+        before = torch.stack(transport.gather(weight))
+        until(lambda: loop.train() or all(transport.gather(not weight.cpu().equal(before[transport.rank]))))
+        loop.optimizer.finish()
+        return torch.stack(transport.gather(weight)).mean(0)
+
+    return run
+
+
+def in_blocks(algorithm, overlap=False, schedule=None):
+    """Several workers in each process, and messages in several chunks."""
+    schedule = schedule or schedule_for(algorithm)
+
+    def run(transport, device, folder):
+        net = gossip.Network(schedule, gossip.Placement.even(schedule.n, SIZE, transport.rank), transport, chunk=64)
+        net.background = overlap
+        b = start(d=150 if algorithm == DPSGD else 24)[net.workers].float().to(device)
+        state = algorithm.init(torch.zeros_like(b), net)
+        *_, (_, state) = gossip.lockstep(algorithm, lambda x, _: x - b, net, state, 3, overlap=overlap)
+        # Plain rows are padded by chunk, and NCCL has larger chunks.
+        return algorithm.params(state), net.meter.bits, net.meter.wire_bytes * hasattr(algorithm, "compressor")
+
+    return run
+
+
+def joins(loop):
+    with loop.optimizer.join():
+        loop.train(1 + loop.transport.rank)
+
+
+def sums(loop):
+    """Counts in main memory, as a loop has them, and a large tensor that only some ranks have on their device."""
+    large = torch.ones(50_000, device=loop.x.device if loop.transport.rank else "cpu")
+    return [loop.transport.sum_(x) for x in (torch.tensor([5]), loop.x.sum(), loop.x.clone().T, large)]
+
+
+def evaluates(loop):
+    with loop.optimizer.average_model([loop.x]):
+        loss = loop.loss().item()
+    return loss, loop.optimizer.consensus_distance()
+
+
+def diverges(loop):
+    loop.loss().backward()
+    if loop.transport.rank == 1:
+        loop.model[0].weight.grad.fill_(torch.nan)
+    loop.optimizer.step()
+    return loop.optimizer.report()["left out, not finite"]
+
+
+def overflows(loop):
+    scaler = torch.amp.GradScaler(loop.x.device.type)
+    scaler.scale(loop.loss() * (torch.inf if loop.transport.rank == 1 else 1)).backward()
+    scaler.step(loop.optimizer)
+    return loop.optimizer.skipped
+
+
+def reloads(loop):
+    loop.optimizer.load_state_dict(
+        loop.transport.gather(loop.optimizer.state_dict())[loop.transport.rank]
+    )  # via the CPU
+
+
+def traces(loop):
+    with loop.optimizer.trace(loop.folder / "trace.json"):
+        loop.train()
+
+
+DPSGD, CHOCO, METHODS = gossip.DPSGD(), gossip.Choco(compressor=gossip.TopK(0.2), gamma=0.2), methods()
+OF_THREE = {"RobustGossip": gossip.RobustGossip(byzantine=0)}  # three workers are too few to trim any
+OPTIONS = {
+    "local_steps": wrapped(DPSGD, local_steps=3),
+    "overlap": wrapped(DPSGD, evaluates, overlap=True, width=WIDE),
+    "interval": wrapped(DPSGD, joins, interval=1e-9),
+    "buckets": wrapped(DPSGD, joins, buckets=2),
+    "buffers": wrapped(DPSGD, buffers="mix"),
+    "seed": wrapped(METHODS["compressor QSGD"], seed=3),
+    "broadcast": wrapped(CHOCO, broadcast=False),
+    "nonfinite": wrapped(DPSGD, diverges, nonfinite="skip"),
+    "integrity": wrapped(DPSGD, integrity=True),
+    "force": wrapped(DPSGD, force=True),
+    "clock": live(DPSGD),
+    "reweight": live(CHOCO, reweight=True),
+    "on_loss": wrapped(DPSGD, on_loss="continue"),
+}
+CASES = selected(
+    {f"wrap, save and load: {name}": resumed(a, overlap=a.overlaps) for name, a in (METHODS | OF_THREE).items()}
+    | {f"blocks: {name}": in_blocks(a) for name, a in METHODS.items()}
+    | {f"option: {name}": case for name, case in OPTIONS.items()}
+    | {f"a loop {f.__name__}": wrapped(DPSGD, f, width=WIDE) for f in (joins, sums, evaluates, overflows, traces)}
+    | {
+        "a loop reloads": wrapped(gossip.DiLoCo(), reloads),
+        "a sharded checkpoint and its export": resumed(gossip.DiLoCo(), sharded=True),
+        "a checkpoint in the background": resumed(DPSGD, sharded=True, background=True),
+        "the README's example": wrapped(CHOCO),
+        "blocks with overlap": in_blocks(DPSGD, overlap=True),
+        "one row in several chunks": in_blocks(DPSGD, schedule=GRAPHS[0]),
+        "a large average": wrapped(gossip.AllReduce(), width=WIDE),
+        "an average without a worker": wrapped(gossip.AllReduce(), diverges, nonfinite="skip"),
+        "interval with overlap": wrapped(DPSGD, joins, interval=1e-9, overlap=True),
+        "a rank is idle in round 0": wrapped(DPSGD, sums, graph=graphs.cycle([pairs(3, (0, 1)), pairs(3, (1, 2))])),
+    }
+    | ({} if REAL else {"bfloat16": resumed(DPSGD, dtype=torch.bfloat16)})  # other kernels round it differently
+)
+
+
+def run_cases(rank, size, store, kind, backend, folder, names=CASES):
+    """What each case returns, or its traceback. Each connects anew, so that it begins as a program does and fails alone."""
+    results = {}
+
+    def run(number, name):
+        transport = gossip.connect(rank, size, f"{store}-{number}", backend, timeout=120)
+        assert transport.backend == backend
+        (folder / str(number)).mkdir(exist_ok=True)
+        results[name] = decode(encode(CASES[name](transport, kind, folder / str(number))))
+        gossip.disconnect()
+
+    for number, name in enumerate(names):
+        if text := failure(run, number, name):
+            results[name] = text
+            BEFORE_DISCONNECT.clear()
+            abandon()
+    return results
+
+
+@pytest.fixture(scope="module")
+def on_cpu(tmp_path_factory):
+    require()
+    folder = tmp_path_factory.mktemp("cpu")
+    run = partial(launch, run_cases, SIZE, folder, "cpu", "gloo", folder, timeout=900)
+    return values(made_once(tmp_path_factory, "processes on the cpu", run))
+
+
+def is_quick(setting, name):
+    """Whether the quick suite has a case. It wraps all algorithms under NCCL's rules, and runs their blocks over gloo."""
+    return setting != "no float64" and not name.startswith("blocks:" if setting == "nccl" else "wrap,")
+
+
+@pytest.fixture(scope="module")
+def results_with(tmp_path_factory):
+    @cache
+    def results(setting, quick):
+        folder, nccl = tmp_path_factory.mktemp("device"), setting == "nccl"
+        names = [name for name in CASES if is_quick(setting, name) == quick]
+        arguments = run_cases, SIZE, folder, "nccl" if nccl else "gloo", folder, names
+        run = partial(launch_on_accelerator, *arguments, nccl=nccl, float64=setting != "no float64")
+        return values(made_once(tmp_path_factory, f"processes with {setting}, {quick=}", run))
+
+    return results
+
+
+@pytest.mark.parametrize(
+    ("setting", "name"), [slow_unless(is_quick(s, name), s, name) for s in SETTINGS for name in CASES]
+)
+def test_the_device_equals_the_cpu(results_with, on_cpu, setting, name):
+    on_device = results_with(setting, is_quick(setting, name))
+    errors = [results[name] for results in on_cpu + on_device if isinstance(results[name], str)]
+    assert not errors, min(errors, key=lambda text: "PeerError" in text)
+    assert_equal([results[name] for results in on_device], [results[name] for results in on_cpu])
+
+
+def trains_on_device(rank, n, folder, note, **connect):
+    kind = attach()
+    gossip.connect(rank, n, elastic=True, backend="auto", **connect)
+    model = nn.Linear(3, 2).to(kind)
+    adam = torch.optim.Adam(model.parameters())
+    optimizer = gossip.wrap(adam, gossip.DiLoCo(), graphs.complete(n), model=model, on_loss="continue")
+    while not optimizer.transport.sum_(torch.tensor([int((folder / "end").exists())], device=kind)):
+        optimizer.zero_grad()
+        (model.weight - rank).square().sum().backward()
+        optimizer.step()
+        note(members=optimizer.members, steps=optimizer.steps)
+        time.sleep(0.02)
+    optimizer.finish()
+    note(distance=optimizer.consensus_distance())
+    gossip.disconnect()
+
+
+def test_a_newcomer_gets_the_state_onto_its_device(tmp_path):
+    require()
+    with Cluster(tmp_path, 3, trains_on_device) as cluster:
+        cluster.found(0, 1)
+        cluster.start(2)
+        cluster.settle()
+        (tmp_path / "end").touch()
+        assert [worker.wait() for worker in cluster.workers.values()] == [0] * 3
+        assert cluster.workers[2]["distance"] < 1e-12
+
+
+def plans(rank, size, store, kind):
+    transport, model = gossip.connect(rank, size, store, "auto"), nn.Linear(6, 2).to(kind)
+    plan = gossip.plan(model, torch.ones(4, 6, device=kind), transport=transport)
+    gossip.disconnect()
+    return str(plan)
+
+
+@pytest.mark.slow
+def test_all_ranks_agree_on_a_plan_from_measurements_on_their_devices(tmp_path):
+    first, second = values(launch_on_accelerator(plans, 2, tmp_path))
+    assert first == second
+
+
+def test_every_option_of_wrap_has_a_case():
+    assert set(OPTIONS) == fields(WrapOptions)
