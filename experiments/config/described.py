@@ -19,7 +19,7 @@ def described(value: Any) -> Any:
 
     >>> import gossip
     >>> described(gossip.DPSGD())
-    {'_target_': 'gossip.DPSGD', 'optimizer': {'_target_': 'torch.optim.SGD', '_partial_': True, 'lr': 0.1}}
+    {'_target_': 'gossip.DPSGD', 'optimizer': {'_target_': 'torch.optim.SGD', '_partial_': True, 'lr': 0.1}, 'message_dtype': None}
     >>> described(lambda x: x) == described(lambda x: -x)
     False
     """

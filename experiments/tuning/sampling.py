@@ -4,6 +4,7 @@ Successive halving then goes on with the best third, as it does with points that
 arXiv 1807.01774). The trials' file holds all values, and the same values lead to the same points: so a search goes on from it.
 """
 
+import warnings
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
@@ -30,7 +31,8 @@ def points(
     import optuna  # pyrefly: ignore
 
     kinds = {key: _distribution(values) for key, values in given.items()}
-    sampler = optuna.samplers.TPESampler(seed=0, multivariate=True, constant_liar=True, n_startup_trials=0)
+    with warnings.catch_warnings(action="ignore", category=optuna.exceptions.ExperimentalWarning):  # in Optuna 4
+        sampler = optuna.samplers.TPESampler(seed=0, multivariate=True, constant_liar=True, n_startup_trials=0)
     study, found = optuna.create_study(sampler=sampler), list[dict[str, Any]]()
     spread = ranges.points(given, max(2, trials // 3))
     for point in spread[:: max(1, 3 * len(spread) // trials)]:  # of many combinations some
