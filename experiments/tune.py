@@ -20,6 +20,7 @@ from hydra.core.override_parser.overrides_parser import OverridesParser
 
 from experiments.config import command_line
 from experiments.config.options import answered, config, refused, separated, whole
+from experiments.config.swept_options import has_option
 from experiments.record import metrics
 from experiments.record.files import say
 from experiments.record.keys import tuning_metric, value
@@ -37,7 +38,8 @@ USAGE = """gossip-sgd tune over='{key: values, …}' [option=value …] [any opt
 Tunes the options in `over` for every method, and says which values are best. An option with several values, as in
 algorithm=dpsgd,choco, stands for several methods, which get equally many trials. All train a little, and the best third goes on.
 
-over=…         '{optimizer.lr: loguniform(1e-3, 1), algorithm.gamma: [0.1, 0.3, 1]}': lists, uniform(…) and loguniform(…)
+over=…         '{optimizer.lr: loguniform(1e-3, 1), algorithm.gamma: [0.1, 0.3, 1]}': lists, uniform(…) and loguniform(…).
+               An option that only some of the methods have is tuned for these
 trials=18      points of each method, where there are ranges
 sampler=even   or optuna: points that learn from those before, for many options (pip install '.[tune]' in the clone)
 metric=…       what is tuned for (the accuracy of the average model, or what comes near)
@@ -76,11 +78,11 @@ def _tuned(arguments: Sequence[str], say: Callable[[str], None]) -> None:
         raise ValueError(
             "seed=… has no effect here. Trials have seeds of their own, from 1000 on. Give seeds=3 for three runs of each trial."
         )
-    given_ranges = ranges.read(own["over"])
-    points = ranges.points(given_ranges, trials)
-    named = methods(given)
+    given_ranges, named = ranges.read(own["over"]), methods(given)
+    spaces = _spaces(given_ranges, named)
+    grids = {name: ranges.points(space, trials) for name, space in spaces.items()}
     # what is wrong is said before anything runs
-    firsts = [config([*options, *words(points[0])]) for options in named.values()]
+    firsts = [config([*options, *words(grids[name][0])]) for name, options in named.items()]
     tasks = [started(first, build(first)).setup.task for first in firsts]
     metric = _metric(own["metric"], tasks[0])
     folder = Path(own["out"] or time.strftime("runs/tuned/%Y-%m-%d_%H-%M-%S"))
@@ -95,9 +97,10 @@ def _tuned(arguments: Sequence[str], say: Callable[[str], None]) -> None:
     found: dict[str, list[Trial]] = {}
     commands = []
     for name, options in named.items():
+        points = grids[name]
         rounds = config(options)["rounds"]
-        if own["sampler"] == "optuna":
-            points = sampling.points(given_ranges, trials, partial(tuner.costs, options, lengths(trials, rounds)[0]))
+        if own["sampler"] == "optuna" and spaces[name]:
+            points = sampling.points(spaces[name], trials, partial(tuner.costs, options, lengths(trials, rounds)[0]))
         found[name] = tuner(options, points, rounds, trials if own["sampler"] == "optuna" else 0)
         best = found[name][0]
         if math.isnan(best.value):
@@ -114,6 +117,15 @@ def _tuned(arguments: Sequence[str], say: Callable[[str], None]) -> None:
     if commands:
         commands.append(shlex.join(["gossip-sgd", "compare", f"{folder}/runs", f"y={metric.replace('/val_', '/')}"]))
         say("\n".join(["to run them as tuned, on other seeds, and compare:", *commands]))
+
+
+def _spaces(over: dict[str, Any], named: dict[str, list[str]]) -> dict[str, dict[str, Any]]:
+    """What is tuned for each method: the options that it has. One that no method has stays, so that it is refused."""
+    having = {
+        key: [name for name, options in named.items() if re.fullmatch(r"\w+\.[\w.]+", key) and has_option(key, options)]
+        for key in over
+    }
+    return {name: {key: over[key] for key in over if name in (having[key] or named)} for name in named}
 
 
 def _metric(asked: str, task: Any) -> str:
@@ -137,6 +149,7 @@ def methods(options: Sequence[str]) -> dict[str, list[str]]:
         for word in command_line.words(options, CONF):
             found = parser.parse_override(word)
             values = found.sweep_string_iterator() if found.is_sweep_override() else ()
+            values = [value.replace("\\:", ":") for value in values]  # Hydra escapes it needlessly
             each.append([f"{found.get_key_element()}={value}" for value in values] or [word])
     several = [k for k, values in enumerate(each) if len(values) > 1]
     return {" ".join(chosen[k] for k in several) or "all": list(chosen) for chosen in itertools.product(*each)}

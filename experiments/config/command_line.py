@@ -21,7 +21,7 @@ from omegaconf.errors import (
     ValidationError,
 )
 
-from experiments.config import schema
+from experiments.config import own_files, schema
 from experiments.config.secret import masked
 from experiments.record.settings import flat
 from experiments.runners.outcome import WorkerError, under_torchrun
@@ -36,7 +36,8 @@ def words(arguments: Sequence[str], conf: Path) -> list[str]:
     """Translate the command's arguments into Hydra's.
 
     -m comes first and other flags last. A W&B agent's --a.b=c becomes a.b=c, and the choice of a nested group gets its slash
-    (task.model=cnn becomes task/model=cnn). `recipe=FILE.yaml` is replaced by the options in the file.
+    (task.model=cnn becomes task/model=cnn). `recipe=FILE.yaml` is replaced by the options in the file, and choices
+    FILE.py:NAME become known to Hydra.
 
     Raises SystemExit with a line about a key or a flag that does not exist, or a sweep under torchrun.
     """
@@ -53,6 +54,8 @@ def words(arguments: Sequence[str], conf: Path) -> list[str]:
         elif "=" in word:
             _refuse_unknown(word, conf)
     options, flags = _without_flags(rest)
+    with readable():
+        own_files.register(options)
     if {"launch=workers", "launch=blocks"} & set(options):
         from gossip.network.transport_launched import launched  # imports torch, so only after all refusals of words
 

@@ -15,7 +15,7 @@ from hydra.errors import HydraException
 from omegaconf import DictConfig
 from omegaconf.errors import OmegaConfBaseException
 
-from experiments.config import command_line, schema
+from experiments.config import command_line, own_files, schema
 from experiments.record.files import printable
 from experiments.runners.outcome import WorkerError
 from experiments.train import CONF
@@ -49,7 +49,14 @@ def composed(options: Sequence[str], hydra: bool = False) -> DictConfig:
 _LOCK = Lock()  # Hydra has one state for all threads
 
 
-kept = lru_cache(256)(composed)  # for searches, which repeat the same options; change only copies of the result
+def kept(options: tuple[str, ...], hydra: bool = False) -> DictConfig:
+    """`composed`, cached for searches, which repeat the same options. Change only copies of the result."""
+    return _kept(options, hydra, own_files.register(options))
+
+
+@lru_cache(256)
+def _kept(options: tuple[str, ...], hydra: bool, digests: tuple[str, ...]) -> DictConfig:
+    return composed(options, hydra)
 
 
 def config(options: Sequence[str], **changes: Any) -> dict[str, Any]:

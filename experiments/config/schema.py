@@ -15,7 +15,7 @@ from typing import Any, cast
 from hydra.core.config_store import ConfigStore
 from omegaconf import DictConfig, OmegaConf, flag_override
 
-from experiments.config import epochs
+from experiments.config import epochs, own_files
 from experiments.config.secret import mask
 from experiments.record import keys, tensorboard
 
@@ -162,7 +162,7 @@ def check(config: dict[str, Any]) -> None:
     if config["device"] == "auto":
         raise ValueError(f"device=auto names no device. A record says where it was computed. Give device={kind}.")
     for name in ("optimizer", "compressor"):
-        if name not in config["algorithm"] and name in (_signature(config["algorithm"].get("_target_"))[0] or ()):
+        if name not in config["algorithm"] and name in (_signature(own_files.target_of(config["algorithm"]))[0] or ()):
             raise ValueError(
                 f"algorithm.{name} is missing, so {name}=… would have no effect. An algorithm with this option needs the line "
                 f"{name}: ${{{name}}} in its config file. Add it, or leave out ~algorithm.{name}."
@@ -201,12 +201,12 @@ def trim(config: DictConfig, conf: Path) -> list[str]:
     removed = []
     for group in GROUPS:
         node = config.get(group)
-        if not isinstance(node, DictConfig) or (options := _signature(node.get("_target_"))[0]) is None:
+        if not isinstance(node, DictConfig) or (options := _signature(own_files.target_of(node))[0]) is None:
             continue
         if not (unknown := [n for n in map(str, node) if n not in options and not n.startswith("_")]):
             continue
         choices = "".join(file.read_text(encoding="utf-8") for file in (conf / group).glob("*.yaml"))
-        for name in [n for n in unknown if f"\n{n}:" in choices]:
+        for name in [n for n in unknown if f"\n{n}:" in choices or n in own_files.options(group)]:
             with flag_override(node, ["struct", "readonly"], [False, False]):
                 del node[name]
             removed.append(f"{group}.{name}")
@@ -216,7 +216,7 @@ def trim(config: DictConfig, conf: Path) -> list[str]:
 def _signature(target: Any) -> tuple[Mapping[str, inspect.Parameter] | None, dict[str, Any]]:
     """The options of a `_target_` and their types; no options (None) if it takes any, or its signature cannot be read."""
     try:
-        function = pkgutil.resolve_name(target)
+        function = target if callable(target) else pkgutil.resolve_name(target)
         options = inspect.signature(function).parameters
         hints = typing.get_type_hints(function.__init__ if inspect.isclass(function) else function)
     except Exception:  # no target, or one without a signature: errors come when it is instantiated
@@ -239,32 +239,33 @@ def _refuse_options(node: Any, path: str) -> None:
         return
     if not isinstance(partial := node.get("_partial_", False), bool):
         raise ValueError(f"{path}._partial_={partial} is neither true nor false. Leave it as it is.")
-    options, hints = _signature(node.get("_target_"))
+    options, hints = _signature(own_files.target_of(node))
+    target = node.get("_file_", node.get("_target_"))
     for name, value in node.items():
         if name.startswith("_"):
             continue
         if options is not None and name not in options:
             others = [o for o in options if o != "params" and not o.startswith("_")] or ["nothing"]
-            raise ValueError(f"{path}.{name} is no option of {node['_target_']}. {suggestion(name, others)}")
+            raise ValueError(f"{path}.{name} is no option of {target}. {suggestion(name, others)}")
         hint = hints.get(name)
         kinds = typing.get_args(hint) if typing.get_origin(hint) in (typing.Union, types.UnionType) else (hint,)
         kind = "a number" if float in kinds else "a whole number" if int in kinds else "true or false"
         if isinstance(value, bool) and bool not in kinds and (int in kinds or float in kinds):
-            raise ValueError(f"{path}.{name}={str(value).lower()}, and {node['_target_']} takes {kind} there")
+            raise ValueError(f"{path}.{name}={str(value).lower()}, and {target} takes {kind} there")
         if isinstance(value, float) and int in kinds and not {float, str} & {*kinds}:
-            raise ValueError(f"{path}.{name}={value}, and {node['_target_']} takes a whole number there")
+            raise ValueError(f"{path}.{name}={value}, and {target} takes a whole number there")
         if isinstance(value, int) and abs(value) >= 2**63:
             raise ValueError(f"{path}.{name}={value} is beyond 2^63, the largest whole number here")
         if kinds == (bool,) and not isinstance(value, bool):
-            raise ValueError(f"{path}.{name}={value}, and {node['_target_']} takes true or false there")
+            raise ValueError(f"{path}.{name}={value}, and {target} takes true or false there")
         if (int in kinds or float in kinds) and str not in kinds:
             if isinstance(value, str):
-                raise ValueError(f"{path}.{name}={value} is text, and {node['_target_']} takes a number there")
+                raise ValueError(f"{path}.{name}={value} is text, and {target} takes a number there")
             if value is None and types.NoneType not in kinds:
-                raise ValueError(f"{path}.{name}=null, and {node['_target_']} needs a number there")
+                raise ValueError(f"{path}.{name}=null, and {target} needs a number there")
         if not _fits(value, hint):
             type_name = re.sub(r"\w+\.|<class '|'>", "", str(hint))
-            raise ValueError(f"{path}.{name}={value}, and {node['_target_']} takes {type_name} there")
+            raise ValueError(f"{path}.{name}={value}, and {target} takes {type_name} there")
         _refuse_options(value, f"{path}.{name}")
 
 

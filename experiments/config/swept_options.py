@@ -18,7 +18,7 @@ def accepted(words: Sequence[str], conf: Path) -> list[str]:
 
     Raises SystemExit if only some of the jobs have such an option.
     """
-    matches = (re.fullmatch(r"([\w/]+)=([\w/,-]+)", word) for word in words)
+    matches = (re.fullmatch(r"([\w/]+)=([\w/,.:-]+)", word) for word in words)
     choices = {match[1]: match[2].split(",") for match in matches if match and (conf / match[1]).is_dir()}
     return [_accepted(word, choices) if re.match(r"(?!hydra\.)\w+\.[\w.]+=", word) else word for word in words]
 
@@ -32,10 +32,10 @@ def _accepted(word: str, choices: dict[str, list[str]]) -> str:
         if len(names) > 1 and group.partition("/")[0] in (key.partition(".")[0], "recipe", "study")
     ]
     try:
-        if not swept or _has(key, fixed):
+        if not swept or has_option(key, fixed):
             return word
         jobs = list(itertools.product(*swept))
-        lacking = [" ".join(job) for job in jobs if not _has(key, [*fixed, *job])]
+        lacking = [" ".join(job) for job in jobs if not has_option(key, [*fixed, *job])]
     except ValueError:  # a misspelt choice, or a user's own file: Hydra decides
         return word
     if len(lacking) == len(jobs):  # misspelt, or added by another word
@@ -48,7 +48,8 @@ def _accepted(word: str, choices: dict[str, list[str]]) -> str:
     return f"++{word}"
 
 
-def _has(key: str, choices: Sequence[str]) -> bool:
+def has_option(key: str, choices: Sequence[str]) -> bool:
+    """Whether the config of these options has a dotted key."""
     parent, _, name = key.rpartition(".")
     node = OmegaConf.select(kept(tuple(choices)), parent)
     return OmegaConf.is_list(node) or (OmegaConf.is_dict(node) and name in list(node))

@@ -41,8 +41,9 @@ def _values(node: Any) -> list[Any]:
 
 def _of_compressor(config: Mapping[str, Any]) -> str:
     """The algorithm does not use its compressor, or sends whole models without one."""
-    name = config["algorithm"]["_target_"].rpartition(".")[2]
-    chosen = (config.get("compressor") or {}).get("_target_", "gossip.Identity")
+    name = config["algorithm"].get("_file_") or config["algorithm"]["_target_"].rpartition(".")[2]
+    compressor = config.get("compressor") or {}
+    chosen = compressor.get("_file_") or compressor.get("_target_", "gossip.Identity")
     if "compressor" not in config["algorithm"]:
         return f"{name} takes no compressor, so {chosen} is not used" if chosen != "gossip.Identity" else ""
     if (config["algorithm"]["compressor"] or {}).get("_target_") == "gossip.Identity":

@@ -13,6 +13,7 @@ from tqdm import tqdm
 
 import gossip
 import graphs
+from experiments.config import own_files
 from experiments.data import picture
 from experiments.data.partition import Partition
 from experiments.record import records, tracking, writing
@@ -56,6 +57,8 @@ def recorded(
     split = picture.to_record(partition) if isinstance(partition, Partition) else None
     header = writing.header(config, topology, choices=choices or {}, mixing=mixing_of(setup.schedule), split=split)
     header["read"] = list(setup.read)
+    if sources := own_files.sources(config):
+        header["sources"] = sources
     planned, resumed = config["rounds"], config["resume"]
     in_place = resumed is not None and Path(resumed).resolve() == folder.resolve()
     quiet = not config["progress"] or (bool(progress) and not sys.stderr.isatty())  # a sweep's log needs no inner bars

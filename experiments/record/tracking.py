@@ -10,6 +10,7 @@ import io
 import logging
 import math
 import os
+import re
 import ssl
 import sys
 import threading
@@ -321,5 +322,7 @@ def _classes(config: Mapping[str, Any], *keys: str) -> list[str]:
     """The class names of these parts of the config, without missing ones."""
     parts = (config.get(key) for key in keys)
     return [
-        str(part["_target_"]).rsplit(".", 1)[-1] for part in parts if isinstance(part, Mapping) and "_target_" in part
+        re.split("[.:]", str(part.get("_file_", part["_target_"])))[-1]
+        for part in parts
+        if isinstance(part, Mapping) and "_target_" in part
     ]

@@ -12,6 +12,7 @@ from typing import Any
 from hydra.errors import InstantiationException
 
 import gossip
+from experiments.config import own_files
 from experiments.config.command_line import message
 from experiments.config.options import config
 from experiments.record.keys import higher_is_better, value
@@ -114,7 +115,8 @@ class Tuner:
     def values(self, method: Sequence[str], points: Sequence[Mapping[str, Any]], rounds: int) -> list[float]:
         """The metric of each point after so many rounds, from the file where it is known."""
         jobs = [((*method, *words(point)), rounds, self.seeds, self.metric) for point in points]
-        names = [json.dumps(job) for job in jobs]
+        digests = own_files.register(method)  # trials of another version of a file do not count
+        names = [json.dumps(job + digests) for job in jobs]
         missing = {name: job for name, job in zip(names, jobs) if name not in self.known}
         results = self.run(list(missing.values()))
         for result, name in zip(results, missing):  # in this order the bar comes to its end

@@ -43,31 +43,33 @@ def figure(found: Mapping[str, Sequence[Trial]], metric: str) -> "Figure":
     from matplotlib.figure import Figure
 
     every = [trial for trials in found.values() for trial in trials]
-    keys = [key for key in every[0].point if all(_numeric(t.point[key]) for t in every)] or list(every[0].point)
+    tried = {key: [t.point[key] for t in every if key in t.point] for key in {k: 0 for t in every for k in t.point}}
+    keys = [key for key, values in tried.items() if all(map(_numeric, values))] or list(tried)
     drawn = Figure(figsize=(1 + 4.5 * len(keys), 3.6), layout="constrained")
     FigureCanvasAgg(drawn)
     longest = max(trial.rounds for trial in every)
     for panel, key in zip(drawn.subplots(1, len(keys), squeeze=False, sharey=True)[0], keys):
-        numbers = all(_numeric(t.point[key]) for t in every)
+        numbers = all(map(_numeric, tried[key]))
         for k, (name, trials) in enumerate(found.items()):
             for rounds in sorted({trial.rounds for trial in trials}):
                 shown = sorted(
                     (t.point[key] if numbers else str(t.point[key]), t.value)
                     for t in trials
-                    if t.rounds == rounds and math.isfinite(t.value)
+                    if key in t.point and t.rounds == rounds and math.isfinite(t.value)
                 )
                 if shown:
                     last = rounds == longest
                     look = {"label": name, "markersize": 6} if last else {"markersize": 3, "alpha": 0.4}
                     panel.plot(*zip(*shown), "o-", color=f"C{k % 10}", **look)
-        values = [t.point[key] for t in every] if numbers else []
+        values = tried[key] if numbers else []
         if values and min(values) > 0 and max(values) > 20 * min(values):
             panel.set_xscale("log")
         panel.set_xlabel(key)
         panel.grid(True, color="0.9", linewidth=0.6)
     drawn.axes[0].set_ylabel(metric)
-    if drawn.axes[-1].get_legend_handles_labels()[0]:  # none where all trials diverged
-        drawn.axes[-1].legend(frameon=False, fontsize="small")
+    fullest = max(reversed(drawn.axes), key=lambda panel: len(panel.get_legend_handles_labels()[0]))
+    if fullest.get_legend_handles_labels()[0]:  # none where all trials diverged
+        fullest.legend(frameon=False, fontsize="small")
     return drawn
 
 

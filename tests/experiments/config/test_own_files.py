@@ -1,0 +1,104 @@
+"""`algorithm=FILE.py:NAME`, and the same for compressors and topologies."""
+
+from pathlib import Path
+
+import pytest
+
+import experiments
+from experiments.config.options import config
+from experiments.record import records
+from experiments.runners.building import build
+from tests.support import script
+
+SOURCE = """from __future__ import annotations
+from dataclasses import dataclass
+import gossip, graphs
+
+@dataclass(frozen=True)
+class Mine(gossip.Choco):
+    boost: float = 1.0  # ${not.interpolated} ρ
+    pair: tuple[int, ...] = (1, 2)
+
+    def compute(self, state, grad):
+        state.opt.step(state.x, self.boost * grad(state.x))
+        return state
+
+@dataclass(frozen=True)
+class Few(gossip.TopK):
+    ratio: float = 0.5
+
+def wheel(n, hub=0):
+    return graphs.from_edges([(hub, i) for i in range(n) if i != hub])
+
+made = Few()
+"""
+SMALL = ("task=quadratic", "n=3", "rounds=4", "track=off")
+ALL = ("algorithm=mine.py:Mine", "compressor=mine.py:Few", "topology=mine.py:wheel")
+
+
+@pytest.fixture(autouse=True)
+def file(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    Path("mine.py").write_text(SOURCE, encoding="utf-8")
+
+
+def command(folder, *words):
+    code, output = script(
+        f"import os; os.chdir({str(folder)!r}); from experiments.train import cli; cli()", folder, *words
+    )
+    assert code == 0, output
+
+
+def test_arguments_are_options():
+    options = "algorithm.boost=2", "algorithm.pair=[3]", "compressor.ratio=0.25", "topology.hub=1", "optimizer.lr=0.5"
+    setup = build(config([*SMALL, *ALL, *options]))
+    algorithm = setup.algorithm
+    assert (algorithm.boost, algorithm.pair, algorithm.compressor.ratio) == (2, (3,), 0.25)
+    assert (type(algorithm.compressor).__name__, algorithm.optimizer.keywords["lr"]) == ("Few", 0.5)
+    assert setup.topology.source.bincount().tolist() == [1, 2, 1]
+
+
+@pytest.mark.parametrize("path", ["./mine.py", "{0}/mine.py", "../{0.name}/mine.py", "my ideas/v1.2.py"])
+def test_any_path(path, tmp_path):
+    Path("my ideas").mkdir()
+    Path("my ideas/v1.2.py").write_text(SOURCE, encoding="utf-8")
+    assert (
+        build(config([*SMALL, f'algorithm="{path.format(tmp_path)}:Mine"', "algorithm.boost=3"])).algorithm.boost == 3
+    )
+
+
+@pytest.mark.parametrize(
+    ("options", "error"),
+    [
+        ("algorithm=yours.py:Mine", "cannot be read"),
+        ("algorithm=mine.py", "FILE.py:NAME"),
+        ("algorithm=mine.py:Min", "defines Mine"),
+        ("algorithm=mine.py:Few", "no algorithm"),
+        ("compressor=mine.py:made", "Name a class"),
+        ("algorithm=mine.py:Mine algorithm.bost=2", "Did you mean algorithm.boost"),
+        ("algorithm=mine.py:Mine algorithm.boost=big", "mine.py:Mine takes a number"),
+    ],
+)
+def test_mistakes_are_named(options, error):
+    with pytest.raises(ValueError, match=error):
+        config([*SMALL, *options.split()])
+
+
+def test_an_edit_makes_another_config_and_leaves_the_former_alone():
+    before = config([*SMALL, *ALL])
+    Path("mine.py").write_text(SOURCE + "Mine.edited = True\n", encoding="utf-8")
+    after = config([*SMALL, *ALL])
+    assert before != after
+    assert [hasattr(build(each).algorithm, "edited") for each in (before, after)] == [False, True]
+
+
+def test_a_sweep_against_a_baseline_records_the_source(tmp_path):
+    swept = "algorithm=mine.py:Mine,choco", "++algorithm.boost=0.5"
+    command(tmp_path, "-m", *SMALL, *swept, *ALL[1:], "hydra.sweep.dir=sweep")
+    command(tmp_path, *SMALL, *ALL, "algorithm.boost=0.5", "launch=workers", "hydra.run.dir=real")
+    Path("mine.py").unlink()  # reading records runs no file
+    mine, choco, real = (records.read(tmp_path / name) for name in ("sweep/0", "sweep/1", "real"))
+    assert mine.header["sources"] == {"mine.py": SOURCE}
+    loss = mine.rows[-1]["train/loss"]
+    assert real.rows[-1]["train/loss"] == pytest.approx(loss) != choco.rows[-1]["train/loss"]
+    assert "mine.py:Mine" in experiments.compare("sweep", by="algorithm").table("markdown")
