@@ -63,10 +63,14 @@ from gossip.wrapping.rounds import GossipOptimizer, average_
 from gossip.wrapping.saving import load, save
 from graphs import Incompatible
 
-if not TYPE_CHECKING:
+if TYPE_CHECKING:
+    from gossip import testing as testing
+else:
 
-    def __getattr__(name: str) -> type:
-        """An algorithm or a compressor that has a file in its folder, but no import above."""
+    def __getattr__(name: str) -> object:
+        """`testing`, or an algorithm or a compressor that has a file in its folder, but no import above."""
+        if name == "testing":
+            return import_module("gossip.testing")
         for folder in (algorithms, compress):
             for module in iter_modules(folder.__path__, f"{folder.__name__}."):
                 value = None if module.ispkg else vars(import_module(module.name)).get(name)

@@ -51,6 +51,7 @@ ROOMS += (
     "loading",
     "deprecated",
     "integrations",
+    "testing",
 )
 
 

@@ -14,6 +14,7 @@ import graphs
 from gossip import Algorithm, Meter, Network
 from gossip.clocks.live.pair import refuse_unless_pairwise
 from gossip.state import tree
+from gossip.testing import algorithm_laws, compressor_laws
 from tests.support.placed import needed
 from tests.tables import table
 
@@ -117,4 +118,13 @@ def algorithms() -> str:
     return table("algorithm | what it does | W must be | exact | bits | rows | works with | paper", rows)
 
 
-TABLES = {"algorithms": algorithms}
+def laws(module: Any) -> str:
+    """The laws of `gossip.testing`, in the order in which they are checked."""
+    return table("law | statement", [(f"`{name}`", law.check.__doc__) for name, law in module.LAWS.items()])
+
+
+TABLES = {
+    "algorithms": algorithms,
+    "algorithm_laws": lambda: laws(algorithm_laws),
+    "compressor_laws": lambda: laws(compressor_laws),
+}

@@ -18,6 +18,8 @@ from gossip.compress.compressor import compress, memory_of, unbiased
 from gossip.network.block import Block
 from gossip.network.message import row_bits, spec
 from gossip.network.payload import NotFinite
+from gossip.testing import compressor_laws
+from gossip.testing.compressor_laws import Sample, rows_of
 from tests.support import slow_unless
 from tests.support.compressors import ALL, CLASSES, configured, keys, randomised
 
@@ -50,21 +52,6 @@ def stacks(draw):
     if kind == "one":
         x[torch.arange(m), draw(st.integers(0, d - 1))] = draw(st.sampled_from([1.0, -2.5, 1e-160]))
     return x
-
-
-def rows_of(d: int) -> dict[str, torch.Tensor]:
-    """Rows of d numbers that have broken compressors elsewhere."""
-    some = torch.randn(d, generator=torch.Generator().manual_seed(d)).double()
-    return {
-        "gaussian": some,
-        "equal": torch.full((d,), 0.3).double(),
-        "ties": some.sign(),
-        "heavy tail": some.pow(5),
-        "offset": some + 100,
-        "tiny": some * 1e-30,
-        "huge": some * 1e30,
-        "one large": torch.full((d,), 1 / (1 + math.sqrt(d))).double().index_fill(0, torch.tensor(0), 1),
-    }
 
 
 def draws(compressor, x, count=3000) -> torch.Tensor:
@@ -102,21 +89,11 @@ def test_contraction_with_the_stated_delta(compressor, data):
 @pytest.mark.parametrize("d", [1, 21])
 def test_constants_on_rows_that_broke_others(compressor, d):
     """The mean over keys is within δ; of an unbiased compressor it is x, with a variance of at most ω ‖x‖²."""
-    for name, x in rows_of(d).items():
-        unit = float(x.abs().max()) or 1.0
-        q = draws(compressor, x, 3000 if compressor in RANDOM else 1)
-        error, rare = (
-            (q - x) / unit,
-            8 * float(q.abs().max()) / unit / len(q),
-        )  # a level of probability 1/n may not occur
-        square, norm = error.square().sum(1), float((x / unit).square().sum())
-        slack = 6 * float(square.std(correction=0)) / math.sqrt(len(error)) + 1e-9
+    assert compressor.delta(d) <= 1
+    for x in rows_of(d).values():
+        compressor_laws.contraction(Sample(compressor, x[None]))
         if unbiased(compressor):
-            assert (
-                error.mean(0).abs() <= 6 * error.std(0, correction=0) / math.sqrt(len(error)) + rare + 1e-9
-            ).all(), name
-            assert float(square.mean()) <= compressor.omega(d) * norm * (1 + 1e-5) + slack, name
-        assert float(square.mean()) <= (1 - compressor.delta(d)) * norm * (1 + 1e-5) + slack, name
+            compressor_laws.unbiased(Sample(compressor, x[None]))
 
 
 WORST = [  # a row on which the constant is reached: delta, or omega if that is the name

@@ -20,7 +20,7 @@ import gossip
 import graphs
 from gossip import Algorithm, Incompatible, Network, Placement, checkpoint, lockstep, rng
 from gossip.clocks.rounds import Rounds
-from gossip.state import tree
+from gossip.testing import check_algorithm
 from tests.support import launch, slow_unless, values
 from tests.support.placed import (
     MIDDLE,
@@ -77,6 +77,11 @@ from tests.support.variants import (
 CONF = Path(__file__).parents[2] / "experiments" / "conf" / "algorithm"
 each_algorithm = pytest.mark.parametrize("cls", ALGORITHMS, ids=lambda c: c.__name__)
 each_variant = pytest.mark.parametrize("name", quick(VARIANTS))
+
+
+def obeys(law: str, algorithm: Algorithm, schedule=None) -> bool:
+    """Whether a law of `gossip.testing` applies on eight workers; it raises if the law is broken."""
+    return law in check_algorithm(algorithm, schedule or schedule_for(algorithm), only=law).passed
 
 
 # -- law 1 and law 8: one launch per placement runs all cases ------------------------------------------------------------
@@ -252,17 +257,7 @@ def test_law_8_resumed_here_from_real_processes(here, placed):
 @pytest.mark.parametrize(("name", "optimizer"), quick(VARIANTS, *OPTIMIZERS))
 def test_law_2_compute_on_some_rows_is_those_rows_of_compute_on_all(name, optimizer):
     algorithm = with_optimizer(VARIANTS[name], OPTIMIZERS[optimizer])
-    case = Case("", algorithm, name_for(algorithm, "ring", "dense"))
-    net, state = begun(case, Placement.here(N), None)
-    state = advance(case, net, state, 0, 3)  # buffers exist and rows differ
-    some, problem = torch.tensor([5, 0, 3]), Problem.drawn()
-    part = tree.take(state, some)
-    algorithm.compute(part, lambda x: problem.gradient(x, some, 9))
-    algorithm.compute(state, lambda x: problem.gradient(x, net.workers, 9))
-    whole, part = tree.leaves(state), tree.leaves(part)
-    assert whole.keys() == part.keys()
-    for name, leaf in whole.items():
-        assert torch.allclose(part[name], leaf[some] if leaf.ndim else leaf, rtol=0, atol=1e-13), name
+    assert obeys("rows", algorithm)
 
 
 @pytest.mark.parametrize(("name", "schedule"), on_schedules(VARIANTS))
@@ -270,15 +265,7 @@ def test_law_3_relabelling_the_workers_permutes_the_result(name, schedule):
     if not interchangeable(VARIANTS[name]):
         pytest.skip("workers draw numbers of their own")
     algorithm, schedule = with_optimizer(VARIANTS[name], OPTIMIZERS["momentum"]), SCHEDULES[schedule]
-    permutation = torch.tensor([3, 7, 0, 5, 1, 6, 2, 4])  # new worker i is old worker permutation[i]
-    problem = Problem.drawn(noise=0.0)
-    permuted = Problem(problem.h[permutation], problem.b[permutation])
-    moved = graphs.cycle([schedule(k).to_dense()[permutation][:, permutation] for k in range(schedule.period)])
-    before = final(algorithm, schedule, problem, 7, local_steps=2 if algorithm.steps_locally else 1)
-    after = final(algorithm, moved, permuted, 7, local_steps=2 if algorithm.steps_locally else 1)
-    assert torch.allclose(after, before[permutation], rtol=0, atol=1e-11)
-    if algorithm.requires and schedule is not SCHEDULES["dense"]:  # else all models may be equal
-        assert not torch.allclose(after, before, rtol=0, atol=1e-3)
+    assert obeys("relabelling", algorithm, schedule)
 
 
 # -- law 4 and law 5 -----------------------------------------------------------------------------------------------------
@@ -289,13 +276,11 @@ def test_law_4_without_gradients_sums_are_conserved_and_disagreement_shrinks(nam
     algorithm = with_optimizer(VARIANTS[name], sgd(1e-3))  # for one whose steps have a length whatever the gradients
     net = Network(SCHEDULES[schedule], seed=1)
     first = algorithm.init(start(), net)
-    totals = [leaf.sum(0).clone() for leaf in algorithm.invariant(first)]
+    assert obeys("conservation", algorithm, net.schedule) == bool(algorithm.invariant(first))
     distance = [spread(algorithm.params(first))]
     for _, state in lockstep(
         algorithm, lambda x, step: torch.zeros_like(x), net, first, 120 if walks(algorithm) else 40
     ):
-        for leaf, total in zip(algorithm.invariant(state), totals, strict=True):
-            assert (leaf.sum(0) - total).abs().max() < 1e-12
         distance.append(spread(algorithm.params(state)))
     if algorithm.requires and algorithm.unites:  # else models that differ have no business there
         assert distance[-1] < (0.6 if settles(algorithm) else 0.9) * distance[0]
@@ -333,15 +318,7 @@ FIRST = dict(reversed(RATED))
 @pytest.mark.parametrize("case", [slow_unless(early(VARIANTS[c[0]]) and c in FIRST.items(), c) for c in RATED], ids=str)
 def test_law_4_disagreement_shrinks_at_the_declared_rate(case):
     algorithm, schedule = VARIANTS[case[0]], SCHEDULES[case[1]]
-    rate = algorithm.rate(schedule(0))
-    assert 0 < rate < 1
-    rounds = int(-26 / torch.tensor(rate).log())  # by a factor e^-26 in all
-    records = gossip.simulate(lambda x, *_: torch.zeros_like(x), algorithm, schedule, rounds, x0=start())
-    distance = torch.tensor([r.consensus for r in records], dtype=torch.float64).sqrt()
-    window, half = rounds // 4, rounds // 2  # the peak over a window, for modes that oscillate
-    shrunk = distance[-window:].max() / distance[-window - half : -half].max()
-    assert float(shrunk ** (1 / half)) == pytest.approx(rate, rel=0.03)
-    assert distance[-1] < 1e-5 * distance[0]
+    assert obeys("rate", algorithm, schedule)
 
 
 CENTRAL = {k: plain(a) for k, a in VARIANTS.items() if is_mini_batch_sgd(plain(a))}
@@ -445,21 +422,7 @@ GREEDY = {
 @pytest.mark.parametrize(("name", "optimizer"), quick(VARIANTS, *GREEDY, *OPTIMIZERS))
 def test_law_7_gradients_are_borrowed_not_written(name, optimizer):
     algorithm = with_optimizer(VARIANTS[name], (OPTIMIZERS | GREEDY)[optimizer])
-    net = Network(schedule_for(algorithm, "ring", "dense"))
-    buffer, problem = torch.empty(N, D, dtype=torch.float64), Problem.drawn()
-    copy = buffer.clone()
-
-    def oracle(x, step):
-        if step:
-            assert torch.equal(buffer, copy), "the gradient was written to"
-        x_before = x.clone()
-        copy.copy_(buffer.copy_(problem.gradient(x, net.workers, step)))
-        assert torch.equal(x, x_before)
-        return buffer
-
-    first = algorithm.init(torch.zeros(N, D, dtype=torch.float64), net)
-    for _ in lockstep(algorithm, oracle, net, first, 5):
-        assert torch.equal(buffer, copy), "the gradient was written to"
+    assert obeys("ownership", algorithm)
 
 
 @each_variant
@@ -474,35 +437,13 @@ def test_law_7_same_seed_same_bits(name):
 @each_variant
 def test_communicate_is_send_then_receive(name):
     """Also where an algorithm says so in one word, `net.mix`."""
-    algorithm, problem, results = VARIANTS[name], Problem.drawn(), []
-    for apart in (False, True):
-        net = Network(schedule_for(algorithm))
-        state = algorithm.init(torch.zeros(N, D, dtype=torch.float64), net)
-        for k in range(4):
-            net.begin(k)
-            state = algorithm.compute(state, lambda x, k=k, rows=net.workers: problem.gradient(x, rows, k))
-            if apart:
-                algorithm.send(state, net)
-                state = algorithm.receive(state, net)
-            else:
-                state = algorithm.communicate(state, net)
-        results.append((algorithm.params(state).clone(), net.meter.edges))
-    assert torch.equal(results[0][0], results[1][0])
-    assert results[0][1] == results[1][1]
+    assert obeys("exchange", VARIANTS[name])
 
 
 @each_variant
 def test_states_are_updated_in_place(name):
     """No leaf is another tensor after a round than before: nothing is allocated per round."""
-    algorithm = VARIANTS[name]
-    net = Network(schedule_for(algorithm, "ring", "dense"))
-    problem = Problem.drawn()
-    first = algorithm.init(torch.zeros(N, D, dtype=torch.float64), net)
-    oracle = lambda x, step: problem.gradient(x, net.workers, step)  # noqa: E731
-    held = {k: v.data_ptr() for k, v in tree.leaves(first).items()}
-    for _, state in lockstep(algorithm, oracle, net, first, 3):
-        assert {k: v.data_ptr() for k, v in tree.leaves(state).items() if k in held} == held
-        assert algorithm.params(state).data_ptr() == algorithm.params(state).data_ptr()
+    assert obeys("state", VARIANTS[name])
 
 
 @pytest.mark.parametrize("cls", ALGORITHMS, ids=lambda c: c.__name__)

@@ -1,7 +1,6 @@
 """Runs tests on several ranks, in processes or in threads. All waits have a time limit, and remaining processes are killed."""
 
 import contextlib
-import copy
 import ctypes
 import fcntl
 import gc
@@ -9,14 +8,11 @@ import io
 import multiprocessing
 import os
 import pickle
-import queue
 import socket
 import sys
 import time
 import traceback
 import warnings
-from collections import deque
-from concurrent.futures import ThreadPoolExecutor
 from multiprocessing.connection import wait
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -24,7 +20,7 @@ from typing import Any, NamedTuple
 import pytest
 import torch
 
-from gossip import Placement
+from gossip.testing.threads import in_threads as in_threads
 from tests.support.preloaded import PRELOADED
 
 
@@ -163,74 +159,6 @@ def _script(rank, size, store, code, path, words) -> None:
         traceback.print_exc()
         status = 1
     ctypes.pythonapi.Py_Exit(status)
-
-
-class Post:
-    """Replaces `gossip.Transport` if the ranks are threads of one process: a queue for each pair, and a limit for all waits.
-
-    `handed` counts the bytes that were sent, and `buffers` has the addresses of the buffers.
-    """
-
-    staged = stretches = True
-
-    def __init__(self, rank: int, queues: dict[tuple, queue.Queue], size: int) -> None:
-        self.rank, self.size = rank, size
-        self.handed, self.buffers = 0, set()
-        self._queues, self._incoming = queues, deque()
-
-    def prepare(self, outgoing, incoming, headers=True):
-        return outgoing, incoming
-
-    def start(self, batch, round) -> None:
-        outgoing, incoming = batch
-        for peer, buffers in outgoing.items():
-            for buffer in buffers:
-                assert buffer.dtype == torch.uint8
-                self.handed += buffer.numel()
-                self.buffers.add(buffer.data_ptr())
-                self._queues["message", self.rank, peer].put(buffer.clone())
-        self.buffers |= {buffer.data_ptr() for buffers in incoming.values() for buffer in buffers}
-        self._incoming.append(incoming)
-
-    def finish(self, background=False, on_header=None) -> None:
-        for peer, buffers in self._incoming.popleft().items():
-            for buffer in buffers:
-                got = self._queues["message", peer, self.rank].get(timeout=20)
-                assert len(got) <= len(buffer), (
-                    f"rank {self.rank} expects {len(buffer)} bytes from {peer}, which sent {len(got)}"
-                )
-                buffer[: len(got)].copy_(got)
-            if on_header is not None:
-                on_header(peer)
-
-    def wait(self, future, round) -> None:
-        future.result(timeout=20)
-
-    def gather(self, item, what: str = "gather") -> list:
-        for peer in range(self.size):
-            self._queues["item", self.rank, peer].put(copy.deepcopy(item))
-        return [self._queues["item", peer, self.rank].get(timeout=20) for peer in range(self.size)]
-
-    def sum_(self, x: torch.Tensor, what: str = "sum", *, checked: bool = True) -> torch.Tensor:
-        return x.copy_(sum(self.gather(x)))
-
-    def sum_later(self, x: torch.Tensor, what: str, round: int):
-        self.sum_(x)
-        return lambda: x
-
-
-def in_threads(blocks, function) -> list:
-    """Run `function(placement, transport)` for each block, each in its own thread, and return the results by rank."""
-    size = len(blocks)
-    queues = {(kind, i, j): queue.Queue() for kind in ("message", "item") for i in range(size) for j in range(size)}
-    with ThreadPoolExecutor(size) as pool:
-        futures = [
-            pool.submit(
-                function, Placement(tuple(map(tuple, blocks)), rank), Post(rank, queues, size) if size > 1 else None
-            )
-            for rank in range(size)
-        ]
-        return [future.result(timeout=30) for future in futures]
 
 
 def until(condition, within: float = 60.0) -> None:

@@ -14,7 +14,7 @@ from omegaconf import OmegaConf
 
 import gossip
 import gossip.compress
-from gossip import rng
+from gossip.testing.compressor_laws import keys
 
 CONF = Path(__file__).parents[2] / "experiments" / "conf" / "compressor"
 VALUES: dict[str, list[Any]] = {  # what options of these names may be
@@ -68,10 +68,6 @@ def makes_sense(compressor: Any) -> bool:
     except ValueError:
         return False
     return True
-
-
-def keys(m: int, seed: int = 0) -> torch.Tensor:
-    return rng.key(seed, "compress", torch.arange(m))
 
 
 CLASSES = classes()

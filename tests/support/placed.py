@@ -10,10 +10,12 @@ import torch
 
 import gossip
 import graphs
-from gossip import Algorithm, Network, Placement, checkpoint, lockstep, rng
+from gossip import Algorithm, Network, Placement, checkpoint, lockstep
 from gossip.state import tree
+from gossip.testing.cases import D, N, Problem
+from gossip.testing.cases import start as start
 
-N, D, ROUNDS, MIDDLE = 8, 13, 5, 3
+ROUNDS, MIDDLE = 5, 3
 
 
 def sgd(lr=0.05, **options):
@@ -61,36 +63,6 @@ NEEDED = {
 def needed(cls: type) -> dict[str, float]:
     """The options that a class requires."""
     return {f.name: NEEDED[f.name] for f in dataclasses.fields(cls) if f.name in NEEDED}
-
-
-@dataclasses.dataclass(frozen=True)
-class Problem:
-    """f_i(x) = Σ_c h_ic (x_c − b_ic)² / 2, with noise of amplitude `noise` in the gradients."""
-
-    h: torch.Tensor
-    b: torch.Tensor
-    noise: float = 0.0
-
-    @classmethod
-    def drawn(cls, n=N, d=D, noise=0.3, curvature=None) -> "Problem":
-        u = rng.uniform(rng.key(7, "problem", torch.arange(2 * n)), d)
-        h = 0.5 + u[:n] if curvature is None else torch.full((n, d), curvature, dtype=torch.float64)
-        return cls(h, 4 * u[n:] - 2, noise)
-
-    def gradient(self, x, workers, step):
-        g = self.h[workers] * (x - self.b[workers])
-        if self.noise:
-            g += self.noise * (rng.uniform(rng.key(7, "noise", step, workers), x.shape[1]) - 0.5)
-        return g.to(x.dtype)
-
-    @property
-    def optimum(self) -> torch.Tensor:
-        return (self.h * self.b).sum(0) / self.h.sum(0)
-
-
-def start(n=N, d=D) -> torch.Tensor:
-    """Different rows for the workers to start at."""
-    return rng.uniform(rng.key(7, "start", torch.arange(n)), d) - 0.5
 
 
 @dataclasses.dataclass(frozen=True)

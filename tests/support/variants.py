@@ -47,6 +47,7 @@ PLAIN = {
     "beta": 0.0,
     "beta1": 0.0,
     "rho": 0.0,
+    "p": 1.0,
 }  # options with which an algorithm is a linear recursion
 
 

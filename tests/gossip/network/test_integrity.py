@@ -6,10 +6,10 @@ import torch
 import gossip
 import graphs
 from gossip import Network
-from tests.support import Post, in_threads
+from gossip.testing.threads import ThreadTransport, in_threads
 
 
-class Noisy(Post):
+class Noisy(ThreadTransport):
     """Changes a byte of what rank 1 receives in its `step`-th exchange of a round."""
 
     step = -1

@@ -1,0 +1,442 @@
+"""The laws of algorithms. Each is a function of a `Case`; its docstring is the statement that a failure quotes."""
+
+import copy
+import math
+import tempfile
+from collections import OrderedDict
+from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+import graphs
+from gossip import checkpoint
+from gossip.algorithm import Algorithm
+from gossip.clocks.asynchronous.options import Asynchronous, meeting
+from gossip.clocks.gradient import BatchGradient
+from gossip.clocks.live.clock import Live
+from gossip.clocks.live.pair import refuse_unless_pairwise
+from gossip.network.network import Network
+from gossip.network.skipping import network
+from gossip.simulation import consensus_distance
+from gossip.state import tree
+from gossip.state.layout import Layout
+from gossip.testing.cases import Case, Problem, Run, accepted, schedules
+from gossip.testing.laws import Broken, Laws, NotApplicable, Report, expect, expect_close, verify
+from gossip.testing.probes import Borrowing, Drawing, Opaque, OwnModel, Split, Weighing
+from gossip.testing.processes import wrapped
+from gossip.testing.threads import in_threads
+
+LAWS = Laws()
+Cases = list[Case]
+
+
+def check_algorithm(
+    algorithm: Algorithm,
+    mixing: graphs.Schedule | Tensor | graphs.Topology | None = None,
+    *,
+    model: nn.Module | None = None,
+    processes: bool = False,
+    only: Sequence[str] | None = None,
+    skip: Sequence[str] = (),
+) -> Report:
+    """Check an algorithm against the general laws, and against every property and clock that its class claims.
+
+    The cases are quadratics on 2 to 5 workers, in float64 on the CPU. Laws about limits use plain SGD as the local optimizer.
+
+    Args:
+        algorithm: an instance with the options to check.
+        mixing: a small graph, matrix or schedule to use instead of the built-in ones.
+        model: a small module whose parameters give their names and shapes; by default two layers, `body` and `head`.
+        processes: also run it under `wrap` in real processes.
+        only, skip: the names of the laws to check, or to leave out.
+
+    Returns:
+        The laws that hold, and those that do not apply.
+
+    Raises:
+        LawViolation: an `AssertionError` with the law, the smallest failing case and the usual cause.
+
+    >>> import gossip
+    >>> check_algorithm(gossip.DPSGD(), only=["placement", "conservation", "exact"])
+    DPSGD obeys: placement, conservation
+      not checked: exact (not claimed)
+    """
+    if not isinstance(algorithm, Algorithm):
+        raise TypeError(
+            f"check_algorithm got {algorithm!r}. It takes an instance of an algorithm, such as gossip.DPSGD()."
+        )
+    if model is None:
+        model = nn.Sequential(OrderedDict(body=nn.Linear(3, 3, device="meta"), head=nn.Linear(3, 1, device="meta")))
+    layout = replace(Layout.of(model), dtype=torch.float64, device=torch.device("cpu"))
+    mixings = schedules() if mixing is None else {"the given mixing": graphs.as_schedule(mixing)}
+    laws = LAWS if processes else LAWS | {"wrap": LAWS["wrap"]._replace(check=_needs_processes)}
+    return verify(type(algorithm).__name__, accepted(algorithm, mixings, layout), laws, only, skip)
+
+
+def _needs_processes(case: Case) -> None:
+    raise NotApplicable("needs processes=True")
+
+
+def _orders(cases: Cases) -> Cases:
+    """Each case, also with local steps and with overlap if the algorithm allows them."""
+    algorithm = cases[0].algorithm
+    orders: list[dict[str, Any]] = [
+        {},
+        *[{"local_steps": 2}] * algorithm.steps_locally,
+        *[{"overlap": True}] * algorithm.overlaps,
+    ]
+    return [replace(case, **order) for case in cases for order in orders]
+
+
+def _if(claims: Callable[[Algorithm], Any], choose: Callable[[Cases], Cases] = list) -> Callable[[Cases], Cases]:
+    return lambda cases: choose(cases) if claims(cases[0].algorithm) else []
+
+
+# -- every algorithm -------------------------------------------------------------------------------------------------
+
+
+@LAWS.add(
+    lambda cases: [*_orders(cases), replace(cases[0], dtype=torch.float32)],
+    "x = x + y or state._replace(x=…) instead of x.add_(y); a tensor without the axis of workers; float64 net.weights "
+    "without .to(x).",
+)
+def state(case: Case) -> None:
+    """Every tensor of the state has a row for each worker and is updated in place, and the models stay finite."""
+    run = Run(case)
+    first, models = tree.leaves(run.state), run.models
+    for when in run.advance():
+        for name, leaf in tree.leaves(run.state).items():
+            expect(leaf.shape[:1] in ((), (case.n,)), f"state.{name} has shape {tuple(leaf.shape)}")
+            expect(first.get(name, leaf).data_ptr() == leaf.data_ptr(), f"{when}, state.{name} is a new tensor")
+        expect(run.models.data_ptr() == models.data_ptr(), f"{when}, params(state) is a new tensor")
+        expect(run.models.isfinite().all(), f"{when}, the models are not finite")
+
+
+@LAWS.add(list, "torch.rand, random or NumPy instead of net.keys(), net.uniform(d) or net.coin(p); a global variable.")
+def determinism(case: Case) -> None:
+    """The same seed gives the same run, bit for bit."""
+    longer = replace(case, rounds=2 * case.rounds)
+    Run(longer).expect_like(Run(longer))
+
+
+@LAWS.add(
+    list,
+    "an in-place operation on the result of grad(x), or a result that is kept without clone() across another call.",
+)
+def ownership(case: Case) -> None:
+    """A gradient is borrowed: it is never written to, and not read after the next call of grad."""
+    run = Borrowing(case)
+    run.expect_like(Run(case))
+    run.expect_untouched()
+
+
+@LAWS.add(list, "a norm, mean or maximum over the whole tensor. Reduce along the parameters: dim=1, keepdim=True.")
+def rows(case: Case) -> None:
+    """Rows are independent: compute on some workers gives their rows of compute on all."""
+    run, some = Run(case), torch.arange(case.n - 1, -1, -2)
+    for when in run.advance(3):
+        results = []
+        for workers in (some, run.net.workers):
+            grad = BatchGradient(partial(run.problem.evaluate, workers=workers, step=9))
+            results.append(tree.leaves(copy.deepcopy(run.algorithm).compute(tree.take(run.state, workers), grad)))
+        for name, leaf in results[1].items():
+            what = f"in a step {when}, state.{name} of workers {some.tolist()}"
+            expect_close(results[0][name], leaf[some] if leaf.ndim else leaf, what, 1e-13)
+
+
+@LAWS.add(
+    _orders,
+    "rows that meet outside the network, as in x.mean(0) or W @ x; len(x) instead of net.n; a decision to send that the "
+    "workers do not share.",
+)
+def placement(case: Case) -> None:
+    """States and metered bytes are the same however the workers are divided among processes."""
+    wanted = Run(case).history()
+    blocks = [block for block in ([case.n // 2], [i for i in range(case.n) if i != case.n // 2]) if block]
+    for block, found in zip(blocks, in_threads(blocks, lambda *place: Run(case, *place).history())):
+        for when, snapshot in found.items():
+            snapshot.expect(wanted[when].of(block), f"in the process of workers {block} {when}")
+
+
+@LAWS.add(
+    _orders, "a special role for a worker number or a neighbour slot; empty slots (neighbour −1) that are not masked."
+)
+def relabelling(case: Case) -> None:
+    """Renumbering the workers, with their data and their graph, only renumbers the result."""
+    problem = case.problem(noise=0.0)
+    own, other = (Run(case, problem=problem, network=Drawing, seed=seed) for seed in (3, 4))
+    before = {when: own.models.clone() for when in own.advance()}
+    if not torch.equal(own.models, other.after()) and vars(own.net).get("by_number"):
+        raise NotApplicable("it draws random numbers by worker number")
+    order = torch.tensor([*range(1, case.n, 2), *range(0, case.n, 2)])
+    period = range(case.schedule.period or case.rounds)
+    schedule = graphs.cycle([case.schedule(k).to_dense()[order][:, order] for k in period])
+    _unless_refused(case.algorithm.check, schedule, reason="it refuses the renumbered schedule")
+    run = Run(replace(case, schedule=schedule), problem=Problem(problem.h[order], problem.b[order]))
+    for when in run.advance():
+        expect_close(run.models, before[when][order], f"{when} in the order {order.tolist()}, a model", 1e-11)
+
+
+@LAWS.add(_orders, "a counter or a tensor that is kept on the algorithm or on the network instead of in the state.")
+def resume(case: Case) -> None:
+    """A run that continues from a checkpoint equals the uninterrupted run, bit for bit."""
+    whole, resumed = Run(case), Run(case)
+    whole.after(3)
+    table = copy.deepcopy(checkpoint.table(whole.state, whole.net, whole.rounds))
+    resumed.steps = case.local_steps * checkpoint.restore(table, resumed.state, resumed.net)
+    resumed.expect_like(whole)
+
+
+@LAWS.add(
+    list,
+    "net.mean or net.gather, which are for metrics and free of charge. Use net.average and set averages_all = True.",
+)
+def metering(case: Case) -> None:
+    """Workers learn of each other only by metered messages, and the meter counts the bytes that are sent."""
+    run = Run(case, network=Weighing)
+    net: Any = run.net
+    net.begin_weighing()
+    for when in run.advance():
+        expect(not net.unmetered, f"{when}, it has called {net.unmetered}")
+        expect(
+            run.algorithm.averages_all or not net.collective, "it exchanges with all workers, but averages_all is False"
+        )
+        metered = int(net.meter.bits.sum())
+        expect(metered == net.bits, f"{when}, {metered} bits are metered and {net.bits} were sent")
+
+
+@LAWS.add(
+    list,
+    "communicate is overridden without send and receive, or lends = True although sent rows change before receive.",
+)
+def exchange(case: Case) -> None:
+    """communicate is send followed by receive."""
+    Split(case).expect_like(Run(case), 1e-13)
+
+
+# -- what the class claims -------------------------------------------------------------------------------------------
+
+
+@LAWS.add(_if(lambda a: not a.reevaluates), "the class lacks reevaluates = True.")
+def one_gradient(case: Case) -> None:
+    """Unless it sets reevaluates, compute asks only for the gradient at the worker's model."""
+    OwnModel(case).after()
+
+
+@LAWS.add(
+    _if(lambda a: not a.reads_gradient),
+    "reads_gradient = False, perhaps inherited, although compute uses the gradient.",
+)
+def unread_gradient(case: Case) -> None:
+    """With reads_gradient = False, the gradient goes to the optimizer and nowhere else."""
+    Opaque(case).expect_like(Run(case))
+
+
+@LAWS.add(
+    _if(lambda a: a.overlaps, lambda cases: [replace(case, overlap=True) for case in cases]),
+    "receive overwrites the model with the received average. Add the change instead, as net.receive does.",
+)
+def overlap(case: Case) -> None:
+    """With overlaps = True, the steps between send and receive are not lost."""
+    moved, idle = (Run(case, problem=problem).after() for problem in (case.problem(), case.flat()))
+    expect((moved - idle).abs().max() > 1e-12, f"after {case.rounds} rounds, the gradients have had no effect")
+
+
+@LAWS.add(
+    _orders,
+    "a step size that differs between the ends of an edge; a property of W that is missing in `requires`. A method that "
+    "conserves nothing returns () from invariant.",
+)
+def conservation(case: Case) -> None:
+    """Without gradients, the tensors of invariant(state) keep their sums over all workers."""
+    run = Run(case.with_sgd(0.0), problem=case.flat(), x=case.apart())
+    totals = _totals(run.algorithm, run.state)
+    if not totals:
+        raise NotApplicable("not claimed")
+    for when in run.advance():
+        _expect_totals(_totals(run.algorithm, run.state), totals, when)
+
+
+@LAWS.add(
+    _if(lambda a: a.unites and a.requires),
+    "a wrong sign or too large a consensus step; a property of W that is missing in `requires`. Personalized methods set "
+    "unites = False.",
+)
+def consensus(case: Case) -> None:
+    """Without gradients, models that start apart approach each other on every schedule that is accepted."""
+    _expect_approach(Run(case.with_sgd(1e-6), problem=case.flat(), x=case.apart()))
+
+
+@LAWS.add(
+    list, "the inherited rate(W) is the SLEM, which holds for x ← W x. Override it, and return None if it is unknown."
+)
+def rate(case: Case) -> None:
+    """Without gradients, disagreement shrinks by the factor rate(W) per round."""
+    claimed = case.algorithm.rate(case.schedule(0)) if case.schedule.static else None
+    if claimed is None or not 0.2 < claimed < 0.995:
+        raise NotApplicable("not claimed" if claimed is None else "too fast or too slow to measure")
+    rounds = int(-26 / math.log(claimed))  # by a factor e^-26 in all
+    run = Run(case.with_sgd(0.1), problem=case.flat(), x=case.apart())
+    distances = [math.sqrt(consensus_distance(run.models)) for _ in run.advance(rounds)]
+    window, half = rounds // 4, rounds // 2  # the peak over a window, for modes that oscillate
+    measured = (max(distances[-window:]) / max(1e-300, *distances[-window - half : -half])) ** (1 / half)
+    tolerance = max(0.03, 1.5 / half)  # a repeated eigenvalue adds a factor that grows like the number of rounds
+    holds = abs(measured / claimed - 1) <= tolerance and distances[-1] < 1e-5 * max(distances)
+    expect(holds, f"the factor is {measured:.4g}, and rate(W) is {claimed:.4g}")
+
+
+@LAWS.add(
+    _if(lambda a: a.exact), "a tracked gradient or a correction whose sum is wrong from the start, or a biased method."
+)
+def exact(case: Case) -> None:
+    """With exact = True, a constant learning rate reaches the optimum although the workers' data differ."""
+    problem, errors = case.problem(noise=0.0), []
+    for lr in (0.1, 0.02):
+        run, error = Run(case.with_sgd(lr), problem=problem), 1.0
+        while run.rounds < 200 / lr and error < 1e6:
+            error, former = float((run.after(20) - problem.optimum).abs().max()), error
+            if error < 1e-6:
+                return
+            if 0 < abs(error - former) < 1e-12:
+                break
+        errors.append(f"{error:.3g} after {run.rounds} rounds with lr={lr}")
+    raise Broken(f"the distance to the optimum is {', and '.join(errors)}")
+
+
+@LAWS.add(
+    _if(lambda a: a.restarts),
+    "restart keeps memory of the former graph. If that cannot be mended, set restarts = False.",
+)
+def restart(case: Case) -> None:
+    """After the loss of a worker, the others continue, keep what is conserved, and approach each other."""
+    if case.n < 3:
+        raise NotApplicable("needs three workers")
+    schedule, left = graphs.as_schedule(graphs.path(case.n - 1)), torch.arange(1, case.n)
+    _unless_refused(case.algorithm.check, schedule, reason="it refuses the remaining graph")
+    run = Run(case.with_sgd(0.0), problem=case.flat(), x=case.apart())
+    run.after(2)
+    for optimizer in tree.optimizers(run.state).values():
+        optimizer.forget()  # an outer optimizer's momentum rightly survives a restart, and would move the models
+    run.restart(Network(schedule), case.apart()[left], left)
+    totals = _totals(run.algorithm, run.state)
+    for when in run.advance():
+        _expect_totals(_totals(run.algorithm, run.state), totals, when)
+    if run.algorithm.unites and run.algorithm.requires:
+        _expect_approach(run)
+
+
+@LAWS.add(
+    _if(lambda a: a.may_be_left_out),
+    "may_be_left_out = True, perhaps inherited, although the state keeps gradients or messages.",
+)
+def left_out(case: Case) -> None:
+    """With may_be_left_out = True, a worker recovers from a gradient that is not finite."""
+    run = Run(case, network=network("skip", case.algorithm))
+    run.after(1)
+    first = torch.tensor([0])
+    run.step(BatchGradient(lambda x: tuple(part.index_fill(0, first, math.nan) for part in run.evaluate(x))))
+    run.after()
+    for name, leaf in tree.leaves(run.state).items():
+        expect(not leaf.isnan().any(), f"{case.rounds} rounds later, state.{name} still holds NaN")
+
+
+@LAWS.add(
+    list,
+    "state about neighbours that is missing in `memory`; a counter without the axis of workers. A method that needs common "
+    "rounds sets follows_rounds = True.",
+)
+def asynchronous(case: Case) -> None:
+    """If the asynchronous clock accepts it, it keeps what is conserved there, and resumes exactly."""
+    clock, updates = Asynchronous(), case.n * case.rounds
+    _unless_refused(clock.check, case.algorithm, case.schedule)
+
+    def started(case: Case, problem: Problem, x: Tensor) -> Any:
+        return clock.start(copy.deepcopy(case.algorithm), problem.evaluate, case.schedule, x)
+
+    whole, resumed = (started(case, case.problem(), case.together()) for _ in range(2))
+    whole.advance(updates // 2)
+    resumed.restore(copy.deepcopy(whole.table()))
+    for run in (whole, resumed):
+        run.advance(updates)
+    expect_close(resumed.models, whole.models, "after a checkpoint, a model")
+    if meeting(case.algorithm) != "server":
+        run = started(case.with_sgd(0.0), case.flat(), case.apart())
+        totals = _totals(case.algorithm, run.progress.state)[:1]
+        run.advance(updates)
+        _expect_totals(_totals(case.algorithm, run.progress.state)[:1], totals, f"after {updates} steps")
+
+
+@LAWS.add(
+    lambda cases: [replace(cases[0], schedule=graphs.as_schedule(graphs.path(3)), graph="path(3)")],
+    "state about neighbours that is missing in `memory`; overlaps = True although receive overwrites the model or sends again.",
+)
+def live(case: Case) -> None:
+    """If the live clock accepts it, exchanges in pairs in real time keep what is conserved."""
+    _unless_refused(refuse_unless_pairwise, case.algorithm)
+    algorithm, x = case.with_sgd(0.0).algorithm, case.apart()
+
+    def work(store: str, rank: int) -> tuple[list[Tensor], list[Tensor]]:
+        worker = Live(
+            copy.deepcopy(algorithm), x[[rank]], graphs.path(case.n), rank, store, timeout=30.0, answers=False
+        )
+        try:
+            before = _totals(algorithm, worker.state)[:1]
+            for _ in range(case.rounds):
+                worker.step(torch.zeros_like)
+                worker.exchange()
+                with worker.lock:
+                    worker.lock.wait_for(lambda: not any(edge.pending for edge in worker.edges.values()), 0.2)
+            worker.finish(rounds=0)
+            worker.check()
+            return before, _totals(algorithm, worker.state)[:1]
+        finally:
+            worker.leave()
+
+    with tempfile.TemporaryDirectory() as folder, ThreadPoolExecutor(case.n) as pool:
+        results = list(pool.map(partial(work, str(Path(folder, "store"))), range(case.n)))
+    before, after = ([torch.stack(parts).sum(0) for parts in zip(*totals)] for totals in zip(*results))
+    _expect_totals(after, before, "at the end")
+
+
+@LAWS.add(lambda cases: cases[:2][-1:], "the class has no field `optimizer`, or keeps data in a global variable.")
+def wrap(case: Case) -> None:
+    """Under wrap, with a process for each worker, models and metered bytes are those of the simulation."""
+    run = Run(case.with_sgd(0.05))
+    trajectories, bits = zip(*wrapped(run.case, run.net.seed))
+    for when, models in zip(run.advance(), torch.stack(trajectories, 1)):
+        expect_close(models, run.models, f"{when}, a model")
+    expect(
+        list(bits) == run.net.meter.bits.tolist(), f"the workers sent {bits} bits, not {run.net.meter.bits.tolist()}"
+    )
+
+
+def _unless_refused(check: Callable[..., None], *arguments: Any, reason: str = "not claimed") -> None:
+    try:
+        check(*arguments)
+    except graphs.Incompatible:
+        raise NotApplicable(reason) from None
+
+
+def _totals(algorithm: Algorithm, state: Any) -> list[Tensor]:
+    return [leaf.sum(0) for leaf in algorithm.invariant(state)]
+
+
+def _expect_totals(found: list[Tensor], wanted: list[Tensor], when: str) -> None:
+    for number, (now, before) in enumerate(zip(found, wanted, strict=True)):
+        expect_close(now, before, f"{when}, the sum of invariant(state)[{number}]", 1e-12)
+
+
+def _expect_approach(run: Run) -> None:
+    """Compression errors that do not vanish leave some disagreement, so less is asked then."""
+    first = distance = consensus_distance(run.case.apart())
+    while run.rounds < 2000 and distance < 1e6 * first:
+        distance = consensus_distance(run.after(20))
+        if distance <= (0.1 if run.algorithm.errors_vanish else 0.8) * first:
+            return
+    raise Broken(f"the consensus distance goes from {first:.3g} to {distance:.3g} in {run.rounds} rounds")

@@ -1,0 +1,324 @@
+"""`gossip.testing`: the library passes its public checks, and each typical mistake is caught by the law that it breaks."""
+
+import dataclasses
+from typing import Any, NamedTuple
+
+import pytest
+import torch
+
+import gossip
+import graphs
+from gossip.network.payload import Dense
+from gossip.testing import algorithm_laws, check_algorithm, check_compressor, compressor_laws
+from tests.support import slow_unless
+from tests.support.variants import COMPRESSORS, VARIANTS, coarse, early
+
+LIBRARY = {type(a).__name__: a for a in VARIANTS.values() if early(a)} | {
+    "PrivateHeads": gossip.PrivateHeads(),
+    "accelerated DPSGD": gossip.DPSGD(gossip_steps=3, accelerated=True),
+    "accelerated GradientTracking": gossip.GradientTracking(gossip_steps=3, accelerated=True),
+}
+QUICK = ("DPSGD", "AllReduce", "Choco", "SGP", "GTHSGD", "PrivateHeads", "accelerated GradientTracking")
+
+
+@pytest.mark.parametrize("name", [slow_unless(name in QUICK, name) for name in LIBRARY])
+def test_every_algorithm_passes(name):
+    report = check_algorithm(LIBRARY[name])
+    assert {"rows", "placement", "resume", "metering"} <= report.passed.keys()
+    assert ("exact" in report.passed) == LIBRARY[name].exact
+    assert name != "DPSGD" or set(report.skipped) == {"exact", "wrap"}
+
+
+@pytest.mark.parametrize("cls", COMPRESSORS, ids=lambda cls: cls.__name__)
+def test_every_compressor_passes(cls):
+    assert set(check_compressor(coarse(cls)).skipped) <= {"unbiased"}
+
+
+# -- algorithms with a mistake ---------------------------------------------------------------------------------------
+
+
+@dataclasses.dataclass(frozen=True)
+class Plain(gossip.Algorithm):
+    optimizer: Any = gossip.sgd
+    mixes = ("x",)
+
+    def init(self, x, net):
+        return gossip.ModelState(x, gossip.LocalOptimizer(self.optimizer, x))
+
+    def compute(self, state, grad):
+        state.opt.step(state.x, self.direction(state.x, grad))
+        return state
+
+    def direction(self, x, grad):
+        return grad(x)
+
+
+class OutOfPlace(Plain):
+    def compute(self, state, grad):
+        return state._replace(x=state.x - 0.1 * grad(state.x))
+
+
+class GlobalNoise(Plain):
+    def direction(self, x, grad):
+        return grad(x) + torch.randn_like(x)
+
+
+class DecayInTheGradient(Plain):
+    def direction(self, x, grad):
+        return grad(x).add_(x, alpha=0.01)
+
+
+class KeepsAGradient(Plain):
+    reevaluates = True
+
+    def direction(self, x, grad):
+        return (grad(x) + grad(0.9 * x)) / 2
+
+
+class GlobalNorm(Plain):
+    def direction(self, x, grad):
+        return (g := grad(x)) / g.norm()
+
+
+class MeanOfHostedRows(Plain):
+    def receive(self, state, net):
+        state.x.lerp_(state.x.mean(0), 0.1)
+        return super().receive(state, net)
+
+
+class OwnCoin(Plain):
+    def communicate(self, state, net):
+        return super().communicate(state, net) if net.uniform(1)[0] < 0.5 else state
+
+
+class FirstNeighbour(Plain):
+    def receive(self, state, net):
+        state.x.lerp_(net.receive_each()[0][:, 0], 0.5)
+        return state
+
+
+class CountsOnItself(Plain):
+    steps = 0
+
+    def direction(self, x, grad):
+        self.steps += 1
+        return grad(x) / self.steps
+
+
+class FreeAverage(Plain):
+    def receive(self, state, net):
+        state.x.lerp_(net.mean(state.x), 0.1)
+        return super().receive(state, net)
+
+
+class OnlyCommunicates(Plain):
+    def communicate(self, state, net):
+        return super().communicate(super().communicate(state, net), net)
+
+
+class SilentLookahead(Plain):
+    def direction(self, x, grad):
+        return grad(0.9 * x)
+
+
+class ReadsAfterAll(Plain):
+    reads_gradient = False
+
+    def direction(self, x, grad):
+        return grad(x).clamp(-1, 1)
+
+
+class IgnoresWeights(Plain):
+    def receive(self, state, net):
+        state.x.add_(net.receive_each()[0].sum(1)).div_(1 + (net.neighbours >= 0).sum(1, keepdim=True))
+        return state
+
+
+class Damped(Plain):
+    scale = 0.5
+
+    def receive(self, state, net):
+        net.receive(state.x, scale=self.scale)
+        return state
+
+
+class WrongSign(Damped):
+    scale = -0.5
+
+
+class Biased(Plain):
+    exact = True
+
+
+class KeepsItsSum(gossip.Choco):
+    def restart(self, state, x, rows, net):
+        return super().restart(state, x, rows, net)._replace(lag=state.lag[rows] + state.hat[rows])
+
+
+class OneSumForAllLinks(gossip.Choco):
+    memory = frozenset({"hat"})
+
+
+class Sent(NamedTuple):
+    x: torch.Tensor
+    sent: torch.Tensor
+    opt: Any
+
+
+class Overwrites(Plain):
+    overlaps = True
+
+    def init(self, x, net):
+        return Sent(x, x.clone(), gossip.LocalOptimizer(self.optimizer, x))
+
+    def send(self, state, net):
+        net.send(state.sent.copy_(state.x))
+
+    def receive(self, state, net):
+        net.receive(state.x.copy_(state.sent))
+        return state
+
+
+class KeepsNaN(Plain):
+    may_be_left_out = True
+    init = Overwrites.init
+
+    def compute(self, state, grad):
+        state.sent.add_((g := grad(state.x)).square())
+        state.opt.step(state.x, g / (1 + state.sent.abs()).sqrt())
+        return state
+
+
+ALGORITHMS = {
+    OutOfPlace: "state",
+    GlobalNoise: "determinism",
+    DecayInTheGradient: "ownership",
+    KeepsAGradient: "ownership",
+    GlobalNorm: "rows",
+    MeanOfHostedRows: "placement",
+    OwnCoin: "placement",
+    FirstNeighbour: "relabelling",
+    CountsOnItself: "resume",
+    FreeAverage: "metering",
+    OnlyCommunicates: "exchange",
+    SilentLookahead: "one_gradient",
+    ReadsAfterAll: "unread_gradient",
+    Overwrites: "overlap",
+    IgnoresWeights: "conservation",
+    WrongSign: "consensus",
+    Damped: "rate",
+    Biased: "exact",
+    KeepsItsSum: "restart",
+    KeepsNaN: "left_out",
+    OneSumForAllLinks: "asynchronous",
+}
+
+
+# -- compressors with a mistake --------------------------------------------------------------------------------------
+
+
+@dataclasses.dataclass(frozen=True)
+class Lambda:
+    function: Any
+    claimed: float = 0.0
+    unbiased: bool = False
+
+    def __call__(self, x, key=None):
+        result = self.function(x)
+        return result if isinstance(result, gossip.Payload) else Dense(result)
+
+    def delta(self, d):
+        return self.claimed
+
+
+@dataclasses.dataclass(frozen=True)
+class UnsentScale(Dense):
+    scale: torch.Tensor
+
+    def like(self, parts):
+        return UnsentScale(*parts, self.scale)
+
+    def dense(self):
+        return self.x * self.scale
+
+
+class OneBitOnPaper(Dense):
+    bits = property(lambda self: self.x.shape[1])
+
+
+class IgnoresTheScale(Dense):
+    def add_to(self, into, scale=1.0):
+        into.add_(self.x)
+
+
+def size(x):
+    return x.abs().mean(1, keepdim=True)
+
+
+COMPRESSING = {
+    "shapes": Lambda(lambda x: x.half().float()),
+    "ownership": Lambda(lambda x: x.round_()),
+    "determinism": Lambda(lambda x: x * (torch.rand_like(x) < 0.5)),
+    "rows": Lambda(lambda x: x.sign() * x.abs().mean()),
+    "zero": Lambda(lambda x: (x / size(x)).round() * size(x)),
+    "wire": Lambda(lambda x: UnsentScale(x.sign(), size(x))),
+    "metering": Lambda(lambda x: OneBitOnPaper(x.sign() * size(x))),
+    "addition": Lambda(lambda x: IgnoresTheScale(x / 2)),
+    "contraction": Lambda(lambda x: x.sign() * size(x), claimed=2 / torch.pi),
+    "unbiased": Lambda(torch.round, unbiased=True),
+}
+
+
+def violation(check, subject, **options):
+    with pytest.raises(AssertionError, match=r"(?s)breaks the law.*Smallest failing case.*Usual cause") as caught:
+        check(subject, **options)
+    return caught.value
+
+
+@pytest.mark.parametrize("cls", ALGORITHMS, ids=lambda cls: cls.__name__)
+def test_a_mistake_in_an_algorithm_breaks_its_law_first(cls):
+    found = violation(check_algorithm, cls())
+    assert found.law == ALGORITHMS[cls], found
+
+
+@pytest.mark.parametrize("law", compressor_laws.LAWS)
+def test_a_mistake_in_a_compressor_breaks_its_law_first(law):
+    found = violation(check_compressor, COMPRESSING[law])
+    assert found.law == law, found
+
+
+def test_every_law_can_fail():
+    assert set(algorithm_laws.LAWS) - set(ALGORITHMS.values()) == {"live", "wrap"}
+    assert "sum of invariant" in str(violation(check_algorithm, OneSumForAllLinks(), only="live"))
+
+
+def test_the_case_is_the_smallest_that_fails():
+    assert violation(check_algorithm, GlobalNorm()).case.n == 2
+    assert violation(check_algorithm, IgnoresWeights(), only="conservation").case.graph == "path(3)"
+    assert violation(check_compressor, COMPRESSING["contraction"]).case.x.shape == (1, 2)
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(700)
+def test_real_processes_take_a_class_that_cannot_be_imported():
+    class Local(gossip.GTHSGD):
+        pass
+
+    class Wrong(gossip.DPSGD):
+        def compute(self, state, grad):
+            state.opt.step(state.x, grad(state.x))
+            state.x.div_(len(state.x))
+            return state
+
+    options = {"mixing": graphs.complete(2), "processes": True, "only": "wrap"}
+    assert check_algorithm(Local(), **options).passed == {"wrap": 1}
+    assert "after round 1, a model differs" in str(violation(check_algorithm, Wrong(), **options))
+
+
+def test_wrong_arguments_are_no_violations():
+    with pytest.raises(TypeError, match="instance"):
+        check_algorithm(gossip.DPSGD)
+    with pytest.raises(ValueError, match="no law 'row'"):
+        check_compressor(gossip.Sign(), skip=["row"])
+    with pytest.raises(gossip.Incompatible, match="static"):
+        check_algorithm(gossip.Choco(), graphs.one_peer_exponential(4))
