@@ -221,3 +221,21 @@ def test_a_file_is_written_and_read_in_chunks(tmp_path, monkeypatch):
         rows[[2]]
     with pytest.raises(gossip.CheckpointError, match="changed after it was saved: leaves.x"):
         checkpoint.read(path, lazy=True)
+
+
+def _dies_in_a_save(rank, size, store, path):
+    transport = gossip.connect(rank, size, store, timeout=60)
+    model, optimizer = start(transport, gossip.DPSGD(), on_loss="continue")
+    train(model, optimizer)
+    if rank == 2:
+        gossip.Transport.pass_ = lambda *_: os._exit(9)  # when rank 0 has written the rows before it
+    gossip.save(path, optimizer, rank=rank)
+    train(model, optimizer)
+    gossip.disconnect()
+
+
+def test_the_others_save_again_if_a_worker_dies_in_the_middle_of_the_file(tmp_path):
+    *survivors, dead = launch(_dies_in_a_save, 3, tmp_path, tmp_path / "run.pt", timeout=150)
+    values(survivors)
+    assert dead.exitcode == 9
+    assert [worker["extra"]["rank"] for worker in checkpoint.read(tmp_path / "run.pt")["workers"]] == [0, 1]
