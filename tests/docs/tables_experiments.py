@@ -21,7 +21,7 @@ def groups() -> str:
     rows = []
     for folder in sorted({p.parent for p in CONF.rglob("*.yaml")} - {CONF}):
         name = folder.relative_to(CONF).as_posix()
-        if not name.startswith(("hydra", "study/")):
+        if not name.startswith(("hydra", "study/", "compressor/")):
             files = sorted((p.stem for p in folder.glob("*.yaml")), key=lambda f: (f != chosen.get(name), f))
             rows.append((f"`{name}`", ", ".join(f"**{f}**" if f == chosen.get(name) else f for f in files)))
     return table("group | choices", rows)
