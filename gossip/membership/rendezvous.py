@@ -3,6 +3,7 @@
 import contextlib
 import datetime
 import json
+import sys
 import time
 from collections import Counter
 from collections.abc import Callable, Collection
@@ -131,11 +132,18 @@ class Rendezvous:
         self._meeting = store = Watched(self.scratch("meets"), failure, self.timeout)
         connecting = min(self.timeout, CONNECT)
         bound, rank = datetime.timedelta(seconds=connecting), workers.index(self.worker)
+        excepthook = sys.excepthook  # torch would wrap it once more at every meeting
         try:
             dist.init_process_group("gloo", store=store, rank=rank, world_size=len(workers), timeout=bound)
             return Transport(None, self.timeout, connecting)
         except RuntimeError as error:
+            if not dist.is_initialized():
+                # torch names groups by a counter, which must be equal in all processes. Only destroying a group resets it.
+                dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+                dist.destroy_process_group()
             raise PeerError(f"worker {self.worker_of(self.worker)} could not meet the others: {error}") from error
+        finally:
+            sys.excepthook = excepthook
 
     def finish(self) -> None:
         """Record that all processes have finished, so that losses no longer matter."""

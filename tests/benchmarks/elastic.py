@@ -40,7 +40,14 @@ def rates(system: str) -> tuple[float, float]:
             address = f"http://127.0.0.1:{lighthouse.address().rpartition(':')[2]}"
         hosts = [(0, WORKERS)] if system == "ddp" else [(0, WORKERS - 1), (WORKERS - 1, 1)]
         for first, count in hosts:
-            words = ["-m", "tests.benchmarks.elastic_worker", system, address, str(first), str(WORKERS)]
+            words = [
+                "--run-path",
+                str(Path(__file__).with_name("elastic_worker.py")),
+                system,
+                address,
+                str(first),
+                str(WORKERS),
+            ]
             stack.enter_context(torchrun(count, words, folder / "log"))
 
         def progress(worker: int) -> list[int]:

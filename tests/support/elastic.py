@@ -1,6 +1,7 @@
 """Elastic runs of real processes on loopback, which a test starts, signals and watches by their logs."""
 
 import contextlib
+import functools
 import gc
 import json
 import logging
@@ -22,6 +23,8 @@ from gossip.network.transport import Transport
 from gossip.wrapping import member
 from tests.support.preloaded import PRELOADED
 
+# With the default momentum of 0.9, DiLoCo coasts far beyond the optimum in the last steps, which have no gradients.
+OUTER = functools.partial(torch.optim.SGD, lr=0.7, momentum=0.5, nesterov=True)
 # name → n → (algorithm, mixing, options of wrap)
 METHODS = {
     "ring": lambda n: (gossip.DPSGD(), graphs.ring(n), {}),
@@ -31,7 +34,7 @@ METHODS = {
     "choco": lambda n: (gossip.Choco(compressor=gossip.TopK(0.5), gamma=0.6), graphs.ring(n), {"overlap": True}),
     "push-sum": lambda n: (gossip.SGP(), graphs.push(graphs.exponential(n)), {"local_steps": 2}),
     "allreduce": lambda n: (gossip.AllReduce(), graphs.complete(n), {}),
-    "diloco": lambda n: (gossip.DiLoCo(), graphs.complete(n), {"local_steps": 3, "overlap": 2}),
+    "diloco": lambda n: (gossip.DiLoCo(outer=OUTER), graphs.complete(n), {"local_steps": 3, "overlap": 2}),
     "noloco": lambda n: (gossip.NoLoCo(), graphs.matchings(graphs.complete(n)), {"local_steps": 2}),
     "live": lambda n: (gossip.DPSGD(), graphs.ring(n), {"clock": "live"}),
     "live choco": lambda n: (gossip.Choco(compressor=gossip.TopK(0.5), gamma=0.5), graphs.path(n), {"clock": "live"}),
@@ -252,9 +255,7 @@ def running(command, output: Path, **variables):
     """A command that writes to a file, in that file's folder. It is ended with its children on leaving."""
     env = os.environ | {"PYTHONPATH": str(Path(__file__).parents[2]), "GLOO_SOCKET_IFNAME": "lo"} | variables
     with output.open("a") as file:
-        process = subprocess.Popen(
-            command, stdout=file, stderr=file, env=env, cwd=output.parent, start_new_session=True
-        )
+        process = subprocess.Popen(command, stdout=file, stderr=file, env=env, cwd=output.parent, process_group=0)
     try:
         yield process
     finally:

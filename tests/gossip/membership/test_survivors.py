@@ -3,6 +3,7 @@
 import json
 import os
 import signal
+import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
 
@@ -11,9 +12,9 @@ import torch
 import torch.distributed as dist
 
 import gossip
-from gossip.membership.rendezvous import Rendezvous, Watched
+from gossip.membership.rendezvous import Rendezvous, Watched, hang_up
 from gossip.network import transport_join
-from tests.support import launch
+from tests.support import launch, values
 
 
 def agreed(incidents, members, words, timeout=5.0, invited=()):
@@ -100,3 +101,17 @@ def test_who_returns_is_alive_also_to_those_who_find_all_agreed(worker):
     survivors = Rendezvous(store, worker, lambda: ([1], [1]), timeout=5)
     assert list(survivors.agree(None, (0,))) == [0, 1]
     assert survivors.dead((0, 1)) == set()
+
+
+def _meets_after_a_failure(rank, size, store):
+    hook = sys.excepthook
+    if rank == 0:
+        with pytest.raises(gossip.PeerError, match="worker 1 died meanwhile"):
+            Rendezvous(dist.HashStore(), 0, lambda: ([1], [])).meet((0, 1))
+        hang_up()
+    rendezvous = Rendezvous(store.removeprefix("file://"), rank, lambda: ([], []), 20.0)
+    return rendezvous.meet((0, 1)).gather(rank), sys.excepthook is hook
+
+
+def test_a_meeting_that_failed_in_one_process_leaves_no_trace(tmp_path):
+    assert values(launch(_meets_after_a_failure, 2, tmp_path)) == [([0, 1], True)] * 2
