@@ -5,21 +5,31 @@ python -m experiments.studies.fashion_ring [overrides of the sweep, for example 
 
 from pathlib import Path
 
-from experiments.studies import command, compared, sweep
+from experiments.compare import compare
+from experiments.studies import command, sweep
 
 STUDY = "fashion_ring"
 
 
 def report(folder: Path) -> None:
     """The table and the figure of the records in a folder."""
-    compared(
-        STUDY,
+    comparison = compare(
         folder,
         x=["epoch", "megabytes"],
         y=["eval/average/accuracy", "eval/mean/accuracy", "eval/worst/accuracy"],
         by="recipe",
         plot="eval/average/accuracy",
     )
+    print(comparison.table(), *comparison.notes, sep="\n")
+    # without the untrained model, beside which the methods would look alike
+    trained = [
+        row["eval/average/accuracy"] for runs in comparison.members.values() for run in runs for row in run.rows[1:]
+    ]
+    assert comparison.figure is not None
+    for panel in comparison.figure.axes:
+        panel.set_ylim(min(trained) - 0.01, max(trained) + 0.01)
+    comparison.figure.savefig(folder / f"{STUDY}.png", dpi=150)
+    print(f"figure: {folder / STUDY}.png")
 
 
 def main(overrides: list[str]) -> None:
