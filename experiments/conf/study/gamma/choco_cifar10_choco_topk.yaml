@@ -1,5 +1,5 @@
 # @package _global_
 algorithm:
-  gamma: 0.04  # of the convex experiment, for the same ratio
+  gamma: auto  # the authors' scripts give none
 compressor:
   ratio: 0.01
