@@ -136,7 +136,7 @@ def run(
     else:
         given["task"] = _task(config, model, train, test, partition, data or {})
     if epochs.REPLACES.keys() & options.keys():
-        converted = _composed(asked, given["task"])
+        converted = _composed(asked, given)
         config |= {key: converted[key] for key in (*epochs.REPLACES, *epochs.REPLACES.values(), "scheduler", "faults")}
     return _recorded(config, given, folder, choices)
 
@@ -235,9 +235,9 @@ def _recorded(config: dict[str, Any], given: dict[str, Any], folder: Any, choice
     return result
 
 
-def _composed(options: Mapping[str, Any], task: Any = None) -> dict[str, Any]:
+def _composed(options: Mapping[str, Any], objects: dict[str, Any] | None = None) -> dict[str, Any]:
     """The command's config with these options."""
-    config = schema.resolved(composed([_word(key, value) for key, value in options.items()]), list(options), task)
+    config = schema.resolved(composed([_word(key, value) for key, value in options.items()]), list(options), objects)
     if config["launch"]["kind"] != "here":
         raise ValueError(
             "launch=… in a notebook, whose objects other processes do not have. Use the command, with task=python."

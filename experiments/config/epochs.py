@@ -50,15 +50,10 @@ def steps_of(epochs: float, per_epoch: float) -> int:
     return max(1, math.ceil(round(epochs * per_epoch, 6)))
 
 
-def lengths(config: Mapping[str, Any], task: Any = None) -> dict[str, int]:
-    """The values that a resolved config's options in epochs give to `local_steps`, `rounds` and `evaluate_every`.
-
-    Without a `task` that of the config is loaded, to count its samples.
-    """
-    from experiments.runners.building import task_of  # here, as it imports torch, which --help does not need
-
+def lengths(config: Mapping[str, Any], task: Any) -> dict[str, int]:
+    """The values that a resolved config's options in epochs give to `local_steps`, `rounds` and `evaluate_every`."""
     asked = [name for name in REPLACES if config[name] is not None]
-    per_epoch = steps_per_epoch(task_of(config, task), f"{asked[0]}={config[asked[0]]:g}")
+    per_epoch = steps_per_epoch(task, f"{asked[0]}={config[asked[0]]:g}")
     found: dict[str, int] = {}
     for name in asked:
         unit = 1 if name == "local_epochs" else found.get("local_steps", config["local_steps"])

@@ -101,23 +101,31 @@ FIRST = (
 MINIMUM = {"n": 1, "rounds": 0, "seed": 0, "local_steps": 1, "evaluate_every": 1, "checkpoint_every": 0}
 
 
-def resolved(config: DictConfig, given: Sequence[str] = (), task: Any = None) -> dict[str, Any]:
+def resolved(config: DictConfig, given: Sequence[str] = (), objects: dict[str, Any] | None = None) -> dict[str, Any]:
     """A composed config as plain data, with every interpolation resolved and lengths in epochs converted into rounds.
 
     Args:
         given: the overrides, or their keys. Of `epochs` and `rounds` the later one counts.
-        task: the task whose samples make an epoch, if it is not the config's.
+        objects: parts that exist already, as for `build`. A task that is loaded to count its samples is added to them.
     """
     mask(config)
     overruled = {name: None for name in epochs.overruled(given) if name in config}
     plain = cast("dict[str, Any]", OmegaConf.to_container(config, resolve=True)) | overruled
     if all(plain.get(name) is None for name in epochs.REPLACES):
         return plain
+    from experiments.runners.building import task_of  # here, as it imports torch, which --help does not need
+
     check(plain)
+    if "device" in plain["task"]:  # this process has not chosen its GPU yet
+        plain["task"]["device"] = "cpu"
+    task = task_of(plain, (objects or {}).get("task"))
     config = copy.deepcopy(config)
     with flag_override(config, "readonly", False):
         config.update(overruled | epochs.lengths(plain, task))
-    return cast("dict[str, Any]", OmegaConf.to_container(config, resolve=True))
+    converted = cast("dict[str, Any]", OmegaConf.to_container(config, resolve=True))
+    if objects is not None and converted["task"] == plain["task"]:
+        objects["task"] = task
+    return converted
 
 
 def check(config: dict[str, Any]) -> None:

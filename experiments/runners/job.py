@@ -4,6 +4,7 @@ import contextlib
 import logging
 import math
 import os
+import re
 import sys
 import time
 import traceback
@@ -21,7 +22,7 @@ import gossip
 from experiments.config import command_line, restarts, resuming, schema, sweep, unused
 from experiments.config.command_line import message
 from experiments.record import lock, records, writing
-from experiments.record.keys import default_metric, higher_is_better
+from experiments.record.keys import higher_is_better, tuning_metric
 from experiments.record.latest import link_latest
 from experiments.record.recording import recorded
 from experiments.runners import launch, live, pool
@@ -43,12 +44,14 @@ def run(
     progress: str = "",
     say: Callable[[str], object] = lambda text: None,
     setup: Setup | None = None,
+    objects: dict[str, Any] | None = None,
     **options: Any,
 ) -> torch.Tensor | None:
     """Check a resolved config, run it in the processes that `launch` asks for, and record it in `folder`.
 
     Returns the trajectory (evaluations, n, d) if `keep`; a number keeps only the last evaluations. `setup` holds the parts of the
     config if they are built already, for launch=here. `say` gets the task's report before the run and a summary after it.
+    `objects` are some parts that exist already, see `build`.
     `options` are the `choices` and `overrides` of `experiments.record.recording.recorded`.
 
     Raises:
@@ -61,7 +64,7 @@ def run(
     threads = launch.threads(config, processes)
     log.info("%d process(es), %d thread(s) each", processes, threads)
     torch.set_num_threads(threads)
-    setup = build(config) if setup is None else setup
+    setup = build(config, objects) if setup is None else setup
     for note in unused.notes(config, options.get("overrides", ())):
         say(f"note: {note}")
     config = _with_gamma(config, setup, say)
@@ -165,8 +168,9 @@ def _with_gamma(config: dict[str, Any], setup: Setup, say: Callable[[str], objec
     has_both = {"gamma", "compressor"} <= config["algorithm"].keys()
     if has_both and not lossless(algorithm.compressor) and _unstable(setup):
         value = f"{gamma:g}" if gamma is not None else f"null, {algorithm.gamma:g} from the compressor,"
+        name = re.sub(r", layout=Layout\(.*", ")", str(algorithm.compressor))  # which lists every layer
         warning = (
-            f"warning: algorithm.gamma={value} is beyond the stability limit of gossip alone with {algorithm.compressor} "
+            f"warning: algorithm.gamma={value} is beyond the stability limit of gossip alone with {name} "
             "on this graph. The models may drift apart. Lower it, or let algorithm.gamma=auto find one."
         )
         log.warning("%s", warning)
@@ -242,13 +246,14 @@ def main(cfg: DictConfig, conf: Path) -> float | None:
 def objective(folder: Path) -> float | None:
     """The value that a sweeper optimises: the last accuracy of the average model, or its first metric if it has no accuracy.
 
+    It is that on the validation set if the run has one.
     For a run that is not complete it is infinitely bad, and None if it was never evaluated. A NaN would end Optuna's sweep.
     """
     if not (folder / records.METRICS).exists():
         return None
     run = records.read(folder)
     last = run.rows[-1] if run.rows else {}
-    if not (metric := default_metric(last)):
+    if not (metric := tuning_metric(last)):
         return None
     if run.complete and not math.isnan(last[metric]):
         return float(last[metric])
@@ -262,7 +267,8 @@ def _job(cfg: DictConfig, conf: Path, folder: Path, swept: bool, rank: int) -> i
     files = hydra_config.runtime.choices.items()
     choices = {group: file for group, file in files if file is not None and not group.startswith(("hydra/", "study/"))}
     overrides = sweep.plain(hydra_config.overrides.task)
-    config = schema.resolved(cfg, overrides)
+    objects: dict[str, Any] = {}
+    config = schema.resolved(cfg, overrides, objects)
     for group in ("recipe", "study"):  # a user's own file need not repeat its name
         config[group] = config.get(group) or choices.get(group)
     if swept and (folder / records.METRICS).exists():
@@ -280,7 +286,7 @@ def _job(cfg: DictConfig, conf: Path, folder: Path, swept: bool, rank: int) -> i
             stack.enter_context(
                 spread(config["device"], launch.world(config), Path(hydra_config.sweep.dir), hydra_config.job.num)
             )
-        run(config, folder, **output, choices=choices, overrides=overrides)
+        run(config, folder, objects=objects, **output, choices=choices, overrides=overrides)
     swept = swept or "WANDB_SWEEP_ID" in os.environ  # an agent of W&B gives up after some exit codes
     diverged = rank == 0 and not swept and records.read(folder).status["status"] == "diverged"
     return DIVERGED if diverged else 0
