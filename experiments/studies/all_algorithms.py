@@ -66,14 +66,18 @@ class Search:
 
 SEARCHES = {
     "APIBCD": Search({"pull": 1.0}, gradients=1),
+    "AdaGossip": Search({"lr": 0.8, "gamma": 0.02}),
     "DAMSGrad": Search({"lr": 0.0125}),
+    "DFedSAM": Search({"rho": 0.05}, gradients=2 * N),
     "DeMo": Search({"lr": 0.0125}, ("top 1/128", "sign")),
     "DiLoCo": Search({"outer": 0.7}, local_steps=5),
     "ECDPSGD": Search(compressors=("8 bits",)),  # diverges with fewer
+    "GTHSGD": Search({"beta": 0.5}, gradients=2 * N),
     "KGT": Search(local_steps=5),
     "LEAD": Search({"gamma": 0.25}, ("2 bits", "4 bits")),
     "MoniquaSGD": Search({"theta": 8.0}),
     "NoLoCo": Search({"outer": 0.7}, local_steps=5),
+    "ProxSkip": Search({"lr": 0.2, "p": 0.5}),
     "QGAdam": Search({"lr": 0.0125}),
     "RandomWalk": Search({"lr": 0.1}, gradients=1),
     "SparseLoCo": Search({"outer": 1.0}, ("top 1/32", "sign"), local_steps=5),
