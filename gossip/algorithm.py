@@ -65,6 +65,7 @@ class Algorithm(ABC):
         averages_gradients: whether it is the optimizer's step along the average gradient, and nothing else. The asynchronous
             clock then runs a parameter server.
         adapts_gamma: whether it scales `gamma` during the run, so that there is no stability limit to probe.
+        adds_noise: whether it is a method of differential privacy, with the fields `clip` and `sigma` of `PrivateSGD`.
         exact: whether a constant learning rate reaches the exact optimum even if the workers' data differ.
         errors_vanish: whether compression errors vanish near a fixed point, because differences are compressed, not models.
         averages_all: whether it averages over all workers (`net.average`), so all must exchange at the same time.
@@ -89,6 +90,7 @@ class Algorithm(ABC):
     needs_progress: ClassVar[bool] = False
     averages_gradients: ClassVar[bool] = False
     adapts_gamma: ClassVar[bool] = False
+    adds_noise: ClassVar[bool] = False
     exact: ClassVar[bool] = False
     errors_vanish: ClassVar[bool] = True
     averages_all: ClassVar[bool] = False

@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 from gossip.algorithm import Algorithm, check, refuse_local_steps
-from gossip.algorithms import DPSGD, Choco, PrivateSGD
+from gossip.algorithms import DPSGD, Choco
 from gossip.attacked import AttackedNetwork
 from gossip.attacks import Attack
 from gossip.clocks.asynchronous.options import Asynchronous
@@ -117,8 +117,8 @@ def simulate(
     schedule, rounds, every = as_schedule(mixing), whole("rounds", rounds, 0), whole("every", every, 1)
     _check(algorithm, schedule, clock, cost, attack, overlap=overlap, local_steps=local_steps, force=force)
     n, x = schedule.n, _start(task, x0, schedule.n)
-    if isinstance(algorithm, PrivateSGD) and algorithm.batch > 1:
-        task = with_clipped_examples(task, cast("float", algorithm.clip), algorithm.batch)
+    if algorithm.adds_noise and (batch := getattr(algorithm, "batch", 1)) > 1:
+        task = with_clipped_examples(task, cast("Any", algorithm).clip, batch)
     function: Any = getattr(task, "gradient", task)
     algorithm = prepare(algorithm, schedule, x.shape[1], getattr(task, "layout", None))
     kept, mix = buffers_of(task), mixes(buffers)

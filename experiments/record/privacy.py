@@ -12,7 +12,6 @@ from typing import Any
 
 import torch
 
-import gossip
 from experiments.data.tasks.batches import Batches
 from gossip.oracle.buffers import buffers_of
 from gossip.privacy import epsilon
@@ -22,7 +21,7 @@ DELTA = 1e-5
 
 def is_private(algorithm: Any) -> bool:
     """Whether each worker adds noise of its own to clipped gradients."""
-    return isinstance(algorithm, gossip.PrivateSGD | gossip.Decor) and bool(algorithm.sigma)
+    return algorithm.adds_noise and bool(algorithm.sigma)
 
 
 def releases(task: Any, steps: Sequence[int], start: Sequence[int] | None = None) -> int:

@@ -61,6 +61,7 @@ class Decor(Algorithm):
 
     requires = frozenset({"doubly_stochastic", "symmetric", "static", "contractive"})
     mixes = ("x",)
+    adds_noise = True
 
     def __post_init__(self) -> None:
         refuse_noise(self.clip, self.sigma)

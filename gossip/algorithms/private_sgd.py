@@ -68,6 +68,7 @@ class PrivateSGD(Algorithm):
     secret: bool | int = field(default=0, repr=False)
 
     lends = True
+    adds_noise = True
 
     def __post_init__(self) -> None:
         refuse_noise(self.clip, self.sigma)

@@ -3,7 +3,6 @@
 import copy
 import math
 import tempfile
-from collections import OrderedDict
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
@@ -72,7 +71,7 @@ def check_algorithm(
             f"check_algorithm got {algorithm!r}. It takes an instance of an algorithm, such as gossip.DPSGD()."
         )
     if model is None:
-        model = nn.Sequential(OrderedDict(body=nn.Linear(3, 3, device="meta"), head=nn.Linear(3, 1, device="meta")))
+        model = nn.ModuleDict({"body": nn.Linear(3, 3, device="meta"), "head": nn.Linear(3, 1, device="meta")})
     layout = replace(Layout.of(model), dtype=torch.float64, device=torch.device("cpu"))
     mixings = schedules() if mixing is None else {"the given mixing": graphs.as_schedule(mixing)}
     laws = LAWS if processes else LAWS | {"wrap": LAWS["wrap"]._replace(check=_needs_processes)}

@@ -10,7 +10,6 @@ from torch import Tensor, nn
 from torch.utils.weak import WeakIdKeyDictionary
 
 from gossip.algorithm import Algorithm
-from gossip.algorithms import Decor, PrivateSGD
 from gossip.network.transport import Transport
 from gossip.network.transport_join import connect
 from gossip.privacy import with_clipped_examples
@@ -191,9 +190,9 @@ _NOISE_SEEDS = WeakIdKeyDictionary()  # parameter → the seed of the public noi
 
 def _warn_of_weak_noise(algorithm: Any, optimizer: torch.optim.Optimizer, seed: int) -> None:
     """Say where the noise of a private algorithm protects less than it seems to."""
-    if not isinstance(algorithm, PrivateSGD | Decor) or not algorithm.sigma:
+    if not algorithm.adds_noise or not algorithm.sigma:
         return
-    if isinstance(algorithm, PrivateSGD) and algorithm.batch > 1 and algorithm.clip:
+    if getattr(algorithm, "batch", 1) > 1 and algorithm.clip:
         with_clipped_examples(None, algorithm.clip, algorithm.batch)  # warns, as the gradients are the user's
     if getattr(algorithm, "secret", False):
         return

@@ -8,6 +8,7 @@ import experiments
 from experiments.config.options import config
 from experiments.record import records
 from experiments.runners.building import build
+from experiments.train import run
 from tests.support import script
 
 SOURCE = """from __future__ import annotations
@@ -95,7 +96,7 @@ def test_an_edit_makes_another_config_and_leaves_the_former_alone():
 def test_a_sweep_against_a_baseline_records_the_source(tmp_path):
     swept = "algorithm=mine.py:Mine,choco", "++algorithm.boost=0.5"
     command(tmp_path, "-m", *SMALL, *swept, *ALL[1:], "hydra.sweep.dir=sweep")
-    command(tmp_path, *SMALL, *ALL, "algorithm.boost=0.5", "launch=workers", "hydra.run.dir=real")
+    run(config([*SMALL, *ALL, "algorithm.boost=0.5", "launch=workers"]), tmp_path / "real")
     Path("mine.py").unlink()  # reading records runs no file
     mine, choco, real = (records.read(tmp_path / name) for name in ("sweep/0", "sweep/1", "real"))
     assert mine.header["sources"] == {"mine.py": SOURCE}
