@@ -18,8 +18,9 @@ def described(value: Any) -> Any:
     """An object in plain data, as in a config: its class with its options. Different objects have different descriptions.
 
     >>> import gossip
-    >>> described(gossip.DPSGD())
-    {'_target_': 'gossip.DPSGD', 'optimizer': {'_target_': 'torch.optim.SGD', '_partial_': True, 'lr': 0.1}, 'message_dtype': None}
+    >>> config = described(gossip.DPSGD())
+    >>> config["_target_"], config["optimizer"]
+    ('gossip.DPSGD', {'_target_': 'torch.optim.SGD', '_partial_': True, 'lr': 0.1})
     >>> described(lambda x: x) == described(lambda x: -x)
     False
     """

@@ -11,8 +11,6 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
-from omegaconf import OmegaConf
-
 from experiments import deprecated
 
 CONF = Path(__file__).parent.parent / "conf"
@@ -110,6 +108,8 @@ def _names(group: str) -> list[str]:
 @cache
 def _file(group: str, name: str) -> dict[str, Any]:
     """A config file merged with those it extends; its "defaults" are {group inside it: default choice}."""
+    from omegaconf import OmegaConf  # here, as a training loop records without it
+
     own: Any = OmegaConf.to_container(OmegaConf.load(CONF / group / f"{name}.yaml"))
     inherited, groups = {}, {}
     for entry in own.get("defaults", ()):

@@ -18,7 +18,7 @@ from tests.tables import filled
 # The commands of this interpreter and this checkout, whatever is on PATH.
 PRELUDE = """set -eo pipefail
 python() { "$PYTHON" "$@"; }
-gossip-sgd() { python -P -m experiments.console "$@"; }
+gossip-sgd() { python -P -m experiments.entry.gossip_sgd "$@"; }
 torchrun() { python -m torch.distributed.run "$@"; }
 """
 
