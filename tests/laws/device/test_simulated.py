@@ -72,7 +72,7 @@ def diverges(kind):
 
 
 def noisy(algorithm):
-    options = {"clip": 1.0, "sigma": 0.5, "correlated": 0.5, "secret": 1}
+    options = {"clip": 1.0, "sigma": 0.5, "correlated": 0.5}
     return dataclasses.replace(algorithm, **{k: v for k, v in options.items() if k in fields(algorithm)})
 
 
