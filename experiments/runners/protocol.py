@@ -25,9 +25,9 @@ def with_protocol(algorithm: Any, config: Mapping[str, Any], task: Any) -> gossi
         algorithm = dataclasses.replace(algorithm, optimizer=gossip.scheduled(algorithm.optimizer, scheduler))
     compressor = getattr(algorithm, "compressor", None)
     if config["per_layer"] and not isinstance(compressor, gossip.PerLayer | gossip.Identity | None):
-        if isinstance(algorithm, gossip.DeMo):
+        if chunk := config["algorithm"].get("chunk"):
             raise gossip.Incompatible(
-                "per_layer=true with algorithm=demo, which compresses chunks of frequencies, not layers. Use per_layer=false."
+                f"per_layer=true with algorithm.chunk={chunk}. This algorithm compresses chunks, not layers. Use per_layer=false."
             )
         algorithm = dataclasses.replace(algorithm, compressor=gossip.PerLayer(compressor))
     return algorithm
