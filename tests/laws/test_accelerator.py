@@ -14,11 +14,12 @@ from experiments.data.models import mlp
 from experiments.data.partition import iid
 from experiments.data.tasks.supervised import Supervised
 from gossip.network.late import Late
-from tests.support import launch, values
+from tests.support import emulator, launch, values
+from tests.support.accelerator import emulated_only, launch_on_accelerator
 
 
 class SGD(torch.optim.SGD):
-    """One that need not be probed, as the meta device has no numbers to compare."""
+    """One that need not be probed, which would read numbers back."""
 
     row_wise = True
 
@@ -36,10 +37,18 @@ def rounds(device: str, n: int = 8):
     return gossip.lockstep(algorithm, gradient, net, state, 10)
 
 
-def test_a_round_reads_no_number_back():
-    """The meta device has shapes and no numbers, so whoever reads one fails."""
-    with torch.no_grad():
-        assert [k for k, state in rounds("meta") if state.x.is_meta] == [*range(1, 11)]
+@torch.no_grad()
+def waits_of_later_rounds(rank, size, store, kind):
+    running = rounds(kind)
+    next(running), next(running)
+    with emulator.counting() as counts:
+        done = [k for k, _ in running]
+    return done, counts["waits"]
+
+
+@emulated_only
+def test_a_round_reads_no_number_back(tmp_path):
+    assert values(launch_on_accelerator(waits_of_later_rounds, 1, tmp_path)) == [([*range(3, 11)], 0)]
 
 
 class Calls(TorchDispatchMode):

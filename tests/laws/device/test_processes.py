@@ -49,16 +49,19 @@ class Loop:
     def loss(self):
         return (self.model(self.x) - self.x[:, :2]).square().mean()
 
+    def closure(self):
+        self.optimizer.zero_grad()
+        (loss := self.loss()).backward()
+        return loss
+
     def train(self, steps=2):
         for _ in range(steps):
-            self.optimizer.zero_grad()
-            self.loss().backward()
-            self.optimizer.step()
+            self.optimizer.step(self.closure)  # some algorithms take two gradients
 
     def result(self):
         self.optimizer.finish()
         assert all(p.isfinite().all() for p in self.model.parameters())
-        return self.model.state_dict(), self.optimizer.report()["bits"]
+        return self.model.state_dict(), self.optimizer.report()["messages"]
 
 
 def wrapped(algorithm, between=lambda loop: None, **options):
