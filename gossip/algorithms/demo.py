@@ -68,7 +68,6 @@ class DeMo(Algorithm):
     requires = frozenset()
     averages_all = True
     steps_locally = False
-    compresses_layers = False
 
     def __post_init__(self) -> None:
         whole("chunk", self.chunk, 1)

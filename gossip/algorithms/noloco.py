@@ -29,7 +29,8 @@ class NoLoCo(Algorithm):
     H is the run's `local_steps`. The paper averages over a random pair in each round, `graphs.matchings(graphs.complete(n))`;
     its outer optimizer is SGD with momentum, m ← α m − β G, φ ← φ + m, and its γ is c β. The paper sends φ and Δ, but one row
     is enough: j sends θ_j + (c − 1) φ_j, and G_i = c φ_i − Σ_j W_ij sent_j. At W = 11ᵀ/n it is DiLoCo; with β = 1, α = 0 and
-    c = 1 periodic gossip. Outer optimizers that are linear in G conserve the mean of the models.
+    c = 1 periodic gossip. Outer optimizers that are linear in G conserve the mean of the models. Under the asynchronous
+    clock, each worker applies its outer momentum at other times, so the mean then fluctuates.
 
     Models converge to each other if the pull is weak enough: c β < 2 (1 − α²) over random pairs, where DiLoCo's 0.7 and 0.9 are
     unstable with c = 1; c β (1 − λ_n) < 2 (1 + α) with a fixed W. A larger pull is refused. No overlapped form.
