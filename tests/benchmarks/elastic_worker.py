@@ -1,6 +1,7 @@
 """One worker of `tests.benchmarks.elastic`: SYSTEM ADDRESS FIRST_RANK WORKERS. It trains until it is ended."""
 
 import os
+import signal
 import sys
 import time
 from datetime import timedelta
@@ -67,4 +68,5 @@ def main(system, address, first, n):
 
 
 if __name__ == "__main__":
+    signal.signal(signal.SIGTERM, lambda *_: os._exit(0))  # after a SystemExit, --run-path would linger for 30 s
     main(*sys.argv[1:3], *map(int, sys.argv[3:]))

@@ -253,7 +253,8 @@ class Cluster(contextlib.AbstractContextManager):
 @contextlib.contextmanager
 def running(command, output: Path, **variables):
     """A command that writes to a file, in that file's folder. It is ended with its children on leaving."""
-    env = os.environ | {"PYTHONPATH": str(Path(__file__).parents[2]), "GLOO_SOCKET_IFNAME": "lo"} | variables
+    path = os.pathsep.join(filter(None, [str(Path(__file__).parents[2]), os.environ.get("PYTHONPATH")]))
+    env = os.environ | {"PYTHONPATH": path, "GLOO_SOCKET_IFNAME": "lo"} | variables
     with output.open("a") as file:
         process = subprocess.Popen(command, stdout=file, stderr=file, env=env, cwd=output.parent, process_group=0)
     try:
