@@ -68,7 +68,7 @@ def digest(tensor: Tensor | LazyTensor) -> str:
     if lazy.digest is None:
         checksum = hashlib.sha256()
         for chunk in (lazy if lazy.is_contiguous() else LazyTensor.of(lazy.load().contiguous())).chunks():
-            checksum.update(chunk.numpy().data)
+            checksum.update(chunk.clone().numpy().data)  # numpy() would forbid resizing the tensor from then on
         lazy.digest = checksum.hexdigest()
     return lazy.digest
 
