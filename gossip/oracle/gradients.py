@@ -78,7 +78,7 @@ class Oracle:
         if clip is not None:
             refuse_noise(clip, 0.0)
         keep_freed_memory()
-        self.layout = Layout.of(model)
+        self.layout = Layout.of(model).noting_unused()
         self.model, self.loss, self.clip = copied(model), default_loss if loss is None else loss, clip
         if not model.training:
             self.model.train()

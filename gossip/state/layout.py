@@ -3,7 +3,7 @@
 import itertools
 import math
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import Any
 
@@ -30,6 +30,7 @@ class Layout:
     strides: tuple[tuple[int, ...], ...]
     dtype: torch.dtype
     device: torch.device
+    _unused: set[int] | None = field(default=None, compare=False, repr=False)
 
     @classmethod
     def of(cls, model: nn.Module | Iterable[tuple[str, Tensor]]) -> "Layout":
@@ -61,14 +62,19 @@ class Layout:
         """The length of a row."""
         return sum(self.sizes)
 
-    @cached_property
-    def unused(self) -> set[int]:
-        """The indices of parameters that some backward pass did not reach; see `gossip.state.optimizer.skipping_unused`."""
-        return set()
+    def noting_unused(self) -> "Layout":
+        """An equal layout that collects `unused`; see `gossip.state.optimizer.skipping_unused`."""
+        return replace(self, _unused=set())
+
+    @property
+    def unused(self) -> set[int] | None:
+        """The indices of parameters that some backward pass did not reach; None if they are not collected."""
+        return self._unused
 
     def filled(self, grads: Sequence[Tensor | None], params: Iterable[Tensor]) -> list[Tensor]:
         """The gradients of the parameters, with zeros for those that have none. These are noted in `unused`."""
-        self.unused.update(i for i, grad in enumerate(grads) if grad is None)
+        if self._unused is not None:
+            self._unused.update(i for i, grad in enumerate(grads) if grad is None)
         return [torch.zeros_like(p) if grad is None else grad for grad, p in zip(grads, params)]
 
     def not_finite(self, x: Tensor) -> str:

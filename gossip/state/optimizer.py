@@ -68,13 +68,13 @@ def skipping_unused(optimizer: OptimizerFactory, layout: Layout) -> OptimizerFac
     A row has no gradient for a parameter if that is in `layout.unused`, and all its numbers in g are zero. Step counts, as in
     Adam's bias correction, belong to the whole row.
 
-    >>> layout, x = Layout.of(torch.nn.Linear(1, 1)), torch.ones(1, 2)
+    >>> layout, x = Layout.of(torch.nn.Linear(1, 1)).noting_unused(), torch.ones(1, 2)
     >>> layout.unused.add(1)
     >>> LocalOptimizer(skipping_unused(partial(torch.optim.SGD, lr=1.0, weight_decay=0.5), layout), x).step(x, 0 * x)
     >>> x.tolist()
     [[0.5, 1.0]]
     """
-    return partial(_with_layout, optimizer, layout)
+    return optimizer if layout.unused is None else partial(_with_layout, optimizer, layout)
 
 
 def _with_layout(optimizer: OptimizerFactory, layout: Layout, params: Iterable[Tensor]) -> Any:
@@ -202,7 +202,7 @@ class LocalOptimizer(RowOptimizer):
         """Step, and then restore the numbers and buffers of each parameter in the rows that have no gradient for it."""
 
         def pieces(rows: Tensor) -> list[Tensor]:
-            return [piece for i, piece in enumerate(rows.split(layout.sizes, 1)) if i in layout.unused]
+            return [piece for i, piece in enumerate(rows.split(layout.sizes, 1)) if i in (layout.unused or ())]
 
         def stepped() -> dict[str, Tensor]:
             buffers = self.optimizer.state.get(self._param, {}).items()

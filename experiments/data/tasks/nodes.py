@@ -77,7 +77,7 @@ class Nodes:
                 f"The model {type(module).__name__} takes no edges. A model of nodes is called with (x, edge_index). Use "
                 "task.model=gcn, sage or gat."
             )
-        self.model, self.layout = module, gossip.Layout.of(module)
+        self.model, self.layout = module, gossip.Layout.of(module).noting_unused()
         self.buffers, self._replica = WorkerBuffers(module.train()), Replica(module)
         self._initial = self.layout.flatten(module).detach().clone()
 

@@ -67,5 +67,5 @@ def test_the_layout_of_the_model_is_filled_in():
     muon = ByShape(MUON, ADAM)
     algorithm = gossip.DiLoCo(gossip.scheduled(muon, partial(StepLR, step_size=2)), outer=muon)
     prepared = gossip.prepare(algorithm, torch.ones(1, 1), layout.d, layout)
-    assert prepared.optimizer.args[0].args[0].layout is layout
+    assert prepared.optimizer.args[0].layout is layout
     assert prepared.outer.layout is layout
