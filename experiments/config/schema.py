@@ -110,7 +110,7 @@ def resolved(config: DictConfig, given: Sequence[str] = (), objects: dict[str, A
     """
     mask(config)
     overruled = {name: None for name in epochs.overruled(given) if name in config}
-    plain = cast("dict[str, Any]", OmegaConf.to_container(config, resolve=True)) | overruled
+    plain: dict[str, Any] = cast("dict[str, Any]", OmegaConf.to_container(config, resolve=True)) | overruled
     if all(plain.get(name) is None for name in epochs.REPLACES):
         return plain
     from experiments.runners.building import task_of  # here, as it imports torch, which --help does not need

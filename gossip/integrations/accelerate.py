@@ -155,14 +155,17 @@ class _Checkpoints:
         accelerator.register_save_state_pre_hook(self._before_save)
         accelerator.register_load_state_pre_hook(self._begin)
 
-    def _begin(self, models: list[nn.Module], folder: str) -> int:
-        index = next(i for i, model in enumerate(models) if model in (self.model, self.optimizer.model))
+    def _index(self, models: list[nn.Module]) -> int:
+        return next(i for i, model in enumerate(models) if model in (self.model, self.optimizer.model))
+
+    def _begin(self, models: list[nn.Module], folder: str) -> None:
+        index = self._index(models)
         self.file = Path(folder, f"gossip_{index}.pt" if index else "gossip.pt")
         self.optimizer.in_checkpoint = True
-        return index
 
     def _before_save(self, models: list[nn.Module], weights: list[dict[str, Any]], folder: str) -> None:
-        index = self._begin(models, folder)
+        self._begin(models, folder)
+        index = self._index(models)
         with self.optimizer.average_model():
             weights[index] = self.optimizer.training.kept(models[index].state_dict())
 

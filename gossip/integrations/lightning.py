@@ -12,7 +12,6 @@ from gossip.integrations.training import Graph, Training, extra, metrics_of
 from graphs import Incompatible
 
 with extra("lightning"):
-    from lightning.pytorch import Trainer
     from lightning.pytorch.strategies import DDPStrategy
 
 
@@ -46,7 +45,7 @@ class GossipStrategy(DDPStrategy):
     def configure_ddp(self) -> None:
         """Leave the model without DistributedDataParallel."""
 
-    def setup_optimizers(self, trainer: Trainer) -> None:
+    def setup_optimizers(self, trainer: Any) -> None:
         """Wrap each optimizer of the module. Its schedulers keep working, as both share their parameter groups."""
         super().setup_optimizers(trainer)
         self._trainings = [
@@ -65,12 +64,13 @@ class GossipStrategy(DDPStrategy):
         closure = closure if trainer.accumulate_grad_batches == 1 else self._once(closure)
         with contextlib.nullcontext() if self._scaler is None else _exchanging_after_overflow(optimizer):
             result = super().optimizer_step(optimizer, closure, model, **kwargs)
-        if self._log_every and optimizer is self.optimizers[-1] and optimizer.steps % self._log_every == 0:
+        steps = optimizer.steps
+        if self._log_every and optimizer is self.optimizers[-1] and steps % self._log_every == 0:
             metrics: Any = Counter()
             for training in self._trainings:
                 metrics.update(metrics_of(training.optimizer))
             for logger in trainer.loggers:
-                logger.log_metrics(dict(metrics), step=optimizer.steps - 1)  # Lightning counts from 0
+                logger.log_metrics(dict(metrics), step=steps - 1)  # Lightning counts from 0
         return result
 
     def on_validation_start(self) -> None:

@@ -35,6 +35,8 @@ class GossipTrainer(Trainer):
     4
     """
 
+    optimizer: Any
+
     def __init__(
         self, *args: Any, algorithm: Algorithm, graph: Graph, options: Mapping[str, Any] | None = None, **kwargs: Any
     ) -> None:

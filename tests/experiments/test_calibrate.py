@@ -98,5 +98,5 @@ def test_wrong_words_end_with_a_sentence(words, named, capsys, tmp_path, monkeyp
     assert calibrate.main(words) == 2
     said = capsys.readouterr()
     assert named in said.out + said.err
-    with pytest.raises(ValueError, match="experiments.calibrate out=nowhere.yaml"):
+    with pytest.raises(ValueError, match="gossip-sgd calibrate out=nowhere.yaml"):
         calibrate.read("nowhere.yaml")

@@ -227,7 +227,7 @@ def test_the_command_compares_designs(tmp_path, capsys):
         (["ring", "on=gaia", "speed=0"], "speed=0 is not in"),
         (["on=gaia", "hosts=3"], "no option 'hosts'"),
         (["links=links.txt", "n=4"], "leave 2 groups of hosts apart"),
-        (["links=nan.txt", "n=2"], "latency holds nan from worker 0 to 1"),
+        (["links=nan.txt", "n=2"], "nan.txt, line 1: the latency 'nan' is no number"),
     ],
 )
 def test_the_command_names_links_that_do_not_work(words, said, tmp_path, monkeypatch, capsys):

@@ -211,24 +211,22 @@ def packets(rank, size, store):
     net.background = True
     net.begin(6)
     net.send(x)
-    time.sleep(0.5)
-    before = transport.waited
+    until(lambda: transport.rounds == 7 and not transport._pending)  # the thread completes it without receive
     net.receive(x)
     counts = transport.messages, transport.bytes, net.meter.wire_bytes, transport.waited <= transport.exchanging
     gossip.disconnect()
-    return x, counts, transport.waited - before
+    return x, counts
 
 
 def test_packets_over_real_connections(tmp_path):
     said = values(launch(packets, 4, tmp_path))
     W = torch.linalg.matrix_power(graphs.metropolis(graphs.ring(4)).to_dense(), 7)
     expected = W @ torch.arange(4.0, dtype=torch.float64)
-    for i, (x, (messages, sent, metered, sane), _) in enumerate(said):
+    for i, (x, (messages, sent, metered, sane)) in enumerate(said):
         assert torch.allclose(x.double(), expected[i].expand_as(x), atol=1e-6)
         assert messages == 7 * 2 * (1 + 16)  # to two neighbours, a header and its chunks
         assert sent == metered == 7 * 2 * (64 + (1 << 20))
         assert sane
-    assert min(waited for _, _, waited in said) < 0.2  # the thread had done it
 
 
 def traced(rank, size, store, path):
