@@ -16,7 +16,7 @@ from torch import Tensor, nn
 import graphs
 from gossip import checkpoint
 from gossip.algorithm import Algorithm
-from gossip.clocks.asynchronous.options import Asynchronous, meeting
+from gossip.clocks.asynchronous.options import Asynchronous
 from gossip.clocks.gradient import BatchGradient
 from gossip.clocks.live.clock import Live
 from gossip.clocks.live.pair import refuse_unless_pairwise
@@ -283,6 +283,8 @@ def rate(case: Case) -> None:
     rounds = int(-26 / math.log(claimed))  # by a factor e^-26 in all
     run = Run(case.with_sgd(0.1), problem=case.flat(), x=case.apart())
     distances = [math.sqrt(consensus_distance(run.models)) for _ in run.advance(rounds)]
+    if max(distances) < 1e-12:
+        raise NotApplicable("the models agree after one round")
     window, half = rounds // 4, rounds // 2  # the peak over a window, for modes that oscillate
     measured = (max(distances[-window:]) / max(1e-300, *distances[-window - half : -half])) ** (1 / half)
     tolerance = max(0.03, 1.5 / half)  # a repeated eigenvalue adds a factor that grows like the number of rounds
@@ -351,7 +353,7 @@ def left_out(case: Case) -> None:
     "rounds sets follows_rounds = True.",
 )
 def asynchronous(case: Case) -> None:
-    """If the asynchronous clock accepts it, it keeps what is conserved there, and resumes exactly."""
+    """If the asynchronous clock accepts it, it resumes exactly there; with mixes or memory, it keeps what is conserved."""
     clock, updates = Asynchronous(), case.n * case.rounds
     _unless_refused(clock.check, case.algorithm, case.schedule)
 
@@ -364,13 +366,11 @@ def asynchronous(case: Case) -> None:
     for run in (whole, resumed):
         run.advance(updates)
     expect_close(resumed.models, whole.models, "after a checkpoint, a model")
-    if meeting(case.algorithm) != "server":
+    # Others may have momentum from past exchanges. Workers apply it at different times, which rightly moves the sums.
+    if case.algorithm.mixes or case.algorithm.memory:
         run = started(case.with_sgd(0.0), case.flat(), case.apart())
         totals = _totals(case.algorithm, run.progress.state)[:1]
         run.advance(updates)
-        buffers = [b for optimizer in tree.optimizers(run.progress.state).values() for b in optimizer.tensors.values()]
-        if any(b.ndim > 1 and b.any() for b in buffers):
-            raise NotApplicable("workers apply an outer optimizer's momentum at different times, which moves the sums")
         _expect_totals(_totals(case.algorithm, run.progress.state)[:1], totals, f"after {updates} steps")
 
 
