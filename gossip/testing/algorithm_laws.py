@@ -75,7 +75,14 @@ def check_algorithm(
     layout = replace(Layout.of(model), dtype=torch.float64, device=torch.device("cpu"))
     mixings = schedules() if mixing is None else {"the given mixing": graphs.as_schedule(mixing)}
     laws = LAWS if processes else LAWS | {"wrap": LAWS["wrap"]._replace(check=_needs_processes)}
-    return verify(type(algorithm).__name__, accepted(algorithm, mixings, layout), laws, only, skip)
+    try:
+        cases = accepted(algorithm, mixings, layout)
+    except graphs.Incompatible:
+        if mixing is not None:
+            raise
+        # robust rules need many neighbours
+        cases = accepted(algorithm, {"complete(5)": graphs.as_schedule(graphs.complete(5))}, layout)
+    return verify(type(algorithm).__name__, cases, laws, only, skip)
 
 
 def _needs_processes(case: Case) -> None:
@@ -288,6 +295,8 @@ def rate(case: Case) -> None:
     window, half = rounds // 4, rounds // 2  # the peak over a window, for modes that oscillate
     measured = (max(distances[-window:]) / max(1e-300, *distances[-window - half : -half])) ** (1 / half)
     tolerance = max(0.03, 1.5 / half)  # a repeated eigenvalue adds a factor that grows like the number of rounds
+    if measured < claimed and torch.linalg.matrix_rank(case.schedule(0).to_dense(), atol=1e-12) < case.n:
+        return  # the slowest mode may be one of the state that W removes from the models
     holds = abs(measured / claimed - 1) <= tolerance and distances[-1] < 1e-5 * max(distances)
     expect(holds, f"the factor is {measured:.4g}, and rate(W) is {claimed:.4g}")
 
