@@ -78,7 +78,8 @@ class Nodes:
                 "task.model=gcn, sage or gat."
             )
         self.model, self.layout = module, gossip.Layout.of(module).noting_unused()
-        self.buffers, self._replica = WorkerBuffers(module.train()), Replica(module)
+        self.buffers = WorkerBuffers(module.train())
+        self._training, self._evaluating = Replica(module), Replica(module, training=False)
         self._initial = self.layout.flatten(module).detach().clone()
 
         graph = graphs.from_data(data)
@@ -118,20 +119,14 @@ class Nodes:
     def initial(self) -> Tensor:
         return self._initial.clone()
 
-    def _outputs(self, params: dict[str, Tensor], view: View, buffers: Buffers) -> tuple[Tensor, Buffers]:
-        with self._replica.holding(buffers) as written:
-            outputs = functional_call(self._replica.module, params, (view.x, view.edge_index))
-        return outputs[view.counted], written
-
     def gradient(self, x: Tensor, workers: Tensor, step: int | Tensor) -> tuple[Tensor, Tensor]:
         g, losses = torch.empty_like(x), x.new_empty(len(x))
         keys = gossip.rng.key(self._seed, "dropout", workers, step).tolist()
-        self._replica.module.train()
         with fork_rng(self.device), torch.enable_grad():
             for i, (worker, key) in enumerate(zip(workers.tolist(), keys)):
                 gossip.rng.seed_torch(key, self.device)
                 params, view = self.layout.views(x[i].detach().requires_grad_()), self.views[worker]
-                outputs, written = self._outputs(params, view, self.buffers[worker])
+                outputs, written = _outputs(self._training, params, view, self.buffers[worker])
                 self.buffers.update([worker], [written])
                 loss = functional.cross_entropy(outputs, view.y, reduction="sum") * (self.n / self.size)
                 grads = torch.autograd.grad(loss, list(params.values()), allow_unused=True)
@@ -142,13 +137,21 @@ class Nodes:
     @torch.no_grad()
     def evaluate(self, x: Tensor) -> dict[str, Tensor]:
         """Accuracy and loss of each row on the test nodes, with all edges."""
-        self._replica.module.eval()
         each, y = self.buffers.for_rows(len(x)), self.whole.y
         outputs = torch.stack(
-            [self._outputs(self.layout.views(row), self.whole, buffers)[0] for row, buffers in zip(x, each)]
+            [
+                _outputs(self._evaluating, self.layout.views(row), self.whole, buffers)[0]
+                for row, buffers in zip(x, each)
+            ]
         )
         loss = torch.stack([functional.cross_entropy(output, y) for output in outputs])
         return {"accuracy": widen(outputs.argmax(-1) == y).mean(1), "loss": loss}
+
+
+def _outputs(replica: Replica, params: dict[str, Tensor], view: View, buffers: Buffers) -> tuple[Tensor, Buffers]:
+    with replica.holding(buffers) as written:
+        outputs = functional_call(replica.module, params, (view.x, view.edge_index))
+    return outputs[view.counted], written
 
 
 def _checked(data: Any) -> Any:

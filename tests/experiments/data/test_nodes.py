@@ -1,5 +1,6 @@
 """Nodes of a graph that is cut among the workers: the cut is even, the halo makes gradients exact, the quotient connects."""
 
+import copy
 from functools import partial
 
 import pytest
@@ -63,6 +64,28 @@ def test_dropout_depends_on_worker_and_step_alone():
     g, _ = task.gradient(x, workers, 7)
     assert torch.equal(task.gradient(x[:2], torch.tensor([3, 1]), torch.tensor([7, 7]))[0], g[[3, 1]])
     assert not torch.equal(task.gradient(x, workers, 8)[0], g)
+
+
+class Normalised(torch.nn.Module):
+    """BatchNorm, and dropout in a module that has a buffer of its own."""
+
+    def __init__(self, inputs, classes):
+        super().__init__()
+        self.norm, self.linear = torch.nn.BatchNorm1d(inputs, momentum=1.0), torch.nn.Linear(inputs, classes)
+        self.register_buffer("scale", torch.tensor(2.0))
+
+    def forward(self, x, edge_index):
+        return self.scale * self.linear(functional.dropout(self.norm(x), training=self.training))
+
+
+def test_every_worker_is_tested_with_its_own_statistics_and_without_dropout():
+    task = Nodes(load("KarateClub"), 3, Normalised)
+    x, whole, module = task.initial().repeat(3, 1), task.whole, copy.deepcopy(task.model)
+    task.gradient(x, torch.arange(3), 0)
+    for view, loss in zip(task.views, task.evaluate(x)["loss"], strict=True):
+        module.train()(view.x, view.edge_index)
+        outputs = module.eval()(whole.x, whole.edge_index)
+        torch.testing.assert_close(loss, functional.cross_entropy(outputs[whole.counted], whole.y))
 
 
 def test_the_command_connects_parts_that_share_edges():
