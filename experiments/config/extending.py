@@ -17,6 +17,7 @@ from experiments.record import records
 from experiments.record.files import contents, json_object
 
 MOVED = "moved."  # prefix of folders between their old and their new number
+FORMER_DEFAULTS = {"schedule.seed=0", "compressor=identity"}  # the latter of algorithm=demo and sparseloco
 
 
 @contextlib.contextmanager
@@ -50,9 +51,9 @@ def jobs(overrides: Sequence[str], loader: Any = None) -> list[frozenset[str]]:
 def _job(words: Sequence[str]) -> frozenset[str]:
     """What identifies a job. An option may gain `++` when the sweep gets more choices.
 
-    A sweep of the first release continues with that release's default, schedule.seed=0. Each job's config is checked anyway.
+    A sweep of an earlier release continues if that release's defaults are added. Each job's config is checked anyway.
     """
-    return frozenset(str(word).removeprefix("++") for word in words) - {"schedule.seed=0"}
+    return frozenset(str(word).removeprefix("++") for word in words) - FORMER_DEFAULTS
 
 
 def extends(overrides: Sequence[str], former: Sequence[str], loader: Any = None) -> bool:

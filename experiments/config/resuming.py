@@ -12,7 +12,7 @@ from omegaconf import DictConfig, OmegaConf
 from experiments.record import records
 from experiments.record.files import printable
 from experiments.record.latest import located
-from experiments.record.settings import FREE, differences, word
+from experiments.record.settings import FREE, differences, option_for, word
 from experiments.runners.loop import CHECKPOINT
 from experiments.runners.trainer import Setup, resumable
 
@@ -117,7 +117,7 @@ def continued(config: dict[str, Any], folder: Path) -> dict[str, Any] | None:
         raise SystemExit(
             printable(f"error: {folder} holds a run with {key}={former}, and this job has {key}={current}. ")
             + "A folder holds one run. Give the sweep a folder of its own (hydra.sweep.dir), and each of its jobs one in there "
-            "(hydra.sweep.subdir)"
+            "(hydra.sweep.subdir). " + printable(f"To continue that run, give {option_for(key, former)}")
         )
     if record.status["status"] in records.RESULTS:
         return None

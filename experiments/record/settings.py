@@ -120,12 +120,26 @@ def refuse_another_run(table: Mapping[str, Any], config: Mapping[str, Any]) -> N
     """
     from gossip.checkpoint.schema import CheckpointError  # here, as it imports torch, which --help does not need
 
+    if "workers" in table:
+        raise CheckpointError(
+            f"The checkpoint in {config['resume']} was written by gossip.save. The command resumes only its own runs. "
+            "Continue this one by gossip.load in its training loop, or take its model by `gossip-sgd export`."
+        )
     for key, (saved, current) in differences(table["run"], config).items() if "run" in table else ():
         if key.partition(".")[0] in _IDENTITY and key.rpartition(".")[2] not in ("n", "device"):
             raise CheckpointError(
                 f"The checkpoint in {config['resume']} is of a run with {key}={saved}, and this one has {key}={current}. "
-                f"A run goes on as it was begun. Resume with {key}={saved}, or start a run of its own."
+                f"A run goes on as it was begun. Resume with {option_for(key, saved)}, or start a run of its own."
             )
+
+
+def option_for(key: str, value: Any) -> str:
+    """The option that gives a key its stored value again.
+
+    >>> option_for("seed", 0), option_for("compressor._target_", "gossip.Identity")
+    ('seed=0', 'compressor=identity')
+    """
+    return "compressor=identity" if (key, value) == ("compressor._target_", "gossip.Identity") else f"{key}={value}"
 
 
 def word(key: str, value: Any) -> str:

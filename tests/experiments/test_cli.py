@@ -13,9 +13,12 @@ import time
 from pathlib import Path
 
 import pytest
+import torch
 from hydra.errors import ConfigCompositionException
 from omegaconf import OmegaConf
 
+import gossip
+import graphs
 from experiments import train
 from experiments.config import command_line, extending, schema, sweep, unused
 from experiments.record import records, writing
@@ -269,6 +272,35 @@ def test_a_sweep_with_more_values_runs_only_what_is_missing(here, tmp_path, monk
     found = [(run.config["algorithm"]["_target_"].rpartition(".")[2], run.config["seed"]) for run in runs]
     assert found == [("AllReduce", 1), ("AllReduce", 0), ("DPSGD", 1), ("DPSGD", 0)]
     assert "sweep: 4 done" in capsys.readouterr().out
+
+
+def test_a_sweep_from_before_demo_compressed_continues_as_the_errors_say(here, tmp_path, capsys):
+    swept = ("-m", *SMALL, "progress=false", "hydra.sweep.dir=s", "algorithm=demo", "checkpoint_every=2")
+    here(*swept, "compressor=identity", "seed=0")
+    for file in (tmp_path / "s" / sweep.DEFINITION, tmp_path / "s" / "0" / records.RUN):
+        stored = json.loads(file.read_text())
+        stored["overrides"].remove("compressor=identity")  # it was the default
+        file.write_text(json.dumps(stored))
+    writing.write_status(tmp_path / "s" / "0", stored)  # renews its digest
+    before = records.read(tmp_path / "s" / "0").rows[-1]
+    here(*swept, "compressor=identity", "seed=1,0")
+    assert "sweep: 2 done" in capsys.readouterr().out
+    assert records.read(tmp_path / "s" / "1").rows[-1] == before
+    with pytest.raises(ValueError, match="Resume with compressor=identity"):
+        run(config("algorithm=demo", "rounds=6", "resume=s/1"), tmp_path / "longer")
+    with pytest.raises(SystemExit, match="To continue that run, give compressor=identity"):
+        here(*swept, "seed=1,0")
+
+
+def test_the_checkpoint_of_a_training_loop_is_named_as_such(tmp_path):
+    gossip.connect(0, 1, (tmp_path / "store").as_uri())
+    try:
+        inner = torch.optim.SGD(torch.nn.Linear(2, 1).parameters(), lr=0.1)
+        gossip.save(tmp_path / "checkpoint.pt", gossip.wrap(inner, gossip.DPSGD(), graphs.complete(1)))
+    finally:
+        gossip.disconnect()
+    with pytest.raises(ValueError, match="written by gossip.save.*gossip.load"):
+        run(config(f"resume={tmp_path}"), tmp_path / "run")
 
 
 @pytest.mark.slow
