@@ -5,6 +5,8 @@ how many bytes. Without it, gloo would end a process whose collective differs fr
 before any memory is allocated.
 """
 
+from __future__ import annotations
+
 import contextlib
 import datetime
 import itertools
@@ -42,7 +44,7 @@ _CLOSED = re.compile(r"connection (was )?(closed|reset|refused)|broken pipe|pair
 
 _ORDER = itertools.count()
 _POST = Operation("post an exchange")
-OPEN: "weakref.WeakSet[Transport]" = weakref.WeakSet()
+OPEN: weakref.WeakSet[Transport] = weakref.WeakSet()
 
 
 class PeerError(RuntimeError):
