@@ -102,7 +102,7 @@ def train(rank, n, folder, note, method, width=3, padding=0, pace=0.02, **connec
         step(1.0)
         note(members=optimizer.members, steps=optimizer.steps)
         time.sleep(pace)
-    for _ in range(8 * EVERY):
+    for _ in range(20 * EVERY):  # random matchings can leave a worker out for many rounds
         step(0.0)
     optimizer.finish()
     note(ended=describe(), distance=optimizer.consensus_distance())
