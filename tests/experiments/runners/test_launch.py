@@ -306,13 +306,12 @@ def test_the_timeout_bounds_every_wait(monkeypatch):
 def test_processes_that_are_spawned(monkeypatch, tmp_path, caplog):
     """The only way on Windows, and the default on macOS."""
     caplog.set_level(logging.DEBUG)
-    context = multiprocessing.get_context("spawn")
     method = multiprocessing.get_start_method(allow_none=True)
     monkeypatch.setattr(multiprocessing, "get_all_start_methods", lambda: ["spawn"])
     items = []
     try:
         results = launch.run_processes(_works, (10,), 2, items.append, logs=tmp_path)
-        assert isinstance(multiprocessing.get_context(), type(context))
+        assert multiprocessing.get_start_method(allow_none=True) == method
         with pytest.raises(ValueError, match="cannot be sent to its processes"):
             launch.run_processes(lambda rank, transport, send: rank, (), 2)
     finally:
