@@ -57,6 +57,7 @@ class AllReduce(Algorithm):
     averages_all = True
     averages_gradients = True
     may_be_left_out = True
+    accepts_writes = True  # at a model of zeros, the initial gradient looks like a copy of it
     exact = True
     steps_locally = False
     one_step = "averages every gradient"

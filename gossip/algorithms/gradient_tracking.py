@@ -47,6 +47,7 @@ class GradientTracking(MultiGossip):
 
     requires = frozenset({"doubly_stochastic", "contractive"})
     mixes = ("x", "y")
+    accepts_writes = True  # at a model of zeros, the initial gradient looks like a copy of it
     exact = True
 
     def init(self, x: Tensor, net: Network) -> State:
