@@ -2,6 +2,7 @@
 
 import atexit
 import contextlib
+import logging
 import sys
 import time
 from collections.abc import Callable, Mapping
@@ -13,6 +14,7 @@ import torch
 from experiments.config.described import described
 from experiments.record import metrics, records, tracking, writing
 from experiments.record.latest import link_latest
+from experiments.record.lock import Locked
 from experiments.record.recording import mixing_of
 from gossip.checkpoint.transfer import attempt, raise_together
 from gossip.integrations.training import Wrapped, at_average, metrics_of
@@ -52,8 +54,10 @@ class Recorder:
         self.optimizer, self.folder = optimizer, Path(folder)
         self._open = contextlib.ExitStack()
         self._sinks: list[writing.Writer | tracking.Off] = []
-        self._seconds = 0.0
+        self._seconds, self._written = 0.0, True
         error = attempt(lambda: self._begin(track, config))[1] if optimizer.transport.rank == 0 else None
+        if optimizer.joined and isinstance(error, Locked):  # the run began without this worker, and another writes
+            error = None
         raise_together(optimizer.transport, error, "open the record")
         BEFORE_DISCONNECT[id(self)] = self.close
         atexit.register(self._at_exit)
@@ -77,12 +81,22 @@ class Recorder:
                 with at_average(optimizer):
                     average = _floats(evaluate())
         train = {"lr": optimizer.row.lr, "seconds_waited": measured["gossip/seconds_waited"]} | _floats(train)
-        owns, averages, trains = map(_columns, zip(*optimizer.transport.gather((own, average, train), "gather a row")))
+        *numbers, writers = zip(*optimizer.transport.gather((own, average, train, bool(self._sinks)), "gather a row"))
+        owns, averages, trains = map(_columns, numbers)
+        alone = len(writers) < len(optimizer.members)  # a newcomer before its first step has only its own numbers
+        if self._written and not (any(writers) or alone):
+            logging.getLogger("gossip").warning(
+                "No worker writes the record in %s: it is closed, or its writer has left the run. Rows are missing from "
+                "step %d on, until that worker returns.",
+                self.folder,
+                optimizer.steps,
+            )
+        self._written = any(writers) or alone
         row = metrics.axes(self._round, 8 * measured["gossip/bytes"], self._seconds)
         row |= metrics.summary(owns, {name: values.mean() for name, values in averages.items()})
         row |= {k if k in ("epoch", "samples") else f"train/{k}": float(v.mean()) for k, v in trains.items()}
         row["consensus/distance"] = measured["gossip/consensus_distance"]
-        for sink in self._sinks:
+        for sink in () if alone else self._sinks:
             sink.log(row)
         self._since = time.perf_counter()
         return row

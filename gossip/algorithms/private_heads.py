@@ -43,6 +43,7 @@ class PrivateHeads(Algorithm):
     layout: Layout | None = field(default=None, repr=False)
 
     lends = True
+    personalizes = True
     unites = False
     reads_gradient = False
 

@@ -2,6 +2,7 @@
 
 import atexit
 import contextlib
+import logging
 import os
 import shutil
 import tempfile
@@ -46,10 +47,9 @@ def at_average(optimizer: Wrapped) -> contextlib.AbstractContextManager[None]:
 
 def metrics_of(optimizer: Wrapped) -> dict[str, float]:
     """Bytes sent and seconds waited so far, as means over the workers, and the consensus distance. Every rank must call it."""
-    report = optimizer.report()
+    report, distance = optimizer.report(), optimizer.consensus_distance()  # before the gather: it refuses join()
     counts = optimizer.transport.gather((report["bits"] / 8, report["seconds waited"]), "gather the metrics")
     sent, waited = (sum(column) / len(counts) for column in zip(*counts))
-    distance = optimizer.consensus_distance()
     return {"gossip/bytes": sent, "gossip/seconds_waited": waited, "gossip/consensus_distance": distance}
 
 
@@ -81,6 +81,12 @@ class Training:
                     f"{name}={options[name]!r} cannot be used in a framework. Its data split and metrics need all ranks, with "
                     "equally many steps. Leave it out, or use gossip.wrap in your own loop."
                 )
+        if getattr(algorithm, "personalizes", False):
+            logging.getLogger("gossip").warning(
+                "%s keeps private parameters, but an integration evaluates, exports and ends with the average of all "
+                "parameters. To keep each worker's own model, use gossip.wrap in your own loop.",
+                type(algorithm).__name__,
+            )
         if size == 1 and "transport" not in options:
             _connect_alone()
         mixing = graph if isinstance(graph, Mixing) or not callable(graph) else graph(size)

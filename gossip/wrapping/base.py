@@ -210,14 +210,16 @@ class WrappedOptimizer(torch.optim.Optimizer):
     def _at_average(self, x: Tensor, batches: Iterable[Any] | None) -> Iterator[None]:
         """Inside, the model's row x (1, d) and its buffers are the average of all ranks. Afterwards they are restored."""
         self._refuse_averaged("another average_model()")
-        own = x.clone()
 
         def average(row: Tensor) -> Tensor:
             return self._transport.sum_(row, "average_model: average").div_(self._transport.size)
 
         with self._estimated(None):
-            x.copy_(average(x.clone()))
+            mean = average(x.clone())
             self._compare_gradients()
+            own = x.clone()  # only now: a loss during the sum restarts the algorithm, which may move x
+            x.copy_(mean)
+            del mean
             self.row.refresh()
             self._averaged = True
             try:

@@ -1,5 +1,6 @@
 """`wrap(optimizer, algorithm, mixing)` makes any torch optimizer decentralized, in an ordinary training loop under torchrun."""
 
+import dataclasses
 import inspect
 import logging
 import warnings
@@ -16,6 +17,7 @@ from gossip.privacy import with_clipped_examples
 from gossip.wrapping.live import LiveOptimizer
 from gossip.wrapping.options import WrapOptions
 from gossip.wrapping.rounds import GossipOptimizer
+from gossip.wrapping.row_checks import names_of
 from graphs import Incompatible, Schedule, Topology, as_schedule
 
 
@@ -181,8 +183,18 @@ def wrap(
     options.check_transport(transport, schedule)
     options.choose_backend(transport, optimizer)
     _warn_of_weak_noise(algorithm, optimizer, seed)
+    algorithm = _with_last_layer(algorithm, optimizer, model)
     kind = LiveOptimizer if options.clock == "live" else GossipOptimizer
     return kind(optimizer, algorithm, schedule, transport=transport, model=model, **options.optimizer_arguments())
+
+
+def _with_last_layer(algorithm: Any, optimizer: torch.optim.Optimizer, model: nn.Module | None) -> Algorithm:
+    """Name the default private layer by the model's order. The row has the order of the optimizer's groups."""
+    if not algorithm.personalizes or algorithm.private is not None or model is None:
+        return algorithm
+    names = dict(zip((p for group in optimizer.param_groups for p in group["params"]), names_of(optimizer, model)))
+    trained = [names[p] for p in model.parameters() if p.requires_grad and p in names]
+    return dataclasses.replace(algorithm, private=[name.rpartition(".")[0] or name for name in trained[-1:]] or None)
 
 
 _NOISE_SEEDS = WeakIdKeyDictionary()  # parameter → the seed of the public noise that it was last wrapped with

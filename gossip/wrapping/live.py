@@ -141,6 +141,7 @@ class LiveOptimizer(WrappedOptimizer):
             grad = LoopGradient(self.row.whole, self.live.algorithm, evaluated, getattr(self, "grad_scale", None), x)
             self.live.step(None if self._overflow else grad, self.z, self.live.scale() if self.reweight else 1.0)
         self.row.refresh()
+        self.row.end_step()
         if self.steps % self.local_steps == 0:
             self.live.exchange()
         return None if evaluated is None else evaluated.loss
@@ -224,7 +225,9 @@ class LiveOptimizer(WrappedOptimizer):
             self.live.step_counts.copy_(torch.tensor(steps))
 
     def _accept_writes(self) -> None:
-        if not self._finished:
+        if self._finished:
+            self.row.absorb()
+        else:
             super()._accept_writes()
 
     def _on_row(self, method: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:

@@ -244,7 +244,7 @@ class Member(ABC, Generic[Optimizer]):
         return {
             "worker": dataclasses.replace(optimizer.worker_state().for_newcomer(), leaves={}).to_dict(),
             "model": self.model,
-            "rest": optimizer.row.rest,
+            "untrained": optimizer.row.untrained,
             "registered": optimizer._registered.capture(),
             "collectives": self.transport.completed,
             "compared": optimizer._compared,
@@ -252,7 +252,7 @@ class Member(ABC, Generic[Optimizer]):
 
     def _load(self, state: dict[str, Any]) -> None:
         optimizer = self.optimizer
-        for tensor, value in zip(optimizer.row.rest, state["rest"], strict=True):
+        for tensor, value in zip(optimizer.row.untrained, state["untrained"], strict=True):
             tensor.copy_(value)
         donor = WorkerState.from_dict(state["worker"])
         optimizer.load_worker_state(dataclasses.replace(donor, leaves=optimizer._leaves))

@@ -150,7 +150,6 @@ class ModelRow(RowOptimizer):
         self._versions = [p._version for p in self.params]
         if self.writes is not None:
             self.writes.note(self._in_step)
-        self._in_step = False
 
     @torch.no_grad()
     def _update_copies(self) -> None:
@@ -191,6 +190,27 @@ class ModelRow(RowOptimizer):
                 "parameters were replaced after wrap: build the optimizer and wrap again."
             )
         self._in_step = True
+        if self.writes is not None:
+            self.writes.begin_step()
+
+    def end_step(self) -> None:
+        """Later changes of the row are no part of the step."""
+        self._in_step = False
+
+    @contextlib.contextmanager
+    def keeping_writes(self) -> Iterator[None]:
+        """Around a change of the row: loaded weights that the algorithm cannot continue from stay, and are found again."""
+        self.absorb()
+        if self.writes is None or not self.writes.found():
+            yield
+            return
+        loaded, writes, self.writes = self.shown.clone(), self.writes, None
+        try:
+            yield
+        finally:
+            self.writes = writes
+            self.shown.copy_(loaded)
+            self._update_copies()
 
     @contextlib.contextmanager
     def at(self, x: Tensor) -> Iterator[None]:
@@ -362,9 +382,14 @@ class ModelRow(RowOptimizer):
     @property
     def rest(self) -> list[Tensor]:
         """The parts of the model that are not in the row: parameters that the optimizer does not train, and buffers."""
+        return [*self.untrained, *self.buffers]
+
+    @property
+    def untrained(self) -> list[Tensor]:
+        """The memory of the parameters that the optimizer does not train."""
         known = [*self.every, *(() if self.model is None else self.model.parameters())]
         others = dict.fromkeys(p for p in known if p not in self._master_of)
-        return [*(written(local(p).data) for p in others), *self.buffers]
+        return [written(local(p).data) for p in others]
 
     @property
     def frozen(self) -> dict[str, str]:

@@ -165,6 +165,7 @@ class GossipOptimizer(WrappedOptimizer):
         else:
             self.run.compute(LoopGradient(self.row.whole, self.algorithm, evaluated, scale), counts)
         self._exchange(counts)
+        self.row.end_step()
         return None if evaluated is None else evaluated.loss
 
     def _exchange(self, counts: bool = True) -> None:
@@ -323,8 +324,7 @@ class GossipOptimizer(WrappedOptimizer):
     def _land(self) -> None:
         """Apply the exchange in flight."""
         if self.run.in_flight:
-            with torch.no_grad():
-                self.row.absorb()
+            with torch.no_grad(), self.row.keeping_writes():
                 self._attempt(self.run.receive)
                 self._note_flight()
                 self._show()

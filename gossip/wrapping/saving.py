@@ -70,6 +70,7 @@ def save(
         if not isinstance(flag, bool):  # an extra of that name, such as a background colour
             extra[name] = flag
     sharded, background = sharded is True, background is True
+    optimizer._accept_writes()
 
     def write(transport: Transport) -> BackgroundSave | None:
         checkpoint.wait()

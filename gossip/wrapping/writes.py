@@ -64,11 +64,15 @@ class Writes:
         self.shown, self.derived, self.algorithm = shown, derived, algorithm
         self._sketch, self._last_step = sketch(shown), shown.new_zeros(())
 
+    def begin_step(self) -> None:
+        """Measure a new step. It is noted in several parts if the members change during it."""
+        self._last_step = torch.zeros_like(self._last_step)
+
     def note(self, stepped: bool) -> None:
         """Accept the present values, which a step or another call of the optimizer has made."""
         new = sketch(self.shown)
         if stepped and not self.derived:
-            self._last_step = (new - self._sketch).norm()
+            self._last_step = self._last_step + (new - self._sketch).norm()
         self._sketch = new
 
     def found(self) -> bool:
