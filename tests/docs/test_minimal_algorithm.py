@@ -1,4 +1,4 @@
-"""The parts of one's own that the README shows work as they stand."""
+"""The first tutorial's algorithm is D-PSGD, and mistakes in a user's own classes are named."""
 
 import pytest
 import torch
@@ -6,15 +6,15 @@ import torch
 import gossip
 import graphs
 from gossip.clocks.live.pair import refuse_unless_pairwise
-from tests.support.guides import README, blocks, ran
+from tests.support.guides import blocks, page, ran
 
-TEXT = README.read_text(encoding="utf-8")
+TEXT = page("tutorials/first-simulation.md")
 
 
 @pytest.fixture(scope="module")
 def shown():
-    """What the code blocks define."""
-    return ran(*blocks(TEXT))[0]
+    """What the last code block defines."""
+    return ran(blocks(TEXT)[-1])[0]
 
 
 def test_the_live_clock_accepts_its_algorithm(shown):
