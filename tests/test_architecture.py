@@ -199,7 +199,6 @@ print(float(gossip.consensus(torch.arange(4.0)[:, None], graphs.ring(4), rounds=
 """
 
 
-@pytest.mark.slow
 def test_a_torch_without_distributed_simulates():
     ran = subprocess.run([sys.executable, "-c", WITHOUT_DISTRIBUTED], capture_output=True, text=True, timeout=60)
     assert ran.stdout == "1.5\n", ran.stderr

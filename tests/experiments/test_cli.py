@@ -258,7 +258,6 @@ def test_a_sweep_that_is_repeated_in_its_folder_does_what_is_left_and_another_is
     assert capsys.readouterr().out.count("sweep: 3 done") == 2
 
 
-@pytest.mark.slow
 def test_a_sweep_with_more_values_runs_only_what_is_missing(here, tmp_path, monkeypatch, capsys):
     swept = ("-m", *SMALL, "progress=false", "hydra.sweep.dir=s")
     here(*swept, "algorithm=dpsgd", "seed=0,1")
@@ -303,7 +302,6 @@ def test_the_checkpoint_of_a_training_loop_is_named_as_such(tmp_path):
         run(config(f"resume={tmp_path}"), tmp_path / "run")
 
 
-@pytest.mark.slow
 def test_a_shuffled_sweep_can_be_repeated(here, tmp_path, capsys):
     for last in (4, 5):
         random.seed(last)
@@ -365,7 +363,6 @@ def test_a_job_that_was_killed_before_its_run_json_moves_too(tmp_path):
     assert [path.name for path in tmp_path.iterdir()] == ["1"]
 
 
-@pytest.mark.slow
 def test_options_of_one_choice_in_a_sweep_over_a_group_and_m_in_the_middle(here, tmp_path, capsys):
     swept = ("compressor=topk,sign", "-m", "++compressor.ratio=0.3", "hydra.sweep.dir=s", "hydra.job.chdir=true")
     here(*SMALL, "progress=false", "algorithm=choco", *swept)
@@ -414,7 +411,6 @@ def test_config_files_that_are_edited_during_a_sweep_change_no_later_job(here, t
     assert "sweep: 3 without a record" in capsys.readouterr().out
 
 
-@pytest.mark.slow
 def test_the_launcher_of_a_sweep_is_named_and_another_in_a_study_gets_a_warning(here, tmp_path, monkeypatch, capsys):
     asks = "# @package _global_\ndefaults: [override /hydra/launcher: mine]"
     for name, text in {"hydra/launcher/mine": "defaults: [basic]", "study/mine": asks, "study/other": ""}.items():
@@ -682,7 +678,6 @@ def trains(*overrides):
     train.cli()
 
 
-@pytest.mark.slow
 def test_parts_of_their_own_by_searchpath_here_and_under_torchrun(own, here):
     here(*OWN)
     alone = trajectory(own / "runs" / "latest")

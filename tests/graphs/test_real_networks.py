@@ -43,7 +43,6 @@ def test_a_folder_of_ones_own_comes_first(tmp_path, monkeypatch):
     assert t.positions.tolist() == [[0, 0], [1, 2]]
 
 
-@pytest.mark.slow
 def test_every_network_loads():
     for name in real_names():
         t = real(name)

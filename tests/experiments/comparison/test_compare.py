@@ -219,7 +219,6 @@ def test_a_run_done_twice_is_no_second_seed(tmp_path):
     assert result.notes == [f"{tmp_path / 'b'}: 1 older run with the same config and seed left out"]
 
 
-@pytest.mark.slow
 def test_names_that_are_formulas_links_or_commands_of_a_terminal_are_text(tmp_path, capsys):
     folder = tmp_path / "\x1b[31m<b>"
     for k, name in enumerate(("=cmd()", "x;=cmd()", "<script>", "[a](javascript:b)", "\x1b[2J", "https://a.b")):

@@ -94,7 +94,6 @@ def test_asynchronous_candidates_are_there_where_a_worker_is_slow(monkeypatch):
     assert found["AD-PSGD, ring"].per_round < found["D-PSGD, ring, overlap"].per_round / 3
 
 
-@pytest.mark.slow
 def test_options_that_rule_out_a_method_leave_the_others(monkeypatch):
     monkeypatch.setattr("experiments.planning.planner.METHODS", {"D-PSGD": METHODS["D-PSGD"]})
     search = Search(gossip.Cost(gossip.work.Slow(gossip.work.Constant(0.01), 5, (1,))), Target(0.9))
@@ -179,7 +178,6 @@ def test_half_the_latency_halves_the_messages_of_empty_links():
     assert scaled(cost, "compute", 3.0, n=2).compute(torch.tensor([1]), torch.tensor([0])).item() == pytest.approx(3.0)
 
 
-@pytest.mark.slow
 def test_graphs_are_made_only_where_links_or_workers_differ():
     assert not made_graphs(WAN.links, 4, 1e5, [0.01] * 4)
     table = [[0.0 if i == j else 0.01 * (1 + abs(i - j)) for j in range(6)] for i in range(6)]
@@ -246,7 +244,6 @@ def test_the_cost_file_keeps_the_processor_time_of_exchanges(tmp_path):
         calibrate.read(str(path))
 
 
-@pytest.mark.slow
 def test_hosts_without_a_link_for_everybody_get_a_plan_along_those_there_are():
     """An all-reduce goes round the ring 0 → 1 → 2 → 3 → 0, and here the links form a star."""
     table = [[0.01 if 0 in (i, j) else math.inf for j in range(4)] for i in range(4)]

@@ -62,7 +62,6 @@ def test_a_run_and_a_sweep_in_a_folder_in_use_write_nothing(holder, here, tmp_pa
     assert not (tmp_path / "runs").exists()
 
 
-@pytest.mark.slow
 def test_a_refused_run_leaves_everything_of_a_finished_one(here, tmp_path):  # noqa: F811
     here(*SMALL, "progress=false", "seed=1", "hydra.run.dir=runs/day/same")
     (tmp_path / "runs" / "latest").unlink()
@@ -83,7 +82,6 @@ def test_a_refused_run_leaves_everything_of_a_finished_one(here, tmp_path):  # n
     assert contents(tmp_path / "runs") == before
 
 
-@pytest.mark.slow
 def test_no_files_of_hydra_where_they_are_not_wanted(here, tmp_path):  # noqa: F811
     here("-m", *SMALL, "progress=false", "hydra.output_subdir=null", "hydra.sweep.dir=s", "seed=0,1")
     assert not list(tmp_path.rglob(".hydra"))

@@ -414,7 +414,6 @@ def test_models_that_are_equal_stay_equal_after_a_return(algorithm, tmp_path):
     assert max(row["consensus/distance"] for row in record.rows) < 1e-12
 
 
-@pytest.mark.slow
 def test_a_process_that_returns_has_the_learning_rate_of_the_others(tmp_path):
     """Its schedule would begin anew, and models that are to be equal part. SGD's first step knows no dampening, either."""
     options = ("task=quadratic", "partition=iid", "n=3", "topology=complete", "algorithm=allreduce", "launch=workers")
@@ -435,7 +434,6 @@ def test_a_death_while_a_run_is_resumed_is_told_at_its_round():
     assert [row["event"] for row in said] == [f"worker 1 lost at round {k}; 2 of 3 go on" for k in (20, 25)]
 
 
-@pytest.mark.slow
 def test_a_death_at_round_0_and_a_return_one_round_later(tmp_path):
     options = ("launch=workers", "n=4", "rounds=4", "evaluate_every=1", "task=quadratic", "partition=iid")
     record, _ = ran(tmp_path / "first", *options, "faults=kill", "faults.round=0")
@@ -484,7 +482,6 @@ def test_a_wrong_pace_is_refused():
         build(configured("clock=live", "launch=workers", "clock.pace=[1,2]"))
 
 
-@pytest.mark.slow
 def test_a_real_run_with_a_death_overlaps_and_resumes(tmp_path):
     options = (
         "n=4",

@@ -302,7 +302,6 @@ def test_the_timeout_bounds_every_wait(monkeypatch):
     assert time.monotonic() - began < SOON
 
 
-@pytest.mark.slow
 def test_processes_that_are_spawned(monkeypatch, tmp_path, caplog):
     """The only way on Windows, and the default on macOS."""
     caplog.set_level(logging.DEBUG)

@@ -161,7 +161,6 @@ def test_epochs_do_not_shrink_when_a_worker_dies(tmp_path):
     assert [epoch / epochs[-1] for epoch in epochs] == pytest.approx([row["round"] / 8 for row in rows(tmp_path)])
 
 
-@pytest.mark.slow
 def test_another_n_starts_at_the_average_on_request(tmp_path):
     run(config(*CHOCO, "rounds=4", "checkpoint_every=2"), tmp_path / "four")
     fewer = ("n=2", f"resume={tmp_path / 'four'}", "resume_average=true")
@@ -447,7 +446,6 @@ def test_random_schedules_are_drawn_by_the_seed_of_the_run():
     assert drawn == dict.fromkeys(files, 3)
 
 
-@pytest.mark.slow
 def test_a_compressor_without_use_is_told(tmp_path):
     said = []
     options = "task=quadratic", "n=4", "rounds=2", "compressor=topk"

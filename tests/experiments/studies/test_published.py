@@ -30,7 +30,6 @@ def test_unknown_names_are_refused_with_those_there_are(capsys):
     assert "there is no group 'nonsense'. The groups are averaging" in capsys.readouterr().err
 
 
-@pytest.mark.slow
 def test_cheap_results_of_the_literature_agree():
     cheap = [c for c in (*heterogeneity.CLAIMS, *spectra.CLAIMS) if c.published < 60 and not c.slow]
     cheap = [c for c in cheap if "fastest" not in c.setting]
@@ -38,7 +37,6 @@ def test_cheap_results_of_the_literature_agree():
     assert [o.claim.setting for o in checked(c for c in cheap if "Epidemic" not in c.source) if not o.agrees] == []
 
 
-@pytest.mark.slow
 def test_cycle_times_of_designed_graphs_are_those_of_the_literature():
     """Every method on one network; the others are compared by the command."""
     claims = [claim for claim in designed_graphs.CLAIMS if "Géant" in claim.setting and "pairs" not in claim.quantity]

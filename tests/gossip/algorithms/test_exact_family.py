@@ -281,7 +281,6 @@ def hops(topology) -> torch.Tensor:
     return len(reached) - torch.stack(reached).sum(0).long()
 
 
-@pytest.mark.slow
 def test_relayed_updates_leave_a_bias_and_relayed_models_none():
     problem = Problem.drawn(noise=0.0)
     biased, exact = (
@@ -463,7 +462,6 @@ def test_published_rounds_to_the_optimum_by_heterogeneity(make, graph, zeta2, lr
     assert rounds_to(1e-6, make(sgd(2 * lr)), graph(32), A, b, 10_000) == rounds
 
 
-@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:forced although incompatible")
 def test_published_errors_by_the_weight_of_neighbours():
     """32 workers, d = 100, η = 0.1; the figure's last point is that of round 995. Gossip weights 0.001, 0.01, 0.1, 0.33."""

@@ -146,7 +146,6 @@ def test_noloco_over_random_pairs_meets_at_the_known_factor(lr, momentum, factor
     assert (distance[-1] / distance[9]) ** (1 / 30) == pytest.approx(factor, rel=0.01)
 
 
-@pytest.mark.slow
 def test_a_pull_beyond_its_limit_is_refused():
     """On a fixed W models without gradients follow z² − (1 + α − c β (1 − λ_n)) z + α = 0 at the latest."""
     flat = lambda x, *_: torch.zeros_like(x)  # noqa: E731

@@ -246,7 +246,6 @@ def test_second_moments_of_their_own_weigh_the_workers():
     assert averaged < 0.02
 
 
-@pytest.mark.slow
 def test_tracked_amsgrad_stops_where_the_paper_s_does():
     """Without corrections (t large), from v̂ = 1, unmixed steps with η = 0.01: mean 3.6011207, rms distance to x* 0.0438766."""
     algorithm, net = gossip.DAMSGrad(sgd(0.01)), gossip.Network(RING)
@@ -310,7 +309,6 @@ def test_a_first_step_that_is_left_out_makes_buffers_and_moves_nothing():
         assert not any(state.opt.tensors[name].any() for name in ("exp_avg", "exp_avg_sq"))
 
 
-@pytest.mark.slow
 def test_buffers_are_averaged_by_pairs():
     adam = functools.partial(torch.optim.Adam, lr=0.02)
     problem, start = Problem.drawn(noise=0.0), torch.zeros(D, dtype=torch.float64)

@@ -215,7 +215,6 @@ def test_lead_without_compression_is_nids():
         before, x, g_before = x, W @ (2 * x - before - lr * g + lr * g_before), g
 
 
-@pytest.mark.slow  # law 6 has it in the quick suite
 @pytest.mark.parametrize("compressor", [gossip.LInf(bits=2), gossip.QSGD(levels=7)], ids=repr)
 def test_lead_is_exact_although_messages_are_compressed(compressor):
     problem = Problem.drawn(noise=0.0)

@@ -46,7 +46,6 @@ def test_walkman_is_its_formula_along_its_way_and_x_is_the_mean_of_y_minus_z(dua
     assert len(visited) > 4
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("tokens", [slow_unless(False, 1), 3])
 def test_api_bcd_comes_to_rest_at_its_closed_form(tokens):
     a = H / (H + tokens)

@@ -330,6 +330,5 @@ def test_former_files_are_kept_on_request(tmp_path):
     assert [checkpoint.read(tmp_path / f"run{k}.pt")["round"] for k in ("", ".1", ".2")] == [4, 3, 2]
 
 
-@pytest.mark.slow
 def test_altered_files_crash_nothing_and_never_say_something_else():
     assert fuzzed.fuzz(200, seed=1) == []
