@@ -19,7 +19,6 @@ myst_heading_anchors = 3
 default_role = "literal"
 autodoc_default_options = {"members": True}
 autodoc_inherit_docstrings = False
-autodoc_mock_imports = ["accelerate", "lightning", "transformers"]
 autodoc_typehints = "none"
 napoleon_use_ivar = True
 toc_object_entries_show_parents = "hide"
