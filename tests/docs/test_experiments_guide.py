@@ -20,7 +20,8 @@ def shown(tmp_path, monkeypatch):
         path.write_text(path.read_text().replace('"clock": null', '"topology": "ring"'))
         writing.write_status(path.parent, {"status": "done", "done": 20, "planned": 20})
     monkeypatch.chdir(tmp_path)
-    return ran(*blocks(page("how-to/compare.md")), blocks(page("how-to/extend.md"))[0])
+    (parts,) = [block for block in blocks(page("how-to/extend.md")) if "class Line" in block]
+    return ran(*blocks(page("how-to/compare.md")), parts)
 
 
 def test_the_python_runs(shown):
