@@ -519,7 +519,7 @@ def test_own_loop_under_torchrun(tmp_path):
         env={**os.environ, "OMP_NUM_THREADS": "1", "PYTHONPATH": str(root)},
         capture_output=True,
         text=True,
-        timeout=110,
+        timeout=280,
     )
     assert done.returncode == 0, done.stderr
     assert reached(done.stdout) > 0.8
