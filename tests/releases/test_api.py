@@ -13,6 +13,7 @@ from tests.releases.snapshot import SNAPSHOTS, config_keys, parameters
 pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
 # Positional parameters on which the two releases of 0.1.0 disagree. The later one stands; see the changelog.
 REORDERED = {"0.1.0-1e8ff46": {"gossip:Asynchronous", "gossip:GossipOptimizer", "gossip:Live", "gossip:Live.scale"}}
+OPTIONAL = {"accelerate", "lightning", "peft", "transformers"}  # `make test-oldest` runs without them
 
 
 def breaks(former: str, present: str) -> list[str]:
@@ -48,7 +49,8 @@ def test_the_api_is_kept(release):
         try:
             thing = pkgutil.resolve_name(name)
         except (ImportError, AttributeError) as error:
-            broken.append(f"{name}: {error}")
+            if not (isinstance(error, ModuleNotFoundError) and error.name in OPTIONAL):
+                broken.append(f"{name}: {error}")
             continue
         for reason in breaks(former, parameters(thing) or "") if former is not None else ():
             if not (reason.startswith("moved") and name in REORDERED.get(release.name, ())):

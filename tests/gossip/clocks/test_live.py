@@ -382,7 +382,7 @@ for step in range(40):
 if trouble == "a mistake":
     print("lost", list(optimizer.finish()["lost"]))
 gossip.disconnect()
-print("model", model.weight.flatten().tolist(), optimizer.live.whole)  # its former name
+print("model", model.weight.flatten().tolist(), optimizer.live.all_finished)
 if child:
     print("exit code", os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]))
 """
