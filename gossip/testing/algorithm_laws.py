@@ -2,12 +2,9 @@
 
 import copy
 import math
-import tempfile
 from collections.abc import Callable, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from functools import partial
-from pathlib import Path
 from typing import Any
 
 import torch
@@ -18,13 +15,13 @@ from gossip import checkpoint
 from gossip.algorithm import Algorithm
 from gossip.clocks.asynchronous.options import Asynchronous
 from gossip.clocks.gradient import BatchGradient
-from gossip.clocks.live.clock import Live
 from gossip.clocks.live.pair import refuse_unless_pairwise
 from gossip.network.network import Network
 from gossip.network.skipping import network
 from gossip.simulation import consensus_distance
 from gossip.state import tree
 from gossip.state.layout import Layout
+from gossip.testing import pairs
 from gossip.testing.cases import Case, Problem, Run, accepted, schedules
 from gossip.testing.laws import Broken, Laws, NotApplicable, Report, expect, expect_close, verify
 from gossip.testing.probes import Borrowing, Drawing, Opaque, OwnModel, Split, Weighing
@@ -390,29 +387,17 @@ def asynchronous(case: Case) -> None:
 def live(case: Case) -> None:
     """If the live clock accepts it, exchanges in pairs in real time keep what is conserved."""
     _unless_refused(refuse_unless_pairwise, case.algorithm)
-    algorithm, x = case.with_sgd(0.0).algorithm, case.apart()
+    algorithm = case.with_sgd(0.0).algorithm
 
-    def work(store: str, rank: int) -> tuple[list[Tensor], list[Tensor]]:
-        worker = Live(
-            copy.deepcopy(algorithm), x[[rank]], graphs.path(case.n), rank, store, timeout=30.0, answers=False
-        )
-        try:
-            before = _totals(algorithm, worker.state)[:1]
-            for _ in range(case.rounds):
-                worker.step(torch.zeros_like)
-                worker.exchange()
-                with worker.lock:
-                    worker.lock.wait_for(lambda: not any(edge.pending for edge in worker.edges.values()), 0.2)
-            worker.finish(rounds=0)
-            worker.check()
-            return before, _totals(algorithm, worker.state)[:1]
-        finally:
-            worker.leave()
+    def totals() -> list[Tensor]:
+        each = [_totals(algorithm, worker.state)[:1] for worker in workers]
+        return [torch.stack(parts).sum(0) for parts in zip(*each)]
 
-    with tempfile.TemporaryDirectory() as folder, ThreadPoolExecutor(case.n) as pool:
-        results = list(pool.map(partial(work, str(Path(folder, "store"))), range(case.n)))
-    before, after = ([torch.stack(parts).sum(0) for parts in zip(*totals)] for totals in zip(*results))
-    _expect_totals(after, before, "at the end")
+    with pairs.on_a_path(algorithm, case.apart()) as workers:
+        before = totals()
+        for t in range(case.rounds):
+            pairs.interleave(*(reversed(workers) if t % 2 else workers))
+            _expect_totals(totals(), before, f"after {3 * (t + 1)} exchanges")
 
 
 @LAWS.add(lambda cases: cases[:2][-1:], "the class has no field `optimizer`, or keeps data in a global variable.")

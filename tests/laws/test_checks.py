@@ -289,7 +289,12 @@ def test_a_mistake_in_a_compressor_breaks_its_law_first(law):
 
 def test_every_law_can_fail():
     assert set(algorithm_laws.LAWS) - set(ALGORITHMS.values()) == {"live", "wrap"}
-    assert "sum of invariant" in str(violation(check_algorithm, OneSumForAllLinks(), only="live"))
+
+
+@pytest.mark.parametrize("cls", [OneSumForAllLinks, Overwrites])
+def test_the_live_law_finds_the_same_violation_in_every_run(cls):
+    (message,) = {str(violation(check_algorithm, cls(), only="live")) for _ in range(3)}
+    assert "sum of invariant" in message
 
 
 def test_the_case_is_the_smallest_that_fails():
