@@ -5,9 +5,12 @@ clipping norm. The order of examples follows from the seed and is public, so sam
 example is one Gaussian mechanism for it, and the others reveal nothing about it.
 """
 
+import logging
 import math
 import warnings
 from collections.abc import Sequence
+from functools import cache
+from types import ModuleType
 from typing import Any
 
 import torch
@@ -34,9 +37,23 @@ def releases(task: Any, steps: Sequence[int], start: Sequence[int] | None = None
     return int((end - begin).max())
 
 
+def accounted(sigma: float, count: int) -> float:
+    """ε at `DELTA` by Opacus's Gaussian accountant: `count` releases are μ-GDP with μ = 2 √count / σ.
+
+    Opacus solves for ε between 0 and 500. Outside this range, `gossip.privacy.epsilon` solves the same equation.
+
+    >>> round(accounted(20.0, 300), 2)
+    8.39
+    """
+    gdp, mu = _accountant(), 2 * math.sqrt(count) / sigma
+    if gdp.delta_eps_mu(eps=500, mu=mu) < DELTA < gdp.delta_eps_mu(eps=0, mu=mu):
+        return gdp.eps_from_mu(mu=mu, delta=DELTA)
+    return epsilon(sigma, count, DELTA, sensitivity=2)
+
+
 def metrics(task: Any, algorithm: Any, count: float) -> dict[str, float]:
     """(ε, δ) of an example that was in `count` batches; ε is infinite if the model's buffers learn without noise."""
-    spent = epsilon(algorithm.sigma, int(count), DELTA, sensitivity=2) if count else 0.0
+    spent = accounted(algorithm.sigma, int(count)) if count else 0.0
     if count and _keeps_statistics(task):
         warnings.warn(
             "The model keeps running statistics of its data without noise, so privacy/epsilon is infinite. Use GroupNorm or "
@@ -45,6 +62,17 @@ def metrics(task: Any, algorithm: Any, count: float) -> dict[str, float]:
         )
         spent = math.inf
     return {"privacy/epsilon": spent, "privacy/delta": DELTA, "privacy/releases": count}
+
+
+@cache
+def _accountant() -> ModuleType:
+    """Importing Opacus calls `logging.basicConfig`, which does nothing while the root logger has a handler."""
+    logging.root.addHandler(placeholder := logging.NullHandler())
+    try:
+        from opacus.accountants.analysis import gdp
+    finally:
+        logging.root.removeHandler(placeholder)
+    return gdp
 
 
 def _keeps_statistics(task: Any) -> bool:

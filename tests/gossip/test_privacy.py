@@ -47,13 +47,6 @@ def test_epsilon_is_that_of_the_worst_event(sigma):
     assert float(torch.trapezoid((p - math.exp(e) * q).clamp(min=0), z)) == pytest.approx(1e-3, rel=1e-3)
 
 
-def test_epsilon_is_that_of_opacus():
-    gdp = pytest.importorskip("opacus.accountants.analysis.gdp")
-    for sigma, steps in [(20, 300), (4, 10), (1, 3)]:
-        expected = gdp.eps_from_mu(mu=2 * math.sqrt(steps) / sigma, delta=1e-5)
-        assert epsilon(sigma, steps, sensitivity=2) == pytest.approx(expected, rel=1e-7)
-
-
 def test_on_a_ring_a_worker_recovers_every_noisy_value_that_reaches_it():
     assert pairwise_loss(graphs.ring(8), 5)[0, 1:5].tolist() == pytest.approx([1.0] * 4)
     assert pairwise_loss(graphs.path(40), 35)[:, 0].tolist() == pytest.approx([1.0] * 36 + [0.0] * 4)

@@ -13,9 +13,10 @@ from experiments import train
 from experiments.data.partition import Partition
 from experiments.data.tasks.batches import Batches, Reshuffled
 from experiments.data.tasks.supervised import Supervised
-from experiments.record import records
+from experiments.record import privacy, records
 from gossip.privacy import epsilon
 from tests.experiments.test_cli import here  # noqa: F401
+from tests.support import script
 from tests.support.configs import config
 
 PRIVATE = ("recipe=dp_sgd", "algorithm.sigma=20", "task/model=logreg", "n=4", "track=off", "progress=false")
@@ -74,6 +75,25 @@ def test_a_run_records_the_epsilon_of_its_worst_worker_also_when_resumed(tmp_pat
     with pytest.warns(UserWarning, match="average"):
         assert last("c", *resumed, "n=2", "resume_average=true")["privacy/releases"] == 2 + 2
     assert last("d", "rounds=12", "batch=400")["privacy/releases"] == 12
+
+
+@pytest.mark.parametrize("sigma", [0.01, 0.07, 0.08, 1, 20, 1e4, 1e9])
+@pytest.mark.parametrize("count", [1, 300])
+def test_the_accountant_agrees_with_the_closed_form_for_any_noise(sigma, count):
+    assert privacy.accounted(sigma, count) == pytest.approx(epsilon(sigma, count, sensitivity=2), rel=1e-7, abs=1e-10)
+
+
+def test_the_accountant_does_not_configure_logging(tmp_path):
+    program = "import logging; from experiments.record import privacy; privacy.accounted(1, 1)\n"
+    exitcode, printed = script(program + "assert (logging.root.handlers, logging.root.level) == ([], 30)", tmp_path)
+    assert exitcode == 0, printed
+
+
+def test_the_secret_does_not_reach_wandb(here, tmp_path):  # noqa: F811
+    here(*PRIVATE, "rounds=1", "algorithm.secret=918273645", "track=offline")
+    (run,) = tmp_path.rglob("*.wandb")
+    assert b"privacy/epsilon" in run.read_bytes()
+    assert not [path for path in tmp_path.rglob("*") if path.is_file() and b"918273645" in path.read_bytes()]
 
 
 def test_running_statistics_have_no_privacy():
