@@ -1,9 +1,12 @@
 """Numbers as people and spreadsheets write them: 1,234.50, 1.234,50, (12), −7 €, and marks for a missing value."""
 
+import contextlib
 import math
 import re
 import unicodedata
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
+
+import numpy as np
 
 ERRORS = ["#N/A", "#DIV/0!", "#NAME?", "#NULL!", "#NUM!", "#REF!", "#VALUE!"]  # of spreadsheets
 BLANK = frozenset({"", "?", *ERRORS})  # missing in any column
@@ -45,6 +48,17 @@ def parse(cell: str, decimal: str = ".") -> float | None:
     if not _NUMBER[decimal].fullmatch(text.removeprefix("+")):
         return None
     return sign * float(re.sub("[, '’]" if decimal == "." else "[. '’]", "", text).replace(",", "."))
+
+
+def floats(cells: Sequence[str], decimal: str) -> np.ndarray:
+    """Bare numbers and missing values as float64, much faster than by `parse`. Raises `ValueError` for any other cell.
+
+    >>> floats(["1,5", "NA"], ",").tolist()
+    [1.5, nan]
+    """
+    with contextlib.suppress(ValueError):
+        return np.array(cells, dtype=np.float64)
+    return np.array(["nan" if is_missing(cell) else cell.replace(decimal, ".") for cell in cells], dtype=np.float64)
 
 
 def unit(cell: str) -> str:

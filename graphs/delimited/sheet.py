@@ -107,9 +107,8 @@ class Sheet:
         if "_" not in self.packed[k]:  # Python reads 1_0 as 10
             with contextlib.suppress(ValueError, OverflowError):
                 return np.array(cells, dtype=np.int64)
-            with contextlib.suppress(ValueError):
-                if self.decimal != "," and any(notation.parse(cell, ",") is None for cell in cells[: layout.HEAD]):
-                    return np.array([cell or "nan" for cell in cells], dtype=np.float64)
+            if (plain := self._plain(self.packed[k], cells)) is not None:
+                return plain
         readings = notation.readings(cells, self.decimal or ".,")
         if not readings:
             return None
@@ -117,8 +116,7 @@ class Sheet:
         values = readings[mark]
         if len({notation.unit(cell) for cell, value in values.items() if value and not math.isnan(value)}) > 1:
             return None
-        if mark == "," and "decimal comma" not in self.notes:
-            self.notes.append("decimal comma")
+        self._note_mark(mark)
         return np.array([values[cell] for cell in cells], dtype=np.float64)
 
     def quantity(self, k: int, what: str, units: Mapping[str, float] | None = None) -> np.ndarray:
@@ -142,6 +140,24 @@ class Sheet:
         if text not in (collected := _REPORTS.get([])):
             collected.append(text)
         return text
+
+    def _plain(self, packed: str, cells: list[str]) -> np.ndarray | None:
+        """The fast path: bare numbers and missing values, whose decimal mark is given or shows in the first rows."""
+        mark, other = ",." if "," in packed else ".,"
+        if mark in packed:
+            evident = self.decimal == mark or any(notation.parse(cell, other) is None for cell in cells[: layout.HEAD])
+            if not evident or self.decimal == other or other in packed:
+                return None
+        try:
+            values = notation.floats(cells, mark)
+        except ValueError:
+            return None
+        self._note_mark(mark)
+        return values
+
+    def _note_mark(self, mark: str) -> None:
+        if mark == "," and "decimal comma" not in self.notes:
+            self.notes.append("decimal comma")
 
     def _factor(self, k: int, cells: Sequence[str], units: Mapping[str, float]) -> float:
         name = notation.clean(self.name(k))

@@ -1,0 +1,32 @@
+"""The fast conversion of a column gives what the conversion of each cell gives."""
+
+import itertools
+from pathlib import Path
+
+import pytest
+
+from graphs.delimited import Sheet, notation
+
+CELLS = ["7", "-0.5", "0,25", "1.250", "1,250", "1.234,5", "1e3", ",5", ",", ".", "NA", "", " 3 ", "inf", "4 kg", "a"]
+
+
+def numbers(cells, decimal):
+    sheet = Sheet(Path("a.csv"), ";", decimal, lines=[1] * len(cells), packed=["\0".join(cells)])
+    try:
+        return repr(sheet.numbers(0))
+    except ValueError as error:
+        return str(error)
+
+
+@pytest.mark.parametrize("decimal", [None, ".", ","])
+def test_both_conversions_agree(decimal, monkeypatch):
+    columns = list(itertools.combinations_with_replacement(CELLS, 3))
+    fast = {cells: numbers(cells, decimal) for cells in columns}
+    monkeypatch.setattr(Sheet, "_plain", lambda *_: None)
+    assert fast == {cells: numbers(cells, decimal) for cells in columns}
+
+
+@pytest.mark.parametrize("cells", [("0.5", "NA"), ("0,5", ""), ("5", "?")])
+def test_missing_values_and_decimal_commas_take_the_fast_path(cells, monkeypatch):
+    monkeypatch.delattr(notation, "readings")
+    assert "nan" in numbers(cells, None)
