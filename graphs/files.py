@@ -10,7 +10,7 @@ from zipfile import BadZipFile
 
 import numpy as np
 
-from graphs import delimited
+from graphs import delimited, gml
 from graphs.convert import from_adjacency, from_edges, from_networkx, whole_number
 from graphs.delimited import Sheet, fold, notation
 from graphs.delimited.decoding import OPENERS
@@ -75,9 +75,18 @@ def from_file(
         import networkx as nx
 
         try:
-            graph: Any = nx.read_graphml(path) if suffix == ".graphml" else _gml(delimited.decode(path, encoding)[0])
+            graph: Any = (
+                nx.read_graphml(path) if suffix == ".graphml" else gml.parse(delimited.decode(path, encoding)[0])
+            )
         except (nx.NetworkXError, SyntaxError) as error:
             raise ValueError(f"{path.name} cannot be read by networkx: {error}") from error
+        for a, b, length in graph.edges(data="length", default=0):
+            try:
+                float(length)
+            except (TypeError, ValueError):
+                raise ValueError(
+                    f"{path.name}: the length {length!r:.40} of edge {a}–{b} is no number. Write it without a unit."
+                ) from None
         return from_networkx(graph)
     if suffix in (".npy", ".npz", ".mtx"):
         try:
@@ -230,18 +239,6 @@ def _text_matrix(sheet: Sheet, certain: bool) -> Topology | None:
     names = [names[k] for k in order if names]
     topology = from_adjacency(A)
     return topology if names in ([], [*map(str, range(len(A)))]) else dataclasses.replace(topology, names=tuple(names))
-
-
-def _gml(text: str) -> Any:
-    import networkx as nx
-
-    # Many files, such as those of the Topology Zoo, have parallel edges without declaring them.
-    text = re.sub(r"(?m)(^|\[)\s*multigraph\s+\d", r"\1", text)
-    text = re.sub(r'(?m)^((?:[^#"\n]|"[^"\n]*")*?\bgraph\s*\[)', r"\1 multigraph 1 ", text, count=1)
-    try:
-        return nx.parse_gml(text)
-    except nx.NetworkXError:
-        return nx.parse_gml(text, label="id")  # the labels are missing or not unique
 
 
 def _stored_matrix(path: Path, suffix: str) -> Any:

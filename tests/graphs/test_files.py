@@ -119,6 +119,25 @@ def test_parallel_edges_of_gml_are_merged(file, declared):
         assert graphs.from_file(file(text, "f.gml")).names == ("Umeå", "b")
 
 
+def gml(node="", edge=""):
+    edges = f"edge [ source 0 target 1 {edge} ]\n" * 2
+    return f'# a "graph [\ngraph [ node [ id 0 label "key #1e3" {node} ] node [ id 1 label "b" ]\n{edges}]'
+
+
+@pytest.mark.filterwarnings("ignore:.*repeated edges")
+@pytest.mark.parametrize("node", ["", 'Note "two\n\nparagraphs [1]"', "_private 1", 'label "second"'])
+@pytest.mark.parametrize("edge", ["length 1e+03", 'key 0 id "e1" length 1.0E3', "length 10000e-1"])
+def test_gml_of_other_tools(file, node, edge):
+    topology = graphs.from_file(file(gml(node, edge), "f.gml"))
+    assert topology.lengths.tolist() == [1000, 1000]
+    assert "label" in node or topology.names == ("key #1e3", "b")
+
+
+def test_a_length_in_words_is_named(file):
+    with pytest.raises(ValueError, match=r"f\.gml: the length '10 km' of edge"):
+        graphs.from_file(file(gml(edge='length "10 km"'), "f.gml"))
+
+
 def test_sizes_are_refused_before_memory_is_taken(file, monkeypatch):
     monkeypatch.setattr(limits, "memory", lambda: 10**9)
     for make in (
