@@ -5,8 +5,10 @@ import logging
 import multiprocessing
 import os
 
+import pytest
 from hypothesis import settings
 
+from tests.support import seed_generators
 from tests.support.preloaded import PRELOADED
 
 EXAMPLES = int(os.environ.get("GOSSIP_EXAMPLES", 25))  # for each property; `make test-all` uses more
@@ -19,6 +21,12 @@ os.environ["GOSSIP_OFFLINE"] = "1"  # no test downloads a data set
 collect_ignore = ["benchmarks", "fuzz"]  # programs, not tests: each process would spend time on their imports
 
 gc.disable()  # during collection, in which nearly all objects stay alive
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_protocol():
+    """Each test and doctest draws the same numbers, whichever tests its process has run before."""
+    seed_generators()
 
 
 def pytest_collection_finish():

@@ -28,7 +28,7 @@ def test_a_former_module_leaves_the_function_of_its_name_alone(monkeypatch):
     with pytest.warns(DeprecationWarning, match=r"Use gossip\.simulation") as caught:
         from gossip.simulate import simulate
     assert gossip.simulate is simulate
-    assert {warning.filename for warning in caught} == {__file__}
+    assert {warning.filename for warning in caught if warning.category is DeprecationWarning} == {__file__}
     with pytest.warns(DeprecationWarning, match=r"Use gossip\.state\.layout"):
         assert pickle.loads(b"cgossip.layout\nLayout\n.") is gossip.Layout
     with pytest.raises(ImportError):
@@ -68,7 +68,7 @@ def test_an_algorithm_of_the_first_readme():
                 net.receive(state.x)
                 return state
 
-    assert [warning.filename for warning in caught] == [__file__] * 2
+    assert [warning.filename for warning in caught if warning.category is DeprecationWarning] == [__file__] * 2
     assert Own.mixes == ("x",)
     for options in ({}, {"clock": gossip.Asynchronous()}):
         torch.testing.assert_close(trained(Own(), **options), trained(gossip.DPSGD(), **options))

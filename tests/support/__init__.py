@@ -8,6 +8,7 @@ import io
 import multiprocessing
 import os
 import pickle
+import random
 import socket
 import sys
 import time
@@ -17,6 +18,7 @@ from multiprocessing.connection import wait
 from pathlib import Path
 from typing import Any, NamedTuple
 
+import numpy as np
 import pytest
 import torch
 
@@ -27,6 +29,13 @@ from tests.support.preloaded import PRELOADED
 def slow_unless(soon: bool, *values):
     """Parameters of a test. It is marked as slow, so that only `make test-all` runs it, unless `soon` is true."""
     return pytest.param(*values, marks=() if soon else pytest.mark.slow)
+
+
+def seed_generators():
+    """Seed the global generators of Python, NumPy and torch."""
+    random.seed(0)
+    np.random.seed(0)  # noqa: NPY002
+    torch.default_generator.manual_seed(0)
 
 
 class Outcome(NamedTuple):
@@ -100,6 +109,7 @@ def _child(function, rank, size, store, args, writer) -> None:
     gc.freeze()  # as in the processes of a run
     os.environ["GLOO_SOCKET_IFNAME"] = "lo"
     torch.set_num_threads(1)
+    seed_generators()
     warnings.simplefilter("error")
     failed = False
     try:

@@ -6,7 +6,6 @@ import itertools
 import os
 import pickle
 import struct
-import time
 from functools import partial
 from pathlib import Path
 
@@ -250,23 +249,24 @@ def test_dropout_draws_depend_on_the_worker_and_the_step():
     torch.testing.assert_close(task.gradient(rows[3:4], torch.tensor([3]), 2)[0], g[3:4])
 
 
-def test_batches_of_256_workers_cost_little_beside_their_gradient():
-    count = 256 * 128
-    data = torch.randn(count, 64), torch.randint(0, 10, (count,))
-    task = Supervised(partial(models.mlp, 64, 10), data, data, iid, 256, batch=32)
-    everyone = torch.arange(256)
-    x = task.initial().repeat(256, 1)
-    took = []
-    for what in (task.batch, partial(task.gradient, x)):
-        what(everyone, 0)
-        best = []
-        for repeat in range(3):
-            start = time.perf_counter()
-            for step in range(4):  # one epoch: with its permutation
-                what(everyone, 4 * repeat + step + 1)
-            best.append(time.perf_counter() - start)
-        took.append(min(best))
-    assert took[0] < 0.5 * took[1]
+def test_the_operations_that_draw_batches_do_not_grow_with_the_workers():
+    class Counting(torch.overrides.TorchFunctionMode):
+        calls = 0
+
+        def __torch_function__(self, function, types, args=(), kwargs=None):
+            self.calls += 1
+            return function(*args, **(kwargs or {}))
+
+    def calls(n):
+        data = torch.randn(128 * n, 4), torch.randint(0, 10, (128 * n,))
+        task = Supervised(partial(models.mlp, 4, 10), data, data, iid, n, batch=32)
+        task.batch(torch.arange(n), 0)
+        with Counting() as counting:
+            for step in range(1, 9):  # two epochs, with their permutations
+                task.batch(torch.arange(n), step)
+        return counting.calls
+
+    assert 0 < calls(256) <= 2 * calls(16)
 
 
 def test_digits_split_and_learn():

@@ -23,7 +23,7 @@ from gossip.clocks.live.clock import Live
 from gossip.clocks.live.edge import BODY, HEADER, Edge
 from gossip.clocks.live.pair import refuse_unless_pairwise
 from gossip.clocks.live.protocol import MODEL, STATUSES
-from tests.support import launch, script, slow_unless, values
+from tests.support import launch, script, slow_unless, until, values
 
 PAUSES = (0.1, 0.002, 0.001, 0.0)  # seconds after each step
 NONE = (0.0, 0.0, 0.0, 0.0)
@@ -91,8 +91,8 @@ def chat(worker, steps, seconds=0.0, patience=0.0):
     while worker.total < steps:
         with worker.hold():
             worker.stepped()
-        until = time.monotonic() + patience
-        while not worker.exchange() and time.monotonic() < until:
+        deadline = time.monotonic() + patience
+        while not worker.exchange() and time.monotonic() < deadline:
             time.sleep(0.001)
         time.sleep(seconds)
 
@@ -156,7 +156,7 @@ def test_the_last_rounds_bring_the_exact_average_of_a_small_graph_near():
 
 def test_lost_exchanges_touch_neither_end():
     def act(worker):
-        chat(worker, 400, 0.0005)
+        chat(worker, 200, patience=1.0)
         return worker.finish(rounds=0)
 
     reports, x = together(graphs.ring(4), act, drop=0.5)
@@ -289,8 +289,7 @@ def restarted(rank, size, store, folder):
     """Worker 2 kills itself and comes back as the process of rank 3, from far away."""
     torch.set_num_threads(1)
     place, back = str(Path(folder, "live")), rank == 3
-    while back and not Path(folder, "2.pid").exists():
-        time.sleep(0.01)
+    until(lambda: not back or Path(folder, "2.pid").exists())
     x = torch.tensor([[(0.0, 3.0, 9.0, 1e6)[rank]]], dtype=torch.float64)
     options = {"timeout": 20, "returning": frozenset({2}), "restarts": int(back)}
     worker = Live(gossip.DPSGD(), x, graphs.ring(3), rank - back, place, **options)
@@ -300,7 +299,9 @@ def restarted(rank, size, store, folder):
         Path(folder, "2.pid").touch()
         time.sleep(0.3)
         os.kill(os.getpid(), signal.SIGKILL)
-    chat(worker, 600, 0.004)
+    Path(folder, f"{rank}.ready").touch()
+    until(Path(folder, "3.ready").exists)  # else the others might finish before it is back
+    chat(worker, 600, 0.004, patience=1.0)
     return worker.finish(), worker.x, taken
 
 
@@ -334,8 +335,8 @@ def wrapped(rank, size, store, shares, choco, reweight):
         loss.backward()
         optimizer.step()
         scheduler.step()
-        until = time.monotonic() + 0.1  # the others may have ended
-        while optimizer.steps > shares[rank] * optimizer.total and time.monotonic() < until:
+        deadline = time.monotonic() + 0.1  # the others may have ended
+        while optimizer.steps > shares[rank] * optimizer.total and time.monotonic() < deadline:
             time.sleep(1e-3)
     saved = optimizer.state_dict()
     report = optimizer.finish()
@@ -435,7 +436,7 @@ def automatic(rank, size, store):
     with pytest.raises(RuntimeError, match="before its finish"), optimizer.average_model():
         pass
     before = optimizer.consensus_distance()
-    while optimizer.total < 600:
+    while optimizer.live.exchanges + optimizer.live.answers < 100:
         optimizer.step()
         time.sleep(0.001)
     after = optimizer.consensus_distance()

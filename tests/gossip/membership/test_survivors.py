@@ -44,7 +44,7 @@ def test_all_hear_the_same_whoever_dies_meanwhile():
 
 
 def test_who_does_not_come_in_time_is_left_out_and_hears_it():
-    assert agreed(lambda: ([], []), range(3), {0: (0, 0), 1: (0, 1), 2: (1.0, 2)}, timeout=0.4) == [{0: 0, 1: 1}] * 3
+    assert agreed(lambda: ([], []), range(3), {0: (0, 0), 1: (0, 1), 2: (4.0, 2)}, timeout=1.5) == [{0: 0, 1: 1}] * 3
 
 
 def test_a_restarted_worker_is_waited_for_unless_it_dies_again():
