@@ -30,6 +30,11 @@ def continued(words: Sequence[str]) -> list[str]:
     return [*options, *(each for each in words if each.lstrip("+").partition("=")[0] not in replaced)]
 
 
+def is_restart() -> bool:
+    """Whether an earlier attempt has begun this run. Ask before `remember`."""
+    return Path(os.environ.get(NOTE, "")).is_file()
+
+
 def remember(folder: str | Path) -> None:
     """Note the run's folder for the next attempt, if there can be one."""
     if note := os.environ.get(NOTE):

@@ -9,6 +9,7 @@ from typing import Any
 
 from omegaconf import DictConfig, OmegaConf
 
+from experiments.config import restarts
 from experiments.record import records
 from experiments.record.files import printable
 from experiments.record.latest import located
@@ -71,10 +72,11 @@ def former_rows(
             f"resume_average=true in the folder of the run itself, {former}. Its record would hold two runs. Leave out "
             "hydra.run.dir, and the new run gets a folder of its own."
         )
-    round = resumable(config, setup)
-    if not (former / records.METRICS).exists():
+    record = records.read(former) if (former / records.METRICS).exists() else None
+    cut = record is not None and record.status["status"] not in records.RESULTS
+    round = resumable(config, setup, closing=cut or restarts.is_restart())
+    if record is None:
         return []
-    record = records.read(former)
     _refuse_other_options(record, config, say)
     return [row for row in record.rows if row["round"] <= round]
 
@@ -121,7 +123,7 @@ def continued(config: dict[str, Any], folder: Path) -> dict[str, Any] | None:
         )
     if record.status["status"] in records.RESULTS:
         return None
-    if ((folder / CHECKPOINT).exists() or any(folder.glob("live-*.pt"))) and record.status["done"] < config["rounds"]:
+    if (folder / CHECKPOINT).exists() or (any(folder.glob("live-*.pt")) and record.status["done"] < config["rounds"]):
         return config | {"resume": str(folder), "resume_average": False}  # it began at the average
     os.replace(folder / records.METRICS, folder / f"cut.{records.METRICS}")
     return config

@@ -46,8 +46,11 @@ def started(
     return SynchronousRun(config, setup, placement, transport)
 
 
-def resumable(config: Mapping[str, Any], setup: Setup) -> int:
-    """The round to resume from; refuses a file that is no checkpoint, one of another run, and one with no rounds left to do."""
+def resumable(config: Mapping[str, Any], setup: Setup, closing: bool = False) -> int:
+    """The round to resume from; refuses a file that is no checkpoint, one of another run, and one with no rounds left to do.
+
+    With `closing`, the last round is accepted: the run was killed after its final checkpoint, and only has to end its record.
+    """
     if setup.clock == "live":
         return _refuse_finished(config, live.resumable(config, setup))
     table = saved(config, setup.algorithm, setup.schedule)
@@ -55,16 +58,16 @@ def resumable(config: Mapping[str, Any], setup: Setup) -> int:
     large = sum(leaf.nbytes for leaf in table["leaves"].values()) > LARGEST_TRIAL
     if large and setup.faults is None and table["n"] == config["n"]:
         checkpoint.compare_graphs(table, setup.schedule, setup.algorithm)
-        return _refuse_finished(config, table["round"])
+        return _refuse_finished(config, table["round"], closing)
     run = started(config, setup)
     done = run.restore(table)
     schedule = run.net.schedule if setup.faults is not None else setup.schedule
     checkpoint.compare_graphs(table, schedule, setup.algorithm)
-    return _refuse_finished(config, done)
+    return _refuse_finished(config, done, closing)
 
 
-def _refuse_finished(config: Mapping[str, Any], done: int) -> int:
-    if done >= config["rounds"]:
+def _refuse_finished(config: Mapping[str, Any], done: int, closing: bool = False) -> int:
+    if done > config["rounds"] or (done == config["rounds"] and not closing):
         raise ValueError(
             f"rounds={config['rounds']}, but the checkpoint in {config['resume']} is at round {done} already. Nothing is "
             "left to do. Ask for more rounds."

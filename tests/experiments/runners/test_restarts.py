@@ -35,6 +35,23 @@ def test_a_later_attempt_continues_in_the_folder_of_the_first(tmp_path, monkeypa
     assert attempt(2, "seed=1") == ["seed=1"]  # another command of the same script
 
 
+@pytest.mark.parametrize("kind", ["overlap=true", "clock=asynchronous", "faults=kill", "launch=workers"])
+def test_a_run_that_was_killed_after_its_final_checkpoint_only_ends_its_record(tmp_path, monkeypatch, kind):
+    options = (*OPTIONS, kind, "n=3", "rounds=4", "evaluate_every=2", "checkpoint_every=2", "track=off")
+    train.run(configs.config(*options), tmp_path)
+    whole, again = records.read(tmp_path), configs.config(*options, f"resume={tmp_path}")
+    with pytest.raises(ValueError, match="Nothing is left to do"):
+        train.run(again, tmp_path)
+
+    (tmp_path / "run.json").unlink()
+    train.run(again, tmp_path)
+    monkeypatch.setenv(restarts.NOTE, str(tmp_path / "note"))  # torchrun also restarts ranks that have finished
+    restarts.remember(tmp_path)
+    train.run(again, tmp_path)
+    assert records.read(tmp_path).complete
+    assert str(list(records.read(tmp_path).rows)) == str(list(whole.rows))
+
+
 def test_a_resumed_online_run_keeps_its_id_and_sends_each_row_once(tmp_path, monkeypatch):
     import wandb
 
