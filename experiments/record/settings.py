@@ -120,12 +120,12 @@ def refuse_another_run(table: Mapping[str, Any], config: Mapping[str, Any]) -> N
     """
     from gossip.checkpoint.schema import CheckpointError  # here, as it imports torch, which --help does not need
 
-    if "workers" in table:
+    if "workers" in table and table.get("migrated_from") != 1:  # the command of that version took these files
         raise CheckpointError(
             f"The checkpoint in {config['resume']} was written by gossip.save. The command resumes only its own runs. "
             "Continue this one by gossip.load in its training loop, or take its model by `gossip-sgd export`."
         )
-    for key, (saved, current) in differences(table["run"], config).items() if "run" in table else ():
+    for key, (saved, current) in differences(table["run"], config).items() if table.get("run") else ():
         if key.partition(".")[0] in _IDENTITY and key.rpartition(".")[2] not in ("n", "device"):
             raise CheckpointError(
                 f"The checkpoint in {config['resume']} is of a run with {key}={saved}, and this one has {key}={current}. "

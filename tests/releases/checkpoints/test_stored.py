@@ -34,6 +34,12 @@ def test_the_command_resumes(stored, tmp_path, version, name):
     assert_close(runs.command(tmp_path / "run", *words), torch.load(stored[version] / "commands.ends")[name])
 
 
+def test_the_command_takes_the_file_of_a_training_loop_of_version_1(stored, tmp_path):
+    (tmp_path / "checkpoint.pt").write_bytes((stored[1] / "dpsgd.pt").read_bytes())
+    runs.command(tmp_path / "run", "task.d=24", "rounds=5", "evaluate_every=1", f"resume={tmp_path}")
+    assert [row["round"] for row in records.read(tmp_path / "run").rows] == [runs.MIDDLE + 1, 5]
+
+
 def test_the_live_command_resumes(stored, tmp_path):
     words = ["clock=live", "launch=workers", "clock.pace=0.01", "rounds=40", "evaluate_every=4"]
     runs.command(tmp_path / "run", *words, f"resume={stored[2] / 'live'}")
