@@ -55,6 +55,7 @@ class Recorder:
         self._open = contextlib.ExitStack()
         self._sinks: list[writing.Writer | tracking.Off] = []
         self._seconds, self._written = 0.0, True
+        self._bits = self._own_bits = 0.0  # at the last row: per worker, and of this one
         error = attempt(lambda: self._begin(track, config))[1] if optimizer.transport.rank == 0 else None
         if optimizer.joined and isinstance(error, Locked):  # the run began without this worker, and another writes
             error = None
@@ -92,7 +93,7 @@ class Recorder:
                 optimizer.steps,
             )
         self._written = any(writers) or alone
-        row = metrics.axes(self._round, 8 * measured["gossip/bytes"], self._seconds)
+        row = metrics.axes(self._round, self._count_bits(), self._seconds)
         row |= metrics.summary(owns, {name: values.mean() for name, values in averages.items()})
         row |= {k if k in ("epoch", "samples") else f"train/{k}": float(v.mean()) for k, v in trains.items()}
         row["consensus/distance"] = measured["gossip/consensus_distance"]
@@ -113,6 +114,13 @@ class Recorder:
         atexit.unregister(self._at_exit)
         self._sinks = []
         self._open.__exit__(kind, error, trace)
+
+    def _count_bits(self) -> float:
+        """Bits per worker, summed row by row. A mean of the workers' totals would fall when a newcomer joins with none."""
+        own = self.optimizer.report()["bits"]
+        totals, added = zip(*self.optimizer.transport.gather((self._bits, own - self._own_bits), "count the bits"))
+        self._bits, self._own_bits = max(totals) + sum(added) / len(added), own
+        return self._bits
 
     def _at_exit(self) -> None:
         error = getattr(sys, "last_value", None)  # the exception that has ended the script

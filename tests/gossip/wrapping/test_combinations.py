@@ -124,3 +124,15 @@ def test_an_elastic_loop_may_clamp_resize_buffers_and_record(tmp_path):
         cluster.stop(1)
         cluster.until(lambda: "No worker writes" in cluster.workers[0].log)
     assert {row["train/rank"] for row in records.read(tmp_path / "run").rows} == {1, 0.5}
+
+
+def test_recorded_bits_do_not_fall_when_a_worker_joins(tmp_path):
+    with Cluster(tmp_path, 3, _clamps_and_records) as cluster:
+        cluster.found(0, 1)
+        cluster.until(lambda: cluster.workers[0]["steps"] > 10)
+        cluster.start(2)
+        for _ in range(3):
+            cluster.settle()
+    rows = records.read(tmp_path / "run").rows
+    assert 1 in [row["train/rank"] for row in rows]
+    assert all(later["bits"] >= row["bits"] > 0 for row, later in zip(rows[1:], rows[2:]))
