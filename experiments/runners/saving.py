@@ -18,7 +18,12 @@ def model_of(task: Any) -> nn.Module | None:
 def run_fields(config: Mapping[str, Any], setup: Any) -> dict[str, Any]:
     """The settings that a resume compares, and what an export needs to know."""
     attackers = [] if setup.attack is None else list(setup.attack.workers)
-    return {"run": identity(config), "layout": _described(setup.task), "attackers": attackers}
+    return {
+        "run": identity(config),
+        "layout": _described(setup.task),
+        "attackers": attackers,
+        "personalized": setup.algorithm.personalizes,
+    }
 
 
 def _described(task: Any) -> dict[str, Any]:

@@ -55,6 +55,10 @@ def export(
     tables = [table for each in paths for table in storage.read_shards(each)]
     with readable("model"):
         weights = _state_dict(tables if "round" in tables[0] else [_of_live_workers(tables)], model)
+    if tables[0].get("personalized"):
+        log.warning(
+            "The export averages the workers' private parameters, too. Fine-tune them before you use the model."
+        )
     if out is not None:
         with storage.replacing(Path(out)) as file:
             torch.save(weights, file)

@@ -163,7 +163,8 @@ def warn_of_average(table: dict[str, Any], n: int, algorithm: Algorithm, leaves:
     warnings.warn(
         f"A checkpoint of n={table['n']} workers is resumed by n={n}. Every worker starts at their average model, "
         "with the average of the optimizers' buffers."
-        + (f" The memory of {type(algorithm).__name__} ({memory}) starts anew." if memory else ""),
+        + (f" The memory of {type(algorithm).__name__} ({memory}) starts anew." if memory else "")
+        + (" The workers' private parameters are averaged, too." if algorithm.personalizes else ""),
         stacklevel=3,
     )
 

@@ -1,5 +1,6 @@
 """The state of one worker, for files, `state_dict()`, frameworks and the hand-over to a newcomer."""
 
+import math
 import random
 from collections.abc import Mapping
 from dataclasses import dataclass, field, fields, replace
@@ -40,6 +41,7 @@ class WorkerState:
         message_dtype: the algorithm's option of this name, with which that message was made.
         meter: messages and bits by edge; None leaves the meter as it is.
         unmixed, skipped: local steps that no message has carried yet, and those left out because of an overflow.
+        last_step: the length of the last step, which bounds a write to the weights; infinite in earlier versions.
         version: of the format that it was saved in.
 
     >>> state = WorkerState({"x": torch.ones(1, 2)}, {"state": {}, "param_groups": []}, steps=5, worker=1)
@@ -65,6 +67,7 @@ class WorkerState:
     unmixed: int | None = None
     skipped: int = 0
     version: int = VERSION
+    last_step: float = math.inf
 
     def for_newcomer(self) -> "WorkerState":
         """The state for another worker to start from: without this one's id, counts and message in flight."""

@@ -32,6 +32,7 @@ def capture(row: ModelRow) -> dict[str, Any]:
         "layout": layout_of(row),
         "buffers": row.buffers,
         "frozen": row.frozen,
+        "last_step": 0.0 if row.writes is None else float(row.writes.last_step),
     }
 
 
@@ -47,6 +48,8 @@ def restore(row: ModelRow, state: WorkerState) -> None:
         for p, moments in optimizer.state.items():
             if isinstance(p, Tensor) and isinstance(moments, dict):
                 moments.update({name: _in_format_of(p, value) for name, value in moments.items()})
+    if row.writes is not None:
+        row.writes.resume(state.last_step if state.steps else 0.0)
     if state.layout is not None:
         load_buffers(row, dict(zip(state.layout["buffers"], state.buffers or ())))
 

@@ -178,6 +178,7 @@ def _part(optimizer: WrappedOptimizer, transport: Transport, extra: dict[str, An
         "kind": type(optimizer.inner).__name__,
         "optimizer": next(name for name, own in tree.optimizers(run.state).items() if own is optimizer.row),
         "models": models_leaf(run.algorithm, run.state),
+        "personalized": run.algorithm.personalizes,
         "shard": shard_of(optimizer.row.params),
     } | state.to_part(transport.rank, run.meter.wire_bytes, random=checkpoint.random_state(), extra=extra)
 

@@ -62,23 +62,28 @@ class Writes:
 
     def __init__(self, shown: Tensor, derived: bool, algorithm: str) -> None:
         self.shown, self.derived, self.algorithm = shown, derived, algorithm
-        self._sketch, self._last_step = sketch(shown), shown.new_zeros(())
+        self._sketch, self.last_step = sketch(shown), shown.new_zeros(())
 
     def begin_step(self) -> None:
         """Measure a new step. It is noted in several parts if the members change during it."""
-        self._last_step = torch.zeros_like(self._last_step)
+        self.last_step = torch.zeros_like(self.last_step)
+
+    def resume(self, last_step: float) -> None:
+        """Allow the writes that were allowed when a state was saved."""
+        if not self.derived:
+            self.last_step = torch.full_like(self.last_step, last_step)
 
     def note(self, stepped: bool) -> None:
         """Accept the present values, which a step or another call of the optimizer has made."""
         new = sketch(self.shown)
         if stepped and not self.derived:
-            self._last_step = self._last_step + (new - self._sketch).norm()
+            self.last_step = self.last_step + (new - self._sketch).norm()
         self._sketch = new
 
     def found(self) -> bool:
         """Whether there was a write that the algorithm cannot continue from."""
         new = sketch(self.shown)
-        if distance(new, self._sketch) > 2 * self._last_step:  # twice, as a sketch only estimates lengths
+        if distance(new, self._sketch) > 2 * self.last_step:  # twice, as a sketch only estimates lengths
             return True
         self._sketch = new
         return False

@@ -91,6 +91,37 @@ def test_a_projection_after_each_step_is_part_of_the_local_progress(alone):
     assert x.tolist() == [0.25] * 3
 
 
+@pytest.mark.parametrize("algorithm", [gossip.DiLoCo(), gossip.DecentLaM()])
+def test_a_loop_that_begins_with_a_projection_resumes(alone, algorithm, tmp_path):
+    def train(steps, file):
+        x = nn.Parameter(torch.zeros(3))
+        optimizer = gossip.wrap(SGD([x], lr=0.1), algorithm, ONE, transport=alone)
+        gossip.load(tmp_path / file, optimizer, optional=True)
+        while optimizer.steps < steps:
+            x.data.clamp_(max=0.25)
+            x.grad = -torch.ones(3)
+            optimizer.step()
+        gossip.save(tmp_path / file, optimizer)
+        return x, optimizer
+
+    assert train(5, "cut.pt")[0].max() > 0.25
+    assert torch.equal(train(9, "cut.pt")[0], train(9, "whole.pt")[0])
+    x, optimizer = train(9, "cut.pt")
+    x.data.fill_(100)
+    with pytest.raises(RuntimeError, match="was written to after wrap"):
+        optimizer.step()
+
+
+def test_averaging_private_heads_is_announced(alone, tmp_path, caplog):
+    model = nn.Sequential(nn.Linear(2, 2), nn.Linear(2, 2))
+    optimizer = gossip.wrap(SGD(model.parameters()), gossip.PrivateHeads(), ONE, model=model, transport=alone)
+    gossip.save(tmp_path / "run.pt", optimizer)
+    gossip.export(tmp_path / "run.pt")
+    assert "private parameters" in caplog.text
+    with pytest.warns(UserWarning, match="private parameters"):
+        gossip.load(tmp_path / "run.pt", optimizer, average=True)
+
+
 @pytest.mark.parametrize("algorithm", [gossip.DPSGD(), gossip.AllReduce(), gossip.GradientTracking()])
 def test_a_parameter_that_nobody_uses_does_not_decay(alone, algorithm):
     model, spare = net(), nn.Parameter(torch.ones(2))
