@@ -98,10 +98,11 @@ class PreparedOptimizer(AcceleratedOptimizer):
         super().__init__(self.training.optimizer, device_placement=False, scaler=accelerator.scaler)
         accelerator.prepare_optimizer(self)
         self._accelerator, self._log_every = accelerator, log_every
-        self.in_checkpoint = False  # during save_state and load_state, which would use rank 0's state for all
+        self.saving = False  # during save_state, which would store rank 0's state for all
 
     def step(self, closure: Callable[[], Any] | None = None) -> None:  # type: ignore[override]
         """A local step and an exchange, unless gradients are being accumulated."""
+        self.saving = False  # a save_state may have failed
         super().step(closure)
         wrapped, accelerator = self.training.optimizer, self._accelerator
         due = self._log_every and accelerator.sync_gradients and wrapped.steps % self._log_every == 0
@@ -122,11 +123,11 @@ class PreparedOptimizer(AcceleratedOptimizer):
 
     def state_dict(self) -> dict[str, Any]:
         """This worker's state."""
-        return {} if self.in_checkpoint else super().state_dict()
+        return {} if self.saving else super().state_dict()
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """Continue from this worker's state."""
-        if not self.in_checkpoint:
+        """Continue from this worker's state. `load_state` passes the empty one that `save_state` has stored."""
+        if state_dict:
             super().load_state_dict(state_dict)
 
     def save_workers(self, file: Path, **more: Any) -> None:
@@ -161,19 +162,18 @@ class _Checkpoints:
     def _begin(self, models: list[nn.Module], folder: str) -> None:
         index = self._index(models)
         self.file = Path(folder, f"gossip_{index}.pt" if index else "gossip.pt")
-        self.optimizer.in_checkpoint = True
 
     def _before_save(self, models: list[nn.Module], weights: list[dict[str, Any]], folder: str) -> None:
         self._begin(models, folder)
         index = self._index(models)
         with self.optimizer.average_model():
             weights[index] = self.optimizer.training.kept(models[index].state_dict())
+        self.optimizer.saving = True
 
     def state_dict(self) -> dict[str, Any]:
-        self.optimizer.in_checkpoint = False
+        self.optimizer.saving = False
         self.optimizer.save_workers(self.file)
         return {}
 
     def load_state_dict(self, _: dict[str, Any]) -> None:
-        self.optimizer.in_checkpoint = False
         self.optimizer.load_workers(self.file)

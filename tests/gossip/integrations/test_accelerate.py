@@ -42,6 +42,10 @@ def trained(case, folder, resume):
         **case.options,
     )
     if resume:
+        (folder / "empty").mkdir(exist_ok=True)
+        with pytest.raises(FileNotFoundError):
+            accelerator.load_state(folder / "empty")
+        assert optimizer.state_dict()["worker"] == ref.rank()
         accelerator.load_state(folder)
     for epoch in range(resume, 2):
         for tokens in loader:
