@@ -7,6 +7,7 @@ learn what to do next. A kernel that needs such a tensor gets it through `upload
 
 import os
 import socket
+from collections.abc import Sequence
 from contextlib import AbstractContextManager
 from functools import cache
 
@@ -151,3 +152,12 @@ def identity(device: torch.device) -> str:
     module = torch.get_device_module(device)
     properties = module.get_device_properties(device) if hasattr(module, "get_device_properties") else None
     return f"{socket.gethostname()} {getattr(properties, 'uuid', device)}"
+
+
+def copy_all(targets: Sequence[Tensor], sources: Sequence[Tensor]) -> None:
+    """Copy each source into its target: in one kernel if torch has its private operation for that, else one by one."""
+    if hasattr(torch, "_foreach_copy_"):
+        torch._foreach_copy_(list(targets), list(sources))
+    else:
+        for target, source in zip(targets, sources, strict=True):
+            target.copy_(source)

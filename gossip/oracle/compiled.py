@@ -17,6 +17,7 @@ import torch
 from torch import Tensor
 
 from gossip.cache_folder import cache_folder, keep
+from gossip.devices import copy_all
 from gossip.state.layout import Layout
 
 log = logging.getLogger(__name__)
@@ -52,7 +53,7 @@ class Compiled:
         for begin in range(0, len(x), self.rows):
             block = slice(min(begin, len(x) - self.rows), min(begin + self.rows, len(x)))
             grads, losses[block] = self._call(self.layout.views(x[block]), inputs[block], targets[block])
-            torch._foreach_copy_(self.layout.pieces(g[block]), list(grads.values()))
+            copy_all(self.layout.pieces(g[block]), list(grads.values()))
         return losses
 
 

@@ -13,6 +13,7 @@ import torch
 from torch import Tensor, nn
 
 from gossip import rng
+from gossip.devices import copy_all
 from gossip.oracle.calls import Batch, Loss, arguments, mapped, scalar_loss, widened
 from gossip.oracle.replica import Buffers, Replica, stamp
 from gossip.state.layout import Layout
@@ -139,7 +140,7 @@ class Looped:
             value = scalar_loss(loss, self._forward(replica, job.batch[0]), job.batch[1])
             grads = self.layout.filled(backward(value, replica.parameters), replica.parameters)
         with torch.no_grad():  # in older versions of torch, the zeros of unused parameters require gradients
-            torch._foreach_copy_(self.layout.pieces(job.g), [g.to_dense() if g.is_sparse else g for g in grads])
+            copy_all(self.layout.pieces(job.g), [g.to_dense() if g.is_sparse else g for g in grads])
         return value.detach(), written
 
     def _in_threads(self, loss: Loss, jobs: Sequence[Job], lanes: int, draws: bool) -> list[tuple[Tensor, Buffers]]:

@@ -11,6 +11,7 @@ from torch import Tensor, nn
 from torch.func import functional_call, vmap
 from torch.nn.attention import SDPBackend, sdpa_kernel
 
+from gossip.devices import copy_all
 from gossip.oracle import modules
 from gossip.oracle.calls import Batch, Loss, arguments, logits, mapped, scalar_loss, signature, take
 from gossip.oracle.replica import Buffers, Replica, copied
@@ -53,7 +54,7 @@ class Vectorised:
             grads = torch.autograd.grad(losses.sum(), list(leaves.values()), allow_unused=True)
         grads = self.layout.filled(grads, leaves.values())
         with torch.no_grad():  # in older versions of torch, the zeros of unused parameters require gradients
-            torch._foreach_copy_(self.layout.pieces(g), [grad.to_dense() if grad.is_sparse else grad for grad in grads])
+            copy_all(self.layout.pieces(g), [grad.to_dense() if grad.is_sparse else grad for grad in grads])
         return losses.detach().to(x.dtype), [dict(zip(stacks, own)) for own in zip(*stacks.values())]
 
     def predict(self, x: Tensor, inputs: Any, buffers: Sequence[Buffers]) -> Any:

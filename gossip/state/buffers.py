@@ -7,6 +7,7 @@ import torch
 from torch import Tensor, nn
 
 from gossip import devices
+from gossip.devices import copy_all
 from gossip.state.layout import Layout
 
 # the unit vectors of torch's two spectral_norms: their mean is no unit vector, so the norm would be too small
@@ -154,7 +155,7 @@ class MixedBuffers:
         """Make the row that of these buffers."""
         if any(view.shape != b.shape for view, b in zip(self.views, buffers)):  # as observers of quantization do
             self._lay_out(buffers, self.row.dtype)
-        torch._foreach_copy_(self.views, buffers)
+        copy_all(self.views, buffers)
         self.row[:, -1] = 1
         for mean, var in self.moments:
             var.addcmul_(mean, mean)
@@ -164,4 +165,4 @@ class MixedBuffers:
         self.row /= self.row[:, -1:].clone()
         for mean, var in self.moments:
             var.addcmul_(mean, mean, value=-1).clamp_(min=0)
-        torch._foreach_copy_(buffers, self.views)
+        copy_all(buffers, self.views)

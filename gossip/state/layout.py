@@ -10,6 +10,8 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from gossip.devices import copy_all
+
 
 @dataclass(frozen=True)
 class Layout:
@@ -110,7 +112,7 @@ class Layout:
             )
         out = torch.empty(self.d, dtype=self.dtype, device=self.device) if out is None else out
         with torch.no_grad():
-            torch._foreach_copy_(self.pieces(out), tensors)
+            copy_all(self.pieces(out), tensors)
         return out
 
     def pieces(self, flat: Tensor) -> list[Tensor]:

@@ -5,6 +5,7 @@ import torch
 from torch import nn
 
 from gossip import Layout
+from gossip.devices import copy_all
 
 
 class Net(nn.Module):
@@ -87,3 +88,10 @@ def test_a_model_without_parameters_and_a_row_of_another_length_are_refused():
         Layout.of(nn.Linear(2, 2)).flatten(nn.Linear(1, 2))
     with pytest.raises(ValueError, match="row of 5 numbers does not fit this layout of 6"):
         Layout.of(nn.Linear(2, 2)).views(torch.zeros(2, 5))
+
+
+def test_tensors_are_copied_without_the_private_operation_of_torch(monkeypatch):
+    monkeypatch.delattr(torch, "_foreach_copy_")
+    row = torch.zeros(3)
+    copy_all(row.split([1, 2]), [torch.ones(1), torch.tensor([2.0, 3.0])])
+    assert row.tolist() == [1, 2, 3]
