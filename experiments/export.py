@@ -29,19 +29,16 @@ def main(arguments: Sequence[str]) -> int:
         print(USAGE)
         return 0
     paths = [word for word in arguments if "=" not in word or Path(word).exists()]
-    try:
+
+    def act() -> None:
         if not paths:
             raise ValueError(
                 "No checkpoint was given. Name a run or a file: gossip-sgd export runs/latest out=model.pt"
             )
         own, options = separated([word for word in arguments if word not in paths], {"out": "model.pt"})
         _export(paths, own["out"], options)
-    except Exception as error:
-        if not command_line.known(error):
-            raise
-        print(f"error: {command_line.message(error)}", file=sys.stderr)
-        return 2
-    return 0
+
+    return command_line.exit_status(act)
 
 
 def _export(paths: list[str], out: str, options: Sequence[str]) -> None:

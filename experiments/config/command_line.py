@@ -5,7 +5,8 @@ import difflib
 import os
 import re
 import signal
-from collections.abc import Iterator, Sequence
+import sys
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import fields
 from pathlib import Path
 from typing import Any
@@ -157,6 +158,18 @@ def expected(error: BaseException) -> bool:
 def known(error: BaseException) -> bool:
     """Whether the error names a config key, so that the traceback is for the log."""
     return expected(error) or isinstance(error, (InstantiationException, OmegaConfBaseException))
+
+
+def exit_status(act: Callable[[], object]) -> int:
+    """Run a command that instantiates a config: 0, or 2 after one line for an error that is `known`."""
+    try:
+        act()
+    except Exception as error:
+        if not known(error):
+            raise
+        print(f"error: {message(error)}", file=sys.stderr)
+        return 2
+    return 0
 
 
 def message(error: BaseException) -> str:

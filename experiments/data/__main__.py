@@ -33,15 +33,12 @@ def main(arguments: Sequence[str]) -> int:
     if {"-h", "--help"} & set(arguments):
         print(USAGE)
         return 0
-    try:
+
+    def act() -> None:
         own, options = separated(arguments, DEFAULTS)
         _show(instantiate(OmegaConf.create(config(options)).task), own["out"], own["save"])
-    except Exception as error:
-        if not command_line.known(error):
-            raise
-        print(f"error: {command_line.message(error)}", file=sys.stderr)
-        return 2
-    return 0
+
+    return command_line.exit_status(act)
 
 
 def _show(task: object, out: str, split: str) -> None:
