@@ -27,7 +27,7 @@ from experiments.data.partition import dirichlet
 from experiments.data.tasks import digits, fashion
 from experiments.data.tasks.supervised import Supervised
 from experiments.runners.pool import parallel_map
-from experiments.studies import SEEDS, TUNING, climbed, command, ranking, remembered
+from experiments.studies import SEEDS, TUNING, command, coordinate_search, ranking, remembered
 from experiments.studies.ranking import BUDGETS, MODELS, STEPS, Score
 
 N = 16
@@ -69,10 +69,12 @@ SEARCHES = {
     "AdaGossip": Search({"lr": 0.8, "gamma": 0.02}),
     "DAMSGrad": Search({"lr": 0.0125}),
     "DFedSAM": Search({"rho": 0.05}, gradients=2 * N),
+    "DPSGD-accelerated": Search({"gossip_steps": 8}),
     "DeMo": Search({"lr": 0.0125}, ("top 1/128", "sign")),
     "DiLoCo": Search({"outer": 0.7}, local_steps=5),
     "ECDPSGD": Search(compressors=("8 bits",)),  # diverges with fewer
     "GTHSGD": Search({"beta": 0.5}, gradients=2 * N),
+    "GradientTracking-accelerated": Search({"gossip_steps": 8}),
     "KGT": Search(local_steps=5),
     "LEAD": Search({"gamma": 0.25}, ("2 bits", "4 bits")),
     "MoniquaSGD": Search({"theta": 8.0}),
@@ -84,14 +86,20 @@ SEARCHES = {
     "Walkman": Search({"lr": 0.2}, gradients=1),
 }
 ELSEWHERE = {"PrivateSGD", "Decor", "RobustGossip"}  # their accuracy depends on their noise or their rule
+NAMES = sorted({*gossip.algorithms.__all__, *SEARCHES} - ELSEWHERE)
 
 
 class Method(NamedTuple):
-    """An algorithm on a graph of `GRAPHS` and a data set."""
+    """An algorithm on a graph of `GRAPHS` and a data set. A name is that of a class, then "-flag" for each flag that is set."""
 
     name: str
     graph: str
     data: str
+
+    @property
+    def algorithm(self) -> Any:
+        """The class."""
+        return getattr(gossip, self.name.partition("-")[0])
 
     @property
     def search(self) -> Search:
@@ -100,7 +108,7 @@ class Method(NamedTuple):
 
     def starts(self) -> list[dict[str, Any]]:
         """The options from which the search starts, once for each compressor."""
-        fields = {field.name for field in dataclasses.fields(getattr(gossip, self.name))}
+        fields = {field.name for field in dataclasses.fields(self.algorithm)}
         start = {"lr": 0.4, **({"gamma": 0.5} if "gamma" in fields else {}), **self.search.start}
         return (
             [{**start, "compressor": name} for name in self.search.compressors] if "compressor" in fields else [start]
@@ -108,12 +116,14 @@ class Method(NamedTuple):
 
     def made(self, lr: float, **options: Any) -> gossip.Algorithm:
         """The algorithm with these options."""
-        algorithm = getattr(gossip, self.name)
+        options |= dict.fromkeys(self.name.split("-")[1:], True)
+        if "gossip_steps" in options:
+            options["gossip_steps"] = int(options["gossip_steps"])
         if "compressor" in options:
             options["compressor"] = COMPRESSORS[options["compressor"]]
         if "outer" in options:
-            options["outer"] = partial(algorithm.outer, lr=options["outer"])
-        return algorithm(optimizer=partial(torch.optim.SGD, lr=lr), **options)
+            options["outer"] = partial(self.algorithm.outer, lr=options["outer"])
+        return self.algorithm(optimizer=partial(torch.optim.SGD, lr=lr), **options)
 
     def train(self, task: Supervised, budget: str, seed: int, options: Mapping[str, Any]) -> gossip.Record:
         """The last round within the budget. Bytes are read from the meter."""
@@ -124,10 +134,11 @@ class Method(NamedTuple):
         if budget == "gradients":
             rounds = STEPS * N // (steps * self.search.gradients)
             return next(simulate(rounds, every=rounds))
-        records = simulate(MAX_ROUNDS)
-        last = next(records)
-        for record in records:
+        last = None
+        for record in simulate(MAX_ROUNDS):
             if record.bits > MODELS * N * 32 * task.layout.d:
+                if last is None:
+                    raise ValueError(f"One round of {self.name} sends more than {MODELS} models. Exchange less.")
                 return last
             last = record
         raise RuntimeError(f"{self.name} has not spent its bytes after {MAX_ROUNDS} rounds. Compress less.")
@@ -155,7 +166,7 @@ class Method(NamedTuple):
         return remembered(FOLDER / "ends.jsonl", f"{' '.join(self)} {budget} {seed} {options}", compute)
 
     def tuned(self, budget: str) -> dict[str, Any]:
-        """The best options on the tuning seed, searched one after the other."""
+        """The best options on the tuning seed."""
 
         def accuracy(options: dict[str, Any]) -> float:
             # θ must bound the distances of other seeds as well, so it needs a margin
@@ -164,12 +175,7 @@ class Method(NamedTuple):
             end = self.run(budget, TUNING, options)
             return end["workers"] if end else -math.inf
 
-        def climb(options: dict[str, Any]) -> dict[str, Any]:
-            for key in [key for key in options if key != "compressor"]:
-                options[key] = climbed(lambda value, key=key: accuracy(options | {key: value}), options[key])
-            return options
-
-        return max(map(climb, self.starts()), key=accuracy)
+        return max((coordinate_search(accuracy, start) for start in self.starts()), key=accuracy)
 
     def score(self, budget: str, options: dict[str, Any]) -> Score:
         """The reported seeds with these options."""
@@ -206,7 +212,7 @@ def methods(name: str, data: str) -> list[Method]:
             return False
         return True
 
-    usual = ("ring", "one-peer") if getattr(gossip, name).requires and data == "digits" else ("ring",)
+    usual = ("ring", "one-peer") if Method(name, "ring", data).algorithm.requires and data == "digits" else ("ring",)
     return [Method(name, graph, data) for graph in [*filter(fits, usual)] or filter(fits, ("tree", "CECA"))]
 
 
@@ -218,10 +224,9 @@ def scores(name: str, data: str) -> list[Score]:
 def main(words: list[str]) -> None:
     """Compute the named rows or all, print the table, and write scores and figure."""
     data = "fashion" if "fashion" in words else "digits"
-    known = sorted(set(gossip.algorithms.__all__) - ELSEWHERE)
-    names = [word for word in dict.fromkeys(words) if word != data] or known
-    if unknown := [name for name in names if name not in known]:
-        raise ValueError(f"{unknown[0]} is not in this study. Give digits or fashion, and any of {', '.join(known)}.")
+    names = [word for word in dict.fromkeys(words) if word != data] or NAMES
+    if unknown := [name for name in names if name not in NAMES]:
+        raise ValueError(f"{unknown[0]} is not in this study. Give digits or fashion, and any of {', '.join(NAMES)}.")
     found = [score for score in ranking.load(data) if score.algorithm not in names]
     for row in parallel_map(scores, names, [data] * len(names), unit="algorithm"):
         found += row

@@ -33,7 +33,9 @@ METHODS: Mapping[str, Mapping[str, Any]] = {
     "allreduce": {},
 }
 OUTER = [
-    {"algorithm.outer.lr": lr, "algorithm.outer.momentum": beta} for lr in (0.7, 1.0, 1.4) for beta in (0.3, 0.6, 0.9)
+    {"algorithm.outer.lr": lr, "algorithm.outer.momentum": beta}
+    for lr in (0.35, 0.5, 0.7, 1.0, 1.4)
+    for beta in (0.01, 0.3, 0.6, 0.9)  # Nesterov's method needs a momentum above 0
 ]
 LR = 0.032  # where the search starts
 METRIC, FOLDER = "eval/average/bits_per_character", Path("runs/shakespeare")

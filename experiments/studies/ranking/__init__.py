@@ -16,7 +16,16 @@ if TYPE_CHECKING:
 
 STEPS, MODELS = 200, 40  # a worker's budgets: gradients, and bytes in models
 BUDGETS = {"gradients": f"{STEPS} gradients", "bytes": f"bytes of {MODELS} models"}
-_SYMBOLS = {"lr": "η", "gamma": "γ", "theta": "θ", "pull": "τ", "outer": "outer η"}
+_SYMBOLS = {
+    "lr": "η",
+    "gamma": "γ",
+    "theta": "θ",
+    "pull": "τ",
+    "outer": "outer η",
+    "beta": "β",
+    "rho": "ρ",
+    "gossip_steps": "K",
+}
 _STYLES = {"ring": ("o", "#0072B2"), "one-peer": ("s", "#D55E00"), "tree": ("^", "#009E73"), "CECA": ("D", "#CC79A7")}
 
 

@@ -26,6 +26,17 @@ def test_an_aborted_run_is_no_accuracy_of_zero():
     assert score.cell() == "failed"
 
 
+def test_a_first_round_beyond_the_budget_does_not_count():
+    method, options = study.Method("DPSGD-accelerated", "ring", "digits"), {"lr": 0.4, "gossip_steps": 8}
+    assert method.run("gradients", 0, options)["gradients"] == 5
+    assert method.run("bytes", 0, options) is None
+
+
+@pytest.mark.parametrize("data", ["digits", "fashion"])
+def test_the_manual_has_a_row_for_every_method(data):
+    assert {score.algorithm for score in ranking.load(data)} == set(study.NAMES)
+
+
 def test_a_single_row_joins_the_stored_ones(monkeypatch, tmp_path, capsys):
     monkeypatch.setattr(study, "parallel_map", lambda function, *arguments, unit: map(function, *arguments))
     study.main(["EXTRA"])
