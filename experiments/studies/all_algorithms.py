@@ -56,12 +56,14 @@ class Search:
         compressors: the candidates of `COMPRESSORS`, if the algorithm takes one.
         local_steps: per round.
         gradients: how many all workers together use in a step.
+        sparing: a second start, for options that trade bytes for gradients. The search finds only local optima.
     """
 
     start: Mapping[str, float] = dataclasses.field(default_factory=dict)
     compressors: tuple[str, ...] = ("sign",)
     local_steps: int = 1
     gradients: int = N
+    sparing: Mapping[str, float] = dataclasses.field(default_factory=dict)
 
 
 SEARCHES = {
@@ -69,17 +71,17 @@ SEARCHES = {
     "AdaGossip": Search({"lr": 0.8, "gamma": 0.02}),
     "DAMSGrad": Search({"lr": 0.0125}),
     "DFedSAM": Search({"rho": 0.05}, gradients=2 * N),
-    "DPSGD-accelerated": Search({"gossip_steps": 8}),
+    "DPSGD-accelerated": Search({"gossip_steps": 8}, sparing={"gossip_steps": 2}),
     "DeMo": Search({"lr": 0.0125}, ("top 1/128", "sign")),
     "DiLoCo": Search({"outer": 0.7}, local_steps=5),
     "ECDPSGD": Search(compressors=("8 bits",)),  # diverges with fewer
     "GTHSGD": Search({"beta": 0.5}, gradients=2 * N),
-    "GradientTracking-accelerated": Search({"gossip_steps": 8}),
+    "GradientTracking-accelerated": Search({"gossip_steps": 8}, sparing={"gossip_steps": 2}),
     "KGT": Search(local_steps=5),
     "LEAD": Search({"gamma": 0.25}, ("2 bits", "4 bits")),
     "MoniquaSGD": Search({"theta": 8.0}),
     "NoLoCo": Search({"outer": 0.7}, local_steps=5),
-    "ProxSkip": Search({"lr": 0.2, "p": 0.5}),
+    "ProxSkip": Search({"lr": 0.2, "p": 0.5}, sparing={"p": 1 / 32}),
     "QGAdam": Search({"lr": 0.0125}),
     "RandomWalk": Search({"lr": 0.1}, gradients=1),
     "SparseLoCo": Search({"outer": 1.0}, ("top 1/32", "sign"), local_steps=5),
@@ -107,12 +109,12 @@ class Method(NamedTuple):
         return SEARCHES.get(self.name, Search())
 
     def starts(self) -> list[dict[str, Any]]:
-        """The options from which the search starts, once for each compressor."""
+        """The options from which the search starts: one set for each compressor, or the usual and the sparing one."""
         fields = {field.name for field in dataclasses.fields(self.algorithm)}
         start = {"lr": 0.4, **({"gamma": 0.5} if "gamma" in fields else {}), **self.search.start}
-        return (
-            [{**start, "compressor": name} for name in self.search.compressors] if "compressor" in fields else [start]
-        )
+        if "compressor" in fields:
+            return [{**start, "compressor": name} for name in self.search.compressors]
+        return [start, {**start, **self.search.sparing}] if self.search.sparing else [start]
 
     def made(self, lr: float, **options: Any) -> gossip.Algorithm:
         """The algorithm with these options."""
