@@ -181,16 +181,18 @@ def here(tmp_path_factory):
 
 # The placement of the quick suite. tests/gossip/wrapping/test_wrap.py has each algorithm with one row per process, too.
 QUICK = "3+5"
+LONG = [pytest.mark.slow, pytest.mark.timeout(900)]  # all cases in eight processes take minutes on two busy cores
 
 
-@pytest.fixture(scope="module", params=[QUICK, *(pytest.param(f"{p} all", marks=pytest.mark.slow) for p in PLACEMENTS)])
+@pytest.fixture(scope="module", params=[QUICK, *(pytest.param(f"{p} all", marks=LONG) for p in PLACEMENTS)])
 def placed(request, here, tmp_path_factory):
     """The same in real processes: their checkpoints, {case: straight through}, {case: resumed from the reference}."""
     folder, name = tmp_path_factory.mktemp("placed"), request.param.removesuffix(" all")
     blocks, numbers = PLACEMENTS[name], quick_cases() if name == request.param else range(len(cases()))
     here(numbers)
     own = {number: cases()[number] for number in numbers}
-    outcomes = values(launch(in_a_process, len(blocks), folder, own, blocks, here.folder, folder, timeout=250))
+    limit = 250 if name == request.param else 800
+    outcomes = values(launch(in_a_process, len(blocks), folder, own, blocks, here.folder, folder, timeout=limit))
     through, resumed = (
         {number: assembled(parts, blocks) for number in own if (parts := [o[number][which] for o in outcomes])[0]}
         for which in (0, 1)
