@@ -70,6 +70,8 @@ class Block:
             for columns, narrow in zip(into.split(width, 1), source.split(width, 1)):
                 Block.add(self, columns, narrow.to(into.dtype), scale)
             return
+        if source.dtype != into.dtype:
+            source = source.to(into.dtype)
         if self.shape == (1, 1):  # without views, which cost more than the sum of small rows
             for _, _, w in self.entries:
                 into.add_(source, alpha=scale * w)

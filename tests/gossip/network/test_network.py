@@ -287,6 +287,22 @@ def test_packets_change_nothing_for_any_w_partition_dtypes_and_shapes(data):
     assert edges == brute_edges(W, 2 * bits, 2)
 
 
+@pytest.mark.parametrize("shape", [(), (3,), (2, 3)])
+@pytest.mark.parametrize("dtype", [torch.float16, torch.bfloat16])
+def test_a_small_16_bit_part_travels_beside_one_in_packets(shape, dtype):
+    blocks, y = ((0,), (1, 2, 3)), rows(4, *shape, dtype=dtype)
+
+    def rank(placement, transport):
+        net = Network(graphs.as_schedule(graphs.complete(4)), placement, transport, chunk=64)
+        net.background = True
+        parts = rows(4, 70)[placement.rows], y[placement.rows]
+        net.send(*parts)
+        net.receive(*parts)
+        return parts[1]
+
+    assert torch.allclose(collected(blocks, in_threads(blocks, rank)), y.mean(0), rtol=0, atol=DTYPES[dtype])
+
+
 @pytest.mark.parametrize("topology", [graphs.ring, graphs.complete], ids=lambda f: f.__name__)
 @pytest.mark.parametrize("background", [False, True])
 @pytest.mark.parametrize("in_place", [False, True])
