@@ -29,6 +29,7 @@ ROW = {"round": 10, "bits": 1e6, "seconds": 0.5, "epoch": 1.0, "eval/average/acc
 
 @pytest.fixture(autouse=True)
 def no_environment(monkeypatch, tmp_path):
+    tracking._warn_once.cache_clear()
     for name in [k for k in os.environ if "WANDB_" in k]:
         monkeypatch.delenv(name)
     monkeypatch.setenv("WANDB_CONFIG_DIR", str(tmp_path / "config"))

@@ -664,7 +664,9 @@ def test_a_neighbour_that_comes_late_keeps_no_other_waiting(monkeypatch):
 
     def connect(own, peer):
         edge = Edge(own, peer, net, {})
-        edge.connect(dist.PrefixStore("live", stores[own]), "0-0", 5.0)
+        edge.connect(
+            dist.PrefixStore("live", stores[own]), "0-0", 60.0
+        )  # a new connection to the store can stall for 5 s
         return edge  # else its connection is closed
 
     with ThreadPoolExecutor(3) as pool:

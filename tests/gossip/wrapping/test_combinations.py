@@ -11,7 +11,7 @@ import gossip
 import graphs
 from experiments.record import records
 from gossip.integrations.training import Training, at_average
-from tests.support import launch, values
+from tests.support import launch, until, values
 from tests.support.elastic import Cluster
 
 
@@ -78,12 +78,12 @@ def test_the_private_layer_is_the_last_of_the_model_and_frameworks_warn(alone, c
     assert "keeps private parameters" in caplog.text
 
 
-def _lost_in_the_average(rank, size, store):
+def _lost_in_the_average(rank, size, store, folder):
     model, optimizer = wrapped(gossip.AllReduce(), gossip.connect(rank, size, store), on_loss="continue")
     optimizer.step()
-    optimizer.transport.barrier()
+    (folder / f"stepped {rank}").touch()
     if rank == 2:
-        return None
+        return until(lambda: len(list(folder.glob("stepped *"))) == size)
     nn.init.constant_(model.weight, rank)  # as if one of them had missed the last average
     with optimizer.average_model():
         pass
@@ -92,7 +92,7 @@ def _lost_in_the_average(rank, size, store):
 
 
 def test_the_end_of_an_evaluation_does_not_undo_a_recovery(tmp_path):
-    assert values(launch(_lost_in_the_average, 3, tmp_path, timeout=120)) == [0.5, 0.5, None]
+    assert values(launch(_lost_in_the_average, 3, tmp_path, tmp_path, timeout=120)) == [0.5, 0.5, None]
 
 
 def _clamps_and_records(rank, n, folder, note, **connect):
