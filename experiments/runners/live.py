@@ -116,7 +116,7 @@ def work(
         restarts=member.restarts,
         returning=frozenset(k.worker for k in faults.kills if k.back is not None),
         timeout=member.timeout,
-        answers=not resume,
+        answers=bool(member.restarts),  # others first load their checkpoint, or report their model of round 0
         common_start=True,
         incidents=member.incidents,
     )

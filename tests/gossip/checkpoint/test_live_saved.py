@@ -116,6 +116,12 @@ def before(tmp_path_factory):
     return folder
 
 
+def test_round_0_of_a_live_run_is_before_any_exchange(before):
+    first = records.read(before).rows[0]
+    assert (first["round"], first["bits"]) == (0, 0)
+    assert first["consensus/distance"] < 1e-12
+
+
 def test_a_live_run_resumes_from_its_workers_checkpoints(before, tmp_path):
     former = records.read(before)
     assert {path.name for path in before.glob("*.pt")} >= {
