@@ -46,8 +46,9 @@ def rows() -> Iterator[Row]:
     """The part of the table about accelerators."""
     for name, counts in counted("nccl").items():
         yield at_most(f"{name}, 11 M parameters, NCCL: kernels", "a step", counts["kernels"], 150)
-        detail = f"and {counts['transfers']} for the arrival of messages"
-        yield at_most(f"{name}, 11 M parameters, NCCL: host waits", "a step", counts["waits"], 1, detail)
+        detail = f"{counts['transfers']} of them for the arrival of messages"
+        waits = counts["waits"] + counts["transfers"]
+        yield at_most(f"{name}, 11 M parameters, NCCL: host waits", "a step", waits, 1, detail)
     for name, counts in counted("gloo").items():
         detail = f"{counts['uploaded'] / 1e6:.2f} MB, {counts['kernels']} kernels, {counts['waits']} host waits"
         ratio = counts["uploaded"] / counts["received"]
