@@ -80,7 +80,7 @@ else:
         raise AttributeError(f"module 'gossip' has no attribute {name!r}")
 
 
-__version__ = "0.2.0"
+__version__ = "0.3.0"
 __all__ = [
     *algorithms.__all__,
     "QSGD",
