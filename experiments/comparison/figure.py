@@ -1,6 +1,7 @@
 """Draws the curves of many runs, readable in print and by the colour-blind; needs no display and no pyplot."""
 
 import math
+import textwrap
 from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -8,6 +9,7 @@ import numpy as np
 
 from experiments.comparison import sensitivity
 from experiments.comparison.curves import Curve, front
+from experiments.comparison.styles import assign_styles
 from experiments.record.files import printable
 from experiments.record.keys import higher_is_better
 from experiments.record.keys import title as title_of
@@ -15,11 +17,8 @@ from experiments.record.keys import title as title_of
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
-# The palette of Okabe and Ito without its yellow; the dashes tell the curves apart without colour.
-_COLORS = ("#0072B2", "#D55E00", "#009E73", "#CC79A7", "#000000", "#E69F00", "#56B4E9")
 LARGEST = 1e100  # larger values have diverged, and are gaps in the curve
 _GREY = ("0.8", "-")
-_DASHES: tuple[Any, ...] = ("-", "--", "-.", ":", (0, (5, 1, 1, 1, 1, 1)))
 MANY = 12  # most curves with a style of their own
 _BEST, _WORST = 6, 3  # of more curves only these have one
 
@@ -82,6 +81,7 @@ def _drawn(
     if look.width:
         size = look.width, 0.72 * look.width / width * len(ys) + 0.3 + 0.16 * lines
     figure = _figure(size)
+    letters = max(16, int(11 * look.width / width)) if look.width else 40  # that fit along a y-axis
     panels = figure.subplots(len(ys), width, squeeze=False, sharey="row")
     for row, y in zip(panels, ys):
         for panel, x in zip(row, xs):
@@ -91,7 +91,7 @@ def _drawn(
             if look.pareto:
                 notes.append(_front(panel, thinned, styles, (x, y)))
             _finish(panel, _plain(title_of(x)), remarks)
-        row[0].set_ylabel(_plain(title_of(y)))
+        row[0].set_ylabel(textwrap.fill(_plain(title_of(y)), letters, break_long_words=False))
         if look.scale is not None:
             last = {label: c[xs[0], y] for label, c in curves.items()}
             remarks = sensitivity.panel(row[-1], last, look.scale, look.style_keys)
@@ -224,18 +224,7 @@ def _panel(
 
 def styles_of(labels: Sequence[str], look: Look) -> dict[str, tuple[Any, Any]]:
     """A colour and a dash for each label."""
-    return _styles(labels, look.style_keys) if look.scale is None else sensitivity.colours(look.scale)
-
-
-def _styles(labels: Sequence[str], keys: Mapping[str, tuple[str, str]]) -> dict[str, tuple[str, Any]]:
-    """A colour and a dash for each label: by its style keys if there are enough colours and dashes, else in turn."""
-    if not labels:
-        return {}
-    first, second = (list(dict.fromkeys(words)) for words in zip(*(keys.get(v, (v, "")) for v in labels)))
-    if 1 < len(second) <= len(_DASHES) and 1 < len(first) <= len(_COLORS):
-        colors, dashes = dict(zip(first, _COLORS)), dict(zip(second, _DASHES))
-        return {label: (colors[keys[label][0]], dashes[keys[label][1]]) for label in labels}
-    return {label: (_COLORS[k % len(_COLORS)], _DASHES[k % len(_DASHES)]) for k, label in enumerate(labels)}
+    return assign_styles(labels, look.style_keys) if look.scale is None else sensitivity.colours(look.scale)
 
 
 def _drawable(values: Iterable[float]) -> list[float]:

@@ -52,9 +52,13 @@ def value(row: Mapping[str, float], metric: str) -> float:
 def title(key: str) -> str:
     """A metric or an axis in words.
 
-    >>> title("megabytes"), title("eval/average/accuracy")
-    ('MB sent per worker', 'average accuracy')
+    >>> title("megabytes"), title("eval/average/accuracy"), title("eval/mean/accuracy")
+    ('MB sent per worker', 'accuracy of the averaged model', 'mean accuracy of the workers')
     """
     units = {"bits": "bits sent per worker", "megabytes": "MB sent per worker"}
     units |= {"seconds": "seconds of training", "simulated": "simulated seconds"}
+    if found := re.fullmatch(r"eval/(average|mean|worst|best)/(.+)", key):
+        name = re.sub("^val_", "validation ", found[2]).replace("/", " ")
+        forms = {"average": f"{name} of the averaged model", "mean": f"mean {name} of the workers"}
+        return forms.get(found[1], f"{name} of the {found[1]} worker")
     return units.get(key, key.removeprefix("eval/").replace("/", " "))

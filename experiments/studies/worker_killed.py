@@ -69,7 +69,7 @@ def draw(found: dict[str, dict[str, list[list[tuple[int, float]]]]], path: Path)
             common = sorted(set.intersection(*({round for round, _ in curve} for curve in curves)))
             mean = [sum(dict(curve)[round] for curve in curves) / len(curves) for round in common]
             panel.plot(common, mean, label=way, linestyle="--" if len(curves) == 1 else "-")
-        panel.set(title=data, xlabel="round", ylabel="accuracy, mean of those alive")
+        panel.set(title=data, xlabel="round", ylabel="mean accuracy of the surviving workers")
         panel.grid(alpha=0.3)
     panels[-1].legend()
     figure.savefig(path, dpi=150)

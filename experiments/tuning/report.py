@@ -4,6 +4,8 @@ import math
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
+from experiments.comparison.styles import assign_styles
+from experiments.record.keys import title
 from experiments.tuning.halving import Trial, words
 
 if TYPE_CHECKING:
@@ -47,10 +49,11 @@ def figure(found: Mapping[str, Sequence[Trial]], metric: str) -> "Figure":
     keys = [key for key, values in tried.items() if all(map(_numeric, values))] or list(tried)
     drawn = Figure(figsize=(1 + 4.5 * len(keys), 3.6), layout="constrained")
     FigureCanvasAgg(drawn)
-    longest = max(trial.rounds for trial in every)
+    longest, styles = max(trial.rounds for trial in every), assign_styles(list(found))
     for panel, key in zip(drawn.subplots(1, len(keys), squeeze=False, sharey=True)[0], keys):
         numbers = all(map(_numeric, tried[key]))
-        for k, (name, trials) in enumerate(found.items()):
+        for name, trials in found.items():
+            colour, dash = styles[name]
             for rounds in sorted({trial.rounds for trial in trials}):
                 shown = sorted(
                     (t.point[key] if numbers else str(t.point[key]), t.value)
@@ -60,13 +63,13 @@ def figure(found: Mapping[str, Sequence[Trial]], metric: str) -> "Figure":
                 if shown:
                     last = rounds == longest
                     look = {"label": name, "markersize": 6} if last else {"markersize": 3, "alpha": 0.4}
-                    panel.plot(*zip(*shown), "o-", color=f"C{k % 10}", **look)
+                    panel.plot(*zip(*shown), marker="o", color=colour, linestyle=dash, **look)
         values = tried[key] if numbers else []
         if values and min(values) > 0 and max(values) > 20 * min(values):
             panel.set_xscale("log")
         panel.set_xlabel(key)
         panel.grid(True, color="0.9", linewidth=0.6)
-    drawn.axes[0].set_ylabel(metric)
+    drawn.axes[0].set_ylabel(title(metric))
     fullest = max(reversed(drawn.axes), key=lambda panel: len(panel.get_legend_handles_labels()[0]))
     if fullest.get_legend_handles_labels()[0]:  # none where all trials diverged
         fullest.legend(frameon=False, fontsize="small")

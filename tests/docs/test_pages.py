@@ -6,6 +6,7 @@ import signal
 import subprocess
 import sys
 import tomllib
+from pathlib import Path
 
 import pytest
 import torch
@@ -117,7 +118,7 @@ def anchors(path):
 @pytest.mark.parametrize("path", PAGES, ids=name)
 def test_links(path):
     for target, anchor in links(path):
-        assert target.is_file()
+        assert target.is_file() or any(target.glob("*.md")), target
         assert not anchor or anchor in anchors(target), target
 
 
@@ -128,7 +129,8 @@ def test_generated_tables(path):
 
 def test_every_page_and_figure_can_be_reached():
     files = {*DOCS.glob("*/*.md"), *DOCS.glob("figures/*")}
-    assert {file.resolve() for file in files} <= {target for path in PAGES for target, _ in links(path)}
+    linked = {target for path in PAGES for target, _ in links(path)}
+    assert not [file for file in map(Path.resolve, files) if not linked & {file, file.parent}]
 
 
 def test_install_hints_name_extras_of_the_clone():

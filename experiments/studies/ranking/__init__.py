@@ -110,6 +110,6 @@ def figure(scores: Sequence[Score]) -> "Figure":
         panel.grid(color="0.9")
         panel.set_axisbelow(True)
     panels[0].set_ylim(len(names), -1)
-    title = "filled: the workers' models; hollow: their average"
+    title = "filled: mean accuracy of the workers; hollow: accuracy of the averaged model"
     drawn.legend(*panels[0].get_legend_handles_labels(), loc="outside lower center", ncols=5, title=title)
     return drawn

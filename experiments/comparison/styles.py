@@ -1,0 +1,79 @@
+"""Colours and dashes of curves. A well-known method has the same colour in every figure, and its variants differ by dash."""
+
+import re
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
+from itertools import count, cycle
+from typing import Any
+
+Style = tuple[str, Any]
+
+# The palette of Okabe and Ito without its yellow, then colours of Paul Tol. Both suit colour-blind readers.
+_PALETTE = ("#0072B2", "#D55E00", "#009E73", "#CC79A7", "#000000", "#E69F00", "#56B4E9", "#332288", "#999933")
+_SPARE = ("#882255", "#44AA99", "#AA4499", "#777777")
+_DASHES: tuple[Any, ...] = ("-", "--", "-.", ":", (0, (5, 1, 1, 1, 1, 1)))
+# How the label of a method starts: with the name of its config, of its class, or in its paper. The first match counts.
+_METHODS = {
+    r"all[-_]?reduce|ddp": "#000000",
+    r"d-?psgd": "#0072B2",
+    r"ad-?psgd": "#CC79A7",
+    r"choco.*top[-_ ]?k?": "#D55E00",
+    r"choco": "#009E73",
+    r"power_?sgd": "#E69F00",
+    r"diloco": "#56B4E9",
+    r"sparseloco": "#332288",
+    r"local[-_ ]?sgd": "#999933",
+}
+
+
+def method_colour(label: str) -> str | None:
+    """The colour of the well-known method with which a label starts, or None.
+
+    >>> method_colour("dpsgd ring"), method_colour("D-PSGD"), method_colour("dp_sgd")
+    ('#0072B2', '#0072B2', None)
+    """
+    return next((colour for name, colour in _METHODS.items() if re.match(f"(?:{name})(?![a-z])", label.lower())), None)
+
+
+def assign_styles(labels: Sequence[str], keys: Mapping[str, tuple[str, str]] | None = None) -> dict[str, Style]:
+    """A colour and a dash for each label.
+
+    Args:
+        labels: the names of the curves.
+        keys: label → what its colour and its dash stand for, such as an algorithm and a topology.
+
+    If all curves show one method, colours tell its variants apart.
+
+    >>> assign_styles(["diloco H=10", "allreduce", "diloco H=50"])
+    {'diloco H=10': ('#56B4E9', '-'), 'allreduce': ('#000000', '-'), 'diloco H=50': ('#56B4E9', '--')}
+    """
+    pairs = {label: (keys or {}).get(label, (label, "")) for label in labels}
+    known = {label: method_colour(" ".join(pair)) for label, pair in pairs.items()}
+    groups = {label: known[label] or pair[0] for label, pair in pairs.items()}
+    seconds = list(dict.fromkeys(second for _, second in pairs.values()))
+    by_second = 1 < len(seconds) <= len(_DASHES)
+    if len(labels) > 1 and len(set(groups.values())) == 1:
+        return _in_turn(labels)
+    if not any(known.values()) and not (by_second and len(set(groups.values())) <= len(_PALETTE)):
+        return _in_turn(labels)
+
+    free = cycle([c for c in (_SPARE + _PALETTE if any(known.values()) else _PALETTE) if c not in known.values()])
+    colours = {group: group if group in known.values() else next(free) for group in dict.fromkeys(groups.values())}
+    taken: dict[str, set[int]] = defaultdict(set)
+    styles = {}
+    for label, (_, second) in pairs.items():
+        colour = colours[groups[label]]
+        variant = next(k for k in count(seconds.index(second) if by_second else 0) if k not in taken[colour])
+        taken[colour].add(variant)
+        styles[label] = _lighten(colour, variant // len(_DASHES)), _DASHES[variant % len(_DASHES)]
+    return styles
+
+
+def _in_turn(labels: Sequence[str]) -> dict[str, Style]:
+    return {label: (_PALETTE[k % len(_PALETTE)], _DASHES[k % len(_DASHES)]) for k, label in enumerate(labels)}
+
+
+def _lighten(colour: str, steps: int) -> str:
+    """A lighter shade, for a method with more variants than there are dashes."""
+    white = 0.7 * (1 - 0.5**steps)
+    return "#" + "".join(f"{round(value + white * (255 - value)):02X}" for value in bytes.fromhex(colour[1:]))
