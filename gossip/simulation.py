@@ -1,9 +1,10 @@
 """A run in a notebook: gossip averaging alone, or an algorithm on a task, all rows here."""
 
 import contextlib
+import functools
 import warnings
 from collections.abc import Callable, Iterator
-from typing import Any, NamedTuple, Protocol, cast
+from typing import Any, NamedTuple, ParamSpec, Protocol, cast
 
 import torch
 from torch import Tensor
@@ -31,6 +32,8 @@ from gossip.step_size.search import prepare
 from graphs import Incompatible, Schedule, Topology, as_schedule
 from graphs.limits import check_memory
 from graphs.numbers import whole
+
+P = ParamSpec("P")
 
 
 class Task(Protocol):
@@ -72,7 +75,26 @@ def consensus_distance(x: Tensor) -> float:
     return sum(float((part.double() - center).square().sum()) for part in parts) / len(x)
 
 
-@torch.no_grad()  # a decorator disables gradients in the generator only, not in the caller's loop
+def _without_gradients(generator: Callable[P, Iterator[Record]]) -> Callable[P, Iterator[Record]]:
+    """Disable gradients in a generator, but not in its caller's loop.
+
+    `torch.no_grad` as a decorator also calls torch to close the generator, which fails while Python exits.
+    """
+
+    @functools.wraps(generator)
+    def iterate(*args: P.args, **options: P.kwargs) -> Iterator[Record]:
+        records = generator(*args, **options)
+        while True:
+            with torch.no_grad():
+                record = next(records, None)
+            if record is None:
+                return
+            yield record
+
+    return iterate
+
+
+@_without_gradients
 def simulate(
     task: Task | Callable[[Tensor, Tensor, int], Tensor],
     algorithm: Algorithm,
