@@ -1,10 +1,12 @@
 """An algorithm is four maps on rows: init, compute, communicate (send, then receive), params."""
 
+import inspect
 import warnings
 from abc import ABC, abstractmethod
-from collections.abc import Callable
-from typing import Any, ClassVar, NamedTuple, Protocol
+from collections.abc import Callable, Iterable
+from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple, Protocol, Self
 
+import torch
 from torch import Tensor
 
 from gossip.compress.rounding import rounded
@@ -37,6 +39,33 @@ class GradientWithLoss(Protocol):
     def loss(self, x: Tensor, /) -> Tensor:
         """The losses (m,) at rows x (m, d), such as the models of neighbours."""
         ...
+
+
+class _InitSignature:
+    """The signature of a class by its __init__. Sphinx and early versions of Python 3.11 would take that of __new__."""
+
+    def __get__(self, instance: Any, owner: Any) -> inspect.Signature | None:
+        if instance is not None:
+            return None
+        if owner.__init__ is object.__init__:
+            return inspect.Signature()
+        signature = inspect.signature(owner.__init__)
+        return signature.replace(parameters=list(signature.parameters.values())[1:])
+
+
+def _refuse_use_as_optimizer(name: str, given: Any) -> None:
+    """Refuse parameters, a model or an optimizer in the place of the function that makes the local optimizer."""
+    if isinstance(given, torch.optim.Optimizer | torch.nn.Module):
+        what = f"an instance of {type(given).__name__}"
+    elif isinstance(given, Iterable) and not callable(given) and not isinstance(given, str):
+        what = "parameters"
+    else:
+        return
+    raise TypeError(
+        f"{name} got {what}, but it is an algorithm and not a torch optimizer. To train a model, wrap its optimizer: "
+        f"gossip.wrap(torch.optim.SGD(model.parameters(), lr=0.1), {name}(), graph). For gossip.simulate, pass a function that "
+        f"makes one: {name}(functools.partial(torch.optim.SGD, lr=0.1))."
+    )
 
 
 class Algorithm(ABC):
@@ -101,6 +130,17 @@ class Algorithm(ABC):
     may_be_left_out: ClassVar[bool] = False
     accepts_writes: ClassVar[bool] = False
     memory: ClassVar[frozenset[str]] = frozenset()
+
+    if not TYPE_CHECKING:  # type checkers, like `inspect`, keep the signature of __init__
+        __signature__ = _InitSignature()
+
+        def __new__(cls, *args: Any, **options: Any) -> Self:
+            # Before __init__, which would refuse the `lr` of DPSGD(model.parameters(), lr=0.1) without saying why.
+            if getattr(cls, "__match_args__", ())[:1] == ("optimizer",):
+                _refuse_use_as_optimizer(
+                    cls.__name__, args[0] if args else options.get("optimizer", options.get("params"))
+                )
+            return super().__new__(cls)
 
     @property
     def follows_rounds(self) -> bool:

@@ -1,7 +1,11 @@
 """Runs in a notebook: published trajectories of consensus, records, and refusals (gossip/simulate.py, gossip/lockstep.py)."""
 
 import contextlib
+import dataclasses
+import inspect
 import math
+import subprocess
+import sys
 
 import numpy as np
 import pytest
@@ -462,3 +466,34 @@ def test_an_algorithm_that_chooses_its_own_w_is_refused_by_the_asynchronous_cloc
                 lambda x, *_: x, Follows(), graphs.ring(4), 2, x0=torch.ones(2), clock=gossip.Asynchronous()
             )
         )
+
+
+def test_a_simulation_that_is_left_unfinished_ends_silently_with_python():
+    code = """
+import torch, gossip, graphs
+def start(**options):
+    return gossip.simulate(lambda x, *_: x, gossip.DPSGD(), graphs.ring(4), 9, x0=torch.ones(1), **options)
+runs = start(), start(clock=gossip.Asynchronous()), start(overlap=True)
+print([next(run).round for run in runs], torch.is_grad_enabled())
+"""
+    ended = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=200)
+    assert (ended.stdout, ended.stderr) == ("[1, 1, 1] True\n", "")
+
+
+def test_an_algorithm_that_is_used_like_a_torch_optimizer_points_to_wrap():
+    model = torch.nn.Linear(2, 1)
+    groups, optimizer = [{"params": model.parameters()}], torch.optim.SGD(model.parameters())
+    classes = [c for name in gossip.algorithms.__all__ if dataclasses.is_dataclass(c := getattr(gossip, name))]
+    assert len(classes) > 40
+    for cls in classes:
+        for given in (model.parameters(), model.named_parameters(), [model.weight], groups, model, optimizer):
+            for args, options in [
+                ((given,), {}),
+                ((given,), {"lr": 0.1}),
+                ((), {"optimizer": given}),
+                ((), {"params": given}),
+            ]:
+                with pytest.raises(TypeError, match=rf"^{cls.__name__} got .* gossip\.wrap\("):
+                    cls(*args, **options)
+        assert next(iter(inspect.signature(cls).parameters)) == "optimizer"
+    assert gossip.DPSGD(torch.optim.SGD).optimizer is torch.optim.SGD
