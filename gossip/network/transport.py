@@ -124,9 +124,9 @@ class Transport:
         bound, local = datetime.timedelta(seconds=connecting or timeout), group is not None
         device = device_of(group)
         self._nccl = None if device.type == "cpu" else Nccl(group, device)
-        backend = None if self._nccl is None else "gloo"
-        self._exchanges: Any = dist.new_group(ranks, bound, backend, use_local_synchronization=local)
-        self._collectives: Any = dist.new_group(ranks, bound, backend, use_local_synchronization=local)
+        # Without a name, a new group takes the backend of the default group, which may be NCCL.
+        self._exchanges: Any = dist.new_group(ranks, bound, "gloo", use_local_synchronization=local)
+        self._collectives: Any = dist.new_group(ranks, bound, "gloo", use_local_synchronization=local)
         self._bound = () if connecting is None else (datetime.timedelta(seconds=timeout),)
         groups: tuple[Any, ...] = (self._exchanges, self._collectives)
         for made in groups if self._bound else ():
@@ -639,7 +639,7 @@ def _equalise_group_counts(group: dist.ProcessGroup) -> None:
     """Create groups until all ranks of this one are in equally many groups.
 
     torch names a new group by its ranks and by the number of groups of a process. Ranks with different numbers would wait for
-    each other for ever.
+    each other for ever. The new groups are of gloo, as NCCL may split its groups off the default one, which needs all ranks.
     """
     try:
         own = len(dist.distributed_c10d._world.pg_names)
@@ -648,7 +648,7 @@ def _equalise_group_counts(group: dist.ProcessGroup) -> None:
     largest = torch.tensor([own], device=device_of(group))
     dist.all_reduce(largest, dist.ReduceOp.MAX, group=group)
     for _ in range(int(largest) - own):
-        dist.new_group([dist.get_rank()], use_local_synchronization=True)
+        dist.new_group([dist.get_rank()], backend="gloo", use_local_synchronization=True)
 
 
 def refuse_timeout(timeout: float) -> None:

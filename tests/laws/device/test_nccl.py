@@ -164,6 +164,32 @@ def test_what_nccl_cannot_do_goes_through_gloo_and_is_said_once(tmp_path):
         assert (transfers, [reason in line for line in lines]) == (0, [True]), reason
 
 
+def brings_a_group(rank, size, store, kind):
+    gossip.local_device(f"{kind}:{rank}")
+    dist.init_process_group(backend_of(torch.device(kind)), store, rank=rank, world_size=size)
+    group = dist.new_group([0, 1], backend="gloo")
+    dist.new_group([0], backend="gloo")  # so rank 1 needs a filler group
+    backends, new_group = [], dist.new_group
+
+    def noted(*args, **options):
+        made = new_group(*args, **options)
+        backends.append(dist.get_backend(made))
+        return made
+
+    dist.new_group = noted
+    transport = gossip.connect(group=group, timeout=60)
+    x, optimizer = optimizer_on(kind, transport)
+    optimizer.step()
+    result = x[0].item(), transport.backend, backends
+    gossip.disconnect()
+    return result
+
+
+def test_the_transport_makes_groups_of_gloo_beside_a_default_group_of_nccl(tmp_path):
+    found = values(launch_on_accelerator(brings_a_group, 2, tmp_path, nccl=True))
+    assert found == [(1.5, "gloo", ["gloo"] * 2), (1.5, "gloo", ["gloo"] * 3)]
+
+
 def breaks_rules(rank, size, store, kind):
     x = torch.ones(3, device=kind)
     for other in (torch.ones(3), torch.ones(3, device=f"{kind}:1")):
