@@ -9,6 +9,7 @@ from gossip.compress.linf import LInf
 from gossip.compress.lowrank import LowRank
 from gossip.compress.moniqua import Moniqua
 from gossip.compress.natural import Natural
+from gossip.compress.nearest import NearestRounding
 from gossip.compress.onebit import OneBit
 from gossip.compress.per_layer import PerLayer
 from gossip.compress.qsgd import QSGD
@@ -33,6 +34,7 @@ __all__ = [
     "LowRank",
     "Moniqua",
     "Natural",
+    "NearestRounding",
     "NotFinite",
     "OneBit",
     "Payload",

@@ -1,26 +1,47 @@
 """Sign with L1 scale: one bit per coordinate (Bernstein et al. 2018, arXiv 1802.04434; scaled as by Karimireddy et al. 2019)."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 import torch
 from torch import Tensor
 
 from gossip.compress.coding.codes import Codes, Form, sign_bits
-from gossip.compress.coding.measure import in_range, scaled_back, working_dtype
+from gossip.compress.coding.measure import bucket_means, in_range, scaled_back
+from gossip.compress.coding.tiles import buckets, check_bucket
 from gossip.compress.compressor import checked_rows
 from gossip.devices import widest
 
 
 @dataclass(frozen=True)
 class Sign:
-    """C(x) = (‖x‖₁ / d) · sign(x), with sign(0) = +1.
+    """C(x) = (‖x‖₁ / d) · sign(x), with sign(0) = +1; with `bucket`, the same for each bucket of the row.
 
     A contraction: ‖C(x) − x‖² = (1 − ‖x‖₁² / (d ‖x‖₂²)) ‖x‖², so δ ≥ 1/d, and 2/π for Gaussian rows. A message is
-    ⌈d/8⌉ bytes of signs and one scale. (The scale is from arXiv 1901.09847.)
+    ⌈d/8⌉ bytes of signs and one scale per bucket. (The scale is from arXiv 1901.09847.)
+
+    For a neural network, give `bucket=256`, which costs 1.125 bits a number. With one scale for the whole model, the
+    layers whose weights move fastest are sent too slowly.
+
+    Args:
+        bucket: how many neighbouring coordinates share a scale, a multiple of 8; None for the whole message.
 
     >>> Sign()(torch.tensor([[-1.0, 0.0, 2.0]])).dense()
     tensor([[-1.,  1.,  1.]])
+    >>> Sign(bucket=8)(torch.tensor([[1.0, -3.0] * 4 + [50.0, -70.0]])).dense()
+    tensor([[  2.,  -2.,   2.,  -2.,   2.,  -2.,   2.,  -2.,  60., -60.]])
     """
+
+    bucket: int | None = field(default=None, kw_only=True, repr=False)
+    gamma = 0.5  # start value of γ with one scale
+
+    def __post_init__(self) -> None:
+        check_bucket(self.bucket)
+        if self.bucket is not None:
+            object.__setattr__(self, "gamma", 0.8)
+
+    def __repr__(self) -> str:
+        # checkpoints compare this text, and those of one scale hold "Sign()"
+        return f"{type(self).__qualname__}({'' if self.bucket is None else f'bucket={self.bucket}'})"
 
     def __call__(self, x: Tensor, key: Tensor | None = None) -> Codes:
         """Compress each row of (m, d)."""
@@ -28,16 +49,14 @@ class Sign:
         d, packed = x.shape[1], []
 
         def measure(y: Tensor) -> Tensor:
-            total = torch.zeros(len(y), 1, dtype=widest(y.device), device=y.device)
-            packed[:] = [sign_bits(y, total=total)]
+            total = torch.zeros(len(y), buckets(d, self.bucket), dtype=widest(y.device), device=y.device)
+            packed[:] = [sign_bits(y, total=total, bucket=self.bucket)]
             return total
 
         x, norm, exponent = in_range(x, measure)
-        scale = (norm / max(1, d)).to(working_dtype(x.dtype))
-        return Codes(packed[0], scaled_back(scale, exponent), None, Form(d, 2, 1, 2, dtype=x.dtype))
-
-    gamma = 0.5
+        scale = scaled_back(bucket_means(norm, d, self.bucket, x.dtype), exponent)
+        return Codes(packed[0], scale, None, Form(d, 2, 1, 2, self.bucket, x.dtype))
 
     def delta(self, d: int) -> float:
-        """δ = 1/d, attained by a row with one non-zero number."""
-        return 1 / d
+        """δ = 1/d, d at most the bucket; attained by a row with one non-zero number."""
+        return 1 / min(d, self.bucket or d)

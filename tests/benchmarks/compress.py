@@ -27,6 +27,8 @@ SIZES = (10**6, 10**7, 10**8)
 EIGHT_BITS, FOUR_BITS = gossip.QSGD(levels=127), gossip.QSGD(levels=7)
 HALF, FULL = gossip.Cast("float16"), gossip.Cast("bfloat16")
 E4M3, E5M2 = gossip.Cast("float8_e4m3fn"), gossip.Cast("float8_e5m2")
+BLOCK_SIGN = gossip.Sign(bucket=256)
+NEAREST = [gossip.NearestRounding(bits) for bits in (2, 3, 4)]
 
 COPIES = [  # copies of time that compressing and adding what arrived may take
     (gossip.Sign(), 4),
@@ -42,6 +44,8 @@ WIRE: list[tuple[Any, Callable[[int], float], str]] = [  # bits of a message of 
     (gossip.TopK(0.01, indices="plain"), lambda d: 64 * round(0.01 * d), "(32 + 32) k"),
     (gossip.RandK(0.01), lambda d: 32 * round(0.01 * d) + 64, "32 k + 64"),
     (gossip.Sign(), lambda d: d + 32, "d + 32"),
+    (BLOCK_SIGN, lambda d: d + 32 * d / 256, "d + 32 d / 256"),
+    *((c, lambda d, b=c.bits: b * d + 32 * d / 256, "b d + 32 d / 256") for c in NEAREST),
     (gossip.OneBit(), lambda d: d + 64, "d + 64"),
     (FOUR_BITS, lambda d: (math.log2(7 + 1) + 1) * d + 32, "(log2(s + 1) + 1) d + 32"),
     (EIGHT_BITS, lambda d: (math.log2(127 + 1) + 1) * d + 32, "(log2(s + 1) + 1) d + 32"),
@@ -63,6 +67,8 @@ TABLE: list[tuple[str, Any]] = [
     ("Threshold()", gossip.Threshold()),
     ("BlockTopK(0.01)", gossip.BlockTopK(0.01)),
     ("Sign()", gossip.Sign()),
+    ("Sign(bucket=256)", BLOCK_SIGN),
+    *((f"NearestRounding(bits={c.bits})", c) for c in NEAREST),
     ("OneBit()", gossip.OneBit()),
     ("QSGD(levels=7)", FOUR_BITS),
     ("QSGD(levels=7, bucket=512)", gossip.QSGD(7, bucket=512)),
@@ -115,6 +121,20 @@ def copies(compressor, d: int) -> float:
         target.copy_(x)
         ratios.append((middle - start) / (time.thread_time() - middle))
     return median(ratios)
+
+
+def against_signs(compressor, d: int) -> float:
+    """Processor time of compressing a row of d numbers and adding the message, over that of `Sign()`; median of pairs."""
+    x = torch.randn(1, d, generator=torch.Generator().manual_seed(0))
+    into, ratios = torch.zeros_like(x), []
+    ours, signs = (there_and_back(c, x, into) for c in (compressor, gossip.Sign()))
+    for _ in range(1 + max(5, min(101, 10**8 // d))):
+        start = time.thread_time()
+        ours()
+        middle = time.thread_time()
+        signs()
+        ratios.append((middle - start) / (time.thread_time() - middle))
+    return median(ratios[1:])
 
 
 def rows_of(d: int) -> dict[str, Tensor]:
@@ -208,6 +228,8 @@ def rows() -> Iterator[Row]:
     for d in SIZES:
         for compressor, goal in COPIES:
             yield at_most(f"{_short(compressor)}, there and back, d={d:.0e}", "copy", copies(compressor, d), goal)
+        for compressor in (BLOCK_SIGN, *NEAREST):
+            yield at_most(f"{_short(compressor)}, there and back, d={d:.0e}", "Sign()", against_signs(compressor, d), 1)
         yield at_most(f"RandK 1 %, there and back, d={d:.0e}", "copy", copies(gossip.RandK(0.01), d), 3)
         if d <= 10**7:
             share = 1 / 6 if d == 10**7 else 1 / 4

@@ -71,7 +71,8 @@ def makes_sense(compressor: Any) -> bool:
 
 
 CLASSES = classes()
-ALL = list({repr(c): c for c in [*(c for cls in CLASSES for c in forms(cls)), *configured().values()]}.values())
+FORMS = [*(c for cls in CLASSES for c in forms(cls)), gossip.NearestRounding(3, 24), gossip.NearestRounding(4, None)]
+ALL = list({repr(c): c for c in [*FORMS, *configured().values()]}.values())
 
 
 def randomised(compressor: Any) -> bool:

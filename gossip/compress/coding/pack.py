@@ -88,7 +88,7 @@ class Views(NamedTuple):
 class Packer:
     """Packs and unpacks tiles of at most `rows` × `columns` codes below `base`; its buffers are allocated once.
 
-    Reading gives step · code − zero (step must be 1 from base 4 on). The result is signed unless zero = 0. Up to base 3 it may
+    Reading gives step · code − zero, which is signed unless zero = 0. Up to base 4 it may
     have any dtype, because bytes are looked up in a table.
 
     >>> packer, packed = Packer(1, 6, 16), torch.zeros(1, 3, dtype=torch.uint8)
@@ -109,7 +109,7 @@ class Packer:
         step: int = 1,
         dtype: torch.dtype | None = None,
     ) -> None:
-        self.base, self.zero = base, zero
+        self.base, self.zero, self.step = base, zero, step
         self.unit = 5 if base == 3 else 8  # codes are padded to a multiple of it
         self.planes = planes(base)
         size = rows * -(-columns // self.unit) * self.unit
@@ -119,12 +119,12 @@ class Packer:
         self._views: dict[tuple[int, int], Views] = {}
         self._cpu = torch.device(device).type == "cpu"
         self._ops = _NUMPY if self._cpu else _TORCH
-        if base <= 3:
+        if base <= 4:
             table_dtype = dtype or (torch.int8 if zero else torch.uint8)
             self._table = _table(base, zero, step, table_dtype, torch.device(device))
             self._table_output = Buffers(size, device, table_dtype)
             if self._cpu:  # a row of the table is one item
-                self._item = np.dtype(f"V{self.unit * table_dtype.itemsize}")
+                self._item = np.dtype(f"V{self._table.shape[1] * table_dtype.itemsize}")
                 self._items = self._table.numpy().view(self._item)[:, 0]
 
     def buffer(self, rows: int, count: int) -> Tensor:
@@ -157,7 +157,7 @@ class Packer:
 
     def read(self, packed: Tensor, start: int, count: int, d: int) -> Tensor:
         """(rows, count): step · code − zero of coordinates `start` and on, in a buffer that the next call overwrites."""
-        if self.base <= 3:
+        if self.base <= 4:
             return self._look_up(packed, start, count)
         views, data = self._views_of(len(packed), count), as_array(packed)
         full, plane = views.full, views.full if len(self.planes) == 1 else views.plane
@@ -168,18 +168,21 @@ class Packer:
             elif plane is not full:
                 full <<= w
                 full |= plane
+        if self.step != 1:
+            full *= self.step
         if not self.zero:
             return views.codes
         full -= self.zero
         return views.signed
 
     def _look_up(self, packed: Tensor, start: int, count: int) -> Tensor:
-        part = packed[:, start // self.unit : -(-(start + count) // self.unit)]
-        (out,) = self._table_output(len(part), part.shape[1] * self.unit)
+        per_byte = self._table.shape[1]
+        part = packed[:, start // per_byte : -(-(start + count) // per_byte)]
+        (out,) = self._table_output(len(part), part.shape[1] * per_byte)
         if self._cpu:
             self._items.take(part.numpy(), out=out.numpy().view(self._item), mode="clip")
         else:
-            torch.index_select(self._table, 0, part.flatten().int(), out=out.view(-1, self.unit))
+            torch.index_select(self._table, 0, part.flatten().int(), out=out.view(-1, per_byte))
         return out if out.shape[1] == count else out[:, :count]
 
     def _cut(self, data: Any, start: int, count: int, d: int) -> list[tuple[int, Any]]:
@@ -228,7 +231,7 @@ class Packer:
 
 @lru_cache(maxsize=32)
 def _table(base: int, zero: int, step: int, dtype: torch.dtype, device: torch.device) -> Tensor:
-    """The numbers that each byte holds: (243, 5) for base 3, (256, 8) for base 2."""
-    unit = 5 if base == 3 else 8
+    """The numbers that each byte holds: (256, 8) for base 2, (243, 5) for base 3, (256, 4) for base 4."""
+    unit = {2: 8, 3: 5, 4: 4}[base]
     digits = torch.arange(base**unit)[:, None] // base ** torch.arange(unit) % base
     return upload(digits * step - zero, device, dtype)

@@ -1,0 +1,2 @@
+_target_: gossip.Sign
+bucket: 256  # how many coordinates share a scale

@@ -1,0 +1,8 @@
+# @package _global_
+# lr: that of recipe=dpsgd. gamma is the compressor's start value.
+defaults:
+  - override /algorithm: choco
+  - override /compressor: nearest
+recipe: choco_nearest
+optimizer:
+  lr: 0.8
