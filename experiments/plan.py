@@ -44,6 +44,9 @@ out=FOLDER        for planned.yaml, plan.png and cost.yaml (default runs/plans/D
 
 gossip-sgd train recipe=FOLDER/planned.yaml    runs the best as it stands
 gossip-sgd plan check FOLDER                   runs the first two and the all-reduce for real: predicted, measured
+
+check runs no code that the folder names. If a plan has such options (task.model=net.py:Net) and you did not make it in the
+current folder, repeat them after FOLDER. planned.yaml is a command line, so read a stranger's before you train with it.
 """
 OWN = {"links": "", "target": "", "metric": "eval/average/accuracy", "steps": "1,4,16", "seeds": "8", "out": ""}
 
@@ -90,9 +93,9 @@ def _planned(arguments: Sequence[str], say: Callable[[str], None]) -> None:
 
 
 def _checked(arguments: Sequence[str], say: Callable[[str], None]) -> None:
-    if len(arguments) != 2:
+    if len(arguments) < 2:
         raise ValueError("check takes the folder of a plan. Write gossip-sgd plan check runs/plans/DATE.")
-    check(Path(arguments[1]), say)
+    check(Path(arguments[1]), say, arguments[2:])
 
 
 if __name__ == "__main__":

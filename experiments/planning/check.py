@@ -4,16 +4,18 @@ import json
 import math
 import os
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from itertools import pairwise
 from pathlib import Path
 from statistics import median
+from typing import Any
 
 from experiments.config.options import config
 from experiments.planning.pilot import Target
 from experiments.planning.report import Plan
+from experiments.planning.trust import refuse_code, remember
 from experiments.record import records
-from experiments.record.files import contents, json_object
+from experiments.record.files import contents, json_object, printable
 from experiments.record.keys import value
 from experiments.runners import launch
 from experiments.train import run
@@ -26,7 +28,7 @@ SLOW = 1.25  # times as long as predicted: worth a word on why
 def keep(plan: Plan, folder: Path) -> None:
     """Write what `check` needs: the options of each, and what was predicted of it."""
     chosen = [*plan.found[:2], *plan.baselines[:1]]
-    runs = [
+    runs: list[dict[str, Any]] = [
         {
             "name": f.candidate.name,
             "options": f.candidate.words(),
@@ -38,15 +40,23 @@ def keep(plan: Plan, folder: Path) -> None:
     ]
     found = {"target": plan.target.value, "metric": plan.target.metric, "runs": runs}
     (folder / FILE).write_text(json.dumps(found, indent=1), encoding="utf-8")
+    remember(word for run in runs for word in run["options"])
 
 
-def check(folder: Path, say: Callable[[str], object] = print) -> list[tuple[str, float, float]]:
+def check(
+    folder: Path, say: Callable[[str], object] = print, confirmed: Sequence[str] = ()
+) -> list[tuple[str, float, float]]:
     """Run them with a process per worker. Returns name, predicted and measured seconds to the target; only rank 0 has them.
 
     The seed is that of the first pilot, so that after as many rounds the models are the same, and the difference is one of
     seconds. A run that is to take less than `ENOUGH` goes on for several times its rounds, and the median is taken.
+
+    Raises:
+        ValueError: the plan has options that may run code, such as a user's model. They are taken only if this user has made
+            the plan in the current folder, or has `confirmed` them.
     """
     target, runs = _read(folder)
+    refuse_code(folder, [word for _, options, *_ in runs for word in options], confirmed)
     found, begun = [], folder / time.strftime("check-%Y-%m-%d_%H-%M-%S")
     for k, (name, options, rounds, seconds) in enumerate(runs):
         live, last, place = "clock=asynchronous" in options, math.ceil(rounds), begun / str(k)
@@ -58,7 +68,7 @@ def check(folder: Path, say: Callable[[str], object] = print) -> list[tuple[str,
         words = [o for o in options if o != "clock=asynchronous" and not o.startswith("clock.")]
         words += ["clock=live"] * live  # the same in real time
         times = 1 if seconds >= ENOUGH else 1 + math.ceil(ENOUGH / seconds)
-        run(config([*words, "launch=workers"], rounds=times * last, evaluate_every=last), place)
+        run(config([*words, "launch=workers", "track=off"], rounds=times * last, evaluate_every=last), place)
         if launch.under_torchrun() and os.environ["RANK"] != "0":
             continue
         rows = records.read(place).rows
@@ -78,7 +88,7 @@ def _read(folder: Path) -> tuple[Target, list[tuple[str, list[str], float, float
         plan = json_object(contents(folder / FILE, 2**24))
         target = Target(float(plan["target"]), str(plan["metric"]))
         runs = [
-            (str(r["name"]), [str(o) for o in r["options"]], float(r["rounds"]), float(r["seconds"]))
+            (printable(str(r["name"])), [str(o) for o in r["options"]], float(r["rounds"]), float(r["seconds"]))
             for r in plan["runs"]
         ]
         if not all(0 < number < math.inf for _, _, *numbers in runs for number in numbers):
