@@ -219,39 +219,6 @@ def _whole_labels(labels: Iterable[Any]) -> list[int] | None:
     return numbers
 
 
-def networkx_of(topology: Topology) -> Any:
-    """See `Topology.to_networkx`."""
-    import networkx as nx
-
-    graph = nx.DiGraph() if topology.directed else nx.Graph()
-    for worker in range(topology.n):
-        attributes: dict[str, Any] = {}
-        if topology.names is not None:
-            attributes["name"] = topology.names[worker]
-        if topology.positions is not None:
-            attributes["pos"] = tuple(topology.positions[worker].tolist())
-        graph.add_node(worker, **attributes)
-    lengths = [None] * topology.messages if topology.lengths is None else topology.lengths.tolist()
-    for source, target, length in zip(*topology.edge_index.tolist(), lengths):
-        graph.add_edge(source, target, **({} if length is None else {"length": length}))
-    return graph
-
-
-def data_of(topology: Topology) -> Any:
-    """See `Topology.to_data`."""
-    with warnings.catch_warnings():
-        # torch_geometric 2.8 scripts a class on import, which torch 2.13 deprecates
-        warnings.simplefilter("ignore", DeprecationWarning)
-        from torch_geometric.data import Data
-
-    extra: dict[str, Any] = {"pos": topology.positions, "length": topology.lengths, "names": topology.names}
-    return Data(
-        edge_index=topology.edge_index.clone(),
-        num_nodes=topology.n,
-        **{k: v for k, v in extra.items() if v is not None},
-    )
-
-
 def join(
     n: int,
     source: Tensor | np.ndarray,

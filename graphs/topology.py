@@ -1,6 +1,7 @@
 """A topology says who may talk to whom: n workers and directed edges (source, target), frozen and sorted, no loops."""
 
 import hashlib
+import warnings
 from dataclasses import dataclass
 from functools import cached_property
 from typing import Any
@@ -210,15 +211,34 @@ class Topology:
 
     def to_networkx(self) -> Any:
         """A networkx `Graph` (or `DiGraph`) on nodes 0 … n−1, with `name`, `pos` and `length` where known."""
-        from graphs.convert import networkx_of
+        import networkx as nx
 
-        return networkx_of(self)
+        graph = nx.DiGraph() if self.directed else nx.Graph()
+        for worker in range(self.n):
+            attributes: dict[str, Any] = {}
+            if self.names is not None:
+                attributes["name"] = self.names[worker]
+            if self.positions is not None:
+                attributes["pos"] = tuple(self.positions[worker].tolist())
+            graph.add_node(worker, **attributes)
+        lengths = [None] * self.messages if self.lengths is None else self.lengths.tolist()
+        for source, target, length in zip(*self.edge_index.tolist(), lengths):
+            graph.add_edge(source, target, **({} if length is None else {"length": length}))
+        return graph
 
     def to_data(self) -> Any:
         """A `torch_geometric.data.Data` with `num_nodes`, `edge_index`, and `pos`, `length`, `names` where known."""
-        from graphs.convert import data_of
+        with warnings.catch_warnings():
+            # torch_geometric 2.8 scripts a class on import, which torch 2.13 deprecates
+            warnings.simplefilter("ignore", DeprecationWarning)
+            from torch_geometric.data import Data
 
-        return data_of(self)
+        extra: dict[str, Any] = {"pos": self.positions, "length": self.lengths, "names": self.names}
+        return Data(
+            edge_index=self.edge_index.clone(),
+            num_nodes=self.n,
+            **{k: v for k, v in extra.items() if v is not None},
+        )
 
     def _csr(self) -> Any:
         from scipy.sparse import csr_array
