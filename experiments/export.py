@@ -7,9 +7,6 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-from hydra.utils import instantiate
-from omegaconf import OmegaConf
-
 from experiments.config import command_line
 from experiments.config.options import config, separated
 
@@ -19,7 +16,8 @@ Writes the average of the workers' models, for model.load_state_dict(torch.load(
 
 CHECKPOINT    the folder of a run with checkpoint_every, or a file of gossip.save; under FSDP2, the file of each group
 out=model.pt  the file to write
-task=...      the task options of the run, whose model supplies frozen parameters, and names for older checkpoints
+task=...      the task options of the run. Its model supplies frozen parameters, and names for older checkpoints, and
+              BatchNorm's statistics are estimated on its training data (unless batchnorm=pool)
 """
 
 
@@ -42,12 +40,25 @@ def main(arguments: Sequence[str]) -> int:
 
 
 def _export(paths: list[str], out: str, options: Sequence[str]) -> None:
-    import gossip  # here, as it imports torch, which --help does not need
-    from experiments.runners.saving import model_of
+    import torch  # here, as --help does not need it
 
-    model = model_of(instantiate(OmegaConf.create(config(options)).task)) if options else None
-    weights = gossip.export(paths, out, model=model)
+    import gossip
+    from experiments.runners.building import task_of
+    from experiments.runners.saving import model_of, with_estimated_statistics
+    from gossip.checkpoint.storage import replacing
+
+    composed = config(options) if options else None
+    task = task_of(composed) if composed else None
+    weights = gossip.export(paths, out, model=model_of(task))
     print(f"{out}: the average model, {len(weights)} tensors")
+    if not any(key.endswith("running_var") for key in weights):
+        return
+    if composed is None:
+        print("note: BatchNorm's statistics are pooled. To estimate them as the run did, add the run's task options.")
+    elif composed["batchnorm"] == "estimate":
+        estimated = with_estimated_statistics(task, weights)
+        with replacing(Path(out)) as file:
+            torch.save(estimated, file)
 
 
 if __name__ == "__main__":

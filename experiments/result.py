@@ -15,6 +15,7 @@ from torch import Tensor, nn
 from experiments.comparison.labels import text_of
 from experiments.record import records
 from gossip import devices
+from gossip.oracle.average_model import average_buffers
 from gossip.oracle.buffers import buffers_of
 from gossip.oracle.replica import assign, copied
 
@@ -81,7 +82,8 @@ class Result(os.PathLike):
     def model(self) -> nn.Module:
         """The model of `eval/average/*`, ready to predict. It takes inputs like those for training, bytes of pixels, too.
 
-        It is the average of the honest workers that are left, with their pooled BatchNorm statistics.
+        It is the average of the honest workers that are left. Its BatchNorm statistics are estimated on their training batches,
+        or with `batchnorm="pool"` pooled from their running statistics.
         """
         trained = getattr(self._task, "oracle", self._task)
         finite = "nonfinite/workers" not in self.rows[-1]
@@ -93,8 +95,10 @@ class Result(os.PathLike):
         attackers = instantiate(attack).workers if attack else ()
         counted = [i for i, row in enumerate(self.models) if i not in attackers and not row.isnan().all()]
         module = copied(trained.model, shared=()).eval()
-        assign(module, buffers_of(self._task).average([self._buffers[i] for i in counted]))
-        average = self._task.layout.views(devices.widen(self.models[counted]).mean(0).to(self.models.dtype))
+        mean = devices.widen(self.models[counted]).mean(0).to(self._task.initial())
+        own, pool = [self._buffers[i] for i in counted], self.config["batchnorm"] == "pool"
+        assign(module, average_buffers(self._task, mean, counted, own=own, pool=pool))
+        average = self._task.layout.views(mean)
         with torch.no_grad():
             for name, values in average.items():  # frozen parameters are not in it
                 module.get_parameter(name).copy_(values)

@@ -42,6 +42,7 @@ compile: false        # gradients, by a C++ compiler; auto: if the run is long e
 dtype: float32
 precision: full       # bf16: forward passes under autocast; models and messages stay float32
 buffers: local        # BatchNorm's statistics: each worker keeps its own, or mix: they are mixed by W after each round
+batchnorm: estimate   # the average model's statistics: estimated on training batches, or pool: from the workers' running ones
 device: cpu           # cuda: each process takes its own GPU; cuda:1, mps
 backend: auto         # between processes: nccl, gloo, or auto, which is nccl where the GPUs and the options allow it
 force: false          # run although the algorithm refuses the schedule
@@ -114,6 +115,8 @@ hydra:
       backend           between processes: nccl, gloo, or auto, which is nccl where the GPUs and the options allow it
       precision         full, or bf16: forward passes under autocast
       buffers           local: each worker keeps its own BatchNorm statistics; mix: they are mixed by W after each round
+      batchnorm         estimate: the average model's BatchNorm statistics are estimated on training batches; pool: they are
+                        pooled from the workers' running statistics
       progress          the progress bar
 
       A record lies in runs/DATE/TIME and runs/latest; gossip-sgd compare --help reads records.

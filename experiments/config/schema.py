@@ -76,6 +76,7 @@ class Schema:
     evaluate_workers: bool = True
     final_average: bool = False
     backend: str = "auto"
+    batchnorm: str = "estimate"
 
 
 def _clock(default: str, algorithm: str, launch: str) -> str:
@@ -158,6 +159,7 @@ def check(config: dict[str, Any]) -> None:
         "dtype": ("float32", "float64"),
         "precision": ("full", "bf16"),
         "buffers": ("local", "mix"),
+        "batchnorm": ("estimate", "pool"),
         "compile": (True, False, "auto"),
     }.items():
         if config[name] not in choices:

@@ -31,6 +31,7 @@ from torch import Tensor
 from experiments.record.keys import higher_is_better
 from experiments.record.workers import MOST, Evaluation
 from gossip import devices
+from gossip.oracle.average_model import average_buffers
 from gossip.oracle.buffers import buffers_of
 
 
@@ -197,7 +198,7 @@ def measured(
     average = average.to(x)
     buffers, rows = buffers_of(task), range(len(x)) if isinstance(net, Here) else net.workers.tolist()
     hosted = [workers[i] for i in rows] if workers else rows
-    common = buffers.average(buffers.gather(net, hosted) if buffers else [])
+    common = average_buffers(task, average[0], hosted, net)
     own = [common] * len(x) if merged else buffers.of(hosted)
     found = _common_tests(task, x, own) | _own_tests(task, x, own, hosted) if individually else {}
     per_worker = {name: net.gather(values) for name, values in found.items()}

@@ -20,6 +20,7 @@ from gossip.algorithm import refuse_to_skip
 from gossip.attacked import AttackedNetwork
 from gossip.attacks import Attack, LabelFlip
 from gossip.faults import Kill, Pause
+from gossip.oracle.buffers import buffers_of
 from gossip.simulation import check_rows
 from graphs import Schedule, delimited
 
@@ -111,7 +112,7 @@ def _build(config: Mapping[str, Any], objects: Mapping[str, Any] | None) -> Setu
     if config.get("buffers") == "mix" and clock is not None:
         raise gossip.Incompatible(
             "buffers=mix with another clock than lockstep. Buffers are mixed after each round, and this clock has none. Use "
-            "buffers=local; the average model has the pooled statistics all the same."
+            "buffers=local; the average model gets statistics of all workers either way."
         )
     refuse_to_skip(config["nonfinite"], algorithm, clock is not None or bool(faults or nodes.attack))
     if faults is not None:
@@ -148,6 +149,7 @@ def _adapt(task: Any, config: Mapping[str, Any]) -> None:
     if config["objective"] == "samples":
         _weigh(task)
     _set_precision(task, config.get("precision", "full"))
+    buffers_of(task).pools = config.get("batchnorm") == "pool"
     _compile(task, config)
 
 

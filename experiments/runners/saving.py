@@ -3,16 +3,34 @@
 from collections.abc import Mapping
 from typing import Any
 
-from torch import nn
+from torch import Tensor, nn
 
 from experiments.record.settings import identity
 from gossip.checkpoint.description import describe
+from gossip.oracle.average_model import EstimatesStatistics, average_buffers
+from gossip.oracle.replica import copied
+from gossip.state.layout import Layout
 
 
 def model_of(task: Any) -> nn.Module | None:
     """The torch module of a task, if it has one."""
     model = getattr(getattr(task, "oracle", task), "model", None)
     return model if isinstance(model, nn.Module) else None
+
+
+def with_estimated_statistics(task: Any, weights: dict[str, Tensor]) -> dict[str, Tensor]:
+    """The state dict of an average model, with BatchNorm's statistics estimated on the task's training data."""
+    if not isinstance(task, EstimatesStatistics) or (model := model_of(task)) is None:
+        return weights
+    model = copied(model, shared=())
+    model.load_state_dict(weights)
+    estimated = average_buffers(task, Layout.of(model).flatten(model).detach(), range(task.n))
+    statistics = {model.get_buffer(name): b for name, b in estimated.items() if name.endswith(("_mean", "_var"))}
+    slots = model.state_dict(keep_vars=True)  # a layer that is used twice has two names
+    return {
+        key: statistics.get(slots[key], value).to(value) if isinstance(value, Tensor) else value
+        for key, value in weights.items()
+    }
 
 
 def run_fields(config: Mapping[str, Any], setup: Any) -> dict[str, Any]:

@@ -10,6 +10,7 @@ from torch import Tensor, nn
 
 from gossip.oracle.calls import mapped
 from gossip.oracle.replica import Buffers, Replica, Slots
+from gossip.state.batchnorm import training_norms
 from gossip.state.buffers import MixedBuffers, averaged, dense, mixable, renew, written
 
 
@@ -19,6 +20,7 @@ class WorkerBuffers:
     Attributes:
         statistics: the running statistics of normalisation layers, with which every worker starts.
         held: the buffers of the workers that have taken a step in this process.
+        pools: the average model gets the pooled running statistics of the workers, instead of newly estimated ones.
 
     >>> from gossip import Oracle
     >>> oracle = Oracle(nn.BatchNorm1d(1, momentum=1.0), nn.functional.mse_loss)
@@ -34,6 +36,8 @@ class WorkerBuffers:
         tracked = {id(b) for norm in norms for b in norm.buffers(recurse=False)}
         self.statistics: Buffers = {name: b for name, b in model.named_buffers() if id(b) in tracked}
         self.held: dict[int, Buffers] = {}
+        self.pools = False
+        self.has_batchnorm = bool(training_norms(model))
 
     def __getitem__(self, worker: int) -> Buffers:
         return self.held.get(int(worker), self.statistics)
@@ -97,7 +101,10 @@ class WorkerBuffers:
 
     def gather(self, net: Any, workers: Iterable[int] | Tensor) -> list[Buffers]:
         """The buffers of all workers of a network, in its order; `workers` are hosted here. Every process must call it."""
-        own = self.of(workers)
+        return self.collect(net, self.of(workers))
+
+    def collect(self, net: Any, own: list[Buffers]) -> list[Buffers]:
+        """`gather` for any buffers of the hosted workers."""
         if getattr(net, "transport", None) is None or net.placement.alone:
             return own
         parts = net.transport.gather(portable(own), "collect the buffers")

@@ -4,7 +4,7 @@ import logging
 import subprocess
 import warnings
 from collections import defaultdict
-from collections.abc import Hashable, Sequence
+from collections.abc import Hashable, Iterable, Sequence
 from contextlib import suppress
 from functools import cached_property, partial
 from typing import Any
@@ -217,6 +217,17 @@ class Oracle:
     def outputs(self, x: Tensor, inputs: Any, buffers: Buffers | None = None, training: bool = False) -> Any:
         """All that the model returns at one row x (d,), by default with its initial buffers. Nothing is changed."""
         return self._looped.outputs(x, inputs, buffers or self.buffers.statistics, training)
+
+    def estimate_statistics(self, x: Tensor, batches: Iterable[Any], buffers: Buffers | None = None) -> Buffers:
+        """Buffers for the model x (d,), whose BatchNorm statistics are the means over these batches of inputs, each (b, …).
+
+        The passes start from `buffers`, by default the initial ones. Nothing is changed.
+
+        >>> oracle = Oracle(nn.BatchNorm1d(1), nn.functional.mse_loss)
+        >>> oracle.estimate_statistics(torch.ones(2), torch.tensor([[[0.0], [2.0]], [[4.0], [6.0]]]))["running_mean"]
+        tensor([3.])
+        """
+        return self._looped.statistics(x, list(batches), buffers or self.buffers.statistics)
 
     def _room_for(self, x: Tensor) -> Tensor:
         """The memory for the gradients of these rows."""

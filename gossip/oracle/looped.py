@@ -128,6 +128,18 @@ class Looped:
         with self._forked(training):
             return self._in_any_format(forward)
 
+    def statistics(self, x: Tensor, batches: Sequence[Any], buffers: Buffers) -> Buffers:
+        """New buffers, whose BatchNorm statistics are those of the row x (d,) on these inputs."""
+
+        def estimate() -> Buffers:
+            replica = self._replica(0)
+            pieces = self.layout.pieces(x.detach().clone())
+            return replica.statistics(
+                pieces, buffers, batches, lambda inputs: self._forward(replica, mapped(torch.clone, inputs))
+            )
+
+        return self._in_any_format(estimate)
+
     def _alone(self, loss: Loss, job: Job) -> tuple[Tensor, Buffers]:
         return self._step(self._replica(0), loss, job, _backward)
 

@@ -2,12 +2,15 @@
 
 import contextlib
 import copy
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 
+from gossip import rng
+from gossip.devices import fork_rng
+from gossip.state.batchnorm import estimate_statistics
 from gossip.state.buffers import dense
 
 Buffers = dict[str, Any]  # what forward passes have written, by name; nobody changes these tensors in place
@@ -153,6 +156,15 @@ class Replica:
         for p, view in zip(self.parameters, views):
             if p.data_ptr() != view.data_ptr():
                 view.data.copy_(p.data)
+
+    def statistics(
+        self, views: list[Tensor], buffers: Buffers, batches: Iterable[Any], forward: Callable[[Any], object]
+    ) -> Buffers:
+        """A worker's buffers after BatchNorm's statistics were estimated with these parameters. Dropout is seeded."""
+        with fork_rng(views[0].device), self.holding(buffers) as written, self.at(views):
+            rng.seed_torch(0, views[0].device)
+            estimate_statistics(self.module, batches, forward)
+        return written
 
 
 def _same(a: Any, b: Any) -> bool:

@@ -23,6 +23,7 @@ from gossip.network.meter import Meter
 from gossip.network.transport import Transport, ranks_of
 from gossip.network.transport_elastic import ElasticTransport
 from gossip.state import tree
+from gossip.state.batchnorm import estimate_statistics
 from gossip.state.buffers import MixedBuffers, mixable
 from gossip.state.optimizer import RowOptimizer
 from gossip.wrapping import row_state
@@ -204,7 +205,8 @@ class WrappedOptimizer(torch.optim.Optimizer):
             raise ValueError(
                 "average_model(batches) got no batch. An iterator is used up after one pass. Pass a loader."
             )
-        torch.optim.swa_utils.update_bn(itertools.chain([first], stream), self._model)
+        inputs = (batch[0] if isinstance(batch, list | tuple) else batch for batch in itertools.chain([first], stream))
+        estimate_statistics(self._model, inputs, self._model)
 
     @contextlib.contextmanager
     def _at_average(self, x: Tensor, batches: Iterable[Any] | None) -> Iterator[None]:

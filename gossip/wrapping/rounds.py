@@ -269,8 +269,8 @@ class GossipOptimizer(WrappedOptimizer):
         BatchNorm statistics (if `wrap` got the `model`) are averaged, too: of variances, the second moment.
 
         Args:
-            batches: this worker's inputs, or tuples that begin with them. `torch.optim.swa_utils.update_bn` first estimates the
-                BatchNorm statistics of the average model from them, as the workers' own may fit it badly.
+            batches: this worker's inputs, or tuples that begin with them. The BatchNorm statistics of the average
+                model are first estimated from them, as the workers' own may fit it badly. Frozen layers keep theirs.
         """
         self._refuse_joining("average_model()")
         self._accept_writes()

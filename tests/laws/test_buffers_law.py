@@ -66,8 +66,10 @@ def wrapped(rank, size, store):
             optimizer.zero_grad()
             F.cross_entropy(model(inputs[0]), targets[0]).backward()
             optimizer.step()
-        with optimizer.average_model(), torch.no_grad():
-            loss = F.cross_entropy(model.eval()(task.test_inputs), task.test_targets)
+        loss = []  # with pooled statistics, and with estimated ones
+        for batches in (None, [task.each_batch(torch.tensor([rank]), step)[0] for step in range(11)]):
+            with optimizer.average_model(batches), torch.no_grad():
+                loss.append(F.cross_entropy(model.eval()(task.test_inputs), task.test_targets))
         found[name] = task.layout.flatten(model), dict(model.named_buffers()), loss, int(optimizer.net.meter.bits[rank])
     gossip.disconnect()
     return found
@@ -87,5 +89,6 @@ def test_the_simulation_equals_wrap(name, real):
     *_, (_, last) = zip(*runs)  # two runs of one task do not disturb each other
     same(last.x, torch.stack(rows))
     same(task.oracle.buffers.of(range(N)), list(buffers))
-    same(task.evaluate(last.x.mean(0, keepdim=True))["loss"][0], losses[0])
+    for task.oracle.buffers.pools, loss in zip((True, False), losses[0]):
+        same(task.evaluate(last.x.mean(0, keepdim=True))["loss"][0], loss)
     assert last.bits == sum(bits)

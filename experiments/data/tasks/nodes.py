@@ -19,6 +19,7 @@ from experiments.data.models import seeded
 from experiments.data.own_model import maker
 from experiments.data.partition import Partition
 from gossip.devices import fork_rng, widen
+from gossip.oracle.average_model import buffers_for_rows
 from gossip.oracle.buffers import WorkerBuffers
 from gossip.oracle.replica import Buffers, Replica
 
@@ -134,10 +135,17 @@ class Nodes:
                 losses[i] = loss.detach()
         return g, losses
 
+    def estimate_statistics(self, x: Tensor, worker: int, batches: int, buffers: Buffers) -> Buffers:
+        """The buffers with BatchNorm's statistics of x (d,) on a worker's part of the graph, which is its only batch."""
+        module, pieces = self._training.module, self.layout.pieces(x.detach().clone())
+        return self._training.statistics(
+            pieces, buffers, [self.views[worker]], lambda view: module(view.x, view.edge_index)
+        )
+
     @torch.no_grad()
     def evaluate(self, x: Tensor) -> dict[str, Tensor]:
         """Accuracy and loss of each row on the test nodes, with all edges."""
-        each, y = self.buffers.for_rows(len(x)), self.whole.y
+        each, y = buffers_for_rows(self, x), self.whole.y
         outputs = torch.stack(
             [
                 _outputs(self._evaluating, self.layout.views(row), self.whole, buffers)[0]

@@ -3,6 +3,7 @@
 import copy
 import hashlib
 import inspect
+import itertools
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import cached_property
 from typing import Any
@@ -21,8 +22,9 @@ from experiments.data.tasks.feeding import Feeder
 from experiments.data.tasks.held_out import HeldOut
 from experiments.data.tasks.sources import BLOCK, TARGETS, Collate, Loaded, Source, Stream, Tensors
 from gossip import devices
+from gossip.oracle.average_model import buffers_for_rows
 from gossip.oracle.calls import Batch, mapped, take, tensors
-from gossip.oracle.replica import copied
+from gossip.oracle.replica import Buffers, copied
 
 
 def _part(samples: str, name: str) -> Any:
@@ -317,11 +319,28 @@ class Supervised:
         """Inputs and targets of these test samples."""
         return next(self.blocks(self.test.subset(torch.arange(self.test.size or 0)[begin:end]), self.test.size or 0))
 
+    def estimate_statistics(self, x: Tensor, worker: int, batches: int, buffers: Buffers) -> Buffers:
+        """The buffers with BatchNorm's statistics of x (d,) on the first batches of a worker, or of a stream."""
+        # Not by `each_batch`, which would move the readers of the training away from its present step.
+        if isinstance(self.train, Stream):
+            read = list(itertools.islice(self.train.blocks(int(self.batch_size)), batches))
+            stored = (
+                read[:-1] if len(read) > 1 and len(tensors(read[-1][0])[0]) == 1 else read
+            )  # one sample has no variance
+        else:
+            steps = range(1 if self.batches.batch is None else batches)
+            rows = (self.batches(torch.tensor([worker]), step)[0] for step in steps)
+            stored = [self.train.subset(row[row >= 0]).first(len(row)) for row in rows]
+        return self.oracle.estimate_statistics(
+            x, [self.prepared(b, worker, step)[0] for step, b in enumerate(stored)], buffers
+        )
+
     @torch.no_grad()
     def evaluate(self, x: Tensor, samples: Source | None = None) -> dict[str, Tensor]:
         """Loss and metrics of each row on all test samples, in blocks of (row, sample) pairs that bound the memory.
 
-        With a row for each worker, each has its worker's buffers. Any other rows have those of the average model.
+        With a row for each worker, each has its worker's buffers. Any other row counts as an average model, whose BatchNorm
+        statistics are estimated on training batches.
 
         Args:
             samples: others than the test set, such as `task.train.subset(index)`.
@@ -329,7 +348,8 @@ class Supervised:
         samples = self.test if samples is None else samples
         size = min((samples.size or 1) if isinstance(samples, Tensors) else BLOCK, max(1, self._pairs // 4))
         together = max(1, self._pairs // size) if self._predicts else None
-        return evaluated(self.oracle, x, lambda: self.blocks(samples, size), self.loss, self.metrics, together)
+        with self.oracle.buffers.by_row(buffers_for_rows(self, x)):
+            return evaluated(self.oracle, x, lambda: self.blocks(samples, size), self.loss, self.metrics, together)
 
     @cached_property
     def _pairs(self) -> int:

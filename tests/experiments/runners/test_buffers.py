@@ -1,12 +1,21 @@
 """BatchNorm's statistics and random transforms in runs: under each clock, in each placement, and after a resume."""
 
+import copy
+
 import pytest
 import torch
+from torch import nn
 
+import experiments
 import gossip
+import graphs
+from experiments import export
+from experiments.data.partition import iid
+from experiments.data.tasks.supervised import Supervised
 from experiments.record import records
 from experiments.runners import job
 from experiments.runners.building import build
+from gossip.state.batchnorm import estimate_statistics
 from tests.support import configs, slow_unless
 
 PROBLEM = """
@@ -77,3 +86,93 @@ def test_live_workers_are_evaluated_and_resumed_with_their_statistics(run, tmp_p
 def test_buffers_are_mixed_in_rounds_only(run):
     with pytest.raises(gossip.Incompatible, match="Use buffers=local"):
         run("run", "buffers=mix", "clock=asynchronous")
+
+
+def skewed(frozen=False):
+    """Two well-separated classes, one at each worker, so that the workers' running statistics fit their average badly."""
+    y = torch.arange(96) % 2
+    x = torch.randn(96, 4, dtype=torch.float64) + 3 * y[:, None]
+    model = nn.Sequential(
+        nn.Linear(4, 5), nn.BatchNorm1d(5), nn.ReLU(), nn.Linear(5, 5), nn.BatchNorm1d(5), nn.Linear(5, 2)
+    )
+    model[1].train(not frozen)
+    return model.double(), (x, y)
+
+
+def by_torch(model, task, workers):
+    """The statistics that torch's update_bn finds on each worker's batches, pooled by hand."""
+    each = []
+    for worker in workers:
+        own, batches = copy.deepcopy(model), range(-(-32 // task.n))
+        torch.optim.swa_utils.update_bn([task.each_batch(torch.tensor([worker]), t)[0] for t in batches], own)
+        each.append((own[4].running_mean, own[4].running_var))
+    means, variances = (torch.stack(part) for part in zip(*each))
+    return means.mean(0), variances.mean(0) + means.var(0, correction=0)
+
+
+@pytest.mark.parametrize(
+    "options", [{}, {"clock": "asynchronous"}, {"faults": "kill", "faults.worker": 2, "faults.round": 2}]
+)
+def test_the_average_model_has_statistics_of_training_batches(options):
+    model, data = skewed()
+    result = experiments.run(
+        model, data, data, n=3, rounds=6, batch=8, dtype="float64", partition="iid", folder=None, **options
+    )
+    mean, variance = by_torch(result.model, result._task, range(2 if "faults" in options else 3))
+    torch.testing.assert_close((result.model[4].running_mean, result.model[4].running_var), (mean, variance))
+    with torch.no_grad():
+        loss = nn.functional.cross_entropy(result.model(data[0]), data[1])
+    assert float(loss) == pytest.approx(result["eval/average/loss"], rel=1e-9)
+
+
+def test_pooling_is_an_option_and_neither_changes_the_training():
+    model, data = skewed()
+    common = {
+        "n": 3,
+        "rounds": 6,
+        "evaluate_every": 2,
+        "batch": 8,
+        "dtype": "float64",
+        "partition": "iid",
+        "folder": None,
+    }
+    estimated, pooled = (experiments.run(model, data, data, batchnorm=way, **common) for way in ("estimate", "pool"))
+    assert torch.equal(estimated.models, pooled.models)
+    assert estimated["eval/mean/loss"] == pooled["eval/mean/loss"]
+    assert abs(estimated["eval/average/loss"] - pooled["eval/average/loss"]) > 1e-3
+    means = torch.stack([own["4.running_mean"] for own in pooled._buffers])
+    torch.testing.assert_close(pooled.model[4].running_mean, means.mean(0))
+
+
+def test_the_average_of_a_simulation_is_tested_with_estimated_statistics():
+    model, data = skewed()
+    task = Supervised(model, data, data, iid, n=3, batch=8, dtype="float64")
+    *_, last = gossip.simulate(task, gossip.DPSGD(), graphs.ring(3), 6)
+    result = experiments.run(task, algorithm=gossip.DPSGD(), graph=graphs.ring(3), rounds=6, folder=None)
+    assert torch.equal(result.models, last.x)
+    assert float(task.evaluate(last.x.mean(0, keepdim=True))["loss"]) == pytest.approx(result["eval/average/loss"])
+
+
+def test_frozen_layers_keep_their_statistics_and_their_mode():
+    model, (x, _) = skewed(frozen=True)
+    model[1].running_mean += 7
+    estimate_statistics(model, x.split(8), model)
+    assert model[1].running_mean.tolist() == [7] * 5
+    assert not model[1].training
+    assert int(model[4].num_batches_tracked) == 12
+    assert model[4].momentum == 0.1
+
+
+def test_an_export_with_the_task_is_the_model_that_was_tested(run, tmp_path, capsys):
+    loss = run("run", "checkpoint_every=8")[0]
+    options = "task=python", f"task.path={tmp_path}/problem.py", "partition=iid", "n=3", "batch=6", "dtype=float64"
+    task = build(records.read(tmp_path / "run").config).task
+    losses = []
+    for given in (options, ()):
+        assert export.main([str(tmp_path / "run"), f"out={tmp_path}/model.pt", *given]) == 0
+        model = copy.deepcopy(task.oracle.model).eval()
+        model.load_state_dict(torch.load(tmp_path / "model.pt"))
+        with torch.no_grad():
+            losses += [float(nn.functional.cross_entropy(model(x), y)) for x, y in task.blocks(task.test, 64)]
+    assert losses[0] == pytest.approx(loss) != losses[1]
+    assert capsys.readouterr().out.count("statistics are pooled") == 1
