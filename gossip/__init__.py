@@ -38,6 +38,7 @@ from gossip.compress import (
     WarmUp,
     entropy,
 )
+from gossip.cost.collectives import fastest_average
 from gossip.cost.links import Links, fibre, two_level
 from gossip.cost.model import Cost
 from gossip.cost.timeline import Sent, Timeline, seconds_per_round
@@ -147,6 +148,7 @@ __all__ = [
     "consensus_distance",
     "disconnect",
     "entropy",
+    "fastest_average",
     "fibre",
     "gamma_is_unstable",
     "links",

@@ -13,6 +13,7 @@ import gossip
 import graphs
 from experiments.record.files import contents
 from gossip.cost.compute import Constant
+from gossip.cost.model import AVERAGES
 
 FIELDS = ("latency", "bandwidth", "nic", "crowding", "burst", "per_message", "handshake")
 LARGEST = 2**26  # bytes; two tables for 1,000 workers have 40 MB
@@ -51,7 +52,7 @@ def read(path: str) -> gossip.Cost:
         work, links, average = node["work"], node["links"], node.get("average", "ring")
         targets = [part.pop("_target_", None) for part in (node, work, links)]
         known = {"work", "links", "average", "exchange"}, {"seconds"}, set(FIELDS)
-        if targets != ["gossip.Cost", "gossip.work.Constant", "gossip.Links"] or average not in ("ring", "server"):
+        if targets != ["gossip.Cost", "gossip.work.Constant", "gossip.Links"] or average not in AVERAGES:
             raise ValueError(f"it describes {', '.join(map(str, targets))}, average: {average}")
         if unknown := [key for part, names in zip((node, work, links), known) for key in part if key not in names]:
             raise ValueError(f"it has the key {unknown[0]}")
@@ -91,7 +92,7 @@ def summary(cost: gossip.Cost, n: int, d: int) -> str:
         f"a local step {float(work.mean()) * 1e3:.3g} ms, a message {empty * 1e3:.3g} ms, with {d:,} float32 {full * 1e3:.3g} ms"
     ]
     ring, peer = graphs.ring(n), graphs.one_peer_exponential(n)
-    for name, graph, average in (("ring", ring, False), ("one-peer", peer, False), ("all-reduce", ring, True)):
+    for name, graph, average in (("ring", ring, False), ("one-peer", peer, False), ("all-reduce", ring, "fastest")):
         seconds = gossip.seconds_per_round(cost, graph, 4 * d, all_reduce=average)
         lines.append(f"{name:>10} {seconds * 1e3:.3g} ms a round")
     return "\n".join(lines)

@@ -31,6 +31,7 @@ from gossip.algorithms.momentum_tracking import MomentumTracking
 from gossip.algorithms.moniqua import MoniquaSGD
 from gossip.algorithms.noloco import NoLoCo
 from gossip.algorithms.power_gossip import PowerGossip
+from gossip.algorithms.powersgd import PowerSGD
 from gossip.algorithms.private_heads import PrivateHeads
 from gossip.algorithms.private_sgd import PrivateSGD
 from gossip.algorithms.proxskip import ProxSkip
@@ -79,6 +80,7 @@ __all__ = [
     "MoniquaSGD",
     "NoLoCo",
     "PowerGossip",
+    "PowerSGD",
     "PrivateHeads",
     "PrivateSGD",
     "ProxSkip",

@@ -11,7 +11,7 @@ from gossip.network.network import Network
 from gossip.state.optimizer import LocalOptimizer, OptimizerFactory, sgd
 from graphs import Schedule
 
-WAYS = ("ring", "server", "neighbours")
+WAYS = ("ring", "doubling", "direct", "server", "neighbours")
 
 
 class State(NamedTuple):
@@ -28,9 +28,18 @@ class AllReduce(Algorithm):
 
     .. math:: x ← x − η \\frac1n Σ_j g_j(x)
 
-    It needs no graph. With a ring, each worker sends 2 (n − 1) / n models per step. With a server, which is worker 0, each
-    other worker sends one model, and worker 0 receives n − 1 and sends n − 1. Under the asynchronous clock both are a parameter
-    server.
+    It needs no graph. These ways give the same average, at different costs; `gossip.fastest_average` compares the first three.
+
+    - ring: each worker sends 2 (n − 1) / n models, in 2 (n − 1) steps.
+    - doubling: pairs at distance 1, 2, 4, … add their gradients, in log₂ n steps of one model each. Large gradients are halved
+      first and gathered at the end, which takes up to 2 log₂ n − 1 steps and the bytes of the ring. If n is no power of two, the
+      workers above the largest power send to a partner before, and get the average from it after these steps.
+    - direct: worker j averages the j-th of n segments and sends it to all, in two steps with the bytes of the ring. Small
+      gradients are sent whole to all, in one step. Every worker has n − 1 connections.
+    - server: the others send one model to worker 0, which sends n − 1 back.
+
+    A message is split where the further step saves each worker more than 64 KiB. Under the asynchronous clock, all four are a
+    parameter server.
 
     With `by="neighbours"` only the gradients of neighbours are averaged, g_i ← Σ_j W_ij g_j, and models never: this is
     GossipGraD in torchdistx. The models then drift apart, each towards the optimum of its own data; `DPSGD` on the same
@@ -38,14 +47,15 @@ class AllReduce(Algorithm):
 
     Args:
         optimizer: makes the local optimizer from parameters; all workers' copies stay equal.
-        by: who averages: ring, server or neighbours.
+        by: ring, doubling, direct, server or neighbours.
 
     >>> import gossip, graphs
     >>> task, n = lambda x, *_: x, 8
-    >>> for by in ("ring", "server"):
+    >>> for by in ("ring", "doubling", "server"):
     ...     *_, last = gossip.simulate(task, AllReduce(by=by), graphs.star(n), 1, x0=torch.ones(1000))
     ...     print(by, last.bits // 32_000)                                                        # models that all send
     ring 14
+    doubling 24
     server 14
     """
 
@@ -92,8 +102,10 @@ class AllReduce(Algorithm):
     def send(self, state: State, net: Network) -> None:
         if self.by == "neighbours":
             net.send(state.g)
+        elif self.by == "server":
+            net.average(state.g, served=True)
         else:
-            net.average(state.g, served=self.by == "server")
+            net.average(state.g, by=self.by)
 
     def receive(self, state: State, net: Network) -> State:
         if self.by == "neighbours":

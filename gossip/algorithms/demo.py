@@ -1,7 +1,7 @@
 """DeMo: the fast components of each worker's momentum are sent, the others stay (Peng et al. 2024, arXiv 2411.19870)."""
 
 import math
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import Any, NamedTuple
 
@@ -12,6 +12,7 @@ from gossip.algorithm import Algorithm, Gradient
 from gossip.algorithms.sparseloco import mean_over_senders
 from gossip.compress import Compressor, TopK
 from gossip.compress.compressor import compress, memory_of
+from gossip.network.collectives import refuse_way
 from gossip.network.network import Network
 from gossip.state.optimizer import LocalOptimizer, OptimizerFactory, sgd
 from graphs.numbers import whole, within
@@ -50,6 +51,7 @@ class DeMo(Algorithm):
         beta: β in [0, 1).
         chunk: numbers that are transformed together.
         accumulate: "gradient" adds g to the momentum, "update" adds η g.
+        by: how the messages reach all: along a ring in n − 1 steps, by doubling in ⌈log₂ n⌉, or direct in one.
 
     >>> import torch, gossip, graphs
     >>> for r in gossip.simulate(lambda x, *_: x, DeMo(), graphs.complete(1), 3, x0=torch.tensor([5.0])):  # f(x) = x² / 2
@@ -64,12 +66,14 @@ class DeMo(Algorithm):
     beta: float = 0.999
     chunk: int = 64
     accumulate: str = "gradient"
+    by: str = field(default="ring", kw_only=True)
 
     requires = frozenset()
     averages_all = True
     steps_locally = False
 
     def __post_init__(self) -> None:
+        refuse_way(self.by)
         whole("chunk", self.chunk, 1)
         within("beta", self.beta, 0, 1)
         if self.accumulate not in ("gradient", "update"):
@@ -96,7 +100,7 @@ class DeMo(Algorithm):
         B = cosines(self.chunk).to(state.m)
         torch.mm(state.m.view(-1, self.chunk), B.T, out=state.c.view(-1, self.chunk))
         q = compress(self.compressor, state.c, net.keys(), state.own)
-        net.send_to_all(q)
+        net.send_to_all(q, by=self.by)
         state.m.view(-1, self.chunk).addmm_(q.dense().view(-1, self.chunk), B, alpha=-1)
 
     def receive(self, state: State, net: Network) -> State:

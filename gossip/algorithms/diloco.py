@@ -10,6 +10,7 @@ from torch import Tensor
 from gossip.algorithm import Algorithm, Gradient
 from gossip.compress import rounding
 from gossip.compress.rounding import MessageDtype, dtype_of
+from gossip.network.collectives import refuse_way
 from gossip.network.network import Network
 from gossip.state.host import beside, placed
 from gossip.state.optimizer import LocalOptimizer, OptimizerFactory, sgd
@@ -56,7 +57,7 @@ class DiLoCo(Algorithm):
     H is the run's `local_steps` (the paper: 500). The outer optimizer is SGD with Nesterov momentum: v ← μ v + D,
     φ ← φ − λ (D + μ v). With λ = 1 and μ = 0 it is local SGD. On quadratics of curvature h it is stable for
     λ a < 1 + 1/(1 + 2 μ), a = 1 − (1 − η h)^H. The inner optimizers keep their buffers. Needs no graph (`NoLoCo` is the same
-    by gossip); metered as a ring all-reduce, 2 (n − 1) / n models per worker and round. Biased for H > 1, and with
+    by gossip); a ring all-reduce sends 2 (n − 1) / n models per worker and round. Biased for H > 1, and with
     `overlap`, when the workers' data differ.
 
     Streaming DiLoCo (Douillard et al. 2025, arXiv 2501.18512) is `fragments=P`: the row is cut into P parts, and each exchange
@@ -75,6 +76,7 @@ class DiLoCo(Algorithm):
             in a reduce-scatter and an all-gather. Without `alpha`, what is rounded off stays in θ_i and is sent with the next
             change, so the mean of the models loses nothing. `overlap` then hides the reduce-scatter only.
         offload: keep φ, the message and the outer optimizer in host memory.
+        by: how the average is taken: ring, doubling or direct; see `AllReduce`. With a `message_dtype` it is always direct.
 
     >>> import gossip, graphs
     >>> h, b = torch.tensor([[1.0], [3.0]]), torch.tensor([[1.0], [-1.0]])       # f_i(x) = h_i (x − b_i)² / 2
@@ -92,6 +94,7 @@ class DiLoCo(Algorithm):
     alpha: float | None = None
     message_dtype: MessageDtype = field(default=None, kw_only=True)
     offload: bool = field(default=False, kw_only=True)
+    by: str = field(default="ring", kw_only=True)
 
     requires = frozenset()
     lends = True
@@ -101,6 +104,7 @@ class DiLoCo(Algorithm):
     reads_gradient = False
 
     def __post_init__(self) -> None:
+        refuse_way(self.by)
         dtype_of(self.message_dtype, DTYPES)
         if self.alpha is not None:
             within("alpha", self.alpha, 0, 1)
@@ -123,7 +127,7 @@ class DiLoCo(Algorithm):
         x, phi, sent, _ = state.fragment(net.round)
         sent.copy_(x)
         if (dtype := self._dtype(net)) is None:
-            net.start_average(sent, in_place=net.at_once)
+            net.start_average(sent, in_place=net.at_once, by=self.by)
         else:
             rounding.start_average(_pieces(sent.sub_(phi), net)[0], net, dtype)
 

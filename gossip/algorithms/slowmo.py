@@ -1,13 +1,14 @@
 """SlowMo, Gossip-PGA: gossip, now and then an exact average, and slow momentum on that (Wang et al. 2019, arXiv 1910.00643)."""
 
 import math
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
 
 from gossip.algorithm import Algorithm, Gradient, require
+from gossip.network.collectives import refuse_way
 from gossip.network.network import Network
 from gossip.state.optimizer import LocalOptimizer, OptimizerFactory, sgd
 from graphs import Schedule
@@ -35,8 +36,8 @@ class SlowMo(Algorithm):
     In the other rounds it is D-PSGD, x_i ← Σ_j W_ij (x_j − η g_j). So SlowMo on local SGD is `period=1` with the run's
     `local_steps`, SlowMo on gossip is `period=12` with one local step, and `beta=0` is Gossip-PGA (Chen et al. 2021, arXiv
     2105.09080). The paper divides u by the learning rate η and multiplies it by the current one; this u needs no division and
-    does not jump when η changes. With `period=1` it is DiLoCo with SGD(α, momentum β) as outer optimizer. Averages are metered as
-    ring all-reduces. Biased when the workers' data differ, unless all average after every step. No overlapped form.
+    does not jump when η changes. With `period=1` it is DiLoCo with SGD(α, momentum β) as outer optimizer. Biased
+    when the workers' data differ, unless all average after every step. No overlapped form.
 
     Args:
         optimizer: makes the local optimizer from parameters.
@@ -45,6 +46,7 @@ class SlowMo(Algorithm):
         beta: slow momentum β in [0, 1).
         buffers: what happens to the local optimizer's buffers at an average: keep, reset (its next step is like the first) or
             average.
+        by: how the averages are taken: ring, doubling or direct; see `AllReduce`.
 
     >>> import gossip, graphs
     >>> b = torch.arange(8.0)[:, None]                                           # f_i(x) = (x − b_i)² / 2
@@ -62,6 +64,7 @@ class SlowMo(Algorithm):
     alpha: float = 1.0
     beta: float = 0.5
     buffers: str = "keep"
+    by: str = field(default="ring", kw_only=True)
 
     lends = True
     requires = frozenset()
@@ -70,6 +73,7 @@ class SlowMo(Algorithm):
     reads_gradient = False
 
     def __post_init__(self) -> None:
+        refuse_way(self.by)
         within("alpha", self.alpha, 0, math.inf)
         within("beta", self.beta, 0, 1)
         whole("period", self.period, 1)
@@ -104,7 +108,7 @@ class SlowMo(Algorithm):
         if (net.round + 1) % self.period:
             net.send(state.x)
         else:
-            net.average(state.x)
+            net.average(state.x, by=self.by)
 
     def receive(self, state: State, net: Network) -> State:
         if (net.round + 1) % self.period:
@@ -118,6 +122,6 @@ class SlowMo(Algorithm):
         elif self.buffers == "average":
             buffers = {name: b for name, b in state.opt.tensors.items() if b.ndim == 2}  # step counts stay local
             for buffer in buffers.values():
-                net.average(buffer)
+                net.average(buffer, by=self.by)
             state.opt.load(buffers, state.opt.plain)
         return state

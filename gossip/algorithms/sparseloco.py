@@ -13,6 +13,7 @@ from gossip.compress import Compressor, TopK
 from gossip.compress.coding.sparse import Sparse
 from gossip.compress.compressor import Indexed, compress, memory_of
 from gossip.network.block import at_a_time
+from gossip.network.collectives import refuse_way
 from gossip.network.network import Network
 from gossip.network.payload import Payload
 from gossip.state.host import beside, placed
@@ -59,6 +60,7 @@ class SparseLoCo(Algorithm):
         beta: β in [0, 1].
         over_senders: False for the mean over all workers, A = (1/n) Σ_i q_i.
         offload: keep φ, e and the outer optimizer in host memory, and compress there.
+        by: how the messages reach all: along a ring in n − 1 steps, by doubling in ⌈log₂ n⌉, or direct in one.
 
     >>> import gossip, graphs                                                    # two workers whose changes are constant
     >>> delta = torch.tensor([[4.0, 3.0, 2.0, 1.0], [1.0, 2.0, 3.0, 4.0]])
@@ -76,12 +78,14 @@ class SparseLoCo(Algorithm):
     beta: float = 0.95
     over_senders: bool = True
     offload: bool = field(default=False, kw_only=True)
+    by: str = field(default="ring", kw_only=True)
 
     requires = frozenset()
     averages_all = True
     reads_gradient = False
 
     def __post_init__(self) -> None:
+        refuse_way(self.by)
         if isinstance(self.beta, str) or not 0 <= self.beta <= 1:
             raise ValueError(
                 f"beta={self.beta!r} is not in [0, 1]. It is the share of what was not sent that is kept. Start at 0.95."
@@ -110,7 +114,7 @@ class SparseLoCo(Algorithm):
     def send(self, state: State, net: Network) -> None:
         e = torch.add(state.phi, state.e, alpha=self.beta, out=state.e).sub_(state.x.to(state.e.device))
         q = compress(self.compressor, e, net.keys(), state.own)
-        net.send_to_all(q)
+        net.send_to_all(q, by=self.by)
         if isinstance(sent := _decoded(q), Sparse):
             sent.add_to(e, -1.0)
         else:

@@ -64,13 +64,13 @@ class AttackedNetwork(Network):
         self._parts = ()
         super().send_each(*parts)
 
-    def start_average(self, x: Tensor, served: bool = False, *, in_place: bool = False) -> None:
+    def start_average(self, x: Tensor, served: bool = False, *, in_place: bool = False, by: str = "ring") -> None:
         self._refuse_all()
-        super().start_average(x, served, in_place=in_place)
+        super().start_average(x, served, in_place=in_place, by=by)
 
-    def send_to_all(self, payload: Payload) -> None:
+    def send_to_all(self, payload: Payload, *, by: str = "ring") -> None:
         self._refuse_all()
-        super().send_to_all(payload)
+        super().send_to_all(payload, by=by)
 
     def _refuse_all(self) -> None:
         if type(self.attack).__call__ is not Attack.__call__:

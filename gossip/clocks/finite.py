@@ -62,10 +62,10 @@ class FiniteNetwork(Network):
         self._check(rows)
         super()._mix_only_row(rows, route)
 
-    def start_average(self, x: Tensor, served: bool = False, *, in_place: bool = False) -> None:
+    def start_average(self, x: Tensor, served: bool = False, *, in_place: bool = False, by: str = "ring") -> None:
         """As `Network.start_average`."""
         self._check((x,))
-        super().start_average(x, served, in_place=in_place)
+        super().start_average(x, served, in_place=in_place, by=by)
 
     def _check(self, parts: tuple[Tensor | Payload, ...]) -> None:
         for part in parts:

@@ -1,5 +1,6 @@
 """The seconds that a run would take: compute times, link models, and the timeline of rounds."""
 
+from gossip.cost.collectives import fastest_average
 from gossip.cost.model import Cost, all_reduce_seconds, best_local_steps, gossip_seconds, server_seconds
 
-__all__ = ["Cost", "all_reduce_seconds", "best_local_steps", "gossip_seconds", "server_seconds"]
+__all__ = ["Cost", "all_reduce_seconds", "best_local_steps", "fastest_average", "gossip_seconds", "server_seconds"]

@@ -10,6 +10,9 @@ from torch import Tensor
 
 from gossip.cost.compute import Constant, Work
 from gossip.cost.links import Links
+from gossip.network.collectives import WAYS
+
+AVERAGES = (*WAYS, "fastest", "server")
 
 
 @dataclass(frozen=True)
@@ -19,8 +22,9 @@ class Cost:
     Args:
         work: seconds of a local step, see `gossip.work`.
         links: seconds of a message, see `gossip.links`.
-        average: how the baselines average exactly: by a "ring" all-reduce, or by a parameter "server" on a separate host,
-            which every worker reaches by a link like the worst one.
+        average: how the exact averages and all-gathers of algorithms with `by="ring"`, their default, are timed: as "ring",
+            "doubling" or "direct" (see `gossip.AllReduce`); as the "fastest" of these for each message; or by a parameter
+            "server" on a separate host, which every worker reaches by a link like the worst one. The bits stay the same.
 
     >>> import torch, gossip
     >>> cost = Cost(gossip.work.Slow(gossip.work.Constant(0.1), factor=10, workers=(0,)), Links(1e-3, 12.5e6))
@@ -38,10 +42,9 @@ class Cost:
                 f"work is {self.work!r} and links {reprlib.repr(self.links)}. They are models of times. Give "
                 "gossip.work.Constant(0.1) for steps of 0.1 s, and gossip.Links()."
             )
-        if self.average not in ("ring", "server"):
+        if self.average not in AVERAGES:
             raise ValueError(
-                f"average={self.average!r} is neither 'ring' (an all-reduce) nor 'server' (a parameter server). Give one of "
-                "the two."
+                f"average={self.average!r} is neither an all-reduce nor a parameter server. Give one of {', '.join(AVERAGES)}."
             )
         if self.average == "server" and not np.isfinite(self.links.tables[0]).all():
             raise ValueError(

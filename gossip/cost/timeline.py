@@ -5,14 +5,17 @@ Baccelli, Cohen, Olsder and Quadrat 1992, Synchronization and Linearity.
 
 from collections import OrderedDict
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import Any, NamedTuple
 
 import numpy as np
 import torch
 from torch import Tensor
 
-from gossip.cost.cards import Cards
+from gossip.cost.collectives import Collectives
+from gossip.cost.exchange import Exchange, free_cards
 from gossip.cost.model import Cost
+from gossip.network.collectives import WAYS, refuse_way
 from graphs import Schedule, Topology, as_schedule
 
 _CACHED = 64  # compiled exchanges, as in `gossip.network.network`
@@ -20,10 +23,19 @@ _CACHED = 64  # compiled exchanges, as in `gossip.network.network`
 
 class Sent(NamedTuple):
     """One message of a round: (n,) bytes that each worker sends to each of its neighbours. If `steps` is above 1, they are sent
-    in each step of a ring all-reduce. If `steps` is 0, they are sent to worker 0 and back."""
+    in each step of a ring all-reduce. If `steps` is 0, they are sent to worker 0 and back.
+
+    Attributes:
+        by: for an all-reduce, "doubling", "direct" or "fastest" to take their steps in place of the ring's.
+        gathers: whether it is an all-gather of these bytes.
+        W: the matrix along which it is sent, if that is not the one of the round.
+    """
 
     bytes: Any
     steps: int = 1
+    by: str = "ring"
+    gathers: bool = False
+    W: Tensor | None = None
 
 
 class Timeline:
@@ -41,8 +53,8 @@ class Timeline:
 
     out and in are the times at which it has passed the network cards of its sender and its receiver. A card serves messages in
     the order of their arrival. Those that arrive together share the card and end together. Each message that a worker sends or
-    receives adds o seconds of its CPU. An all-reduce has 2 (n − 1) such steps along the ring 0 → 1 → … → 0, with o for the first
-    step only. If it uses a server, all workers wait for the server.
+    receives adds o seconds of its CPU. A ring all-reduce has 2 (n − 1) such steps along 0 → 1 → … → 0, with o for the first
+    step only; `gossip.AllReduce` describes the steps of the other ways. If it uses a server, all workers wait for the server.
 
     Args:
         cost: the models of compute times and links.
@@ -70,12 +82,11 @@ class Timeline:
         cost.check(n)
         self.cost, self.n, self.local_steps, self.overlap = cost, n, local_steps, overlap
         self.clock, self.idle = torch.zeros(n, dtype=torch.float64), torch.zeros(n, dtype=torch.float64)
-        self._exchanges: OrderedDict[int, _Exchange] = OrderedDict()
-        self._cached_ring: _Exchange | None = None
-        self._server_transfers: tuple[_Exchange, ...] = ()
+        self._exchanges: OrderedDict[int, Exchange] = OrderedDict()
+        self._collectives = Collectives(cost, n, np.arange(n))
+        self._server_transfers: tuple[Exchange, ...] = ()
         self._present = torch.ones(n, dtype=torch.bool)
-        hosts = n if cost.links.hosts is None else 1 + max(list(cost.links.hosts)[:n])
-        self._busy = np.full(2 * hosts, -np.inf)  # when each card becomes free, first for sending, then for receiving
+        self._busy = free_cards(cost, n)
 
     @property
     def seconds(self) -> float:
@@ -87,7 +98,8 @@ class Timeline:
         present, now = torch.zeros(self.n, dtype=torch.bool), self.seconds
         present[list(workers)] = True
         self.clock[present & ~self._present] = now
-        self._present, self._cached_ring, self._server_transfers = present, None, ()
+        self._present, self._server_transfers = present, ()
+        self._collectives = Collectives(self.cost, self.n, present.nonzero()[:, 0].numpy())
 
     def round(self, k: int, W: Tensor, *messages: Sent, steps: range | None = None) -> None:
         """Round k: local steps, then the messages along W, one after the other (see `Sent` for all-reduces).
@@ -103,16 +115,16 @@ class Timeline:
         time = start + seconds[:steps_before].sum(0).numpy()
         for message in messages:
             size = np.broadcast_to(np.asarray(message.bytes, dtype=np.float64), (self.n,))
-            if message.steps == 1:
-                time = self._exchange_along(W)(time, size, self._busy)
+            by = self.cost.average if message.by == "ring" else message.by
+            if message.steps == 1 and not message.gathers:
+                time = self._exchange_along(W if message.W is None else message.W)(time, size, self._busy)
             elif message.steps == 0:
                 for transfer in self._through_worker_0:
                     time = transfer(time, size, self._busy)
-            elif self.cost.average == "server":
+            elif by == "server":
                 time = self._server(time, int(self._present.sum()) * float(size.sum()))
             elif self.n > 1:
-                for step in range(message.steps):
-                    time = self._ring_step(time, size, self._busy, with_overhead=step == 0)
+                time = self._collectives.advance(time, self._busy, by, size, message.steps, message.gathers)
         end = np.maximum(computed, time)
         self.idle += torch.from_numpy(end - computed) * self._present
         self.clock = torch.where(self._present, torch.from_numpy(end), self.clock)
@@ -135,31 +147,24 @@ class Timeline:
             self.clock = torch.full_like(self.clock, float(state["clock"].max()))
             self.idle = torch.full_like(self.idle, float(state["idle"].mean()))
 
-    def _exchange_along(self, W: Tensor) -> "_Exchange":
+    def _exchange_along(self, W: Tensor) -> Exchange:
         exchange = self._exchanges.get(id(W))
         if exchange is None:
             coo = W.to_sparse_coo().coalesce()
             i, j = coo.indices()[:, coo.values() != 0].numpy()
-            exchange = self._exchanges[id(W)] = _Exchange(self.cost, self.n, j[i != j], i[i != j], W)
+            exchange = self._exchanges[id(W)] = Exchange(self.cost, self.n, j[i != j], i[i != j], W)
             if len(self._exchanges) > _CACHED:
                 self._exchanges.popitem(last=False)
         return exchange
 
     @property
-    def _ring_step(self) -> "_Exchange":
-        if self._cached_ring is None:
-            i = self._present.nonzero()[:, 0].numpy()
-            self._cached_ring = _Exchange(self.cost, self.n, i, np.roll(i, -1), None)
-        return self._cached_ring
-
-    @property
-    def _through_worker_0(self) -> tuple["_Exchange", ...]:
+    def _through_worker_0(self) -> tuple[Exchange, ...]:
         if not self._server_transfers:
             first, *others = self._present.nonzero()[:, 0].tolist()
             i, zero = np.array(others, dtype=np.int64), np.full(len(others), first)
             self._server_transfers = (
-                _Exchange(self.cost, self.n, i, zero, None),
-                _Exchange(self.cost, self.n, zero, i, None),
+                Exchange(self.cost, self.n, i, zero, None),
+                Exchange(self.cost, self.n, zero, i, None),
             )
         return self._server_transfers
 
@@ -172,62 +177,12 @@ class Timeline:
         return np.full_like(leave, float(leave.max()) + exchange)
 
 
-class _Exchange:
-    """The directed edges of one W, compiled. A call maps the (n,) times at which workers begin to those at which they end."""
-
-    def __init__(self, cost: Cost, n: int, source: np.ndarray, target: np.ndarray, W: Tensor | None) -> None:
-        order = np.lexsort((source, target))
-        self.source, self.target, self.links = source[order], target[order], cost.links
-        self.W = W  # keeps W alive, because the cache uses its id as key
-        self.links.refuse_gaps(self.source, self.target)
-        self.latency, self.bandwidth = self.links.of(self.source, self.target)
-        self.latency_back = self.links.of(self.target, self.source)[0]
-        self.receivers, self.first = np.unique(self.target, return_index=True)
-        self.by_source = np.argsort(self.source, kind="stable")
-        self.senders, self.first_out = np.unique(self.source[self.by_source], return_index=True)
-        counts = np.bincount(self.source, minlength=n) + np.bincount(self.target, minlength=n)
-        self.overhead = counts * self.links.per_message
-        host = np.arange(n) if self.links.hosts is None else np.asarray(list(self.links.hosts))[:n]
-        out, into = host[self.source], host[self.target]
-        self.outside = out != into
-        self.cards = None
-        sends, receives = self.links.cards(n)
-        if self.outside.any() and min(sends.min(), receives.min()) < np.inf:
-            out, into = out[self.outside], into[self.outside]
-            if self.links.full_duplex:
-                into = into + 1 + host.max()  # a separate queue
-            rates = sends[self.source[self.outside]], receives[self.target[self.outside]]
-            self.cards = Cards(np.concatenate((out, into)), np.concatenate(rates), self.links)
-
-    def __call__(self, leave: np.ndarray, size: np.ndarray, busy: np.ndarray, with_overhead: bool = True) -> np.ndarray:
-        if not len(self.source):
-            return leave
-        begin = leave[self.source]
-        if self.links.handshake:
-            begin = np.maximum(begin, leave[self.target] + self.latency_back)
-        size = size[self.source]
-        left = begin + size / self.bandwidth
-        arrived = left + self.latency
-        if self.cards is not None:
-            b, bytes, latency = (values[self.outside] for values in (begin, size, self.latency))
-            over = self.cards(np.concatenate((b, b + latency)), np.concatenate((bytes, bytes)), busy)
-            out, into = np.split(over, 2)
-            left[self.outside] = np.maximum(left[self.outside], out)
-            arrived[self.outside] = np.maximum(left[self.outside] + latency, into)
-        end = leave.copy()
-        last_arrived = np.maximum.reduceat(arrived, self.first)
-        end[self.receivers] = np.maximum(end[self.receivers], last_arrived)
-        last_left = np.maximum.reduceat(left[self.by_source], self.first_out)
-        end[self.senders] = np.maximum(end[self.senders], last_left)
-        return end + self.overhead if with_overhead else end
-
-
 def seconds_per_round(
     cost: Cost,
     mixing: Schedule | Tensor | Topology,
     bytes: float | Sequence[float],
     rounds: int = 64,
-    all_reduce: bool = False,
+    all_reduce: bool | str = False,
     local_steps: int = 1,
     overlap: bool | int = False,
 ) -> float:
@@ -238,7 +193,8 @@ def seconds_per_round(
         mixing: a schedule, a mixing matrix or a topology.
         bytes: bytes of a message, or of the model that is averaged; a list holds one number per worker.
         rounds: number of rounds to simulate.
-        all_reduce: average exactly instead of along the graph.
+        all_reduce: average exactly instead of along the graph: True for the way of `cost.average`, or "ring", "doubling",
+            "direct" or "fastest".
         local_steps, overlap: see `Timeline`.
 
     D-PSGD on a ring, one-peer D-PSGD and an all-reduce of 102.4 MB among 16 workers, at 0.1 ms and 10 Gbit/s:
@@ -250,7 +206,12 @@ def seconds_per_round(
     [0.164, 0.082]
     >>> round(seconds_per_round(cost, ring, 102.4e6, all_reduce=True), 3)
     0.157
+    >>> round(seconds_per_round(cost, ring, 102.4e6, all_reduce="fastest"), 3)
+    0.154
     """
+    if isinstance(all_reduce, str):
+        refuse_way(all_reduce, (*WAYS, "fastest"))
+        cost = replace(cost, average=all_reduce)
     schedule = as_schedule(mixing)
     n = schedule.n
     timeline, before, period = Timeline(cost, n, local_steps, overlap), 0.0, schedule.period or 1

@@ -8,6 +8,7 @@ from torch import Tensor
 
 from gossip.cost.timeline import Sent, Timeline
 from gossip.network.network import Network
+from gossip.network.routing import Edges
 from graphs.properties import matrix
 
 
@@ -35,17 +36,26 @@ class Watch:
         self._embedded: dict[int, tuple[Tensor, Tensor]] = {}  # id of W: W, and W with a row for every worker
         timeline.only(self._workers.tolist())
         self._pending: list[tuple[int, Tensor, int, range | None]] = []  # round, W, messages, local steps
-        self._sent: list[tuple[Tensor, int]] = []  # bytes of each hosted worker, steps
+        self._sent: list[Sent] = []  # with the bytes of the hosted workers
         net.meter.log = []
 
     def round(self, k: int, steps: range | None = None) -> None:
         """Call this after round k; `steps`: see `Timeline.round`."""
         log, self.net.meter.log = self.net.meter.log or [], []
         self._pending.append((k, self.net.plan.W, len(log), steps))
-        for edges, bits, hops in log:
-            sent = torch.zeros(self.net.n, dtype=torch.float64)
-            sent[edges.src] = (edges.size * bits).double() / (8 * hops)
-            self._sent.append((sent[self.net.workers], 0 if edges.served else hops))
+        self._sent += [self._describe(*entry) for entry in log]
+
+    def _describe(self, edges: Edges, bits: int, hops: int) -> Sent:
+        """An entry of the meter's log as a message of the hosted workers."""
+        n, hosted = self.net.n, self.net.workers
+        if edges.collective is not None:
+            by, gathers, bytes = edges.collective
+            size = torch.as_tensor(bytes, dtype=torch.float64).expand(len(hosted))
+            return Sent(size, n - 1, by, True) if gathers else Sent(size / n, 2 * (n - 1), by)
+        sent = torch.zeros(n, dtype=torch.float64)
+        sent[edges.src] = (edges.size * bits).double() / (8 * hops)
+        own = None if edges.W is None or edges.W is self.net.plan.W else self._among_all(edges.W)  # after `net.follow`
+        return Sent(sent[hosted], 0 if edges.served else hops, W=own)
 
     @property
     def timeline(self) -> Timeline:
@@ -54,10 +64,10 @@ class Watch:
         sent, self._sent = self._sent, []
         messages = iter(())
         if sent:
-            bytes = self.net.gather(torch.stack([of_worker for of_worker, _ in sent], 1)).T.numpy()
+            bytes = self.net.gather(torch.stack([message.bytes for message in sent], 1)).T.numpy()
             of_all = np.zeros((len(bytes), self._timeline.n))
             of_all[:, self._workers.numpy()] = bytes
-            messages = iter([Sent(b, steps) for b, (_, steps) in zip(of_all, sent)])
+            messages = iter([message._replace(bytes=b) for b, message in zip(of_all, sent)])
         for k, W, count, steps in pending:
             self._timeline.round(k, self._among_all(W), *(next(messages) for _ in range(count)), steps=steps)
         return self._timeline

@@ -87,7 +87,7 @@ class Crossing:
                 torch.accelerator.set_stream(stream)
             self.cross(own, others, background=True)
 
-        self._background = self._pool.submit(cross)
+        self._background = self.pool.submit(cross)
 
     @property
     def in_background(self) -> bool:
@@ -157,5 +157,6 @@ class Crossing:
         self.sequence += self.transport is not None
 
     @cached_property
-    def _pool(self) -> ThreadPoolExecutor:
+    def pool(self) -> ThreadPoolExecutor:
+        """The thread of exchanges in the background."""
         return ThreadPoolExecutor(1, "gossip")

@@ -1,11 +1,14 @@
 """Counts sent messages and bits per directed edge of workers, which are the same in every placement, and the sent bytes."""
 
 from collections.abc import Sequence
+from functools import lru_cache
 
+import numpy as np
 import torch
 from torch import Tensor
 
-from gossip.network.routing import Edges
+from gossip.network.collectives import Transfers, plan_gather, plan_sum
+from gossip.network.routing import Collective, Edges
 
 
 class Meter:
@@ -113,3 +116,35 @@ def ring_edges(workers: Tensor, n: int, d: int) -> Edges:
     chunks = d // n + (torch.arange(n) < d % n)
     sizes = 2 * d - chunks[(workers + 1) % n] - chunks[(workers + 2) % n]
     return Edges(workers, (workers + 1) % n, sizes)
+
+
+@lru_cache(maxsize=16)  # the meter adds up equal objects at no cost
+def sum_edges(workers: tuple[int, ...], n: int, d: int, itemsize: int, by: str) -> Edges:
+    """The messages of a sum of d numbers by "doubling" or "direct", in numbers. An edge is listed once for each message.
+
+    >>> edges = sum_edges((0,), 4, 8, 4, "doubling")
+    >>> edges.dst.tolist(), edges.size.tolist()
+    ([1, 2], [8, 8])
+    """
+    return Edges(*_leaving(workers, plan_sum(by, n, d, itemsize)), collective=Collective(by, False, d * itemsize))
+
+
+def gather_edges(workers: Tensor, n: int, bits: Tensor, by: str) -> Edges:
+    """The messages of an all-gather of (m,) bits. Each worker counts its own n − 1 times, also where others pass it on.
+
+    >>> gather_edges(torch.tensor([0]), 4, torch.tensor([8]), "doubling").size.tolist()
+    [8, 16]
+    """
+    collective = Collective(by, True, bits.double() / 8)
+    if by == "ring":
+        return Edges(workers, (workers + 1) % n, (n - 1) * bits, collective=collective)
+    source, target, count = _leaving(workers.tolist(), plan_gather(by, n))
+    own = torch.zeros(n, dtype=torch.int64).index_copy_(0, workers, bits)
+    return Edges(source, target, count * own[source], collective=collective)
+
+
+def _leaving(workers: Sequence[int], steps: Sequence[Transfers]) -> tuple[Tensor, Tensor, Tensor]:
+    """Source, target and number of entries of the transfers that leave these workers."""
+    transfers = np.concatenate([np.stack((s.source, s.target, s.stop - s.start)) for s in steps], 1)
+    source, target, size = torch.from_numpy(transfers[:, np.isin(transfers[0], workers)])
+    return source, target, size

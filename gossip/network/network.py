@@ -12,9 +12,10 @@ from torch import Tensor
 
 from gossip import rng
 from gossip.network.block import Block
+from gossip.network.collectives import refuse_way
 from gossip.network.crossing import Crossing, Use
 from gossip.network.message import CHUNK, Message, row_bits, spec
-from gossip.network.meter import Meter, ring_edges, server_edges
+from gossip.network.meter import Meter, gather_edges, ring_edges, server_edges, sum_edges
 from gossip.network.parcel import Parcel, Sent, versions
 from gossip.network.payload import Payload, refuse_in
 from gossip.network.placement import Placement
@@ -23,6 +24,7 @@ from gossip.network.routing import Addressed, Edges, Plan, Slots, in_degree
 from gossip.network.slotted import Places, Slotted, place
 from gossip.network.staging import WINDOW, Route, Staging, Step, addressed_rows
 from gossip.network.transport import Transport
+from gossip.network.transport_collectives import gather_rows, start_sum
 from graphs import Schedule
 
 _PLANS = 64  # compiled rounds in memory: more than the period of usual schedules
@@ -413,7 +415,7 @@ class Network:
             used = used[row[edges.src]]
         else:
             used = used[places.leaves]
-        self.meter.record(Edges(edges.src, edges.dst, row_bits(specs[:-1]) + 8 * used), 1)
+        self.meter.record(Edges(edges.src, edges.dst, row_bits(specs[:-1]) + 8 * used, W=edges.W), 1)
 
     def _take(self) -> Sent:
         sent, self._sent = self._sent, None
@@ -442,20 +444,22 @@ class Network:
 
     # -- all workers -------------------------------------------------------------------------------------------------
 
-    def average(self, x: Tensor, served: bool = False) -> None:
+    def average(self, x: Tensor, served: bool = False, *, by: str = "ring") -> None:
         """Replace every row by the exact average over all workers.
 
-        It is metered as a ring all-reduce; with `served`, as rows that are sent to worker 0 and back.
+        It is metered as an all-reduce `by` "ring", "doubling" or "direct", see `gossip.AllReduce`; with `served`, as rows that
+        are sent to worker 0 and back. A process first sums its own rows, and the processes then take the steps of `by`.
         """
-        self.start_average(x, served)
+        self.start_average(x, served, by=by)
         self.finish_average(x)
 
-    def start_average(self, x: Tensor, served: bool = False, *, in_place: bool = False) -> None:
+    def start_average(self, x: Tensor, served: bool = False, *, in_place: bool = False, by: str = "ring") -> None:
         """Start an average, so that the caller can compute meanwhile. Do not use the rows until `finish_average`.
 
         `in_place`: the rows may be overwritten, which saves a process with one worker a copy.
         """
         refuse_second(self._averaged, self.round)
+        refuse_way(by)
         if self._replayed is not None:
             x, self._replayed = self._replayed[0].to(x.device), None
         if in_place and len(x) == 1 and x.is_contiguous():
@@ -468,11 +472,19 @@ class Network:
             refuse_in(x)
         if served:
             self.meter.record(server_edges(self.workers, self.n, x[0].numel()), 8 * x.element_size())
+        elif self.n > 1 and by != "ring":
+            hosted = self.placement.blocks[self.placement.rank]
+            self.meter.record(
+                sum_edges(tuple(hosted), self.n, x[0].numel(), x.element_size(), by), 8 * x.element_size()
+            )
         elif self.n > 1:
             edges = ring_edges(self.workers, self.n, x[0].numel())
             self.meter.record(edges, 8 * x.element_size(), messages=2 * (self.n - 1))
         if self.transport is None or self.placement.alone:
             self._averaged = x, lambda: total
+        elif by != "ring":
+            thread = self._crossing.pool if self.background else None
+            self._averaged = x, start_sum(self.transport, total, by, self.round, thread)
         else:
             self._averaged = x, self.transport.sum_later(total, "average over all workers", self.round)
 
@@ -485,16 +497,23 @@ class Network:
         (_, wait), self._averaged = self._averaged, None
         into.copy_(wait().div_(self.n).expand_as(into))
 
-    def send_to_all(self, payload: Payload) -> None:
-        """Send a compressed message to all workers, independent of the graph; metered as a ring all-gather."""
+    def send_to_all(self, payload: Payload, *, by: str = "ring") -> None:
+        """Send a compressed message to all workers, independent of the graph.
+
+        This all-gather takes n − 1 steps `by` "ring", ⌈log₂ n⌉ by "doubling" and one by "direct", with the same bits.
+        """
         refuse_second(self._gathered, self.round)
+        refuse_way(by)
         parts, used = payload.parts(), payload.used
         if self.n > 1:
             bits = row_bits(spec(parts if used is None else parts[:-1])) + (0 if used is None else 8 * used.cpu())
-            sizes = (self.n - 1) * torch.as_tensor(bits).expand(len(self.workers))
-            self.meter.record(Edges(self.workers, (self.workers + 1) % self.n, sizes), 1, messages=self.n - 1)
+            edges = gather_edges(self.workers, self.n, torch.as_tensor(bits).expand(len(self.workers)), by)
+            self.meter.record(edges, 1, messages=self.n - 1 if by == "ring" else 1)
         if self.transport is None or self.placement.alone:
             self._gathered = payload, [parts]
+        elif by != "ring":
+            rows = [len(block) for block in self.placement.blocks]
+            self._gathered = payload, gather_rows(self.transport, parts, rows, by, self.round)
         else:
             self._gathered = payload, self.transport.gather(parts, "send to all")
 

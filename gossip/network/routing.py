@@ -13,14 +13,28 @@ from gossip.network.placement import Placement
 from graphs import Incompatible, Schedule
 
 
+class Collective(NamedTuple):
+    """An all-gather if `gathers`, else an average; `bytes`: of the message of each hosted worker, one number or (m,)."""
+
+    by: str
+    gathers: bool
+    bytes: Any
+
+
 @dataclass
 class Edges:
-    """Directed edges for the meter: edge e has `size[e]` units of a message; `served`: first to worker 0, then back."""
+    """Directed edges for the meter: edge e has `size[e]` units of a message.
+
+    The other fields tell a timeline what all workers do. served: they send to worker 0, and it sends back. W: they send along
+    this matrix. collective: they take its steps.
+    """
 
     src: Tensor
     dst: Tensor
     size: Tensor
     served: bool = False
+    W: Tensor | None = None
+    collective: Collective | None = None
 
 
 class Slots(NamedTuple):
@@ -97,7 +111,7 @@ class Plan:
         self.idle = m == 1 and not self.sends and not self.remote
         leaving = self.out_edges, _ = _ordered(sender, receiver, weight, from_here)
         self.in_edges, self._in_weights = leaving if placement.alone else _ordered(sender, receiver, weight, to_here)
-        self.edges = Edges(self.out_edges[0], self.out_edges[1], torch.ones_like(self.out_edges[0]))
+        self.edges = Edges(self.out_edges[0], self.out_edges[1], torch.ones_like(self.out_edges[0]), W=W)
 
     @cached_property
     def degree(self) -> int:

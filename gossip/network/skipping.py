@@ -76,7 +76,7 @@ class SkippingNetwork(Network):
         super().receive(*into, scale=scale)
         self._end(into)
 
-    def average(self, x: Tensor, served: bool = False) -> None:
+    def average(self, x: Tensor, served: bool = False, *, by: str = "ring") -> None:
         """As `Network.average`, over the workers whose rows are finite.
 
         Raises:
@@ -87,7 +87,7 @@ class SkippingNetwork(Network):
         finite = self.mean((~self._bad).double()[:, None], checked=False)
         if not finite:
             raise NotFinite(0, len(x), len(x))
-        super().average(x, served)
+        super().average(x, served, by=by)
         x.div_(finite.to(x))
         self.healed = self._bad is not self._none
 

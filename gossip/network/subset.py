@@ -171,7 +171,7 @@ class SubsetNetwork(Network):
             "own W. Use clock=lockstep, or send by the W of the network."
         )
 
-    def average(self, x: Tensor, served: bool = False) -> None:
+    def average(self, x: Tensor, served: bool = False, *, by: str = "ring") -> None:
         """Refused, because all workers never exchange at one moment."""
         raise Incompatible(
             "The asynchronous clock has no average over all workers. It would need all workers at once. Use clock=lockstep, or "

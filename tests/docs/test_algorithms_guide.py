@@ -23,6 +23,7 @@ def test_a_message_has_the_bits_of_the_formula():
         "DeMo": gather * -(-D // 64) * 64,  # in whole chunks
         "MoniquaSGD": (8 * D + 32 + 64) / 32,  # 8 bits a number, the unit in float32 and the check in float64
         "PowerGossip": half + D % half,  # X p for X folded into a square, and the rest of the row
+        "PowerSGD": ring * (4 * (half + D // half) + D % half),  # both factors of rank 4, and the rest of the row
     }
     for cls in ALGORITHMS:
         plain = {"compressor": gossip.Identity()} if "compressor" in {f.name for f in fields(cls)} else {}

@@ -1,3 +1,3 @@
 _target_: gossip.AllReduce
 optimizer: ${optimizer}
-by: ring  # or server (worker 0); neighbours averages gradients with these only, as GossipGraD in torchdistx
+by: ring  # or doubling, direct, server (worker 0); neighbours averages gradients with these only, as GossipGraD in torchdistx

@@ -6,3 +6,4 @@ compressor: ${compressor}
 beta: 0.999
 chunk: 64  # numbers that are transformed together
 accumulate: gradient  # or update: the gradient times the learning rate, as in the authors' code
+by: ring  # or doubling, direct: how the messages reach all workers

@@ -10,3 +10,4 @@ fragments: 1  # parts of the model that are exchanged in turn
 alpha: null  # share of the local model that stays with overlap, Streaming DiLoCo's rule; null keeps the steps done meanwhile
 message_dtype: null  # bfloat16, float16 or int8 for changes of 16 or 8 bits
 offload: false  # keep the state of exchanges in host memory
+by: ring  # or doubling, direct: how the exact average is taken

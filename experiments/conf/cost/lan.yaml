@@ -14,4 +14,4 @@ links:
   full_duplex: true
   per_message: 0.0  # seconds of CPU at either end
   handshake: false  # true: gloo, which waits for word that the receiver is ready
-average: ring       # or server: how the exact averages of AllReduce are carried out
+average: ring       # or doubling, direct, fastest, server: how exact averages are timed if the algorithm has by=ring

@@ -1,0 +1,91 @@
+"""Carries out the steps of `gossip.network.collectives` between processes, by point-to-point messages."""
+
+from collections.abc import Callable, Sequence
+from concurrent.futures import Executor
+
+import torch
+from torch import Tensor
+
+from gossip.devices import CPU, download
+from gossip.network.collectives import Transfers, plan_gather, plan_sum
+from gossip.network.message import Packet, spec
+from gossip.network.transport import Transport
+
+
+def start_sum(
+    transport: Transport, x: Tensor, by: str, round: int, thread: Executor | None = None
+) -> Callable[[], Tensor]:
+    """Start to sum a contiguous tensor over all processes, in place; the result has the same bits in all of them.
+
+    The returned function waits for the sum and returns it. Only the first step is in flight before, unless a `thread` does the
+    others. NCCL allows no such thread.
+    """
+    held = download(x.detach()) if transport.staged and not x.is_cpu else x.detach()
+    flat = held.view(-1)
+    steps = plan_sum(by, transport.size, len(flat), flat.element_size())
+    finish_first = _start_step(transport, flat, steps[0], round)
+
+    def finish(background: bool) -> None:
+        finish_first(background)
+        for step in steps[1:]:
+            _start_step(transport, flat, step, round)(background)
+
+    future = thread.submit(finish, True) if thread is not None and held.is_cpu else None
+
+    def wait() -> Tensor:
+        finish(False) if future is None else transport.wait(future, round)
+        if held.device != x.device:
+            x.detach().copy_(held)
+        return x
+
+    return wait
+
+
+def _start_step(transport: Transport, flat: Tensor, step: Transfers, round: int) -> Callable[[bool], None]:
+    """Start the transfers of this process; the returned function waits for them and adds what has arrived."""
+    outgoing, own = ({q: flat[a:b] for q, a, b in side} for side in _sides(step, transport.rank))
+    incoming = {q: torch.empty_like(part) for q, part in own.items()} if step.adds else own
+    sides = [{q: [part.view(torch.uint8)] for q, part in side.items()} for side in (outgoing, incoming)]
+    if not flat.is_cpu:  # NCCL does not notice a lost peer, so a byte goes through gloo as well
+        for buffers in (*sides[0].values(), *sides[1].values()):
+            buffers.append(torch.zeros(1, dtype=torch.uint8, device=CPU))
+    transport.start(transport.prepare(*sides, False), round)
+
+    def finish(background: bool) -> None:
+        transport.finish(background)  # also waits for what is sent, which the sum overwrites
+        if step.adds and own:
+            mine = next(iter(own.values()))
+            # in the order of the ranks, so that all who compute this sum round alike
+            total, *others = (part for _, part in sorted((incoming | {transport.rank: mine}).items()))
+            for part in others:
+                total.add_(part)
+            if total is not mine:
+                mine.copy_(total)
+
+    return finish
+
+
+def gather_rows(
+    transport: Transport, parts: tuple[Tensor, ...], rows: Sequence[int], by: str, round: int
+) -> list[tuple[Tensor, ...]]:
+    """The parts of every process, in main memory. Process q has `rows[q]` rows in each part, with the same shapes as these."""
+    packets = [Packet(spec(parts), count, CPU) for count in rows]
+    for room, part in zip(packets[transport.rank].parts, parts):
+        room.copy_(part)
+    for step in plan_gather(by, len(rows)):
+        outgoing, incoming = (
+            {q: [packets[i % len(rows)].buffer for i in range(a, b)] for q, a, b in side}
+            for side in _sides(step, transport.rank)
+        )
+        transport.start(transport.prepare(outgoing, incoming, False), round)
+        transport.finish()
+    return [packet.parts for packet in packets]
+
+
+def _sides(step: Transfers, rank: int) -> list[list[tuple[int, int, int]]]:
+    """(peer, start, stop) of what a process sends, and of what it receives, without empty transfers."""
+    sides = []
+    for here, there in ((step.source, step.target), (step.target, step.source)):
+        own = (here == rank) & (step.start < step.stop)
+        sides.append(list(zip(there[own].tolist(), step.start[own].tolist(), step.stop[own].tolist())))
+    return sides

@@ -1,0 +1,107 @@
+"""PowerSGD against torch's communication hook, and under the laws with matrices that it compresses."""
+
+import pytest
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.distributed.algorithms.ddp_comm_hooks import powerSGD_hook
+
+import gossip
+import graphs
+from gossip import PowerSGD
+from gossip.testing import check_algorithm
+from tests.support import launch, values
+from tests.support.placed import sgd
+
+N, STEPS, RANKS = 2, 6, (1, 3)
+OPTIMIZER = sgd(0.05, momentum=0.9, weight_decay=0.01)
+
+
+def model():
+    """With rank 3 the last matrix is sent whole."""
+    torch.manual_seed(0)
+    layers = nn.Conv1d(4, 12, 3), nn.Tanh(), nn.Flatten(), nn.Linear(24, 10), nn.Tanh(), nn.Linear(10, 3)
+    return nn.Sequential(*layers).double()
+
+
+def loss(module, worker, step):
+    generator = torch.Generator().manual_seed(N * step + worker)
+    return (module(torch.randn(16, 4, 4, generator=generator).double()) - worker).square().mean()
+
+
+def first_directions(parameters, rank):
+    """The first Q of the matrices that are compressed, one behind the other."""
+    sides = [(len(p), p[0].numel()) for p in parameters]
+    return torch.cat([torch.arange(b * rank).double().square().sin() for a, b in sides if rank * (a + b) < a * b])
+
+
+def train(module, optimizer, worker):
+    for step in range(STEPS):
+        optimizer.zero_grad()
+        loss(module, worker, step).backward()
+        optimizer.step()
+    return nn.utils.parameters_to_vector(module.parameters()).detach()
+
+
+def by_the_hook(worker, rank):
+    module = nn.parallel.DistributedDataParallel(model())
+    state = powerSGD_hook.PowerSGDState(None, rank, start_powerSGD_iter=2, min_compression_rate=1)
+
+    def hook(state, bucket):
+        if state.iter == 2:
+            state.q_memory_dict[0] = first_directions(bucket.parameters(), rank)
+            heights = [len(p) for p in bucket.parameters() if rank * (len(p) + p[0].numel()) < p.numel()]
+            state.p_memory_dict[0] = torch.zeros(rank * sum(heights), dtype=torch.float64)
+        return powerSGD_hook.powerSGD_hook(state, bucket)
+
+    module.register_comm_hook(state, hook)
+    for _ in range(2):  # the hook does not compress these, so they make no step
+        loss(module, worker, 0).backward()
+    return train(module, OPTIMIZER(module.parameters()), worker)
+
+
+class Started(PowerSGD):
+    def init(self, x, net):
+        state = super().init(x, net)
+        state.q.copy_(first_directions(model().parameters(), self.rank))
+        return state
+
+
+def both(worker, size, store):
+    transport, results = gossip.connect(worker, size, store, timeout=60), []
+    for rank in RANKS:
+        module = model()
+        optimizer = gossip.wrap(
+            OPTIMIZER(module.parameters()), Started(rank=rank), graphs.complete(N), transport=transport
+        )
+        results.append((train(module, optimizer, worker), by_the_hook(worker, rank)))
+    dist.barrier()
+    return results
+
+
+def test_the_models_are_those_of_torchs_hook(tmp_path):
+    first, second = values(launch(both, N, tmp_path, timeout=120))
+    for (own, hooked), (other, _) in zip(first, second):
+        torch.testing.assert_close(own, hooked, rtol=0, atol=1e-10)
+        assert torch.equal(own, other)
+    assert (first[0][0] - first[1][0]).abs().max() > 1e-3, "the rank makes no difference, so nothing was compressed"
+
+
+def test_the_laws_hold_where_matrices_are_compressed():
+    report = check_algorithm(PowerSGD(rank=1), graphs.ring(3))
+    assert {"placement", "resume", "exact", "restart"} <= set(report.passed)
+
+
+@pytest.mark.parametrize("scale", [0.0, 1e-30, 1.0])
+def test_a_gradient_of_lower_rank_is_applied_whole(scale):
+    g = scale * torch.outer(torch.arange(1.0, 21), torch.arange(20.0).cos()).flatten()
+    *_, last = gossip.simulate(
+        lambda x, *_: g.expand_as(x), PowerSGD(sgd(1.0), 3), graphs.ring(3), 4, x0=torch.zeros(400)
+    )
+    torch.testing.assert_close(last.x[0], -4 * g, rtol=1e-4, atol=1e-4)
+
+
+@pytest.mark.parametrize("rank", [0, 1.5, "2"])
+def test_a_rank_is_a_positive_whole_number(rank):
+    with pytest.raises(ValueError, match="rank is"):
+        PowerSGD(rank=rank)
