@@ -5,11 +5,12 @@ from pathlib import Path
 
 import gossip
 
-sys.path.append(str(Path(__file__).parent / "_ext"))
+sys.path += [str(Path(__file__).parent / "_ext"), str(Path(__file__).parents[1])]
 
 project = html_title = "Gossip SGD"
 release = gossip.__version__
-extensions = ["myst_parser", "sphinx.ext.autodoc", "sphinx.ext.napoleon", "docstrings", "mathml"]
+extensions = ["myst_parser", "sphinx.ext.autodoc", "sphinx.ext.autosummary", "sphinx.ext.napoleon"]
+extensions += ["docstrings", "generated", "mathml"]
 exclude_patterns = ["site"]
 smartquotes = False
 
@@ -18,6 +19,7 @@ myst_heading_anchors = 3
 
 default_role = "literal"
 autodoc_default_options = {"members": True}
+autosummary_generate = False
 autodoc_inherit_docstrings = False
 autodoc_typehints = "none"
 napoleon_use_ivar = True

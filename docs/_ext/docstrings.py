@@ -25,6 +25,14 @@ def adapt(app: Sphinx, what: str, name: str, obj: object, options: object, lines
     lines[:] = VERBATIM_OR_SYMBOL.sub(lambda found: found[1] or "\\" + found[0], text).split("\n")
 
 
+def shorten(
+    app: Sphinx, what: str, name: str, obj: object, options: object, signature: str | None, result: str | None
+) -> tuple[str | None, str | None]:
+    """Show a default that is a function by its name."""
+    return signature and re.sub(r"<function (\w+)>", r"\1", signature), result
+
+
 def setup(app: Sphinx) -> None:
     """Run before Napoleon, which adds markup of its own."""
     app.connect("autodoc-process-docstring", adapt, priority=400)
+    app.connect("autodoc-process-signature", shorten)

@@ -37,11 +37,11 @@ class AdaGossip(Algorithm):
         x_i &← x_i + \\min(1, γ / (\\sqrt{u_i / (1 − β^t)} + 10^{−8})) \\, e_i
 
     Workers scale differently, so the mean model is not conserved. With coarse compression, the models agree only up to some
-    multiples of γ. No overlapped form.
+    multiples of γ. It does not support overlap.
 
     Args:
-        optimizer: makes the local optimizer from parameters.
-        compressor: a contraction.
+        optimizer: a factory of the local optimizer.
+        compressor: a contractive compressor.
         gamma: γ, the typical distance by which an exchange moves a coordinate. It has the unit of the parameters, so tune it
             like Adam's learning rate; there is no "auto".
         beta: β in [0, 1).

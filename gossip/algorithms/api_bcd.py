@@ -1,4 +1,4 @@
-"""API-BCD: tokens walk the graph, and each worker trains a model of its own near to them (Chen et al. 2022, arXiv 2202.03263)."""
+"""API-BCD: personalized models, each regularized towards tokens that make random walks (Chen et al. 2022, arXiv 2202.03263)."""
 
 from dataclasses import dataclass
 from typing import Any, NamedTuple
@@ -36,12 +36,12 @@ class APIBCD(Algorithm):
 
     at a worker i that has a token m; ẑ_im is token m as the worker last saw it, and x_i^(m) the worker's model when the token
     was there last, so each token tends to the mean of all models. M = 1 is I-BCD. The local steps of a round replace the
-    paper's exact minimisation over x_i. A finite τ leaves a bias: with one token the limit is Σ a_i b_i / Σ a_i,
-    a_i = h_i/(h_i + τ), on losses h_i (x − b_i)²/2. Stable for η (h + τ M) < 2. A message is one token of the size of a model.
-    No overlapped form.
+    paper's exact minimisation over x_i. A finite τ leaves a bias: with one token the limit is Σ a_i b_i / Σ a_i, a_i =
+    h_i/(h_i + τ), on losses h_i (x − b_i)²/2. Stable for η (h + τ M) < 2. A message is one token of the size of a model. It
+    does not support overlap.
 
     Args:
-        optimizer: makes the local optimizer from parameters.
+        optimizer: a factory of the local optimizer.
         pull: τ, how strongly the tokens attract the models; with 0 every worker trains alone.
         tokens: M, the number of tokens, which start at evenly spaced workers.
 

@@ -1,4 +1,4 @@
-"""Aug-DGM: gradient tracking in adapt-then-combine form, by two exchanges a step (Xu et al. 2015, IEEE CDC)."""
+"""Aug-DGM: gradient tracking in adapt-then-combine form, with two exchanges per step (Xu et al. 2015, IEEE CDC)."""
 
 from dataclasses import dataclass
 from typing import Any, NamedTuple
@@ -28,13 +28,12 @@ class AugDGM(Algorithm):
     .. math::
         y_i^k = Σ_j W_{ij} (y_j^{k−1} + g_j^k − g_j^{k−1}), \\quad x_i^{k+1} = Σ_j W_{ij} (x_j^k − η y_j^k)
 
-    with y⁰ = g⁰. The mean of y is the mean of g, so a constant η reaches the exact optimum although
-    the workers' data differ. On quadratics of curvature h it is stable for η h < (1 + λ)²/(2 λ²) at every eigenvalue λ of W: 2
-    if λ_n ≥ −1/3. y must arrive before the step, and the step before x is sent: two messages of one model each. No overlapped
-    form.
+    with y⁰ = g⁰. The mean of y is the mean of g, so a constant η reaches the exact optimum on heterogeneous data. On
+    quadratics of curvature h it is stable for η h < (1 + λ)²/(2 λ²) at every eigenvalue λ of W: 2 if λ_n ≥ −1/3. y must
+    arrive before the step, and the step before x is sent: two messages of one model each. It does not support overlap.
 
     Args:
-        optimizer: makes the local optimizer from parameters; it steps x along y.
+        optimizer: a factory of the local optimizer; it steps x along y.
 
     >>> import gossip, graphs
     >>> b = torch.arange(8.0, dtype=torch.float64)[:, None]                      # f_i(x) = (x − b_i)² / 2

@@ -1,4 +1,4 @@
-"""BEER: gradient tracking whose models and gradients travel compressed (Zhao et al. 2022, arXiv 2201.13320)."""
+"""BEER: gradient tracking with compressed models and gradients (Zhao et al. 2022, arXiv 2201.13320)."""
 
 from dataclasses import dataclass
 from typing import Any, NamedTuple
@@ -46,16 +46,17 @@ class BEER(Algorithm):
     gradients over time: MoTEF (Islamov et al. 2024, arXiv 2405.20114). α < 1 is C-GT (Liao et al. 2021, arXiv 2103.13748), which
     allows unbiased compressors that are no contraction, for α ≤ 1/(1 + ω).
 
-    The mean of V is the mean of M at every step, so a constant η reaches the exact optimum although the workers' data differ,
-    and compression errors die out. With C = identity and γ = 1 BEER is gradient tracking in the form of DIGing,
-    X ← W X − η V, V ← W V + ∇F(X) − M, stable for η h < (1 + λ_n)² / 2 on losses of curvature h. A message is two compressed
-    rows. The running sums are correct only for a fixed W, and their rounding errors add up in V: long runs with noisy gradients
-    need float64, see `LEAD`. No overlapped form.
+    The mean of V is the mean of M at every step, so a constant η reaches the exact optimum on heterogeneous data, and
+    compression errors die out. With C = identity and γ = 1 BEER is gradient tracking in the form of DIGing, X ← W X − η V, V
+    ← W V + ∇F(X) − M, stable for η h < (1 + λ_n)² / 2 on losses of curvature h. A message is two compressed rows. The running
+    sums are correct only for a fixed W, and their rounding errors add up in V: long runs with noisy gradients need float64,
+    see `LEAD`. It does not support overlap.
 
     Args:
-        optimizer: makes the local optimizer from parameters; it steps X along V.
-        compressor: a contraction, E‖C(x) − x‖² ≤ (1 − δ) ‖x‖².
-        gamma: consensus step size γ in (0, 2]; None is the compressor's start value, "auto" that of a probe, see `gossip.probe`.
+        optimizer: a factory of the local optimizer; it steps X along V.
+        compressor: a contractive compressor, E‖C(x) − x‖² ≤ (1 − δ) ‖x‖².
+        gamma: consensus step size γ in (0, 2]; None takes the compressor's default, and "auto" probes for it, see
+            `gossip.probe`.
         alpha: α in (0, 1], how fast the public copies follow.
         momentum: λ in (0, 1], the weight of a new gradient.
 

@@ -1,4 +1,4 @@
-"""DSGD-CECA: gossip that averages exactly in ⌈log₂ n⌉ one-peer rounds, by two states (Ding et al. 2023, arXiv 2306.00256)."""
+"""DSGD-CECA: gossip with exact consensus after ⌈log₂ n⌉ one-peer rounds, for any n (Ding et al. 2023, arXiv 2306.00256)."""
 
 import math
 from dataclasses import dataclass
@@ -37,12 +37,12 @@ class CECA(Algorithm):
         \\text{digit 0:} \\quad x_i ← a x_i + (1 − a) r, \\quad \\hat x_i ← \\tfrac12 (\\hat x_i + r)
 
     a = (e + 1)/(2 e + 1), where e is the number that the earlier digits form. Without gradients all models are equal after
-    ⌈log₂ n⌉ rounds, for every n; where n is a power of two it is `DPSGD` on `graphs.one_peer_exponential`. The schedule must be
-    `graphs.one_peer_ceca(n)`. Biased by O(η) when the workers' data differ. A message is one model, and a worker sends one a
-    round. No overlapped form.
+    ⌈log₂ n⌉ rounds, for every n; where n is a power of two it is `DPSGD` on `graphs.one_peer_exponential`. The schedule must
+    be `graphs.one_peer_ceca(n)`. Biased by O(η) on heterogeneous data. A message is one model, and a worker sends one a
+    round. It does not support overlap.
 
     Args:
-        optimizer: makes the local optimizer from parameters.
+        optimizer: a factory of the local optimizer.
 
     >>> import gossip, graphs
     >>> x0 = torch.arange(6.0, dtype=torch.float64)[:, None]

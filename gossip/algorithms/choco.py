@@ -1,4 +1,4 @@
-"""CHOCO-SGD: gossip on compressed differences to public copies (Koloskova et al. 2019, arXiv 1902.00340 and 1907.09356)."""
+"""CHOCO-SGD: gossip on compressed model differences (Koloskova et al. 2019, arXiv 1902.00340 and 1907.09356)."""
 
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
@@ -35,18 +35,23 @@ class Choco(Algorithm):
         x_i &← x_i − η g_i(x_i), \\quad q_i = C(x_i − \\hat x_i) \\\\
         \\hat x_i &← \\hat x_i + q_i, \\quad x_i ← x_i + γ Σ_j W_{ij} (\\hat x_j − \\hat x_i)
 
-    Only q travels ("order A"). With `overlap` it is the paper's parallel form, "order B", which mixes the copies of the last
-    round: x_i ← x_i − η g_i(x_i) + γ Σ_j W_ij (x̂_j − x̂_i), then x̂_i ← x̂_i + C(x_i − x̂_i); with C = identity and γ = 1 it
-    is overlapped D-PSGD, stable for η h < 1 + λ_n. x̂ begins at the start of all workers, so that equal models stay equal, or
-    at 0 if they start apart. The running sum is correct only for a fixed W.
+    C is the compressor, and x̂_i is the public copy of worker i's model. Only q_i is sent. The public copies start at the
+    common initial model, or at 0 if the workers start from different models. Each worker stores a weighted sum of its
+    neighbours' copies instead of the copies themselves, so W must be fixed.
+
+    With `overlap` it is the paper's parallel form, whose consensus step uses the copies of the previous round:
+
+    .. math:: x_i ← x_i − η g_i(x_i) + γ Σ_j W_{ij} (\\hat x_j − \\hat x_i), \\quad \\hat x_i ← \\hat x_i + C(x_i − \\hat x_i)
+
+    With C = identity and γ = 1 this is overlapped D-PSGD, which is stable for η h < 1 + λ_n.
 
     Args:
-        optimizer: makes the local optimizer from parameters.
-        compressor: a contraction, E‖C(x) − x‖² ≤ (1 − δ) ‖x‖².
-        gamma: consensus step size γ in (0, 2]; None is the compressor's own start value, "auto" that of a probe, see
-            `gossip.probe`. The coarser the compressor, the smaller: 1 with identity, 0.02 with top-k of 1 %; beyond a
-            stability limit the models drift apart (`gossip.gamma_is_unstable`).
-        offload: keep x̂ and the running sum in host memory, and compress there. It pays with many local steps.
+        optimizer: a factory of the local optimizer.
+        compressor: a contractive compressor, E‖C(x) − x‖² ≤ (1 − δ) ‖x‖².
+        gamma: consensus step size γ in (0, 2]; None takes the compressor's default, and "auto" runs `gossip.probe`. Coarser
+            compression needs a smaller γ: 1 without compression, 0.02 with top-1 %. Above a stability limit the models
+            diverge from each other (see `gossip.gamma_is_unstable`).
+        offload: keep x̂ and the running sum in host memory, and compress there. This is worthwhile with many local steps.
 
     >>> import torch, gossip, graphs
     >>> b, x0 = torch.arange(4.0)[:, None].double(), torch.zeros(1).double()       # f_i(x) = (x − b_i)² / 2

@@ -1,4 +1,4 @@
-"""Clipped gossip: no neighbour pulls harder than a radius allows, whatever it sends (He et al. 2022, arXiv 2202.01545)."""
+"""ClippedGossip: Byzantine-robust gossip that clips the difference to each neighbour (He et al. 2022, arXiv 2202.01545)."""
 
 from dataclasses import dataclass
 
@@ -19,11 +19,12 @@ class ClippedGossip(Algorithm):
         x_i ← x_i − η g_i(x_i), \\quad
         x_i ← x_i + Σ_j W_{ij} \\, \\mathrm{clip}_τ(x_j − x_i), \\quad \\mathrm{clip}_τ(v) = v \\min(1, τ / ‖v‖)
 
-    With τ = ∞ it is D-PSGD. W is symmetric, so the changes of two neighbours cancel, and Σ x is conserved. Disagreement shrinks
-    more slowly than under D-PSGD while neighbours are farther apart than τ. A message is one model. No overlapped form.
+    With τ = ∞ it is D-PSGD. W is symmetric, so the changes of two neighbours cancel, and Σ x is conserved. Disagreement
+    shrinks more slowly than under D-PSGD while neighbours are farther apart than τ. A message is one model. It does not
+    support overlap.
 
     Args:
-        optimizer: makes the local optimizer from parameters.
+        optimizer: a factory of the local optimizer.
         tau: radius τ > 0 in units of ‖x_j − x_i‖; about the distance of honest neighbours.
 
     >>> import gossip, graphs, torch

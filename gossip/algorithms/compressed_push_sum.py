@@ -1,4 +1,4 @@
-"""Compressed push-sum: SGP on differences to public copies (Taheri et al. 2020, arXiv 2002.12685; γ as in CHOCO, 1902.00340)."""
+"""Compressed push-sum: SGP with compressed differences (Taheri et al. 2020, arXiv 2002.12685; γ as in CHOCO, 1902.00340)."""
 
 from dataclasses import dataclass
 from typing import Any, NamedTuple
@@ -39,15 +39,16 @@ class CompressedPushSum(Algorithm):
         x_i &← x_i + γ \\Bigl( Σ_j P_{ij} \\hat x_j − \\hat x_i \\Bigr), \\quad
         w_i ← w_i + γ \\Bigl( Σ_j P_{ij} w_j − w_i \\Bigr), \\quad z_i = x_i / w_i
 
-    P is column stochastic, so Σ x and Σ w are conserved. q and the number w travel as one message. With C = identity and
-    γ = 1 it is SGP. The paper has γ = 1, stable with light compression only. The running sum is correct only for a fixed P.
-    x and x̂ in these formulas are x − w c and x̂ − w c, where c is the common start of all workers. So equal models stay equal.
-    No overlapped form.
+    P is column stochastic, so Σ x and Σ w are conserved. q and the number w travel as one message. With C = identity and γ =
+    1 it is SGP. The paper has γ = 1, stable with light compression only. The running sum is correct only for a fixed P. x and
+    x̂ in these formulas are x − w c and x̂ − w c, where c is the common start of all workers. So equal models stay equal. It
+    does not support overlap.
 
     Args:
-        optimizer: makes the local optimizer from parameters; it steps the numerator x along gradients at z.
-        compressor: a contraction, E‖C(x) − x‖² ≤ (1 − δ) ‖x‖².
-        gamma: consensus step size γ in (0, 2]; None is the compressor's start value, "auto" that of a probe (`gossip.probe`).
+        optimizer: a factory of the local optimizer; it steps the numerator x along gradients at z.
+        compressor: a contractive compressor, E‖C(x) − x‖² ≤ (1 − δ) ‖x‖².
+        gamma: consensus step size γ in (0, 2]; None takes the compressor's default, and "auto" probes for it
+            (`gossip.probe`).
 
     >>> import gossip, graphs
     >>> b = torch.arange(8.0)[:, None]                                           # f_i(x) = (x − b_i)² / 2

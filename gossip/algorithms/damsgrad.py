@@ -1,4 +1,4 @@
-"""Decentralized AMSGrad: all workers divide by the same second moment, which they track (Chen et al. 2021, arXiv 2109.03194)."""
+"""Decentralized AMSGrad: AMSGrad that tracks the workers' average second moment (Chen et al. 2021, arXiv 2109.03194)."""
 
 import math
 from dataclasses import dataclass
@@ -36,15 +36,15 @@ class DAMSGrad(Algorithm):
         x_i &← Σ_j W_{ij} \\Bigl( x_j − η \\frac{m_j / (1 − β_1^t)}{\\sqrt{u_j / (1 − β_2^t)} + ε} \\Bigr), \\quad
         u_i ← Σ_j W_{ij} u_j
 
-    The mean of u is that of v̂. With separate moments (`DPSGD` with Adam), workers divide their gradients by different numbers,
-    and end near an optimum that is weighted by these. On one worker it is torch's Adam with amsgrad=True. The paper has no
-    corrections by 1 − β^t, and neither mixes the step nor takes it with the newest u. With `overlap` the step is not mixed:
-    x_i ← Σ_j W_ij x_j − η (…)_i; no limit on η is known. Biased when the workers' data differ. A message is two models.
+    The mean of u is that of v̂. With separate moments (`DPSGD` with Adam), workers divide their gradients by different
+    numbers, and end near an optimum that is weighted by these. On one worker it is torch's Adam with amsgrad=True. The paper
+    has no corrections by 1 − β^t, and neither mixes the step nor takes it with the newest u. With `overlap` the step is not
+    mixed: x_i ← Σ_j W_ij x_j − η (…)_i; no limit on η is known. Biased on heterogeneous data. A message is two models.
 
     Args:
-        optimizer: makes the local optimizer from parameters; it steps x along the direction, so SGD with Adam's learning rates.
-        beta1, beta2: of the two moments.
-        eps: ε, added to the root.
+        optimizer: a factory of the local optimizer; it steps x along the direction, so SGD with Adam's learning rates.
+        beta1, beta2: the decay rates of the two moments.
+        eps: ε, added to the denominator.
 
     >>> import torch, gossip, graphs
     >>> for r in gossip.simulate(lambda x, *_: x, DAMSGrad(), graphs.complete(1), 3, x0=torch.tensor([5.0])):  # f(x) = x² / 2

@@ -1,4 +1,4 @@
-"""DecentLaM: momentum on the gradient and the pull of gossip together (Yuan et al. 2021, arXiv 2104.11981)."""
+"""DecentLaM: momentum on the sum of the gradient and the gossip update (Yuan et al. 2021, arXiv 2104.11981)."""
 
 from dataclasses import dataclass
 from typing import Any, NamedTuple
@@ -37,7 +37,7 @@ class DecentLaM(Algorithm):
     gradients, too. A message is one model.
 
     Args:
-        optimizer: makes the local optimizer from parameters, for the steps from x to y; without momentum of its own.
+        optimizer: a factory of the local optimizer, for the steps from x to y; without momentum of its own.
         beta: momentum β in [0, 1).
 
     >>> import torch, gossip, graphs

@@ -1,4 +1,4 @@
-"""DECOR: private SGD whose noise cancels between neighbours in part (Allouah et al. 2024, arXiv 2405.01031)."""
+"""DECOR: differentially private SGD with pairwise-cancelling correlated noise (Allouah et al. 2024, arXiv 2405.01031)."""
 
 from dataclasses import dataclass
 from typing import Any, NamedTuple, cast
@@ -34,16 +34,17 @@ class Decor(Algorithm):
         g_i ← g_i \\min(1, C / ‖g_i‖) + σ C z_i + σ_c C Σ_{j ∈ N_i} z_{ij}, \\quad z_{ij} = −z_{ji}, \\quad
         x_i ← Σ_j W_{ij} (x_j − η g_j)
 
-    All z are standard normal. Each pair of neighbours draws z_ij from a key that both know. Over all workers these parts cancel,
-    so σ_c hides a worker's gradient from all who do not know its keys, and does not change the average model. σ does, but may
-    be smaller than in `PrivateSGD`, which is the case σ_c = 0. A message is one model. No overlapped form.
+    All z are standard normal. Each pair of neighbours draws z_ij from a key that both know. Over all workers these parts
+    cancel, so σ_c hides a worker's gradient from all who do not know its keys, and does not change the averaged model. σ
+    does, but may be smaller than in `PrivateSGD`, which is the case σ_c = 0. A message is one model. It does not support
+    overlap.
 
     Keys follow from the run's seed, which all workers know, so this shows what the noise costs and does not protect.
 
     Args:
-        optimizer: makes the local optimizer from parameters.
-        clip: C > 0, a norm of gradients; there is no value that fits all.
-        sigma: σ ≥ 0, a worker's own noise; there is no value that fits all.
+        optimizer: a factory of the local optimizer.
+        clip: C > 0, a norm of gradients; it has no default.
+        sigma: σ ≥ 0, a worker's own noise; it has no default.
         correlated: σ_c ≥ 0.
 
     >>> import gossip, graphs

@@ -1,4 +1,4 @@
-"""DeepSqueeze: gossip on compressed models; what is left out is added to the next (Tang et al. 2019, arXiv 1907.07346)."""
+"""DeepSqueeze: gossip on compressed models, with error feedback (Tang et al. 2019, arXiv 1907.07346)."""
 
 from dataclasses import dataclass
 from typing import Any, NamedTuple
@@ -40,9 +40,10 @@ class DeepSqueeze(Algorithm):
     and γ = 1 overlapped D-PSGD, stable for η h < 1 + λ_n.
 
     Args:
-        optimizer: makes the local optimizer from parameters.
-        compressor: a contraction, E‖C(x) − x‖² ≤ (1 − δ) ‖x‖².
-        gamma: consensus step size γ in (0, 2]; None is the compressor's start value, "auto" that of a probe, see `gossip.probe`.
+        optimizer: a factory of the local optimizer.
+        compressor: a contractive compressor, E‖C(x) − x‖² ≤ (1 − δ) ‖x‖².
+        gamma: consensus step size γ in (0, 2]; None takes the compressor's default, and "auto" probes for it, see
+            `gossip.probe`.
 
     >>> import gossip, graphs
     >>> b = torch.arange(8.0)[:, None]                                           # f_i(x) = (x − b_i)² / 2

@@ -1,4 +1,4 @@
-"""DFedSAM: sharpness-aware local steps, each with two gradients on one batch (Shi et al. 2023, arXiv 2302.04083)."""
+"""DFedSAM: D-PSGD with sharpness-aware minimization as the local step (Shi et al. 2023, arXiv 2302.04083)."""
 
 import math
 from dataclasses import dataclass
@@ -17,10 +17,10 @@ class DFedSAM(Algorithm):
 
     .. math:: x_i ← x_i − η \\, g_i(x_i + ρ \\, g_i(x_i) / ‖g_i(x_i)‖_2)
 
-    With ρ = 0 it is `DPSGD`. Under `wrap` it needs `step(closure)`. A message is one model. No overlapped form.
+    With ρ = 0 it is `DPSGD`. Under `wrap` it needs `step(closure)`. A message is one model. It does not support overlap.
 
     Args:
-        optimizer: makes the local optimizer from parameters.
+        optimizer: a factory of the local optimizer.
         rho: ρ ≥ 0, the length of the ascent step.
 
     >>> import gossip, graphs

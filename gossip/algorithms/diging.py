@@ -1,4 +1,4 @@
-"""DIGing: gradient tracking whose message need not wait for the gradient (Nedić et al. 2017, arXiv 1607.03218)."""
+"""DIGing: gradient tracking that can overlap communication with computation (Nedić et al. 2017, arXiv 1607.03218)."""
 
 from dataclasses import dataclass
 from typing import Any, NamedTuple
@@ -28,13 +28,13 @@ class DIGing(Algorithm):
     .. math::
         y_i^k = Σ_j W_{ij} y_j^{k−1} + g_i^k − g_i^{k−1}, \\quad x_i^{k+1} = Σ_j W_{ij} x_j^k − η y_i^k
 
-    with y = g = 0 before the first round. The mean of y is the mean of g, so a constant η reaches the exact optimum although
-    the workers' data differ. With `overlap` it is the same sequence, because x^k and y^{k−1} are known before the gradient. It
-    needs the smallest learning rate of all variants: on quadratics of curvature h it is stable for η h < (1 + λ_n)²/2, which is
-    0.22 on an even ring (`GradientTracking`: 2). A message is two models.
+    with y = g = 0 before the first round. The mean of y is the mean of g, so a constant η reaches the exact optimum on
+    heterogeneous data. With `overlap` it is the same sequence, because x^k and y^{k−1} are known before the gradient. It
+    needs the smallest learning rate of all variants: on quadratics of curvature h it is stable for η h < (1 + λ_n)²/2, which
+    is 0.22 on an even ring (`GradientTracking`: 2). A message is two models.
 
     Args:
-        optimizer: makes the local optimizer from parameters; it steps x along y.
+        optimizer: a factory of the local optimizer; it steps x along y.
 
     >>> import gossip, graphs
     >>> b = torch.arange(8.0, dtype=torch.float64)[:, None]                      # f_i(x) = (x − b_i)² / 2

@@ -1,4 +1,4 @@
-"""D-PSGD: a local step, then every model becomes the weighted average of its neighbours' (Lian et al. 2017, arXiv 1705.09056)."""
+"""D-PSGD: a local SGD step, then a weighted average with the neighbours' models (Lian et al. 2017, arXiv 1705.09056)."""
 
 from dataclasses import dataclass, field
 
@@ -17,11 +17,11 @@ class DPSGD(MultiGossip):
 
     .. math:: x_i ← Σ_j W_{ij} (x_j − η g_j(x_j))
 
-    The literature has three orders. This is adapt-then-combine (ATC). With `overlap`: x_i ← Σ_j W_ij x_j − η g_i(x_i),
-    adapt-while-combine (AWC), the original, which is stable for η h < 1 + λ_n on quadratics of curvature h, against η h < 2
-    without overlap. With H local steps, (1 − η h)^H must be above −λ_n, which allows small steps only, unless W has no negative
-    eigenvalues (`graphs.lazy`). Combine-then-adapt (CTA, diffusion), p_i = Σ_j W_ij x_j, x_i ← p_i − η g_i(p_i), is ATC seen half
-    a step later: its p is this x. All are biased by O(η) when the workers' data differ. A message is one model.
+    This is the adapt-then-combine (ATC) order. With `overlap` it is the original paper's adapt-while-combine (AWC), x_i ← Σ_j
+    W_ij x_j − η g_i(x_i), which is stable for η h < 1 + λ_n on quadratics of curvature h, against η h < 2 without overlap.
+    With H local steps, (1 − η h)^H must be above −λ_n, which allows small steps only, unless W has no negative eigenvalues
+    (`graphs.lazy`). Combine-then-adapt (CTA, diffusion), p_i = Σ_j W_ij x_j, x_i ← p_i − η g_i(p_i), has the same iterates as
+    ATC, with p in the role of x. All three are biased by O(η) on heterogeneous data. A message is one model.
 
     With momentum it is DSGDm, with Nesterov momentum DSGDm-N, with Adam DAdam: the buffers stay local (`StateGossip` averages
     them). Momentum β then counts as a learning rate η/(1 − β), also in the bias. On a complete graph this is SGD on the batches
@@ -29,7 +29,7 @@ class DPSGD(MultiGossip):
     before the average. `AllReduce` averages the gradients, and is the same for every optimizer.
 
     Args:
-        optimizer: makes the local optimizer from parameters, for example `functools.partial(torch.optim.SGD, lr=0.1)`.
+        optimizer: a factory of the local optimizer, for example `functools.partial(torch.optim.SGD, lr=0.1)`.
         message_dtype: "bfloat16" or "float16" to send rounded models q: x_i ← x_i + Σ_j W_ij q_j − q_i. The mean of the models is
             conserved, and they agree up to the rounding error.
         gossip_steps, accelerated: the number of exchanges in a round, and whether they use momentum; see `MultiGossip`.

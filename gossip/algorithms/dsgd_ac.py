@@ -1,4 +1,4 @@
-"""DSGD-AC: adaptive consensus, whose strength of mixing falls with the learning rate (arXiv 2602.02899)."""
+"""DSGD-AC: adaptive consensus, whose consensus step size decays with the learning rate (arXiv 2602.02899)."""
 
 import math
 from dataclasses import dataclass
@@ -35,7 +35,7 @@ class DSGDAC(Algorithm):
     one model.
 
     Args:
-        optimizer: makes the local optimizer from parameters, usually with a schedule (`gossip.scheduled`).
+        optimizer: a factory of the local optimizer, usually with a schedule (`gossip.scheduled`).
         power: p ≥ 0.
         start: the last round in which γ is 1 whatever the learning rate.
 

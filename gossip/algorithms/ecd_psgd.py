@@ -1,4 +1,4 @@
-"""ECD-PSGD: models are sent by compressed extrapolations, whose errors average out (Tang et al. 2018, arXiv 1803.06443)."""
+"""ECD-PSGD: D-PSGD that sends compressed extrapolations of the models (Tang et al. 2018, arXiv 1803.06443)."""
 
 from dataclasses import dataclass
 from typing import Any, NamedTuple
@@ -40,11 +40,11 @@ class ECDPSGD(Algorithm):
     What C loses is divided by s, but z grows with it: ECD-PSGD works with fine quantisers (8 bits), not with coarse ones,
     which suit `Choco` and `BEER`. x̂ begins at c, the common start of all workers, and C is applied to z − c, so that equal
     models stay equal. With C = identity it is adapt-while-combine D-PSGD, stable for η h < 1 + λ_n on losses of curvature h.
-    The running sum is correct only for a fixed W. No overlapped form. DCD-PSGD, of the same paper, is `EFDPSGD` with
+    The running sum is correct only for a fixed W. It does not support overlap. DCD-PSGD, of the same paper, is `EFDPSGD` with
     discount=0.
 
     Args:
-        optimizer: makes the local optimizer from parameters.
+        optimizer: a factory of the local optimizer.
         compressor: an unbiased quantiser (`QSGD`, `LInf`, …), E C(x) = x. Biased ones (signs, top-k) are refused.
 
     >>> import gossip, graphs

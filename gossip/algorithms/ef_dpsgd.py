@@ -1,4 +1,4 @@
-"""D-PSGD with error feedback on the differences that it sends (Tang et al. 2018, arXiv 1803.06443; memory of 1809.07599)."""
+"""EF-DPSGD: D-PSGD with compressed differences and error feedback (Tang et al. 2018, arXiv 1803.06443; memory of 1809.07599)."""
 
 from dataclasses import dataclass
 from typing import Any, NamedTuple

@@ -1,4 +1,4 @@
-"""Exact diffusion, D² and NIDS: corrected by the pull that gossip has had (Yuan et al. 2017, arXiv 1702.05122)."""
+"""Exact diffusion, D² and NIDS: D-PSGD with bias correction for heterogeneous data (Yuan et al. 2017, arXiv 1702.05122)."""
 
 from dataclasses import dataclass
 from typing import Any, NamedTuple
@@ -32,16 +32,16 @@ class ExactDiffusion(Algorithm):
         x_i ← Σ_j \\bar W_{ij} φ_j, \\quad c_i ← c_i + (x_i − φ_i) / τ
 
     with c = 0 at first and W̄ = (W + I)/2, or W̄ = W for D² (`lazy=False`). τ is the run's `local_steps`; for τ > 1 this is
-    local exact diffusion (LED). For τ = 1 and constant η it equals x^{t+1} = W̄ (2x^t − x^{t−1} − η g^t + η g^{t−1}). NIDS has
-    the same recursion, but its first exchange is left out (`nids=True`). A constant η reaches the exact optimum although the
-    workers' data differ; not so with Adam, whose steps are not linear in the gradient (gradient tracking allows it). On
-    quadratics of curvature h it is stable for η h < 2 and any λ_n > −1, and D² for λ_n > −1/(3 − 2 η h), so it needs
-    λ_n > −1/3. No overlapped form, but `EXTRA` has one. A message is one model.
+    local exact diffusion (LED). For τ = 1 and constant η it equals x^{t+1} = W̄ (2x^t − x^{t−1} − η g^t + η g^{t−1}). NIDS
+    has the same recursion, but its first exchange is left out (`nids=True`). A constant η reaches the exact optimum on
+    heterogeneous data; not so with Adam, whose steps are not linear in the gradient (gradient tracking allows it). On
+    quadratics of curvature h it is stable for η h < 2 and any λ_n > −1, and D² for λ_n > −1/(3 − 2 η h), so it needs λ_n >
+    −1/3. It does not support overlap, but `EXTRA` does. A message is one model.
 
     Sources: D²: Tang et al. 2018, arXiv 1803.07068; NIDS: Li et al. 2019, 1704.07598; LED: Alghunaim 2023, 2302.00620.
 
     Args:
-        optimizer: makes the local optimizer from parameters.
+        optimizer: a factory of the local optimizer.
         lazy: mix by (W + I)/2 (exact diffusion) rather than by W (D²).
         nids: leave out the first exchange.
 

@@ -1,4 +1,4 @@
-"""EXTRA: exact under heterogeneity, and its message need not wait for the gradient (Shi et al. 2015, arXiv 1404.6264)."""
+"""EXTRA: bias correction for heterogeneous data, in a form that allows overlap (Shi et al. 2015, arXiv 1404.6264)."""
 
 from dataclasses import dataclass
 from typing import Any, NamedTuple
@@ -29,15 +29,14 @@ class EXTRA(Algorithm):
     .. math::
         x_i^{k+1} = Σ_j W_{ij} x_j^k − η g_i(x_i^k) + c_i^k, \\quad c_i^{k+1} = c_i^k + \\tfrac12 Σ_j W_{ij} (x_j^k − x_i^k)
 
-    with c = 0 at first. For constant η it equals
-    x^{k+2} = (I + W) x^{k+1} − (I + W)/2 x^k − η (g^{k+1} − g^k), first x¹ = W x⁰ − η g⁰. A constant η reaches the exact optimum
-    although the workers' data differ. With `overlap` it is the same sequence, because the message is known before the gradient.
-    So it is exact and never waits for the network. On quadratics of curvature h it is stable for η h < (5 + 3 λ_n)/4 (exact
-    diffusion: 2). With several local steps, c is divided among them, and x stays exact, but η must be smaller if λ_n < 0: 10
-    steps on an even ring are stable for η h < 0.17. A message is one model.
+    with c = 0 at first. For constant η it equals x^{k+2} = (I + W) x^{k+1} − (I + W)/2 x^k − η (g^{k+1} − g^k), first x¹ = W
+    x⁰ − η g⁰. A constant η reaches the exact optimum on heterogeneous data. With `overlap` it is the same sequence, because
+    the message is known before the gradient. So it is exact and never waits for the network. On quadratics of curvature h it
+    is stable for η h < (5 + 3 λ_n)/4 (exact diffusion: 2). With several local steps, c is divided among them, and x stays
+    exact, but η must be smaller if λ_n < 0: 10 steps on an even ring are stable for η h < 0.17. A message is one model.
 
     Args:
-        optimizer: makes the local optimizer from parameters.
+        optimizer: a factory of the local optimizer.
 
     >>> import gossip, graphs
     >>> b = torch.arange(8.0, dtype=torch.float64)[:, None]                      # f_i(x) = (x − b_i)² / 2

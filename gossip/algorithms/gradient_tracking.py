@@ -29,11 +29,11 @@ class GradientTracking(MultiGossip):
         y_i^k = Σ_j W_{ij} y_j^{k−1} + g_i^k − g_i^{k−1}, \\quad x_i^{k+1} = Σ_j W_{ij} (x_j^k − η y_j^k)
 
     with y = g = 0 before the first round. The mean of y is the mean of g at every step, so a constant η reaches the exact
-    optimum although the workers' data differ. With an even number of local steps it is stable for η h < 1 only; `KGT` allows 2. A
-    message is two models. No overlapped form.
+    optimum on heterogeneous data. With an even number of local steps it is stable for η h < 1 only; `KGT` allows 2. A message
+    is two models. It does not support overlap.
 
     Args:
-        optimizer: makes the local optimizer from parameters; it steps x along y.
+        optimizer: a factory of the local optimizer; it steps x along y.
         gossip_steps, accelerated: the number of exchanges in a round, and whether they use momentum; see `MultiGossip`.
 
     >>> import torch, gossip, graphs

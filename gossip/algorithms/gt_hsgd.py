@@ -1,4 +1,4 @@
-"""GT-HSGD: gradient tracking of a variance-reduced estimate, with two gradients on one batch (Xin et al. 2021, ICML)."""
+"""GT-HSGD: gradient tracking with hybrid variance reduction (Xin et al. 2021, ICML)."""
 
 from dataclasses import dataclass
 from typing import Any, NamedTuple
@@ -32,10 +32,10 @@ class GTHSGD(Algorithm):
         y_i &← Σ_j W_{ij} (y_j + v_j^+ − v_j), \\quad x_i ← Σ_j W_{ij} (x_j − η y_j)
 
     The first v is the gradient of one ordinary batch. Without noise, v is the gradient for every β. Under `wrap` it needs
-    `step(closure)`. A round has two messages of one model each. No overlapped form.
+    `step(closure)`. A round has two messages of one model each. It does not support overlap.
 
     Args:
-        optimizer: makes the local optimizer from parameters; it steps x along y.
+        optimizer: a factory of the local optimizer; it steps x along y.
         beta: β in [0, 1]: 1 is the plain stochastic gradient, 0 is SARAH.
 
     >>> import gossip, graphs

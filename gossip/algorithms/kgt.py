@@ -30,14 +30,14 @@ class KGT(Algorithm):
         x_i &← x_i − η_c (g_i(x_i) + c_i) \\; (K \\text{ times}), \\quad z_i = (x_i^{\\text{last}} − x_i) / (K η_c) \\\\
         c_i &← c_i − z_i + Σ_j W_{ij} z_j, \\quad x_i ← Σ_j W_{ij} (x_j^{\\text{last}} − η_s K η_c z_j)
 
-    K is the run's `local_steps`. c starts at 0, and in the paper at mean(g) − g_i; for K = 1 it is `GradientTracking`.
-    The state keeps e = η_c c, so no division by a changing learning rate is needed; e follows a change within some rounds. A
-    constant η_c reaches the exact optimum although the workers' data differ, on changing and directed graphs too. A message is
-    two models; exact diffusion with local steps (LED) is exact as well and sends one, but needs a fixed symmetric W. No
-    overlapped form.
+    K is the run's `local_steps`. c starts at 0, and in the paper at mean(g) − g_i; for K = 1 it is `GradientTracking`. The
+    state keeps e = η_c c, so no division by a changing learning rate is needed; e follows a change within some rounds. A
+    constant η_c reaches the exact optimum on heterogeneous data, on changing and directed graphs too. A message is two
+    models; exact diffusion with local steps (LED) is exact as well and sends one, but needs a fixed symmetric W. It does not
+    support overlap.
 
     Args:
-        optimizer: makes the local optimizer from parameters.
+        optimizer: a factory of the local optimizer.
         eta_s: η_s, the share of the local progress that is kept; below 1 it is slower and steadier.
 
     >>> import gossip, graphs

@@ -1,4 +1,4 @@
-"""LEAD: exact under heterogeneity although messages are compressed (Liu et al. 2021, arXiv 2007.00232)."""
+"""LEAD: a primal-dual method with compression that is exact on heterogeneous data (Liu et al. 2021, arXiv 2007.00232)."""
 
 from dataclasses import dataclass
 from typing import Any, NamedTuple
@@ -38,17 +38,17 @@ class LEAD(Algorithm):
         D &← D + \\frac{γ}{2η} (I − W) \\hat Y, \\quad X ← X − η G − η D
 
     with D = 0, H the common start, and X ← X − η G alone in the first round. The state keeps e = η D, so no division by a
-    changing learning rate is needed. A constant η reaches the exact optimum although the workers' data differ, and compression
-    errors die out. This also holds with several local steps, X ← X − η G − η D each, which share the change of D. With
-    C = identity and γ = 1 it is NIDS: X^{t+1} = (W + I)/2 (2 X^t − X^{t−1} − η G^t + η G^{t−1}). The running sum is correct only
-    for a fixed W. Its rounding errors add up in D: with noisy gradients in float32 the average model was off by 0.005 after
-    6,000 rounds (models of size 3, η = 0.1), and more later. Long runs need float64. A message is one compressed model. No
-    overlapped form.
+    changing learning rate is needed. A constant η reaches the exact optimum on heterogeneous data, and compression errors die
+    out. This also holds with several local steps, X ← X − η G − η D each, which share the change of D. With C = identity and
+    γ = 1 it is NIDS: X^{t+1} = (W + I)/2 (2 X^t − X^{t−1} − η G^t + η G^{t−1}). The running sum is correct only for a fixed
+    W. Its rounding errors add up in D: with noisy gradients in float32 the averaged model was off by 0.005 after 6,000 rounds
+    (models of size 3, η = 0.1), and more later. Long runs need float64. A message is one compressed model. It does not
+    support overlap.
 
     Args:
-        optimizer: makes the local optimizer from parameters.
+        optimizer: a factory of the local optimizer.
         compressor: an unbiased quantiser (`QSGD`, `LInf`, …), E C(x) = x. Biased ones (signs, top-k) are refused.
-        gamma: dual step size γ in (0, 2]; 1 is robust. None is the compressor's start value, "auto" that of a probe.
+        gamma: dual step size γ in (0, 2]; 1 is robust. None takes the compressor's default, and "auto" probes for it.
         alpha: α in (0, 1], how fast H follows; for an unbiased compressor at most 1/(1 + ω).
 
     >>> import gossip, graphs

@@ -31,12 +31,11 @@ class MomentumTracking(Algorithm):
 
     with y = m = 0 before the first round. The paper writes c = m − y, leaves the step unmixed, x_i^{k+1} = Σ_j W_ij x_j^k − η
     y_i^k, and starts from the average gradient. The mean of y is that of m at every step, so a constant η reaches the exact
-    optimum although the workers' data differ. With β = 0 it is `GradientTracking`. A message is two models. No overlapped
-    form.
+    optimum on heterogeneous data. With β = 0 it is `GradientTracking`. A message is two models. It does not support overlap.
 
     Args:
-        optimizer: makes the local optimizer from parameters; it steps x along y, and needs no momentum of its own. Its weight
-            decay does not pass through the momentum. Divide it by 1 − β to get that of SGD with momentum.
+        optimizer: a factory of the local optimizer; it steps x along y, and needs no momentum of its own. Its weight decay
+            does not pass through the momentum. Divide it by 1 − β to get that of SGD with momentum.
         beta: momentum β in [0, 1).
 
     >>> import torch, gossip, graphs

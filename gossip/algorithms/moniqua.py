@@ -1,4 +1,4 @@
-"""Moniqua: gossip on models modulo a constant, in few bits and without memory (Lu and De Sa 2020, arXiv 2002.11787)."""
+"""Moniqua: quantized gossip by modulo arithmetic, without extra memory (Lu and De Sa 2020, arXiv 2002.11787)."""
 
 from dataclasses import dataclass
 from typing import Any, NamedTuple, cast
@@ -43,8 +43,8 @@ class MoniquaSGD(Algorithm):
     coincidences of numbers beyond ±B/2.
 
     Args:
-        optimizer: makes the local optimizer from parameters.
-        theta: θ > 0, more than any two neighbours ever differ in any coordinate; there is no value that fits all.
+        optimizer: a factory of the local optimizer.
+        theta: θ > 0, more than any two neighbours ever differ in any coordinate; it has no default.
         bits: k from 2 to 8.
         gamma: consensus step size γ in (0, 1], the slack of W: 1 for 8 bits, about 0.1 for 2.
 

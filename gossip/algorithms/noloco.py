@@ -1,4 +1,4 @@
-"""NoLoCo: DiLoCo by gossip, an outer step towards the average of neighbours (Kolehmainen et al. 2025, arXiv 2506.10911)."""
+"""NoLoCo: DiLoCo with gossip in place of the all-reduce (Kolehmainen et al. 2025, arXiv 2506.10911)."""
 
 import math
 from dataclasses import dataclass, field
@@ -32,13 +32,13 @@ class NoLoCo(Algorithm):
     c = 1 periodic gossip. Outer optimizers that are linear in G conserve the mean of the models. Under the asynchronous
     clock, each worker applies its outer momentum at other times, so the mean then fluctuates.
 
-    Models converge to each other if the pull is weak enough: c β < 2 (1 − α²) over random pairs, where DiLoCo's 0.7 and 0.9 are
-    unstable with c = 1; c β (1 − λ_n) < 2 (1 + α) with a fixed W. A larger pull is refused. No overlapped form.
+    Models converge to each other if the pull is weak enough: c β < 2 (1 − α²) over random pairs, where DiLoCo's 0.7 and 0.9
+    are unstable with c = 1; c β (1 − λ_n) < 2 (1 + α) with a fixed W. A larger pull is refused. It does not support overlap.
 
     Args:
-        optimizer: makes the inner optimizer from parameters (the paper: AdamW).
-        outer: makes the outer optimizer from parameters; any element-wise torch optimizer.
-        pull: c.
+        optimizer: a factory of the inner optimizer (the paper: AdamW).
+        outer: a factory of the outer optimizer; any element-wise torch optimizer.
+        pull: c, the weight of the consensus term.
         fragments: cut the row into so many parts and exchange one of them in turn, see `DiLoCo`.
         message_dtype: "bfloat16" or "float16" to send rounded rows, as in `DPSGD`. It leaves the mean of G as it is.
         offload: keep φ, the message and the outer optimizer in host memory.

@@ -1,4 +1,4 @@
-"""PowerGossip: neighbours average along the directions in which they differ most (Vogels et al. 2020, arXiv 2008.01425)."""
+"""PowerGossip: low-rank compression of the differences between neighbours (Vogels et al. 2020, arXiv 2008.01425)."""
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
@@ -34,12 +34,12 @@ class PowerGossip(Algorithm):
         X_i ← X_i − η G_i, \\quad p ← \\mathrm{orth}(p), \\quad q = X_i p − X_j p, \\quad X_i ← X_i − W_{ij} \\, q p^⊤
 
     for every neighbour j, then p and q change sides (q = X_iᵀ p − X_jᵀ p), so that p tends to the directions in which the two
-    differ most. Both ends of an edge hold the same p and q, so the sum of all models is kept. Only X_i p is sent: r numbers for
-    each row of a matrix, and in every second round for each column. Biases and other vectors are sent whole. There is no γ to
-    tune. W is fixed. No overlapped form.
+    differ most. Both ends of an edge hold the same p and q, so the sum of all models is kept. Only X_i p is sent: r numbers
+    for each row of a matrix, and in every second round for each column. Biases and other vectors are sent whole. There is no
+    γ to tune. W is fixed. It does not support overlap.
 
     Args:
-        optimizer: makes the local optimizer from parameters.
+        optimizer: a factory of the local optimizer.
         rank: r ≥ 1, directions for each exchange.
         layout: a `gossip.Layout` or the parameters' shapes; if None, the trainer and `wrap` fill in the model's, and without them
             the row is folded into a square.

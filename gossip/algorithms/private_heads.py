@@ -1,4 +1,4 @@
-"""Private heads: D-PSGD in which some parameters, chosen by name, are trained but never sent."""
+"""Private heads: personalized D-PSGD, in which chosen parameters are trained but never sent."""
 
 import dataclasses
 import fnmatch
@@ -23,10 +23,11 @@ class PrivateHeads(Algorithm):
     .. math:: u_i ← Σ_j W_{ij} (u_j − η ∇_u f_j(u_j, v_j)), \\quad v_i ← v_i − η ∇_v f_i(u_i, v_i)
 
     Judge it on each worker's own test set (`worker_tests=`). A message is one body. Operations on whole models still include
-    the heads: the broadcast at the start, checkpoints, the average model and the hand-over to a newcomer. No overlapped form.
+    the heads: the broadcast at the start, checkpoints, the averaged model and the state transfer to a joining worker. It does
+    not support overlap.
 
     Args:
-        optimizer: makes the local optimizer from parameters.
+        optimizer: a factory of the local optimizer.
         private: names of parameters or modules, or patterns such as "*.bias". None is the last layer, or nothing in a task
             without layers. `wrap` knows the names from `model=`, or from an optimizer of `named_parameters()`.
         layout: that of the model, which the engines fill in.

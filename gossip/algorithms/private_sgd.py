@@ -1,4 +1,4 @@
-"""Private SGD: clipped gradients with noise, then one or several rounds of gossip (Cyffers et al. 2022, arXiv 2206.05091)."""
+"""Private SGD: differentially private D-PSGD, with clipping and Gaussian noise (Cyffers et al. 2022, arXiv 2206.05091)."""
 
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple, cast
@@ -34,21 +34,21 @@ class PrivateSGD(Algorithm):
         x_i ← Σ_j W_{ij} x_j \\; (T \\text{ times})
 
     With B = 1 the gradient of a whole batch is clipped. With B > 1 it must be the sum of the clipped gradients of at most B
-    distinct examples, divided by B; the command and `simulate` arrange that for the toolkit's tasks. In both cases, replacing one
-    example moves g by at most 2 C / B. An example that was in s batches so has (ε, δ)-privacy with
-    ε = `gossip.privacy.epsilon(σ, s, δ, sensitivity=2)`, whatever is done with the gradients later. For T > 1 (Muffliato) see
-    `gossip.privacy.pairwise_loss`. A message is one model, and there are T a round. Without noise and C = ∞ it is D-PSGD. No
-    overlapped form.
+    distinct examples, divided by B; the command and `simulate` arrange that for the toolkit's tasks. In both cases, replacing
+    one example moves g by at most 2 C / B. An example that was in s batches so has (ε, δ)-privacy with ε =
+    `gossip.privacy.epsilon(σ, s, δ, sensitivity=2)`, whatever is done with the gradients later. For T > 1 (Muffliato) see
+    `gossip.privacy.pairwise_loss`. A message is one model, and there are T a round. Without noise and C = ∞ it is D-PSGD. It
+    does not support overlap.
 
     By default the noise follows from the run's seed: a run can be repeated, and whoever knows the seed can subtract the noise.
     To protect real data, set `secret=True`.
 
     Args:
-        optimizer: makes the local optimizer from parameters.
-        clip: C > 0, a norm of gradients; there is no value that fits all.
-        sigma: σ ≥ 0, the noise multiplier; there is no value that fits all.
-        batch: B.
-        exchanges: T.
+        optimizer: a factory of the local optimizer.
+        clip: C > 0, a norm of gradients; it has no default.
+        sigma: σ ≥ 0, the noise multiplier; it has no default.
+        batch: B, the number of examples that are clipped separately.
+        exchanges: T, the number of gossip steps per round.
         secret: draw all noise from the operating system. It is then fresh however a run is continued, and no checkpoint or
             record can reveal it. Any number but 0 counts as True, and is not kept.
 

@@ -1,4 +1,4 @@
-"""ProxSkip: corrected local steps, and an exchange only when a common coin says so (Mishchenko et al. 2022, arXiv 2202.09357)."""
+"""ProxSkip: local steps with control variates, and randomly skipped communication (Mishchenko et al. 2022, arXiv 2202.09357)."""
 
 import math
 from dataclasses import dataclass
@@ -27,10 +27,10 @@ class ProxSkip(Algorithm):
     .. math:: x_i ← z_i + \\frac{1}{2χ} (Σ_j W_{ij} z_j − z_i), \\quad y_i ← y_i + β (z_i − x_i).
 
     Otherwise x ← z, and nothing is sent. All workers compute the same coin from the run's seed. With p = χ = 1 it is
-    `ExactDiffusion`. A message is one model. No overlapped form.
+    `ExactDiffusion`. A message is one model. It does not support overlap.
 
     Args:
-        optimizer: makes the local optimizer from parameters.
+        optimizer: a factory of the local optimizer.
         p: the probability of an exchange, in (0, 1].
         chi: χ ≥ 1, which damps the mixing.
         dual_step: β in (0, 1]; p if None.

@@ -1,4 +1,4 @@
-"""Push-DIGing: gradient tracking on directed graphs, de-biased by push-sum weights (Nedić et al. 2017, arXiv 1607.03218)."""
+"""Push-DIGing: gradient tracking with push-sum, for directed graphs (Nedić et al. 2017, arXiv 1607.03218)."""
 
 from dataclasses import dataclass
 from typing import Any, NamedTuple
@@ -31,11 +31,11 @@ class PushDIGing(Algorithm):
         x_i^{k+1} &= Σ_j P_{ij} (x_j^k − η y_j^k), \\quad w_i^{k+1} = Σ_j P_{ij} w_j^k, \\quad z_i = x_i / w_i
 
     with y = g = 0 before the first round and w = 1. A sender splits its mass, so Σ x, Σ w and Σ y = Σ g are conserved, and a
-    constant η reaches the exact optimum on any strongly connected directed graph, although the workers' data differ. Where P
-    is doubly stochastic it is `GradientTracking`. A message is two models and a number. No overlapped form.
+    constant η reaches the exact optimum on any strongly connected directed graph, on heterogeneous data. Where P is doubly
+    stochastic it is `GradientTracking`. A message is two models and a number. It does not support overlap.
 
     Args:
-        optimizer: makes the local optimizer from parameters; it steps the numerator x along y.
+        optimizer: a factory of the local optimizer; it steps the numerator x along y.
 
     >>> import gossip, graphs
     >>> b = torch.arange(4.0, dtype=torch.float64)[:, None]                      # f_i(x) = (x − b_i)² / 2

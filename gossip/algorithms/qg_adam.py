@@ -1,4 +1,4 @@
-"""QG-Adam: Adam whose moments come from how the mixed models move (Lin et al. 2021, arXiv 2102.04761)."""
+"""QG-Adam: Adam with quasi-global moments, estimated from consecutive models (Lin et al. 2021, arXiv 2102.04761)."""
 
 import math
 from dataclasses import dataclass
@@ -37,13 +37,13 @@ class QGAdam(Algorithm):
         \\hat v_i ← β_2 \\hat v_i + (1 − β_2) d_i^2
 
     The norm is that of the whole model, so nothing is divided by η. Unlike in Adam g has no factor 1 − β₁, as in the authors'
-    code. Without gradients the models continue to move by about η, so η must decay. Biased when the workers' data
-    differ. A message is one model. No overlapped form.
+    code. Without gradients the models continue to move by about η, so η must decay. Biased on heterogeneous data. A message
+    is one model. It does not support overlap.
 
     Args:
-        optimizer: makes the local optimizer from parameters; it steps x along the direction, so SGD with Adam's learning rates.
-        beta1, beta2: of the two moments.
-        eps: ε, added to the root.
+        optimizer: a factory of the local optimizer; it steps x along the direction, so SGD with Adam's learning rates.
+        beta1, beta2: the decay rates of the two moments.
+        eps: ε, added to the denominator.
 
     >>> import torch, gossip, graphs
     >>> for r in gossip.simulate(lambda x, *_: x, QGAdam(), graphs.complete(1), 3, x0=torch.tensor([5.0])):  # f(x) = x² / 2

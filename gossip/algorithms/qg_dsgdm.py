@@ -1,4 +1,4 @@
-"""QG-DSGDm: momentum from how the mixed models move, not from own gradients (Lin et al. 2021, arXiv 2102.04761)."""
+"""QG-DSGDm: D-PSGD with quasi-global momentum, estimated from consecutive models (Lin et al. 2021, arXiv 2102.04761)."""
 
 from dataclasses import dataclass
 from typing import Any, NamedTuple
@@ -31,13 +31,13 @@ class QGDSGDm(Algorithm):
         v_i = β \\hat m_i + g_i(x_i^k), \\quad x_i^{k+1} = Σ_j W_{ij} (x_j^k − η v_j), \\quad
         \\hat m_i ← μ \\hat m_i + (1 − μ) \\frac{x_i^k − x_i^{k+1}}{η}
 
-    and g + β v in place of v for Nesterov. The state keeps u = η m̂, so no division by η is needed, and a new η does not scale
-    the momentum that there is. After several local steps, m̂ takes their mean. At a fixed point m̂ = 0, so the limit is that of
-    D-PSGD for every β (with Nesterov, of D-PSGD with η (1 + β)); with β = 0 it is D-PSGD. On one worker it is not heavy-ball
-    momentum. A message is one model. No overlapped form.
+    and g + β v in place of v for Nesterov. The state keeps u = η m̂, so no division by η is needed, and a new η does not
+    scale the momentum that there is. After several local steps, m̂ takes their mean. At a fixed point m̂ = 0, so the limit is
+    that of D-PSGD for every β (with Nesterov, of D-PSGD with η (1 + β)); with β = 0 it is D-PSGD. On one worker it is not
+    heavy-ball momentum. A message is one model. It does not support overlap.
 
     Args:
-        optimizer: makes the local optimizer from parameters, for −η g; without momentum of its own.
+        optimizer: a factory of the local optimizer, for −η g; without momentum of its own.
         beta: how much of the momentum a step takes, β in [0, 1).
         mu: how much of the momentum stays, μ in [0, 1).
         nesterov: use Nesterov momentum.

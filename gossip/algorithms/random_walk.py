@@ -1,4 +1,4 @@
-"""Random-walk SGD: models walk the graph and learn where they are (Ayache and El Rouayheb 2020, arXiv 2009.01790)."""
+"""Random-walk SGD: a model takes a step at each worker on a random walk (Ayache and El Rouayheb 2020, arXiv 2009.01790)."""
 
 from dataclasses import dataclass
 from functools import lru_cache
@@ -34,16 +34,16 @@ class RandomWalk(Algorithm):
 
     .. math:: x ← x − \\frac{η}{n π_i} g_i(x), \\quad P(i → j) = (1 − p) W_{ji} + p/n
 
-    for the model x that is at worker i. π is the stationary distribution of the walk, so the gradients' weights compensate for
-    workers that it visits more often: with `graphs.metropolis` weights (the Metropolis–Hastings walk) π = 1/n and they are 1;
-    with W = `graphs.by_samples(topology, L).t()` it visits workers by their L, which is importance sampling. Models that meet
-    continue from their average. A worker without a model keeps the last that it has seen, and its optimizer waits.
-    With a constant η the model wanders about the optimum at a distance of order √η. A message is one model; a round has as many
-    gradients and at most as many messages as there are models. No overlapped form.
+    for the model x that is at worker i. π is the stationary distribution of the walk, so the gradients' weights compensate
+    for workers that it visits more often: with `graphs.metropolis` weights (the Metropolis–Hastings walk) π = 1/n and they
+    are 1; with W = `graphs.by_samples(topology, L).t()` it visits workers by their L, which is importance sampling. Models
+    that meet continue from their average. A worker without a model keeps the last that it has seen, and its optimizer waits.
+    With a constant η the model wanders about the optimum at a distance of order √η. A message is one model; a round has as
+    many gradients and at most as many messages as there are models. It does not support overlap.
 
     Args:
-        optimizer: makes the local optimizer from parameters.
-        models: how many walk, from places that are evenly spread.
+        optimizer: a factory of the local optimizer.
+        models: the number of walks, which start at evenly spaced workers.
         jump: p, the probability of a jump to any worker, which needs links between all.
 
     >>> import gossip, graphs

@@ -32,12 +32,13 @@ class RelayGrad(Algorithm):
         x_i ← x_i + \\frac1n \\Bigl( u_i + Σ_{j ∈ N_i} m_{j→i} \\Bigr)
 
     m on the right of the second formula is that of the round before. Every update reaches every worker once, and takes one
-    round for each edge between them. So models differ only by the updates on their way: by O(η), also in the limit when the
-    workers' data differ. Models are never mixed, so all must start at the same point, and a lost message is never made up for.
-    Of W only the edges count, and they must form a tree. A message to each neighbour is one model. No overlapped form.
+    round for each edge between them. So models differ only by the updates on their way: by O(η), also in the limit on
+    heterogeneous data. Models are never mixed, so all must start at the same point, and a lost message is never made up for.
+    The weights of W are ignored, and its edges must form a tree. A message to each neighbour is one model. It does not
+    support overlap.
 
     Args:
-        optimizer: makes the local optimizer from parameters.
+        optimizer: a factory of the local optimizer.
 
     >>> import gossip, graphs, torch
     >>> b = torch.arange(7.0, dtype=torch.float64)[:, None]                      # f_i(x) = (x − b_i)² / 2

@@ -32,14 +32,14 @@ class RelaySGD(Algorithm):
         m_{i→j} &= x_i + Σ_{k ∈ N_i \\setminus j} m_{k→i}, \\quad c_{i→j} = 1 + Σ_{k ∈ N_i \\setminus j} c_{k→i} \\\\
         x_i &← \\frac1n \\Bigl( x_i + Σ_{j ∈ N_i} m_{j→i} + (n − 1 − Σ_{j ∈ N_i} c_{j→i}) x_i^0 \\Bigr)
 
-    m and c on the right are those of the round before. After as many rounds as the diameter of the tree, x_i is the mean of all
-    x_j, each delayed by one round for every edge between i and j. A constant η then reaches the exact optimum although the
-    workers' data differ. Until then the start x⁰ replaces models that are still on their way; `counts` divides by the number
-    of models that have arrived instead. Of W only the edges count, and they must form a tree. A message to each neighbour is
-    one model and one number. No overlapped form.
+    m and c on the right are those of the round before. After as many rounds as the diameter of the tree, x_i is the mean of
+    all x_j, each delayed by one round for every edge between i and j. A constant η then reaches the exact optimum on
+    heterogeneous data. Until then the start x⁰ replaces models that are still on their way; `counts` divides by the number of
+    models that have arrived instead. The weights of W are ignored, and its edges must form a tree. A message to each
+    neighbour is one model and one number. It does not support overlap.
 
     Args:
-        optimizer: makes the local optimizer from parameters.
+        optimizer: a factory of the local optimizer.
         counts: divide by 1 + Σ c rather than fill up with x⁰.
 
     >>> import gossip, graphs

@@ -1,4 +1,4 @@
-"""Robust gossip: neighbours are combined by a rule that limits what attackers can do (He et al. 2022, arXiv 2202.01545)."""
+"""Robust gossip: D-PSGD with a Byzantine-robust aggregation rule in place of the average (He et al. 2022, arXiv 2202.01545)."""
 
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
@@ -25,12 +25,12 @@ class RobustGossip(Algorithm):
 
     The rules (`gossip.robust`): `mean` (W x), clipping of x_j − x_i at a radius computed from the distances (`clip_second`,
     `clip_he`, `clip_plus`; `ClippedGossip` has a fixed one), without the farthest weight (`gts`), per coordinate
-    (`trimmed_mean`, `median`), `geometric_median`, `krum`, `nearest`, `ios`. Only clipping and `gts` read the weights of W. The
-    mean of the models is not conserved. Every worker needs more honest neighbours than attackers. A message is one model. No
-    overlapped form. Rules and sources: He et al. 2022 (arXiv 2202.01545), Gaucher et al. 2025 (arXiv 2405.03449).
+    (`trimmed_mean`, `median`), `geometric_median`, `krum`, `nearest`, `ios`. Only clipping and `gts` read the weights of W.
+    The mean of the models is not conserved. Every worker needs more honest neighbours than attackers. A message is one model.
+    It does not support overlap. Rules and sources: He et al. 2022 (arXiv 2202.01545), Gaucher et al. 2025 (arXiv 2405.03449).
 
     Args:
-        optimizer: makes the local optimizer from parameters.
+        optimizer: a factory of the local optimizer.
         rule: a name, or a function of `gossip.robust.Heard`.
         byzantine: f, how many neighbours of a worker may be attackers; one number per worker where they differ.
         weight: b, the largest total weight of attackers in a row of W, for the rules that read weights; None for f times the

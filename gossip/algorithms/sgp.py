@@ -1,4 +1,4 @@
-"""SGP: push-sum gossip for directed graphs, de-biased by a weight that travels along (Assran et al. 2019, arXiv 1811.10792)."""
+"""SGP: stochastic gradient push, which is SGD with push-sum gossip for directed graphs (Assran et al. 2019, arXiv 1811.10792)."""
 
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
@@ -33,7 +33,7 @@ class SGP(Algorithm):
     SGP with delay 1), stable for η h < 1 + λ_n when P is symmetric.
 
     Args:
-        optimizer: makes the local optimizer from parameters; it steps the numerator x along gradients at z.
+        optimizer: a factory of the local optimizer; it steps the numerator x along gradients at z.
         message_dtype: "bfloat16" or "float16" to send x rounded, as in `DPSGD`; w is exact, and both sums are conserved.
 
     >>> import torch, gossip, graphs

@@ -1,4 +1,4 @@
-"""State gossip: D-PSGD that averages the local optimizers' buffers along with the models (Yu et al. 2019, arXiv 1905.03817)."""
+"""State gossip: D-PSGD that averages the optimizer states along with the models (Yu et al. 2019, arXiv 1905.03817)."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -22,11 +22,11 @@ class StateGossip(Algorithm):
     the same on all workers. The same, but each less often: DES-LOC (Iacob et al. 2025, arXiv 2505.22549), with Adam and
     buffers={"exp_avg": 3, "exp_avg_sq": 6}; then give Adam an eps of 1e-5: where a worker has had no gradient yet, it divides
     the others' m by its own √v + eps. The second moment by tracking: `DAMSGrad`. Step counts stay local. W must have no
-    negative weights, for second moments may not become negative. A message is one model and one row for each buffer. No
-    overlapped form.
+    negative weights, for second moments may not become negative. A message is one model and one row for each buffer. It does
+    not support overlap.
 
     Args:
-        optimizer: makes the local optimizer from parameters.
+        optimizer: a factory of the local optimizer.
         buffers: names of the buffers that are averaged, such as exp_avg_sq, or for each in how many rounds once; all if None. Not
             exp_avg alone: a worker would divide its neighbours' gradients by its own second moment, near 0 where its data say
             nothing.

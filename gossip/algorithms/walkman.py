@@ -1,4 +1,4 @@
-"""Walkman: a model walks the graph, and workers' copies make it exact (Mao et al. 2018, arXiv 1804.06568)."""
+"""Walkman: random-walk ADMM, which is exact on heterogeneous data (Mao et al. 2018, arXiv 1804.06568)."""
 
 from dataclasses import dataclass
 from typing import Any, NamedTuple
@@ -42,10 +42,11 @@ class Walkman(Algorithm):
     .. math:: y_i^+ = x − η g_i(x), \\quad x ← x + \\frac1n (y_i^+ − y_i)
 
     which allows larger steps: Walkman is stable for η h < 1/2 on losses of curvature h, this for η h < 2. A message is one
-    model, and a round has one at most. Only the gradient of the worker that has the model counts. No overlapped form.
+    model, and a round has one at most. Only the gradient of the worker that has the model counts. It does not support
+    overlap.
 
     Args:
-        optimizer: makes the local optimizer from parameters.
+        optimizer: a factory of the local optimizer.
         dual: whether workers keep dual variables.
 
     >>> import gossip, graphs

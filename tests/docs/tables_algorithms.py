@@ -1,4 +1,4 @@
-"""The table of docs/reference/algorithms.md, measured on the algorithms; `python -m tests.tables` writes it."""
+"""The tables of docs/reference/algorithms.md, measured on the algorithms. The site's page for each uses the same facts."""
 
 import dataclasses
 import inspect
@@ -77,9 +77,24 @@ def kept(algorithm: Algorithm) -> str:
 
 
 def can(algorithm: Algorithm) -> str:
-    """The options that it can be combined with."""
-    words = {"overlap": algorithm.overlaps, "live": live(algorithm), "local steps": algorithm.steps_locally}
-    return ", ".join(word for word, can in (words | {"loss": algorithm.restarts}).items() if can)
+    """The features that it can be combined with."""
+    features = {
+        "local steps": algorithm.steps_locally,
+        "overlap": algorithm.overlaps,
+        "asynchronous clock": asynchronous(algorithm),
+        "live clock": live(algorithm),
+        "failures": algorithm.restarts,
+    }
+    return ", ".join(word for word, can in features.items() if can)
+
+
+def asynchronous(algorithm: Algorithm) -> bool:
+    """Whether the asynchronous clock accepts it."""
+    try:
+        gossip.Asynchronous().check(algorithm, mixing(algorithm))
+    except gossip.Incompatible:
+        return False
+    return True
 
 
 def live(algorithm: Algorithm) -> bool:
@@ -91,31 +106,38 @@ def live(algorithm: Algorithm) -> bool:
     return True
 
 
-def words_of(cls: type[Algorithm]) -> tuple[str, str]:
-    """Its description and its paper, from the first line of its file."""
+def words_of(cls: type[Algorithm]) -> tuple[str, str, str]:
+    """Its name in the literature, its description and its paper, from the first line of its file."""
     line = cast("str", inspect.getdoc(sys.modules[cls.__module__])).partition("\n")[0]
-    found = re.fullmatch(r"(?:[^:]*: )?(.*?)(?: \(([^()]*)\))?\.", line)
+    found = re.fullmatch(r"(?:([^:]*): )?(.*?)(?: \(([^()]*)\))?\.", line)
     assert found, line
-    return found[1], found[2] or "–"
+    return found[1] or cls.__name__, found[2], found[3] or "–"
 
 
-def adpsgd() -> tuple[str, ...]:
-    """The row of `algorithm=adpsgd`, which has the state and the messages of D-PSGD."""
-    name, does = "[AD-PSGD](../how-to/asynchronous.md)", "`algorithm=adpsgd`: `DPSGD` in pairs that wait for no others"
-    sizes = messages(gossip.DPSGD), kept(gossip.DPSGD())
-    return name, does, "symmetric", "no", *sizes, "live, local steps, loss", "Lian et al. 2018, arXiv 1710.06952"
+def requirements(algorithm: Algorithm) -> str:
+    """The properties that its mixing matrix must have."""
+    return ", ".join(sorted(algorithm.requires - {"contractive"})).replace("_", " ") or "–"
+
+
+def source(cls: type[Algorithm]) -> str:
+    """The link to its file, which the site turns into a link to its page."""
+    return f"../../gossip/algorithms/{Path(inspect.getfile(cls)).name}"
 
 
 def algorithms() -> str:
-    """Every algorithm with its defaults."""
-    rows = [adpsgd()]
+    """What every algorithm does."""
+    does = "asynchronous D-PSGD, in which a worker averages with one random neighbour at a time"
+    rows = [("[AD-PSGD](../how-to/asynchronous.md)", "`DPSGD`", does, "no", "Lian et al. 2018, arXiv 1710.06952")]
     for cls in ALGORITHMS:
-        algorithm, (does, paper) = made(cls), words_of(cls)
-        link = f"[`{cls.__name__}`](../../gossip/algorithms/{Path(inspect.getfile(cls)).name})"
-        needs = ", ".join(sorted(algorithm.requires - {"contractive"})).replace("_", " ") or "–"
-        exact = "yes" if algorithm.exact else "no"
-        rows.append((link, does, needs, exact, messages(cls), kept(algorithm), can(algorithm), paper))
-    return table("algorithm | what it does | W must be | exact | bits | rows | works with | paper", rows)
+        name, does, paper = words_of(cls)
+        rows.append((f"[{name}]({source(cls)})", f"`{cls.__name__}`", does, "yes" if made(cls).exact else "no", paper))
+    return table("algorithm | class | what it does | exact | paper", sorted(rows, key=lambda row: row[0].lower()))
+
+
+def costs() -> str:
+    """What every algorithm needs and supports, with its default options."""
+    rows = [(f"`{c.__name__}`", requirements(made(c)), messages(c), kept(made(c)), can(made(c))) for c in ALGORITHMS]
+    return table("class | W must be | bits per message | extra memory | supports", rows)
 
 
 def laws(module: Any) -> str:
@@ -125,6 +147,7 @@ def laws(module: Any) -> str:
 
 TABLES = {
     "algorithms": algorithms,
+    "algorithm_costs": costs,
     "algorithm_laws": lambda: laws(algorithm_laws),
     "compressor_laws": lambda: laws(compressor_laws),
 }

@@ -10,7 +10,7 @@ import torch
 ROOT = Path(__file__).parents[2]
 DOCS = ROOT / "docs"
 README = ROOT / "README.md"
-SECTIONS = re.findall(r"^([\w-]+)/\*$", (DOCS / "index.md").read_text(encoding="utf-8"), re.MULTILINE)
+SECTIONS = ("tutorials", "how-to", "reference", "results", "development")
 PAGES = [README, *(path for section in SECTIONS for path in sorted((DOCS / section).glob("*.md")))]
 FENCE = re.compile(r"^(?: *<!-- (\w+)(?:: ([^\n]*?))? -->\n)? *```([^\n]*)\n(.*?)^ *```", re.DOTALL | re.MULTILINE)
 

@@ -1,0 +1,128 @@
+"""A page for each algorithm: its docstring, its paper, and what it accepts, which is found by trying."""
+
+import dataclasses
+import re
+from collections.abc import Iterator
+
+from omegaconf import OmegaConf
+
+import gossip
+import graphs
+from experiments.train import CONF
+from tests.docs import tables_algorithms as facts
+
+N = facts.N
+GRAPHS = {
+    "a fixed undirected graph (ring)": graphs.ring(N),
+    "a fixed tree (path)": graphs.path(N),
+    "the complete graph": graphs.complete(N),
+    "a fixed directed graph with doubly stochastic weights (exponential)": graphs.exponential(N),
+    "column stochastic weights (``graphs.push`` on a star)": graphs.push(graphs.star(N)),
+    "a time-varying undirected graph (random matchings)": graphs.matchings(graphs.complete(N)),
+    "a time-varying directed graph (one-peer exponential)": graphs.one_peer_exponential(N),
+}
+
+
+def names() -> dict[str, type[gossip.Algorithm]]:
+    """The name of each page, ordered by the names that the literature uses."""
+    ordered = sorted(facts.ALGORITHMS, key=lambda cls: facts.words_of(cls)[0].lower())
+    return {f"algorithms/{cls.__module__.rpartition('.')[2]}": cls for cls in ordered}
+
+
+def pages() -> Iterator[tuple[str, str]]:
+    """The name and the text of each page."""
+    return ((name, _page(cls)) for name, cls in names().items())
+
+
+def _page(cls: type[gossip.Algorithm]) -> str:
+    name, does, paper = facts.words_of(cls)
+    algorithm = facts.made(cls)
+    usage = {
+        "Paper": re.sub(r"\d{4}\.\d{5}", r"`\g<0> <https://arxiv.org/abs/\g<0>>`__", paper.strip("–")),
+        "Python": f"``gossip.{cls.__name__}``",
+        "Command": ", ".join(f"``{choice}``" for choice in _choices(cls)),
+    }
+    features = {
+        "the synchronous (lockstep) clock": True,
+        "the :doc:`asynchronous clock </how-to/asynchronous>`, in virtual time": facts.asynchronous(algorithm),
+        "the :doc:`live clock </how-to/asynchronous>`, in real time": facts.live(algorithm),
+        "several local steps per round": algorithm.steps_locally,
+        "overlap of communication and computation": algorithm.overlaps,
+        "a :doc:`compressor </reference/compressors>`": "compressor" in {f.name for f in dataclasses.fields(cls)},
+        "the :doc:`failure </how-to/faults>` of a worker or link": algorithm.restarts,
+    }
+    plain, _, compressed = facts.messages(cls).partition("; ")
+    costs = {
+        f"bits that each of {N} workers sends per round" if algorithm.averages_all else "bits per message": plain,
+        "the same with the ``Natural`` compressor": compressed,
+        "model-sized vectors besides the model and the optimizer state": facts.kept(algorithm),
+    }
+    fields = "\n".join(f":{key}: {value}" for key, value in usage.items() if value)
+    return f"""{name}
+{"=" * len(name)}
+
+{does[0].upper()}{does[1:]}.
+
+{fields}
+
+Update rule and options
+-----------------------
+
+.. autoclass:: gossip.{cls.__name__}
+   :no-members:
+
+Worker *i* has the model xᵢ and the stochastic gradient gᵢ. η is the learning rate, W the mixing matrix, λₙ its smallest
+eigenvalue, and h the curvature of the loss.
+
+Clocks and features
+-------------------
+
+{_table("With its default options, it supports", features)}
+
+Graphs
+------
+
+{_graphs(algorithm)}
+
+Costs
+-----
+
+{_table(f"For a model of {facts.D:,} float32 parameters", costs)}
+"""
+
+
+def _graphs(algorithm: gossip.Algorithm) -> str:
+    needs = facts.requirements(algorithm)
+    accepted = {name: _accepts(algorithm, mixing) for name, mixing in GRAPHS.items()}
+    if algorithm.averages_all and all(accepted.values()):
+        return "With its default options it averages over all workers, so the graph does not matter."
+    if not any(accepted.values()):
+        return "It runs only on its own schedule, which is named above."
+    rule = "" if needs == "–" else f"The mixing matrix must be {needs}. "
+    return f"{rule}The graph must be connected.\n\n{_table('It accepts', accepted)}"
+
+
+def _accepts(algorithm: gossip.Algorithm, mixing: object) -> bool:
+    try:
+        gossip.check(algorithm, graphs.as_schedule(mixing))
+    except gossip.Incompatible:
+        return False
+    return True
+
+
+def _choices(cls: type) -> list[str]:
+    """The choices of the command that select the class."""
+    files = sorted((CONF / "algorithm").glob("*.yaml"))
+    names = [f.stem for f in files if OmegaConf.load(f).get("_target_", "").rpartition(".")[2] == cls.__name__]
+    recipes = [
+        file.stem
+        for file in sorted((CONF / "recipe").glob("*.yaml"))
+        if any({"override /algorithm": name} in OmegaConf.load(file).get("defaults", []) for name in names)
+    ]
+    return [f"algorithm={name}" for name in names] + [f"recipe={name}" for name in recipes]
+
+
+def _table(head: str, rows: dict) -> str:
+    cells = {head: ""} | {k: {True: "yes", False: "no"}.get(v, v) for k, v in rows.items() if v != ""}
+    body = "".join(f"   * - {key}\n     - {value}\n" for key, value in cells.items())
+    return f".. list-table::\n   :header-rows: 1\n   :widths: 85 15\n\n{body}"

@@ -1,0 +1,50 @@
+"""The site lists every page, every algorithm and every exported name. These tests need no Sphinx."""
+
+import re
+import runpy
+from fnmatch import fnmatch
+from pkgutil import resolve_name
+
+import pytest
+
+import gossip
+import graphs
+from tests.support.guides import DOCS, PAGES, README, page
+
+
+def test_every_page_is_in_the_sidebar():
+    entries = re.findall(r"^[\w-]+/[\w*/-]+$", page("index.md"), re.MULTILINE)
+    names = [path.relative_to(DOCS).with_suffix("").as_posix() for path in PAGES if path != README]
+    assert [name for name in names if not any(fnmatch(name, entry) for entry in entries)] == [], "add it to index.md"
+
+
+def test_the_first_page_cuts_the_readme_at_headings_that_it_has():
+    cuts = re.findall(r'^:(?:start-after|end-before): "(.*)"$', page("index.md"), re.MULTILINE)
+    assert cuts
+    assert set(cuts) <= set(page(README).splitlines())
+
+
+@pytest.mark.slow
+def test_the_api_has_every_exported_name_and_starts_with_the_entry_points():
+    pages = dict(runpy.run_path(DOCS / "_ext" / "api_pages.py")["pages"]())
+    listed = re.findall(r"^   (\w+)\.([\w.]+)$", pages["api/index"], re.MULTILINE)
+    assert listed[0] == ("gossip", "wrap")
+    things = [
+        resolve_name(f"{package}:{name}") for package, name in listed if package != "experiments" and "." not in name
+    ]
+    for package in (gossip, graphs):
+        exported = [getattr(package, name) for name in package.__all__]
+        own = [thing for thing in exported if getattr(thing, "__module__", "").startswith(("gossip", "graphs"))]
+        assert [thing for thing in own if things.count(thing) != 1] == []
+
+
+@pytest.mark.slow
+def test_every_algorithm_has_a_page_that_says_what_it_accepts():
+    pages = dict(runpy.run_path(DOCS / "_ext" / "algorithm_pages.py")["pages"]())
+    assert len(pages) == len(gossip.algorithms.__all__)
+    choco, sgp = pages["algorithms/choco"], pages["algorithms/sgp"]
+    assert choco.startswith("CHOCO-SGD\n")
+    assert "https://arxiv.org/abs/1902.00340" in choco
+    assert "``algorithm=choco``" in choco
+    assert "(one-peer exponential)\n     - no" in choco
+    assert "(one-peer exponential)\n     - yes" in sgp
