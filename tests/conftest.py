@@ -10,6 +10,7 @@ from hypothesis import settings
 
 from tests.support import seed_generators
 from tests.support.preloaded import PRELOADED
+from tests.support.wandb_settings import confine
 
 EXAMPLES = int(os.environ.get("GOSSIP_EXAMPLES", 25))  # for each property; `make test-all` uses more
 settings.register_profile("suite", deadline=None, max_examples=EXAMPLES, derandomize=True)
@@ -17,6 +18,7 @@ settings.register_profile("few", settings.get_profile("suite"), max_examples=max
 settings.load_profile("suite")
 multiprocessing.set_forkserver_preload(PRELOADED)
 os.environ["GOSSIP_OFFLINE"] = "1"  # no test downloads a data set
+confine()  # W&B: no monitor, no error reports, and no server but on loopback
 
 collect_ignore = ["benchmarks", "fuzz"]  # programs, not tests: each process would spend time on their imports
 

@@ -30,7 +30,7 @@ from tests.support import configs, under_torchrun
 ROOT = Path(train.__file__).parents[1]
 CONF = ROOT / "experiments" / "conf"
 SMALL = ("n=4", "rounds=4", "evaluate_every=2", "task=quadratic", "track=off")
-ENV = {k: v for k, v in os.environ.items() if not k.startswith(("WANDB", "RANK", "WORLD"))} | {"OMP_NUM_THREADS": "1"}
+ENV = {k: v for k, v in os.environ.items() if not k.startswith(("RANK", "WORLD"))} | {"OMP_NUM_THREADS": "1"}
 
 
 def python(*words, cwd, timeout=110, env=None):
