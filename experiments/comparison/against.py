@@ -63,6 +63,9 @@ def match(name: str, labels: list[str]) -> str:
     """
     wanted = name.casefold()
     matches = [v for v in labels if v.casefold() == wanted] or [v for v in labels if v.casefold().startswith(wanted)]
+    matches = matches or [
+        v for v in labels if wanted.startswith(f"{v.casefold()} ")
+    ]  # with a graph that it does not use
     if len(matches) != 1:
         count = f"{len(matches)} rows begin" if matches else "no row begins"
         raise ValueError(f"baseline={name}: {count} with it. The rows are: {', '.join(labels)}.")

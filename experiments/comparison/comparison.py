@@ -116,7 +116,7 @@ def compare(
     at = None if at is None else (metric(at[0], finished, unique), at[1])
     result, style_keys, incomplete = Comparison([], {}, [*notes, *missing, *more], by=",".join(bys)), {}, 0
     for words, members in groups.items():
-        label, used = " ".join(words), complete(members)
+        label, used = labels.joined(words), complete(members)
         broken = [r for r in members if not r.complete]
         incomplete += len(broken)
         all_broken = len(broken) == len(members)
@@ -128,7 +128,7 @@ def compare(
         result.notes += labels.mixed(label, used, bys, chosen) + curves.ended_early(label, used, at)
         columns = _columns(used, xs, ys, target, at, interval)
         result.rows.append({"label": name, "runs": len(used), **columns})
-        style_keys[name], result.members[name] = (words[0], " ".join(words[1:])), used
+        style_keys[name], result.members[name] = (words[0], labels.joined(words[1:])), used
         drawn = dict.fromkeys([*plotted, *ys])
         result.curves[name] = {(a, b): curves.curve(used, a, b, interval) for a in xs for b in drawn}
         missing = [(a, b) for (a, b), curve in result.curves[name].items() if b in plotted and not curve.x]
@@ -186,7 +186,7 @@ def _columns(
 def _numeric(members: Mapping[str, list[Run]], by: Sequence[str]) -> tuple[str, dict[str, float]] | None:
     """The first key of `by` with at least four values, all finite numbers, and the value of each label; None if there is none."""
     for key in by:
-        values = {label: labels.get(runs[0].config, key) for label, runs in members.items()}
+        values = {label: labels.get(runs[0].effective, key) for label, runs in members.items()}
         numbers = all(type(v) in (int, float) and math.isfinite(v) for v in values.values())
         if numbers and len(set(values.values())) > 3:
             return key, values

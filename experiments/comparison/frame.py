@@ -21,8 +21,9 @@ def load(runs: str | Path | Sequence[str | Path]) -> "pandas.DataFrame":
     """One tidy table of all evaluations of all runs under some folders.
 
     The columns are `run` (the folder) and `status`; the choices of the config's groups (algorithm, topology, …), `n` and `seed`,
-    and every other option in which the runs differ, by its dotted key; then all axes and metrics, NaN if an evaluation has no
-    value. `load("runs/latest").groupby("run").tail(1)` has the last evaluation of each run.
+    and every other option in which the runs differ, by its dotted key; `gamma`, `spectral_gap` and `git_commit` if any run has
+    them; then all axes and metrics, NaN if an evaluation has no value.
+    `load("runs/latest").groupby("run").tail(1)` has the last evaluation of each run.
 
     Raises ImportError without pandas, ValueError if there are no runs.
     """
@@ -55,20 +56,22 @@ def _repeated(pd: Any, column: Any, counts: list[int]) -> Any:
 
 def _options(runs: list[Run]) -> dict[str, list[Any]]:
     """The config's groups, and the options in which runs differ: {key: value of each run}."""
-    chosen, configs = labels.choices(runs), [setting(run.config, seeds=True) for run in runs]
-    groups = dict.fromkeys(key for config in configs for key, value in config.items() if isinstance(value, dict))
+    chosen, configs = labels.choices(runs), [setting(run.effective, seeds=True) for run in runs]
+    groups = dict.fromkeys(key for run in runs for key, value in run.config.items() if isinstance(value, dict))
     names = {key: [labels.name_of(key, setting(config.get(key)), chosen) for config in configs] for key in groups}
     options = [flat(config) for config in configs]
+    keys = (k for f in options for k in f if not k.endswith("_target_") and k not in groups)
     differ = {
         key: values
-        for key in dict.fromkeys(["n", "seed", *(k for f in options for k in f if not k.endswith("_target_"))])
+        for key in dict.fromkeys(["n", "seed", *keys])
         if len(set(map(repr, values := [f.get(key) for f in options]))) > 1 or key in ("n", "seed")
     }
     plain = {
         key: values if all(isinstance(v, int | float | None) for v in values) else [labels.text_of(v) for v in values]
         for key, values in differ.items()
     }
-    return names | plain
+    fields = {key: [run.fields[key] for run in runs] for key in runs[0].fields}
+    return names | plain | {key: values for key, values in fields.items() if key not in plain and set(values) != {None}}
 
 
 def _joined(runs: list[Run], key: str) -> np.ndarray:

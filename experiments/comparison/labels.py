@@ -3,6 +3,7 @@
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from experiments.record.effective import IDENTITY
 from experiments.record.files import printable
 from experiments.record.records import Run
 from experiments.record.settings import dump, flat, setting
@@ -13,10 +14,17 @@ Choices = dict[tuple[str, str], str]
 def choices(runs: list[Run]) -> Choices:
     """The choices that made the components of the runs' configs: (key, component) → file of Hydra's group."""
     chosen: Choices = {}
-    for run in {run.setting: run for run in runs}.values():
-        for group, name in run.header.get("choices", {}).items():
+    for run in {(run.setting, dump(run.header.get("choices"))): run for run in runs}.values():
+        files = run.header.get("choices", {})
+        for group, name in files.items():
             *_, key = path = group.split("/")
             chosen[key, dump(setting(get(run.config, ".".join(path))))] = name
+        graph = run.effective.get("topology")
+        for group in files.keys() & {"weights", "schedule"} if graph != run.config.get("topology") else ():
+            if graph == run.config.get(group):  # it has taken the topology's place
+                chosen["topology", dump(setting(graph))] = files[group]
+        if "compressor" in files:
+            chosen.setdefault(("compressor", dump(IDENTITY)), "identity")
     return chosen
 
 
@@ -24,6 +32,11 @@ def name_of(key: str, value: Any, chosen: Choices) -> str:
     """The choice that made a component, or its class if the choice is not recorded; for other values their text."""
     key = key.rpartition(".")[2]
     return chosen.get((key, dump(value)), "lockstep" if key == "clock" and not value else text_of(value))
+
+
+def joined(words: Sequence[str]) -> str:
+    """A label from its words, of which those of unused parts are empty."""
+    return " ".join(filter(None, words))
 
 
 def describe(
@@ -79,7 +92,7 @@ def mixed(label: str, members: list[Run], by: Sequence[str], chosen: Choices) ->
     members = list({run.setting: run for run in members}.values())
     if len(members) == 1:
         return []
-    configs = [setting(r.config) for r in members]
+    configs = [setting(r.effective) for r in members]
     options = [flat(config) | _choices_of(config, chosen) for config in configs]
     patterns: dict[tuple[str, ...], str] = {}  # of several keys with the same values only the shortest is named
     differ: dict[str, tuple[str, ...]] = {}

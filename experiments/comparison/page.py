@@ -21,6 +21,7 @@ from experiments.comparison.figure import LARGEST, few, styles_of
 from experiments.comparison.runs import available
 from experiments.comparison.table import best, cells
 from experiments.record import graph, workers
+from experiments.record.effective import uses_graph
 from experiments.record.files import printable
 from experiments.record.keys import AXES
 from experiments.record.records import Run
@@ -174,7 +175,7 @@ def _graphs(runs: Sequence[Run]) -> str:
     unique: dict[str, tuple[str, Any]] = {}
     for run in runs:
         mixing = run.header.get("mixing")
-        if mixing:
+        if mixing and uses_graph(run.config):
             choices = run.header.get("choices", {})
             group = "topology" if choices.get("schedule", "static") == "static" else "schedule"
             name = choices.get(group, labels.text_of(run.config.get("topology")))
@@ -217,7 +218,7 @@ def _splits(runs: Sequence[Run]) -> str:
 
 def _settings(result: Comparison) -> str:
     """The options in which the rows differ, and those that are equal in all."""
-    runs = {label: [flat(setting(run.config)) for run in members] for label, members in result.members.items()}
+    runs = {label: [flat(setting(run.effective)) for run in members] for label, members in result.members.items()}
     configs = [options for members in runs.values() for options in members]
     values = {key: {dump(c.get(key)) for c in configs} for key in dict.fromkeys(k for c in configs for k in c)}
 

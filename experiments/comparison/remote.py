@@ -1,15 +1,18 @@
 """Reads runs from W&B's server (`wandb:entity/project`) in the same form as records on disk."""
 
+from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 from experiments.record import records
 from experiments.record.columns import Columns
+from experiments.record.names import WHOLE
 from experiments.record.records import Run
-from experiments.record.settings import decode
+from experiments.record.settings import decode, dump
 
 PREFIX = "wandb:"
+_SECTIONS = ("algorithm", "compressor", "optimizer", "scheduler", "topology", "schedule", "task", "partition", "cost")
 _STATES = {"finished": "done", "running": "running", "failed": "failed", "killed": "interrupted"}  # else it has crashed
 
 
@@ -31,6 +34,7 @@ def read(address: str, api: Any = None) -> Iterator[Run | str]:
 
             api = wandb.Api(timeout=30)
         runs = [api.run(path)] if path.count("/") == 2 else list(api.runs(path))
+        configs = Counter(dump(run.config) for run in runs if _is_partial(run.config))
     except Exception as error:  # W&B's own errors have no common type
         reason = (str(error).splitlines() or [type(error).__name__])[0]
         raise ValueError(
@@ -39,18 +43,30 @@ def read(address: str, api: Any = None) -> Iterator[Run | str]:
     for run in runs:
         name = f"{PREFIX}{path if path.count('/') == 2 else f'{path}/{run.id}'}"
         try:
-            yield _run(Path(name), run)
+            yield _run(Path(name), run, configs[dump(run.config)] > 1)
         except Exception as error:
             yield f"{name}: left out: {error}"
 
 
-def _run(folder: Path, run: Any) -> Run:
-    header = records.checked_header({"config": decode(dict(run.config)), "started": str(run.created_at)})
+def _is_partial(config: Any) -> bool:
+    """Whether an agent's parameter has replaced a section of the config, in a run that has no copy of it."""
+    return WHOLE not in config and any(isinstance(config.get(key), str) for key in _SECTIONS)
+
+
+def _run(folder: Path, run: Any, ambiguous: bool) -> Run:
+    """`ambiguous`: what tells the run from another one may be lost, so its id does."""
+    config = decode(dict(run.config))
+    stored = config.get(WHOLE) or {"config": config | ({"wandb_id": run.id} if ambiguous else {})}
+    header = records.checked_header(stored | {"started": str(run.created_at)})
     rows: dict[float, dict[str, Any]] = {}
     for line in run.scan_history():
         row = {key: value for key, value in decode(dict(line)).items() if key[0] != "_" and type(value) in (int, float)}
         if "round" in row:
             rows[row["round"]] = records.checked_row(row)
     done = max(rows, default=0)
-    status = {"status": _STATES.get(run.state, "interrupted"), "done": done, "planned": header["config"].get("rounds")}
+    status = {
+        "status": _STATES.get(run.state, "interrupted"),
+        "done": done,
+        "planned": header.get("config", {}).get("rounds"),
+    }
     return Run(folder, header, Columns.of([rows[round] for round in sorted(rows)]), status)

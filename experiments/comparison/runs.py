@@ -10,6 +10,7 @@ from typing import Any
 
 from experiments.comparison import labels, remote
 from experiments.record import cache, records
+from experiments.record.effective import GRAPH, is_derived
 from experiments.record.files import printable
 from experiments.record.latest import located
 from experiments.record.records import Run
@@ -91,6 +92,8 @@ def selected(runs: list[Run], where: Mapping[str, Any], chosen: labels.Choices) 
         values = [setting(labels.get(r.config, key)) for r in runs]
         names = [(labels.name_of(key, v, chosen), labels.text_of(v)) for v in values]
         same = [{*map(_number, name), _number(str(v))} for name, v in zip(names, values)]
+        for each, run in zip(same, runs) if key == "topology" else ():  # also by the name in its label
+            each.add(_number(labels.name_of(key, setting(run.effective.get(key)), chosen)))
         missing = [v.strip() for v in texts if not any(_number(v) in each for each in same)]
         runs = [r for r, each in zip(runs, same) if not each.isdisjoint(map(_number, texts))]
         if not runs:
@@ -114,25 +117,28 @@ def without_duplicates(runs: list[Run]) -> tuple[list[Run], list[str]]:
     """Only the newest of runs with the same config and seed, as the others are no repetitions; and notes on those left out."""
     copies: dict[tuple[str, str], list[Run]] = defaultdict(list)
     for run in sorted(runs, key=lambda r: (r.complete, str(r.header.get("started", "")))):
-        copies[run.setting, dump(seeds(run.config))].append(run)
-    notes = [
-        f"{same[-1].folder}: {len(same) - 1} older {'runs' if len(same) > 2 else 'run'} with the same config and seed "
-        "left out"
-        for same in copies.values()
-        if len(same) > 1
-    ]
+        copies[run.setting, dump(seeds(run.effective))].append(run)
+    notes = []
+    for *older, kept in (same for same in copies.values() if len(same) > 1):
+        count = f"{len(older)} older {'runs' if len(older) > 1 else 'run'}"
+        parts = [k for k in (*GRAPH, "compressor") if any(r.config.get(k) != kept.config.get(k) for r in older)]
+        unused = f" (the {parts[0]} differs, but is not used)" if parts else ""
+        notes.append(f"{kept.folder}: {count} with the same config and seed left out{unused}")
     newest = {id(same[-1]) for same in copies.values()}
     return [r for r in runs if id(r) in newest], notes
 
 
 def distinguishing(runs: list[Run]) -> list[str]:
     """The algorithm, and the further config keys that are needed so that runs in a group differ only in their seed."""
-    configs = [setting(run.config) for run in {run.setting: run for run in runs}.values()]
+    settings = {run.setting: run for run in runs}.values()
+    configs = [setting(run.effective) for run in settings]
     present = dict.fromkeys(key for config in configs for key in config)
     # Keys of which others hold copies come first, so that these are the ones that are kept: the topology before the schedule.
     plain = [key for key in present if not any(isinstance(config.get(key), Mapping) for config in configs)]
     order = ["algorithm", *plain, "topology", "weights", "partition", *present]
-    keys = [key for key in dict.fromkeys(order) if key in present]
+    # A graph that differs only through the schedule or the algorithm is named by these.
+    fixed = {key for key in GRAPH if len({dump(setting(run.config.get(key))) for run in settings}) == 1}
+    keys = [key for key in dict.fromkeys(order) if key in present and key not in fixed]
     values = {key: [dump(config.get(key)) for config in configs] for key in keys}
     chosen, count = keys[:1], len(set(values[keys[0]])) if keys else 0
     for key in keys[1:]:
@@ -142,11 +148,14 @@ def distinguishing(runs: list[Run]) -> list[str]:
 
 
 def groups(runs: list[Run], by: Sequence[str], chosen: labels.Choices) -> dict[tuple[str, ...], list[Run]]:
-    """Groups of runs with equal values of the `by` keys, each under a unique name: a tuple with a word for each key."""
+    """Groups of runs with equal values of the `by` keys, each under a unique name: a tuple with a word for each key.
+
+    Values are those that ran (`Run.effective`). The word of a part that a run does not use is empty.
+    """
     settings = list({run.setting: run for run in runs}.values())
     texts, parts = [], []
     for key in by:
-        values = [setting(labels.get(r.config, key)) for r in runs]
+        values = [setting(labels.get(r.effective, key)) for r in runs]
         texts.append([dump(v) for v in values])
         distinct = dict(zip(texts[-1], values))
         # other keys in `by`, inside this one or copied into it, such as n in a topology, are no differences of this one
@@ -154,23 +163,41 @@ def groups(runs: list[Run], by: Sequence[str], chosen: labels.Choices) -> dict[t
             k.removeprefix(f"{key}.")
             for k in by
             if k.startswith(f"{key}.")
-            or all(labels.get(r.config, f"{key}.{k}") in (None, labels.get(r.config, k)) for r in settings)
+            or all(labels.get(r.effective, f"{key}.{k}") in (None, labels.get(r.effective, k)) for r in settings)
         ]
         names = dict(zip(distinct, labels.describe(list(distinct.values()), key, chosen, copies)))
-        clear = all(isinstance(v, (Mapping, str)) for v in distinct.values())
+        clear = all(isinstance(v, (Mapping, str)) or v is None and key in GRAPH for v in distinct.values())
         parts.append([names[text] if clear else f"{key}={names[text]}" for text in texts[-1]])
+        if key in GRAPH:
+            parts[-1] = [_graph_word(key, word, run, by, chosen) for word, run in zip(parts[-1], runs)]
     members: dict[tuple[str, ...], list[Run]] = {}
-    namesakes: dict[tuple[str, ...], list[tuple[str, ...]]] = defaultdict(
-        list
-    )  # name → the different values that have it
+    namesakes: dict[str, list[tuple[str, ...]]] = defaultdict(list)  # name → the different values that have it
     for run, name, value in zip(runs, zip(*parts), zip(*texts)):
-        same = namesakes[name]
+        same = namesakes[labels.joined(name)]
         if value not in same:
             same.append(value)
         if index := same.index(value):
-            name = (*name[:-1], f"{name[-1]} ({index + 1})")
+            name = (*name[:-1], f"{name[-1]} ({index + 1})".lstrip())
         members.setdefault(name, []).append(run)
     return members
+
+
+def _graph_word(key: str, word: str, run: Run, by: Sequence[str], chosen: labels.Choices) -> str:
+    """The word of a topology, weights or a schedule in a label: empty if it is unused, or another word says the same."""
+    used = run.effective
+    if used.get(key) is None:
+        if run.config.get(key) is None:
+            return word
+        if {"algorithm", "recipe"} & set(by) or key != next(k for k in GRAPH if k in by):
+            return ""
+        return "no graph" if used["topology"] is None else f"no {key}"
+    if key != "topology":
+        return word
+    if used[key] != run.config[key] and any(used[key] == used[k] for k in GRAPH[1:] if k in by):
+        return ""
+    if is_derived(used) and "schedule" not in by:
+        return f"{labels.name_of('schedule', setting(used['schedule']), chosen)}({word})"
+    return word
 
 
 def complete(members: list[Run]) -> list[Run]:

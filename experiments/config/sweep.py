@@ -220,6 +220,22 @@ def _unused(folder: Path, runs: list[records.Run]) -> list[str]:
     return [printable(key) for key in added if not any(name.startswith(f"{key}.") for name in have)]
 
 
+def varied(folder: Path, overrides: list[str]) -> list[str]:
+    """Those overrides of a job for which the sweep in `folder` has several values."""
+    parser = OverridesParser.create()
+    last = {word.partition("=")[0].lstrip("+"): word for word in definition(folder).get("overrides", ())}
+    own = {word.partition("=")[0].lstrip("+"): word for word in overrides}
+    swept = {key for key, word in last.items() if key in own and word != own[key]}
+    return [word for key, word in own.items() if key in swept and _is_sweep(parser, last[key])]
+
+
+def _is_sweep(parser: OverridesParser, word: str) -> bool:
+    try:
+        return parser.parse_override(word).is_sweep_override()
+    except HydraException:  # a sweeper with a syntax of its own
+        return True
+
+
 def _jobs(overrides: list[str], loader: Any = None) -> int | None:
     """How many jobs the overrides describe; of several for a key the last one counts. None if Hydra's sweeper decides.
 

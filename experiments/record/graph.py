@@ -4,18 +4,39 @@ import io
 import math
 from typing import Any
 
+import numpy as np
+
 
 def weights(mixing: dict[str, Any]) -> Any:
     """W (n, n) from {"n", "entries": [[i, j, W_ij], …]}; ValueError if these are no weights."""
     import torch
 
+    return torch.from_numpy(_matrix(mixing))
+
+
+def _matrix(mixing: dict[str, Any]) -> np.ndarray:
     n, entries = int(mixing["n"]), mixing["entries"]
     if not 0 < n <= 1000 or not all(0 <= i < n and 0 <= j < n and math.isfinite(w) for i, j, w in entries):
         raise ValueError("no weights of a graph")
-    W = torch.zeros(n, n, dtype=torch.float64)
+    W = np.zeros((n, n))
     for i, j, weight in entries:
         W[int(i), int(j)] = weight
     return W
+
+
+def recorded_gap(mixing: Any) -> float | None:
+    """The spectral gap from recorded weights, without torch; None if there are none, or they are of more than 256 workers.
+
+    >>> recorded_gap({"n": 2, "entries": [[0, 0, 0.75], [0, 1, 0.25], [1, 0, 0.25], [1, 1, 0.75]]})
+    0.5
+    """
+    try:
+        if "contraction" in mixing:
+            return 1 - float(mixing["contraction"])
+        moduli = [0.0, *np.sort(np.abs(np.linalg.eigvals(_matrix(mixing))))] if mixing["n"] <= 256 else None
+        return moduli and round(1 - float(moduli[-2]), 12)
+    except (ValueError, TypeError, LookupError, ArithmeticError):  # a record may hold anything
+        return None
 
 
 def spectral_summary(W: Any, contraction: float | None = None) -> dict[str, str]:

@@ -15,7 +15,8 @@ from experiments.config.described import described
 from experiments.record import metrics, records, tracking, writing
 from experiments.record.latest import link_latest
 from experiments.record.lock import Locked
-from experiments.record.recording import mixing_of
+from experiments.record.recording import mixing_fields
+from experiments.record.settings import flat
 from gossip.checkpoint.transfer import attempt, raise_together
 from gossip.integrations.training import Wrapped, at_average, metrics_of
 from gossip.network.transport_join import BEFORE_DISCONNECT
@@ -148,10 +149,13 @@ class Recorder:
         resume = self.optimizer.steps > 0 and (self.folder / records.METRICS).exists()
         begun = [row for row in records.read(self.folder).rows if row["round"] <= self._round] if resume else []
         self._seconds = begun[-1]["seconds"] if begun else 0.0
-        header = writing.header(config, choices={}, mixing=mixing_of(run.schedule))
+        header = writing.header(config, choices={}, **mixing_fields(config, run.algorithm, run.schedule))
+        varied = [f"{key}={value}" for key, value in flat(described(given)).items()]
         with contextlib.ExitStack() as stack:
+            last = stack.enter_context(contextlib.ExitStack())  # the record never waits for the tracker's server
             writer = stack.enter_context(writing.Writer(self.folder, header, None, resume, begun))
-            self._sinks = [writer, stack.enter_context(tracking.tracker(track, config, self.folder))]
+            tracker = last.enter_context(tracking.tracker(track, config, self.folder, header=header, varied=varied))
+            self._sinks = [writer, tracker]
             self._open = stack.pop_all()
         link_latest(self.folder)
 

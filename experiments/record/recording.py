@@ -1,9 +1,10 @@
 """Runs a training with its record, its tracker and its progress bar."""
 
+import contextlib
 import logging
 import re
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
 from copy import copy
 from pathlib import Path
 from typing import Any
@@ -18,6 +19,7 @@ from experiments.data import picture
 from experiments.data.partition import Partition
 from experiments.record import records, tracking, writing
 from experiments.record.divergence import Divergence
+from experiments.record.effective import uses_graph
 from experiments.record.latest import link_latest
 from experiments.record.workers import Evaluation
 from gossip.state.by_shape import bound
@@ -25,6 +27,7 @@ from gossip.state.by_shape import bound
 log = logging.getLogger(__name__)
 
 LONGEST = 32  # rounds of which the graph is recorded
+LARGEST = 1024  # workers up to which the spectral gap is recorded: its time can grow with n³
 
 
 def recorded(
@@ -38,6 +41,7 @@ def recorded(
     progress: str = "",
     choices: dict[str, str] | None = None,
     overrides: list[str] | None = None,
+    varied: Sequence[str] = (),
 ) -> Any:
     """Record `run(emit)` in `folder` and return its result.
 
@@ -47,6 +51,7 @@ def recorded(
         say: gets the task's report before the run and a summary after it.
         progress: the title of the progress bar, in a sweep.
         choices, overrides: the chosen file of each config group, and the overrides of the command, for the record.
+        varied: the overrides in which the jobs of a sweep differ, for the run's name.
     """
     report = getattr(setup.task, "report", str)()
     if report := "\n".join([*(line for line in setup.read if line not in report), report]).strip():
@@ -55,39 +60,64 @@ def recorded(
     topology = setup.topology if hasattr(setup.topology, "edge_index") else None
     partition = getattr(setup.task, "partition", None)
     split = picture.to_record(partition) if isinstance(partition, Partition) else None
-    header = writing.header(config, topology, choices=choices or {}, mixing=mixing_of(setup.schedule), split=split)
+    mixing = mixing_fields(config, setup.algorithm, setup.schedule)
+    header = writing.header(config, topology, choices=choices or {}, split=split, **mixing)
     header["read"] = list(setup.read)
     if sources := own_files.sources(config):
         header["sources"] = sources
     planned, resumed = config["rounds"], config["resume"]
     in_place = resumed is not None and Path(resumed).resolve() == folder.resolve()
     quiet = not config["progress"] or (bool(progress) and not sys.stderr.isatty())  # a sweep's log needs no inner bars
-    with (
-        writing.Writer(folder, header, planned, in_place, begun, overrides=overrides or []) as writer,
-        tracking.tracker(config["track"], config, folder, swept=bool(progress)) as tracker,
-        tqdm(total=planned, desc=progress or "rounds", unit="round", leave=not progress, disable=quiet) as bar,
-    ):
-        link_latest(folder)  # not before: resume=runs/latest means the run before this one
-        watch = _Watch(writer, tracker, bar, _rate(setup.algorithm))
-        for row in begun:
-            watch(row)
-        try:
-            result = run(watch)
-        except RuntimeError as error:
-            if (reason := watch.divergence or _not_finite(error)) is None:
-                raise
-            result, watch.divergence = None, reason
-        except gossip.NotFinite as error:
-            result, watch.divergence = None, _not_finite(error)
-        events = "; ".join(watch.events)
-        if watch.divergence is not None:
-            remedy = "lower optimizer.lr" + (" or algorithm.gamma" if "gamma" in config["algorithm"] else "")
-            writer.finish("diverged", f"diverged: {watch.divergence}; {remedy}" + (f" ({events})" if events else ""))
-            tracker.finish(failed=True)  # W&B knows no other state that keeps the run out of means
-        elif events:
-            writer.finish("done", events)
-    say(_summary(writer.last, folder))
+    # The tracker opens once the folder is ours, and closes last: the record and the summary never wait for its server.
+    with contextlib.ExitStack() as last:
+        with writing.Writer(folder, header, planned, in_place, begun, overrides=overrides or []) as writer:
+            tracker = last.enter_context(
+                tracking.tracker(config["track"], config, folder, swept=bool(progress), header=header, varied=varied)
+            )
+            link_latest(folder)  # not before: resume=runs/latest means the run before this one
+            with tqdm(total=planned, desc=progress or "rounds", unit="round", leave=not progress, disable=quiet) as bar:
+                watch = _Watch(writer, tracker, bar, _rate(setup.algorithm))
+                result = _watched(run, watch, begun, config)
+        say(_summary(writer.last, folder))
+        tracker.finish(failed=watch.divergence is not None)  # W&B knows no other state that keeps a run out of means
     return result
+
+
+def _watched(
+    run: Callable[["_Watch"], Any], watch: "_Watch", begun: list[dict[str, Any]], config: Mapping[str, Any]
+) -> Any:
+    """The result of the training, or None if it has diverged. The record gets that status, and the events."""
+    for row in begun:
+        watch(row)
+    try:
+        result = run(watch)
+    except RuntimeError as error:
+        if (reason := watch.divergence or _not_finite(error)) is None:
+            raise
+        result, watch.divergence = None, reason
+    except gossip.NotFinite as error:
+        result, watch.divergence = None, _not_finite(error)
+    events = "; ".join(watch.events)
+    if watch.divergence is not None:
+        remedy = "lower optimizer.lr" + (" or algorithm.gamma" if "gamma" in config["algorithm"] else "")
+        watch.writer.finish("diverged", f"diverged: {watch.divergence}; {remedy}" + (f" ({events})" if events else ""))
+    elif events:
+        watch.writer.finish("done", events)
+    return result
+
+
+def mixing_fields(config: Mapping[str, Any], algorithm: Any, schedule: Any) -> dict[str, Any]:
+    """The header's `gamma` of a prepared algorithm, and its `mixing` and `spectral_gap`, which are None without a graph."""
+    fields = {"gamma": getattr(algorithm, "gamma", None), "mixing": None, "spectral_gap": None}
+    if not uses_graph(config):
+        return fields
+    fields["mixing"] = mixing = mixing_of(schedule)
+    if mixing and "contraction" in mixing:
+        fields["spectral_gap"] = 1 - mixing["contraction"]
+    elif schedule.n <= (LARGEST if schedule.period is not None and schedule.period <= LONGEST else 128):
+        with contextlib.suppress(graphs.Incompatible):  # weights that were forced may have no gap
+            fields["spectral_gap"] = 1 - graphs.contraction(schedule)
+    return fields
 
 
 def mixing_of(schedule: Any) -> dict[str, Any] | None:

@@ -1,9 +1,10 @@
 """Reads a run's record on disk: `metrics.jsonl` and `run.json` in its folder. No figure needs a tracker.
 
-`metrics.jsonl`: the first line is the header (resolved config, the choice of each config group, git commit, versions, seeds, hash
-of the topology). Every other line is one evaluation, flushed immediately, so that a crash loses at most one. `run.json`: status,
-rounds done and planned, summary; replaced atomically. JSON has no NaN and no infinity: they are written as the strings "NaN",
-"Infinity" and "-Infinity", and read back as floats. Once a run has ended, `run.json` has a digest of both files.
+`metrics.jsonl`: the first line is the header (resolved config, the choice of each config group, git commits, versions, seeds,
+hash of the topology, γ, spectral gap). Every other line is one evaluation, flushed immediately, so that a crash loses at most
+one. `run.json`: status, rounds done and planned, summary; replaced atomically. JSON has no NaN and no infinity: they are written
+as the strings "NaN", "Infinity" and "-Infinity", and read back as floats. Once a run has ended, `run.json` has a digest of both
+files.
 
 A record may come from somebody else. So `read` treats it as plain data: it follows no link, waits for no pipe, and checks every
 type. `experiments.record.writing` writes records.
@@ -18,12 +19,15 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any
 
+from experiments.record import graph
 from experiments.record.columns import Columns
+from experiments.record.effective import effective, uses_graph
 from experiments.record.files import PLAIN, contents, folders, json_object
 from experiments.record.settings import decode, dump, setting
 from experiments.record.upgrade import upgraded
 
 METRICS, RUN = "metrics.jsonl", "run.json"
+FORMAT = 3  # 2 is the first with a digest, 3 the first with `gamma`, `spectral_gap` and `user_git`
 STATUSES = ("running", "done", "failed", "incompatible", "diverged", "interrupted")
 RESULTS = (
     "done",
@@ -50,8 +54,18 @@ class Run:
 
     @cached_property
     def setting(self) -> str:
-        """A text that is equal for runs whose configs differ only in their seeds."""
-        return dump(setting(self.config))
+        """A text that is equal for runs whose configs differ only in their seeds, or in parts that they do not use."""
+        return dump(setting(self.effective))
+
+    @cached_property
+    def effective(self) -> dict[str, Any]:
+        """The config without the parts that the run does not use, see `experiments.record.effective`."""
+        return effective(self.config)
+
+    @cached_property
+    def fields(self) -> dict[str, Any]:
+        """`gamma`, `spectral_gap` and `git_commit`, each None if unknown; see `fields_of`."""
+        return fields_of(self.header)
 
     @cached_property
     def config(self) -> dict[str, Any]:
@@ -70,6 +84,26 @@ class Run:
     def reason(self) -> str:
         """The last line of the reason in run.json, or an empty string."""
         return last_line(self.status.get("reason"))
+
+
+def fields_of(header: Mapping[str, Any]) -> dict[str, Any]:
+    """The γ that a run used, the spectral gap of its mixing and the user's commit.
+
+    Before format 3, γ is known only if the config has it as a number, and the gap follows from the recorded weights.
+
+    >>> fields_of({"format": 2, "config": {"algorithm": {"gamma": 0.5}}, "mixing": {"contraction": 0.75}})
+    {'gamma': 0.5, 'spectral_gap': 0.25, 'git_commit': None}
+    """
+    gamma, gap, git = (header.get(key) for key in ("gamma", "spectral_gap", "user_git"))
+    if header.get("format", 1) < 3:
+        config = upgraded(header.get("config", {}), header.get("choices"))
+        gamma = config["algorithm"].get("gamma") if isinstance(config.get("algorithm"), Mapping) else None
+        gap = graph.recorded_gap(header.get("mixing")) if uses_graph(config) else None
+    numbers = {"gamma": gamma, "spectral_gap": gap}
+    commit = f"{git.get('commit')}{'-dirty' if git.get('dirty') else ''}" if isinstance(git, Mapping) else None
+    return {key: value if type(value) in (int, float) else None for key, value in numbers.items()} | {
+        "git_commit": commit
+    }
 
 
 def last_line(reason: object) -> str:
@@ -113,6 +147,10 @@ def read(folder: str | Path) -> Run:
         except ValueError as error:
             raise ValueError(f"{folder / RUN} is no JSON object ({error}). Mend it, or remove it.") from None
     header, columns = _parse_ordinary(data) or _parse_lines(folder / METRICS, data)
+    if header.get("format", 1) > FORMAT:
+        raise ValueError(
+            f"{folder} holds a record of format {header['format']}. This version reads formats up to {FORMAT}. Update gossip-sgd."
+        )
     needs_digest = "format" in header and status["status"] in STATUSES[1:]  # old records have neither
     if (digest is not None or needs_digest) and digest != digest_of(data, values):
         raise ValueError(
@@ -171,7 +209,7 @@ def _parse_lines(path: Path, data: bytes) -> tuple[dict[str, Any], Columns]:
 
 def checked_header(value: dict[str, Any]) -> dict[str, Any]:
     """Return the header; ValueError if a part of it has a wrong type."""
-    for key, kind in {"config": dict, "choices": dict, "started": str}.items():
+    for key, kind in {"config": dict, "choices": dict, "started": str, "format": int}.items():
         if not isinstance(value.get(key, kind()), kind):
             raise ValueError(f"{key} is {value[key]!r:.40}")
     if not all(isinstance(name, str) for name in value.get("choices", {}).values()):

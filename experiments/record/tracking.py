@@ -5,42 +5,34 @@
 WANDB_RUN_GROUP, …) work as usual.
 """
 
-import hashlib
 import io
 import logging
 import math
 import os
-import re
+import shlex
 import ssl
 import sys
 import threading
 import time
 import urllib.error
 import urllib.request
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from functools import cache
 from pathlib import Path
 from typing import Any
 
-from experiments.record import keys, records, tensorboard, workers
-from experiments.record.settings import FREE, differences, dump, encode, setting
+from experiments.record import keys, names, records, tensorboard, workers
+from experiments.record.effective import effective
+from experiments.record.names import WHOLE, group
+from experiments.record.settings import FREE, differences, encode
 
-GROUPS = ("eval", "consensus", "train", "idle", "staleness", "live", "nonfinite")  # of metrics, plotted over rounds
+GROUPS = ("eval", "consensus", "train", "idle", "staleness", "live", "nonfinite", "privacy")  # plotted over rounds
 _QUIET: dict[str, Any] = {"silent": True, "console": "off", "save_code": False, "disable_git": True}
 _QUIET |= {"x_disable_stats": True, "x_save_requirements": False}
 OFFLINE = "GOSSIP_WANDB_OFFLINE"  # set once no server has answered
-ONLINE_ID = "wandb-id.txt"  # in the folder of a run that was online
+ONLINE_ID = "wandb-id.txt"  # in the folder of a run that was online, or whose W&B files are in WANDB_DIR
+FINISH_TIMEOUT = 30.0  # seconds for the last uploads, unless WANDB_FINISH_TIMEOUT is set
 log = logging.getLogger(__name__)
-
-
-def group(config: Mapping[str, Any]) -> str:
-    """A name that is shared only by the repetitions of one setting (`settings.setting`), so that W&B can average them.
-
-    >>> group({"n": 4, "seed": 0, "task": {"seed": 0}}) == group({"n": 4, "seed": 1, "task": {"seed": 1}})
-    True
-    """
-    digits = hashlib.blake2b(dump(setting(config)).encode(), digest_size=4).hexdigest()
-    return f"{_name({key: value for key, value in config.items() if key != 'seed'}) or ''} {digits}".strip()
 
 
 class Off:
@@ -90,9 +82,20 @@ class Tracker(Off):
         if self._service == "W&B":
             self._safely(self._log_media)
         self._finished = True
-        self._safely(lambda: self._run.finish(exit_code=int(failed)))
+        self._safely(lambda: self._close(failed))
         if parts := offline_parts(self._folder) or self._shared_part():
             log.info("to upload: wandb sync %s", " ".join(map(str, parts)))
+
+    def _close(self, failed: bool) -> None:
+        try:
+            self._run.finish(exit_code=int(failed))
+        except TimeoutError:
+            settings = self._run.settings
+            text = f"W&B's server has not taken the whole run within {settings.finish_timeout:g} s"
+            text += f". The record is complete. Upload the rest later: wandb sync {shlex.quote(settings.sync_dir)}"
+            log.warning("%s", text)
+            print(f"warning: {text}", file=sys.stderr, flush=True)
+            os.environ[OFFLINE] = "1"
 
     def _log_media(self) -> None:
         if items := media(self._folder, time.monotonic() - self._begun):
@@ -126,7 +129,14 @@ class Tracker(Off):
 
 
 def tracker(
-    track: str, config: Mapping[str, Any], folder: str | Path, timeout: float = 12.0, swept: bool = False
+    track: str,
+    config: Mapping[str, Any],
+    folder: str | Path,
+    timeout: float = 12.0,
+    swept: bool = False,
+    *,
+    header: Mapping[str, Any] | None = None,
+    varied: Sequence[str] = (),
 ) -> Off:
     """The tracker of a run; call it once per run, in the parent process.
 
@@ -137,10 +147,12 @@ def tracker(
         folder: the run's folder.
         timeout: seconds for W&B to start.
         swept: the run is a job of a sweep, so it ignores WANDB_RUN_ID, which names a single run.
+        header: that of the run's record, whose choices, γ, spectral gap and commit W&B gets.
+        varied: the options that tell the run from others, for its name.
 
     If W&B cannot start (no network, no login), there is one warning. An online run is then offline, as are all further runs of
-    this process and its children (variable `OFFLINE`), so that a sweep waits only once; an offline run goes on without W&B. A run
-    that the user has opened stays open.
+    this process and its children (variable `OFFLINE`), so that a sweep waits only once; an offline run goes on without W&B. The
+    same holds for the runs after one whose last uploads have timed out. A run that the user has opened stays open.
 
     >>> tracker("off", {}, ".").log({"round": 1})
     """
@@ -160,43 +172,38 @@ def tracker(
     mode = "offline" if mode == "online" and OFFLINE in os.environ else mode
     if track == "off" or mode in ("off", "disabled"):
         return Off()
-    former = offline_parts(folder)  # of the run that is resumed here; its record is sent again
-    id = former[-1].name.rpartition("-")[2] if former else os.environ.get("WANDB_RUN_ID") or None
-    if swept and id and not former:
-        id = os.urandom(4).hex()
-        _warn_once("WANDB_RUN_ID names one run, but in a sweep every job has a run of its own. Unset it")
     try:
         import wandb
 
         if wandb.setup().settings.mode == "disabled":  # by `wandb disabled` in this folder
             return Off()
-        if mode == "online" and (reason := _unreachable(wandb.setup().settings.base_url, timeout / 2)):
-            raise ConnectionError(reason)
-        continued = _online_id(config, Path(folder)) if mode == "online" else None
-        if not swept and os.environ.get("WANDB_RUN_ID") not in (None, "", continued):
-            continued = None
+        if mode == "online":
+            if reason := _unreachable(wandb.setup().settings.base_url, timeout / 2):
+                raise ConnectionError(reason)
+            _log_in(timeout)
+        id, continued = _identify(config, Path(folder), mode == "online", swept)
         run = wandb.init(
             project=os.environ.get("WANDB_PROJECT") or "gossip-sgd",
             entity=os.environ.get("WANDB_ENTITY") or None,
             dir=os.environ.get("WANDB_DIR") or str(folder),
             group=os.environ.get("WANDB_RUN_GROUP") or group(config),
             job_type=os.environ.get("WANDB_JOB_TYPE") or str(config.get("study") or "train"),
-            tags=_tags(config),
-            name=os.environ.get("WANDB_NAME") or _name(config),
-            id=continued or id,
+            tags=os.environ["WANDB_TAGS"].split(",") if os.environ.get("WANDB_TAGS") else names.tags(config),
+            name=os.environ.get("WANDB_NAME") or names.run_name(config, varied or _agent_options()) or None,
+            id=id,
             resume="allow" if continued else None,
             allow_val_change=True if continued else None,
-            config=encode(config),
+            config=_uploaded(config, header or {}),
             mode=mode,  # type: ignore[arg-type]
             reinit="create_new",
-            settings=wandb.Settings(init_timeout=timeout, login_timeout=timeout, **_QUIET),
+            settings=_settings(timeout, mode == "online"),
         )
         for axis in keys.AXES:
             run.define_metric(axis)
-        for names in GROUPS:
-            run.define_metric(f"{names}/*", step_metric="round")
+        for metrics in (*(f"{prefix}/*" for prefix in GROUPS), "nonfinite"):
+            run.define_metric(metrics, step_metric="round")
         sent = run.summary.get("round") if continued else None
-        if mode == "online":
+        if mode == "online" or os.environ.get("WANDB_DIR"):
             Path(folder).mkdir(parents=True, exist_ok=True)
             Path(folder, ONLINE_ID).write_text(run.id, encoding="utf-8")
     except Exception as error:
@@ -207,9 +214,66 @@ def tracker(
         if mode != "online":
             return Off()
         os.environ[OFFLINE] = "1"
-        return tracker(track, config, folder, timeout, swept)
+        return tracker(track, config, folder, timeout, swept, header=header, varied=varied)
     log.info("W&B: %s", run.url if mode == "online" else mode)  # an offline run warns that it has none
     return Tracker(run, Path(folder), sent=sent)
+
+
+def _uploaded(config: Mapping[str, Any], header: Mapping[str, Any]) -> dict[str, Any]:
+    """W&B's config: ours, the fields that follow from it, and under `WHOLE` what `experiments.comparison.remote` reads."""
+    fields = records.fields_of({"config": config, **header}) | {"graph": names.graph_name(effective(config)) or None}
+    whole = {key: header[key] for key in ("format", "choices", "gamma", "spectral_gap", "user_git") if key in header}
+    return encode({**fields, **config, WHOLE: whole | {"config": config}})
+
+
+def _settings(timeout: float, online: bool) -> Any:
+    import wandb
+
+    settings = wandb.Settings(init_timeout=timeout, login_timeout=timeout, **_QUIET)
+    if online and hasattr(settings, "finish_timeout"):
+        settings.finish_timeout = wandb.setup().settings.finish_timeout or FINISH_TIMEOUT
+        settings.finish_timeout_raises = True
+    elif online:  # earlier versions have no limit, but give up after so many attempts
+        settings.x_file_stream_retry_max = settings.x_graphql_retry_max = settings.x_file_transfer_retry_max = 4
+    return settings
+
+
+def _log_in(timeout: float) -> None:
+    """In a terminal, ask for a missing API key for so many seconds. `wandb.init` would ask without a limit.
+
+    Raises TimeoutError if none is given.
+    """
+    import wandb
+
+    if wandb.run is not None or not (sys.stdin and sys.stdin.isatty()):
+        return
+    settings = wandb.setup().settings
+    before = settings.mode, settings.silent  # a login that times out disables W&B for the whole process
+    settings.mode, settings.silent = "online", True
+    try:
+        if not wandb.login(timeout=math.ceil(timeout), verify=False):
+            raise TimeoutError(f"no API key within {timeout:g} s; run `wandb login`")
+    finally:
+        settings.mode, settings.silent = before
+
+
+def _identify(config: Mapping[str, Any], folder: Path, online: bool, swept: bool) -> tuple[str | None, bool]:
+    """The run's id, or None for a new one, and whether it continues a run on the server. All parts of a run share their id."""
+    given = os.environ.get("WANDB_RUN_ID") or None
+    known = _online_id(config, folder) if online else _stored_id(folder)
+    if known and (swept or given in (None, known)):
+        return known, online
+    if parts := sorted(folder.glob("wandb/offline-run-*/run-*.wandb")):  # resumed here; its record is sent again
+        return parts[-1].stem.removeprefix("run-"), False
+    if swept and given:
+        _warn_once("WANDB_RUN_ID names one run, but in a sweep every job has a run of its own. Unset it")
+        return os.urandom(4).hex(), False
+    return given, False
+
+
+def _stored_id(folder: Path) -> str | None:
+    path = folder / ONLINE_ID
+    return path.read_text(encoding="utf-8").strip() if path.exists() else None
 
 
 def _online_id(config: Mapping[str, Any], folder: Path) -> str | None:
@@ -220,8 +284,8 @@ def _online_id(config: Mapping[str, Any], folder: Path) -> str | None:
         if all(FREE.intersection(key.split(".")) for key in changed):
             sources.append(Path(config["resume"]))
     for source in sources:
-        if (source / ONLINE_ID).exists():
-            return (source / ONLINE_ID).read_text(encoding="utf-8").strip()
+        if stored := _stored_id(source):
+            return stored
         if files := sorted(source.glob("wandb/run-*/run-*.wandb")):  # of earlier releases
             return files[-1].stem.removeprefix("run-")
     return None
@@ -304,25 +368,11 @@ def offline_parts(folder: str | Path) -> list[Path]:
     return sorted(Path(folder).glob("wandb/offline-run-*"))
 
 
-def _tags(config: Mapping[str, Any]) -> list[str]:
-    """W&B's tags: those in WANDB_TAGS, else such as ["Choco", "TopK", "ring", "digits"]."""
-    if given := os.environ.get("WANDB_TAGS"):
-        return given.split(",")
-    return [tag[:64] for tag in dict.fromkeys(_classes(config, "algorithm", "compressor", "topology", "task"))]
+def _agent_options() -> list[str]:
+    """The parameters that W&B's sweep agent has chosen for this run, as options."""
+    if not (path := os.environ.get("WANDB_SWEEP_PARAM_PATH")):
+        return []
+    import yaml
 
-
-def _name(config: Mapping[str, Any]) -> str | None:
-    """The run's name, such as "Choco ring n16 seed0"."""
-    parts = _classes(config, "algorithm", "topology")
-    parts += [f"{key}{config[key]}" for key in ("n", "seed") if key in config]
-    return " ".join(parts) or None
-
-
-def _classes(config: Mapping[str, Any], *keys: str) -> list[str]:
-    """The class names of these parts of the config, without missing ones."""
-    parts = (config.get(key) for key in keys)
-    return [
-        re.split("[.:]", str(part.get("_file_", part["_target_"])))[-1]
-        for part in parts
-        if isinstance(part, Mapping) and "_target_" in part
-    ]
+    chosen = yaml.safe_load(Path(path).read_text(encoding="utf-8")) or {}
+    return [f"{key}={node['value']}" for key, node in chosen.items() if isinstance(node, dict) and "value" in node]

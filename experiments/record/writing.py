@@ -25,12 +25,13 @@ _PACKAGES = ("gossip-sgd", "torch", "numpy", "torch-geometric", "hydra-core", "w
 
 
 def header(config: Mapping[str, Any], topology: "Topology | None" = None, **more: Any) -> dict[str, Any]:
-    """All that is needed to repeat a run: the resolved config, the commit of the code (and whether files were changed), versions,
-    seeds, and the digest of the topology if there is one."""
+    """All that is needed to repeat a run: the resolved config, the commits of this code and of the working directory (and whether
+    files were changed), versions, seeds, and the digest of the topology if there is one."""
     return {
-        "format": 2,  # the first with a digest
+        "format": records.FORMAT,
         "config": encode(config),
         "git": git(),
+        "user_git": git(Path.cwd()),
         "versions": versions(),
         "seeds": seeds(config),
         "topology": None if topology is None else topology.digest,
@@ -41,10 +42,10 @@ def header(config: Mapping[str, Any], topology: "Topology | None" = None, **more
 
 @cache  # this process has loaded the code of that moment, even if more is committed while it runs
 def git(folder: Path = Path(__file__).parent) -> dict[str, Any] | None:
-    """{"commit", "dirty"} of the repository of this code; None without a repository or without git."""
+    """{"commit", "dirty"} of the repository of a folder, by default of this code; None without a repository or without git."""
 
     def run(*words: str) -> str:
-        command = ["git", "-C", str(folder), *words]
+        command = ["git", "--no-optional-locks", "-C", str(folder), *words]  # a lock could make the user's own git fail
         return subprocess.run(command, capture_output=True, text=True, timeout=10, check=True).stdout.strip()
 
     try:

@@ -52,7 +52,7 @@ def run(
     Returns the trajectory (evaluations, n, d) if `keep`; a number keeps only the last evaluations. `setup` holds the parts of the
     config if they are built already, for launch=here. `say` gets the task's report before the run and a summary after it.
     `objects` are some parts that exist already, see `build`.
-    `options` are the `choices` and `overrides` of `experiments.record.recording.recorded`.
+    `options` are the `choices`, `overrides` and `varied` of `experiments.record.recording.recorded`.
 
     Raises:
         gossip.Incompatible: the algorithm refuses the schedule.
@@ -286,7 +286,8 @@ def _job(cfg: DictConfig, conf: Path, folder: Path, swept: bool, rank: int) -> i
             stack.enter_context(
                 spread(config["device"], launch.world(config), Path(hydra_config.sweep.dir), hydra_config.job.num)
             )
-        run(config, folder, objects=objects, **output, choices=choices, overrides=overrides)
+        varied = sweep.varied(Path(hydra_config.sweep.dir), overrides) if swept else []
+        run(config, folder, objects=objects, **output, choices=choices, overrides=overrides, varied=varied)
     swept = swept or "WANDB_SWEEP_ID" in os.environ  # an agent of W&B gives up after some exit codes
     diverged = rank == 0 and not swept and records.read(folder).status["status"] == "diverged"
     return DIVERGED if diverged else 0

@@ -28,7 +28,7 @@ def table(folder: Path) -> None:
         target=TARGET,
         plot="eval/average/accuracy",
     )
-    print("± is the standard error over seeds. AllReduce uses no graph, so its two rows are equal.\n")
+    print("AllReduce uses no graph, so it has one row.\n")
 
 
 def straggler(overrides: list[str]) -> None:

@@ -1,0 +1,76 @@
+"""The config as it ran. Every config has a topology, weights and a compressor, even if its run uses none of them."""
+
+import re
+from collections.abc import Mapping
+from typing import Any
+
+IDENTITY = {"_target_": "gossip.Identity"}
+GRAPH = ("topology", "weights", "schedule")
+# By name, as records are read without importing torch.
+_AVERAGE_ALL = {"AllReduce", "DeMo", "DiLoCo", "PowerSGD", "SlowMo", "SparseLoCo"}
+
+
+def effective(config: Mapping[str, Any]) -> dict[str, Any]:
+    """A config without the parts that its run does not use.
+
+    Topology, weights and schedule are None for a method without a graph. A schedule that has its own graphs takes the place of
+    the topology, and an unused compressor becomes the identity.
+
+    >>> ring, one_peer = {"_target_": "graphs.ring"}, {"_target_": "graphs.one_peer_exponential"}
+    >>> config = {"algorithm": {"_target_": "gossip.DPSGD"}, "topology": ring, "weights": ring, "schedule": one_peer}
+    >>> effective(config)["topology"], effective(config | {"algorithm": {"_target_": "gossip.AllReduce"}})["topology"]
+    ({'_target_': 'graphs.one_peer_exponential'}, None)
+    """
+    used = dict(config)
+    algorithm, schedule = config.get("algorithm"), config.get("schedule")
+    if not isinstance(algorithm, Mapping) or not isinstance(schedule, Mapping):  # not a config of the command
+        return used
+    if "compressor" in config and "compressor" not in algorithm and not holds(algorithm, config["compressor"]):
+        used["compressor"] = IDENTITY
+    if not uses_graph(config):
+        used |= dict.fromkeys(GRAPH)
+    else:
+        used["weights"] = config.get("weights") if holds(schedule, config.get("weights")) else None
+        if not holds(schedule, config.get("topology")):
+            used["topology"] = used["weights"] or schedule
+    if config.get("faults") and used.get("topology") != config.get("topology"):  # it says who goes on after a loss
+        faults = config["faults"]
+        used["faults"] = {
+            **(faults if isinstance(faults, Mapping) else {"events": faults}),
+            "topology": config.get("topology"),
+        }
+    return used
+
+
+def uses_graph(config: Mapping[str, Any]) -> bool:
+    """Whether a run mixes by W at all, and not only averages over all workers."""
+    algorithm = config.get("algorithm")
+    if not isinstance(algorithm, Mapping) or config.get("buffers") == "mix" or config.get("attack"):
+        return True
+    built_in = str(algorithm.get("_target_", algorithm.get("kind"))).startswith("gossip.")
+    gossips_too = algorithm.get("by") == "neighbours" or algorithm.get("period", 1) != 1
+    return not built_in or class_of(algorithm) not in _AVERAGE_ALL or gossips_too
+
+
+def is_derived(config: Mapping[str, Any]) -> bool:
+    """Whether the schedule of an effective config makes other graphs of its topology, as matchings do."""
+    schedule = config.get("schedule")
+    return isinstance(schedule, Mapping) and schedule != config.get("topology") and class_of(schedule) != "as_schedule"
+
+
+def holds(node: Any, part: Any) -> bool:
+    """Whether a node of a config is a copy of a part, or has one at any depth."""
+    if node == part:
+        return part is not None
+    inner = node.values() if isinstance(node, Mapping) else node if isinstance(node, list) else ()
+    return any(holds(value, part) for value in inner if isinstance(value, Mapping | list))
+
+
+def class_of(node: Any) -> str:
+    """The name of the class or function that makes a part of a config; empty for anything else.
+
+    >>> class_of({"_target_": "gossip.TopK"}), class_of({"_target_": "make", "_file_": "mine.py:Mine"}), class_of(None)
+    ('TopK', 'Mine', '')
+    """
+    name = node.get("_file_") or node.get("_target_") or node.get("kind") if isinstance(node, Mapping) else None
+    return re.split("[.:]", str(name or ""))[-1]
