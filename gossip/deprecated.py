@@ -73,7 +73,10 @@ MOVED: dict[str, list[str]] = {
     "gossip.wire": ["gossip.network.message"],
     "gossip.wrap": ["gossip.wrapping.build"],
     "gossip.wrapping.buffers": ["gossip.state.buffers"],
+    "gossip.wrapping.live_member": ["gossip.membership.live"],
+    "gossip.wrapping.member": ["gossip.membership.member"],
     "gossip.wrapping.resuming": ["gossip.wrapping.rounds", "gossip.checkpoint.state"],
+    "gossip.wrapping.surviving": ["gossip.membership.lockstep"],
 }
 # A function, class or constant: its present name.
 RENAMED: dict[str, str] = {

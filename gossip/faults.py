@@ -20,7 +20,7 @@ class Kill:
         worker: the number of the worker.
         round: the round of its death. With the live clock, the moment when all workers together have done `round` · n steps.
         seconds: the time of its death, instead of `round`; for real processes only.
-        back: the round in which it is restarted. It then takes a neighbour's model and gets back its place in the graph.
+        back: the round in which it is restarted. It then gets a neighbour's model and optimizer, and its place in the graph.
     """
 
     worker: int = 1
@@ -47,6 +47,11 @@ class Cut:
     round: int = 0
     until: int = 1
 
+    def joins_two_of(self, n: int) -> bool:
+        """Whether the link names two of n workers."""
+        ends = self.link if isinstance(self.link, Sequence) else ()
+        return len(ends) == 2 and all(type(end) is int and 0 <= end < n for end in ends)
+
 
 @dataclass(frozen=True)
 class Drop:
@@ -70,11 +75,11 @@ class Remains(NamedTuple):
 class Faults:
     """All faults of a run, as pure functions of the round.
 
-    After a death or while a link is cut, W has the Metropolis–Hastings weights of the remaining graph, so it is doubly
-    stochastic. On a directed graph it has the weights of `graphs.push`, which need a push-sum algorithm. At each such change,
-    algorithms `restart` their memory, and push-sum restarts with weights w = 1. If a death splits the graph into several
+    After a death or while a link is cut, a fixed W has the Metropolis–Hastings weights of the remaining graph, so it is doubly
+    stochastic. Push-sum on a directed graph gets the weights of `graphs.push`. If a death splits the graph into several
     (strongly) connected parts, only the largest goes on (of equal ones, that with the lowest worker). If a cut splits it, all
-    parts go on separately.
+    parts go on separately. A time-varying schedule stays one, see `gossip.membership.schedules.restrict`. At each change,
+    algorithms `restart` their memory, and push-sum restarts with weights w = 1.
 
     Args:
         events: a `Kill`, `Pause`, `Cut` or `Drop`, or a sequence of them.
@@ -124,7 +129,7 @@ class Faults:
         cuts = [e for e in self.events if isinstance(e, Cut)]
         return frozenset((min(c.link), max(c.link)) for c in cuts if c.round <= round < c.until)
 
-    def changes(self, rounds: int) -> tuple[int, ...]:
+    def changes(self, rounds: float) -> tuple[int, ...]:
         """The rounds below `rounds` in which the workers or links differ from those of the round before."""
         changes = {r for k in self.kills for r in (k.round, k.back)}
         changes |= {r for e in self.events if isinstance(e, Cut) for r in (e.round, e.until)}
@@ -136,10 +141,11 @@ class Faults:
         for event in self.events:
             _check_numbers(event, rounds)
         name, interrupts = type(algorithm).__name__, any(isinstance(event, Kill | Cut) for event in self.events)
-        if topology.directed and interrupts and algorithm.requires & {"doubly_stochastic", "symmetric"}:
+        cuts = any(isinstance(event, Cut) for event in self.events)
+        if topology.directed and cuts and algorithm.requires & {"doubly_stochastic", "symmetric"}:
             raise Incompatible(
-                f"{name} cannot lose a worker or a link on a directed topology. The remaining graph has no doubly stochastic W "
-                "in general. Use an undirected topology, or push-sum (SGP)."
+                f"{name} cannot lose a link of a fixed directed graph. The remaining graph has no doubly stochastic W in "
+                "general. Use an undirected topology, or push-sum (SGP)."
             )
         if self.loss and algorithm.averages_all:
             raise Incompatible(

@@ -1,31 +1,31 @@
 """A run in a notebook: gossip averaging alone, or an algorithm on a task, all rows here."""
 
-import contextlib
 import functools
+import math
 import warnings
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from itertools import chain
 from typing import Any, NamedTuple, ParamSpec, Protocol, cast
 
 import torch
 from torch import Tensor
 
-from gossip.algorithm import Algorithm, check, refuse_local_steps
+from gossip.algorithm import Algorithm, check, refuse_local_steps, refuse_to_skip
 from gossip.algorithms import DPSGD, Choco
-from gossip.attacked import AttackedNetwork
 from gossip.attacks import Attack
 from gossip.clocks.asynchronous.options import Asynchronous
-from gossip.clocks.rounds import lockstep
 from gossip.compress import Compressor
 from gossip.cost.model import Cost
-from gossip.cost.timeline import Timeline
-from gossip.cost.watch import Watch
 from gossip.devices import widest
+from gossip.faults import Fault, Faults
 from gossip.local_steps import LocalSteps
+from gossip.membership.schedules import drop_messages, links_of
 from gossip.multi_gossip import Momentum
 from gossip.network.network import Network
 from gossip.network.payload import naming
 from gossip.oracle.buffers import buffers_of
 from gossip.privacy import with_clipped_examples
+from gossip.runs import BITS, MESSAGES, LockstepRun, RunOptions
 from gossip.state.buffers import mixes
 from gossip.state.heap import keep_freed_memory
 from gossip.step_size.search import prepare
@@ -111,6 +111,8 @@ def simulate(
     clock: Asynchronous | None = None,
     attack: Attack | None = None,
     buffers: str = "local",
+    faults: Faults | Fault | Sequence[Fault] | None = None,
+    nonfinite: str = "stop",
 ) -> Iterator[Record]:
     """Run an algorithm with all workers in this process and yield a `Record` every `every` rounds, and at the end.
 
@@ -128,6 +130,9 @@ def simulate(
         attack: workers that send wrong messages, see `gossip.attacks`; records are of all workers.
         buffers: of a task with an `oracle`, such as BatchNorm's statistics: "local" or "mix", as for `gossip.wrap`. They start
             anew, and `task.oracle.buffers` holds those of the last record.
+        faults: workers that die and return, cut links and lost messages, see `gossip.Faults`. A record's x has NaN in the rows
+            of absent workers, and its loss and consensus distance are those of the others.
+        nonfinite: "stop" or "skip", as for `gossip.wrap`.
 
     >>> import graphs
     >>> b = torch.arange(8.0)[:, None]                                 # f_i(x) = (x − b_i)² / 2
@@ -137,7 +142,12 @@ def simulate(
     """
     keep_freed_memory()
     schedule, rounds, every = as_schedule(mixing), whole("rounds", rounds, 0), whole("every", every, 1)
+    faults, lossless = faults if isinstance(faults, Faults | None) else Faults(faults), schedule
+    if faults is not None and isinstance(algorithm, Algorithm):
+        faults.check(links_of(lossless, faults), algorithm, real=False, rounds=rounds)
+        schedule = drop_messages(lossless, algorithm, faults.loss, seed)
     _check(algorithm, schedule, clock, cost, attack, overlap=overlap, local_steps=local_steps, force=force)
+    refuse_to_skip(nonfinite, algorithm, clock is not None or attack is not None)
     n, x = schedule.n, _start(task, x0, schedule.n)
     if algorithm.adds_noise and (batch := getattr(algorithm, "batch", 1)) > 1:
         task = with_clipped_examples(task, cast("Any", algorithm).clip, batch)
@@ -149,11 +159,12 @@ def simulate(
             'buffers="mix" with a clock, or for a task without an `oracle`. The buffers of its gossip.Oracle are mixed after '
             'each round in lockstep. Use buffers="local".'
         )
-    kept.reset()
-    held = kept.held  # put back after each record, as another simulation may have used the task meanwhile
+    stops = chain(range(every, rounds, every), [rounds])
     if clock is not None:
+        kept.reset()
+        held = kept.held  # put back after each record, as another simulation may have used the task meanwhile
         run = clock.start(algorithm, function, schedule, x, cost=cost, seed=seed, local_steps=cast("int", local_steps))
-        for k in [*range(every, rounds, every), rounds]:
+        for k in stops:
             run.advance(updates=k * n * cast("int", local_steps))
             if kept:
                 run.evaluate_begun()
@@ -162,52 +173,53 @@ def simulate(
             yield Record(k, run.models.clone(), loss, distance, int(bits.sum()), int(messages.sum()), run.queue.time)
             kept.held = held
         return
-    net = Network(schedule, seed=seed) if attack is None else AttackedNetwork(schedule, attack, seed)
-    watch = (
-        None if cost is None else Watch(Timeline(cost, n, 1 if callable(local_steps) else local_steps, overlap), net)
+    options = RunOptions(
+        local_steps=local_steps,
+        overlap=overlap,
+        seed=seed,
+        mix_buffers=mix,
+        nonfinite=nonfinite,
+        cost=cost,
+        attack=attack,
+        faults=faults,
     )
-    losses, begun, done = torch.full((n,), float("nan")), 0, 0
+    yield from _in_lockstep(LockstepRun(task, algorithm, lossless, x, options), stops)
 
-    def oracle(x: Tensor, step: int) -> Any:
-        nonlocal losses, done
-        done = step + 1
-        with torch.enable_grad():  # the task may use autograd
-            result = function(x, net.workers, step)
-        if isinstance(result, tuple):
-            losses = result[1]
-        return result
 
-    @contextlib.contextmanager
-    def aside() -> Iterator[None]:
-        nonlocal losses
-        reported = losses.clone() if isinstance(losses, Tensor) else losses
-        with kept.unchanged():
-            yield
-        losses = reported
+def _in_lockstep(run: LockstepRun, stops: Iterable[int]) -> Iterator[Record]:
+    gradient, held = run.gradient, run.buffers.held
 
-    start = algorithm.init(x, net)
-    states = (
-        lockstep(algorithm, oracle, net, start, rounds, 0, local_steps, overlap, aside=aside)
-        if rounds
-        else [(0, start)]
-    )
-    for k, state in states:
-        if k:
-            kept.exchange(net, net.workers, mix)
-        if watch is not None and k:
-            watch.round(k - 1, range(begun, done))
-            begun = done
-        if k % every == 0 or k == rounds:
-            with naming(net.workers):
-                net.settle()
-            x, meter = algorithm.params(state), net.meter
-            bits, messages = int(meter.bits.sum()), int(meter.messages.sum())
-            seconds = float("nan") if watch is None else watch.timeline.seconds
-            loss = float(
-                torch.as_tensor(losses.cpu() if isinstance(losses, Tensor) else losses, dtype=torch.float64).mean()
-            )
-            yield Record(k, x.clone(), loss, consensus_distance(x), bits, messages, seconds)
-            kept.held = held
+    def with_autograd(x: Tensor, workers: Tensor, step: int) -> Any:
+        with torch.enable_grad():
+            return gradient(x, workers, step)
+
+    run.gradient = with_autograd
+    for k in stops:
+        run.advance_to(k)
+        with naming(run.workers):
+            run.net.settle()
+        x, meter, seconds = run.models, run.net.meter, run.simulated
+        bits, messages = int(meter.bits.sum()), int(meter.messages.sum())
+        if run.options.faults is not None:
+            bits, messages = bits + int(run.retired[:, BITS].sum()), messages + int(run.retired[:, MESSAGES].sum())
+        losses = run.losses.cpu() if isinstance(run.losses, Tensor) else run.losses
+        loss = float(torch.as_tensor(losses, dtype=torch.float64).mean())
+        models = spread_rows(x, run.alive, run.schedule.n)
+        yield Record(k, models, loss, consensus_distance(x), bits, messages, math.nan if seconds is None else seconds)
+        run.buffers.held = held  # another simulation may have used the task meanwhile
+
+
+def spread_rows(x: Tensor, workers: Sequence[int], n: int) -> Tensor:
+    """(n, d), a copy of the rows x of these workers, and NaN for all others.
+
+    >>> spread_rows(torch.ones(2, 1), (0, 2), 3).tolist()
+    [[1.0], [nan], [1.0]]
+    """
+    if len(workers) == n:
+        return x.clone()
+    models = x.new_full((n, x.shape[1]), torch.nan)
+    models[list(workers)] = x
+    return models
 
 
 def _check(

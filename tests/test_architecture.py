@@ -45,6 +45,7 @@ ROOMS += (
     "local_steps",
     "clocks",
     "membership",
+    "runs",
     "simulation",
     "planning",
     "wrapping",

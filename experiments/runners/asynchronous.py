@@ -15,6 +15,7 @@ from torch import Tensor
 import gossip
 from experiments.record import metrics
 from experiments.runners.buffers import restore_buffers, saved_buffers
+from experiments.runners.setup import Setup
 from gossip import checkpoint
 from gossip.algorithm import refuse_local_steps
 from gossip.oracle.buffers import buffers_of
@@ -49,7 +50,7 @@ class EventRun:
     def __init__(
         self,
         config: Mapping[str, Any],
-        setup: Any,
+        setup: Setup,
         placement: gossip.Placement | None = None,
         transport: gossip.Transport | None = None,
     ) -> None:

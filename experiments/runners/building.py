@@ -3,48 +3,28 @@
 import dataclasses
 from collections.abc import Mapping
 from functools import partial
-from typing import Any, Literal, NamedTuple, Protocol
+from typing import Any, Literal
 
-import torch
 from hydra.utils import instantiate
 from omegaconf import OmegaConf
 
 import gossip
 import graphs
+from experiments.data.protocols import Task
 from experiments.data.tasks.held_out import hold_out
 from experiments.runners import asynchronous, live
 from experiments.runners.devices import select_device
 from experiments.runners.launch import under_torchrun
 from experiments.runners.protocol import with_protocol
+from experiments.runners.setup import Setup
 from gossip.algorithm import refuse_to_skip
 from gossip.attacked import AttackedNetwork
 from gossip.attacks import Attack, LabelFlip
 from gossip.faults import Kill, Pause
+from gossip.membership.schedules import drop_messages, links_of
 from gossip.oracle.buffers import buffers_of
 from gossip.simulation import check_rows
 from graphs import Schedule, delimited
-
-
-class Task(gossip.Task, Protocol):
-    """A problem to train on, see `experiments.data.tasks`."""
-
-    def evaluate(self, x: torch.Tensor) -> dict[str, torch.Tensor]:
-        """Metrics (k,) of each row of x (k, d) on the common test set."""
-        ...
-
-
-class Setup(NamedTuple):
-    """The parts of a run, built from its config."""
-
-    task: Task
-    algorithm: gossip.Algorithm
-    schedule: Schedule
-    topology: Any
-    cost: gossip.Cost | None
-    faults: gossip.Faults | None = None
-    attack: Attack | None = None
-    clock: gossip.Asynchronous | Literal["live"] | None = None  # None: rounds in lockstep
-    read: tuple[str, ...] = ()  # how the user's files were read
 
 
 def clock_of(config: Mapping[str, Any]) -> gossip.Asynchronous | Literal["live"] | None:
@@ -90,14 +70,15 @@ def _build(config: Mapping[str, Any], objects: Mapping[str, Any] | None) -> Setu
     nodes = OmegaConf.create(dict(config))
     part = partial(_part, nodes, objects or {})
     clock, topology, schedule, algorithm = clock_of(config), part("topology"), part("schedule"), part("algorithm")
+    topology = topology if isinstance(topology, graphs.Topology) else None
     faults = instantiate(nodes.faults) if nodes.faults else None
     if faults is not None and not isinstance(faults, gossip.Faults):
         faults = gossip.Faults(faults)
     if faults is not None:
         faults = _timed(faults, config["rounds"])
+    lossless = None
     if faults is not None and faults.loss and clock != "live":
-        pushes = "column_stochastic" in algorithm.requires  # then the sender keeps what is lost
-        schedule = graphs.drop(faults.loss, schedule, config["seed"], sender=pushes)
+        lossless, schedule = schedule, drop_messages(schedule, algorithm, faults.loss, config["seed"])
     if schedule.n != config["n"]:
         raise ValueError(
             f"n={config['n']}, but the schedule connects {schedule.n} workers. Both must be the same. Choose a topology "
@@ -114,9 +95,9 @@ def _build(config: Mapping[str, Any], objects: Mapping[str, Any] | None) -> Setu
             "buffers=mix with another clock than lockstep. Buffers are mixed after each round, and this clock has none. Use "
             "buffers=local; the average model gets statistics of all workers either way."
         )
-    refuse_to_skip(config["nonfinite"], algorithm, clock is not None or bool(faults or nodes.attack))
+    refuse_to_skip(config["nonfinite"], algorithm, clock is not None or bool(nodes.attack))
     if faults is not None:
-        _check_faults(faults, config, topology, algorithm)
+        _check_faults(faults, config, links_of(lossless or schedule, faults, topology), algorithm)
     task = task_of(config, (objects or {}).get("task"))
     algorithm = with_protocol(algorithm, config, task)
     start = task.initial()
@@ -138,7 +119,7 @@ def _build(config: Mapping[str, Any], objects: Mapping[str, Any] | None) -> Setu
     attack = instantiate(nodes.attack) if nodes.attack else None
     if attack is not None:
         _check_attack(attack, config, clock, task, schedule)
-    setup = Setup(task, algorithm, schedule, topology, cost, faults, attack, clock)
+    setup = Setup(task, algorithm, schedule, topology, cost, faults, attack, clock, lossless=lossless)
     if clock == "live":
         live.check(config, setup, under_torchrun())
     return setup
@@ -236,18 +217,13 @@ def _check_faults(faults: gossip.Faults, config: Mapping[str, Any], topology: An
             "faults under torchrun. It ends all processes when one dies. Start the run without torchrun, by "
             "launch=workers."
         )
-    if not hasattr(topology, "edge_index"):
-        raise gossip.Incompatible(
-            "faults need a topology, and this run has none. Its edges say who can still exchange after a loss. Choose a "
-            "topology."
-        )
     if launch == "blocks":
         raise gossip.Incompatible(
             "faults with launch=blocks. There a death would take several workers. Use launch=workers or launch=here."
         )
-    if config["cost"] and launch == "workers" and any(isinstance(event, Kill) for event in faults.events):
+    if config["cost"] and launch == "workers" and any(kill.seconds is not None for kill in faults.kills):
         raise gossip.Incompatible(
-            "cost with a death in real processes. Simulated seconds need the bytes that each worker sent, and a dead "
-            "worker cannot report them. Use launch=here, where the same deaths are simulated, or leave out cost."
+            "cost with a death at seconds of real time. Simulated seconds need the bytes that each worker sent, and a dead "
+            "worker cannot report them. Give the round of the death, or leave out cost."
         )
     faults.check(topology, algorithm, real=launch == "workers", rounds=config["rounds"])

@@ -18,6 +18,7 @@ from experiments.record.settings import refuse_another_run
 from experiments.record.workers import Evaluation
 from experiments.runners.buffers import restore_buffers
 from experiments.runners.saving import run_fields
+from experiments.runners.setup import Setup
 from experiments.runners.supervisor import Member
 from gossip import checkpoint
 from gossip.checkpoint.lazy import loaded
@@ -46,7 +47,7 @@ class Snapshot(NamedTuple):
     buffers: dict[str, Any] | None = None
 
 
-def check(config: Mapping[str, Any], setup: Any, torchrun: bool) -> None:
+def check(config: Mapping[str, Any], setup: Setup, torchrun: bool) -> None:
     """Refuse options that the live clock cannot run."""
     if config["launch"]["kind"] != "workers" or torchrun:
         raise gossip.Incompatible(
@@ -62,7 +63,7 @@ def check(config: Mapping[str, Any], setup: Any, torchrun: bool) -> None:
     _paces(config)
 
 
-def resumable(config: Mapping[str, Any], setup: Any) -> int:
+def resumable(config: Mapping[str, Any], setup: Setup) -> int:
     """The round to resume from, by the steps in all workers' checkpoints; refuses those of another algorithm or model."""
     if config["resume_average"]:
         raise ValueError(
@@ -96,7 +97,7 @@ def _saved(config: Mapping[str, Any], worker: int) -> dict[str, Any]:
 
 
 def work(
-    config: Mapping[str, Any], setup: Any, send: Callable[[Any], None], member: Member, folder: str | None = None
+    config: Mapping[str, Any], setup: Setup, send: Callable[[Any], None], member: Member, folder: str | None = None
 ) -> None:
     """Train one worker until the sum of all workers' steps reaches rounds · n · local_steps."""
     torch.manual_seed(config["seed"])
@@ -136,7 +137,7 @@ class Worker:
     def __init__(
         self,
         config: Mapping[str, Any],
-        setup: Any,
+        setup: Setup,
         send: Callable[[Any], None],
         member: Member,
         row: Live,
@@ -148,6 +149,13 @@ class Worker:
         self.buffers = buffers_of(setup.task)
         self.snapshots = 0  # the number of evaluations for which a snapshot was sent
         self.saved = 0  # the round of the last checkpoint
+        if "buffers" in row.extra:
+            self.buffers.load([self.worker], [row.extra["buffers"]])
+        row.capture_extra = lambda: {"buffers": portable(self.buffers[self.worker])}
+        # The learning rate follows the run's progress, as the end of the run does. By its own steps, a worker that is fast or
+        # makes up for a lost one would pass the end of its schedule. The step that asks is not counted yet.
+        for optimizer in row.saved_parts()[1].values():
+            optimizer.progress = lambda: (row.total + 1) // config["n"]
 
     @property
     def done(self) -> float:
@@ -166,9 +174,12 @@ class Worker:
             z = x.clone()
         paused: set[int] = set()
         invited: set[int] = set()
+        deaths = [kill.round for kill in faults.kills if kill.worker == worker and kill.round is not None]
         while self.done < config["rounds"]:
             self._send_due_snapshots()
-            self.member.inject(faults, self.done, paused)
+            if not self.member.restarts and any(death <= self.done for death in deaths):
+                self.member.die()
+            self.member.pause_if_due(faults, self.done, paused)
             if due := {k.worker for k in faults.kills if k.back is not None and k.back <= self.done} - invited:
                 invited |= due
                 self.member.membership.invite(due)
@@ -247,7 +258,7 @@ def _paces(config: Mapping[str, Any]) -> list[float | None]:
 class Viewer:
     """The launcher's side: emits a row of metrics when it has a snapshot of every living worker."""
 
-    def __init__(self, config: Mapping[str, Any], setup: Any, emit: Callable[[dict[str, Any]], None]) -> None:
+    def __init__(self, config: Mapping[str, Any], setup: Setup, emit: Callable[[dict[str, Any]], None]) -> None:
         self.config, self.setup, self.emit = config, setup, emit
         self.alive = set(range(config["n"]))
         self.snapshots: dict[int, dict[int, Snapshot]] = {}  # round → worker → its snapshot

@@ -4,6 +4,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Mapping
 from functools import partial
+from itertools import pairwise
 from pathlib import Path
 from typing import Any, Protocol
 
@@ -15,17 +16,19 @@ from experiments.record import metrics, privacy
 from experiments.record.divergence import Divergence
 from experiments.runners.outcome import WorkerError
 from experiments.runners.saving import run_fields
+from experiments.runners.setup import Setup
 from gossip import checkpoint
+from gossip.simulation import spread_rows
 
 CHECKPOINT = "checkpoint.pt"
-TRIES = 3  # recoveries of the same workers in the same round
+TRIES = 3  # recoveries of the same workers without a completed exchange
 
 
 class Run(Protocol):
     """What the loop needs of a run, under any clock."""
 
     net: Any  # its `mean` and `gather` reach all processes; None for a worker that has left the run
-    setup: Any  # the `Setup` of the config
+    setup: Setup
 
     @property
     def round(self) -> float:
@@ -35,6 +38,11 @@ class Run(Protocol):
     @property
     def steps(self) -> float:
         """Local steps, mean over workers."""
+        ...
+
+    @property
+    def step_counts(self) -> list[int]:
+        """Local steps of each worker."""
         ...
 
     @property
@@ -133,7 +141,7 @@ class Loop:
         self._since: list[int] | None = None
         released = worked.pop("releases", None)
         if released is not None and (released != self._releases() or config["resume_average"]):
-            self._released, self._since = released, self._step_counts()
+            self._released, self._since = released, run.step_counts
         # what the resumed run has done more than its rounds say, as it had another batch, local_steps or n
         self._more = {key: value - self._work()[key] for key, value in worked.items()}
 
@@ -166,9 +174,10 @@ class Loop:
                 lost = str(error)  # not the error itself, whose frames would keep the connections open
 
     def _refuse_standstill(self, lost: str) -> None:
-        """Raise if the last recoveries have lost no worker and gained no round."""
+        """Raise if the last recoveries have lost no worker, and have gained only the rounds whose exchanges they dropped."""
         self._recovered.append((self.run.round, self.run.alive))
-        if self._recovered[-TRIES:] == self._recovered[-1:] * TRIES:
+        last = self._recovered[-TRIES:]
+        if len(last) == TRIES and all(b[0] - a[0] <= 1 and a[1] == b[1] for a, b in pairwise(last)):
             raise WorkerError(
                 f"Round {self.run.round} has failed {TRIES} times, and no worker was lost. One needs longer than the others "
                 f"wait. Raise launch.timeout. {lost}"
@@ -185,6 +194,8 @@ class Loop:
         """Advance the run; returns what is due then."""
         before, every = self.run.round, self.config["checkpoint_every"]
         evaluates = self._timed(self.run.advance)
+        if self.run.net is None:
+            return []
         crossed = bool(every) and self.run.round // every > before // every
         return [self.evaluate] * bool(evaluates) + [self.save] * self._saves(self.run.over or crossed)
 
@@ -212,9 +223,7 @@ class Loop:
         if net.placement.rank == 0:
             self.emit(row)
             if gathered is not None:
-                models = gathered.new_full((self.config["n"], x.shape[1]), torch.nan)
-                models[list(run.alive)] = gathered
-                self.trajectory.append(models)
+                self.trajectory.append(spread_rows(gathered, run.alive, self.config["n"]))
         return self._diverged(row) is None
 
     def _work(self) -> dict[str, float]:
@@ -225,13 +234,9 @@ class Loop:
         worked = {key: value + self._more.get(key, 0) for key, value in self._work().items()}
         return worked | ({"releases": self._releases()} if privacy.is_private(self.run.setup.algorithm) else {})
 
-    def _step_counts(self) -> list[int]:
-        return getattr(self.run, "step_counts", None) or [int(self.run.steps)] * self.config["n"]
-
     def _releases(self) -> float:
-        """The most noisy gradients that any example was part of. Each recovery may have repeated a round."""
-        repeated = len(self._recovered) * self.config["local_steps"]
-        return self._released + repeated + privacy.releases(self.run.setup.task, self._step_counts(), self._since)
+        """The most noisy gradients that any example was part of."""
+        return self._released + privacy.releases(self.run.setup.task, self.run.step_counts, self._since)
 
     def save(self) -> bool:
         """Write a checkpoint into the folder of rank 0."""

@@ -34,16 +34,17 @@ class Member:
         self.folder, self.worker, self.restarts, self.timeout, self.send = folder, worker, restarts, timeout, send
         self.membership = Membership(Rendezvous(str(Path(folder, "survivors")), worker, self.incidents, timeout))
 
-    def inject(self, faults: gossip.Faults, round: float, paused: set[int], after: float = -1) -> None:
-        """Die or ask for a pause, if a fault of this worker is due after round `after` and until `round`.
+    def die(self) -> None:
+        """End as a killed process does, without a word to anybody."""
+        os.kill(os.getpid(), signal.SIGKILL)
+
+    def pause_if_due(self, faults: gossip.Faults, round: float, paused: set[int], first: float = 0) -> None:
+        """Ask the launcher for this worker's pauses of the rounds from `first` to `round`.
 
         `paused` has the numbers of the pauses that have already taken place.
         """
-        due = (k for k in faults.kills if k.worker == self.worker and k.round is not None and after < k.round <= round)
-        if self.restarts == 0 and any(due):
-            os.kill(os.getpid(), signal.SIGKILL)
         for number, pause in enumerate(faults.pauses):
-            is_due = pause.round is not None and after < pause.round <= round
+            is_due = pause.round is not None and first <= pause.round <= round
             if pause.worker == self.worker and is_due and number not in paused:
                 paused.add(number)
                 self.send(pause)

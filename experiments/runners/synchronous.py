@@ -1,93 +1,55 @@
-"""A run in rounds, on the rows of all workers or on this process's share of them."""
+"""A config's run in rounds, on the rows of all workers or on this process's share of them."""
 
-import contextlib
-import math
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
 import torch
-from torch import Tensor
 
 import gossip
 from experiments.record import metrics
 from experiments.runners.buffers import restore_buffers, saved_buffers
+from experiments.runners.setup import Setup
 from gossip import checkpoint
-from gossip.attacked import AttackedNetwork
 from gossip.checkpoint.rows import models_leaf
-from gossip.clocks.gradient import BatchGradient
-from gossip.clocks.rounds import Rounds, checked_gradient
-from gossip.network.skipping import SkippingNetwork, network
-from gossip.network.verify import verify
-from gossip.oracle.buffers import buffers_of
-from graphs import Schedule
+from gossip.runs import LEFT_OUT, LockstepRun, RunOptions
 
 
-class SynchronousRun:
-    """The rounds of a config, see `Run` in `experiments.runners.loop`.
+class SynchronousRun(LockstepRun):
+    """The driver of rounds with what the command adds: its end, metrics and files. See `Run` in `experiments.runners.loop`.
 
     Args:
         config: resolved.
         setup: built from it.
         placement, transport: which rows are here, and the other processes; None if all rows are here.
+
+    Attributes:
+        restored_schedule: the one that the checkpoint of `restore` must have been made on.
     """
 
     def __init__(
         self,
         config: Mapping[str, Any],
-        setup: Any,
+        setup: Setup,
         placement: gossip.Placement | None = None,
         transport: gossip.Transport | None = None,
     ) -> None:
-        self.config, self.setup, self.transport = config, setup, transport
-        self.task, self.algorithm = setup.task, setup.algorithm
-        self.buffers = buffers_of(self.task)
-        self.buffers.reset()
-        self.timeline = None
-        if setup.cost is not None:
-            self.timeline = gossip.Timeline(setup.cost, config["n"], config["local_steps"], config["overlap"])
-        self.watch: gossip.Watch | None = None
-        self.start(placement, transport)
-
-    def start(self, placement: gossip.Placement | None, transport: gossip.Transport | None) -> None:
-        """Build the network and the state of all workers."""
-        if placement is not None and transport is not None:
-            verify(self.setup.schedule, placement.blocks, plans=64)
-        self.connect(self.setup.schedule, placement, transport)
-        x = self.task.initial().expand(len(self.net.workers), -1).clone()
-        self.engine = self._engine(self.algorithm.init(x, self.net))
-
-    def connect(
-        self, schedule: Schedule, placement: gossip.Placement | None, transport: gossip.Transport | None
-    ) -> None:
-        """Build the network of the workers that are left."""
-        network_class = network(self.config["nonfinite"], self.algorithm)
-        self.net = network_class(schedule, placement, transport, self.config["seed"])
-        if self.setup.attack is not None:
-            self.net = AttackedNetwork(schedule, self.setup.attack, self.config["seed"])
-        self.net.background = bool(self.config["overlap"])
-        self.losses = torch.full((len(self.net.workers),), math.nan)
-        if self.timeline is not None:
-            self.watch = gossip.Watch(self.timeline, self.net, self.alive)
-
-    def _engine(self, state: Any, round: int = 0) -> Rounds:
-        steps, overlap, layout = self.config["local_steps"], self.config["overlap"], getattr(self.task, "layout", None)
-        options = {} if layout is None else {"where": layout.not_finite}
-        return Rounds(
-            self.algorithm, self.net, state, local_steps=steps, overlap=overlap, steps=round * steps, **options
+        self.config, self.setup, self.restored_schedule = config, setup, setup.schedule
+        options = RunOptions(
+            **{name: config[name] for name in ("local_steps", "overlap", "seed", "nonfinite")},
+            mix_buffers=config.get("buffers") == "mix",
+            cost=setup.cost,
+            attack=setup.attack,
+            faults=setup.faults,
+        )
+        x = setup.task.initial().expand(self.hosted_rows(placement), -1).clone()
+        super().__init__(
+            setup.task, setup.algorithm, setup.lossless or setup.schedule, x, options, placement, transport
         )
 
-    # -- the interface `Run` ---------------------------------------------------------------------------------------
-
-    @property
-    def round(self) -> int:
-        """Rounds done."""
-        return self.engine.rounds
-
-    @property
-    def steps(self) -> float:
-        """Local steps of a worker."""
-        return self.engine.steps
+    def hosted_rows(self, placement: gossip.Placement | None) -> int:
+        """The number of workers that begin in this process."""
+        return self.setup.schedule.n if placement is None else len(placement.rows)
 
     @property
     def over(self) -> bool:
@@ -95,24 +57,9 @@ class SynchronousRun:
         return self.round >= self.config["rounds"]
 
     @property
-    def models(self) -> Tensor:
-        """(m, d) the models here."""
-        return self.engine.models
-
-    @property
-    def bits(self) -> Tensor:
-        """(m,) bits that each worker here has sent."""
-        return self.net.meter.bits[self.net.workers]
-
-    @property
-    def simulated(self) -> float | None:
-        """Simulated seconds; every process must ask in the same round."""
-        return None if self.watch is None else self.watch.timeline.seconds
-
-    @property
-    def alive(self) -> tuple[int, ...]:
-        """The workers, by their numbers in the config."""
-        return tuple(range(self.config["n"]))
+    def step_counts(self) -> list[int]:
+        """Local steps of each worker."""
+        return [self.steps] * self.schedule.n
 
     def advance(self) -> bool:
         """Run rounds until an evaluation or a checkpoint is due; returns whether it is an evaluation."""
@@ -121,54 +68,13 @@ class SynchronousRun:
         self.advance_to(min([rounds, *stops]))
         return self.round % every == 0 or self.over
 
-    def advance_to(self, stop: int) -> None:
-        """Run rounds until `stop` are done."""
-        while self.round < stop:
-            self.run_round()
-
-    def run_round(self) -> None:
-        """One round."""
-        for _ in range(self.config["local_steps"]):
-            self.compute()
-        self.exchange()
-        if self.watch is not None:
-            self.watch.round(self.round - 1)
-
-    def exchange(self) -> None:
-        """The exchange of the models, and then of the buffers."""
-        self.engine.exchange()
-        if self.buffers:
-            self.buffers.exchange(self.net, self.workers, self.config.get("buffers") == "mix")
-
-    def compute(self) -> None:
-        """One local step."""
-        t = self.engine.steps
-        self.engine.compute(BatchGradient(lambda x: checked_gradient(self._gradient, x, t), self._aside))
-
-    def _gradient(self, x: Tensor, step: int) -> tuple[Tensor, Tensor]:
-        g, self.losses = self.task.gradient(x, self.workers, step)
-        return g, self.losses
-
-    @contextlib.contextmanager
-    def _aside(self) -> Iterator[None]:
-        """Evaluations inside change neither the buffers nor the recorded loss."""
-        losses = torch.as_tensor(self.losses).clone()
-        with self.buffers.unchanged():
-            yield
-        self.losses = losses
-
-    @property
-    def workers(self) -> Tensor:
-        """(m,) the workers whose rows are here."""
-        return self.net.workers
-
     def metrics(self) -> dict[str, float]:
         """Idle shares if seconds are simulated, and how often workers were left out because their rows were not finite."""
         row: dict[str, float] = (
             {} if self.watch is None else metrics.idleness(self.watch.timeline.idle, self.watch.timeline.seconds)
         )
-        if isinstance(self.net, SkippingNetwork):
-            row["nonfinite/left_out"] = int(self.net.gather(self.net.left_out).sum())
+        if self.options.nonfinite == "skip":
+            row["nonfinite/left_out"] = int(torch.cat((self.net.gather(self.counts), self.retired))[:, LEFT_OUT].sum())
         return row
 
     def table(self) -> dict[str, Any]:

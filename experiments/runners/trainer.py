@@ -14,6 +14,7 @@ from experiments.runners.asynchronous import EventRun
 from experiments.runners.building import Setup, build
 from experiments.runners.faults import FaultyRun
 from experiments.runners.loop import CHECKPOINT, Loop
+from experiments.runners.member import MemberRun
 from experiments.runners.supervisor import Member
 from experiments.runners.synchronous import SynchronousRun
 from gossip import checkpoint
@@ -31,7 +32,7 @@ def started(
     placement: gossip.Placement | None = None,
     transport: gossip.Transport | None = None,
     member: Member | None = None,
-    resumed: int = 0,
+    resumed: Mapping[str, Any] | None = None,
 ) -> SynchronousRun | EventRun:
     """The run of a config at its start, with faults or without, under any clock but the live one, which needs processes."""
     if setup.clock == "live":
@@ -41,8 +42,10 @@ def started(
         )
     if isinstance(setup.clock, gossip.Asynchronous):
         return EventRun(config, setup, placement, transport)
+    if member is not None:
+        return MemberRun(config, setup, emit, member, resumed)
     if setup.faults is not None:
-        return FaultyRun(config, setup, emit, member, resumed)
+        return FaultyRun(config, setup, emit, resumed["round"] if resumed else 0)
     return SynchronousRun(config, setup, placement, transport)
 
 
@@ -59,9 +62,9 @@ def resumable(config: Mapping[str, Any], setup: Setup, closing: bool = False) ->
     if large and setup.faults is None and table["n"] == config["n"]:
         checkpoint.compare_graphs(table, setup.schedule, setup.algorithm)
         return _refuse_finished(config, table["round"], closing)
-    run = started(config, setup)
+    run = started(config, setup, resumed=table)
     done = run.restore(table)
-    schedule = run.net.schedule if setup.faults is not None else setup.schedule
+    schedule = run.restored_schedule if isinstance(run, SynchronousRun) else setup.schedule
     checkpoint.compare_graphs(table, schedule, setup.algorithm)
     return _refuse_finished(config, done, closing)
 
@@ -108,13 +111,13 @@ def train(
     with torch.no_grad():
         seconds, restarted = 0.0, member is not None and member.restarts > 0
         resumes = config["resume"] is not None and not restarted
-        table = saved(config, setup.algorithm, setup.schedule) if resumes else {"round": 0}
-        run = started(config, setup, emit, placement, transport, member, table["round"])
+        table = saved(config, setup.algorithm, setup.schedule) if resumes else {}
+        run = started(config, setup, emit, placement, transport, member, table)
         if resumes:
             done, seconds = run.restore(table), table.get("seconds", 0.0)
             log.info("resumed from %s at round %d", config["resume"], done)
         folder = None if folder is None else Path(folder)
-        recover = run.recover if isinstance(run, FaultyRun) else None
+        recover = run.recover if isinstance(run, MemberRun) else None
         more = {"seconds": seconds, "worked": table.get("worked"), "recover": recover}
         loop = Loop(run, config, emit, folder=folder, keep=keep, **more)
         loop(begun=resumes or restarted)

@@ -8,6 +8,7 @@ from torch import Tensor
 from gossip.clocks.rounds import Rounds
 from gossip.membership.group import View
 from gossip.network.network import Network
+from gossip.network.skipping import SkippingNetwork
 from gossip.network.transport import Transport
 from gossip.state import tree
 from gossip.state.optimizer import LocalOptimizer, RowOptimizer
@@ -28,15 +29,22 @@ def recover(run: Rounds, view: View, net: Network, x: Tensor, rows: Tensor | Non
         rows: (m,), in a simulation the former row whose optimizer buffers each worker gets.
     """
     net.meter.continue_from(run.net.meter, view.workers)
+    if isinstance(net, SkippingNetwork) and isinstance(run.net, SkippingNetwork):
+        counts = dict(zip(_hosted_ids(run.net), run.net.left_out.tolist()))
+        net.left_out = torch.tensor([counts.get(worker, 0) for worker in _hosted_ids(net)])
     run.net, former = net, run.state
     run.restart(net, x.clone(), torch.tensor([0]) if rows is None else rows)
     if view.transport is None:
         return
     run.state = tree.mapped(_in_place, former, run.state)
-    _align_schedulers(run.state, view.transport)
+    _align_schedulers(run, view.transport)
     if run.algorithm.averages_all and not view.all_in("paused"):
         for optimizer in tree.optimizers(run.state).values():
             _equalise(optimizer, net)
+
+
+def _hosted_ids(net: Network) -> list[int]:
+    return [net.meter.ids[row] for row in net.workers.tolist()]
 
 
 def _in_place(name: str, old: Tensor | RowOptimizer, new: Any) -> Any:
@@ -46,14 +54,19 @@ def _in_place(name: str, old: Tensor | RowOptimizer, new: Any) -> Any:
     return old.copy_(new) if old.shape == new.shape else new
 
 
-def _align_schedulers(state: Any, transport: Transport) -> None:
-    """Advance the LR schedulers in an algorithm's state to the furthest of all workers."""
-    optimizers = [each for each in tree.optimizers(state).values() if isinstance(each, LocalOptimizer)]
+def _align_schedulers(run: Rounds, transport: Transport) -> None:
+    """Advance the LR schedulers in an algorithm's state to the furthest of all workers.
+
+    One that advances with every local step is left alone, because workers that are behind are about to take those steps.
+    """
+    optimizers = [each for each in tree.optimizers(run.state).values() if isinstance(each, LocalOptimizer)]
     if not optimizers:
         return
-    ticks = transport.gather([optimizer.ticks for optimizer in optimizers], "agree on the learning rate")
-    for optimizer, latest in zip(optimizers, map(max, zip(*ticks))):
-        optimizer.catch_up(latest)
+    own = [run.steps, *(optimizer.ticks for optimizer in optimizers)]
+    steps, *all_ticks = zip(*transport.gather(own, "agree on the learning rate"))
+    for optimizer, ticks in zip(optimizers, all_ticks):
+        if len({step - tick for step, tick in zip(steps, ticks)}) > 1:
+            optimizer.catch_up(max(ticks))
 
 
 def _equalise(optimizer: RowOptimizer, net: Network) -> None:

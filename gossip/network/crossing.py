@@ -20,6 +20,10 @@ from gossip.network.transport import Transport
 Use = Callable[[Step], Any]  # processes the columns of a step
 
 
+class DamagedMessage(RuntimeError):
+    """The checksum of a received message is wrong."""
+
+
 class Crossing:
     """The exchanges of a network with other processes, one after another.
 
@@ -147,7 +151,7 @@ class Crossing:
     def _refuse_changed(self, route: Route, number: int) -> None:
         for q, message in route.incoming.items():
             if number < message.steps and not message.intact(number):
-                raise RuntimeError(
+                raise DamagedMessage(
                     f"A message from rank {q} in round {self.round} was changed on its way, as the checksum of its chunk "
                     f"{number} is wrong. It was not used. Look at the memory and the network of both hosts."
                 )

@@ -5,7 +5,7 @@ import warnings
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
-from typing import Any, cast
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -160,6 +160,9 @@ class LocalOptimizer(RowOptimizer):
         like: the rows (m, d) that it will update.
         momentum: False if the algorithm adds momentum itself. An optimizer with momentum is then refused.
 
+    Attributes:
+        progress: if set, the scheduler follows the number of steps that it returns, instead of this optimizer's own.
+
     >>> x = torch.zeros(2, 3)
     >>> LocalOptimizer(sgd, x).step(x, torch.tensor([[1.0], [2.0]]).expand(2, 3))
     >>> x[:, 0]
@@ -179,6 +182,7 @@ class LocalOptimizer(RowOptimizer):
         made = factory([self._param])
         self.optimizer, self.scheduler = made if isinstance(made, tuple) else (made, None)
         self.momentum = momentum
+        self.progress: Callable[[], int] | None = None
         if not momentum:
             refuse_momentum(self.optimizer)
         for group in self.optimizer.param_groups:
@@ -196,7 +200,10 @@ class LocalOptimizer(RowOptimizer):
             unwrapped.step(self.optimizer)
         if self.scheduler is not None:
             vars(self.optimizer)["_opt_called"] = True  # a scheduler warns unless the optimizer has stepped first
-            self.scheduler.step()
+            if self.progress is None:
+                self.scheduler.step()
+            else:
+                self.catch_up(self.progress())
 
     def _step_used(self, x: Tensor, g: Tensor, layout: Layout) -> None:
         """Step, and then restore the numbers and buffers of each parameter in the rows that have no gradient for it."""
@@ -228,10 +235,12 @@ class LocalOptimizer(RowOptimizer):
 
     def catch_up(self, ticks: int) -> None:
         """Step the scheduler until it has made this many steps, like those of other workers."""
+        if self.scheduler is None or ticks <= self.ticks:
+            return
         with warnings.catch_warnings():
             warnings.simplefilter("ignore")  # torch expects a step of the optimizer before each
             for _ in range(ticks - self.ticks):
-                cast("Any", self.scheduler).step()
+                self.scheduler.step()
 
     @property
     def tensors(self) -> dict[str, Tensor]:

@@ -7,7 +7,6 @@ import logging
 from abc import abstractmethod
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
-from copy import deepcopy
 from functools import cache
 from typing import Any, ClassVar, NamedTuple
 
@@ -15,6 +14,7 @@ import torch
 from torch import Tensor, nn
 
 from gossip.algorithm import Algorithm
+from gossip.checkpoint.newcomer import load_optimizers
 from gossip.checkpoint.schema import CheckpointError, digest, seal
 from gossip.checkpoint.state import WorkerState
 from gossip.devices import as_double
@@ -356,11 +356,7 @@ class WrappedOptimizer(torch.optim.Optimizer):
         self._share()
         for name, leaf in self._leaves.items():
             leaf.copy_(state.leaves[name])
-        for name, own in self._optimizers.items():
-            tensors, plain = state.optimizers[name]
-            device = own.optimizer.param_groups[0]["params"][0].device
-            own.forget()
-            own.load({k: v.to(device if v.ndim else "cpu", copy=True) for k, v in tensors.items()}, deepcopy(plain))
+        load_optimizers(self._optimizers, state)
 
     @property
     def _message_dtype(self) -> str:

@@ -14,12 +14,13 @@ from gossip.checkpoint.state import WorkerState
 from gossip.clocks.live.checks import edges_of
 from gossip.clocks.live.clock import Live
 from gossip.clocks.live.pair import refuse_unless_pairwise
+from gossip.membership.live import LiveMember
 from gossip.network.transport import Transport
 from gossip.network.transport_join import BEFORE_DISCONNECT
 from gossip.step_size.search import prepare
 from gossip.wrapping.base import RunFacts, WrappedOptimizer
 from gossip.wrapping.gradient import LoopGradient
-from gossip.wrapping.live_member import LiveMember
+from gossip.wrapping.worker import WrappedWorker
 from graphs import Schedule, complete
 
 
@@ -112,14 +113,15 @@ class LiveOptimizer(WrappedOptimizer):
         row.show(self.z)
         row.refresh()
         BEFORE_DISCONNECT[id(self)] = self.finish
-        self._member = LiveMember(self, schedule, transport) if self._elastic else None
+        worker = _LiveWorker(self)
+        self._member = LiveMember(worker, self.live, schedule, transport) if self._elastic else None
         if self._member is not None:
-            self._member.start(facts, broadcast)
+            worker.join(self._member, facts, broadcast)
 
     @property
     def total(self) -> int:
         """The number of local steps of all workers, as far as this one knows."""
-        return self.live.total + (0 if self._member is None else self._member.offset)
+        return self.live.total if self._member is None else self._member.total
 
     @property
     def steps(self) -> int:
@@ -237,3 +239,13 @@ class LiveOptimizer(WrappedOptimizer):
     def _show(self) -> None:
         self.z.copy_(self.live.x)
         self.row.refresh()
+
+
+class _LiveWorker(WrappedWorker[LiveOptimizer]):
+    """See `gossip.membership.live.LiveWorker`."""
+
+    def use_clock(self, live: Live) -> None:
+        self.optimizer.live = live
+
+    def abandon(self) -> None:
+        BEFORE_DISCONNECT.pop(id(self.optimizer), None)

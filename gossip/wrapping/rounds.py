@@ -15,6 +15,8 @@ from gossip.checkpoint.lazy import mapped
 from gossip.checkpoint.migrations import resend
 from gossip.checkpoint.state import WorkerState
 from gossip.clocks.rounds import Rounds
+from gossip.membership.group import View
+from gossip.membership.lockstep import LockstepMember
 from gossip.network.network import Network
 from gossip.network.placement import Placement
 from gossip.network.skipping import SkippingNetwork, network
@@ -27,7 +29,7 @@ from gossip.wrapping.base import RunFacts, WrappedOptimizer
 from gossip.wrapping.buckets import BucketRounds
 from gossip.wrapping.gradient import LoopGradient
 from gossip.wrapping.measured import report, traced
-from gossip.wrapping.surviving import LockstepMember
+from gossip.wrapping.worker import WrappedWorker
 from graphs import Incompatible, Schedule, static
 
 
@@ -86,20 +88,23 @@ class GossipOptimizer(WrappedOptimizer):
         algorithm = prepare(algorithm, schedule, row.layout.d, row.layout, named=row.named_layout)
         placement = Placement.even(schedule.n, transport.size, transport.rank)
         verify(schedule, placement.blocks, plans=64)
+        connect = partial(_connect, network(nonfinite, algorithm), seed, integrity, bool(overlap))
         if self._elastic:  # alone, until it has entered the run
             net = Network(static(torch.ones(1, 1)), seed=seed)
         else:
-            net = network(nonfinite, algorithm)(schedule, placement, transport, seed, integrity=integrity)
-            net.background, net.channel = bool(overlap), transport.agreements - 1
+            net = connect(View(0, self.members, schedule, transport))
+            net.channel = transport.agreements - 1
         state = row.state_of(algorithm, net)
         made = partial(BucketRounds, row=row, count=buckets, integrity=integrity) if buckets > 1 else Rounds
         self.run: Rounds = made(algorithm, net, state, local_steps=local_steps, overlap=overlap, where=row.not_finite)
         row.show(self.run.models)
         row.refresh()
         self._buffers = MixedBuffers(model) if mix_buffers and model is not None and mixable(model) else None
-        self._member = LockstepMember(self, schedule, transport) if on_loss == "continue" else None
-        if self._member is not None:
-            self._member.start(facts, broadcast)
+        self._member: LockstepMember | None = None
+        if on_loss == "continue":
+            worker = WrappedWorker(self)
+            self._member = LockstepMember(worker, self.worker, self.run, schedule, transport, connect)
+            worker.join(self._member, facts, broadcast)
 
     @property
     def net(self) -> Network:
@@ -408,6 +413,14 @@ class GossipOptimizer(WrappedOptimizer):
             self.run.unmixed = 0
 
         self._collectively(average)
+
+
+def _connect(kind: Callable[..., Network], seed: int, integrity: bool, background: bool, view: View) -> Network:
+    """This worker's network in a view."""
+    n, transport = len(view.workers), cast("Transport", view.transport)
+    net = kind(view.schedule, Placement.even(n, n, transport.rank), transport, seed, integrity=integrity)
+    net.background = background
+    return net
 
 
 def average_(optimizer: WrappedOptimizer) -> None:

@@ -13,11 +13,13 @@ from torch import Tensor
 
 from gossip import rng
 from gossip.algorithm import Algorithm, Gradient, State
+from gossip.checkpoint.newcomer import Handover, load_optimizers
 from gossip.checkpoint.schema import without_room
 from gossip.clocks.asynchronous.subset_state import changed
 from gossip.clocks.finite import WorkerNotFinite, finite
 from gossip.clocks.live.checks import refuse
 from gossip.clocks.live.edge import BODY, HEADER, Closed, Edge, serve, start_threads
+from gossip.clocks.live.handover import encode_handover, receive_handover
 from gossip.clocks.live.last_rounds import mix, rounds_needed
 from gossip.clocks.live.pair import PairNetwork, kept_until_receive, refuse_unless_pairwise
 from gossip.clocks.live.protocol import ANSWER, COPY, END, MODEL, NOTE, REQUEST, Progress
@@ -68,7 +70,8 @@ class Live:
         seed: for the choice of neighbours, for compressors and for lost exchanges.
         drop: probability that an exchange is lost. Both of its messages are lost, so the sum is conserved.
         cut: returns the links (i, j), i < j, that cannot be used now.
-        restarts: how often this worker was restarted; a restarted worker begins with a neighbour's model.
+        restarts: how often this worker was restarted; a restarted worker begins with a neighbour's model, optimizer and
+            scheduler, and continues its own count of steps.
         returning: workers that may be restarted, so that their edges are kept.
         timeout: a neighbour that sends nothing for so many seconds is lost; more than the longest local step.
         answers: answer neighbours from now on; if False, from the first step, exchange or `finish` on, so that a checkpoint can
@@ -83,6 +86,8 @@ class Live:
         lost: neighbours that were lost, with the reasons.
         all_finished: after `finish`, whether all workers have finished; False if one was lost.
         received_model: whether a restarted worker has received a neighbour's model; if not, it came too late.
+        extra: what a restarted worker has received beside the state, see `Handover`.
+        capture_extra: returns the same for restarted neighbours; by default `extra`.
 
     >>> import gossip, graphs, tempfile
     >>> from concurrent.futures import ThreadPoolExecutor
@@ -133,7 +138,9 @@ class Live:
         self.error: BaseException | None = None
         self.ending = self._averaged = self.received_model = self.all_finished = False
         self._answering = answers
-        self._requests: list[Edge] = []  # for a copy of the model; they wait until this worker has one
+        self._requests: list[Edge] = []  # for a copy of the state; they wait until this worker has one
+        self.extra: dict[str, Any] = {}
+        self.capture_extra: Callable[[], dict[str, Any]] = lambda: self.extra
         self._last: Tensor | None = None  # the model after `finish`
         net = self._network(-1, Meter(topology.n))
         self.state = algorithm.init(x, net) if start is None else start(net)
@@ -394,31 +401,41 @@ class Live:
         with self.lock:
             self.lock.wait_for(lambda: self._answering or self.ending)
             kind, number = self.progress.update(header, edge.peer)
-        model = None
+        handover = None
         if kind in (MODEL, ANSWER):
             assert edge.net.link.incoming is not None
             edge.receive(edge.net.link.incoming, BODY)
         elif kind == COPY:
-            model = torch.empty(self.x.shape, dtype=self.x.dtype)
-            edge.receive(model, BODY)
+            handover = receive_handover(edge, number, self.x)
         with self.lock:
             if kind in (MODEL, ANSWER):
                 self._complete(edge, kind, number)
             elif kind == REQUEST:
                 self._requests.append(edge)
-            elif model is not None and not self.received_model:
-                rows = torch.zeros(1, dtype=torch.int64)
-                self.state = self.algorithm.restart(self.state, model.to(self.x), rows, edge.net)
-                self.received_model = True
+            elif handover is not None and not self.received_model:
+                self._take_over(handover, edge)
             while self._requests and (self.received_model or not self.restarts):
                 if (asking := self._requests.pop()).open:
-                    self._post(asking, COPY, self.x.cpu().clone())
+                    self._post(asking, COPY, encode_handover(self._hand_over(asking.peer)))
             self.lock.notify_all()
         if kind in (MODEL, ANSWER):  # without the lock: the neighbour may be paused
             edge.wait_until_sent()
             with self.lock:
                 edge.sending = False
         return kind != END
+
+    def _hand_over(self, peer: int) -> Handover:
+        """This worker's state for a restarted neighbour, with the steps that this neighbour is known to have taken."""
+        return Handover.of(self.x, self.saved_parts()[1], int(self.step_counts[peer]), "live", **self.capture_extra())
+
+    def _take_over(self, handover: Handover, edge: Edge) -> None:
+        """Continue from a neighbour's state."""
+        rows = torch.zeros(1, dtype=torch.int64)
+        self.state = self.algorithm.restart(self.state, handover.model.to(self.x, copy=True), rows, edge.net)
+        sent = handover.state.optimizers
+        load_optimizers({name: own for name, own in self.saved_parts()[1].items() if name in sent}, handover.state)
+        self.step_counts[self.rank] = handover.state.steps
+        self.extra, self.received_model = handover.extra, True
 
     def _complete(self, edge: Edge, kind: int, number: int) -> None:
         """Complete an exchange whose message has arrived: answer, unless this worker has sent its own already, and receive."""
@@ -456,7 +473,7 @@ class Live:
 
     def _post(self, edge: Edge, kind: int, body: Tensor | None = None) -> None:
         """Send without waiting, as the neighbour may be paused. Hold the lock, so that the data follow their header."""
-        header = self.progress.header(kind, edge.number)
+        header = self.progress.header(kind, len(body) if kind == COPY and body is not None else edge.number)
         try:
             works = [edge.send(header, HEADER)]
             if body is not None:

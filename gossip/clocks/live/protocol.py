@@ -7,7 +7,7 @@ from gossip.clocks.live.edge import Closed
 from graphs import Topology
 
 # Kinds of messages. MODEL begins an exchange, and ANSWER answers it. A restarted worker sends REQUEST to get a COPY of the
-# neighbour's model. A NOTE is a header alone, and END is the last message.
+# neighbour's `Handover`, whose header has its bytes in place of a number. A NOTE is a header alone, and END is the last message.
 MODEL, ANSWER, REQUEST, COPY, NOTE, END = range(6)
 # The status of a worker. Its state is STATUSES · restarts + status, so the larger of two states is the newer one.
 WORKING, FINISHED, LOST = range(3)

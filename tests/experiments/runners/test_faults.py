@@ -127,9 +127,10 @@ def test_directed_graphs_algorithms_that_cannot_restart_and_things_that_are_no_f
     class Stubborn(gossip.DPSGD):
         restarts = False
 
-    with pytest.raises(gossip.Incompatible, match="DPSGD cannot lose a worker or a link on a directed topology"):
-        Faults(Kill(1, round=1)).check(graphs.exponential(6), gossip.DPSGD(), real=False)
-    Faults(Kill(1, round=1)).check(graphs.exponential(6), gossip.SGP(), real=False)
+    with pytest.raises(gossip.Incompatible, match="DPSGD cannot lose a link of a fixed directed graph"):
+        Faults(Cut()).check(graphs.exponential(6), gossip.DPSGD(), real=False)
+    Faults(Cut()).check(graphs.exponential(6), gossip.SGP(), real=False)
+    Faults(Kill(1, round=1)).check(graphs.exponential(6), gossip.DPSGD(), real=False)
     with pytest.raises(gossip.Incompatible, match="Stubborn cannot go on after the loss"):
         Faults(Kill(1, round=1)).check(graphs.ring(6), Stubborn(), real=False)
     Faults(Drop(0.1)).check(graphs.ring(6), Stubborn(), real=False)
@@ -427,10 +428,10 @@ def test_a_process_that_returns_has_the_learning_rate_of_the_others(tmp_path):
 
 
 def test_a_death_while_a_run_is_resumed_is_told_at_its_round():
-    run, said = FaultyRun.__new__(FaultyRun), []
-    run.resumed, run.config, run.emit = 20, {"n": 3}, said.append
+    config, said = configured("n=3", "faults=kill"), []
+    run = FaultyRun(config, build(config), said.append, resumed=20)
     for round in (0, 25):  # 0: nobody has loaded the checkpoint yet
-        run._report_loss([1], Remains((0, 2), graphs.as_schedule(graphs.ring(2)), ((0, 2),)), round)
+        run.report_loss([1], Remains((0, 2), graphs.as_schedule(graphs.ring(2)), ((0, 2),)), round)
     assert [row["event"] for row in said] == [f"worker 1 lost at round {k}; 2 of 3 go on" for k in (20, 25)]
 
 
@@ -440,8 +441,8 @@ def test_a_death_at_round_0_and_a_return_one_round_later(tmp_path):
     assert record.status["reason"] == "worker 1 lost at round 0; 3 of 4 go on"
     assert record.rows[-1]["workers"] == 3
     options = (*options, "n=6", "topology=path", "faults=rejoin", "faults.worker=5", "faults.round=1", "faults.back=2")
-    record, _ = ran(tmp_path / "second", *options)  # worker 0 is rounds ahead when it hears of the death of worker 5
-    assert " worker 5 is back at round " in record.status["reason"] or "too late" in record.status["reason"]
+    record, _ = ran(tmp_path / "second", *options)  # worker 0 could be rounds ahead of worker 5
+    assert record.status["reason"] == "worker 5 lost at round 1; 5 of 6 go on; worker 5 is back at round 2"
 
 
 @pytest.mark.slow
@@ -461,7 +462,7 @@ def test_live_runs_stand_deaths_and_returns(tmp_path):
 @pytest.mark.parametrize(
     ("options", "told"),
     [
-        (("faults=kill", "cost=wan", "launch=workers"), "cost with a death in real processes"),
+        (("faults=kill", "faults.seconds=1", "cost=wan", "launch=workers"), "cost with a death at seconds"),
         (("faults=kill", "clock=asynchronous"), "faults with clock=asynchronous"),
         (("overlap=true", "clock=asynchronous"), "overlap=true with clock=asynchronous"),
         (("faults=kill", "launch=blocks"), "launch=blocks. There a death would take several"),
@@ -495,9 +496,7 @@ def test_a_real_run_with_a_death_overlaps_and_resumes(tmp_path):
     first, _ = ran(tmp_path / "a", *options, "rounds=30", "checkpoint_every=20")
     assert first.rows[-1]["workers"] == 3
     again, _ = ran(tmp_path / "b", *options, "rounds=50", "checkpoint_every=20", f"resume={tmp_path / 'a'}")
-    rounds = [row["round"] for row in again.rows]
-    assert rounds == [0, 10, rounds[2], 20, 30, 40, 50]
-    assert 10 <= rounds[2] <= 13  # where they met again
+    assert [row["round"] for row in again.rows] == [0, 10, 20, 30, 40, 50]
     assert again.rows[-1]["workers"] == 3
     assert again.status["status"] == "done"
 

@@ -1,58 +1,73 @@
-"""`wrap(…, on_loss="continue")` under the lockstep clock: rounds continue while workers are lost, leave and join."""
+"""A member under the lockstep clock: rounds continue while workers are lost, leave and join."""
 
 import contextlib
+import logging
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any
 
 import torch
 from torch import Tensor
 
+from gossip.clocks.rounds import Rounds
 from gossip.membership.group import Status, View
+from gossip.membership.member import Member, Worker
 from gossip.membership.recovery import recover
+from gossip.network.crossing import DamagedMessage
 from gossip.network.network import Network
-from gossip.network.placement import Placement
 from gossip.network.transport import PeerError, Transport
-from gossip.wrapping.member import Member
 from graphs import Schedule
 
-if TYPE_CHECKING:
-    from gossip.wrapping.rounds import GossipOptimizer
+log = logging.getLogger("gossip")
 
 
-class LockstepMember(Member["GossipOptimizer"]):
+class LockstepMember(Member):
     """A member that exchanges in rounds.
 
     After a loss, the exchange that failed is dropped, and each worker continues from its own model. Workers may be at different
     steps then: those behind take only local steps until `run.resumes_at`. A planned change drops nothing.
+
+    Args:
+        worker, id, schedule, transport: see `Member`.
+        run: the rounds of this worker's row.
+        connect: makes the network of a view.
     """
 
-    def __init__(self, optimizer: "GossipOptimizer", schedule: Schedule, transport: Transport) -> None:
-        super().__init__(optimizer, optimizer.algorithm, schedule, transport)
-        self._backup = torch.empty_like(optimizer.run.models)
+    def __init__(
+        self,
+        worker: Worker,
+        id: int,
+        run: Rounds,
+        schedule: Schedule,
+        transport: Transport | None,
+        connect: Callable[[View], Network],
+    ) -> None:
+        super().__init__(worker, id, run.algorithm, schedule, transport)
+        self.run, self._connect = run, connect
+        self._backup = torch.empty_like(run.models)
         self._damaged = False  # whether a failed exchange may have changed some columns of the model
 
     def before_step(self) -> None:
         """Carry out a planned change that is due."""
         self.transport.begin_step()
-        if self.changes is None or (change := self.changes.due(self.optimizer.steps)) is None:
+        if self.changes is None or (change := self.changes.due(self.run.steps)) is None:
             return
-        phase, run = "interrupted", self.optimizer.run
+        phase, run = "interrupted", self.run
         if change.step is not None:
             self.await_background_save()
             with contextlib.suppress(PeerError):  # the lost worker drops out in the same change
                 if run.in_flight:
-                    self._with_backup(run.receive)
+                    self.with_backup(run.receive)
                 phase = "paused"
                 self.transport.now.barrier("change the members")
         self.apply(change, phase)
 
     def attempt(self, exchange: Callable[[], Any]) -> bool:
         """Exchange with the neighbours. False if that was left out, because a worker was lost or others are ahead."""
-        run = self.optimizer.run
+        run = self.run
         if run.steps <= run.resumes_at and not run.in_flight:
             return False
         try:
-            return self._with_backup(exchange) is not False
+            return self.with_backup(exchange) is not False
         except PeerError as error:
             reason = str(error)  # not the error itself, whose traceback would keep the connections open
         self.regroup(reason)
@@ -63,7 +78,7 @@ class LockstepMember(Member["GossipOptimizer"]):
 
         The first one of a view leaves before the next step, because some workers have passed the end of this one already.
         """
-        run = self.optimizer.run
+        run = self.run
         while run.departs and run.steps >= run.resumes_at + after_step:
             try:
                 run.send()
@@ -72,13 +87,18 @@ class LockstepMember(Member["GossipOptimizer"]):
                 reason = str(error)
             self.regroup(reason)
 
-    def _with_backup(self, exchange: Callable[[], Any]) -> Any:
-        self._backup.copy_(self.optimizer.run.models)
+    def with_backup(self, exchange: Callable[[], Any]) -> Any:
+        """Exchange. If that fails, the next view begins from the model as it was before."""
+        self._backup.copy_(self.run.models)
         try:
             return exchange()
         except PeerError:
             self._damaged = True
             raise
+        except DamagedMessage as error:  # all regroup as after a loss, and none is missing
+            log.warning("The exchange of step %d is dropped. %s", self.run.steps, error)
+            self._damaged = True
+            raise PeerError(str(error)) from None
 
     @property
     def model(self) -> Tensor:
@@ -86,23 +106,17 @@ class LockstepMember(Member["GossipOptimizer"]):
 
     def suspend(self) -> None:
         if not self._damaged:
-            self._backup.copy_(self.optimizer.run.models)
+            self._backup.copy_(self.run.models)
         self._damaged = False
 
     def admits(self, statuses: list[Status]) -> bool:
         return all(status.phase == "paused" and status.step == statuses[0].step for status in statuses)
 
     def restore(self, view: View) -> None:
-        run, transport = self.optimizer.run, cast("Transport", view.transport)
-        net = Network(
-            view.schedule, Placement.even(transport.size, transport.size, transport.rank), transport, run.net.seed
-        )
-        net.background = bool(run.overlap)
-        recover(run, view, net, self._backup)
+        recover(self.run, view, self._connect(view), self._backup)
 
     def resume(self, former: View) -> None:
-        self.optimizer.run.resumes_at = self.view.step
-        self.optimizer._show()
+        self.run.resumes_at = self.view.step
         if isinstance(old := former.transport, Transport):  # `report` goes on counting
             new, ranks = self.transport.now, {worker: rank for rank, worker in enumerate(self.view.workers)}
             new.rounds, new.waited, new.exchanging = old.rounds, old.waited, old.exchanging

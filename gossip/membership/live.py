@@ -1,6 +1,6 @@
 """An elastic run under the live clock: workers meet only when the members change, each at its own next step."""
 
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, Protocol, cast
 
 from torch import Tensor
 
@@ -10,31 +10,47 @@ from gossip.clocks.live.clock import Live
 from gossip.clocks.live.pair import PairNetwork
 from gossip.membership.changes import Changes
 from gossip.membership.group import Status, View
+from gossip.membership.member import Member, Worker
 from gossip.membership.rendezvous import Incidents, hang_up
 from gossip.network.transport import Transport
-from gossip.network.transport_join import BEFORE_DISCONNECT
 from gossip.state import tree
-from gossip.wrapping.member import Member
 from graphs import Schedule
 
-if TYPE_CHECKING:
-    from gossip.wrapping.live import LiveOptimizer
+
+class LiveWorker(Worker, Protocol):
+    """A worker whose clock the member replaces."""
+
+    def use_clock(self, live: Live) -> None:
+        """Step and exchange by this clock from now on."""
+        ...
+
+    def abandon(self) -> None:
+        """The run has ended here, and is not to be finished any more."""
+        ...
 
 
-class LiveMember(Member["LiveOptimizer"]):
+class LiveMember(Member):
     """A member that exchanges in pairs. Each view has its own `Live`, whose exchanges all complete before the next begins.
 
     Attributes:
-        offset: added to the members' steps, it gives the steps taken so far: lost workers count, and inherited steps do not.
+        live: the clock of the present view.
     """
 
-    def __init__(self, optimizer: "LiveOptimizer", schedule: Schedule, transport: Transport) -> None:
-        super().__init__(optimizer, optimizer.live.algorithm, schedule, transport)
-        self.offset = 0
-        self._seed = optimizer.live.seed
+    def __init__(self, worker: LiveWorker, live: Live, schedule: Schedule, transport: Transport) -> None:
+        super().__init__(worker, transport.rank, live.algorithm, schedule, transport)
+        self.live, self._owner = live, worker
+        self._offset = (
+            0  # added to the members' steps, it gives the total: lost workers count, and inherited steps do not
+        )
+        self._seed = live.seed
         self._counts: list[tuple[int, int]] = []  # each member's own steps, and the total that it knows
         self._mean: Tensor | None = None
         self._entered = self._finished = False
+
+    @property
+    def total(self) -> int:
+        """The local steps that all workers have taken so far, as far as this one knows."""
+        return self.live.total + self._offset
 
     def before_step(self) -> None:
         """Carry out a change, once all members have answered its request."""
@@ -49,7 +65,7 @@ class LiveMember(Member["LiveOptimizer"]):
         self.transport.begin_step()
         changes = cast("Changes", self.changes)
         while not self._finished:
-            self.optimizer.live.finish(rounds=0)
+            self.live.finish(rounds=0)
             if changes.leaving:
                 self._leave()
             if not changes.presence.connected:  # without a store, the members cannot change
@@ -60,7 +76,7 @@ class LiveMember(Member["LiveOptimizer"]):
 
     def report(self) -> dict[str, Any]:
         """The entries of the live report that name workers, by worker id."""
-        live, workers = self.optimizer.live, self.optimizer.live.meter.ids
+        live, workers = self.live, self.live.meter.ids
         share = dict(zip(workers, live.share))
         absent = dict.fromkeys(sorted(set(range(self.schedule.n)) - set(self.view.workers)), "it is not in the run")
         return {
@@ -70,19 +86,19 @@ class LiveMember(Member["LiveOptimizer"]):
         }
 
     def close(self) -> None:
-        BEFORE_DISCONNECT.pop(id(self.optimizer), None)
-        self.optimizer.live.leave()
+        self._owner.abandon()
+        self.live.leave()
         super().close()
 
     @property
     def model(self) -> Tensor:
-        return self.optimizer.live.x
+        return self.live.x
 
     def suspend(self) -> None:
         if self.changes is not None:
             self.changes.needed = lambda: False
             self.changes.request()  # the others come only if they are asked
-        self.optimizer.live.finish(rounds=0)
+        self.live.finish(rounds=0)
 
     def admits(self, statuses: list[Status]) -> bool:
         return any(status.phase == "paused" for status in statuses)
@@ -93,23 +109,22 @@ class LiveMember(Member["LiveOptimizer"]):
 
     def restore(self, view: View) -> None:
         transport = cast("Transport", view.transport)
-        self._counts = transport.gather((self.optimizer.steps, self.optimizer.total), "count the steps")
+        self._counts = transport.gather((self.worker.steps, self.total), "count the steps")
         if self.algorithm.memory and not view.all_in("finished"):  # the public copies of all edges start there
             self._mean = transport.sum_(self.model.clone(), "average the models").div_(transport.size)
 
     def resume(self, former: View) -> None:
-        optimizer, view, rendezvous = self.optimizer, self.view, self.membership.rendezvous
-        old = optimizer.live
+        old, view, rendezvous = self.live, self.view, self.membership.rendezvous
         for edge in old.edges.values():
             edge.release()
         if view.all_in("finished"):
             self._finished = True
             return
-        optimizer.live = live = Live(
+        self.live = live = Live(
             self.algorithm,
             self.model if self._mean is None else self._mean,
             edges_of(view.schedule),
-            view.workers.index(self.worker),
+            view.workers.index(self.id),
             rendezvous.scratch("live"),
             start=self._state,
             seed=self._seed + (view.generation - 1 << 32),  # no view repeats the random numbers of another
@@ -119,14 +134,14 @@ class LiveMember(Member["LiveOptimizer"]):
             incidents=self._incidents,
         )
         live.continue_from(old, view.workers, [steps for steps, _ in self._counts])
-        self.offset = max(total for _, total in self._counts) - live.total
+        self._offset = max(total for _, total in self._counts) - live.total
         self._mean, self._entered = None, True
         cast("Changes", self.changes).needed = lambda: bool(live.lost)
-        optimizer._show()
+        self._owner.use_clock(live)
 
     def _state(self, net: PairNetwork) -> State:
         """The state with a new memory of the edges. A worker that has just entered keeps only its model and optimizers."""
-        state = self.optimizer.live.state
+        state = self.live.state
         fresh = tree.nodes(self.algorithm.init(self.model.clone(), net))
         for name, leaf in tree.nodes(state).items():
             if isinstance(leaf, Tensor) and (not self._entered or name.partition(".")[0] in self.algorithm.memory):

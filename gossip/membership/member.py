@@ -1,16 +1,16 @@
-"""A wrapped optimizer as a member of a run whose workers change: what both clocks have in common."""
+"""A process as a member of a run whose workers change: what `wrap` and the command, and both clocks, have in common."""
 
-import dataclasses
 import logging
 from abc import ABC, abstractmethod
-from typing import Any, Generic, NoReturn, TypeVar, cast
+from collections.abc import Callable
+from typing import Any, NoReturn, Protocol, cast
 
 import torch
 from torch import Tensor
 
 from gossip import checkpoint
 from gossip.algorithm import Algorithm
-from gossip.checkpoint import WorkerState
+from gossip.checkpoint.newcomer import Handover
 from gossip.faults import Remains
 from gossip.membership.admission import Application
 from gossip.membership.changes import Change, Changes
@@ -24,41 +24,68 @@ from gossip.membership.transport import FaultTolerantTransport
 from gossip.network.transport import PeerError, Transport
 from gossip.network.transport_elastic import ElasticTransport
 from gossip.network.transport_join import BEFORE_DISCONNECT, address
-from gossip.wrapping.base import WrappedOptimizer
 from graphs import Schedule
 
 log = logging.getLogger("gossip")
 APPLICATIONS = 20  # of a newcomer; one fails if a member is lost at the same moment
-Optimizer = TypeVar("Optimizer", bound=WrappedOptimizer)
+Broadcast = Callable[
+    [Transport, Tensor], None
+]  # gives all founders the row, and whatever else is to be equal, of rank 0
 
 
-class Member(ABC, Generic[Optimizer]):
-    """Regroups with the other workers after a loss and, in an elastic run, when workers join and leave.
+class Worker(Protocol):
+    """What a member needs of the training that it takes part for: a wrapped optimizer, or a process of the command."""
+
+    @property
+    def steps(self) -> int:
+        """Local steps done."""
+        ...
+
+    def capture(self) -> Handover:
+        """The state for a newcomer. The member puts its own `model` into it."""
+        ...
+
+    def load(self, handover: Handover) -> None:
+        """Take over a donor's state, except the model."""
+        ...
+
+    def adopt(self, view: View) -> None:
+        """Training goes on in this view."""
+        ...
+
+
+class Member(ABC):
+    """Regroups with the other workers after a loss, and when workers join and leave.
 
     Args:
-        optimizer: one that has not stepped yet.
+        worker: one that has not stepped yet.
+        id: its worker id.
         algorithm, schedule: of the run, for all n workers.
-        transport: as `connect` returned it.
+        transport: as `connect` returned it; None if `enter` makes the first connections.
 
     Attributes:
         view: the present members.
         transport: their collectives, which survive losses.
+        joined: whether this worker came into a running run, and began with the state of a neighbour.
     """
 
     membership: Membership
 
-    def __init__(self, optimizer: Optimizer, algorithm: Algorithm, schedule: Schedule, transport: Transport) -> None:
-        self.optimizer = optimizer
+    def __init__(
+        self, worker: Worker, id: int, algorithm: Algorithm, schedule: Schedule, transport: Transport | None
+    ) -> None:
+        self.worker = worker
+        self.id = id
         self.algorithm = algorithm
         self.schedule = schedule
-        self.worker = transport.rank
         self.view = View(0, tuple(range(schedule.n)), schedule, transport)
-        self.transport = FaultTolerantTransport(transport, self.regroup)
+        self.transport = FaultTolerantTransport(cast("Transport", transport), self.regroup)
         self.changes: Changes | None = None
+        self.joined = False
         self._connection = transport if isinstance(transport, ElasticTransport) else None
         self._presence: Presence | Liveness | None = None
         self._phase: str | None = None  # of the present regrouping, see `Status`; None without a state
-        self._broadcasts = False
+        self._broadcast: Broadcast | None = None
 
     # -- what a clock provides -------------------------------------------------------------------------------------
 
@@ -85,42 +112,53 @@ class Member(ABC, Generic[Optimizer]):
 
     # -- start and end ---------------------------------------------------------------------------------------------
 
-    def start(self, facts: dict[str, Any], broadcast: bool) -> None:
-        """Take part in the run. In an elastic one, this waits until the worker has founded or joined it."""
-        self.optimizer._transport = cast("Transport", self.transport)
+    def start(self, facts: dict[str, Any], broadcast: Broadcast | None) -> None:
+        """Take part in the run of the transport. In an elastic one, this waits until the worker has founded or joined it.
+
+        Args:
+            facts: what must be equal at all workers of an elastic run, by name.
+            broadcast: called at its founders.
+        """
         if self._connection is None:
             self._watch(self.transport.now)
         else:
-            self._broadcasts = broadcast
+            self._broadcast = broadcast
             try:
-                self._enter(self._connection, facts)
+                self._apply_to(self._connection, facts)
             except BaseException:
                 self.close()
                 raise
         BEFORE_DISCONNECT[id(self)] = self.end
 
+    def enter(self, membership: Membership, founds: bool) -> View | None:
+        """Connect to the members who expect this process, as a founder or as a newcomer; None if it is not admitted."""
+        self.membership, self.joined = membership, not founds
+        self._phase = "starting" if founds else None
+        if (view := self._next_view()) is not None:
+            if isinstance(self._presence, Presence):  # before `resume`, in which a clock may ask for changes
+                self.changes = Changes(self._presence, membership, view)
+            self._adopt(view)
+        return view
+
     def _watch(self, transport: Transport) -> None:
         store = transport.store("survivors")
-        self._presence = ports = Liveness(store, self.worker, address(), transport.size)
-        rendezvous = Rendezvous(store, self.worker, lambda: (ports.dead(), []), transport.timeout)
+        self._presence = ports = Liveness(store, self.id, address(), transport.size)
+        rendezvous = Rendezvous(store, self.id, lambda: (ports.dead(), []), transport.timeout)
         self.membership = Membership(rendezvous, self.view.workers)
         transport.barrier("publish the ports that show losses")
 
-    def _enter(self, connection: ElasticTransport, facts: dict[str, Any]) -> None:
+    def _apply_to(self, connection: ElasticTransport, facts: dict[str, Any]) -> None:
         for _ in range(APPLICATIONS):
             self._presence = presence = Presence(connection)
-            self.membership, founds = Application(presence, facts).wait()
-            presence.heartbeats.watch(self.membership.members)
-            self._phase = "starting" if founds else None
-            if (view := self._next_view()) is not None:
-                self.changes = Changes(presence, self.membership, view)
-                self.transport.alone = self.optimizer.joined = not founds
+            membership, founds = Application(presence, facts).wait()
+            presence.heartbeats.watch(membership.members)
+            if self.enter(membership, founds) is not None:
+                self.transport.alone = self.joined
                 connection.members, connection.on_close = self.transport, self.close
-                self._adopt(view)
                 return
             presence.close()  # apply again under a new ticket, so that nobody expects a state of the old one
         raise PeerError(
-            f"Worker {self.worker} was invited {APPLICATIONS} times and never admitted. Each time a member was lost meanwhile. "
+            f"Worker {self.id} was invited {APPLICATIONS} times and never admitted. Each time a member was lost meanwhile. "
             "Look at the members' logs."
         )
 
@@ -142,7 +180,7 @@ class Member(ABC, Generic[Optimizer]):
             self._presence.close()
 
     def _leave(self) -> NoReturn:
-        log.warning("worker %d leaves at step %d, on SIGTERM", self.worker, self.optimizer.steps)
+        log.warning("worker %d leaves at step %d, on SIGTERM", self.id, self.worker.steps)
         self.close()
         hang_up()
         raise SystemExit(0)
@@ -167,18 +205,23 @@ class Member(ABC, Generic[Optimizer]):
         Raises:
             PeerError: the others have continued without this worker, or no edges connect it to them any more.
         """
+        view = self.try_regroup(reason, phase)
+        if view is None and not self.membership.rendezvous.finished_with(self.view.generation):
+            self.close()
+            raise PeerError(
+                f"Worker {self.id} was left out, and the others go on. It came too late, or only lost workers connected "
+                f"it to them. Look for the first loss. {reason}"
+            )
+        return view
+
+    def try_regroup(self, reason: str, phase: str = "interrupted") -> View | None:
+        """As `regroup`, but a worker that is left out gets None too."""
         if reason:
             log.info("%s", reason)
         self._phase, before = phase, self.membership.members
         if (view := self._next_view()) is not None:
             self._report(before, view, reason)
             self._adopt(view)
-        elif not self.membership.rendezvous.finished_with(self.view.generation):
-            self.close()
-            raise PeerError(
-                f"Worker {self.worker} was left out, and the others go on. It came too late, or only lost workers connected "
-                f"it to them. Look for the first loss. {reason}"
-            )
         return view
 
     @torch.no_grad()
@@ -195,32 +238,39 @@ class Member(ABC, Generic[Optimizer]):
         except PeerError as error:
             log.warning("A background save was cut off by a loss. The former checkpoint remains. %s", error)
 
+    @torch.no_grad()
     def _adopt(self, view: View) -> None:
         former, self.view = self.view, view
         self.transport.now = cast("Transport", view.transport)
-        self.optimizer.members = view.workers
         if self.changes is not None:
             self.changes.follow(view)
-        with torch.no_grad():
-            self.resume(former)
+        self.resume(former)
+        self.worker.adopt(view)
 
     def _status(self) -> Status | None:
-        return None if self._phase is None else Status(self.optimizer.steps, self.transport.completed, self._phase)
+        return None if self._phase is None else Status(self.worker.steps, self.transport.completed, self._phase)
 
     def _select(self, statuses: Statuses) -> Remains:
         known = {worker: status for worker, status in statuses.items() if status}
-        workers = tuple(statuses if self.admits(list(known.values())) else known)
+        admitted = statuses if self.admits(list(known.values())) else known
+        return self.restrict(tuple(admitted), statuses)
+
+    def restrict(self, workers: tuple[int, ...], statuses: Statuses) -> Remains:
+        """Those of the admitted workers that continue, and their schedule; the same in every process."""
         return restrict(self.schedule, workers, self.algorithm, bridge=self._connection is not None)
 
     def _restore(self, view: View) -> None:
-        if self._broadcasts and view.all_in("starting"):
-            with self.optimizer.row.in_place():
-                self.optimizer._broadcast(cast("Transport", view.transport), self.model)
+        if self._broadcast is not None and view.all_in("starting"):
+            self._broadcast(cast("Transport", view.transport), self.model)
         donors = choose_donors(view, [worker for worker, status in view.statuses.items() if status.phase == "paused"])
-        if (state := hand_over(view, donors, self._capture)) is not None:
-            self._load(state)
-            self._phase = "paused"
+        if (sent := hand_over(view, donors, self._capture)) is not None:
+            self.worker.load(handover := Handover.from_dict(sent))
+            self.model.copy_(handover.model)
+            self.transport.completed, self._phase = sent["collectives"], "paused"
         self.restore(view)
+
+    def _capture(self) -> dict[str, Any]:
+        return self.worker.capture().with_model(self.model).to_dict() | {"collectives": self.transport.completed}
 
     def _report(self, before: tuple[int, ...], view: View, reason: str) -> None:
         worker_of, now = self.membership.rendezvous.worker_of, set(self.membership.members)
@@ -234,28 +284,3 @@ class Member(ABC, Generic[Optimizer]):
         if now == set(before) and "no answer" in reason:
             text = "Step %d: one worker did not answer in time. None was lost, and all are connected again. Raise the timeout."
             log.warning(text, view.step)
-
-    # -- the hand-over ---------------------------------------------------------------------------------------------
-
-    def _capture(self) -> dict[str, Any]:
-        """What a newcomer gets. The algorithm's memory is left out, as it restarts from the model."""
-        optimizer = self.optimizer
-        optimizer._show()  # or what has just been received would count as a write by the loop
-        return {
-            "worker": dataclasses.replace(optimizer.worker_state().for_newcomer(), leaves={}).to_dict(),
-            "model": self.model,
-            "untrained": optimizer.row.untrained,
-            "registered": optimizer._registered.capture(),
-            "collectives": self.transport.completed,
-            "compared": optimizer._compared,
-        }
-
-    def _load(self, state: dict[str, Any]) -> None:
-        optimizer = self.optimizer
-        for tensor, value in zip(optimizer.row.untrained, state["untrained"], strict=True):
-            tensor.copy_(value)
-        donor = WorkerState.from_dict(state["worker"])
-        optimizer.load_worker_state(dataclasses.replace(donor, leaves=optimizer._leaves))
-        self.model.copy_(state["model"])
-        optimizer._registered.receive(state["registered"], optimizer.param_groups)
-        self.transport.completed, optimizer._compared = state["collectives"], state["compared"]

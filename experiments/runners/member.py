@@ -1,0 +1,235 @@
+"""The command's rounds with faults in real processes: one worker each, which is a `LockstepMember` as under `wrap`."""
+
+import contextlib
+import math
+from collections.abc import Mapping
+from typing import Any, cast
+
+import torch
+from torch import Tensor
+
+import gossip
+import graphs
+from experiments.runners import supervisor
+from experiments.runners.buffers import restore_buffers
+from experiments.runners.faults import Emit, FaultyRun
+from experiments.runners.setup import Setup
+from gossip.checkpoint.newcomer import Handover, load_optimizers
+from gossip.faults import Remains
+from gossip.membership.group import Statuses, View
+from gossip.membership.lockstep import LockstepMember
+from gossip.membership.rendezvous import hang_up
+from gossip.oracle.buffers import portable
+from gossip.state import tree
+from gossip.state.optimizer import LocalOptimizer
+
+
+class MemberRun(FaultyRun):
+    """One worker's rounds, while other processes die and are restarted. It is the `Worker` of its member.
+
+    Planned deaths and returns take place between two rounds, so the run is that of a simulation. Any other death raises a
+    `PeerError`, after which the training loop calls `recover` and evaluates, in every process.
+
+    Args:
+        emit: see `FaultyRun`; every process reports what it notices.
+        process: the link to the launcher, which detects deaths.
+        resumed: the checkpoint that is about to be loaded.
+
+    Attributes:
+        active: False once this worker has no part in the run any more.
+    """
+
+    def __init__(
+        self,
+        config: Mapping[str, Any],
+        setup: Setup,
+        emit: Emit,
+        process: supervisor.Member,
+        resumed: Mapping[str, Any] | None = None,
+    ) -> None:
+        self.process, self.active = process, True
+        self._founders = tuple((resumed or {}).get("alive", range(config["n"])))
+        self._paused: set[int] = set()  # numbers of the pauses that have taken place
+        self._owes_recovery = False  # whether it has regrouped with processes that are in `recover`
+        super().__init__(config, setup, emit, resumed["round"] if resumed else 0)
+
+    def start(self, x: Tensor, placement: gossip.Placement | None) -> None:
+        """Connect to the other founders. A worker that was restarted, or is dead in the checkpoint, waits for its return."""
+        own, membership = self.process.worker, self.process.membership
+        self.engine = self.make_engine(x, gossip.Network(graphs.static(torch.ones(1, 1))))
+        self.member = _LaunchedMember(self)
+        self._first_round = self.resumed  # pauses before it are over
+        if self.process.restarts or own not in self._founders:
+            self._await_return()
+            return
+        membership.members = self._founders
+        self._follow(self.member.enter(membership, founds=True))
+        if self.active:
+            self.apply_changes()
+        self._owes_recovery = False  # all evaluate or load next, wherever a loss has found them
+
+    def hosted_rows(self, placement: gossip.Placement | None) -> int:
+        return 1
+
+    @property
+    def over(self) -> bool:
+        """Whether all rounds are done, or this worker is cut off."""
+        return not self.active or (super().over and not self._owes_recovery)
+
+    def advance(self) -> bool:
+        evaluates = not self._owes_recovery and super().advance()
+        if self._owes_recovery:
+            raise gossip.PeerError("A worker was lost while the members changed.")
+        return evaluates
+
+    def run_round(self) -> None:
+        self.process.pause_if_due(self.faults, self.round, self._paused, self._first_round)
+        super().run_round()
+
+    def exchange(self) -> None:
+        self.member.with_backup(super().exchange)
+
+    def end(self) -> None:
+        """Disconnect, together with the others; a later death is no loss any more."""
+        if self.active:
+            gossip.disconnect()
+            self.process.membership.rendezvous.finish()
+
+    # -- changes of the members ------------------------------------------------------------------------------------
+
+    def change_members(self, dying: list[int], returning: list[int]) -> bool:
+        # Nobody dies or hangs up before all have arrived here, or a worker that is behind would lose an exchange. The barrier
+        # itself may fail, as the first to pass it do just that.
+        with contextlib.suppress(gossip.PeerError):
+            self.retire(dying)
+            _ = self.simulated  # reads the meters of all workers
+            cast("gossip.Transport", self.transport).barrier("change the members")
+        if self.process.worker in dying:
+            self.process.die()
+        self.process.membership.invite(returning)
+        self._follow(self.member.try_regroup("", "paused"), "paused")
+        return self.active and not self._owes_recovery
+
+    def recover(self, reason: str) -> None:
+        """Regroup after a loss, and take the local steps that the furthest worker has taken, without exchanges."""
+        if not self._owes_recovery:
+            self._follow(self.member.try_regroup(reason))
+        self._owes_recovery = False
+        if not self.active:
+            return
+        engine = self.engine
+        engine.resumes_at = math.ceil(engine.resumes_at / self.local_steps) * self.local_steps
+        while engine.steps < engine.resumes_at:
+            self.compute()
+        for optimizer in tree.optimizers(engine.state).values():
+            if isinstance(optimizer, LocalOptimizer) and optimizer.factory is getattr(
+                self.algorithm, "optimizer", None
+            ):
+                optimizer.catch_up(engine.steps)  # under AllReduce it steps in the exchange, which was dropped
+        self.check_plan_again()
+
+    def _await_return(self) -> None:
+        """Wait until the others admit this worker, if the faults let it return."""
+        own, view = self.process.worker, None
+        while view is None and any(kill.worker == own and kill.back is not None for kill in self.faults.kills):
+            if self.process.await_invitation() is None:
+                self.announce(f"worker {own} came back too late", [])
+                break
+            view = self.member.enter(self.process.membership, founds=False)
+        self._follow(view, "paused")
+        self._first_round = self.round
+
+    def _follow(self, view: View | None, expected: str | None = None) -> None:
+        """Go on in a view, or end without one. Members that were not in the `expected` phase have come from `recover`."""
+        self.active = view is not None
+        self._owes_recovery = view is not None and expected is not None and not view.all_in(expected)
+        if view is None:
+            self.net = cast("Any", None)
+            hang_up()
+
+    def connect_view(self, view: View) -> gossip.Network:
+        """The network of a view. Rounds that the timeline has not read yet are lost with the former one."""
+        self.transport, self.watch = view.transport, None
+        return self.connect(view.workers, view.schedule)
+
+    # -- the interface `Worker` ------------------------------------------------------------------------------------
+
+    def capture(self) -> Handover:
+        return Handover.of(
+            self.models,
+            tree.optimizers(self.engine.state),
+            self.steps,
+            buffers=portable(self.buffers[self.process.worker]),
+            retired=self.retired,
+            returned=[kill in self.returned for kill in self.faults.kills],
+            timeline=None if self.timeline is None else self.timeline.state_dict(),
+        )
+
+    def load(self, handover: Handover) -> None:
+        state, extra = handover
+        load_optimizers(tree.optimizers(self.engine.state), state)
+        self.engine.steps, self.retired = state.steps, extra["retired"].clone()
+        self.buffers.load([self.process.worker], [extra["buffers"]])
+        self.returned = {kill for kill, returned in zip(self.faults.kills, extra["returned"]) if returned}
+        if self.timeline is not None:
+            self.timeline.load_state_dict(extra["timeline"])
+
+    def adopt(self, view: View) -> None:
+        """Nothing to do: `connect_view` has followed it."""
+
+    # -- checkpoints -----------------------------------------------------------------------------------------------
+
+    def restore(self, table: dict[str, Any]) -> int:
+        """Go on from a checkpoint; returns its round. A worker that has returned since has a neighbour's state already."""
+        while self.active and not self.member.joined and not self._owes_recovery:
+            try:
+                super().restore(table)
+                # whoever passes this barrier knows that all have loaded, so no later recovery meets a worker at round 0
+                cast("gossip.Transport", self.transport).barrier("load the checkpoint")
+                break
+            except gossip.PeerError as error:
+                reason = str(error)  # not the error itself, whose traceback would keep the connections open
+            self._follow(self.member.try_regroup(reason, "starting"), "starting")
+        return table["round"]
+
+    def load_rows(self, table: dict[str, Any], saved: Remains) -> None:
+        """If others have died since the checkpoint, this worker restarts from its row of it."""
+        if saved.workers == self.alive:
+            super().load_rows(table, saved)
+            return
+        net, row = gossip.Network(saved.schedule), torch.tensor([saved.workers.index(self.process.worker)])
+        state = self.algorithm.init(self.task.initial().expand(net.n, -1).clone(), net)
+        self.engine.steps = gossip.checkpoint.restore(table, state, net) * self.local_steps
+        self.engine.state = state
+        restore_buffers(self.buffers, table, row, self.workers)
+        left = self.restrict(self.alive, self.round - 1)
+        self.engine.restart(self.connect(left.workers, left.schedule), self.algorithm.params(state)[row].clone(), row)
+
+
+class _LaunchedMember(LockstepMember):
+    """A member whose schedule has the run's cut links and lost messages, and whose changes go into the record."""
+
+    def __init__(self, run: MemberRun) -> None:
+        super().__init__(run, run.process.worker, run.engine, run.schedule, None, run.connect_view)
+        self._owner = run
+
+    def restrict(self, workers: tuple[int, ...], statuses: Statuses) -> Remains:
+        run = self._owner
+        rounds = {
+            w: max(status.step - (status.phase == "interrupted"), 0) // run.local_steps
+            for w, status in statuses.items()
+            if status
+        }
+        latest = math.ceil(max(status.step for status in statuses.values() if status) / run.local_steps)
+        left = run.restrict(workers, latest)
+        if not rounds.keys() & left.workers:  # the largest part of the graph has no model
+            left = run.restrict(tuple(rounds), latest)
+        # Before the processes connect, and by all of them: whoever reports a loss may be the next to die.
+        if lost := sorted(set(self.membership.members) - set(statuses)):
+            run.report_loss(lost, left, min(rounds.values()))
+        return left
+
+    def restore(self, view: View) -> None:
+        if view.newcomers:
+            self._owner.report_return(list(view.newcomers), view.step // self._owner.local_steps)
+        super().restore(view)

@@ -1,0 +1,23 @@
+"""The parts of a run, as `experiments.runners.building` makes them from a config."""
+
+from typing import Literal, NamedTuple
+
+import gossip
+from experiments.data.protocols import Task
+from gossip.byzantine.attacks import Attack
+from graphs import Schedule, Topology
+
+
+class Setup(NamedTuple):
+    """The parts of a run, built from its config."""
+
+    task: Task
+    algorithm: gossip.Algorithm
+    schedule: Schedule
+    topology: Topology | None
+    cost: gossip.Cost | None
+    faults: gossip.Faults | None = None
+    attack: Attack | None = None
+    clock: gossip.Asynchronous | Literal["live"] | None = None  # None: rounds in lockstep
+    read: tuple[str, ...] = ()  # how the user's files were read
+    lossless: Schedule | None = None  # the schedule without the messages that the faults drop, if they drop any

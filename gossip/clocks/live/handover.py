@@ -1,0 +1,44 @@
+"""The message with which a restarted live worker gets its neighbour's state."""
+
+import logging
+
+import torch
+from torch import Tensor
+
+from gossip.checkpoint.newcomer import Handover
+from gossip.clocks.live.edge import BODY, Closed, Edge
+from gossip.network.plain import decode, encode
+
+log = logging.getLogger("gossip")
+# A longer message than so many models and so many more bytes is not believed.
+MOST_MODELS, MOST_BYTES = 64, 1 << 30
+
+
+def encode_handover(handover: Handover) -> Tensor:
+    """(bytes,) uint8, a copy. An optimizer or scheduler whose state is not plain data stays behind, with a warning."""
+    try:
+        data = encode(handover.to_dict())
+    except TypeError as error:
+        log.warning("A restarted neighbour gets this worker's model only, and its optimizer starts anew. %s", error)
+        data = encode(Handover.of(handover.model, {}, handover.state.steps, "live").to_dict())
+    return torch.frombuffer(data, dtype=torch.uint8)
+
+
+def receive_handover(edge: Edge, length: int, like: Tensor) -> Handover:
+    """The hand-over of `length` bytes that the neighbour has announced, for a worker whose model is `like`.
+
+    Raises:
+        Closed: the connection has failed, or the message is no state of such a worker.
+    """
+    if not 0 < length <= MOST_MODELS * like.nbytes + MOST_BYTES:
+        raise Closed(f"worker {edge.peer} announced a state of {length} bytes for a model of {like.nbytes}")
+    data = bytearray(length)
+    edge.receive(torch.frombuffer(data, dtype=torch.uint8), BODY)
+    try:
+        handover = Handover.from_dict(decode(data))
+        shape = handover.model.shape
+    except (AttributeError, KeyError, TypeError, ValueError) as error:
+        raise Closed(f"worker {edge.peer} sent a state that cannot be read: {error}") from error
+    if shape != like.shape:
+        raise Closed(f"worker {edge.peer} sent a model of shape {tuple(shape)}, and this one has {tuple(like.shape)}")
+    return handover

@@ -1,0 +1,299 @@
+"""The driver of rounds in lockstep, with their faults, attacks and simulated time. `simulate` and the command iterate over it."""
+
+import contextlib
+import logging
+import math
+from collections.abc import Callable, Collection, Iterator
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from gossip.algorithm import Algorithm
+from gossip.byzantine.attacked import AttackedNetwork
+from gossip.byzantine.attacks import Attack
+from gossip.clocks.gradient import BatchGradient
+from gossip.clocks.rounds import Rounds, checked_gradient
+from gossip.cost.model import Cost
+from gossip.cost.timeline import Timeline
+from gossip.cost.watch import Watch
+from gossip.faults import Faults, Kill, Remains
+from gossip.local_steps import LocalSteps
+from gossip.membership.group import Status, View, listed
+from gossip.membership.handover import choose_donors
+from gossip.membership.recovery import recover
+from gossip.membership.schedules import restrict
+from gossip.network.network import Network
+from gossip.network.placement import Placement
+from gossip.network.skipping import SkippingNetwork, network
+from gossip.network.transport import Transport
+from gossip.network.verify import verify
+from gossip.oracle.buffers import buffers_of
+from gossip.state.layout import Layout
+from graphs import Schedule
+from graphs.numbers import whole
+
+log = logging.getLogger("gossip")
+BITS, MESSAGES, LEFT_OUT = range(3)  # the columns of `LockstepRun.counts`
+
+
+@dataclass(frozen=True, kw_only=True)
+class RunOptions:
+    """The options of a run in rounds, which `gossip.simulate` documents. The entry points have checked them."""
+
+    local_steps: LocalSteps = 1
+    overlap: bool | int = False
+    seed: int = 0
+    mix_buffers: bool = False
+    nonfinite: str = "stop"
+    cost: Cost | None = None
+    attack: Attack | None = None
+    faults: Faults | None = None
+
+
+class LockstepRun:
+    """Rounds of an algorithm on a task, for all workers or for those that this process hosts.
+
+    A planned fault takes place at the beginning of its round. The algorithm then restarts on the network that is left.
+
+    Args:
+        task: a `gossip.Task` or its gradient function, which may return the gradients without losses.
+        algorithm: prepared, see `gossip.prepare`.
+        schedule: of all n workers, without faults.
+        x: (m, d), the rows at which the hosted workers start; owned from now on.
+        options: everything else that defines the run.
+        placement, transport: which rows are here, and the other processes; None if all rows are here.
+
+    Attributes:
+        engine: the algorithm's state and the order of its round.
+        net: the network of the workers that are left.
+        alive: their ids, in the order of its rows.
+        workers: (m,) the ids of those that are hosted here.
+        losses: (m,) of their last batches.
+        retired: (n, 3) the `counts` of each worker from before its last death, which are in no meter.
+
+    >>> import gossip, graphs
+    >>> ring, options = graphs.as_schedule(graphs.ring(4)), RunOptions(faults=Faults(Kill(2, round=1)))
+    >>> run = LockstepRun(lambda x, workers, step: x, gossip.DPSGD(), ring, torch.ones(4, 1), options)
+    >>> run.advance_to(2)
+    >>> run.alive, run.models.shape
+    ((0, 1, 3), torch.Size([3, 1]))
+    """
+
+    def __init__(
+        self,
+        task: Any,
+        algorithm: Algorithm,
+        schedule: Schedule,
+        x: Tensor,
+        options: RunOptions,
+        placement: Placement | None = None,
+        transport: Transport | None = None,
+    ) -> None:
+        self.task, self.algorithm, self.schedule, self.options = task, algorithm, schedule, options
+        self.transport, self.faults = transport, options.faults or Faults()
+        self.gradient: Callable[[Tensor, Tensor, int], Any] = getattr(task, "gradient", task)
+        self.buffers = buffers_of(task)
+        self.buffers.reset()
+        # If a function chooses the local steps, only the last one of a round counts for the engine.
+        self.local_steps = 1 if callable(options.local_steps) else options.local_steps
+        self._uncounted_steps = 0
+        self.timeline = None
+        if options.cost is not None:
+            self.timeline = Timeline(options.cost, schedule.n, self.local_steps, options.overlap)
+        self.watch: Watch | None = None
+        self.alive = tuple(range(schedule.n))
+        self.retired = torch.zeros(schedule.n, 3, dtype=torch.int64)
+        self.cut: frozenset[tuple[int, int]] = frozenset()  # the links that the present network lacks
+        self.returned: set[Kill] = set()  # deaths whose return has taken place
+        self._changes = set(self.faults.changes(math.inf))  # rounds at whose beginning the plan is still to be compared
+        self.start(x, placement)
+
+    def start(self, x: Tensor, placement: Placement | None) -> None:
+        """Build the network and the state, and apply the faults of round 0."""
+        left = self.restrict(self.alive, -1)
+        if placement is not None and self.transport is not None:
+            verify(left.schedule, placement.blocks, plans=64)
+        self.connect(left.workers, left.schedule, placement)
+        self.engine = self.make_engine(x, self.net)
+        self.apply_changes()
+
+    def make_engine(self, x: Tensor, net: Network) -> Rounds:
+        """The rounds of workers that start at x."""
+        layout = getattr(self.task, "layout", None)
+        return Rounds(
+            self.algorithm,
+            net,
+            self.algorithm.init(x, net),
+            local_steps=self.local_steps,
+            overlap=self.options.overlap,
+            where=layout.not_finite if isinstance(layout, Layout) else lambda rows: "",
+        )
+
+    def connect(self, workers: tuple[int, ...], schedule: Schedule, placement: Placement | None = None) -> Network:
+        """Replace the network by one of these workers. With a transport and no placement, each has a process."""
+        options, transport = self.options, self.transport
+        if self.watch is not None:
+            _ = self.watch.timeline  # reads the old network's meter before that is gone
+        if placement is None and transport is not None:
+            placement = Placement.even(len(workers), len(workers), transport.rank)
+        if options.attack is None:
+            net = network(options.nonfinite, self.algorithm)(schedule, placement, transport, options.seed)
+        else:
+            net = AttackedNetwork(schedule, options.attack, options.seed)
+        net.background, net.meter.ids = bool(options.overlap) and transport is not None, workers
+        self.net, self.alive, self.workers = net, workers, torch.tensor(workers)[net.workers]
+        self.losses: Any = torch.full((len(net.workers),), math.nan)
+        self.watch = None if self.timeline is None else Watch(self.timeline, net, workers)
+        return net
+
+    # -- measurements ----------------------------------------------------------------------------------------------
+
+    @property
+    def round(self) -> int:
+        """Rounds done."""
+        return self.engine.rounds
+
+    @property
+    def steps(self) -> int:
+        """Local steps of a worker."""
+        return self.engine.steps + self._uncounted_steps
+
+    @property
+    def models(self) -> Tensor:
+        """(m, d) the models here."""
+        return self.engine.models
+
+    @property
+    def counts(self) -> Tensor:
+        """(m, 3) of each worker here since it last joined: bits and messages sent, and exchanges that left it out."""
+        net, meter = self.net, self.net.meter
+        left_out = net.left_out if isinstance(net, SkippingNetwork) else torch.zeros_like(net.workers)
+        return torch.stack((meter.bits[net.workers], meter.messages[net.workers], left_out), 1)
+
+    @property
+    def bits(self) -> Tensor:
+        """(m,) bits that each worker here has sent, on all networks."""
+        return self.retired[self.workers, BITS] + self.net.meter.bits[self.net.workers]
+
+    @property
+    def simulated(self) -> float | None:
+        """Simulated seconds; every process must ask in the same round."""
+        return None if self.watch is None else self.watch.timeline.seconds
+
+    # -- rounds ----------------------------------------------------------------------------------------------------
+
+    def advance_to(self, stop: int) -> None:
+        """Run rounds until `stop` are done."""
+        while (round := self.engine.rounds) < stop:
+            if round in self._changes:
+                self._changes.remove(round)
+                if not self.apply_changes():
+                    return
+            self.run_round()
+
+    def run_round(self) -> None:
+        """The local steps of one round, and its exchange."""
+        round, first, count = self.engine.rounds, self.steps, self.options.local_steps
+        if callable(count):
+            count = whole("local_steps", count(round, self.models), 1)
+        for left in reversed(range(count)):
+            self.compute(counts=left < self.local_steps)
+        self.exchange()
+        if self.watch is not None:
+            self.watch.round(round, range(first, first + count))
+
+    def compute(self, counts: bool = True) -> None:
+        """One local step."""
+        step = self.steps
+        self.engine.compute(BatchGradient(lambda x: checked_gradient(self._evaluate, x, step), self._aside), counts)
+        self._uncounted_steps += not counts
+
+    def exchange(self) -> None:
+        """The exchange of the models, and then of the buffers."""
+        self.engine.exchange()
+        if self.buffers:
+            self.buffers.exchange(self.net, self.workers, self.options.mix_buffers)
+
+    def _evaluate(self, x: Tensor, step: int) -> Any:
+        result = self.gradient(x, self.workers, step)
+        if isinstance(result, tuple):
+            self.losses = result[1]
+        return result
+
+    @contextlib.contextmanager
+    def _aside(self) -> Iterator[None]:
+        """Evaluations inside change neither the buffers nor the recorded loss."""
+        losses = self.losses.clone() if isinstance(self.losses, Tensor) else self.losses
+        with self.buffers.unchanged():
+            yield
+        self.losses = losses
+
+    # -- planned faults --------------------------------------------------------------------------------------------
+
+    def restrict(self, workers: tuple[int, ...], round: int) -> Remains:
+        """The workers that go on and their schedule, with the links that work in a round."""
+        self.cut, seed = self.faults.cut(round), self.options.seed
+        return restrict(self.schedule, workers, self.algorithm, cut=self.cut, loss=self.faults.loss, seed=seed)
+
+    def check_plan_again(self) -> None:
+        """Compare the workers and links with the plan before the next round, as after a resume."""
+        self._changes.add(self.round)
+
+    def apply_changes(self) -> bool:
+        """Apply the deaths, returns and cuts that are due; False if the rounds cannot go on here."""
+        round, alive = self.round, set(self.alive)
+        planned = set(self.faults.alive(self.schedule.n, round))
+        due = {kill for kill in self.faults.kills if kill.back is not None and kill.back <= round} - self.returned
+        dying, returning = sorted(alive - planned), sorted({kill.worker for kill in due} & planned - alive)
+        if dying or returning:
+            return self.change_members(dying, returning)
+        if self.faults.cut(round) != self.cut:
+            self.restart(self.restrict(self.alive, round))
+        return True
+
+    def change_members(self, dying: list[int], returning: list[int]) -> bool:
+        """Go on without some workers and with others; returns as `apply_changes`."""
+        left = self.restrict(tuple(sorted({*self.alive, *returning} - {*dying})), self.round)
+        if dying:
+            self.report_loss(dying, left, self.round)
+        if returning:
+            self.report_return(returning, self.round)
+        self.retire(set(self.alive) - set(left.workers))
+        self.restart(left)
+        return True
+
+    def retire(self, workers: Collection[int]) -> None:
+        """Keep the counts of workers that are about to leave. Every process must call it."""
+        leaving = [row for row, worker in enumerate(self.alive) if worker in workers]
+        self.retired[torch.tensor(self.alive)[leaving]] += self.net.gather(self.counts)[leaving]
+
+    def restart(self, left: Remains) -> None:
+        """Restart the algorithm on the workers that are left: each from its own model, a returning one from a neighbour's."""
+        before = {worker: row for row, worker in enumerate(self.alive)}
+        statuses = {w: Status(self.engine.steps, phase="paused") for w in left.workers if w in before}
+        newcomers = tuple(w for w in left.workers if w not in before)
+        view = View(0, left.workers, left.schedule, self.transport, statuses, newcomers)
+        donors = choose_donors(view, statuses or before)
+        rows = torch.tensor([before[donors.get(w, w)] for w in left.workers] if self.transport is None else [0])
+        self.buffers.update(donors, self.buffers.of(donors.values()))
+        recover(self.engine, view, self.connect(left.workers, left.schedule), self.models[rows], rows)
+
+    def report_loss(self, lost: list[int], left: Remains, round: int) -> None:
+        """Announce deaths, and the workers that they have cut off."""
+        text = f"{listed(lost)} lost at round {round}; {len(left.workers)} of {self.schedule.n} go on"
+        if len(left.parts) > 1:
+            off = sorted({w for part in left.parts for w in part} - set(left.workers))
+            text += f"; the graph fell into {len(left.parts)} parts, and {listed(off, verb=True)} cut off"
+        self.announce(text, lost)
+
+    def report_return(self, workers: list[int], round: int) -> None:
+        """Announce returns, and note that they have taken place."""
+        kills = (kill for kill in self.faults.kills if kill.worker in workers)
+        self.returned |= {kill for kill in kills if kill.back is not None and kill.back <= round}
+        self.announce(f"{listed(workers, verb=True)} back at round {round}", [])
+
+    def announce(self, event: str, lost: list[int]) -> None:
+        """Receives a sentence on each change of the members, with the workers whose loss it reports."""
+        log.info("%s", event)
