@@ -17,7 +17,7 @@ MEMBERS = {
 
 def test_every_member_has_a_row_of_its_kind():
     kinds = {name: "method" if inspect.isfunction(value) else "flag" for name, value in MEMBERS.items()}
-    assert {name: kind for name, _, kind, _ in ROWS if kind != "looked up"} == kinds
+    assert {name: kind for name, _, kind, _ in ROWS if kind != "optional"} == kinds
 
 
 def test_signatures_and_defaults_are_those_of_the_class():

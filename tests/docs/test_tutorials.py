@@ -13,7 +13,7 @@ from torch import nn
 from torch.nn.functional import cross_entropy
 
 import gossip
-from experiments import compare, train
+from experiments import compare, export, train
 from experiments.data import __main__ as data
 from experiments.record import records
 from tests.support import launch, values
@@ -26,7 +26,7 @@ def test_a_table_of_ones_own_is_three_commands_from_a_figure(tmp_path, monkeypat
     monkeypatch.chdir(tmp_path)
     wine = load_wine(as_frame=True).frame.rename(columns={"target": "label"})
     wine.assign(label=wine["label"].map({0: "a", 1: "b", 2: "c"})).to_csv("data.csv", index=False)
-    first, look = blocks(TEXT["own-data"], "bash")
+    first, look, keep = blocks(TEXT["own-data"], "bash")
     install, sweep, figure = [shlex.split(line) for line in first.splitlines()]
     assert install == ["pip", "install", ".[lab]"]
     assert sweep[:2] == ["gossip-sgd", "train"]
@@ -42,6 +42,11 @@ def test_a_table_of_ones_own_is_three_commands_from_a_figure(tmp_path, monkeypat
     shown = re.findall(r"^(\w+) +1 ", blocks(TEXT["own-data"], "text")[0], re.MULTILINE)
     assert shown == re.findall(r"^(\w+) +1 +[01]", said, re.MULTILINE) == ["dpsgd", "exact_diffusion", "choco"]
     assert (tmp_path / "split.png").exists()
+    run, exporting = map(shlex.split, keep.splitlines())
+    monkeypatch.setattr(sys, "argv", ["train", *run[2:], "rounds=5", "track=off", "progress=false"])
+    train.cli()
+    assert export.main(exporting[2:]) == 0
+    assert torch.load(tmp_path / "model.pt")
 
 
 def test_own_model_and_arrays_train(tmp_path, monkeypatch):
