@@ -49,6 +49,7 @@ what is measured
   at=megabytes:10         every run counts as if it had ended at this budget
   baseline=dpsgd          differences to this row, paired over seeds, and with a target the speed-up
   interval=t              mean ± standard error (se), 95 % interval by t or bootstrap, or median
+  best=true               also the best value of the first y during each run: optimistic, if y is of the test set
 
 what comes out
   format=latex            the table: text, markdown, latex, csv, or parquet (a file beside the figure) (text)
@@ -115,7 +116,7 @@ def _compared(arguments: Sequence[str], say: Callable[[str], None], cores: bool)
         from experiments.comparison.frame import parquet
 
         table = path.with_suffix(".parquet")
-        _written(table, "table", lambda: parquet(result.rows, table))
+        _written(table, "table", lambda: parquet(result.rows, table, result.interval))
         comment(f"table: {table}")
     else:
         say(result.table(form))
@@ -141,6 +142,10 @@ def _typed(options: dict[str, str]) -> dict[str, Any]:
     """The options of `compare` as it takes them."""
     found: dict[str, Any] = dict(options)
     found |= {key: _number(key, options[key]) for key in ("target", "width") if key in options}
+    if "best" in options:
+        if options["best"] not in ("true", "false"):
+            raise ValueError(f"best={options['best']} is neither true nor false. It adds a column. Give best=true.")
+        found["best"] = options["best"] == "true"
     if "at" in options:
         axis, _, budget = options["at"].rpartition(":")
         found["at"] = None if options["at"] == "null" else (axis or "round", _number("at", budget))

@@ -111,6 +111,8 @@ def _tuned(arguments: Sequence[str], say: Callable[[str], None]) -> None:
         place = f"recipe={folder}/{file}.yaml", word("hydra.sweep.dir", f"{folder}/runs/{file}")
         commands.append(shlex.join(["gossip-sgd", "train", "-m", *place, "seed=0,1,2"]))
     say(f"\n{table(found, metric)}\n")
+    if metric.startswith("eval/") and "/val_" not in metric and getattr(tasks[0], "test", None) is not None:
+        say("note: the options were chosen on the test set. validation=0.1 holds out training samples for that")
     path = folder / "tuned.png"
     figure(found, metric).savefig(path, dpi=150)
     say(f"figure: {path}")

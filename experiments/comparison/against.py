@@ -47,7 +47,7 @@ def add(
             row[f"speed-up in {x}"] = empty if label == base else ratio(_by_seed(runs, partial(cost, x)), base_cost)
     order = ("better", "worse", "no difference shown")
     summary = "; ".join(f"{verdict}: {', '.join(verdicts[verdict])}" for verdict in order if verdicts[verdict])
-    notes = [f"difference: {key} less that of {base}, paired over seeds, ± 95 % interval (t); {summary}"]
+    notes = [f"difference: {key} less that of {base}, paired over seeds; {summary}"]
     if target is not None:
         notes.append(
             f"speed-up: how many times less than {base} it took to reach {target:g}, of the seeds at which both did"

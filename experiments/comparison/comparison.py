@@ -17,7 +17,7 @@ from experiments.comparison.curves import Curve
 from experiments.comparison.figure import Look, draw
 from experiments.comparison.runs import available, complete, find, metric
 from experiments.comparison.statistics import Stat
-from experiments.comparison.table import cells, table
+from experiments.comparison.table import cells, legend, table
 from experiments.record.keys import AXES, higher_is_better
 from experiments.record.records import Run
 
@@ -36,6 +36,7 @@ class Comparison:
         figure: a matplotlib figure, or None.
         members: label → its runs.
         look: colours, dashes and scales of the figure.
+        interval: the kind of uncertainty in rows and curves.
     """
 
     rows: list[dict[str, Any]]
@@ -45,10 +46,11 @@ class Comparison:
     by: str = ""
     members: dict[str, list[Run]] = field(default_factory=dict, repr=False)
     look: Look = Look()
+    interval: str = "se"
 
     def table(self, format: str = "text") -> str:
         """The rows as aligned "text", "markdown", "latex" or "csv": see `experiments.comparison.table.table`."""
-        return table(self.rows, self.by, format)
+        return table(self.rows, self.by, format, self.interval)
 
     def __str__(self) -> str:
         return "\n".join([self.table(), *self.notes])
@@ -57,7 +59,7 @@ class Comparison:
         head, body = cells(self.rows, self.by)
         lines = ["".join(f"<th>{html.escape(c)}</th>" for c in head)]
         lines += ["".join(f"<td>{html.escape(c)}</td>" for c in line) for line in body]
-        notes = "".join(f"<p>{html.escape(note)}</p>" for note in self.notes)
+        notes = "".join(f"<p>{html.escape(note)}</p>" for note in (*legend(self.rows, self.interval), *self.notes))
         return f"<table>{''.join(f'<tr>{line}</tr>' for line in lines)}</table>{notes}{self._picture()}"
 
     def _picture(self) -> str:
@@ -87,14 +89,16 @@ def compare(
     width: float | None = None,
     xscale: str = "auto",
     yscale: str = "auto",
+    best: bool = False,
 ) -> Comparison:
     """Table and figure of all runs under some folders; options as in `gossip-sgd compare --help`.
 
     Without `by`, runs are grouped by everything in which they differ, except the seed.
 
-    The table has for each group the final value of every y, the best value of the first y over the run, and the final x (the cost
-    of the run). With a target it also has the x of the first evaluation at which the first y reaches the target, without
-    interpolation. With `at=("megabytes", 10)` every run ends at its last evaluation within that budget.
+    The table has for each group the final value of every y, and the final x (the cost of the run). With a target it also has the
+    x of the first evaluation at which the first y reaches the target, without interpolation. With `at=("megabytes", 10)` every
+    run ends at its last evaluation within that budget. `best` adds the best value of the first y over each run, which is
+    optimistic: it picks the evaluation by the data that it reports on.
 
     Raises ValueError if there are no runs, or for a key that no run has, with similar keys.
     """
@@ -115,6 +119,7 @@ def compare(
     )
     at = None if at is None else (metric(at[0], finished, unique), at[1])
     result, style_keys, incomplete = Comparison([], {}, [*notes, *missing, *more], by=",".join(bys)), {}, 0
+    result.interval = interval
     for words, members in groups.items():
         label, used = labels.joined(words), complete(members)
         broken = [r for r in members if not r.complete]
@@ -127,12 +132,14 @@ def compare(
         ]
         result.notes += labels.mixed(label, used, bys, chosen) + curves.ended_early(label, used, at)
         columns = _columns(used, xs, ys, target, at, interval)
-        result.rows.append({"label": name, "runs": len(used), **columns})
+        result.rows.append(_Row({"label": name, "runs": len(used), **columns}, hide_best=not best))
         style_keys[name], result.members[name] = (words[0], labels.joined(words[1:])), used
         drawn = dict.fromkeys([*plotted, *ys])
         result.curves[name] = {(a, b): curves.curve(used, a, b, interval) for a in xs for b in drawn}
         missing = [(a, b) for (a, b), curve in result.curves[name].items() if b in plotted and not curve.x]
         result.notes += [f"{label} has no {b} over {a}" for a, b in missing]
+    if best:
+        result.notes.append(f"best {ys[0]} is optimistic: each run's evaluation is picked by that value itself")
     if baseline is not None:
         result.notes += against.add(result.rows, result.members, baseline, ys[0], xs, target, at)
     line, scale = target if plotted[:1] == ys[:1] else None, _numeric(result.members, bys)
@@ -141,6 +148,17 @@ def compare(
         result.figure, more = draw(result.curves, xs, plotted, _title(result.rows, incomplete, interval), result.look)
         result.notes += more
     return result
+
+
+class _Row(dict[str, Any]):
+    """A row of the table. Unless the column "best …" was asked for, only a program that names it gets it."""
+
+    def __init__(self, columns: Any = (), hide_best: bool = False) -> None:
+        super().__init__(columns)
+        self._hidden = {key: self.pop(key) for key in list(self) if hide_best and key.startswith("best ")}
+
+    def __missing__(self, key: str) -> Stat:
+        return self._hidden[key]
 
 
 def _title(rows: list[dict[str, Any]], incomplete: int, interval: str) -> str:

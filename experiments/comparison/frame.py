@@ -87,8 +87,8 @@ def _joined(runs: list[Run], key: str) -> np.ndarray:
     return np.concatenate(parts)
 
 
-def parquet(rows: list[dict[str, Any]], path: Path) -> None:
+def parquet(rows: list[dict[str, Any]], path: Path, interval: str = "se") -> None:
     """Write the table of a comparison as a Parquet file, with the same columns as CSV."""
-    header, *body = plain(rows)
+    header, *body = plain(rows, interval)
     frame = _pandas().DataFrame(body, columns=header)
     replace(path, lambda file: frame.to_parquet(file, index=False))

@@ -19,7 +19,7 @@ from experiments.comparison.comparison import Comparison
 from experiments.comparison.curves import curve
 from experiments.comparison.figure import LARGEST, few, styles_of
 from experiments.comparison.runs import available
-from experiments.comparison.table import best, cells
+from experiments.comparison.table import best, cells, legend
 from experiments.record import graph, workers
 from experiments.record.effective import uses_graph
 from experiments.record.files import printable
@@ -94,9 +94,10 @@ def _table(result: Comparison) -> str:
         lines.append(f"<tr>{first}{''.join(rest)}</tr>")
     heads = "".join(f"<th><button>{escape(name)}</button></th>" for name in names)
     table = f"<thead><tr>{heads}</tr></thead><tbody>{''.join(lines)}</tbody>"
+    meaning = "".join(f'<p class="soft">{escape(text)}</p>' for text in legend(result.rows, result.interval))
     show_all = '<label><input type="checkbox" id="every"> show all curves</label>'
     controls = f'<p class="controls">{show_all}</p>' if len(body) > 12 else ""
-    return f'<div class="wide"><table class="sortable">{table}</table></div>{controls}'
+    return f'<div class="wide"><table class="sortable">{table}</table></div>{meaning}{controls}'
 
 
 def _sortable(value: float) -> str:
@@ -134,7 +135,9 @@ def _data(result: Comparison, worker_curves: list[dict[str, Any]]) -> dict[str, 
     for i, (label, members) in enumerate(result.members.items()):
         color, dash = styles[label]
         rounds = curve(members, "round", "round").x
-        data = {key: columns for key in keys if (columns := _sampled(members, key, rounds)) is not None}
+        data = {
+            key: columns for key in keys if (columns := _sampled(members, key, rounds, result.interval)) is not None
+        }
         dashes = {"--": [9, 5], "-.": [9, 4, 2, 4], ":": [2, 4]}.get(dash, [] if dash == "-" else [9, 3, 2, 3, 2, 3])
         series.append({"row": i, "label": printable(label), "color": to_hex(color), "dash": dashes, "keys": data})
     (x, y), *_ = next(iter(result.curves.values()))
@@ -142,9 +145,11 @@ def _data(result: Comparison, worker_curves: list[dict[str, Any]]) -> dict[str, 
     return {"series": series, "workers": worker_curves, "xs": xs, "ys": ys, "x": x, "y": y}
 
 
-def _sampled(members: Sequence[Run], key: str, rounds: Sequence[float]) -> list[list[float | None]] | None:
+def _sampled(
+    members: Sequence[Run], key: str, rounds: Sequence[float], interval: str
+) -> list[list[float | None]] | None:
     """The centre and the ends of the interval, at some of the `rounds` that all runs have evaluated; the same for every key."""
-    full = curve(members, "round", key)
+    full = curve(members, "round", key, interval)
     if not full.x:
         return None
     positions = {round: k for k, round in enumerate(full.x)}

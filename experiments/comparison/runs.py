@@ -24,6 +24,7 @@ OPTIONS = (
     "at",
     "baseline",
     "interval",
+    "best",
     "plot",
     "out",
     "width",

@@ -10,7 +10,7 @@
 
 import math
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 import numpy as np
@@ -127,10 +127,13 @@ def _t(freedom: int) -> float:
 def difference(ours: Mapping[Any, float], theirs: Mapping[Any, float]) -> Stat:
     """The mean of ours − theirs over their common seeds, with its 95 % interval by t; both are seed → value.
 
+    It has the ends of the interval, so that a table shows these and not a ± of another kind than its other columns.
+
     >>> difference({0: 3.0, 1: 5.0, 2: 9.0}, {0: 1.0, 1: 3.0})
     Stat(mean=2.0, error=0.0, n=2, of=2, interval=None)
     """
-    return Stat.over([ours[seed] - theirs[seed] for seed in ours if seed in theirs], "t")
+    stat = Stat.over([ours[seed] - theirs[seed] for seed in ours if seed in theirs], "t")
+    return replace(stat, interval=(stat.mean - stat.error, stat.mean + stat.error)) if stat.error > 0 else stat
 
 
 def ratio(ours: Mapping[Any, float], theirs: Mapping[Any, float]) -> Stat:

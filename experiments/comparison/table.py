@@ -13,31 +13,62 @@ from experiments.record.files import printable
 from experiments.record.keys import higher_is_better
 
 FORMATS = ("text", "markdown", "latex", "csv", "parquet")
+# interval → what a cell shows, and what the columns of CSV hold
+_MEANINGS = {
+    "se": ("mean ± standard error", "error is the standard error of the mean"),
+    "t": ("mean ± 95 % confidence interval (t)", "error is half the 95 % confidence interval of the mean (t)"),
+    "bootstrap": (
+        "mean [95 % confidence interval (bootstrap)]",
+        "low and high are the 95 % confidence interval of the mean (bootstrap)",
+    ),
+    "median": (
+        "median [95 % confidence interval; below 6 runs their range]",
+        "low and high are the 95 % confidence interval of the median (below 6 runs their range)",
+    ),
+}
 
 
-def table(rows: Sequence[dict[str, Any]], by: str, format: str = "text") -> str:
+def table(rows: Sequence[dict[str, Any]], by: str, format: str = "text", interval: str = "se") -> str:
     """The table as text. Rows have "label" → str, "runs" → int, and every other column → `Stat`.
 
-    CSV has separate columns for mean, error and count. Cells are escaped, so that no spreadsheet reads a formula and no viewer of
-    Markdown HTML or a link. Raises ValueError for an unknown format.
+    Its last lines say what the uncertainties are, see `legend`. CSV has separate columns, see `plain`. Cells are escaped, so that
+    no spreadsheet reads a formula and no viewer of Markdown HTML or a link. Raises ValueError for an unknown format.
     """
     if format not in FORMATS:
         raise ValueError(f"format={format} is not one of {', '.join(FORMATS)}")
     if format == "csv":
         buffer = io.StringIO()
-        csv.writer(buffer, lineterminator="\n").writerows([_cell(v) for v in line] for line in plain(rows))
+        csv.writer(buffer, lineterminator="\n").writerows([_cell(v) for v in line] for line in plain(rows, interval))
         return buffer.getvalue().removesuffix("\n")
     if format == "latex":
-        return _latex(rows, by)
+        return _latex(rows, by, legend(rows, interval))
     header, body = cells(rows, by)
     if format == "markdown":
         lines = [map(markdown, header), ["---", *("---:" for _ in header[1:])], *(map(markdown, line) for line in body)]
+        lines += [[f"*{markdown(text)}*", *[""] * (len(header) - 1)] for text in legend(rows, interval)]
         return "\n".join(f"| {' | '.join(line)} |" for line in lines)
-    return _aligned(header, body)
+    return "\n".join([_aligned(header, body), *legend(rows, interval)])
 
 
-def plain(rows: Sequence[dict[str, Any]]) -> list[list[Any]]:
-    """The header and the rows, with separate columns for centre, error and count, see `Stat`; and for the ends of intervals."""
+def legend(rows: Sequence[dict[str, Any]], interval: str = "se") -> list[str]:
+    """What ± and brackets mean; nothing if every row is a single run. A table has at most one kind of ±.
+
+    >>> legend([{"label": "a", "runs": 3, "difference": Stat.over([1.0, 2.0, 3.0])}])
+    ['mean ± standard error', 'against the baseline: mean [95 % confidence interval (t)]']
+    """
+    if all(row["runs"] == 1 for row in rows):
+        return []
+    return [
+        _MEANINGS[interval][0],
+        *["against the baseline: mean [95 % confidence interval (t)]"] * ("difference" in rows[0]),
+    ]
+
+
+def plain(rows: Sequence[dict[str, Any]], interval: str = "se") -> list[list[Any]]:
+    """The header and the rows, with separate columns for centre, error and count, see `Stat`, and for the ends of intervals.
+
+    The last column, `uncertainty`, says what these are.
+    """
     columns = [c for c in rows[0] if c not in ("label", "runs")]
     ends = any(r[c].interval for r in rows for c in columns)
     parts = ("", " error", " n", *((" low", " high") if ends else ()))
@@ -45,8 +76,11 @@ def plain(rows: Sequence[dict[str, Any]]) -> list[list[Any]]:
     def numbers(stat: Stat) -> list[Any]:
         return [stat.mean, stat.error, stat.n, *((stat.interval or (math.nan, math.nan)) if ends else ())]
 
-    header = ["label", "runs", *(f"{c}{part}" for c in columns for part in parts)]
-    return [header, *([r["label"], r["runs"], *(v for c in columns for v in numbers(r[c]))] for r in rows)]
+    header = ["label", "runs", *(f"{c}{part}" for c in columns for part in parts), "uncertainty"]
+    meaning = _MEANINGS[interval][1]
+    if "difference" in columns:
+        meaning += ". Against the baseline low and high are the 95 % confidence interval (t) and error is half of it"
+    return [header, *([r["label"], r["runs"], *(v for c in columns for v in numbers(r[c])), meaning] for r in rows)]
 
 
 def cells(rows: Sequence[dict[str, Any]], by: str) -> tuple[list[str], list[list[str]]]:
@@ -70,7 +104,7 @@ def best(rows: Sequence[dict[str, Any]], column: str) -> set[int]:
     return {k for k, mean in means.items() if mean == top}
 
 
-def _latex(rows: Sequence[dict[str, Any]], by: str) -> str:
+def _latex(rows: Sequence[dict[str, Any]], by: str, notes: Sequence[str]) -> str:
     """A LaTeX table with the rules of booktabs; the best value of a column is bold."""
     header, body = cells(rows, by)
     for k, column in enumerate(header[2:], 2):
@@ -81,6 +115,9 @@ def _latex(rows: Sequence[dict[str, Any]], by: str) -> str:
     lines = [names, *([line[0], *line[1:]] for line in body)]
     texts = [" & ".join([latex(line[0]), *(map(latex, line[1:]) if line is names else line[1:])]) for line in lines]
     rules = ["\\toprule", f"{texts[0]} \\\\", "\\midrule", *(f"{text} \\\\" for text in texts[1:]), "\\bottomrule"]
+    for note in notes:
+        text = latex(note).replace("±", "$\\pm$")
+        rules.append(f"\\multicolumn{{{len(header)}}}{{l}}{{\\footnotesize {text}}} \\\\")
     return "\n".join(
         [
             "% needs \\usepackage{booktabs}",

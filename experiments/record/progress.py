@@ -14,7 +14,7 @@ from typing import Any
 
 from experiments.record import lock, records
 from experiments.record.files import contents, json_object
-from experiments.record.keys import default_metric, higher_is_better
+from experiments.record.keys import higher_is_better, tuning_metric
 from experiments.record.settings import decode
 
 TAIL = 2**16  # bytes at the end of a record that are read for its last evaluation
@@ -147,8 +147,8 @@ def _duration(run: Progress, mean: float) -> float:
 
 
 def ranked(runs: Sequence[Progress], metric: str = "") -> tuple[str, list[Progress]]:
-    """The metric, or `default_metric` if it is empty, and the runs that have it, the best first."""
-    metric = metric or default_metric(key for run in runs for key in run.row)
+    """The metric, or `tuning_metric` if it is empty, and the runs that have it, the best first."""
+    metric = metric or tuning_metric(dict.fromkeys(key for run in runs for key in run.row))
     measured = [run for run in runs if not math.isnan(run.row.get(metric, math.nan))]
     return metric, sorted(measured, key=lambda run: run.row[metric], reverse=higher_is_better(metric))
 

@@ -5,6 +5,7 @@ import io
 import json
 import math
 import os
+import re
 import sys
 from pathlib import Path
 
@@ -486,6 +487,39 @@ def test_latex_has_bold_bests_and_escaped_names(tmp_path):
     assert r"50\% & 1 & $\mathbf{0.9}$" in text
     assert text.count(r"\\") == 3
     assert [word for word in ("toprule", "midrule", "bottomrule") if word not in text] == []
+
+
+@pytest.mark.parametrize(
+    ("interval", "meaning"),
+    [("se", "standard error"), ("t", "interval (t)"), ("bootstrap", "(bootstrap)"), ("median", "median")],
+)
+def test_every_format_says_what_its_uncertainty_is(sweep, interval, meaning):
+    result = compare(sweep, interval=interval, figure=False)
+    for text in (*map(result.table, ("text", "markdown", "latex", "csv")), result._repr_html_()):
+        assert meaning in re.sub(r"(?m)^%.*", "", text).replace(" of the mean", "")  # a comment of LaTeX is not printed
+        assert ("standard error" in text) == (interval == "se")
+
+
+def test_a_table_has_one_kind_of_plus_minus(tmp_path):
+    for seed in range(3):
+        write(tmp_path / f"a{seed}", config(seed, "DPSGD"))
+        write(tmp_path / f"b{seed}", config(seed, "Choco"), gain=0.01 * seed)
+    result = compare(tmp_path, baseline="dpsgd", figure=False)
+    assert str(result.rows[1]["difference"]) == "0.010 [-0.015, 0.035]"  # 0.01 ± 4.303 · 0.01 / √3
+    *_, choco, _, first, second, _ = result.table("latex").splitlines()
+    assert choco.count(r"\pm") == 1
+    assert first == r"\multicolumn{5}{l}{\footnotesize mean $\pm$ standard error} \\"
+    assert r"against the baseline: mean {[}95 \% confidence interval (t)]" in second
+
+
+def test_the_best_evaluation_is_shown_only_if_it_is_asked_for(sweep, capsys):
+    result = compare(sweep, figure=False)
+    assert [form for form in ("text", "markdown", "latex", "csv") if "best" in result.table(form)] == []
+    assert command.main([str(sweep), "best=true", "out=null"]) == 0
+    said = capsys.readouterr().out
+    assert "best average" in said
+    assert "note: best eval/average/accuracy is optimistic" in said
+    assert command.main([str(sweep), "best=1"]) == 2
 
 
 def test_a_notebook_gets_a_table_and_a_picture(sweep):
