@@ -60,7 +60,7 @@ def run(
     collate_fn: Collate | None = None,
     **options: Any,
 ) -> Result:
-    """Train with n workers in this process, and record it.
+    """Train a model with n simulated workers in this process, and record the run.
 
     Args:
         model: a `torch.nn.Module`, a function that makes one, or a name, see `experiments.data.own_model.maker`. Or a whole

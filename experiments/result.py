@@ -39,7 +39,7 @@ def _normalised(normalise: Callable[[Tensor], Tensor], _: nn.Module, inputs: tup
 
 
 class Result(os.PathLike):
-    """A run that has ended; `experiments.compare.compare([a, b])` takes it like a folder.
+    """A finished run, with its metrics and models. `experiments.compare` accepts it in place of a folder.
 
     Attributes:
         folder: of the record, see `experiments.record.records`.

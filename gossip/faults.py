@@ -73,7 +73,7 @@ class Remains(NamedTuple):
 
 @dataclass(frozen=True)
 class Faults:
-    """All faults of a run, as pure functions of the round.
+    """The failures of workers and links in a run, by round.
 
     After a death or while a link is cut, a fixed W has the Metropolis–Hastings weights of the remaining graph, so it is doubly
     stochastic. Push-sum on a directed graph gets the weights of `graphs.push`. If a death splits the graph into several

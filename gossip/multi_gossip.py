@@ -30,7 +30,7 @@ class Momentum:
 
 @dataclass(frozen=True, kw_only=True)
 class MultiGossip(Algorithm):
-    """Base of algorithms whose exchange of the leaves in `mixes` can be repeated within a round.
+    """The base class of algorithms that can make several gossip steps per round, on the fields in `mixes`.
 
     .. math:: z_{k+1} = (1 + θ) W z_k − θ z_{k−1}, \\quad z_{−1} = z_0 = x, \\quad x ← z_K
 

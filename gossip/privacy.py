@@ -57,7 +57,7 @@ def epsilon_renyi(sigma: float, steps: int, delta: float = 1e-5) -> float:
 
 
 def pairwise_loss(mixing: Schedule | Tensor | Topology, rounds: int, sigma: float = 1.0, order: float = 2.0) -> Tensor:
-    """How much worker v learns of the value of worker u in Muffliato: (n, n) Rényi losses, row u, column v.
+    """The pairwise Rényi privacy losses of Muffliato, shape (n, n). Entry (u, v) is what worker v learns about worker u.
 
     .. math::
         \\frac{α}{2 σ^2} (P_v)_{uu}

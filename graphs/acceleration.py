@@ -33,7 +33,7 @@ def gossip_momentum(W: Any) -> float:
 
 
 def accelerated_contraction(W: Any, rounds: int) -> float:
-    """The factor by which so many accelerated rounds shrink disagreement from the worst start.
+    """The worst-case factor by which a number of accelerated gossip steps shrinks the disagreement.
 
     It can exceed 1 in the first rounds if W has negative eigenvalues. Beyond 1,500 workers, it is the maximum over a fine
     grid on [λₙ, λ₂] instead of the spectrum.

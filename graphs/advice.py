@@ -13,7 +13,7 @@ __all__ = ["advise"]
 
 
 def advise(W: Any) -> str:
-    """Describe W in plain sentences, one per line: what it mixes, how fast, and which algorithms it suits.
+    """Describe in words how fast W mixes and which algorithms it suits.
 
     Args:
         W: a mixing matrix (rows or columns sum to one; `Incompatible` otherwise).

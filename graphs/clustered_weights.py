@@ -12,7 +12,7 @@ __all__ = ["two_level"]
 
 
 def two_level(W_inner: Any, W_outer: Any) -> Tensor:
-    """W of two levels: W_inner mixes the workers of each cluster, W_outer the clusters by the first worker of each.
+    """Hierarchical weights: W_inner mixes within each cluster, and W_outer between the clusters' first workers.
 
     .. math:: W = \\mathrm{diag}(W^{(1)}, …, W^{(c)}) + θ \\, P (W_\\mathrm{outer} − I) P^⊤
 

@@ -22,7 +22,9 @@ def _equi_offsets(n: int, seed: int, degree: int | None) -> np.ndarray:
 
 
 def equistatic(n: int, seed: int = 0, directed: bool = True, degree: int | None = None) -> Topology:
-    """EquiStatic: for `degree` random offsets a, i + a sends to i (undirected: both ways). Constant gap at degree O(ln n).
+    """The EquiStatic graph, which has a constant spectral gap at degree O(ln n).
+
+    For `degree` random offsets a, worker i + a sends to i. If it is undirected, i also sends to i + a.
 
     Offsets are drawn with replacement from 1 … n−1 as in the paper's code, so the same seed gives the paper's graph. An
     offset that is drawn twice is a single edge here, with double weight in `equistatic_weights`. The default degree is
@@ -36,7 +38,9 @@ def equistatic(n: int, seed: int = 0, directed: bool = True, degree: int | None 
 
 
 def equistatic_weights(n: int, seed: int = 0, directed: bool = True, degree: int | None = None) -> Tensor:
-    """The paper's W on `equistatic`: the mean of basis matrices with (n−1)/n at offset a and 1/n on the diagonal.
+    """The mixing matrix that the EquiStatic paper uses on `equistatic`.
+
+    The paper's W on `equistatic`: the mean of basis matrices with (n−1)/n at offset a and 1/n on the diagonal.
 
     λ_k = 1/n + ((n−1)/n) mean_a ω^{ka}, or cos in place of ω^{…} if undirected; doubly stochastic. Uniform weights on
     the same graph have a larger self weight.

@@ -14,7 +14,9 @@ __all__ = ["chordal", "margulis", "ramanujan"]
 
 
 def margulis(n: int) -> Topology:
-    """Margulis–Gabber–Galil: n = m² workers, (x, y) ∈ ℤ_m² linked to (x ± 2y, y), (x ± (2y+1), y), (x, y ± 2x), (x, y ± (2x+1)).
+    """The Margulis–Gabber–Galil expander on n = m² workers.
+
+    Worker (x, y) ∈ ℤ_m² is linked to (x ± 2y, y), (x ± (2y+1), y), (x, y ± 2x) and (x, y ± (2x+1)).
 
     Degree at most 8 (edges that coincide count once), adjacency λ₂ ≤ 5√2 < 8 for every m. `ValueError` unless n is a square.
     Source: Gabber, Galil 1981.
@@ -34,7 +36,9 @@ def margulis(n: int) -> Topology:
 
 
 def chordal(n: int) -> Topology:
-    """A ring of a prime number of workers with chords from i to its inverse i⁻¹ mod n (0 to none): degree at most 3.
+    """An expander of degree at most 3 on a prime number of workers.
+
+    It is a ring with a chord from each i > 0 to its inverse i⁻¹ mod n.
 
     A known expander family. Workers that are their own inverse (0, 1, n−1), or whose chord lies on the ring, have a lower
     degree; Metropolis weights remain stochastic. Source: Lubotzky 1994, as in ChocoSGD's expander.
@@ -52,7 +56,9 @@ def chordal(n: int) -> Topology:
 
 
 def ramanujan(p: int = 5, q: int = 13) -> Topology:
-    """Lubotzky–Phillips–Sarnak: a (p+1)-regular graph whose adjacency eigenvalues besides ±(p+1) are at most 2√p in modulus.
+    """The (p+1)-regular Ramanujan graph of Lubotzky, Phillips and Sarnak.
+
+    Its adjacency eigenvalues other than ±(p+1) are at most 2√p in modulus.
 
     No family of the same degree can do better (Alon–Boppana). If p is a square mod q, it is the Cayley graph of PSL(2, q), with
     q(q²−1)/2 workers, else of PGL(2, q), bipartite with q(q²−1). The generators are the p + 1 integer quaternions of norm p.

@@ -29,7 +29,7 @@ __all__ = [
 
 
 def ring(n: int, directed: bool = False) -> Topology:
-    """n workers in a circle, each linked to the next; directed: each sends only to the next.
+    """A ring of n workers. If it is directed, each worker sends only to the next.
 
     Degree 2, diameter ⌊n/2⌋ (directed: 1 and n−1). With weights 1/3 the eigenvalues are (1 + 2cos(2πk/n))/3, the
     gap ≈ 4π²/(3n²); directed with weights 1/2 their moduli are |cos(πk/n)|. n = 2 is one edge, n = 1 none.
@@ -56,7 +56,7 @@ def path(n: int) -> Topology:
 
 
 def star(n: int) -> Topology:
-    """Worker 0 linked to all others, like a parameter server.
+    """A star with worker 0 at its centre, like a parameter server.
 
     Degree n−1 and 1, diameter 2; Metropolis eigenvalues 1, 1 − 1/n (n−2 times) and 0.
 
@@ -70,7 +70,7 @@ def star(n: int) -> Topology:
 
 
 def complete(n: int) -> Topology:
-    """Every worker linked to every other. Degree n−1, diameter 1, W = 11ᵀ/n: one round averages exactly, n(n−1) messages.
+    """The complete graph. With W = 11ᵀ/n, one round of n(n−1) messages gives the exact average.
 
     >>> from graphs import gap, metropolis
     >>> round(gap(metropolis(complete(5))), 12)
@@ -84,7 +84,7 @@ def complete(n: int) -> Topology:
 
 
 def torus(*sides: int, n: int | None = None) -> Topology:
-    """A grid whose rows and columns close into rings, in any number of dimensions, numbered along the last side.
+    """A grid with wrap-around, in any number of dimensions. Workers are numbered in row-major order.
 
     Args:
         sides: the side lengths, torus(4, 4). A side of 2 gives one edge, not two, and a side of 1 none: a 2×2 torus is a
@@ -102,7 +102,7 @@ def torus(*sides: int, n: int | None = None) -> Topology:
 
 
 def grid(*sides: int, n: int | None = None) -> Topology:
-    """A grid without wrap-around, in any number of dimensions, numbered along the last side.
+    """A grid in any number of dimensions, without wrap-around. Workers are numbered in row-major order.
 
     Args: as for `torus`. Degree 2 to 4 in two dimensions, diameter Σ(side − 1). With max-degree weights the eigenvalues
     are 1 − (4 − 2cos(πi/a) − 2cos(πj/b))/5; Metropolis weights mix a little faster.
@@ -153,7 +153,7 @@ def _lattice(shape: tuple[int, ...], wrap: bool) -> Topology:
 
 
 def hypercube(dimension: int | None = None, *, n: int | None = None) -> Topology:
-    """2^m workers, i linked to i xor 2^k.
+    """The hypercube of 2^m workers. Worker i is linked to i xor 2^k.
 
     Degree and diameter m = log₂ n; with weights 1/(m+1) the eigenvalues are 1 − 2k/(m+1), C(m, k) times each.
 
@@ -185,7 +185,7 @@ def hypercube(dimension: int | None = None, *, n: int | None = None) -> Topology
 
 
 def exponential(n: int, directed: bool = True) -> Topology:
-    """i sends to i + 2^k (mod n) for every 2^k < n; undirected: to i ± 2^k.
+    """The exponential graph: worker i sends to i + 2^k (mod n) for every 2^k < n. If undirected, also to i − 2^k.
 
     Degree τ = ⌈log₂ n⌉ (directed), diameter at most τ. Uniform weights 1/(τ+1) make a normal circulant with
     SLEM (τ−1)/(τ+1) for even n, less for odd n: a gap of 2/(τ+1) for τ messages, which no sparse undirected graph
@@ -200,7 +200,9 @@ def exponential(n: int, directed: bool = True) -> Topology:
 
 
 def circulant(n: int, offsets: Sequence[int], directed: bool = False) -> Topology:
-    """i sends to i + s (mod n) for every offset s; undirected: to i ± s. Uniform weights: λ_k = (1 + Σ_s ω^{ks})/(d + 1).
+    """A circulant graph: worker i sends to i + s (mod n) for every offset s.
+
+    If it is undirected, i also sends to i − s. With uniform weights, λ_k = (1 + Σ_s ω^{ks})/(d + 1).
 
     >>> circulant(8, [1]) == ring(8), circulant(8, [1, 2, 4], directed=True) == exponential(8)
     (True, True)
@@ -218,7 +220,7 @@ def circulant(n: int, offsets: Sequence[int], directed: bool = False) -> Topolog
 
 
 def tree(n: int, branching: int = 2) -> Topology:
-    """A complete k-ary tree in heap order: the parent of worker i > 0 is ⌊(i − 1)/k⌋. Degree at most k + 1.
+    """A complete k-ary tree. The parent of worker i > 0 is ⌊(i − 1)/k⌋, and the degree is at most k + 1.
 
     Diameter about 2 log_k n, but the root is a bottleneck: the gap is only of order 1/n.
 
@@ -232,7 +234,7 @@ def tree(n: int, branching: int = 2) -> Topology:
 
 
 def relay_tree(n: int) -> Topology:
-    """RelaySGD's binary tree: worker 0 linked to 1, and each w ≥ 1 to 2w and 2w + 1, so that no degree exceeds 3.
+    """The binary tree of the RelaySGD paper. Worker 0 is linked to 1, and each w ≥ 1 to 2w and 2w + 1.
 
     Relayed sums (RelaySum) are exact on any tree after diameter rounds, about 2 log₂ n here, n − 1 on `path`.
     Source: Vogels et al. 2021, arXiv 2110.04175.
@@ -247,7 +249,9 @@ def relay_tree(n: int) -> Topology:
 
 
 def double_tree(n: int) -> Topology:
-    """Two binary trees over the same workers, the second numbered backwards: leaves of one are inner nodes of the other.
+    """Two binary trees on the same workers, in which the leaves of one are inner nodes of the other.
+
+    The second tree is the first with the workers numbered backwards.
 
     Each tree can carry half of a message (Sanders et al. 2009; NCCL; RelaySGD's double binary trees). Degree at most 6.
 
@@ -260,7 +264,7 @@ def double_tree(n: int) -> Topology:
 
 
 def cliques(n: int, count: int) -> Topology:
-    """n workers in `count` complete groups of (nearly) equal size, in a chain joined by single edges.
+    """A chain of `count` cliques of nearly equal size, joined by single edges.
 
     Mixes fast inside the groups and slowly between them: the gap is tiny although each worker hears about n/count − 1 others.
 
@@ -280,7 +284,7 @@ def cliques(n: int, count: int) -> Topology:
 
 
 def barbell(n: int) -> Topology:
-    """Two cliques of n/2 workers joined by one edge: cliques(n, 2).
+    """Two cliques of n/2 workers joined by one edge. It equals `cliques(n, 2)`.
 
     With m = n/2 and Metropolis weights λ₂ = (m + √(m² + 4(m − 1))) / (2(m + 1)).
 

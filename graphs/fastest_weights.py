@@ -17,7 +17,9 @@ LARGEST = 1000  # workers
 
 
 def fdla(topology: Topology, method: str = "smooth") -> Tensor:
-    """W = I − Σ_e w_e L_e with max(λ₂, −λₙ) minimal over all edge weights w, negative ones included. Doubly stochastic.
+    """The weights of fastest distributed linear averaging (FDLA), which may be negative.
+
+    W = I − Σ_e w_e L_e is doubly stochastic, and its edge weights w minimize max(λ₂, −λₙ).
 
     Args:
         topology: undirected, connected (`ValueError` otherwise), at most 1,000 workers.

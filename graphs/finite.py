@@ -89,7 +89,9 @@ def _simple_base(nodes: list[int], k: int) -> list[Edges]:
 
 
 def p_peer_hypercube(n: int, p: int = 1) -> Schedule:
-    """Complete groups of at most p + 1 workers, digit by digit: exact averaging when n has no prime factor beyond p + 1.
+    """The p-peer hyper-hypercube, in which groups of at most p + 1 workers average in each round.
+
+    It reaches exact consensus if n has no prime factor above p + 1.
 
     At most p messages per worker and round, n = (p+1)^L needs L rounds; p = 1 is the one-peer hypercube, i linked to
     i xor 2^k. `ValueError` for other n; `base_graph` takes any. Symmetric, doubly stochastic.
@@ -106,7 +108,9 @@ def p_peer_hypercube(n: int, p: int = 1) -> Schedule:
 
 
 def simple_base_graph(n: int, k: int = 1) -> Schedule:
-    """Simple Base-(k+1): exact averaging for every n, at most k neighbours a round and 2 log_{k+1} n + 2 rounds.
+    """The Simple Base-(k+1) graph, which reaches exact consensus for any n with at most k neighbours per round.
+
+    It takes at most 2 log_{k+1} n + 2 rounds.
 
     n is written in base k + 1; each part averages itself, the later parts pass their mean to the earlier ones, which
     spread it. Symmetric, doubly stochastic. Source: Takezawa et al. 2023, arXiv 2305.11420, algorithm 1.
@@ -119,7 +123,9 @@ def simple_base_graph(n: int, k: int = 1) -> Schedule:
 
 
 def base_graph(n: int, k: int = 1) -> Schedule:
-    """Base-(k+1): the shorter of `simple_base_graph(n, k)` and one that splits off the factors of n up to k + 1.
+    """The Base-(k+1) graph, which reaches exact consensus in finitely many rounds for any n.
+
+    It is the shorter of `simple_base_graph(n, k)` and a schedule that splits off the factors of n up to k + 1.
 
     n = p·q, q without factors up to k + 1: p groups of q workers each run the simple graph, then hypercubes of p
     workers average across the groups. Source: Takezawa et al. 2023, arXiv 2305.11420, algorithm 2.
@@ -143,7 +149,9 @@ def base_graph(n: int, k: int = 1) -> Schedule:
 
 
 def phone_book(n: int) -> Schedule:
-    """SGP's directed exponential phone book: worker i sends in turn to i + 1, i − 1, i + 2, i − 2, i + 4, …; all weights are 1/2.
+    """The directed exponential graph of SGP's code: worker i sends in turn to i + 1, i − 1, i + 2, i − 2, i + 4, and so on.
+
+    All weights are 1/2.
 
     One message per worker and round, doubly stochastic. Exact after one period when n is a power of two. Source:
     Assran et al. 2019, arXiv 1811.10792 (one peer per iteration).
@@ -161,7 +169,9 @@ def phone_book(n: int) -> Schedule:
 
 
 def one_peer_exponential(n: int) -> Schedule:
-    """Round k: every worker sends to i + 2^(k mod τ) and averages what it hears with its own model, τ = ⌈log₂ n⌉.
+    """The one-peer exponential graph: in round k, worker i sends to i + 2^(k mod τ), where τ = ⌈log₂ n⌉.
+
+    Each worker averages the model that it receives with its own.
 
     One message per worker and round, doubly stochastic, not symmetric. Exact averaging after τ rounds, in any order,
     when n is a power of two; only approximate otherwise (n = 6: ‖P − J‖₂ = 0.2165 after 3 rounds). Source: Ying et

@@ -127,7 +127,7 @@ def tournament(n: int) -> list[np.ndarray]:
 
 
 def matcha(topology: Topology, budget: float = 0.5, seed: int = 0) -> Schedule:
-    """MATCHA: every round each matching is active with its probability, W = I − α Σ_active L_j. Symmetric.
+    """MATCHA: each round, every matching of the graph is active with its own probability. W = I − α Σ_active L_j is symmetric.
 
     On average `budget` of the links are used, important ones more often; see `matcha_plan`. Doubly stochastic. W
     changes every round, so CHOCO's running sum does not apply.

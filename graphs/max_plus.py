@@ -18,7 +18,7 @@ __all__ = ["Rhythm", "cycle_time", "rhythm", "server_time"]
 
 
 class Rhythm(NamedTuple):
-    """The pace that a graph settles into.
+    """The cycle time of a graph and its critical circuit.
 
     Attributes:
         seconds: the cycle time τ, the length of a round in the long run.
@@ -81,7 +81,7 @@ def rhythm(
     overlap: bool = False,
     pipelined: bool = False,
 ) -> Rhythm:
-    """The cycle time, and the circuit of workers that decides it; arguments as for `cycle_time`.
+    """The cycle time and the critical circuit of workers that determines it. The arguments are those of `cycle_time`.
 
     >>> from graphs import ring
     >>> rhythm(ring(5), Links(latency=0.1), 0, compute=[1, 1, 3, 1, 1])  # worker 2 and a neighbour: (1 + 3)/2 + 0.1 is less
@@ -112,7 +112,7 @@ def rhythm(
 def server_time(
     links: Links, bytes: float | Any, compute: float | Any = 0.0, *, hub: int = 0, n: int | None = None
 ) -> float:
-    """Seconds of a round in which all hosts send to one of them, the hub, and then hear its average.
+    """The seconds of a round with a parameter server: all hosts send to one of them, and receive the average from it.
 
     .. math:: τ = \\max_i c_i + \\max_i (ℓ_{ih} + T_{ih}) + \\max_i (ℓ_{hi} + T_{hi}), \\quad
         T_{ih} = \\max\\Big(\\frac{(n − 1) M}{N'_h}, \\frac{M}{N_i}, \\frac{M}{B_{ih}}\\Big)

@@ -36,7 +36,9 @@ def _axes(ax: Any, size: tuple[float, float]) -> Any:
 
 
 def layout(topology: Topology) -> np.ndarray:
-    """(n, 2) places for drawing: the known positions, a circle for circulant graphs, else Kamada–Kawai from a circle.
+    """Node positions for drawing, shape (n, 2).
+
+    These are the known positions, a circle for circulant graphs, or else a Kamada–Kawai layout that starts from a circle.
 
     >>> from graphs import ring
     >>> layout(ring(4)).round(6).tolist()
@@ -170,7 +172,9 @@ def _label(ax: Any, places: np.ndarray, topology: Topology, dot: float) -> None:
 
 
 def plot_spectrum(W: Any, *, ax: Any = None) -> Any:
-    """Plot eigenvalues: falling curves if all matrices are symmetric, else points in the unit disc. The legend shows the SLEM.
+    """Plot the eigenvalues of one or more mixing matrices, with the SLEM in the legend.
+
+    They are sorted curves if all matrices are symmetric, and points in the unit disc otherwise.
 
     Args:
         W: a matrix, or several as {name: matrix}.

@@ -84,7 +84,9 @@ def consensus_bound(W: Any, x0: Any, rounds: int) -> Tensor:
 
 
 def mixing_time(W: Any, eps: float = 1e-3, *, accelerated: bool = False) -> float:
-    """The fewest rounds t with ‖Wᵗ − 1πᵀ‖₂ ≤ eps: from any start, the disagreement falls to eps times its first value.
+    """The number of rounds after which the disagreement is at most `eps` times its initial value, from any start.
+
+    It is the smallest t with ‖Wᵗ − 1πᵀ‖₂ ≤ eps.
 
     π is uniform for a doubly stochastic W. A symmetric or normal W needs ⌈ln(1/eps) / ln(1/SLEM)⌉. For any other W,
     powers are computed (`ValueError` beyond 1,500 workers). If the norm falls to eps, grows again and falls once more, t may be
@@ -129,7 +131,7 @@ def mixing_time(W: Any, eps: float = 1e-3, *, accelerated: bool = False) -> floa
 
 
 def contraction(schedule: Any) -> float:
-    """The factor per round by which disagreement ‖x − x̄‖ shrinks in the long run; of a random schedule at most.
+    """The asymptotic factor by which the disagreement ‖x − x̄‖ shrinks per round. For a random schedule it is an upper bound.
 
     For a schedule with a period: (second largest modulus of the product over one period)^(1/period). This is the SLEM if
     it is static, and 0 if the product averages exactly. For a random schedule: √ρ, where E‖x − x̄‖² shrinks at least by ρ =
@@ -182,7 +184,9 @@ def disagreement(W: Tensor) -> Tensor:
 
 
 def effective_neighbours(W: Any, gamma: float) -> float:
-    """n_W(γ): how many workers' noise one worker averages in x ← W(√γ x + noise), compared with a worker alone.
+    """The effective number of neighbours n_W(γ).
+
+    It is the factor by which gossip reduces the variance of x ← W(√γ x + noise), compared with a worker alone.
 
     n_W(γ) = [1/(1−γ)] / mean(diag C), C = γ W C Wᵀ + W Wᵀ; for a normal W the mean is (1/n) Σ_k |λ_k|²/(1 − γ|λ_k|²).
     It grows from 1/mean|λ|² at γ = 0 (d + 1 on a d-regular graph) to n as γ → 1, and measures the gain from a graph over
@@ -229,7 +233,7 @@ def effective_neighbours(W: Any, gamma: float) -> float:
 
 
 def stationary(W: Any) -> Tensor:
-    """π with πᵀW = πᵀ and sum 1, (n,): the weight of each worker's initial model in the common limit.
+    """The stationary distribution π of W, shape (n,). π_i is the weight of worker i's initial model in the consensus.
 
     Uniform for a doubly stochastic W; (d_i + 1)/Σ for uniform weights on an undirected graph, so a hub counts more. 0 for
     workers whose messages do not reach all others. For a column stochastic W, the right eigenvector (push-sum's
@@ -264,7 +268,7 @@ def stationary(W: Any) -> Tensor:
 
 
 def return_times(W: Any) -> Tensor:
-    """(n,) the mean number of rounds until a random walk along W returns to its worker: 1/π_i, n if doubly stochastic.
+    """The mean return time of the random walk of W for each worker, shape (n,). It is 1/π_i, or n if W is doubly stochastic.
 
     Infinite for a worker that the walk leaves permanently (π_i = 0).
 
@@ -276,7 +280,9 @@ def return_times(W: Any) -> Tensor:
 
 
 def kemeny_constant(W: Any) -> float:
-    """K = Σ_{k≥2} 1/(1 − λ_k): the mean rounds for a random walk to reach a worker drawn from π, whatever its start.
+    """Kemeny's constant of the random walk of W.
+
+    K = Σ_{k≥2} 1/(1 − λ_k): the mean rounds for a random walk to reach a worker drawn from π, whatever its start.
 
     A walk that starts at the drawn worker takes 0 rounds, as in networkx. Infinite when the walk has several closed groups.
 

@@ -27,7 +27,7 @@ __all__ = [
 
 
 class Noise(NamedTuple):
-    """Stationary variances per coordinate: of a worker's own model (mean over workers), and of the average model."""
+    """The stationary variances per coordinate of the workers' models (their mean) and of the averaged model."""
 
     worker: float
     mean: float
@@ -44,7 +44,9 @@ def _modes(W: Any, order: str) -> Tensor:
 
 
 def quadratic_rate(W: Any, eta: float, h: float = 1.0, order: str = "atc") -> float:
-    """The linear rate: max_k |λ_k(1 − ηh)| for atc and cta, max_k |λ_k − ηh| for awc; it diverges at 1 and above.
+    """The linear convergence rate of D-PSGD on quadratics. It diverges at 1 and above.
+
+    The rate is max_k |λ_k(1 − ηh)| for atc and cta, and max_k |λ_k − ηh| for awc.
 
     >>> from graphs import metropolis, ring
     >>> round(quadratic_rate(metropolis(ring(16)), 0.1), 6), round(quadratic_rate(metropolis(ring(16)), 2 / 3, order="awc"), 6)

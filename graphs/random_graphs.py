@@ -31,7 +31,7 @@ log = logging.getLogger(__name__)
 def random_regular(
     n: int, degree: int, seed: int = 0, *, allow_disconnected: bool = False, tries: int = 100
 ) -> Topology:
-    """A random graph in which every worker has `degree` neighbours: an expander with high probability from degree 3 on.
+    """A random regular graph. From degree 3 on, it is an expander with high probability.
 
     λ₂ of the adjacency tends to 2√(d−1) (Friedman 2003), so uniform weights give a SLEM near (1 + 2√(d−1))/(d+1) for
     every n. Made by the pairing model, with random switches that remove loops and repeated edges. A seed gives the same
@@ -91,7 +91,7 @@ def _pairing(n: int, degree: int, random: np.random.RandomState) -> np.ndarray:
 
 
 def erdos_renyi(n: int, p: float, seed: int = 0, *, allow_disconnected: bool = False, tries: int = 1000) -> Topology:
-    """Each of the n(n−1)/2 edges is present with probability p, independently; drawn again until connected.
+    """An Erdős–Rényi graph, in which each edge is present with probability p. It is drawn again until it is connected.
 
     Mean degree p(n−1). Connected with high probability only above p = ln n / n: n = 8, p = 0.2 is disconnected in six
     draws of seven. Redraws are logged with their number. The distribution is that of connected graphs.
@@ -153,7 +153,9 @@ def _until_connected(
 def watts_strogatz(
     n: int, degree: int = 4, p: float = 0.1, seed: int = 0, *, allow_disconnected: bool = False, tries: int = 100
 ) -> Topology:
-    """A small world: workers on a ring, linked to their `degree` nearest; each edge is rewired at its far end with probability p.
+    """A Watts–Strogatz small-world graph.
+
+    Workers on a ring are linked to their `degree` nearest, and the far end of each edge is rewired with probability p.
 
     p = 0 is a circulant, p = 1 nearly random; a few rewired edges already shorten paths to log n. Source: Watts,
     Strogatz 1998. Redrawn until connected.
@@ -192,7 +194,9 @@ def watts_strogatz(
 
 
 def barabasi_albert(n: int, links: int = 2, seed: int = 0) -> Topology:
-    """Scale-free by preferential attachment: each new worker links to `links` old ones, drawn in proportion to their degree.
+    """A scale-free Barabási–Albert graph.
+
+    Each new worker links to `links` earlier ones, which are drawn in proportion to their degree.
 
     Starts from a star of links + 1 workers; always connected; a few hubs. Source: Barabási, Albert 1999.
 
@@ -218,7 +222,7 @@ def barabasi_albert(n: int, links: int = 2, seed: int = 0) -> Topology:
 
 
 def geometric(n: int, radius: float, seed: int = 0, *, allow_disconnected: bool = False, tries: int = 1000) -> Topology:
-    """Workers at random points of the unit square, linked if their distance is at most `radius`, like wireless sensors.
+    """A random geometric graph: random points in the unit square, linked if they are at most `radius` apart.
 
     Connected with high probability above √(ln n / (πn)); mixes slowly, like a grid. `positions` holds the points.
 
@@ -257,7 +261,7 @@ def stochastic_block(
     allow_disconnected: bool = False,
     tries: int = 1000,
 ) -> Topology:
-    """Communities: groups of these sizes, with edges of probability `inside` within a group and `across` between groups.
+    """A stochastic block model, with edge probability `inside` within a community and `across` between communities.
 
     >>> stochastic_block([10, 10, 12], 0.6, 0.05, seed=0).n
     32

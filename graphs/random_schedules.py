@@ -41,7 +41,7 @@ def centred(M: Tensor) -> Tensor:
 
 
 def matchings(topology: Topology, seed: int = 0) -> Schedule:
-    """Every round a random maximal matching of the graph; matched workers average in pairs, the others rest.
+    """Each round, the pairs of a random maximal matching average their models.
 
     At most one message per worker and round. Symmetric, doubly stochastic.
 
@@ -71,7 +71,7 @@ def _matchings_round(n: int, edges: np.ndarray, seed: int, k: int) -> Tensor:
 
 
 def pairwise(topology: Topology, seed: int = 0) -> Schedule:
-    """Every round one edge, drawn uniformly, averages its two ends: randomized gossip, the clock tick of AD-PSGD.
+    """Randomized gossip: each round, the two ends of one uniformly drawn edge average their models.
 
     E‖x − x̄‖² shrinks by ρ = 1 − λ₂(L)/(2m) per round on m edges. Source: Boyd et al. 2006.
 
@@ -97,7 +97,7 @@ def _pairwise_moment(topology: Topology) -> Tensor:
 
 
 def participation(topology: Topology, count: int, seed: int = 0) -> Schedule:
-    """Partial participation: every round `count` random workers mix along the edges among them, the others rest.
+    """Partial participation: each round, `count` random workers mix along the edges between them.
 
     The participants mix with Metropolis weights. On `complete(n)` they take their exact average, like the sampled clients of
     FedAvg (McMahan et al. 2017, arXiv 1602.05629), and E‖x − x̄‖² shrinks by 1 − (count − 1)/(n − 1) per round. Symmetric,
@@ -132,7 +132,7 @@ def _participation_moment(n: int, count: int) -> Tensor:
 
 
 def epidemic(n: int, s: int, seed: int = 0, local: bool = False) -> Schedule:
-    """Epidemic Learning: every round a fresh random graph of s messages per worker.
+    """Epidemic Learning: each round has a new random graph with s messages per worker.
 
     Oracle (default): a random s-regular undirected graph, weights 1/(s+1), symmetric; E‖x − x̄‖² shrinks by
     (1/(s+1))(1 − s/(n−1)) per round. Local: every worker draws s others and sends to them, and receivers average what
@@ -184,7 +184,7 @@ def _epidemic_moment(n: int, s: int, local: bool) -> Tensor:
 
 
 def equidyn(n: int, eta: float = 0.5, seed: int = 0, directed: bool = True) -> Schedule:
-    """EquiDyn: one message per worker and round along a fresh random offset a, W = (1 − η)I + ηW^(a).
+    """EquiDyn: in each round, every worker sends one message at a new random offset a. W = (1 − η)I + ηW^(a).
 
     Directed (OD): i hears i + a with weight η(n−1)/n; E‖x − x̄‖² shrinks by A² + B² − 2AB/(n−1), A = 1 − η + η/n,
     B = η(n−1)/n. Undirected (OU): i and i + a are matched greedily from a random start, the unmatched rest. Both doubly

@@ -59,7 +59,9 @@ def real_names() -> list[str]:
 
 
 def real(name: str) -> Topology:
-    """A real network: cities as `names`, `lengths` in km per link, `positions` as longitude and latitude.
+    """Any real network of TopoHub, by name.
+
+    It has cities as `names`, `lengths` in km per link, and `positions` as longitude and latitude.
 
     Args:
         name: as in `real_names`, or its last part, if unambiguous, in upper or lower case: "germany50", "geant2012".

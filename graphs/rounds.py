@@ -31,7 +31,7 @@ TERMS: dict[str, Callable[[Any], float]] = {
 
 
 class RoundsLaw(NamedTuple):
-    """K = a + b x: the rounds that stochastic gradients need on a graph; call it with a graph.
+    """A fitted law K = a + b x for the training rounds on a graph. Call it with a graph.
 
     Attributes:
         by: what x is: "unlike data" 1/p, "noise" 1/√p, "like data" 1/n_W(0.9), the remaining share of the noise.
@@ -50,7 +50,9 @@ class RoundsLaw(NamedTuple):
 
 
 def rounds_law(pilots: Sequence[tuple[Any, float]]) -> RoundsLaw:
-    """The law K = a + b x through the pilots of largest and smallest p, with the x that best fits the others.
+    """Fit a law that predicts the training rounds on any graph from short pilot runs on a few.
+
+    The law K = a + b x through the pilots of largest and smallest p, with the x that best fits the others.
 
     p = 1 − ρ², ρ the contraction of a round. Theory has 1/p for workers with unlike data and 1/√p for noise (Koloskova et
     al. 2020, arXiv 2003.10422); with like data the noise that neighbours average away counts (Vogels et al. 2022, arXiv

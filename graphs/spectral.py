@@ -36,7 +36,7 @@ RESIDUAL = 1e-8
 
 
 def gap(W: Any) -> float:
-    """The spectral gap 1 − |λ|, λ the eigenvalue of second largest modulus: the share of disagreement gone per round.
+    """The spectral gap 1 − |λ|, where λ is the eigenvalue of W with the second largest modulus.
 
     Args:
         W: (n, n) mixing matrix whose rows (or columns) sum to one; `Incompatible` otherwise.
@@ -73,7 +73,9 @@ def gap(W: Any) -> float:
 
 
 def slem(W: Any) -> float:
-    """The second largest modulus of the eigenvalues of W, without one copy of 1: the factor of disagreement per round.
+    """The second largest eigenvalue modulus (SLEM) of W, the factor by which the disagreement shrinks per round.
+
+    One copy of the eigenvalue 1 is left out, so the SLEM of a disconnected graph is 1.
 
     |λ₂| or |λₙ|, whichever is larger, for a symmetric W; see `gap` for arguments, errors and special cases.
 
@@ -123,7 +125,7 @@ def extremes(W: Any) -> Extremes:
 
 
 def spectrum(W: Any) -> Tensor:
-    """All eigenvalues of W: (n,) float64 in falling order if W is symmetric, else complex128 by falling modulus.
+    """All eigenvalues of W in descending order: float64 if W is symmetric, and otherwise complex128, ordered by modulus.
 
     Exact sums at any n for a W with translation symmetry; otherwise a dense solver, for at most 5,000 workers (`ValueError`).
 

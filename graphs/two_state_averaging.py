@@ -57,7 +57,7 @@ def ceca(n: int) -> list[Tensor]:
 
 
 def one_peer_ceca(n: int) -> Schedule:
-    """Who hears whom in the rounds of CECA, for `gossip.CECA`: one message per worker and round, ⌈log₂ n⌉ rounds.
+    """The one-peer schedule that `gossip.CECA` needs, with a period of ⌈log₂ n⌉ rounds.
 
     W holds the weights of x; the algorithm knows those of its second state. With that state, averaging is exact for every n.
     Without it, averaging is approximate unless n is a power of two, when this is `one_peer_exponential`.

@@ -68,7 +68,7 @@ def metropolis(topology: Topology, *, self_term: bool = True) -> Tensor:
 
 
 def uniform(topology: Topology) -> Tensor:
-    """Each worker takes the plain mean of its own model and all models that it hears: W_ij = 1/(d_i + 1), d the in-degree.
+    """Equal weights for a worker and its d_i in-neighbours: W_ij = 1/(d_i + 1).
 
     Always row stochastic. Doubly stochastic when the graph is regular; on an irregular one the average is *not*
     preserved (on a star of five the hub's data count 2.5 times as much as another's), and algorithms that need it refuse this W:
@@ -84,7 +84,7 @@ def uniform(topology: Topology) -> Tensor:
 
 
 def max_degree(topology: Topology) -> Tensor:
-    """W = I − L/(d_max + 1): the same weight on every edge. Symmetric, doubly stochastic; metropolis on regular graphs.
+    """Maximum-degree weights, W = I − L/(d_max + 1). They equal the Metropolis weights on a regular graph.
 
     >>> from graphs import grid, slem
     >>> round(slem(max_degree(grid(4, 4))), 6)
@@ -96,7 +96,9 @@ def max_degree(topology: Topology) -> Tensor:
 
 
 def best_constant(topology: Topology) -> Tensor:
-    """W = I − αL with the best single α = 2/(λ₂(L) + λ_max(L)): SLEM (λ_max − λ₂)/(λ_max + λ₂). Symmetric.
+    """The best constant edge weight: W = I − αL with α = 2/(λ₂(L) + λ_max(L)).
+
+    W is symmetric, and its SLEM is (λ_max − λ₂)/(λ_max + λ₂).
 
     Self weights may be negative (a star's hub). On edge-transitive graphs no symmetric W is faster. Needs a connected
     graph (`ValueError`). Source: Xiao, Boyd 2004.
@@ -126,7 +128,7 @@ def _blend(W: Tensor, omega: float) -> Tensor:
 
 
 def lazy(W: Any) -> Any:
-    """(W + I)/2: eigenvalues (1 + λ)/2, all above zero for a symmetric W, at about half the speed.
+    """The lazy matrix (W + I)/2. A symmetric W then has no negative eigenvalues, and mixes about half as fast.
 
     Makes a periodic walk aperiodic, and D² stable. The result is sparse. For a schedule, every round is changed.
 
@@ -138,7 +140,7 @@ def lazy(W: Any) -> Any:
 
 
 def over_relaxed(W: Any, omega: float | None = None) -> Tensor:
-    """(1 − ω)I + ωW; ω > 1 steps further than W. Default: the best ω = 2/((1 − λ₂) + (1 − λₙ)) for a symmetric W.
+    """Over-relaxation, (1 − ω)I + ωW. By default ω = 2/((1 − λ₂) + (1 − λₙ)), which is the best for a symmetric W.
 
     >>> from graphs import ring, slem
     >>> round(slem(over_relaxed(metropolis(ring(8)))), 6), round(2 / (1 - 0.804738 + 1 + 1 / 3), 4)
@@ -190,7 +192,7 @@ def push(topology: Topology, shares: Any = None) -> Tensor:
 
 
 def pull(topology: Topology) -> Tensor:
-    """Row stochastic: each receiver averages what it hears and itself; the counterpart of `push`. The same as `uniform`.
+    """Row stochastic weights, the counterpart of `push`. They are the same as `uniform`.
 
     >>> from graphs import path
     >>> pull(path(3)).to_dense().round(decimals=2).tolist()

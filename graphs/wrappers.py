@@ -18,7 +18,7 @@ __all__ = ["drop", "every", "shuffled"]
 
 
 def every(rounds: int, schedule: Any) -> Schedule:
-    """Mix in the last of every `rounds` rounds only, W = I in the others: periodic gossip, local SGD with τ = rounds.
+    """Periodic gossip: workers mix once every `rounds` rounds. They mix in the last of them, and W = I in the others.
 
     >>> from graphs import contraction, one_peer_exponential
     >>> s = every(4, one_peer_exponential(8))
@@ -41,7 +41,7 @@ def _every_round(tau: int, inner: Schedule, identity: Tensor, k: int) -> Tensor:
 
 
 def shuffled(schedule: Any, seed: int = 0) -> Schedule:
-    """Workers swap places at random after every period, so that each meets all others in the long run.
+    """The same schedule, with the workers permuted at random after every period.
 
     W(k) becomes P W(k) Pᵀ with a permutation P that is drawn anew for every period; what averages exactly after a period still
     does. With `one_peer_exponential` (dissemination) or `p_peer_hypercube` it is GossipGraD's choice of partners, which draws n
@@ -73,7 +73,7 @@ def _shuffled_moment(inner: Schedule, sweep: int) -> Tensor:
 
 
 def drop(p: float, schedule: Any, seed: int = 0, sender: bool = False) -> Schedule:
-    """Every message is lost with probability p, independently in each round; its weight stays at the receiver (or the sender).
+    """Each message is lost independently with probability p. Its weight stays with the receiver (or the sender).
 
     If W is symmetric, a link fails in both directions together, and W stays doubly stochastic. Otherwise the receiver
     keeps its own model for a lost message (rows still sum to one, columns do not), or the sender keeps its mass, as

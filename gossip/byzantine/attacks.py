@@ -45,7 +45,7 @@ class Seen(NamedTuple):
 
 @dataclass(frozen=True)
 class Attack:
-    """Some workers send other messages than the algorithm defines. They receive and compute like honest workers.
+    """The base class of attacks. Byzantine workers send false messages, but receive and compute like honest ones.
 
     Attacks work only in simulations, where an attacker can know everything. They change the decompressed rows, and the meter
     counts the same bytes as without an attack. This base class changes nothing.
@@ -124,7 +124,7 @@ class InnerProduct(Attack):
 
 @dataclass(frozen=True)
 class ALittleIsEnough(Attack):
-    """Sends μ − z σ (Baruch et al. 2019, arXiv 1902.06156).
+    """ "A little is enough": sends the honest mean μ minus z standard deviations (Baruch et al. 2019, arXiv 1902.06156).
 
     μ and σ are the mean and the deviation of the target and its honest neighbours, per coordinate.
 
@@ -160,7 +160,9 @@ class ALittleIsEnough(Attack):
 
 @dataclass(frozen=True)
 class Dissensus(Attack):
-    """Sends x_i − ε Σ_honest W_ij (x_j − x_i) / (weight of i's attackers) (He et al. 2022, arXiv 2202.01545).
+    """Sends a message that cancels the target's gossip update.
+
+    Sends x_i − ε Σ_honest W_ij (x_j − x_i) / (weight of i's attackers) (He et al. 2022, arXiv 2202.01545).
 
     This increases the disagreement. Against D-PSGD, ε = 1 cancels the mixing at the target, and a larger ε moves the target
     away from its neighbours.

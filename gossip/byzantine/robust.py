@@ -13,7 +13,7 @@ _TOLERANCE = 1e-9  # for rounding errors in sums of weights
 
 
 class Heard(NamedTuple):
-    """The inputs of m workers: up to S models for each, its own model first.
+    """The input of an aggregation rule: for each of m workers, its own model followed by those of its neighbours, S at most.
 
     Attributes:
         z: (m, S, d) models; 0 for a missing input.
@@ -67,7 +67,7 @@ def bound_(z: Tensor) -> Tensor:
 
 
 def mean(heard: Heard) -> Tensor:
-    """W x, which tolerates no attacker."""
+    """Plain weighted averaging, W x, which tolerates no attacker."""
     return _weighted_sum(heard.a, heard.z)
 
 
@@ -84,7 +84,9 @@ def clip_second(heard: Heard) -> Tensor:
 
 
 def clip_he(heard: Heard) -> Tensor:
-    """Self-centred clipping at t² = Σ a_j ‖x_j − x_i‖² / b, the sum over the nearest inputs, without the farthest of weight b.
+    """Self-centred clipping with the adaptive radius of He et al. 2022.
+
+    Self-centred clipping at t² = Σ a_j ‖x_j − x_i‖² / b, the sum over the nearest inputs, without the farthest of weight b.
 
     He et al. 2022, arXiv 2202.01545, in the form without an oracle of Gaucher et al. 2025 (arXiv 2405.03449).
     """
@@ -103,7 +105,10 @@ def clip_plus(heard: Heard) -> Tensor:
 
 
 def gts(heard: Heard) -> Tensor:
-    """x_i + Σ a_j (x_j − x_i) without the farthest inputs of total weight b; one may be removed in part (weighted NNA)."""
+    """Geometrically trimmed sum (GTS), which drops the most distant neighbours.
+
+    x_i + Σ a_j (x_j − x_i) without the farthest inputs of total weight b; one may be removed in part (weighted NNA).
+    """
     order = heard.far.masked_fill(~heard.there, -1).argsort(dim=1, descending=True, stable=True)
     a = heard.a.gather(1, order)
     dropped = (heard.b[:, None] - (a.cumsum(1) - a)).clamp(min=0).minimum(a)
@@ -116,18 +121,18 @@ def gts(heard: Heard) -> Tensor:
 
 
 def trimmed_mean(heard: Heard) -> Tensor:
-    """Per coordinate, the mean of the inputs without the f largest and the f smallest (Yin et al. 2018, arXiv 1803.01498)."""
+    """The coordinate-wise trimmed mean, without the f largest and f smallest values (Yin et al. 2018, arXiv 1803.01498)."""
     cut = torch.minimum(heard.f, (heard.number - 1) // 2)[:, None]
     return _mean_of_places(heard, cut, heard.number[:, None] - cut)
 
 
 def median(heard: Heard) -> Tensor:
-    """Per coordinate, the median: the mean of the two middle inputs if their number is even."""
+    """The coordinate-wise median. For an even number of inputs it is the mean of the two middle ones."""
     return _mean_of_places(heard, (heard.number[:, None] - 1) // 2, heard.number[:, None] // 2 + 1)
 
 
 def geometric_median(heard: Heard, steps: int = 8, nu: float = 0.1) -> Tensor:
-    """The minimum of Σ ‖x − x_j‖ by Weiszfeld's steps from the own model (RFA; Pillutla et al. 2019, arXiv 1912.13445).
+    """The geometric median, by Weiszfeld's algorithm from the worker's model (RFA; Pillutla et al. 2019, arXiv 1912.13445).
 
     Args:
         steps: number of steps.
@@ -142,7 +147,7 @@ def geometric_median(heard: Heard, steps: int = 8, nu: float = 0.1) -> Tensor:
 
 
 def krum(heard: Heard, best: int = 1) -> Tensor:
-    """The mean of the `best` inputs with the least score (Blanchard et al. 2017, arXiv 1703.02757).
+    """Multi-Krum: the mean of the `best` inputs with the lowest scores (Blanchard et al. 2017, arXiv 1703.02757).
 
     The score is the sum of the squared distances to the n − f − 2 nearest inputs.
     """
@@ -158,7 +163,10 @@ def nearest(heard: Heard) -> Tensor:
 
 
 def ios(heard: Heard) -> Tensor:
-    """Removes f times the input farthest from the weighted mean of the rest, but never the own model (Wu et al. 2023, IOS)."""
+    """Iterative outlier scissor (IOS), which removes outliers one by one.
+
+    Removes f times the input farthest from the weighted mean of the rest, but never the own model (Wu et al. 2023, IOS).
+    """
     c = heard.a.clone()
     for k in range(int(heard.f.max())):
         distance = (heard.z - _weighted_sum(c / c.sum(1, keepdim=True), heard.z)[:, None]).norm(dim=2)

@@ -23,7 +23,7 @@ log = logging.getLogger("gossip")
 def export(
     path: str | Path | Sequence[str | Path], out: str | Path | None = None, *, model: nn.Module | None = None
 ) -> dict[str, Tensor]:
-    """The average model of a checkpoint, x̄ = (1/n) Σ_i x_i, as an ordinary `state_dict`.
+    """Return the averaged model of a checkpoint, x̄ = (1/n) Σ_i x_i, as an ordinary `state_dict`.
 
     It runs in one process, without `connect`, and reads one worker at a time. Buffers are averaged as in `average_model`.
     Parameters have the dtype of the model, tied ones appear under all their names, and the shards of FSDP2 are put together.

@@ -12,7 +12,7 @@ from gossip.checkpoint.lazy import LazyTensor
 
 
 class CheckpointError(ValueError):
-    """A file is no checkpoint, is damaged, or belongs to another run. The message names the field and both values."""
+    """A file is not a checkpoint, is damaged, or belongs to another run. The message names the field and both values."""
 
 
 def without_room(saved: Mapping[str, Any], needed: Container[str]) -> dict[str, Any]:

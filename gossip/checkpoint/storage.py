@@ -72,7 +72,7 @@ def _keep_former(path: Path, keep: int) -> None:
 
 
 def read(path: str | Path, lazy: bool = False) -> dict[str, Any]:
-    """Read the table of a checkpoint of any version, single or sharded, in torch's safe mode.
+    """Read a checkpoint of any version as a dictionary, with torch's safe loader. It may be sharded.
 
     Args:
         lazy: leave the workers' tensors on disk until they are used, see `LazyTensor`.

@@ -17,7 +17,9 @@ from graphs.numbers import WHOLE
 
 @dataclass(frozen=True)
 class BlockTopK:
-    """Cut a row into ⌈d/b⌉ blocks of b coordinates and keep the k_b = max(1, round(ratio · ⌈d/b⌉)) of largest 2-norm.
+    """Top-k sparsification of whole blocks.
+
+    Cut a row into ⌈d/b⌉ blocks of b coordinates and keep the k_b = max(1, round(ratio · ⌈d/b⌉)) of largest 2-norm.
 
     A contraction with δ ≥ k_b / ⌈d/b⌉, with equality when all blocks have the same norm; of equal ones the first are kept.
     A message is k_b · b values (the last block padded with zeros) and one index per block, packed if that is smaller.

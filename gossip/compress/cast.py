@@ -48,7 +48,9 @@ FORMATS = {
 
 @dataclass(frozen=True)
 class Cast:
-    """C(x) = 2^e · cast(2^−e x), rounded to nearest; e moves each bucket near the top of the type's range.
+    """Rounding to a 16-bit or 8-bit floating-point type.
+
+    C(x) = 2^e · cast(2^−e x), rounded to nearest; e moves each bucket near the top of the type's range.
 
     Deterministic. The error of a coordinate is at most 2^−(p+1) of its value (p bits of mantissa) or, among the denormals of
     the type, 2^(bottom − top) of the largest value: ‖C(x) − x‖² ≤ (4^−(p+1) + (d − 1) 4^(bottom − top)) ‖x‖² = (1 − δ) ‖x‖².

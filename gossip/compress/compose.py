@@ -17,7 +17,9 @@ from gossip.network.payload import Payload
 
 @dataclass(frozen=True)
 class Compose:
-    """C(x) = S(x) with its k values v replaced by Q(v).
+    """Sparsification followed by quantization of the kept values.
+
+    C(x) = S(x) with its k values v replaced by Q(v).
 
     What S drops is orthogonal to what it keeps, so with contractions δ = δ_S(d) · δ_Q(k). An unbiased Q counts as δ_Q = 1
     − ω. If ω > 1, the error is at most ω ‖x‖². If both are unbiased, so is C, with 1 + ω = (1 + ω_S(d)) (1 + ω_Q(k)). A

@@ -14,7 +14,7 @@ from graphs.numbers import NUMBER
 
 
 class Compressor(Protocol):
-    """Rows (m, d) to a `Payload`. `key` (m,) int64 is the randomness of each row, see `gossip.rng`.
+    """The interface of a compressor: it maps vectors (m, d) to a `Payload`. `key` (m,) int64 seeds each row, see `gossip.rng`.
 
     A contraction has E‖C(x) − x‖² ≤ (1 − δ) ‖x‖²; `delta(d)` states δ for rows of d numbers. An unbiased compressor has
     E C(x) = x and E‖C(x) − x‖² ≤ ω ‖x‖². A compressor is a frozen dataclass with these two methods. It may also have:

@@ -12,7 +12,7 @@ from gossip.network.payload import Dense
 
 @dataclass(frozen=True)
 class Identity:
-    """C(x) = x.
+    """No compression: C(x) = x.
 
     >>> import torch
     >>> Identity()(torch.ones(1, 5)).bits

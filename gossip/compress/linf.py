@@ -14,7 +14,9 @@ from gossip.compress.surrogate import Shortened, Surrogate, of_quantiser
 
 @dataclass(frozen=True)
 class LInf:
-    """C(x) = (‖x‖_∞ / s) · sign(x) · ⌊s |x| / ‖x‖_∞ + u⌋, s = 2^(b−1) − 1, u uniform in (0, 1).
+    """Unbiased stochastic quantization, scaled by the maximum norm.
+
+    C(x) = (‖x‖_∞ / s) · sign(x) · ⌊s |x| / ‖x‖_∞ + u⌋, s = 2^(b−1) − 1, u uniform in (0, 1).
 
     Unbiased: E‖C(x) − x‖² ≤ d ‖x‖_∞² / (4 s²), and ≤ ω ‖x‖² with ω = (√(1 + (d − 1)/s²) − 1) / 2. A message is b bits per
     coordinate and one norm per bucket. LEAD's paper has 2^(b−1) levels on either side of zero. These are 2^b + 1

@@ -20,7 +20,9 @@ from graphs.numbers import WHOLE
 
 @dataclass(frozen=True)
 class LowRank:
-    """C(M) = P Qᵀ, P = orth(M Q₀), Q = Mᵀ P, for the row as a matrix M (a × b): its projection on r directions.
+    """Low-rank compression by one step of power iteration.
+
+    C(M) = P Qᵀ, P = orth(M Q₀), Q = Mᵀ P, for the row as a matrix M (a × b): its projection on r directions.
 
     ‖C(M) − M‖² = ‖M‖² − ‖Pᵀ M‖². From a Gaussian start Q₀ it is a contraction with δ = min(1, r / min(a, b)) on average,
     with equality if all singular values are equal. The next message starts from this Q, the memory in the algorithm's

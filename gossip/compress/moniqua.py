@@ -14,7 +14,9 @@ from gossip.network.payload import refuse_non_finite
 
 @dataclass(frozen=True)
 class Moniqua:
-    """q = ⌊2^k x / B + u⌋ mod 2^k, B = 2 θ / (1 − 2 δ), δ = 2^−k, u uniform in (0, 1); read as mod(B q / 2^k − y, B) + y.
+    """The modulo quantizer of Moniqua.
+
+    q = ⌊2^k x / B + u⌋ mod 2^k, B = 2 θ / (1 − 2 δ), δ = 2^−k, u uniform in (0, 1); read as mod(B q / 2^k − y, B) + y.
 
     x is the sender's model, y the receiver's, and mod(a, B) lies in [−B/2, B/2). If every |x_c − y_c| < θ, the decoded value
     is unbiased, with an error below δ B. `near(payload, y)` decodes near y, so a common offset of the models does not matter.

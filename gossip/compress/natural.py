@@ -30,7 +30,9 @@ _MANTISSA = {torch.float32: 23, torch.float64: 52}
 
 @dataclass(frozen=True)
 class Natural:
-    """C(x) = sign(x) 2^⌊log₂|x|⌋, or twice that with probability |x| / 2^⌊log₂|x|⌋ − 1.
+    """Natural compression: unbiased rounding to a power of two.
+
+    C(x) = sign(x) 2^⌊log₂|x|⌋, or twice that with probability |x| / 2^⌊log₂|x|⌋ − 1.
 
     Unbiased with ω = 1/8, attained by |x| = 4/3 · 2^k, and therefore also a contraction with δ = 7/8. A message is 9 bits per
     coordinate (12 in float64). There is no norm, so coordinates do not affect each other. Denormal numbers become 0 or the

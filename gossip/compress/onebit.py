@@ -22,7 +22,9 @@ from gossip.devices import widest
 
 @dataclass(frozen=True)
 class OneBit:
-    """C(x)_c = μ₊ if x_c ≥ 0, else μ₋: the means of the coordinates ≥ 0 and of those < 0.
+    """The quantizer of 1-bit SGD.
+
+    C(x)_c = μ₊ if x_c ≥ 0, else μ₋: the means of the coordinates ≥ 0 and of those < 0.
 
     This projects onto rows that are constant on both sets, so it is a contraction with ‖C(x) − x‖² = ‖x‖² − n₊ μ₊² − n₋ μ₋²;
     never worse than `Sign`, and much better on rows that are mostly of one sign. δ ≥ 1/d. A message is ⌈d/8⌉ bytes of

@@ -23,7 +23,9 @@ from gossip.state.layout import Layout
 
 @dataclass(frozen=True)
 class PerLayer:
-    """C(x) = (C(x₁), …, C(x_L)), x_l the parameters of layer l; small layers are compressed by `small`.
+    """Applies a compressor to each layer separately.
+
+    C(x) = (C(x₁), …, C(x_L)), x_l the parameters of layer l; small layers are compressed by `small`.
 
     For the whole model, top-k may send nothing of a layer; per layer, each has its share. δ is the smallest and ω the
     largest of all layers. A compressor with a method `shaped(a, b)`, such as `LowRank`, gets each parameter as a matrix

@@ -32,7 +32,9 @@ def quantised(x: Tensor, key: Tensor, levels: int, p: float, bucket: int | None 
 
 @dataclass(frozen=True)
 class QSGD:
-    """C(x) = (‖x‖ / s) · sign(x) · ξ(x), ξ = ⌊s |x| / ‖x‖ + u⌋, u uniform in (0, 1).
+    """QSGD: unbiased stochastic quantization, scaled by the 2-norm.
+
+    C(x) = (‖x‖ / s) · sign(x) · ξ(x), ξ = ⌊s |x| / ‖x‖ + u⌋, u uniform in (0, 1).
 
     Unbiased, with E‖C(x) − x‖² ≤ ω ‖x‖². For the 2-norm, ω = √d / s − 1 if √d ≥ 2 s, attained by rows of equal magnitudes, else
     d / (4 s²). (The paper's bound, min(d/s², √d/s), is up to 4 times as large.) For the ∞-norm, ω = (√(1 + (d − 1)/s²) − 1) / 2,

@@ -16,7 +16,9 @@ from gossip.network.payload import Payload, refuse_in
 
 @dataclass(frozen=True)
 class RandK:
-    """Keep k = max(1, round(ratio · d)) coordinates chosen uniformly without replacement.
+    """Random-k sparsification.
+
+    Keep k = max(1, round(ratio · d)) coordinates chosen uniformly without replacement.
 
     A contraction with δ = k/d, exactly in expectation. `unbiased` multiplies the values by d/k. Then E C(x) = x, and
     E‖C(x) − x‖² = ω ‖x‖² with ω = d/k − 1. A message is k values and one 64-bit key, from which the receiver draws the indices.

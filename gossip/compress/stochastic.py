@@ -16,7 +16,9 @@ from gossip.devices import widen, widest
 
 @dataclass(frozen=True)
 class StochasticRounding:
-    """C(x) = l + Δ ⌊(x − l) / Δ + u⌋, Δ = (h − l) / (2^k − 1), l and h the least and the largest number, u uniform in (0, 1).
+    """Unbiased rounding to a uniform grid between the minimum and the maximum.
+
+    C(x) = l + Δ ⌊(x − l) / Δ + u⌋, Δ = (h − l) / (2^k − 1), l and h the least and the largest number, u uniform in (0, 1).
 
     Unbiased, |C(x)_c − x_c| < Δ, E‖C(x) − x‖² ≤ d Δ² / 4 ≤ ω ‖x‖² with ω = d / (2 (2^k − 1)²), as (h − l)² ≤ 2 ‖x‖². Rows
     of equal numbers are exact. Good if the numbers have a common offset; bad for sparse rows, because zero is not a level.

@@ -13,7 +13,9 @@ from gossip.compress.surrogate import Shortened, Surrogate, of_quantiser
 
 @dataclass(frozen=True)
 class TernGrad:
-    """C(x) = M · sign(x) · b, M = ‖x‖_∞, b Bernoulli with mean |x| / M.
+    """TernGrad: unbiased quantization to three levels.
+
+    C(x) = M · sign(x) · b, M = ‖x‖_∞, b Bernoulli with mean |x| / M.
 
     Unbiased, with E‖C(x) − x‖² = M ‖x‖₁ − ‖x‖² exactly. So ω = (√d − 1) / 2, attained by one coordinate M and d − 1 of
     M / (1 + √d). `rescaled` sends C(x) / (1 + ω), a contraction with δ = 1/(1 + ω). A message is 8/5 bits per coordinate

@@ -21,7 +21,9 @@ from graphs.numbers import number
 
 @dataclass(frozen=True)
 class Threshold:
-    """Keep the coordinates with |x_c| ≥ threshold · ‖x‖_∞, unscaled, but at most the k = max(1, round(ratio · d)) largest.
+    """Sparsification by a threshold on the magnitude.
+
+    Keep the coordinates with |x_c| ≥ threshold · ‖x‖_∞, unscaled, but at most the k = max(1, round(ratio · d)) largest.
 
     A contraction with δ ≥ 1/d, because the largest coordinate is kept. For equal magnitudes δ = k/d. `relative=False` keeps
     |x_c| ≥ threshold, which has the least total error for a given number of sent values. It is no contraction, because

@@ -23,7 +23,9 @@ _UNSIGNED = {4: np.uint32(2**31 - 1), 8: np.uint64(2**63 - 1)}
 
 @dataclass(frozen=True)
 class TopK:
-    """Keep the k = max(1, round(ratio · d)) coordinates of largest |x|, unscaled; ties go to the lowest index.
+    """Top-k sparsification.
+
+    Keep the k = max(1, round(ratio · d)) coordinates of largest |x|, unscaled; ties go to the lowest index.
 
     A contraction with δ ≥ k/d, with equality when all magnitudes are equal. A message is k values and k indices. An
     index takes 32 bits, or about 2 + log₂(d/k) if packed.

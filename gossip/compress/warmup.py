@@ -19,7 +19,9 @@ from graphs.numbers import NUMBER
 
 @dataclass(frozen=True)
 class WarmUp:
-    """The sparsifier's ratio in message t is ratio · factor^max(0, stages − ⌊t / rounds⌋), at most 1.
+    """A sparsifier that sends more coordinates at the start of training.
+
+    The sparsifier's ratio in message t is ratio · factor^max(0, stages − ⌊t / rounds⌋), at most 1.
 
     4 stages and a factor of 4 give the paper's 25 %, 6.25 %, 1.6 % and 0.4 %, then 0.1 %. The size of a message depends on its
     stage. The number of the message is the compressor's memory, a leaf of the algorithm's state, so checkpoints include it.

@@ -17,7 +17,7 @@ def two_level(
     inside: float = 5e10,
     nic: float = 3.125e9,
 ) -> Links:
-    """A data centre: consecutive workers share a host and its network card, and are near. All others are far.
+    """The links of a data centre: fast between consecutive workers, which share a host and its network card, and slow otherwise.
 
     Args:
         n: number of workers.

@@ -17,7 +17,7 @@ AVERAGES = (*WAYS, "fastest", "server")
 
 @dataclass(frozen=True)
 class Cost:
-    """Compute and link models, in seconds.
+    """A cost model: the simulated seconds that local steps and messages take.
 
     Args:
         work: seconds of a local step, see `gossip.work`.

@@ -186,7 +186,9 @@ def seconds_per_round(
     local_steps: int = 1,
     overlap: bool | int = False,
 ) -> float:
-    """Mean seconds of a round, over whole periods in the second half of the rounds, which the start hardly affects.
+    """The mean simulated duration of a round in steady state.
+
+    It is measured over whole periods of the schedule in the second half of the rounds.
 
     Args:
         cost: seconds of steps and messages.

@@ -13,7 +13,7 @@ from graphs.properties import matrix
 
 
 class Watch:
-    """Passes the messages of a network, as its meter counts them, to a timeline. The placement makes no difference.
+    """Feeds a network's messages to a `Timeline`. The result does not depend on how workers are divided among processes.
 
     Args:
         timeline: the timeline of all workers.

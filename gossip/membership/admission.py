@@ -21,7 +21,7 @@ PROOF_OF_LIFE = 3  # heartbeats
 
 
 class RunFinished(RuntimeError):
-    """A worker came to join an elastic run that has finished."""
+    """A worker tried to join an elastic run that has already finished."""
 
 
 class Application:

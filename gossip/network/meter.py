@@ -12,7 +12,7 @@ from gossip.network.routing import Collective, Edges
 
 
 class Meter:
-    """Counts of the messages that the hosted workers send.
+    """Counts the messages and bits that the workers in this process send.
 
     `bits` counts the data of messages per edge of *workers*, also if both are in the same process. `wire_bytes` counts the bytes
     between processes, with headers and padding, so it depends on the placement.

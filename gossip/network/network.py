@@ -31,7 +31,7 @@ _PLANS = 64  # compiled rounds in memory: more than the period of usual schedule
 
 
 class Network:
-    """Messages between workers by W of the current round, in any placement.
+    """Delivers messages between workers along the current mixing matrix, within and between processes.
 
     A message is any mixture of tensors and compressed payloads whose first axis is the hosted workers. It is either the same
     for all neighbours (`send`) or has a slot for each (`send_each`). `receive` sums the received messages with the weights of W;

@@ -9,7 +9,7 @@ from torch import Tensor
 
 @dataclass(frozen=True)
 class Placement:
-    """A partition of workers 0…n−1 into one block of rows per process, seen from process `rank`.
+    """The assignment of workers 0…n−1 to processes, as seen from process `rank`.
 
     >>> Placement.even(6, processes=4, rank=1)
     Placement(blocks=((0, 1), (2, 3), (4,), (5,)), rank=1)

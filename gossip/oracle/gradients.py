@@ -35,7 +35,7 @@ PRECISIONS = {"full": None, "bf16": torch.bfloat16}
 
 
 class Oracle:
-    """Stochastic gradients of every row at once.
+    """Computes the stochastic gradients of all simulated workers at once.
 
     Each row's loss depends on its own parameters only, so the gradient of Σ_i loss_i with respect to the rows is the stack
     of their gradients. Networks of linear layers with cross-entropy or squared error have a closed form (`gossip.oracle.dense`).

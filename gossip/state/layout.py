@@ -15,7 +15,7 @@ from gossip.devices import copy_all
 
 @dataclass(frozen=True)
 class Layout:
-    """The place of each parameter in a flat row of d numbers.
+    """The position of each parameter in the flat vector of d numbers that represents a model.
 
     Tied parameters occur once. Frozen parameters of a module (`requires_grad=False`) are left out. All must have the same dtype
     and device. A parameter with another memory order (channels_last) keeps this order in the row.

@@ -151,7 +151,7 @@ class RowOptimizer(ABC):
 
 
 class LocalOptimizer(RowOptimizer):
-    """One torch optimizer whose only parameter is the stack of rows; its buffers are leaves of the algorithm's state.
+    """A torch optimizer that steps the models of all workers in this process. Its buffers are part of the algorithm's state.
 
     An optimizer that is not element-wise (Muon, Adafactor, LBFGS) would mix rows. A test on two rows finds and refuses it.
 

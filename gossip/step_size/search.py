@@ -29,14 +29,17 @@ SAFETY = 0.75
 
 
 class Probe(NamedTuple):
-    """gamma: a step size to run with, 3/4 of the limit and at most 1; limit: the largest that was stable, at most 4/3."""
+    """The result of `probe`.
+
+    `limit` is the largest stable γ that was found, at most 4/3. `gamma` is the one to use: 3/4 of the limit, and at most 1.
+    """
 
     gamma: float
     limit: float
 
 
 def probe(algorithm: Algorithm, mixing: Schedule | Tensor | Topology, d: int) -> Probe:
-    """Find the stability limit of γ for models of d numbers by bisection, to 8 %.
+    """Find the largest stable consensus step size γ for models of d parameters, by bisection to within 8 %.
 
     Each trial is gossip from Gaussian rows of a few hundred numbers (as many as the compressor needs to keep the same share
     of them), without gradients. A γ is unstable if the compression error in the last rounds is not smaller than in the middle
@@ -97,7 +100,7 @@ def _remedy(algorithm: Any, d: int) -> str:
 
 
 def gamma_is_unstable(algorithm: Algorithm, mixing: Schedule | Tensor | Topology, d: int) -> bool:
-    """Whether gossip alone is unstable under the algorithm's γ with models of d numbers: one short trial of the probe.
+    """Whether gossip without gradients diverges at the algorithm's γ, for models of d parameters. It runs one short trial.
 
     The command checks it before a run. `gossip.simulate` and `gossip.wrap` do not, because it may take seconds.
 
@@ -202,7 +205,7 @@ def prepare(
     *,
     named: Layout | None = None,
 ) -> Algorithm:
-    """The algorithm for models of d numbers: γ becomes a number, and the parts that need the layout get it (`bind`).
+    """Specialize an algorithm to models of d parameters: resolve γ to a number, and pass the layout to `bind`.
 
     `gamma=None` is the compressor's start value, smaller if short rows keep less than its ratio; "auto" is that of a probe.
     If `layout` lacks the names of the parameters, the algorithm itself is bound to `named`, which has them.

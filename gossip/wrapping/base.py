@@ -58,7 +58,7 @@ class RunFacts(NamedTuple):
 
 
 class WrappedOptimizer(torch.optim.Optimizer):
-    """A torch optimizer on the row of this worker's parameters, which is mixed with the rows of other workers.
+    """The base class of the optimizers that `wrap` returns. It holds this worker's parameters as one flat vector.
 
     LR schedulers, gradient clipping and accumulation, GradScaler and autocast work as usual.
 

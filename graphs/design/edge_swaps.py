@@ -23,7 +23,7 @@ ENOUGH = 1.0  # −log ρ of a round; stochastic gradients gain nothing from fas
 
 
 def consensus_rate(mixing: Any, links: Links, bytes: Any, compute: Any = 0.0) -> float:
-    """The rate at which disagreement shrinks, min(1, −log ρ)/τ: by a factor of e in 1/rate seconds.
+    """The consensus rate per second, min(1, −log ρ)/τ. The disagreement shrinks by a factor of e in 1/rate seconds.
 
     ρ is the factor per round (`graphs.contraction`; a topology gets its default weights), and τ the seconds per round
     (`graphs.cycle_time`). A ρ below 1/e counts as 1/e, because agreement closer than the noise of one step gains nothing.
@@ -46,7 +46,7 @@ def search(
     seed: int = 0,
     n: int | None = None,
 ) -> Topology:
-    """The undirected graph of largest `consensus_rate` that adding, removing and swapping edges finds.
+    """Search for an undirected graph with a high `consensus_rate`, by adding, removing and swapping edges.
 
     The search starts from the best of several designs (trees, rings, near links, expanders) and changes the graph as long
     as this helps. Mostly it adds edges between the hosts that disagree longest, by the eigenvector that decides ρ, and

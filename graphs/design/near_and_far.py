@@ -25,7 +25,7 @@ def two_level(
     clusters: int | Sequence[int] | None = None,
     n: int | None = None,
 ) -> Topology:
-    """Clusters of near hosts, each `complete` or `exponential`, and a ring of single edges from cluster to cluster.
+    """Clusters of nearby hosts, each `complete` or `exponential`, joined into a ring by single edges.
 
     Hosts are near if c + ℓ + M/B between them is small (average linkage). Each edge between clusters is the fastest one,
     if possible between hosts that have no such edge yet. The number of clusters is the one with the largest

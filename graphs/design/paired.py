@@ -24,7 +24,7 @@ def matcha(
     seed: int = 0,
     n: int | None = None,
 ) -> Schedule:
-    """MATCHA on links: `graphs.matcha` along the underlay or among all pairs, whichever agrees sooner.
+    """`graphs.matcha` on the underlay or on the complete graph, whichever reaches consensus sooner on these links.
 
     The paper's budget is 0.5; by default the best of 0.25, 0.5 and 0.75 is taken, by `consensus_rate`.
 
@@ -64,7 +64,7 @@ def matcha(
 
 
 def matchings(links: Links, bytes: Any, compute: Any = 0.0, *, seed: int = 0, n: int | None = None) -> Schedule:
-    """Every round a random maximal matching among fast links: one message per host and round, few slow ones.
+    """A schedule of random maximal matchings that prefers fast links.
 
     Matchings (`graphs.matchings`) use only links up to some delay. Several limits are tried, from the smallest that
     connects all hosts to the largest delay, and the one of largest `consensus_rate` is taken. After SAPS-PSGD, Tang et

@@ -15,7 +15,9 @@ from graphs.topology import Topology
 
 
 def spanning_tree(links: Links, bytes: Any, compute: Any = 0.0, *, n: int | None = None) -> Topology:
-    """The minimum spanning tree of the links: no undirected graph has a shorter cycle time unless cards are the limit.
+    """The minimum spanning tree of the links.
+
+    No undirected graph has a shorter cycle time, unless network cards are the bottleneck.
 
     Edges weigh c + ℓ + M/B, the mean of both directions. Where a host's messages share a slow card, `bottleneck_tree`
     keeps its degree low.
@@ -39,7 +41,7 @@ def spanning_tree(links: Links, bytes: Any, compute: Any = 0.0, *, n: int | None
 def bottleneck_tree(
     links: Links, bytes: Any, compute: Any = 0.0, *, pipelined: bool = False, n: int | None = None
 ) -> Topology:
-    """The δ-bounded bottleneck spanning tree: no host has more than δ neighbours, so that no card has too much to send.
+    """A bottleneck spanning tree of degree at most δ, which limits the load on each host's network card.
 
     Candidates are a path through all hosts, each step at most three edges of the minimum spanning tree (Sekanina 1960), and
     for every δ ≥ 2 the tree of Prim's algorithm with at most δ edges at each host. The candidate of shortest cycle time is

@@ -9,7 +9,6 @@ from tests.tables import table
 
 TOPOLOGIES = (
     "ring(16)",
-    "ring(16, directed=True)",
     "path(16)",
     "star(16)",
     "complete(16)",
@@ -142,7 +141,10 @@ def schedules() -> str:
         s = value(call)
         facts = s.period or "random", f"{heard(s):.3g}", kind(s), s.exact_after or "–", f"{graphs.contraction(s):.3g}"
         rows.append((*first(call), *facts))
-    return table("call | what it is | period | messages | stochastic | exact after | contraction", rows)
+    return table(
+        "call | what it is | period | messages per worker | stochastic | rounds to exact average | contraction per round",
+        rows,
+    )
 
 
 TABLES = {"topologies": topologies, "weights": weights, "schedules": schedules}

@@ -35,7 +35,9 @@ def _part(samples: str, name: str) -> Any:
 
 
 class Supervised:
-    """F(x) = (1/n) Σᵢ Fᵢ(x), Fᵢ the mean loss over worker i's samples; the test set is common to all.
+    """A supervised learning task whose training samples are partitioned among the workers.
+
+    F(x) = (1/n) Σᵢ Fᵢ(x), Fᵢ the mean loss over worker i's samples; the test set is common to all.
 
     Args:
         model: an `nn.Module` or a function without arguments that makes one; called under the seed, so that all processes build

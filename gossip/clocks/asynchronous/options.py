@@ -30,7 +30,7 @@ MODES = ("synchronous", "asynchronous", "hybrid")
 
 @dataclass(frozen=True)
 class Asynchronous:
-    """Every worker computes at its own pace and exchanges with one neighbour at a time.
+    """The clock of AD-PSGD in virtual time: workers compute at their own pace and exchange with one neighbour at a time.
 
     .. math::
         x_i, x_j ← \\tfrac12 (x_i + x_j), \\qquad x_i ← x_i − η g_i(x_i^{\\text{when it was begun}})
