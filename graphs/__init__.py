@@ -33,6 +33,7 @@ from graphs.families import (
 from graphs.fastest_weights import fdla
 from graphs.files import from_file
 from graphs.finite import base_graph, one_peer_exponential, p_peer_hypercube, phone_book, simple_base_graph
+from graphs.given_weights import given
 from graphs.link_budget import Matcha, matcha, matcha_plan
 from graphs.links import Links, fibre
 from graphs.max_plus import Rhythm, cycle_time, rhythm, server_time
@@ -163,6 +164,7 @@ __all__ = [
     "geant40",
     "geometric",
     "germany50",
+    "given",
     "gossip_momentum",
     "grid",
     "hypercube",

@@ -7,7 +7,9 @@ import inspect
 import io
 import json
 import math
+import shlex
 import sys
+import warnings
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
@@ -15,7 +17,10 @@ from typing import Any
 from torch import Tensor
 
 import graphs
+from graphs import delimited
 from graphs.design import command
+from graphs.files import SUFFIXES
+from graphs.given_weights import can_mix
 from graphs.pictures import CYCLE, STYLES, start
 from graphs.properties import entries
 
@@ -23,18 +28,24 @@ HELP = """
   gossip-sgd graphs ring n=16
   gossip-sgd graphs geant year=2012
   gossip-sgd graphs germany50 --json
+  gossip-sgd graphs network.txt
+  gossip-sgd graphs W.npy weights=metropolis
   gossip-sgd graphs compare ring torus exponential base_graph n=64
   gossip-sgd graphs design on=gaia bandwidth=125e6 nic=125e6 bytes=5.6e6 compute=0.025
 
-A name is a function of `graphs` that makes a topology or a schedule, or a real network (graphs.real_names()). Arguments
-are key=value. With `compare`, each function gets the arguments that it accepts.
+A name is a function of `graphs` that makes a topology or a schedule, a real network (graphs.real_names()), or a file.
+Arguments are key=value. With `compare`, each function gets the arguments that it accepts. `weights` names the rule that
+turns a topology into a mixing matrix; by default the mixing weights in a file are used as given.
 """
+RULES = ("given", "metropolis", "max_degree", "best_constant", "fdla", "sinkhorn", "uniform", "pull", "push")
 
 
 def make(name: str, options: dict[str, Any], strict: bool = True) -> graphs.Topology | graphs.Schedule:
     """The topology or schedule that `name` makes from the options."""
     function = getattr(graphs, name, None)
-    if function is None or not inspect.isfunction(function):
+    if not inspect.isfunction(function):
+        if Path(name).expanduser().is_file() or set(Path(name.lower()).suffixes) & set(SUFFIXES):
+            return make("from_file", options | {"path": name}, strict)
         try:
             return graphs.real(name)
         except ValueError as error:
@@ -63,11 +74,30 @@ def make(name: str, options: dict[str, Any], strict: bool = True) -> graphs.Topo
     return graph
 
 
-def mixing(graph: graphs.Topology | graphs.Schedule) -> graphs.Schedule:
-    """The schedule itself; for a topology, Metropolis weights if it is undirected, uniform weights if directed."""
+def default_rule(topology: graphs.Topology) -> str:
+    """The topology's own weights if they can mix; else Metropolis weights if it is undirected, uniform weights if directed."""
+    return "given" if can_mix(topology) else "uniform" if topology.directed else "metropolis"
+
+
+def mixing(graph: graphs.Topology | graphs.Schedule, rule: str | None = None) -> graphs.Schedule:
+    """The schedule itself, or that of a topology with one of the `RULES`."""
     if isinstance(graph, graphs.Schedule):
         return graph
-    return graphs.static(graphs.uniform(graph) if graph.directed else graphs.metropolis(graph))
+    return graphs.static(getattr(graphs, rule or default_rule(graph))(graph))
+
+
+def describe_weights(name: str, graph: graphs.Topology | graphs.Schedule, rule: str | None) -> str:
+    """A line on whether the numbers are those of a topology's own weights; empty if it has none."""
+    if not isinstance(graph, graphs.Topology) or graph.weights is None:
+        return ""
+    if (rule := rule or default_rule(graph)) == "given":
+        train = f"gossip-sgd train topology=file {shlex.quote(f'topology.path={name}')} weights=given"
+        return f"These numbers are for the weights given in {name}. To train with them: {train}"
+    try:
+        graphs.given(graph)
+    except ValueError as error:
+        return f"These numbers are for {rule} weights, not for those in {name}. {error}"
+    return f"These numbers are for {rule} weights, not for those in {name}. weights=given uses the latter."
 
 
 def measured(schedule: graphs.Schedule, rounds: int = 100) -> list[float]:
@@ -84,10 +114,10 @@ def _messages(W: Tensor) -> int:
     return int((rows != columns).sum())
 
 
-def sheet(graph: graphs.Topology | graphs.Schedule) -> dict[str, Any]:
-    """The numbers of a topology (with its default weights) or a schedule, ready for JSON; None where there is no value."""
+def sheet(graph: graphs.Topology | graphs.Schedule, rule: str | None = None) -> dict[str, Any]:
+    """The numbers of a topology (with the weights of a rule) or a schedule, ready for JSON; None where there is no value."""
     row: dict[str, Any] = {"workers": graph.n}
-    schedule = mixing(graph)
+    schedule = mixing(graph, rule)
     if isinstance(graph, graphs.Topology):
         row["messages a round"] = graph.messages
         row["degree"] = [int(graph.in_degree.min()), int(graph.in_degree.max())]
@@ -100,6 +130,8 @@ def sheet(graph: graphs.Topology | graphs.Schedule) -> dict[str, Any]:
         row["connected"] = graph.contractive
         row["period"] = graph.period
         row["exact after"] = graph.exact_after
+    if isinstance(graph, graphs.Topology) and (rule or graph.weights is not None):
+        row["weight rule"] = rule or default_rule(graph)
     kinds = ("doubly_stochastic", "row_stochastic", "column_stochastic")
     row["weights"] = next((kind.replace("_", " ") for kind in kinds if getattr(schedule, kind)), "none")
     row["symmetric"] = schedule.symmetric
@@ -146,7 +178,7 @@ def _cell(value: Any) -> str:
     return str(value)
 
 
-def picture(by_name: dict[str, Any], path: Path) -> None:
+def picture(by_name: dict[str, Any], path: Path, rule: str | None = None) -> None:
     """Draw one graph with its spectrum and its consensus curve; of several graphs only the curves, predicted and measured."""
     from matplotlib.backends.backend_agg import FigureCanvasAgg
     from matplotlib.figure import Figure
@@ -161,16 +193,16 @@ def picture(by_name: dict[str, Any], path: Path) -> None:
             graphs.draw(mean, ax=left)
             graphs.plot_spectrum({f"product of {len(graph.rounds)} rounds": graph.product()}, ax=middle)
         else:
-            graphs.draw(graph, ax=left)
-            graphs.plot_spectrum(mixing(graph)(0), ax=middle)
-        graphs.plot_consensus(mixing(graph), measured=measured(mixing(graph)), ax=right)
+            graphs.draw(graph, W=mixing(graph, rule)(0), ax=left)
+            graphs.plot_spectrum(mixing(graph, rule)(0), ax=middle)
+        graphs.plot_consensus(mixing(graph, rule), measured=measured(mixing(graph, rule)), ax=right)
         left.set_title(name)
     else:
         figure = Figure(figsize=(7, 5), layout="constrained")
         FigureCanvasAgg(figure)
         ax = figure.subplots()
         for k, (name, graph) in enumerate(by_name.items()):
-            graphs.plot_consensus(mixing(graph), measured=measured(mixing(graph)), ax=ax)
+            graphs.plot_consensus(mixing(graph, rule), measured=measured(mixing(graph, rule)), ax=ax)
             for line in ax.lines[:]:
                 if str(line.get_label()).startswith(("bound", "below")):
                     line.remove()
@@ -205,23 +237,28 @@ def main(arguments: Sequence[str] | None = None) -> int:
                 "One graph is given, as in `gossip-sgd graphs ring n=16`, or several after `compare`. Give one, or write "
                 "compare first."
             )
-        by_name = {name: make(name, options, strict=not compare) for name in names}
-        rows = {name: sheet(graph) for name, graph in by_name.items()}
+        if (rule := options.pop("weights", None)) not in (None, *RULES):
+            raise ValueError(f"weights={rule} is no weight rule. Choose from {', '.join(RULES)}.")
+        with delimited.reports() as notes:
+            by_name = {name: make(name, options, strict=not compare) for name in names}
+        rows = {name: sheet(graph, rule) for name, graph in by_name.items()}
         if args.json:
             print(json.dumps(rows if compare else next(iter(rows.values())), indent=2))
             return 0
         print(table(rows))
+        notes += [describe_weights(str(options.get("path", name)), graph, rule) for name, graph in by_name.items()]
+        print("".join(f"\n{note}\n" for note in notes if note), end="")
         if not compare:
-            schedule = mixing(next(iter(by_name.values())))
+            schedule = mixing(next(iter(by_name.values())), rule)
             if schedule.period == 1:
                 print("\n" + graphs.advise(schedule(0)))
         if not args.no_figure:
             size = f"-{options['n']}" if "n" in options else ""
-            path = Path(args.figure or "-".join(name.replace("/", "-") for name in names) + size + ".png")
+            path = Path(args.figure or "-".join(map(_stem, names)) + size + ".png")
             if max(graph.n for graph in by_name.values()) > 2000:
                 print("\nno figure: it is drawn for up to 2000 workers")
             else:
-                picture(by_name, path)
+                picture(by_name, path, rule)
                 print(f"\nfigure: {path}")
     except (ValueError, OSError) as error:
         print(f"error: {error}")
@@ -237,10 +274,15 @@ def _design(names: list[str], options: dict[str, Any], args: argparse.Namespace)
     if not args.json:
         print("".join(f"\n{name}: {command.as_code(graph)}" for name, graph in by_name.items() if graph.n <= 12))
     if not args.json and not args.no_figure:
-        path = Path(args.figure or f"design-{on or next(iter(by_name.values())).n}.png")
+        path = Path(args.figure or f"design-{_stem(on) if on else next(iter(by_name.values())).n}.png")
         command.picture(by_name, rows, path)
         print(f"\nfigure: {path}")
     return 0
+
+
+def _stem(name: str) -> str:
+    """A graph's part in the name of a figure."""
+    return Path(name).stem if Path(name).expanduser().is_file() else name.replace("/", "-")
 
 
 def _option(word: str) -> tuple[str, Any]:
@@ -248,10 +290,13 @@ def _option(word: str) -> tuple[str, Any]:
     try:
         return key, ast.literal_eval(value)
     except (ValueError, SyntaxError):
+        if value.startswith("[") and value.endswith("]"):  # of words, as Hydra writes them
+            return key, [part.strip() for part in value[1:-1].split(",")]
         return key, {"true": True, "false": False}.get(value.lower(), value)
 
 
 if __name__ == "__main__":
     if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(errors="replace")  # a console that cannot show λ prints question marks
+    warnings.formatwarning = lambda message, *_, **__: f"warning: {message}\n"  # without the line of code
     raise SystemExit(main())

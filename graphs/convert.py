@@ -1,5 +1,6 @@
 """Topologies from other formats: lists of edges, adjacency matrices, networkx graphs and the data of PyG."""
 
+import dataclasses
 import re
 import warnings
 from collections.abc import Iterable
@@ -11,7 +12,7 @@ from torch import Tensor
 
 from graphs.limits import check_messages
 from graphs.numbers import whole, worker_count
-from graphs.properties import entries, tensor
+from graphs.properties import entries, matrix, tensor
 from graphs.topology import Topology, indices
 
 __all__ = ["from_adjacency", "from_data", "from_edges", "from_networkx"]
@@ -23,6 +24,7 @@ def from_edges(
     *,
     directed: bool = False,
     lengths: Iterable[float] | None = None,
+    weights: Iterable[float] | None = None,
 ) -> Topology:
     """The topology of a list of pairs (source, target).
 
@@ -36,6 +38,7 @@ def from_edges(
         n: number of workers, needed when the last ones have no edge.
         directed: whether (a, b) means only that a sends to b.
         lengths: kilometres of each pair.
+        weights: of each pair, for `given`. A loop holds a self weight.
 
     >>> from_edges([(3, 0), (1, 2), (0, 1)]).neighbours(0)
     (1, 3)
@@ -44,9 +47,9 @@ def from_edges(
     """
     if isinstance(edges, (set, frozenset)):
         # the order of a set differs between processes, and with it the numbers of the workers
-        if lengths is not None:
+        if lengths is not None or weights is not None:
             raise ValueError(
-                "edges is a set, and a set has no order that `lengths` could follow. Give a list of pairs."
+                "edges is a set, and a set has no order that `lengths` or `weights` could follow. Give a list of pairs."
             )
         edges = sorted(edges, key=str)
     dtype = str(getattr(edges, "dtype", ""))
@@ -90,16 +93,21 @@ def from_edges(
             )
     n = worker_count(n)
     table = torch.tensor(pairs, dtype=torch.int64).reshape(-1, 2)
-    km = None if lengths is None else torch.tensor(list(lengths), dtype=torch.float64)
-    if km is not None and len(km) != len(table):
-        raise ValueError(f"There are {len(km)} lengths for {len(table)} edges. Give one length per pair.")
-    return join(n, table[:, 0], table[:, 1], directed, names, km, report=True)
+    km, values = _per_edge(lengths, "length", len(table)), _per_edge(weights, "weight", len(table))
+    return join(n, table[:, 0], table[:, 1], directed, names, km, report=True, weights=values)
+
+
+def _per_edge(values: Iterable[float] | None, name: str, edges: int) -> Tensor | None:
+    column = None if values is None else torch.tensor(list(values), dtype=torch.float64)
+    if column is not None and len(column) != edges:
+        raise ValueError(f"There are {len(column)} {name}s for {edges} edges. Give one {name} per pair.")
+    return column
 
 
 def from_adjacency(A: Any, *, directed: bool | None = None) -> Topology:
     """The topology of an adjacency matrix (tensor, array, or scipy sparse): A[i, j] ≠ 0 means that i sends to j.
 
-    Values are ignored (weights come from a weight rule). `directed=None` keeps what the matrix says;
+    The values are kept as `weights`, so `given` returns a mixing matrix unchanged. `directed=None` keeps what the matrix says;
     `directed=False` refuses a matrix that is not symmetric in its pattern.
 
     >>> from_adjacency([[0, 1, 0], [1, 0, 1], [0, 1, 0]]).degree.tolist()
@@ -115,7 +123,9 @@ def from_adjacency(A: Any, *, directed: bool | None = None) -> Topology:
             f"A[{int(row[bad])}, {int(column[bad])}] is {value[bad].item()}. Every entry must be a finite number. Write 0 where "
             "there is no edge."
         )
-    topology = join(A.shape[0], row, column, directed=True, report=True)
+    topology = join(A.shape[0], row, column, directed=True, report=True, weights=_real(value, len(value)))
+    if topology.weights is not None:  # as they were written, not by receiver
+        topology = dataclasses.replace(topology, weights=topology.weights.t())
     if directed is False and topology.directed:
         raise ValueError(
             "The matrix is not symmetric in its pattern, and directed is False. Pass directed=True, or A + A.T."
@@ -123,8 +133,8 @@ def from_adjacency(A: Any, *, directed: bool | None = None) -> Topology:
     return topology
 
 
-def from_networkx(graph: Any, *, length: str | None = "length") -> Topology:
-    """The topology of a networkx graph. Edge weights are ignored (the karate club has some).
+def from_networkx(graph: Any, *, length: str | None = "length", weight: str | None = "weight") -> Topology:
+    """The topology of a networkx graph.
 
     Nodes labelled 0 … n−1 keep their numbers, in whatever order they were added, also as text (as
     `networkx.read_edgelist` reads them). Other whole numbers are renumbered in increasing order, all other labels in the
@@ -133,6 +143,7 @@ def from_networkx(graph: Any, *, length: str | None = "length") -> Topology:
     Args:
         graph: `Graph`, `DiGraph`, or a multigraph, whose parallel edges are merged with a warning.
         length: the edge attribute that holds kilometres; used when every edge has it.
+        weight: the edge attribute that `given` mixes by; used when every edge has a number there.
 
     >>> import networkx as nx
     >>> from_networkx(nx.petersen_graph()).degree.tolist()
@@ -142,14 +153,8 @@ def from_networkx(graph: Any, *, length: str | None = "length") -> Topology:
         raise ValueError(
             f"{type(graph).__name__} is not a networkx graph. Use from_data, from_edges or from_adjacency."
         )
-    nodes = list(graph.nodes)
-    if not nodes:
-        raise ValueError("The graph has no nodes. A topology needs at least one worker.")
-    numbered = _whole_labels(nodes)
-    if numbered is not None:
-        nodes = [node for _, node in sorted(zip(numbered, nodes), key=lambda pair: pair[0])]
+    nodes, names = order_nodes(graph)
     n = len(nodes)
-    names = None if numbered is not None and sorted(numbered) == list(range(n)) else nodes
     number = {node: rank for rank, node in enumerate(nodes)}
     edges = list(graph.edges(data=True))
     source = torch.tensor([number[a] for a, _, _ in edges], dtype=torch.int64)
@@ -161,14 +166,43 @@ def from_networkx(graph: Any, *, length: str | None = "length") -> Topology:
     positions = torch.tensor([tuple(map(float, spot)) for spot in places], dtype=torch.float64) if all_placed else None
     if names is None and all("name" in graph.nodes[node] for node in nodes):
         names = [graph.nodes[node]["name"] for node in nodes]
-    return join(n, source, target, graph.is_directed(), names, lengths, positions, report=True)
+    weights = _real([data.get(weight) for _, _, data in edges], len(edges))
+    return join(n, source, target, graph.is_directed(), names, lengths, positions, report=True, weights=weights)
+
+
+def order_nodes(graph: Any) -> tuple[list[Any], list[Any] | None]:
+    """The nodes of a networkx graph in the order of their workers, and their labels unless these are 0 … n−1."""
+    nodes = list(graph.nodes)
+    if not nodes:
+        raise ValueError("The graph has no nodes. A topology needs at least one worker.")
+    numbered = _whole_labels(nodes)
+    if numbered is not None:
+        nodes = [node for _, node in sorted(zip(numbered, nodes), key=lambda pair: pair[0])]
+    return nodes, None if numbered is not None and sorted(numbered) == list(range(len(nodes))) else nodes
+
+
+def _real(values: Any, count: int) -> Tensor | None:
+    """The weights of so many edges as float64; None unless they are finite numbers, as a graph is usable without them."""
+    try:
+        column = (
+            values.detach().cpu()
+            if isinstance(values, Tensor)
+            else torch.from_numpy(np.array(values, dtype=np.float64))
+        )
+    except (TypeError, ValueError):
+        return None
+    usable = (
+        values is not None and column.numel() == count and not column.is_complex() and bool(column.isfinite().all())
+    )
+    return column.double().reshape(count) if usable else None
 
 
 def from_data(data: Any) -> Topology:
-    """The topology of a `torch_geometric.data.Data`: its `edge_index`, `num_nodes`, `pos`, `length` and `names`.
+    """The topology of a `torch_geometric.data.Data`: its `edge_index`, `num_nodes`, `edge_weight`, `pos`, `length` and `names`.
 
     `pos` (n, 2) and `length` (E,) are taken where they have these shapes. Loops and repeated columns are removed with a
-    warning. n is `num_nodes`, so isolated nodes count.
+    warning. n is `num_nodes`, so isolated nodes count. `edge_weight` (E,), or else `weight`, is kept for `given`: that of the
+    edge j → i is W_ij, and loops hold self weights.
 
     >>> from graphs import ring
     >>> from_data(ring(3).to_data()) == ring(3), from_data(from_edges([(0, 1)], n=3).to_data()).isolated
@@ -188,7 +222,10 @@ def from_data(data: Any) -> Topology:
     pos, km = getattr(data, "pos", None), getattr(data, "length", None)
     positions = pos.double() if isinstance(pos, Tensor) and pos.shape == (n, 2) else None
     lengths = km.double() if isinstance(km, Tensor) and km.shape == edges.shape[1:] else None
-    return join(n, edges[0], edges[1], True, getattr(data, "names", None), lengths, positions, report=True)
+    values = getattr(data, "edge_weight", None)
+    weights = _real(getattr(data, "weight", None) if values is None else values, edges.shape[1])
+    names = getattr(data, "names", None)
+    return join(n, edges[0], edges[1], True, names, lengths, positions, report=True, weights=weights)
 
 
 def _pair(edge: Any) -> bool:
@@ -228,11 +265,12 @@ def join(
     lengths: Tensor | None = None,
     positions: Tensor | None = None,
     report: bool = False,
+    weights: Tensor | None = None,
 ) -> Topology:
     """The topology with these edges (and, unless directed, their reverses), without loops and repeats.
 
     With `report` a `UserWarning` counts the loops and the repeated edges that were removed. If an edge has several
-    lengths, the first is kept.
+    lengths or weights, the first is kept. The weights of loops are kept as self weights, and weights that are all 1 are none.
     """
     source, target = torch.as_tensor(source, dtype=torch.int64), torch.as_tensor(target, dtype=torch.int64)
     if len(source) and (int(torch.minimum(source, target).min()) < 0 or int(torch.maximum(source, target).max()) >= n):
@@ -240,6 +278,9 @@ def join(
         raise ValueError(
             f"Edge {(int(source[bad]), int(target[bad]))} is outside the {n} workers 0 … {n - 1}. Raise n or renumber."
         )
+    own = (
+        None if weights is None or bool((weights == 1).all()) else _weight_matrix(n, source, target, weights, directed)
+    )
     no_loop = source != target
     loops = len(no_loop) - int(no_loop.sum())
     if loops:
@@ -248,7 +289,9 @@ def join(
     if report:
         repeats = len(source) - len(torch.unique(source * n + target))
         removed = " and ".join(
-            f"{count} {kind}" for count, kind in ((loops, "loops"), (repeats, "repeated edges")) if count
+            f"{count} {kind}"
+            for count, kind in ((loops if own is None else 0, "loops"), (repeats, "repeated edges"))
+            if count
         )
         if removed:
             warnings.warn(f"{removed} removed: a topology holds each message once and no loops.", stacklevel=3)
@@ -262,4 +305,13 @@ def join(
     key, order = key[first], order[first]
     edges = torch.stack([key // n, key % n])
     names = None if names is None else tuple(str(name) for name in names)
-    return Topology(n, edges, names, None if lengths is None else lengths[order], positions)
+    return Topology(n, edges, names, None if lengths is None else lengths[order], positions, own)
+
+
+def _weight_matrix(n: int, source: Tensor, target: Tensor, weights: Tensor, directed: bool) -> Tensor:
+    """The weights by (receiver, sender). Unless directed, a weight also holds for a reverse that has none of its own."""
+    check_messages(n, len(source) * (1 if directed else 2))
+    if not directed:
+        source, target, weights = torch.cat([source, target]), torch.cat([target, source]), weights.repeat(2)
+    first = torch.from_numpy(np.unique((target * n + source).numpy(), return_index=True)[1])
+    return matrix(target[first], source[first], weights[first], n)

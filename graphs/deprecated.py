@@ -15,6 +15,7 @@ MOVED: dict[str, list[str]] = {
 }
 # A function, class or constant: its present name.
 RENAMED: dict[str, str] = {
+    "graphs.delimited.sheet.read": "graphs.delimited.reading.read",
     "graphs.schedules.one_peer_exponential": "graphs.finite.one_peer_exponential",
     "graphs.topology.join": "graphs.convert.join",
 }

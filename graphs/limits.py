@@ -1,6 +1,8 @@
 """Limits on sizes, checked before memory is taken."""
 
 import contextlib
+import math
+import sys
 from functools import cache
 from pathlib import Path
 
@@ -20,12 +22,27 @@ def memory() -> int:
     return total
 
 
+def address_space() -> float:
+    """Bytes that this process may still allocate under `ulimit -v` and `ulimit -d`; infinite without such a limit."""
+    if sys.platform != "linux":  # others do not enforce them
+        return math.inf
+    import resource
+
+    limits = {"vms": resource.getrlimit(resource.RLIMIT_AS)[0], "data": resource.getrlimit(resource.RLIMIT_DATA)[0]}
+    if not (limits := {name: limit for name, limit in limits.items() if limit != resource.RLIM_INFINITY}):
+        return math.inf
+    import psutil
+
+    used = psutil.Process().memory_info()
+    return max(0, min(limit - getattr(used, name) for name, limit in limits.items()))
+
+
 def check_memory(what: str, size: float, remedy: str) -> None:
-    """Raise `ValueError` if `size` bytes exceed the machine's memory."""
-    if size > memory():
+    """Raise `ValueError` if `size` bytes exceed the machine's memory, or what this process may still allocate."""
+    limit, name = min((memory(), "this machine's memory"), (address_space(), "what ulimit leaves this process"))
+    if size > limit:
         raise ValueError(
-            f"{what} would need at least {size / 1e9:,.1f} GB. The limit is this machine's memory, "
-            f"{memory() / 1e9:,.1f} GB. {remedy}."
+            f"{what} would need at least {size / 1e9:,.1f} GB. The limit is {name}, {limit / 1e9:,.1f} GB. {remedy}."
         )
 
 

@@ -13,25 +13,15 @@ import torch
 from torch import Tensor
 
 from graphs import delimited
-from graphs.files import ENDS, names_ends, worker_numbers
+from graphs.edge_ends import names_ends
 from graphs.limits import check_memory
+from graphs.link_list import read_links
 from graphs.numbers import floats, whole, within
 from graphs.topology import Topology
 
 __all__ = ["Links", "fibre", "table"]
 
 FIBRE = 2.0e5  # km/s: light in glass, two thirds of its speed in vacuum
-SECONDS = {"s": 1.0, "sec": 1.0, "seconds": 1.0, "ms": 1e-3, "milliseconds": 1e-3, "us": 1e-6, "μs": 1e-6, "ns": 1e-9}
-_PREFIXES = {"": 1.0, "k": 1e3, "K": 1e3, "M": 1e6, "m": 1e6, "G": 1e9, "g": 1e9, "Mi": 2**20, "Gi": 2**30}
-_RATES = {"B/s": 1, "Bps": 1, "bytes/s": 1, "bit/s": 1 / 8, "b/s": 1 / 8, "bps": 1 / 8, "bit": 1 / 8}
-_BYTES_PER_SECOND = {
-    prefix + unit: scale * size for prefix, scale in _PREFIXES.items() for unit, size in _RATES.items()
-}
-_COLUMNS = {
-    **ENDS,
-    "latency": "(latency|delay).*|seconds",
-    "bandwidth": "(bandwidth|bw|rate|capacity|throughput|speed).*",
-}
 
 
 @dataclass(frozen=True)
@@ -203,8 +193,8 @@ def fibre(
     """
     if topology.lengths is None:
         raise ValueError(
-            "The topology has no lengths. Take a real network, such as graphs.geant(2012), or a file with a third column "
-            "of kilometres. Or give latency in seconds, Links(latency=…)."
+            "The topology has no lengths. Take a real network, such as graphs.geant(2012), or a file with a column named "
+            "length_km, or with coordinates for every node. Or give latency in seconds, Links(latency=…)."
         )
     within("hop", hop, 0, math.inf)
     within("speed", speed, 1e-9, math.inf)
@@ -259,6 +249,8 @@ def table(
     decimal: str | None = None,
     header: bool | None = None,
     encoding: str | None = None,
+    columns: Sequence[str] | None = None,
+    names: Sequence[str] | None = None,
 ) -> Links:
     """Links from a file with one link a line: source, target, latency in seconds, bandwidth in bytes per second.
 
@@ -270,6 +262,8 @@ def table(
         both_ways: whether a line stands for both directions, unless the reverse has its own line.
         renumber: number the ids from 0 in ascending order. This also happens if the file has exactly n ids.
         separator, decimal, header, encoding: see `graphs.delimited.read`; found from the file by default.
+        columns: the names of the columns, such as ["source", "target", "latency_ms", "bandwidth_Mbps"], instead of the header's.
+        names: `topology.names`, if the file names its hosts. Otherwise they are numbered in the order of their appearance.
 
     >>> import tempfile
     >>> with tempfile.TemporaryDirectory() as folder:
@@ -284,10 +278,11 @@ def table(
             f"path={str(path)!r} is no file. It has a line per link: source, target, latency, bandwidth. Give the path of "
             "one."
         )
-    sheet = delimited.read(path, names_ends, separator=separator, decimal=decimal, header=header, encoding=encoding)
+    form = {"separator": separator, "decimal": decimal, "encoding": encoding}
+    sheet = delimited.read(path, names_ends, header=header, columns=columns, **form)
     lines: list[tuple[int, int, float, float]] = []
     if sheet.lines:
-        lines, n = _links(sheet, n, renumber)
+        lines, n = read_links(sheet, n, renumber, names)
     elif n is None:
         raise ValueError(
             f"{path.name} names no link. It has a line per link: source, target, latency, bandwidth. Add them."
@@ -303,29 +298,6 @@ def table(
             pair = (j, i) if flip else (i, j)
             latency[pair], bandwidth[pair] = seconds, rate
     return Links(latency, bandwidth, nic=nic)
-
-
-def _links(sheet: delimited.Sheet, n: int | None, renumber: bool) -> tuple[list[tuple[int, int, float, float]], int]:
-    """(source, target, seconds, bytes per second) of each row, and the number of workers."""
-    columns = sheet.locate(_COLUMNS)
-    if missing := [role for role in _COLUMNS if role not in columns]:
-        raise ValueError(
-            f"{sheet.where(0)} is no link, as none of its {sheet.width} columns is known to be the {missing[0]}. A link is "
-            "source, target, latency, bandwidth, as 0,1,0.02,1e6. Name the columns in a header, or set separator."
-        )
-    ends = np.stack([sheet.quantity(columns[end], end) for end in ENDS], 1)
-    seconds = sheet.quantity(columns["latency"], "latency", SECONDS)
-    rates = sheet.quantity(columns["bandwidth"], "bandwidth", _BYTES_PER_SECOND)
-    wrong = ((ends < 0) | (ends != ends.round()) | np.isinf(ends)).any(1)
-    wrong |= ((seconds < 0) | (rates <= 0)) & (ends[:, 0] != ends[:, 1])
-    if wrong.any():
-        raise ValueError(
-            f"{sheet.where(int(wrong.argmax()))} is no link. Workers are whole numbers from 0, the latency is at least 0, and "
-            "the bandwidth above 0. Correct the line."
-        )
-    sheet.notes += [f"{role} from column {sheet.name(k)}" for role, k in columns.items()]
-    ids, n, _ = worker_numbers(sheet, [int(end) for end in ends.flat], n, renumber)
-    return list(zip(ids[::2], ids[1::2], seconds.tolist(), rates.tolist())), n
 
 
 def _table(value: Any) -> Any:

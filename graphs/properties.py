@@ -30,7 +30,7 @@ def checked(W: Any) -> Tensor:
     """
     if hasattr(W, "edge_index") or hasattr(W, "period"):
         remedy = (
-            "graphs.metropolis(topology)"
+            "graphs.metropolis(topology), or graphs.given(topology) for the weights of a file"
             if hasattr(W, "edge_index")
             else "schedule(k), or graphs.contraction(schedule)"
         )

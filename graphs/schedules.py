@@ -11,6 +11,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from graphs.given_weights import can_mix, given, warn_of_unused_weights
 from graphs.numbers import whole
 from graphs.properties import (
     Incompatible,
@@ -273,7 +274,8 @@ def as_schedule(mixing: Any) -> Schedule:
 
     A topology gets Metropolis weights if undirected, uniform ones if directed and regular; a directed irregular one
     is refused with `Incompatible`, because no weights suit every algorithm there. A matrix is checked (square,
-    floating, finite) and used in every round.
+    floating, finite) and used in every round. If a topology has weights of its own, a warning points to `given`, which
+    uses them; only a directed irregular one is mixed by them unasked.
 
     >>> from graphs import exponential, ring
     >>> as_schedule(ring(5)).symmetric, as_schedule(exponential(6)).symmetric
@@ -287,10 +289,14 @@ def as_schedule(mixing: Any) -> Schedule:
         raise ValueError(
             f"{mixing!r} cannot mix. Give a Topology (graphs.ring(8), from_networkx(…)), a square matrix or a Schedule."
         )
-    if not mixing.directed:
-        return static(metropolis(mixing))
-    if mixing.regular:
-        return static(uniform(mixing))
+    if not mixing.directed or mixing.regular:
+        # Not the topology's own weights: a checkpoint of such a run can only go on with the W that it was made with.
+        rule = uniform if mixing.directed else metropolis
+        W = rule(mixing)
+        warn_of_unused_weights(mixing, W, rule.__name__)
+        return static(W)
+    if can_mix(mixing):
+        return static(given(mixing))
     ins, outs = mixing.in_degree, mixing.out_degree
     raise Incompatible(
         f"The directed graph has in-degrees {int(ins.min())} to {int(ins.max())} and out-degrees {int(outs.min())} to "

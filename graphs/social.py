@@ -14,7 +14,7 @@ def karate() -> Topology:
     """
     import networkx as nx
 
-    return from_networkx(nx.karate_club_graph())
+    return from_networkx(nx.karate_club_graph(), weight=None)
 
 
 def davis() -> Topology:
@@ -48,4 +48,4 @@ def les_miserables() -> Topology:
     """
     import networkx as nx
 
-    return from_networkx(nx.les_miserables_graph())
+    return from_networkx(nx.les_miserables_graph(), weight=None)

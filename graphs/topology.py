@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 
 from graphs.numbers import whole, worker_count
-from graphs.properties import Incompatible
+from graphs.properties import Incompatible, checked, entries
 
 __all__ = ["Topology"]
 
@@ -26,6 +26,8 @@ class Topology:
         names: the label of each worker in the source of the graph (city names, networkx nodes), or None.
         lengths: (E,) float64, kilometres of each column of `edge_index`, or None.
         positions: (n, 2) float64, x and y (longitude and latitude where the graph is geographic), or None.
+        weights: (n, n) sparse float64, the weights in the source of the graph, or None. Only `graphs.given` mixes by them, and
+            they do not count when topologies are compared.
 
     The columns are kept sorted by (source, target). Loops and duplicates are refused here (`ValueError`); the
     `from_…` functions remove them with a warning. Self weights are not edges: they come from the weight rule.
@@ -42,6 +44,7 @@ class Topology:
     names: tuple[str, ...] | None = None
     lengths: Tensor | None = None
     positions: Tensor | None = None
+    weights: Tensor | None = None
 
     def __post_init__(self) -> None:
         n = worker_count(self.n)
@@ -79,9 +82,12 @@ class Topology:
             raise ValueError(f"There are {len(names)} names for {n} workers. Give one name per worker, or no names.")
         if positions is not None and positions.shape != (n, 2):
             raise ValueError(f"positions has shape {tuple(positions.shape)}. It must be ({n}, 2).")
+        weights = None if self.weights is None else checked(self.weights).to_sparse_coo().clone()
+        if weights is not None and len(weights) != n:
+            raise ValueError(f"weights has shape {tuple(weights.shape)}. It must be ({n}, {n}).")
         edges = edges.clone(memory_format=torch.contiguous_format)
         fields = {"n": n, "edge_index": edges, "names": names, "lengths": lengths, "positions": positions}
-        for field, value in fields.items():
+        for field, value in (fields | {"weights": weights}).items():
             object.__setattr__(self, field, value)
 
     @property
@@ -226,25 +232,44 @@ class Topology:
             graph.add_edge(source, target, **({} if length is None else {"length": length}))
         return graph
 
-    def to_data(self) -> Any:
-        """A `torch_geometric.data.Data` with `num_nodes`, `edge_index`, and `pos`, `length`, `names` where known."""
+    def to_data(self, W: Any = None) -> Any:
+        """A `torch_geometric.data.Data` with `num_nodes`, `edge_index`, and `pos`, `length`, `names` where known.
+
+        With a mixing matrix W, or else the topology's own `weights`, it has `edge_weight`: W_ij on the edge j → i, and self
+        weights on loops. A sum over PyG's messages is then W x.
+        """
         with warnings.catch_warnings():
             # torch_geometric 2.8 scripts a class on import, which torch 2.13 deprecates
             warnings.simplefilter("ignore", DeprecationWarning)
             from torch_geometric.data import Data
 
-        extra: dict[str, Any] = {"pos": self.positions, "length": self.lengths, "names": self.names}
-        return Data(
-            edge_index=self.edge_index.clone(),
-            num_nodes=self.n,
-            **{k: v for k, v in extra.items() if v is not None},
-        )
+        fields: dict[str, Any] = {"edge_index": self.edge_index.clone(), "num_nodes": self.n, "pos": self.positions}
+        fields |= {"length": self.lengths, "names": self.names}
+        if (W := self.weights if W is None else checked(W)) is not None:
+            fields |= _weighted_edges(self, W)
+        return Data(**{name: value for name, value in fields.items() if value is not None})
 
     def _csr(self) -> Any:
         from scipy.sparse import csr_array
 
         pair = (self.source.int().numpy(), self.target.int().numpy())  # csgraph of scipy 1.13 needs 32 bits
         return csr_array((np.ones(self.messages, dtype=np.float64), pair), shape=(self.n, self.n))
+
+
+def _weighted_edges(topology: Topology, W: Tensor) -> dict[str, Tensor | None]:
+    """`edge_index`, `edge_weight` and `length` of the messages of W, with the topology's other edges if W keeps to its edges."""
+    if len(W) != (n := topology.n):
+        raise ValueError(f"W mixes {len(W)} workers and the topology has {n}. Both must have the same n.")
+    target, source, values = entries(W)
+    own, keys = topology.source * n + topology.target, source * n + target
+    on_edges = bool((torch.isin(keys, own) | (source == target)).all())
+    edges = (torch.cat([keys, own]) if on_edges else keys).unique()
+
+    def spread(places: Tensor, numbers: Tensor) -> Tensor:
+        return torch.zeros(len(edges), dtype=torch.float64).index_copy(0, torch.searchsorted(edges, places), numbers)
+
+    lengths = spread(own, topology.lengths) if on_edges and topology.lengths is not None else None
+    return {"edge_index": torch.stack([edges // n, edges % n]), "edge_weight": spread(keys, values), "length": lengths}
 
 
 def indices(edges: Any, name: str) -> Tensor:

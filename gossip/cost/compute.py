@@ -7,13 +7,16 @@ from functools import cached_property
 from pathlib import Path
 from typing import Protocol
 
+import numpy as np
 import torch
 from torch import Tensor
 
 from gossip import rng
 from graphs import delimited
-from graphs.links import SECONDS
+from graphs.delimited.units import TIME
 from graphs.numbers import NUMBER, floats, several
+
+_COUNTERS = ("", "step", "round", "index", "iteration", "iter", "epoch", "batch", "timestamp", "id")  # in a trace
 
 
 class Work(Protocol):
@@ -189,8 +192,6 @@ class Trace:
 
     @cached_property
     def _table(self) -> Tensor:
-        import numpy as np
-
         path = Path(self.path)
         if not path.is_file():
             raise ValueError(
@@ -203,11 +204,7 @@ class Trace:
                 sheet = delimited.read(
                     path, separator=self.separator, decimal=self.decimal, header=self.header, encoding=self.encoding
                 )
-                counters = [
-                    k for k, name in enumerate(sheet.names) if delimited.fold(name) in ("", "step", "round", "index")
-                ]
-                columns = [sheet.quantity(k, "time", SECONDS) for k in range(sheet.width) if k not in counters]
-                table = np.array(columns).T
+                table = _read_steps(sheet)
                 sheet.report()
             times = torch.from_numpy(np.asarray(table, dtype=np.float64))
         except ValueError as error:
@@ -228,6 +225,23 @@ class Trace:
         if table.shape[1] == 1:
             return table[line, 0].expand(workers.shape).clone()
         return _column(table.T, workers, f"{Path(self.path).name} has columns of", line)
+
+
+def _read_steps(sheet: delimited.Sheet) -> np.ndarray:
+    """(steps, workers) seconds, from a column per worker, or from a column of times beside one that names the worker."""
+    names = [delimited.fold(name) for name in sheet.names] or [None] * sheet.width
+    columns = [k for k, name in enumerate(names) if name not in _COUNTERS]
+    owners = [k for k in columns if names[k] in ("worker", "workerid", "rank")]
+    if not owners or len(columns) == 1:
+        return np.array([sheet.quantity(k, "time", TIME) for k in columns]).T
+    others = [k for k in columns if k != owners[0]]
+    workers, counts = np.unique(owner := sheet.quantity(owners[0], "worker"), return_counts=True)
+    if len(others) > 1 or len(set(counts)) != 1:
+        raise ValueError(
+            f"line {sheet.header_line}: beside the column {sheet.name(owners[0])} there must be one column of times, with "
+            "equally many lines for each worker"
+        )
+    return sheet.quantity(others[0], "time", TIME)[owner.argsort(kind="stable")].reshape(len(workers), -1).T
 
 
 def _column(table: Tensor, workers: Tensor, what: str, *index: Tensor) -> Tensor:

@@ -1,10 +1,12 @@
 """The one reader of delimited text: tables, edge lists, matrices, links, traces and ratings.
 
-`decoding` turns bytes into text, `layout` finds separator and header, `notation` reads numbers, and `sheet` joins them.
+`decoding` turns bytes into text, `layout` finds separator and header, `records` and `ragged` split lines into cells, `notation`
+and `units` read numbers, `sheet` holds the columns, and `reading` joins these steps.
 """
 
 from graphs.delimited.decoding import decode
 from graphs.delimited.layout import fold
-from graphs.delimited.sheet import Sheet, read, reports
+from graphs.delimited.reading import read
+from graphs.delimited.sheet import Sheet, reports
 
 __all__ = ["Sheet", "decode", "fold", "read", "reports"]

@@ -1,10 +1,9 @@
 """Finds the separator of delimited text, and the rows that are no data: comments, titles, header, units and totals."""
 
-import csv
 import re
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from itertools import chain, islice
+from collections.abc import Callable, Iterable, Sequence
+from itertools import islice
 
 from graphs.delimited.notation import ERRORS, clean, is_number, is_word
 
@@ -19,7 +18,6 @@ COMMENTS = ("#", "%", "//", "```")
 _TOTAL = re.compile(r"((grand)?totals?|sum|summe|gesamt|mean|average|合计|合計)")
 _PLAIN = r"[+-]?(?:(?:\d+(?:\.\d*)?|\.\d+)(?:[eE][+-]?\d+)?|inf)"
 _NUMBERS = re.compile(rf"{_PLAIN}(?:(?:\s*,\s*|\s+){_PLAIN})+", re.ASCII)
-_END = "\x1f"
 
 
 def fold(name: str) -> str:
@@ -49,26 +47,6 @@ def respaced(line: str, separator: str) -> str:
     return separator.join(line.replace(",", " ").split())
 
 
-def rows(lines: Iterable[str], separator: str) -> Iterator[tuple[int, Row]]:
-    """The line number and the cells of each row that is not blank. Raises `csv.Error` for a quote that is never closed."""
-    if separator == " ":
-        lines = (line.replace("\t", " ").replace("\xa0", " ").strip() for line in lines)
-    elif len(separator) > 1:
-        lines = (line.replace(separator, "\t") for line in lines)
-    csv.field_size_limit(max(csv.field_size_limit(), 2**31 - 1))  # cells may hold whole documents
-    delimiter = separator if len(separator) == 1 else "\t"
-    reader = csv.reader(chain((line + "\n" for line in lines), [_END]), delimiter=delimiter, skipinitialspace=True)
-    number = 1
-    for row in reader:
-        if row == [_END]:
-            return
-        if row and row[-1].endswith(_END):
-            raise csv.Error(f"line {number}: a quote is never closed")
-        if any(map(str.strip, row)):
-            yield number, row
-        number = reader.line_num + 1
-
-
 def find_separator(lines: Iterable[str]) -> str:
     """The separator that gives the most rows of equal width; spaces if no other splits most rows.
 
@@ -89,7 +67,15 @@ def find_separator(lines: Iterable[str]) -> str:
         return len(split) + max(Counter(split).values())
 
     best = max((separator for separator in SEPARATORS if separator != " "), key=score)
-    return best if score(best) else " "
+    return best if score(best) and not (best == "\t" and _is_spaced(sample)) else " "
+
+
+def _is_spaced(lines: Sequence[str]) -> bool:
+    """Whether spaces separate cells as tabs do: all lines have equally many words, and tabs alone leave numbers together."""
+    if len({len(line.split()) for line in lines}) > 1:
+        return False
+    cells = (cell.strip() for line in lines for cell in line.split("\t"))
+    return any(" " in cell and is_word(cell) and not any(map(is_word, cell.split())) for cell in cells)
 
 
 def filled(row: Row) -> int:

@@ -1,22 +1,20 @@
-"""Reads delimited text into columns that know their lines, and reports how it was read."""
+"""The columns of delimited text, which know their lines, and the report of how the file was read."""
 
 import contextlib
-import csv
 import math
 import re
-from collections import defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+import warnings
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextvars import ContextVar
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cached_property
-from itertools import chain, islice
 from pathlib import Path
 
 import numpy as np
 
 from graphs.delimited import layout, notation
-from graphs.delimited.decoding import decode
-from graphs.delimited.layout import Row, filled, fold
+from graphs.delimited.layout import Row, fold
+from graphs.delimited.units import Dimension, parse_name, split_cell
 
 INDEX = re.compile(r"|id|idx|index|level0|no|nr|unnamed\d+|(row|edge|link|record|sample)(id|no|number|names?)|row")
 _REPORTS: ContextVar[list[str]] = ContextVar("reports")
@@ -46,6 +44,7 @@ class Sheet:
         lines: the line number of each row.
         packed: the cells of each column, joined by NUL; a string per cell would take ten times the memory.
         notes: how the file was read.
+        attributes: in a list, the text {…} at the end of a line, by row.
     """
 
     path: Path
@@ -58,6 +57,7 @@ class Sheet:
     lines: list[int] = field(default_factory=list)
     packed: list[str] = field(default_factory=list)
     notes: list[str] = field(default_factory=list)
+    attributes: dict[int, str] = field(default_factory=dict)
 
     @property
     def width(self) -> int:
@@ -68,6 +68,10 @@ class Sheet:
         """The cells of a column, without spaces at their ends."""
         return list(map(str.strip, self.packed[k].split("\0"))) if self.lines else []
 
+    def cell(self, k: int, row: int) -> str:
+        """One of the first cells of a column."""
+        return self.packed[k].split("\0", row + 1)[row].strip()
+
     def name(self, k: int) -> str:
         """The name of a column, or its position from 1."""
         return (self.names and self.names[k].strip()) or str(k + 1)
@@ -76,12 +80,47 @@ class Sheet:
         """The file and the line of a row, for errors."""
         return f"{self.path}, line {self.lines[row]}"
 
-    def locate(self, roles: Mapping[str, str]) -> dict[str, int]:
-        """The column of each role, from {role: pattern of folded names}.
+    def warn(self, place: str, text: str) -> None:
+        """Warn of a guess at a place such as "line 3"."""
+        warnings.warn(f"{self.path}, {place}: {text}", stacklevel=2)
 
-        Roles that no name matches take their position among the columns that are no index, unless the named ones show that the
-        file has another order. Roles without a column are left out.
+    def rename(self, columns: Sequence[str] | None) -> None:
+        """Give the columns these names, if there are any."""
+        if columns is None or not self.lines:
+            return
+        if isinstance(columns, str) or len(columns) != self.width:
+            raise ValueError(
+                f"{self.prefix}columns={columns}, and {self.path} has {self.width} columns. Give a list with a name for each."
+            )
+        self.names = [str(name) for name in columns]
+
+    def drop_first_row(self) -> None:
+        """Remove the first row, and the columns at the end that only this row fills."""
+        self.lines, self.packed = self.lines[1:], [column.partition("\0")[2] for column in self.packed]
+        self.attributes = {row - 1: text for row, text in self.attributes.items() if row}
+        while self.packed and not self.packed[-1].strip("\0 "):
+            self.packed.pop()
+
+    @property
+    def named(self) -> bool:
+        """Whether the columns have names. The numbers 0, 1, … that pandas writes in their place are none."""
+        names = [name.strip() for name in self.names if name.strip()]
+        return names != [str(k) for k in range(len(names))]
+
+    def remaining(self, taken: Collection[int] = ()) -> list[int]:
+        """The columns that are not taken and do not number the rows."""
+        indexed = self.names and self.width > 2
+        return [
+            k for k in range(self.width) if k not in taken and not (indexed and INDEX.fullmatch(fold(self.names[k])))
+        ]
+
+    def locate(self, roles: Mapping[str, str]) -> dict[str, int]:
+        """The column of each role, from {role: pattern of folded names}. Roles without a column are left out.
+
+        Only in a file without names do the roles take the columns in their order.
         """
+        if not self.named:
+            return dict(zip(roles, self.remaining())) if len(self.remaining()) <= len(roles) else {}
         folded = [fold(name) for name in self.names]
         found = {}
         for role, pattern in roles.items():
@@ -94,9 +133,7 @@ class Sheet:
                 )
             if matches:
                 found[role] = matches[0]
-        columns = [k for k in range(self.width) if not (folded and self.width > 2 and INDEX.fullmatch(folded[k]))]
-        placed = dict(zip(roles, columns))
-        return placed if len(columns) <= len(roles) and found.items() <= placed.items() else found
+        return found
 
     def numbers(self, k: int) -> np.ndarray | None:
         """A column as int64, or as float64 with NaN for missing values; None if it holds text.
@@ -119,11 +156,13 @@ class Sheet:
         self._note_mark(mark)
         return np.array([values[cell] for cell in cells], dtype=np.float64)
 
-    def quantity(self, k: int, what: str, units: Mapping[str, float] | None = None) -> np.ndarray:
+    def quantity(self, k: int, what: str, units: Dimension | None = None) -> np.ndarray:
         """A column that must have a number in every row, as float64.
 
-        `units` has the factor of each unit that may follow the column's name, or stand below it or beside its values.
+        With `units`, the values are converted from the unit that stands beside them, below the column's name or in it.
         """
+        if units is not None:
+            return self._converted(k, what, units)
         cells, values = self.column(k), self.numbers(k)
         if values is None or np.isnan(values).any():
             row = next((row for row, cell in enumerate(cells) if not notation.is_number(cell)), None)
@@ -132,7 +171,11 @@ class Sheet:
             raise ValueError(
                 f"{self.where(row)}: the {what} {cells[row]!r:.60} is no number. Correct or remove the line."
             )
-        return values * (self._factor(k, cells, units) if units else 1.0)
+        return values.astype(np.float64)
+
+    def unit(self, k: int, units: Dimension) -> str:
+        """The unit beside the first value of a column, below its name or in it; an empty string if there is none."""
+        return split_cell(self.cell(k, 0))[1] or self._declared_unit(k, units)
 
     def report(self) -> str:
         """A line on how the file was read, which also goes to `reports`."""
@@ -159,20 +202,31 @@ class Sheet:
         if mark == "," and "decimal comma" not in self.notes:
             self.notes.append("decimal comma")
 
-    def _factor(self, k: int, cells: Sequence[str], units: Mapping[str, float]) -> float:
-        name = notation.clean(self.name(k))
-        bracketed, last = re.search(r"[(\[](.+)[)\]]", name), re.split("[ _]|(?<=[a-z])(?=[A-Z][a-z])", name)[-1]
+    def _declared_unit(self, k: int, units: Dimension) -> str:
         below = notation.clean(self.units[k]).strip("()[]-") if self.units else ""
-        unit = (notation.unit(cells[0]) if cells else "") or below or (bracketed[1] if bracketed else "")
-        for candidate in (unit or last, (unit or last).lower()):
-            if candidate in units:
-                self.notes.append(f"{name} is in {candidate}")
-                return units[candidate]
-        if unit:
+        return below or (parse_name(self.names[k], units).unit if self.names else "")
+
+    def _converted(self, k: int, what: str, units: Dimension) -> np.ndarray:
+        """A column in the base unit. Its cells may have different units."""
+        declared = self._declared_unit(k, units)
+        sheet, written = self, [declared]
+        if re.search(r"\d[^\d\0]*[^\d\0\s.,)-]\s*(\0|$)", self.packed[k]):
+            numbers, beside = zip(*map(split_cell, self.column(k)))
+            sheet = replace(self, packed=[*self.packed[:k], "\0".join(numbers), *self.packed[k + 1 :]])
+            written = [unit or declared for unit in beside]
+        values, factors = sheet.quantity(k, what), {unit: units.get(unit) if unit else 1.0 for unit in written}
+        if unknown := next((unit for unit, factor in factors.items() if factor is None), None):
+            line = self.header_line if unknown == declared and self.header_line else self.lines[written.index(unknown)]
             raise ValueError(
-                f"{self.path}: column {name} has the unknown unit {unit}. Convert it to {next(iter(units))}."
+                f"{self.path}, line {line}: column {self.name(k)} has the unknown unit {unknown:.40}. The {what} may be in "
+                f"{units.examples}. Write one of these."
             )
-        return 1.0
+        bare = (row for row, unit in enumerate(written) if not unit and 0 < values[row] < math.inf)
+        if len(factors) > 1 and (row := next(bare, None)) is not None:
+            raise ValueError(f"{self.where(row)}: the {what} has no unit, unlike that of other lines. Add it.")
+        if any(factors):
+            self.notes.append(f"column {self.name(k)} is in {' and '.join(filter(None, factors))}")
+        return values * np.array([factors[unit] for unit in written])
 
     @cached_property
     def _marks(self) -> set[str]:
@@ -196,167 +250,3 @@ class Sheet:
             f"{self.where(cells.index(cell))}: column {self.name(k)} holds {cell}, which may be {point[cell]:g} or "
             f"{comma[cell]:g}. The other columns do not settle it. Set {self.prefix}decimal=point or {self.prefix}decimal=comma."
         )
-
-
-def read(
-    path: Path,
-    is_header: layout.HeaderTest | None = None,
-    *,
-    table: bool = False,
-    prefix: str = "",
-    separator: str | None = None,
-    decimal: str | None = None,
-    header: bool | None = None,
-    encoding: str | None = None,
-) -> Sheet:
-    """Read delimited text with Python's `csv` parser. Options that are None are found from the file.
-
-    Args:
-        path: a text file, which may be compressed (.gz, .bz2, .xz).
-        is_header: recognises the header by its names; what stands above it is skipped.
-        table: whether the file is a table, which has a header and free text. Else it is a list, in which # starts a comment.
-        prefix: what stands before the names of options in errors.
-        separator: comma, semicolon, tab, space, bar, or the characters themselves.
-        decimal: point or comma.
-        header: whether the first row below the titles names the columns.
-        encoding: a name that Python knows, such as cp1251.
-
-    >>> import tempfile
-    >>> with tempfile.TemporaryDirectory() as folder:
-    ...     _ = Path(folder, "a.csv").write_text("Our links\\n\\nfrom;to;km\\n0;1;12,5\\n")
-    ...     sheet = read(Path(folder, "a.csv"))
-    >>> sheet.names, sheet.lines, sheet.numbers(2).tolist()
-    (['from', 'to', 'km'], [4], [12.5])
-    """
-    marks = {None: None, "point": ".", "comma": ",", ".": ".", ",": ","}
-    if decimal not in marks:
-        raise ValueError(f"{prefix}decimal={decimal!r} is no decimal mark. Give point or comma.")
-    text, encoding = decode(path, encoding, prefix)
-    raw = text.split("\n")
-    del text
-    if hint := re.match(r'"?sep=(.)', raw[0], re.IGNORECASE):  # Excel's
-        raw[0], separator = "", separator or hint[1]
-    lines = raw if table else [layout.uncommented(line) for line in raw]
-    separator = separator or layout.find_separator(lines)
-    separator = {"comma": ",", "semicolon": ";", "tab": "\t", "\\t": "\t", "space": " ", "bar": "|"}.get(
-        separator, separator
-    )
-    sheet = Sheet(path, separator, marks[decimal], prefix)
-    sheet.notes.append(f"{encoding}, separated by {layout.SEPARATORS.get(separator, separator)}")
-    if not table and sheet.decimal != ",":
-        lines = [layout.respaced(line, separator) for line in lines]
-    if not table and is_header and header is not False:
-        _restore_header(raw, lines, separator, is_header)
-    try:
-        _fill(sheet, layout.rows(lines, separator), is_header, header, table)
-    except csv.Error as error:
-        raise ValueError(f'{path}, {error}. Close it, and write "" for a quote inside quoted text.') from None
-    return sheet
-
-
-def _restore_header(raw: list[str], lines: list[str], separator: str, is_header: layout.HeaderTest) -> None:
-    """Put back a header that is written as a comment right above the data, as `numpy.savetxt` does."""
-    first = next((k for k, line in enumerate(lines) if line.strip()), 0)
-    if first:
-        comment = raw[first - 1].lstrip("#% ")
-        names, cells = (line.split(None if separator == " " else separator) for line in (comment, lines[first]))
-        if len(names) == len(cells) and is_header(names, [cells]) and not is_header(cells, []):
-            lines[first - 1] = comment
-
-
-def _fill(
-    sheet: Sheet, rows: Iterator[tuple[int, Row]], is_header: layout.HeaderTest | None, header: bool | None, table: bool
-) -> None:
-    """Find the header in the first rows, and pack the data below it."""
-    head: list[tuple[int, Row]] = []
-    room = layout.HEAD
-    while room and (row := next(rows, None)):
-        head.append(row)
-        room -= not row[1][0].startswith(("# ", "% ", "##"))
-    if not head:
-        return
-    cells = [row for _, row in head]
-    start, named = layout.find_start(cells, None if header is False else is_header, table)
-    remarks: dict[str, list[int]] = defaultdict(list)
-    remarks["title skipped"] = [number for number, _ in head[:start]]
-    if named if header is None else header:
-        sheet.header_line, sheet.names = head[start]
-        start += 1
-        if start < len(head) and layout.is_units(cells[start], cells[start + 1 :]):
-            sheet.units, remarks["units"] = cells[start], [head[start][0]]
-            start += 1
-    sheet.notes.append(f"header in line {sheet.header_line}" if sheet.names else "no header")
-    width = len(sheet.names) or max(map(len, cells[start:]), default=0)
-    data = _data(chain(head[start:], rows), sheet.names, width, table, remarks)
-    first = list(islice(data, layout.HEAD))
-    if table and sheet.names and _has_row_names([row for _, row in first], width):
-        sheet.names, width = ["", *sheet.names], width + 1
-    _pack(sheet, chain(first, data), width, remarks)
-    for remark, numbers in remarks.items():
-        if numbers:
-            more = f" and {len(numbers) - 3} more" if len(numbers) > 3 else ""
-            sheet.notes.append(f"{remark} in line {', '.join(map(str, numbers[:3]))}{more}")
-
-
-def _has_row_names(body: Sequence[Row], width: int) -> bool:
-    """Whether each row starts with a name of its own for which the header has no cell, as R writes tables."""
-    longer = all(len(row) == width + 1 for row in body) and 2 * sum(filled(row) > width for row in body) > len(body)
-    return longer and len({row[0] for row in body}) == len(body)
-
-
-def _data(
-    rows: Iterator[tuple[int, Row]], names: Row, width: int, table: bool, remarks: dict[str, list[int]]
-) -> Iterator[tuple[int, Row]]:
-    """The rows without comments, rules, repeated headers, and the totals and footnotes at the end."""
-    repeated = names if any(map(notation.is_word, names)) else None
-    last: list[tuple[int, Row]] = []  # held back, as they may be the footer
-    seen: set[str] = set()
-
-    def fits(row: Row) -> bool:
-        return len(row) >= (filled(names) or width) and filled(row) <= width
-
-    for number, row in rows:
-        if row == repeated:
-            remarks["repeated header skipped"].append(number)
-        elif table and row[0].startswith(layout.COMMENTS) and (row[0].startswith("# ") or not fits(row)):
-            remarks["comment skipped"].append(number)
-        elif "---" not in row[len(row) // 2] or "".join(row).strip("-:+ "):
-            last.append((number, row))
-            if len(last) > 8:
-                if len(seen) < 100_000:
-                    seen.update(last[0][1])
-                yield last.pop(0)
-    while len(last) > 1:
-        number, row = last[-1]
-        word = next(filter(notation.is_word, row), None)
-        is_value = word is None or word in seen or any(word in other for _, other in last[:-1])
-        if is_value or not (layout.is_total(row) or (table and filled(row) == 1 and (width > 2 or len(row) < width))):
-            break
-        remarks[f"footer {word!r:.30} skipped"].append(number)
-        last.pop()
-    yield from last
-
-
-def _pack(sheet: Sheet, rows: Iterator[tuple[int, Row]], width: int, remarks: dict[str, list[int]]) -> None:
-    """Store the rows by column, without the columns that have neither a name nor a value."""
-    parts: list[list[str]] = [[] for _ in range(width)]
-    while block := list(islice(rows, layout.HEAD)):
-        for number, row in block:
-            if len(row) > width and filled(row) > width:
-                raise ValueError(
-                    f"{sheet.path}, line {number} has {filled(row)} cells, and the file has {width} columns. Put text that "
-                    f"contains {sheet.separator!r} in quotes, or set {sheet.prefix}separator or {sheet.prefix}header."
-                )
-            if len(row) < width:
-                if len(row) < filled(sheet.names):
-                    remarks["cells missing at the end"].append(number)
-                row.extend([""] * (width - len(row)))
-            sheet.lines.append(number)
-        for part, cells in zip(parts, zip(*(row for _, row in block))):
-            part.append("\0".join(cells))
-    packed = ["\0".join(part) for part in parts]
-    used = [k for k in range(width) if (sheet.names and sheet.names[k].strip()) or packed[k].strip("\0 \t")]
-    used = list(range(used[0], used[-1] + 1)) if used and not sheet.names else used  # positions matter without names
-    sheet.packed = [packed[k] for k in used]
-    sheet.names = [sheet.names[k] for k in used if sheet.names]
-    sheet.units = [sheet.units[k] if k < len(sheet.units) else "" for k in used if sheet.units]

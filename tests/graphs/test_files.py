@@ -2,9 +2,13 @@
 
 from random import Random
 
+import networkx as nx
 import numpy as np
+import psutil
 import pytest
+import torch
 
+import gossip
 import graphs
 from graphs import delimited, limits
 from tests.support import forms
@@ -153,3 +157,170 @@ def test_sizes_are_refused_before_memory_is_taken(file, monkeypatch):
     ):
         with pytest.raises(ValueError, match="limit"):
             make()
+
+
+def test_a_limit_on_the_address_space_counts(file, monkeypatch):
+    resource = pytest.importorskip("resource")
+    limit = psutil.Process().memory_info().vms + 2 * 10**9
+    monkeypatch.setattr(resource, "getrlimit", lambda kind: (limit if kind == resource.RLIMIT_AS else -1, -1))
+    with pytest.raises(ValueError, match="ulimit.*renumber=True"):
+        graphs.from_file(file("0 1\n1 60000000\n"))
+    with pytest.raises(ValueError, match="ulimit.*renumber=True"):
+        graphs.links.table(file("0 1 .1 1e6\n1 15000 .1 1e6\n"), n=15001)
+
+
+SQUARE = [(0, 2), (2, 1), (1, 3), (3, 0)]
+
+
+def lines(form, edges=SQUARE):
+    return "".join(form.format(*edge) + "\n" for edge in edges)
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        *map(lines, ["{} -- {}", "{}--{};", "{} <-> {}", "{} - {}", "{}-{}", "{},--,{}", '"{}" -- "{}"', "e {} {}"]),
+        *map(lines, ["({}, {})", "[{}, {}],", "{} to {}", "{} -- {} // a link"]),
+        str(SQUARE),
+        "0 -- 2 -- 1\n1 -- 3; 3 -- 0\n",
+        '/* a\nsquare */ graph "G" {\n node [shape=box,\n color=red];\n rankdir=LR\n 0 [label="a -- b"]\n'
+        + lines("{} -- {} [color=red];")
+        + "}",
+        "graph { 0 -- 2 -- 1 -- 3 -- 0 }",
+        "0: 2 3\n1: [2, 3]\n",
+        "0 2 3\n1 2 3\n2 0 1\n3 0 1\n",
+        *(counts + lines("{} {}") for counts in ("4 4\n", "4\n", "4\n4\n", "4 4 4\n")),
+        *(f"source,target,{name}\n" + lines("{},{},5") for name in ("weight", "cost", "latency_ms", "year")),
+        "time,a,b\n" + lines("7,{},{}"),
+        "weight,left,right\n" + lines("-2,{},{}"),
+        "source,target,weight\n" + lines("{},{},strong"),
+        "# a b weight\n" + lines("{} {} 3"),
+    ],
+)
+def test_forms_of_a_square_without_lengths(file, text):
+    assert graphs.from_file(file(text)) == graphs.from_edges(SQUARE)
+
+
+def test_arrows_keep_names_directions_and_weights(file):
+    topology = graphs.from_file(file("New York -> Aix-en-Provence\nOslo <- New York\nOslo <-> Aix-en-Provence\n"))
+    assert topology.names == ("New York", "Aix-en-Provence", "Oslo")
+    assert topology.edge_index.T.tolist() == [[0, 1], [0, 2], [1, 2], [2, 1]]
+    topology = graphs.from_file(file("digraph {\na -> b [weight=0.25]\nb -> a [weight=0.5]\n}", "f.dot"))
+    assert graphs.given(topology).to_dense().tolist() == [[0.5, 0.5], [0.25, 0.75]]
+    with pytest.raises(ValueError, match="line 2: 'a -- {b c}' is no edge"):
+        graphs.from_file(file("graph {\na -- {b c};\n}"))
+
+
+def test_a_line_of_counts_is_no_edge(file):
+    edges = [(1, 2), (2, 3), (3, 4), (4, 5), (5, 1), (1, 3), (2, 4)]
+    assert graphs.from_file(file("5 7\n" + lines("{} {}", edges))).names == tuple("12345")
+    assert graphs.from_file(file("4 4\n" + lines("{} {} 9"))) == graphs.from_edges(SQUARE, lengths=[9] * 4)
+    doubtful = file("4 3\n0 1\n1 2\n2 3\n")  # a path of 4 with its counts, or a path of 5
+    with pytest.warns(UserWarning, match="line 1: 4 3 is read as an edge.*header=True"):
+        assert graphs.from_file(doubtful) == graphs.path(5)
+    assert graphs.from_file(doubtful, header=False) == graphs.path(5)
+    assert graphs.from_file(doubtful, header=True) == graphs.path(4)
+
+
+@pytest.mark.parametrize(("name", "cell"), [("length_metres", "2000"), ("cable (km)", "2"), ("dist", "2km")])
+def test_units_of_lengths(file, name, cell):
+    assert graphs.from_file(file(f"source,target,{name}\n0,1,{cell}\n")).lengths.tolist() == [2, 2]
+
+
+def test_columns_that_are_not_understood_are_named(file):
+    with pytest.warns(UserWarning, match="line 1: column distance_hops is ignored"):
+        assert graphs.from_file(file("source,target,distance_hops\n0,1,3\n")).lengths is None
+    with pytest.warns(UserWarning, match="line 1: the columns p and q are taken for source and target"):
+        assert graphs.from_file(file("p,q,r\n" + lines("{},{},9"))) == graphs.from_edges(SQUARE)
+    signed = file(lines("{} {} -3 1700000000"))
+    with pytest.raises(ValueError, match="line 1 has 4 cells.*option columns"):
+        graphs.from_file(signed)
+    assert graphs.from_file(signed, columns=["source", "target", "rating", "time"]) == graphs.from_edges(SQUARE)
+
+
+@pytest.mark.parametrize(
+    ("names", "cells"),
+    [
+        ("latency_msec,bandwidth_Mbit_s", "20,100"),
+        ("avgLatencyMs,bw_mbps", "20,100"),
+        ("LATENCY IN MICROSECONDS,BANDWIDTH_MBPS", "20000,100"),
+        ("latency_ms_p50,throughput_MB_per_sec", "20,12.5"),
+        ("one-way delay [ms],capacity [Gb/s]", "20,0.1"),
+        ("gbps,ms", "0.1,20"),
+        ("Bandbreite (kB/s),Latenz (ms)", "12500,20"),
+        ("rtt_ms,bits_per_second", "40,1e8"),
+        ("jitter_ms,loss_rate,lat_ms,rate_kbit", "3,0.1,20,1e5"),
+        ("delay,bw", "20ms,100Mbit"),
+        ("delay,bw", "0.02s,1e8bps"),
+        (None, "20ms,100Mbit"),
+        (None, "100Mbit,20ms"),
+    ],
+)
+def test_links_in_any_unit_and_order(file, names, cells):
+    links = graphs.links.table(file(f"src,dst,{names}\n" * bool(names) + lines("{},{}," + cells)))
+    assert np.concatenate(links.of(np.array([0]), np.array([2]))).tolist() == pytest.approx([0.02, 12.5e6])
+
+
+def test_each_link_may_have_its_own_unit(file):
+    links = graphs.links.table(file("0 1 20ms 8Mbit\n1 2 1.5s 8Gbit\n"))
+    assert [links.message(0, 1, 1e6), links.message(1, 2, 1e9)] == pytest.approx([1.02, 2.5])
+
+
+@pytest.mark.parametrize(
+    ("names", "cells", "words"),
+    [
+        ("latency_ticks,bandwidth", "20,1e6", "line 1: column latency_ticks is not understood.*option columns"),
+        ("latency,bandwidth_mb", "0.02,100", "line 1: column bandwidth_mb is not understood"),
+        ("p,q", "10,20", "line 1: column p is not understood"),
+        ("rtt,bandwidth", "40,1e6", "line 1: column rtt is not understood"),
+        ("loss,bandwidth", "0.01,1e6", "line 2 is no link.*latency"),
+        ("latency (10 ms),bandwidth", "2,1e6", "line 1: .* unknown unit 10 ms"),
+        ("latency,rate_GB_per_hour", "0.02,1e6", "line 1: .* unknown unit GB_per_hour"),
+        ("latency,bandwidth", "0.02,100M", "line 2: .* unknown unit M"),
+    ],
+)
+def test_a_link_column_that_is_not_understood_is_refused(file, names, cells, words):
+    with pytest.raises(ValueError, match=f"f.csv, {words}"):
+        graphs.links.table(file(f"source,target,{names}\n0,1,{cells}\n"))
+
+
+def test_doubtful_links_are_warned_of_and_columns_settle_them(file):
+    with pytest.warns(UserWarning, match="line 1: column (Latenz|Bandbreite) has no known unit"):
+        assert graphs.links.table(file("von,nach,Latenz,Bandbreite\n0,1,0.02,1e6\n")).message(0, 1, 1e6) == 1.02
+    path = file("source,target,latency,bandwidth\n0,1,20,8\n")
+    with pytest.warns(UserWarning, match="read as the (latency: 20 s|bandwidth: 8 B/s)"):
+        graphs.links.table(path)
+    assert graphs.links.table(path, columns=["source", "target", "ms", "Mbps"]).message(0, 1, 1e6) == 1.02
+
+
+def test_named_hosts_are_numbered_as_in_the_topology(file):
+    path = file("source,target,latency,bandwidth\nUlm,Graz,0.25,1e6\nGraz,Pisa,0.5,1e6\n")
+    assert graphs.from_file(path).names == ("Ulm", "Graz", "Pisa")
+    assert graphs.links.table(path).message(0, 1, 0) == 0.25
+    assert graphs.links.table(path, names=["Pisa", "Graz", "Ulm"]).message(0, 1, 0) == 0.5
+    with pytest.raises(ValueError, match="line 3: the topology has no worker 'Pisa'"):
+        graphs.links.table(path, names=["Piza", "Graz", "Ulm"])
+
+
+@pytest.mark.parametrize("suffix", ["graphml", "gml"])
+def test_a_map_has_its_labels_and_distances(tmp_path, suffix):
+    places, graph = {"Pole": (90, 0), "Gulf": (0, 0), "East": (0, 1)}, nx.path_graph(3)
+    for k, (name, (north, east)) in enumerate(places.items()):
+        graph.add_node(k, label=name, Latitude=float(north), Longitude=float(east))
+    graph = nx.relabel_nodes(graph, dict(enumerate(places))) if suffix == "gml" else graph
+    getattr(nx, f"write_{suffix}")(graph, tmp_path / f"map.{suffix}")
+    topology = graphs.from_file(tmp_path / f"map.{suffix}")
+    assert (topology.names, topology.positions[0].tolist()) == (tuple(places), [0, 90])
+    assert topology.lengths.tolist() == pytest.approx([10007.5, 10007.5, 111.2, 111.2], abs=0.05)
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "iteration,gpu0_msec,gpu1_msec\n1,100,200\n2,300,400\n",
+        "step,worker,seconds\n0,1,0.2\n0,0,0.1\n1,0,0.3\n1,1,0.4\n",
+    ],
+)
+def test_a_trace_has_only_times(file, text):
+    steps = gossip.work.Trace(file(text))(torch.tensor([0, 1, 0, 1]), torch.tensor([0, 0, 1, 1]))
+    assert steps.tolist() == pytest.approx([0.1, 0.2, 0.3, 0.4])

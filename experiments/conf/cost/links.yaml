@@ -13,5 +13,6 @@ links:
   separator: null  # null: found from the file; or comma, semicolon, tab, space
   decimal: null    # or point, comma
   header: null     # or true, false
+  columns: null    # names for the columns, such as [source,target,latency_ms,bandwidth_Mbps]
   encoding: null   # or a name such as cp1251
 average: ring

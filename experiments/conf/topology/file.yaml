@@ -7,4 +7,5 @@ matrix: null     # whether text is an adjacency matrix; null: by its shape
 separator: null  # null: found from the file; or comma, semicolon, tab, space
 decimal: null    # or point, comma
 header: null     # or true, false
+columns: null    # names for the columns, such as [source,target,weight]
 encoding: null   # or a name such as cp1251

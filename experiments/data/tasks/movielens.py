@@ -20,10 +20,10 @@ from experiments.data.tasks.supervised import Supervised
 from graphs import delimited
 
 COLUMNS = {
-    "user": "(user|customer|reviewer)(id)?|uid",
-    "item": "(item|movie|film|product|book)(id)?|iid|isbn",
-    "rating": "(book)?ratings?|stars|score",
-    "time": "(unix)?time(stamp)?|ts|date",
+    "user": "(user|customer|reviewer)(id)?|uid|u",
+    "item": "(item|movie|film|product|book)(id)?|iid|isbn|i",
+    "rating": "(book)?ratings?|stars|score|r",
+    "time": "(unix|review|rating)*(time(stamp)?|date(time)?)(s|ms|utc)?|ts|t|createdat",
 }
 
 
@@ -86,6 +86,14 @@ def read(path: str, **form: Any) -> np.ndarray:
     if not sheet.lines:
         raise ValueError(f"{path} is empty. {rule}. Give such a file.")
     columns, needed = sheet.locate(COLUMNS), ("user", "item", "rating")
+    in_order = dict(zip(COLUMNS, sheet.remaining())) if len(sheet.remaining()) <= len(COLUMNS) else {}
+    unnamed = [role for role in needed if role not in columns and role in in_order]
+    if unnamed and columns.items() <= in_order.items() and _look_like_ratings(sheet, in_order):
+        columns |= {role: in_order[role] for role in unnamed}
+        guesses = ", ".join(f"{sheet.name(in_order[role])} as the {role}" for role in unnamed)
+        sheet.warn(
+            f"line {sheet.header_line}", f"names that are not known are read in order: {guesses}. Rename the columns."
+        )
     if missing := [role for role in needed if role not in columns]:
         raise ValueError(
             f"{sheet.where(0)}: none of the {sheet.width} columns is known to be the {missing[0]}. {rule}. Name the columns in "
@@ -99,6 +107,15 @@ def read(path: str, **form: Any) -> np.ndarray:
     sheet.notes += [f"{role} from column {sheet.name(k)}" for role, k in columns.items()]
     sheet.report()
     return table
+
+
+def _look_like_ratings(sheet: delimited.Sheet, columns: dict[str, int]) -> bool:
+    """Whether users and items are whole numbers, and the ratings fractions or fewer different values than either."""
+    if "rating" not in columns:
+        return False
+    user, item, rating = (sheet.quantity(columns[role], role) for role in ("user", "item", "rating"))
+    few = len(set(rating)) <= max(11, min(len(set(user)), len(set(item))))
+    return not ((user % 1).any() or (item % 1).any()) and (few or bool((rating % 1).any()))
 
 
 def _names_ratings(row: list[str], below: Sequence[list[str]]) -> bool:

@@ -1,0 +1,204 @@
+"""Reads delimited text into a sheet: finds its header, and leaves out the rows that are no data."""
+
+import csv
+import re
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from itertools import chain, islice
+from pathlib import Path
+
+from graphs.delimited import layout, notation, ragged
+from graphs.delimited.decoding import decode
+from graphs.delimited.layout import Row, filled
+from graphs.delimited.records import Remarks, split_rows
+from graphs.delimited.sheet import Sheet
+
+
+def read(
+    path: Path,
+    is_header: layout.HeaderTest | None = None,
+    *,
+    table: bool = False,
+    prefix: str = "",
+    separator: str | None = None,
+    decimal: str | None = None,
+    header: bool | None = None,
+    encoding: str | None = None,
+    columns: Sequence[str] | None = None,
+) -> Sheet:
+    """Read delimited text with Python's `csv` parser. Options that are None are found from the file.
+
+    Args:
+        path: a text file, which may be compressed (.gz, .bz2, .xz).
+        is_header: recognises the header by its names; what stands above it is skipped.
+        table: whether the file is a table, which has a header and free text. Else it is a list, in which # starts a comment.
+        prefix: what stands before the names of options in errors.
+        separator: comma, semicolon, tab, space, bar, or the characters themselves.
+        decimal: point or comma.
+        header: whether the first row below the titles names the columns.
+        encoding: a name that Python knows, such as cp1251.
+        columns: a name for each column. They replace those of the header, if the file has one.
+
+    >>> import tempfile
+    >>> with tempfile.TemporaryDirectory() as folder:
+    ...     _ = Path(folder, "a.csv").write_text("Our links\\n\\nfrom;to;km\\n0;1;12,5\\n")
+    ...     sheet = read(Path(folder, "a.csv"))
+    >>> sheet.names, sheet.lines, sheet.numbers(2).tolist()
+    (['from', 'to', 'km'], [4], [12.5])
+    """
+    marks = {None: None, "point": ".", "comma": ",", ".": ".", ",": ","}
+    if decimal not in marks:
+        raise ValueError(f"{prefix}decimal={decimal!r} is no decimal mark. Give point or comma.")
+    text, encoding = decode(path, encoding, prefix)
+    raw = text.split("\n")
+    del text
+    if hint := re.match(r'"?sep=(.)', raw[0], re.IGNORECASE):  # Excel's
+        raw[0], separator = "", separator or hint[1]
+    lines = raw if table else [layout.uncommented(line) for line in raw]
+    separator = separator or layout.find_separator(lines)
+    separator = {"comma": ",", "semicolon": ";", "tab": "\t", "\\t": "\t", "space": " ", "bar": "|"}.get(
+        separator, separator
+    )
+    sheet = Sheet(path, separator, marks[decimal], prefix)
+    sheet.notes.append(f"{encoding}, separated by {layout.SEPARATORS.get(separator, separator)}")
+    if not table and sheet.decimal != ",":
+        lines = [layout.respaced(line, separator) for line in lines]
+    if not table and is_header and header is not False:
+        _restore_header(raw, lines, separator, is_header)
+    remarks: Remarks = defaultdict(list)
+    try:
+        _fill(sheet, split_rows(lines, separator, remarks, table), is_header, header, table, remarks)
+    except csv.Error as error:
+        raise ValueError(f'{path}, {error}. Close it, and write "" for a quote inside quoted text.') from None
+    _note(sheet, remarks)
+    if not table:
+        sheet.attributes = {row: raw[k - 1].partition("{")[2] for row, k in enumerate(sheet.lines) if "{" in raw[k - 1]}
+    sheet.rename(columns)
+    return sheet
+
+
+def _note(sheet: Sheet, remarks: Remarks) -> None:
+    """Add the remarks to the sheet's notes, and warn of rows that are lost."""
+    for remark, numbers in remarks.items():
+        more = f" and {len(numbers) - 3} more" if len(numbers) > 3 else ""
+        lines = f"line {', '.join(map(str, numbers[:3]))}{more}"
+        if numbers:
+            sheet.notes.append(f"{remark} in {lines}")
+        if remark == ragged.UNPLACED:
+            sheet.warn(
+                lines,
+                f"a row with fewer than {sheet.width} cells is left out, as it does not show which cell is missing. Write ? "
+                f"for a missing value, or set {sheet.prefix}separator.",
+            )
+
+
+def _restore_header(raw: list[str], lines: list[str], separator: str, is_header: layout.HeaderTest) -> None:
+    """Put back a header that is written as a comment right above the data, as `numpy.savetxt` does."""
+    first = next((k for k, line in enumerate(lines) if line.strip()), 0)
+    if first:
+        comment = raw[first - 1].lstrip("#% ")
+        names, cells = (line.split(None if separator == " " else separator) for line in (comment, lines[first]))
+        if len(names) == len(cells) and is_header(names, [cells]) and not is_header(cells, []):
+            lines[first - 1] = comment
+
+
+def _fill(
+    sheet: Sheet,
+    rows: Iterator[tuple[int, Row]],
+    is_header: layout.HeaderTest | None,
+    header: bool | None,
+    table: bool,
+    remarks: Remarks,
+) -> None:
+    """Find the header in the first rows, and pack the data below it."""
+    head: list[tuple[int, Row]] = []
+    room = layout.HEAD
+    while room and (row := next(rows, None)):
+        head.append(row)
+        room -= not row[1][0].startswith(("# ", "% ", "##"))
+    if not head:
+        return
+    cells = [row for _, row in head]
+    start, named = layout.find_start(cells, None if header is False else is_header, table)
+    if sheet.separator == "\t" and ragged.is_aligned_by_tabs(cells[start:]):
+        sheet.notes.append("repeated tabs read as one")
+        head, cells = [(number, ragged.without_gaps(row)) for number, row in head], [*map(ragged.without_gaps, cells)]
+        rows = ((number, ragged.without_gaps(row)) for number, row in rows)
+    remarks["title skipped"] = [number for number, _ in head[:start]]
+    if named if header is None else header:
+        sheet.header_line, sheet.names = head[start]
+        start += 1
+        if start < len(head) and layout.is_units(cells[start], cells[start + 1 :]):
+            sheet.units, remarks["units"] = cells[start], [head[start][0]]
+            start += 1
+    sheet.notes.append(f"header in line {sheet.header_line}" if sheet.names else "no header")
+    widest = max(map(len, cells[start:]), default=0)  # in a list, the last cell of a line is optional
+    width = len(sheet.names) or (ragged.common_width(cells[start:]) if table else widest)
+    data = _data(chain(head[start:], rows), sheet.names, width, table, remarks)
+    first = list(islice(data, layout.HEAD))
+    if table and sheet.names and _has_row_names([row for _, row in first], width):
+        sheet.names, width = ["", *sheet.names], width + 1
+    body = [row for _, row in first]
+    _pack(sheet, ragged.straighten(chain(first, data), body, width, sheet.separator, table, remarks), width)
+
+
+def _has_row_names(body: Sequence[Row], width: int) -> bool:
+    """Whether each row starts with a name of its own for which the header has no cell, as R writes tables."""
+    longer = all(len(row) == width + 1 for row in body) and 2 * sum(filled(row) > width for row in body) > len(body)
+    return longer and len({row[0] for row in body}) == len(body)
+
+
+def _data(
+    rows: Iterator[tuple[int, Row]], names: Row, width: int, table: bool, remarks: Remarks
+) -> Iterator[tuple[int, Row]]:
+    """The rows without comments, rules, repeated headers, and the totals and footnotes at the end."""
+    repeated = names if any(map(notation.is_word, names)) else None
+    last: list[tuple[int, Row]] = []  # held back, as they may be the footer
+    seen: set[str] = set()
+
+    def fits(row: Row) -> bool:
+        return len(row) >= (filled(names) or width) and filled(row) <= width
+
+    for number, row in rows:
+        if row == repeated:
+            remarks["repeated header skipped"].append(number)
+        elif table and row[0].startswith(layout.COMMENTS) and (row[0].startswith("# ") or not fits(row)):
+            remarks["comment skipped"].append(number)
+        elif "---" not in row[len(row) // 2] or "".join(row).strip("-:+ "):
+            last.append((number, row))
+            if len(last) > 8:
+                if len(seen) < 100_000:
+                    seen.update(last[0][1])
+                yield last.pop(0)
+    while len(last) > 1:
+        number, row = last[-1]
+        word = next(filter(notation.is_word, row), None)
+        is_value = word is None or word in seen or any(word in other for _, other in last[:-1])
+        if is_value or not (layout.is_total(row) or (table and filled(row) == 1 and (width > 2 or len(row) < width))):
+            break
+        remarks[f"footer {word!r:.30} skipped"].append(number)
+        last.pop()
+    yield from last
+
+
+def _pack(sheet: Sheet, rows: Iterator[tuple[int, Row]], width: int) -> None:
+    """Store the rows by column, without the columns that have neither a name nor a value."""
+    parts: list[list[str]] = [[] for _ in range(width)]
+    while block := list(islice(rows, layout.HEAD)):
+        for number, row in block:
+            if len(row) > width and filled(row) > width:
+                raise ValueError(
+                    f"{sheet.path}, line {number} has {filled(row)} cells, and the file has {width} columns. Put text that "
+                    f"contains {sheet.separator!r} in quotes, or set {sheet.prefix}separator or {sheet.prefix}header."
+                )
+            if len(row) < width:
+                row.extend([""] * (width - len(row)))
+            sheet.lines.append(number)
+        for part, cells in zip(parts, zip(*(row for _, row in block))):
+            part.append("\0".join(cells))
+    packed = ["\0".join(part) for part in parts]
+    used = [k for k in range(width) if (sheet.names and sheet.names[k].strip()) or packed[k].strip("\0 \t")]
+    used = list(range(used[0], used[-1] + 1)) if used and not sheet.names else used  # positions matter without names
+    sheet.packed = [packed[k] for k in used]
+    sheet.names = [sheet.names[k] for k in used if sheet.names]
+    sheet.units = [sheet.units[k] if k < len(sheet.units) else "" for k in used if sheet.units]

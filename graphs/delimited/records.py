@@ -1,0 +1,121 @@
+"""Splits lines into rows of cells, also where quotes are part of the text or mark what is text."""
+
+import csv
+import re
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
+from functools import cached_property
+from itertools import chain, islice
+
+from graphs.delimited.layout import HEAD, Row
+from graphs.delimited.notation import is_word
+
+Remarks = dict[str, list[int]]  # what was noticed, and in which lines
+_END = "\x1f"
+_NULLS = frozenset({"NA", "NaN", "nan", "NULL", "null", "None", "N/A", "."})
+
+
+def split_rows(lines: Sequence[str], separator: str, remarks: Remarks, table: bool) -> Iterator[tuple[int, Row]]:
+    """The line number and the cells of each row that is not blank. Raises `csv.Error` for a quote that is never closed.
+
+    A quote that would join lines which are complete rows is read as text. In a table that quotes all text of a column, as R
+    and databases do, a bare NA or NULL in that column is an empty cell.
+
+    >>> from collections import defaultdict
+    >>> lines = ["y,text", "0,fine", '1,"so it began', "0,bad", '1,it ended"']
+    >>> [row[1] for _, row in split_rows(lines, ",", defaultdict(list), True)]
+    ['text', 'fine', '"so it began', 'bad', 'it ended"']
+    """
+    if separator == " ":
+        lines = [line.replace("\t", " ").replace("\xa0", " ").strip() for line in lines]
+    elif len(separator) > 1:
+        lines = [line.replace(separator, "\t") for line in lines]
+    csv.field_size_limit(max(csv.field_size_limit(), 2**31 - 1))  # cells may hold whole documents
+    text = _Text(lines, separator if len(separator) == 1 else "\t")
+    start, quoted = 0, text.quoted_columns if table else ()
+    while start < len(lines):
+        for first, end, row in text.records(start):
+            start, unclosed = end, bool(row) and row[-1].endswith(_END)
+            if (unclosed or end > first + 1) and text.are_rows(first, end, unclosed):
+                remarks["quote read as text"].append(first + 1)
+                yield first + 1, text.cells(lines[first])
+                start = first + 1
+                break  # a new parser begins at the next line
+            if unclosed:
+                raise csv.Error(f"line {first + 1}: a quote is never closed")
+            if end > first + 1:
+                remarks["text of several lines"].append(first + 1)
+            if quoted and not _NULLS.isdisjoint(row):
+                raw = text.raw_cells("\n".join(lines[first:end]))
+                row = ["" if k in quoted and raw[k : k + 1] == [c] and c in _NULLS else c for k, c in enumerate(row)]
+            if any(map(str.strip, row)):
+                yield first + 1, row
+
+
+class _Text:
+    """The lines of a file, and what its first rows show about the others."""
+
+    def __init__(self, lines: Sequence[str], delimiter: str) -> None:
+        self.lines, self.delimiter = lines, delimiter
+
+    def records(self, start: int) -> Iterator[tuple[int, int, Row]]:
+        """The index of the first line, that behind the last line, and the cells of each record from this line on."""
+        rest = (self.lines[k] + "\n" for k in range(start, len(self.lines)))
+        reader, first = csv.reader(chain(rest, [_END]), delimiter=self.delimiter, skipinitialspace=True), start
+        for row in reader:
+            if first < len(self.lines):
+                yield first, min(start + reader.line_num, len(self.lines)), row
+            first = start + reader.line_num
+
+    def cells(self, line: str) -> Row:
+        """The cells of a line by itself. A quote that it does not close is text."""
+        row = next(csv.reader([line + "\n"], delimiter=self.delimiter, skipinitialspace=True))
+        return line.split(self.delimiter) if row and row[-1].endswith("\n") else row
+
+    def raw_cells(self, record: str) -> Row:
+        """The cells of a record with their quotes."""
+        mark = re.escape(self.delimiter)
+        return [cell.strip() for cell in re.findall(rf'(?:^|{mark}) *("(?:[^"]|"")*+"|[^{mark}]*)', record)]
+
+    def are_rows(self, first: int, end: int, unclosed: bool) -> bool:
+        """Whether lines that a quote joins are rows by themselves: as wide as the others, with values like theirs."""
+        width, tests = self._pattern
+        opening = self.cells(self.lines[first])
+        tests = {k: test for k, test in tests.items() if '"' not in "".join(opening[k : k + 1])}
+        if width < 2 or len(opening) != width:
+            return False
+        if self.delimiter != "\t" and (unclosed or not tests):  # commas are common in text, tabs are not
+            return False
+        rows = (self.cells(line) for line in self.lines[first : min(end, first + HEAD)] if line.strip())
+        fits = [len(row) == width and all(test(row[k]) for k, test in tests.items()) for row in rows]
+        return fits[0] and sum(fits[1:]) >= 0.8 * len(fits[1:]) and (len(fits) > 1 or unclosed)
+
+    @cached_property
+    def _pattern(self) -> tuple[int, dict[int, Callable[[str], bool]]]:
+        """The usual width of a row, and a test for the cells of each column that holds numbers or few different words."""
+        head = [(end - first, row) for first, end, row in islice(self.records(0), HEAD) if row]
+        widths = Counter(len(row) for _, row in head)
+        width = max(widths, key=lambda width: (widths[width], width))
+        rows = [row for lines, row in head if lines == 1 and len(row) == width][1:]
+        tests: dict[int, Callable[[str], bool]] = {}
+        for k, column in enumerate(zip(*rows)):
+            if not any(map(is_word, column)):
+                tests[k] = lambda cell: not is_word(cell)
+            elif 2 * len(set(column)) <= len(column):
+                tests[k] = set(column).__contains__
+        return width, tests
+
+    @cached_property
+    def quoted_columns(self) -> frozenset[int]:
+        """The columns whose words all stand in quotes, although some would need none."""
+        if not any('"' in line for line in self.lines[:HEAD]):
+            return frozenset()
+        records = ["\n".join(self.lines[first:end]) for first, end, row in islice(self.records(0), HEAD) if row]
+        rows = [self.raw_cells(record) for record in records]
+        width = Counter(map(len, rows)).most_common(1)[0][0]
+        needless = re.compile(rf'"[^"\n{re.escape(self.delimiter.strip(" "))}]+"')
+        return frozenset(
+            k
+            for k, column in enumerate(zip(*[row for row in rows if len(row) == width][1:]))
+            if any(map(needless.fullmatch, column)) and all(c.startswith('"') or c in _NULLS or not c for c in column)
+        )
