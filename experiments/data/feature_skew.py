@@ -113,5 +113,5 @@ def _values(columns: Mapping[str, Any], column: str | int, count: int) -> np.nda
             f"column {column} has {len(values)} values for {count} samples. Give one for each training sample."
         )
     if values.dtype == object:  # text with missing values
-        values = np.array([str(v) for v in values])
+        values = np.array([str(v) for v in values], dtype=object)
     return values

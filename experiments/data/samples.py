@@ -113,10 +113,10 @@ def targets(values: Any, name: str = "the target", kind: str = "auto") -> Target
     counts = np.unique(y, return_counts=True)[1]
     if counts.min() < 2:
         raise ValueError(
-            f"class {names[int(counts.argmin())]} of {name} has one sample. A class needs one to train on and one to test. "
+            f"class {names[int(counts.argmin())]:.60} of {name} has one sample. A class needs one to train on and one to test. "
             "Leave the sample out, merge classes, or set task.kind=regression if these are values."
         )
-    shown = ", ".join(names) if len(names) <= 10 else f"{', '.join(names[:9])}, …"
+    shown = ", ".join(name[:60] for name in (names if len(names) <= 10 else (*names[:9], "…")))
     return Targets(np.searchsorted(different, y), names, f"{name}: {len(names)} classes ({shown})")
 
 

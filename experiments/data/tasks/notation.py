@@ -8,6 +8,8 @@ import numpy as np
 from graphs.delimited import Sheet
 from graphs.delimited.notation import BLANK, clean, is_missing, is_number, parse, unit
 
+_NULLS = ("\\N", "<NA>")  # of databases and of pandas; unlike NA, these are never words
+
 
 def frame(sheet: Sheet, texts: Collection[str] = ()) -> Any:
     """A pandas frame of a sheet. Columns in `texts` stay text if they are ambiguous.
@@ -49,7 +51,7 @@ def stray(column: Any) -> str | None:
 
 def _words(cells: list[str]) -> np.ndarray:
     """Text or truth values, with None for missing ones."""
-    values: dict[str, Any] = {cell: None if cell in BLANK else clean(cell) for cell in set(cells)}
+    values: dict[str, Any] = {cell: None if cell in BLANK or cell in _NULLS else clean(cell) for cell in set(cells)}
     truth = {"true": True, "false": False}
     if (present := {cell.lower() for cell in values if not is_missing(cell)}) and present <= truth.keys():
         return np.array([truth.get(cell.lower()) for cell in cells])

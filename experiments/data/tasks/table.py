@@ -73,6 +73,8 @@ def read(
     lines = table.attrs.pop("lines", None)
     about = [table.attrs.pop("report", f"{path}: {len(table)} rows")]
     counters = [name for name, column in table.items() if _counts_rows(name, column)]  # before rows are left out
+    if lines is not None:
+        _refuse_joined_cells(table[target], lines, path)
     if kind != "classification":
         _refuse_stray_target(table[target], lines, path)
     if missing := int(table[target].isna().sum()):
@@ -85,6 +87,8 @@ def read(
         raise ValueError(f"{path} has no rows with a {target}. A task needs samples. Look at the file.")
     y = samples.targets(_plain(table[target]), target, kind)
     about.append(y.description)
+    if marks := [name for name in y.names if name.lower() in ("na", "n/a", "nan", "null")]:
+        about.append(f"{marks[0]} counts as a class. If it marks a missing {target}, empty these cells or write ?")
     tested = _marked(table[test], test) if isinstance(test, str) else samples.held_out(y, test, split_seed)
     hidden = {target, *left_out, *([test] if isinstance(test, str) else [])}
     x = _features(table.drop(columns=list(hidden)), tested, counters, about)
@@ -156,6 +160,19 @@ def _refuse_sample_as_header(sheet: delimited.Sheet) -> None:
         )
 
 
+def _refuse_joined_cells(column: Any, lines: Sequence[int], path: str) -> None:
+    """Refuse a target whose cells are rows of numbers, which shows that the file has another separator."""
+    cells = [] if column.dtype.kind in "iufb" else [str(cell) for cell in column.iloc[:20]]
+    parts = [re.split(r"[\s,;|]+", cell) for cell in cells if is_word(cell)]
+    if len(parts) == len(set(cells)) == len(cells) > 2 and all(
+        len(p) > 1 and all(map(is_number, p[:2])) for p in parts
+    ):
+        raise ValueError(
+            f"{path}, line {lines[0]}: the target {column.name} is {cells[0]!r:.60}, which is several values. Set "
+            "task.separator to what separates them, such as space, and put text that contains it in quotes."
+        )
+
+
 def _refuse_stray_target(column: Any, lines: Sequence[int] | None, path: str) -> None:
     """Refuse text among values to predict, which would turn a regression into a classification."""
     if column.dtype.kind in "iufb" or (value := notation.stray(column)) is None:
@@ -200,10 +217,10 @@ def _with_floats(table: Any) -> Any:
 
 
 def _plain(column: Any) -> np.ndarray:
-    """Numbers as numbers, anything else as text."""
+    """Numbers as numbers, anything else as Python's strings: NumPy's would each be as wide as the longest."""
     if column.dtype.kind in "iufb":
         return column.to_numpy()
-    return column.astype(object).where(column.notna(), "").astype(str).to_numpy(dtype=str)
+    return column.astype(object).where(column.notna(), "").map(str).to_numpy(dtype=object)
 
 
 def _marks(column: Any, words: Collection[str]) -> np.ndarray:
@@ -257,7 +274,7 @@ def _features(table: Any, tested: np.ndarray, counters: Collection[str], about: 
                 f"column {column} holds an infinity. Numbers must be finite. Mend it, or task.drop=[{column}]."
             )
     for column in texts:
-        table[column] = _plain(table[column]).astype(object)
+        table[column] = _plain(table[column])
     width = len(numbers) + sum(min(CATEGORIES, training[c].nunique()) for c in texts)
     check_memory(f"{len(table)} rows of {width} features", 24 * len(table) * width, "Leave out columns by task.drop")
     one_hot = OneHotEncoder(max_categories=CATEGORIES, handle_unknown="infrequent_if_exist", sparse_output=False)

@@ -1,5 +1,6 @@
 """Tables and ratings in any ordinary form give the result of a clean file."""
 
+import tracemalloc
 from random import Random
 
 import numpy as np
@@ -10,6 +11,7 @@ import torch
 import gossip
 import graphs
 from experiments.data import samples
+from experiments.data.feature_skew import by_column
 from experiments.data.tasks import libsvm, movielens, table
 from tests.support import forms
 
@@ -117,3 +119,87 @@ def test_too_many_classes_or_parameters_are_refused():
         samples.targets(np.arange(100_000).repeat(2), kind="classification")
     with pytest.raises(ValueError, match="n=8 workers with d=.*limit"):
         next(gossip.simulate(lambda x, *_: x, gossip.DPSGD(), graphs.ring(8), 1, x0=torch.zeros(1).expand(10**13)))
+
+
+ROWS = [[k * 7 % 11 + 0.5, k * 5 % 13, k % 3] for k in range(250)]
+
+
+def load(folder, lines, **form):
+    (folder / "t.csv").write_text("\n".join(lines) + "\n")
+    frame = table.load(str(folder / "t.csv"), **form).astype(object)
+    return frame.where(frame.notna(), None).to_numpy().tolist()
+
+
+@pytest.mark.parametrize("names", [[], ["a\tb\tc"]])
+@pytest.mark.parametrize("doubled", [{0}, {7, 30}, {240}, set(range(1, 250))])
+def test_repeated_tabs_shift_no_cells(tmp_path, names, doubled):
+    lines = ["{}\t{}{}\t{}".format(a, "\t" * (k in doubled), b, c) for k, (a, b, c) in enumerate(ROWS)]
+    assert load(tmp_path, names + lines, header=bool(names)) == ROWS
+
+
+def test_an_empty_cell_between_tabs_is_missing(tmp_path):
+    assert load(tmp_path, ["1\t2\t3", "4\t\t6", "7\t8\t9"], header=False) == [[1, 2, 3], [4, None, 6], [7, 8, 9]]
+
+
+def test_spaces_and_tabs_may_both_separate(tmp_path):
+    lines = [f'{a}   {b}\t"make {c}"' for a, b, c in ROWS]
+    assert load(tmp_path, lines, header=False) == [[a, b, f"make {c}"] for a, b, c in ROWS]
+    with pytest.raises(ValueError, match="line 1: .* several values.*task.separator"):
+        read(tmp_path, "".join(f"{a}   {b}\tmake{' x' * c}\n" for a, b, c in ROWS), 0, header=False)
+
+
+def test_ragged_rows_shift_no_cells(tmp_path):
+    lines = [f"{a},{'xyz'[c]},{b}" for a, b, c in ROWS[:9]]
+    with pytest.raises(ValueError, match="line 10 has 4 cells"):
+        load(tmp_path, [*lines, "1,5,x,3"], header=False)
+    assert load(tmp_path, [*lines, "1.5,x"], header=False)[-1] == [1.5, "x", None]
+    for ragged in ([*lines, "x,3"], [line.replace(",", " ") for line in (*lines, "1.5,x")]):
+        with pytest.warns(UserWarning, match="line 10: a row with fewer than 3 cells is left out"):
+            assert len(load(tmp_path, ragged, header=False)) == 9
+
+
+@pytest.mark.parametrize("separator", ["\t", ","])
+@pytest.mark.parametrize("closing", ['it ended"', '"no" was all', 'a 5" disk'])
+@pytest.mark.parametrize("text_first", [False, True])
+def test_a_stray_quote_swallows_no_rows(tmp_path, separator, closing, text_first):
+    texts = {5: '"so it began', 15: closing, 220: '"again', 221: closing}
+    rows = [[texts.get(k, f"word {k}"), "ab"[k % 2]][:: 1 if text_first else -1] for k in range(250)]
+    found = load(tmp_path, [separator.join(row) for row in [["p", "q"], *rows]])
+    assert [row[text_first] for row in found] == ["a", "b"] * 125
+    assert found[5] == rows[5]
+
+
+@pytest.mark.parametrize("separator", ["\t", ","])
+def test_text_of_several_lines_stays_one_cell(tmp_path, separator):
+    frame = pandas.DataFrame({"y": [0, 1] * 10, "text": ["plain", f"Dear all\nwell{separator} then"] * 10})
+    assert load(tmp_path, [frame.to_csv(sep=separator, index=False)]) == frame.to_numpy().tolist()
+
+
+def test_a_bare_na_among_quoted_words_is_missing(tmp_path):
+    assert load(tmp_path, ['"x","y"', '1,"EU"', '2,"NA"', "3,NA"]) == [[1, "EU"], [2, "NA"], [3, None]]
+    assert load(tmp_path, ["x,y", '1,"Paris, TX"', "2,NA", "3,\\N"]) == [[1, "Paris, TX"], [2, "NA"], [3, None]]
+    assert "NA counts as a class" in read(tmp_path, f"x,y\n{BODY}1,NA\n2,NA\n").about
+
+
+@pytest.mark.parametrize("drop", [None, "review"])
+def test_one_long_cell_takes_only_its_own_memory(tmp_path, drop):
+    read(tmp_path, f"x,y\n{BODY}")  # imports
+    text = "x,review,y\n" + "".join(f"{k % 7},{'good' if k else 'z' * 20_000},{k % 2}\n" for k in range(2000))
+    tracemalloc.start()
+    columns = read(tmp_path, text, drop=drop).columns
+    by_column(torch.zeros(1600, dtype=int), 1, columns=columns, column="review")
+    peak = tracemalloc.get_traced_memory()[1]
+    tracemalloc.stop()
+    assert peak < 10e6  # 128 MB with cells of equal width
+
+
+def test_unknown_columns_of_ratings_get_no_meaning(tmp_path):
+    path, body = tmp_path / "r.csv", [(k % 3, k % 4, k % 5 + 1, 900 - k) for k in range(20)]
+    path.write_text("user,item,rating,price\n" + "".join("{},{},{},{}\n".format(*row) for row in body))
+    assert movielens.read(str(path))[:, 3].tolist() == list(range(2, 22))  # the lines
+    path.write_text("user,item,clicks\n" + "".join("{0},{1},{3}\n".format(*row) for row in body))
+    with pytest.raises(ValueError, match="none of the 3 columns is known to be the rating"):
+        movielens.read(str(path))
+    path.write_text("Kunde,Film,Note\n" + "".join("{},{},{}\n".format(*row) for row in body))
+    with pytest.warns(UserWarning, match="line 1: .*Note as the rating"):
+        assert movielens.read(str(path))[:, 2].tolist() == [row[2] for row in body]
