@@ -5,8 +5,7 @@ from dataclasses import dataclass
 
 from torch import Tensor
 
-from gossip.compress.coding.codes import Codes, Form, nearest_codes
-from gossip.compress.coding.measure import bucket_means, in_range, norms, refuse_overflow, scaled_back
+from gossip.compress.coding.blocks import Blocks, round_blocks
 from gossip.compress.coding.tiles import check_bucket
 from gossip.compress.compressor import checked_rows
 from graphs.numbers import WHOLE
@@ -44,14 +43,9 @@ class NearestRounding:
             )
         check_bucket(self.bucket)
 
-    def __call__(self, x: Tensor, key: Tensor | None = None) -> Codes:
+    def __call__(self, x: Tensor, key: Tensor | None = None) -> Blocks:
         """Compress each row of (m, d)."""
-        x, norm, exponent = in_range(checked_rows(x), lambda y: norms(y, 1, self.bucket))
-        d, base = x.shape[1], 2 ** int(self.bits)
-        form = Form(d, base, base - 1, 2, self.bucket, x.dtype)
-        scale = bucket_means(norm, d, self.bucket, x.dtype).mul_(_WIDTHS[self.bits] / 2)
-        payload = Codes(nearest_codes(x, form, scale), scaled_back(scale, exponent), None, form)
-        return refuse_overflow(payload, scale * form.zero, exponent)
+        return round_blocks(checked_rows(x), int(self.bits), _WIDTHS[self.bits], self.bucket)
 
     gamma = 1.0
 

@@ -5,9 +5,10 @@ from dataclasses import dataclass, field
 import torch
 from torch import Tensor
 
+from gossip.compress.coding.blocks import round_blocks
 from gossip.compress.coding.codes import Codes, Form, sign_bits
-from gossip.compress.coding.measure import bucket_means, in_range, scaled_back
-from gossip.compress.coding.tiles import buckets, check_bucket
+from gossip.compress.coding.measure import in_range, scaled_back, working_dtype
+from gossip.compress.coding.tiles import check_bucket
 from gossip.compress.compressor import checked_rows
 from gossip.devices import widest
 
@@ -46,16 +47,18 @@ class Sign:
     def __call__(self, x: Tensor, key: Tensor | None = None) -> Codes:
         """Compress each row of (m, d)."""
         x = checked_rows(x)
+        if self.bucket is not None:
+            return round_blocks(x, 1, 2.0, self.bucket)
         d, packed = x.shape[1], []
 
         def measure(y: Tensor) -> Tensor:
-            total = torch.zeros(len(y), buckets(d, self.bucket), dtype=widest(y.device), device=y.device)
-            packed[:] = [sign_bits(y, total=total, bucket=self.bucket)]
+            total = torch.zeros(len(y), 1, dtype=widest(y.device), device=y.device)
+            packed[:] = [sign_bits(y, total=total)]
             return total
 
         x, norm, exponent = in_range(x, measure)
-        scale = scaled_back(bucket_means(norm, d, self.bucket, x.dtype), exponent)
-        return Codes(packed[0], scale, None, Form(d, 2, 1, 2, self.bucket, x.dtype))
+        scale = (norm / max(1, d)).to(working_dtype(x.dtype))
+        return Codes(packed[0], scaled_back(scale, exponent), None, Form(d, 2, 1, 2, dtype=x.dtype))
 
     def delta(self, d: int) -> float:
         """δ = 1/d, d at most the bucket; attained by a row with one non-zero number."""

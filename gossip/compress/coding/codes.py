@@ -1,4 +1,4 @@
-"""The payload of quantisers, packed codes and a scale per row or bucket, and the rounding to codes."""
+"""The payload of quantisers, packed codes and a scale per row or bucket, and the random rounding to codes."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from torch import Tensor
 
 from gossip import rng
 from gossip.compress.coding.index import pack_bits
-from gossip.compress.coding.measure import add_one_norms, safe_limit, working_dtype
+from gossip.compress.coding.measure import one_norms, safe_limit, working_dtype
 from gossip.compress.coding.pack import Packer, code_bytes
 from gossip.compress.coding.tiles import (
     Buffers,
@@ -109,58 +109,29 @@ class Codes(Tiled, Payload):
         return read
 
 
-def sign_bits(x: Tensor, count: Tensor | None = None, total: Tensor | None = None, bucket: int | None = None) -> Tensor:
-    """(m, d) to (m, ⌈d/8⌉) bytes, a bit 1 for x ≥ 0.
-
-    Adds the number of ones to `count` (m,), and the 1-norm of each bucket to `total` (m, buckets).
-    """
+def sign_bits(x: Tensor, count: Tensor | None = None, total: Tensor | None = None) -> Tensor:
+    """(m, d) to (m, ⌈d/8⌉) bytes, a bit 1 for x ≥ 0. Adds the number of ones to `count` (m,), and ‖x‖₁ to `total` (m, 1)."""
     m, d = x.shape
     dtype, size, cpu = working_dtype(x.dtype), math.prod(tile_shape(x)), x.device.type == "cpu"
     flags = cached(np.empty, size if cpu else 0, bool)
-    buffers = cached(Buffers, size if bucket or x.dtype != dtype else 0, x.device, dtype)
     packed = empty_rows(m, code_bytes(2, d), torch.uint8, x.device)
     data = as_array(packed)
-    for tile in tiles(m, d, bucket, device=x.device):
+    for tile in tiles(m, d, device=x.device):
         part = tile.part_of(x)
         if x.dtype != dtype:
-            part = buffers(*part.shape)[0].copy_(part)
+            part = cached(Buffers, size, x.device, dtype)(*part.shape)[0].copy_(part)
         region = tile.rows, slice(tile.start // 8, -(-tile.stop // 8))
         if cpu:  # ten times as fast as torch
             positive = np.greater_equal(part.numpy(), 0, out=flags[: part.numel()].reshape(part.shape))
-            positive = positive.reshape(len(positive), -1)
             data[region] = np.packbits(positive, axis=1, bitorder="little")
         else:
-            positive = (part >= 0).flatten(1)
+            positive = part >= 0
             data[region] = pack_bits(positive)
         if count is not None:
             as_array(count)[tile.rows] += positive.sum(1)
         if total is not None:  # now, as the tile is in the cache
-            add_one_norms(total, part, tile, d, buffers)
+            as_array(total)[tile.rows] += one_norms(part, tile.start if is_long(d, x.device) else None)
     return packed
-
-
-def nearest_codes(x: Tensor, form: Form, scale: Tensor) -> Tensor:
-    """Packed codes of the nearest of the levels scale · (2 code − zero), which lie symmetrically about 0."""
-    m, d = x.shape
-    dtype, (rows, columns) = working_dtype(x.dtype), tile_shape(x)
-    packer = cached(Packer, rows, columns, form.base, x.device)
-    buffers = cached(Buffers, rows * columns, x.device, dtype)
-    packed = empty_rows(m, code_bytes(form.base, d), torch.uint8, x.device)
-    inverse = scale.clamp(min=torch.finfo(dtype).tiny).reciprocal_().mul_(0.5)
-    for tile in tiles(m, d, form.bucket, device=x.device):
-        part, count = tile.part_of(x), tile.stop - tile.start
-        (y,) = buffers(len(part), count)
-        torch.mul(part, tile.scales_of(inverse), out=buffers(*part.shape)[0])
-        _truncate(y.add_(form.base // 2).clamp_(0, form.base - 1), packer.buffer(len(part), count))
-        packer.pack(tile.rows_of(packed), tile.start, count, d)
-    return packed
-
-
-def _truncate(y: Tensor, codes: Tensor) -> None:
-    if y.device.type == "cpu":  # twice as fast as torch from float to uint8
-        np.copyto(codes.numpy(), y.numpy(), casting="unsafe")
-    else:
-        codes.copy_(y)
 
 
 def random_codes(x: Tensor, key: Tensor, form: Form, scale: Tensor, low: Tensor | None = None) -> Tensor:
@@ -195,7 +166,10 @@ def random_codes(x: Tensor, key: Tensor, form: Form, scale: Tensor, low: Tensor 
             y.sub_(torch.mul(y, 1 / form.base, out=u).floor_(), alpha=form.base)
         y.add_(u.copy_(dither(tile.rows, tile.start, count)), alpha=2.0**-16)
         codes = packer.buffer(len(part), count)
-        _truncate(y, codes)
+        if x.device.type == "cpu":  # twice as fast as torch from float to uint8
+            np.copyto(codes.numpy(), y.numpy(), casting="unsafe")
+        else:
+            codes.copy_(y)
         if form.cyclic:
             codes.bitwise_and_(form.base - 1)
         packer.pack(tile.rows_of(packed), tile.start, count, d)

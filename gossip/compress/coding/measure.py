@@ -14,8 +14,6 @@ from torch import Tensor
 from gossip.compress.coding.tiles import (
     TILE,
     Buffers,
-    Tile,
-    as_array,
     buckets,
     cached,
     is_long,
@@ -37,49 +35,27 @@ def safe_limit(dtype: torch.dtype) -> float:
 
 
 def norms(x: Tensor, p: float, bucket: int | None = None) -> Tensor:
-    """(m, d) to (m, buckets) in the widest dtype: the p-norm of each bucket, p in 1, 2, ∞; summed in the precision of the rows.
+    """(m, d) to (m, buckets) in the widest dtype: the p-norm of each bucket, p in 2, ∞; summed in the precision of the rows.
 
     Norms are the same with any number of threads, as random rounding amplifies a difference of the last digit.
     """
     m, d = x.shape
     dtype, count = working_dtype(x.dtype), buckets(d, bucket)
-    if is_long(d, x.device) and count == 1 and p != 1:
+    if is_long(d, x.device) and count == 1:
         (buffer,) = cached(Buffers, TILE, x.device, dtype)(TILE)
         return torch.stack([_norm(row, p, buffer) for row in x])[:, None]
     result = torch.zeros(m, count, dtype=widest(x.device), device=x.device)
     buffers = cached(Buffers, math.prod(tile_shape(x)), x.device, dtype)
     for tile in tiles(m, d, bucket, device=x.device):
-        part = tile.part_of(x)
+        part, total = tile.part_of(x), result[tile.rows, tile.first : tile.last]
         if x.dtype != dtype:
             part = buffers(*part.shape)[0].copy_(part)
-        if p == 1:
-            add_one_norms(result, part, tile, d, buffers)
-            continue
-        total = result[tile.rows, tile.first : tile.last]
         if p == 2:
             total.add_(widen(torch.linalg.vector_norm(part, 2, dim=-1)).square_().view(total.shape))
         else:
             size = widen(torch.maximum(part.amax(-1), part.amin(-1).neg_())).abs_()
             torch.maximum(total, size.view(total.shape), out=total)
     return result.sqrt_() if p == 2 else result
-
-
-def add_one_norms(total: Tensor, part: Tensor, tile: Tile, d: int, scratch: Buffers) -> None:
-    """Add the 1-norms of a tile's `part_of` rows of d numbers to their buckets in total (m, buckets). Overwrites `scratch`."""
-    if part.ndim == 2:
-        sums = one_norms(part, tile.start if is_long(d, part.device) else None)
-    else:  # five times as fast as torch's norm
-        sums = as_array(torch.abs(part, out=scratch(*part.shape)[0]).sum(2))
-    as_array(total)[tile.rows, tile.first : tile.last] += sums
-
-
-def bucket_means(sums: Tensor, d: int, bucket: int | None, dtype: torch.dtype) -> Tensor:
-    """Sums (m, buckets) over the buckets of rows of d numbers as means, in the working dtype. The last bucket may be short."""
-    size = max(1, min(d, bucket or d))
-    means = sums / size
-    if d % size:
-        means[:, -1] = sums[:, -1] / (d % size)
-    return means.to(working_dtype(dtype))
 
 
 def one_norms(part: Tensor, start: int | None) -> Any:

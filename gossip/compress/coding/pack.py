@@ -126,14 +126,16 @@ class Packer:
             if self._cpu:  # a row of the table is one item
                 self._item = np.dtype(f"V{self._table.shape[1] * table_dtype.itemsize}")
                 self._items = self._table.numpy().view(self._item)[:, 0]
+                self._output_items = self._table_output(size - size % self.unit)[0].numpy().view(self._item)
 
     def buffer(self, rows: int, count: int) -> Tensor:
         """(rows, count): the buffer in which `pack` expects the codes."""
         return self._views_of(rows, count).codes
 
-    def pack(self, packed: Tensor, start: int, count: int, d: int) -> None:
+    def pack(self, packed: Tensor | np.ndarray, start: int, count: int, d: int) -> None:
         """Write the codes in `buffer(rows, count)`, coordinates `start` and on of d, into packed (rows, code_bytes(base, d))."""
-        views, data = self._views_of(len(packed), count), as_array(packed)
+        data = _array(packed)
+        views = self._views_of(len(data), count)
         if views.full.shape[1] > count:
             views.full[:, count:] = 0
         if self.base == 3:
@@ -155,11 +157,12 @@ class Packer:
             else:
                 self._gather(plane, w, into, views.scratch)
 
-    def read(self, packed: Tensor, start: int, count: int, d: int) -> Tensor:
+    def read(self, packed: Tensor | np.ndarray, start: int, count: int, d: int) -> Tensor:
         """(rows, count): step · code − zero of coordinates `start` and on, in a buffer that the next call overwrites."""
         if self.base <= 4:
             return self._look_up(packed, start, count)
-        views, data = self._views_of(len(packed), count), as_array(packed)
+        data = _array(packed)
+        views = self._views_of(len(data), count)
         full, plane = views.full, views.full if len(self.planes) == 1 else views.plane
         for place, (w, part) in enumerate(reversed(self._cut(data, start, count, d))):
             self._spread(part, w, plane, views.scratch)
@@ -175,12 +178,12 @@ class Packer:
         full -= self.zero
         return views.signed
 
-    def _look_up(self, packed: Tensor, start: int, count: int) -> Tensor:
+    def _look_up(self, packed: Tensor | np.ndarray, start: int, count: int) -> Tensor:
         per_byte = self._table.shape[1]
-        part = packed[:, start // per_byte : -(-(start + count) // per_byte)]
+        part = _array(packed)[:, start // per_byte : -(-(start + count) // per_byte)]
         (out,) = self._table_output(len(part), part.shape[1] * per_byte)
         if self._cpu:
-            self._items.take(part.numpy(), out=out.numpy().view(self._item), mode="clip")
+            self._items.take(part, out=self._output_items[: part.size].reshape(part.shape), mode="clip")
         else:
             torch.index_select(self._table, 0, part.flatten().int(), out=out.view(-1, per_byte))
         return out if out.shape[1] == count else out[:, :count]
@@ -220,6 +223,9 @@ class Packer:
         if w == 8:
             self._ops.copy(plane[:, :n], part)
             return
+        if w == 1 and self._cpu:
+            plane[:, : 8 * n] = np.unpackbits(part, axis=1, bitorder="little")
+            return
         t, s = plane.view(self._ops.wide_types[w]), scratch.view(self._ops.wide_types[w])
         if n < t.shape[1]:
             t[:, n:] = 0
@@ -227,6 +233,10 @@ class Packer:
         for step, mask in _MASKS[w]:
             self._ops.bit_or(t, self._ops.shift_left(t, (8 - w) << step, out=s), out=t)
             self._ops.bit_and(t, mask, out=t)
+
+
+def _array(packed: Tensor | np.ndarray) -> Any:
+    return packed if isinstance(packed, np.ndarray) else as_array(packed)
 
 
 @lru_cache(maxsize=32)
