@@ -81,6 +81,7 @@ class Looped:
             replica.holding(buffers, thorough=True) as written,
             replica.at(self.layout.pieces(x.detach().clone())),
         ):
+            before = {name: p.data for name, p in named.items()}
             stamps, start = {name: stamp(p) for name, p in named.items()}, torch.get_rng_state()
             with torch.autograd.graph.saved_tensors_hooks(note, lambda t: t):
                 value = scalar_loss(loss, self._forward(replica, inputs), targets)
@@ -90,7 +91,9 @@ class Looped:
             changed = [name for name, p in named.items() if stamp(p) != stamps[name]]
         for name in changed:
             owner = replica.module.get_submodule(name.rpartition(".")[0])
-            if not named[name].requires_grad and getattr(owner, "max_norm", None) is None:
+            p, old = named[name], before[name]
+            only_moved = p.data_ptr() != old.data_ptr() and torch.equal(p, old)  # as by an RNN's flatten_parameters
+            if not (p.requires_grad or only_moved) and getattr(owner, "max_norm", None) is None:
                 raise ValueError(
                     f"The forward pass writes the frozen parameter {name!r}. All simulated workers share frozen parameters. "
                     "Make it a buffer with register_buffer, so that each worker has its own."
