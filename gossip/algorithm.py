@@ -103,8 +103,10 @@ class Algorithm(ABC):
         restarts: whether a run can continue after the loss of a worker or a link, by `restart`.
         may_be_left_out: whether an exchange can leave out a worker with rows that are not finite, which then continues from its
             neighbours' average (`nonfinite="skip"`). This is impossible if others remember its messages.
-        accepts_writes: whether a loop under `wrap` may load other weights between steps although `init` copies the model into
+        accepts_writes: whether a large write to the weights under `wrap` needs no warning although `init` copies the model into
             another leaf. True if that copy only serves compression; False if its distance from x counts as progress.
+        anchors: leaves of the state with this worker's earlier weights, which no neighbour keeps a copy of. When a loop under
+            `wrap` loads other weights, they are replaced too, so that the change does not enter the momentum.
         memory: leaves of the state that remember earlier messages of a link. The asynchronous and the live clock keep one for
             each neighbour.
     """
@@ -129,6 +131,7 @@ class Algorithm(ABC):
     restarts: ClassVar[bool] = True
     may_be_left_out: ClassVar[bool] = False
     accepts_writes: ClassVar[bool] = False
+    anchors: ClassVar[tuple[str, ...]] = ()
     memory: ClassVar[frozenset[str]] = frozenset()
 
     if not TYPE_CHECKING:  # type checkers, like `inspect`, keep the signature of __init__

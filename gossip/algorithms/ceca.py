@@ -55,6 +55,8 @@ class CECA(Algorithm):
 
     lends = True
     reads_gradient = False
+    anchors = ("hat",)
+    accepts_writes = True
     restarts = False
 
     def check(self, schedule: Schedule) -> None:

@@ -54,6 +54,7 @@ class DecentLaM(Algorithm):
     requires = frozenset({"doubly_stochastic", "symmetric", "static", "contractive"})
     overlaps = True
     reads_gradient = False
+    anchors = ("old",)
 
     def __post_init__(self) -> None:
         within("beta", self.beta, 0, 1)

@@ -102,6 +102,7 @@ class DiLoCo(Algorithm):
     exact = True
     overlaps = True
     reads_gradient = False
+    anchors = ("phi",)
 
     def __post_init__(self) -> None:
         refuse_way(self.by)

@@ -53,6 +53,7 @@ class EXTRA(Algorithm):
     overlaps = True
     exact = True
     reads_gradient = False
+    anchors = ("sent",)
 
     def rate(self, W: Tensor) -> float:
         """√((1 + λ₂)/2), the modulus of the roots of z² − (1 + λ) z + (1 + λ)/2 = 0."""

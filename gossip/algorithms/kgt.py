@@ -55,6 +55,7 @@ class KGT(Algorithm):
     exact = True
     needs_progress = True
     reads_gradient = False
+    anchors = ("last",)
 
     def __post_init__(self) -> None:
         if not 0 < self.eta_s <= 1:

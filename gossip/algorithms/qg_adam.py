@@ -60,6 +60,7 @@ class QGAdam(Algorithm):
 
     lends = True
     requires = frozenset({"doubly_stochastic", "contractive"})
+    anchors = ("old",)
 
     def __post_init__(self) -> None:
         within("beta1", self.beta1, 0, 1)

@@ -60,6 +60,7 @@ class QGDSGDm(Algorithm):
     lends = True
     requires = frozenset({"doubly_stochastic", "contractive"})
     reads_gradient = False
+    anchors = ("old",)
 
     def __post_init__(self) -> None:
         within("beta", self.beta, 0, 1)

@@ -52,6 +52,7 @@ class RelayGrad(Algorithm):
 
     requires = frozenset({"symmetric", "static", "contractive"})
     reads_gradient = False
+    anchors = ("last",)
     restarts = False
     unites = False
 

@@ -71,6 +71,7 @@ class SlowMo(Algorithm):
     averages_all = True
     exact = True
     reads_gradient = False
+    anchors = ("x0",)
 
     def __post_init__(self) -> None:
         refuse_way(self.by)

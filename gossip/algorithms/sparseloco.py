@@ -83,6 +83,7 @@ class SparseLoCo(Algorithm):
     requires = frozenset()
     averages_all = True
     reads_gradient = False
+    anchors = ("phi",)
 
     def __post_init__(self) -> None:
         refuse_way(self.by)
