@@ -68,11 +68,11 @@ def _page(cls: type[gossip.Algorithm]) -> str:
 Update rule and options
 -----------------------
 
+Worker i has the model x_i and the stochastic gradient g_i. η is the learning rate, W the mixing matrix, λ_n its smallest
+eigenvalue, and h the curvature of the loss.
+
 .. autoclass:: gossip.{cls.__name__}
    :no-members:
-
-Worker *i* has the model xᵢ and the stochastic gradient gᵢ. η is the learning rate, W the mixing matrix, λₙ its smallest
-eigenvalue, and h the curvature of the loss.
 
 Clocks and features
 -------------------

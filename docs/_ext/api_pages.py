@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 import gossip
 import graphs
+from tests.docs.tables_algorithms import words_of
 
 
 class Topic(NamedTuple):
@@ -93,7 +94,8 @@ def pages() -> Iterator[tuple[str, str]]:
         table = f".. autosummary::\n   :signatures: none\n\n{rows}"
         if topic is ALGORITHMS:
             adpsgd = "For AD-PSGD, run :class:`gossip.DPSGD` :doc:`under an asynchronous clock </how-to/asynchronous>`."
-            table = f"{adpsgd}\n\n{table}"
+            rows = "".join(f"   * - :class:`{name}`\n     - {words_of(_resolve(name))[1]}\n" for name in names)
+            table = f"{adpsgd}\n\n.. list-table::\n\n{rows}"
         else:
             tree.append(re.sub(r"\W+", "-", topic.title.lower()))
             yield f"api/{tree[-1]}", "\n".join([_heading(topic.title, "="), table, *map(_entry, names)])

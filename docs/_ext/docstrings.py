@@ -2,12 +2,15 @@
 
 import re
 
+from docutils import nodes
 from sphinx.application import Sphinx
 
 TABLE = re.compile(r"(?:^\|.*\|\n)+", re.MULTILINE)
 VERBATIM_OR_SYMBOL = re.compile(
     r"(^ *(?:>>>|\.\. math::)(?:.+\n|\n(?=.))+?(?=\n|\Z)|`+[^`]*`+|^ *\* )|[|*]", re.MULTILINE
 )
+# Indices of a single letter, which may have an accent. Names such as local_steps and x_axis are left alone.
+INDEX = re.compile(r"(?:(?<=\b\w)|(?<=[\u0300-\u036f]))((?:[_^](?:\{[^{}]*\}|[^\W_]{1,3}(?![^\W_])))+)")
 
 
 def list_table(found: re.Match) -> str:
@@ -28,11 +31,25 @@ def adapt(app: Sphinx, what: str, name: str, obj: object, options: object, lines
 def shorten(
     app: Sphinx, what: str, name: str, obj: object, options: object, signature: str | None, result: str | None
 ) -> tuple[str | None, str | None]:
-    """Show a default that is a function by its name."""
-    return signature and re.sub(r"<function (\w+)>", r"\1", signature), result
+    """Show a default that is a function or a class by its name."""
+    return signature and re.sub(r"<function (\w+)>|<class '[\w.]*?(\w+)'>|functools\.", r"\1\2", signature), result
+
+
+def typeset_indices(app: Sphinx, tree: nodes.document) -> None:
+    """Show x_i and x^{k+1} in running text with subscripts and superscripts."""
+    for text in list(tree.findall(nodes.Text)):
+        if not isinstance(text.parent, nodes.paragraph) or len(parts := INDEX.split(text.astext())) == 1:
+            continue
+        pieces: list[nodes.Node] = [nodes.Text(parts[0])]
+        for indices, rest in zip(parts[1::2], parts[2::2]):
+            for mark, index in re.findall(r"([_^])(\{[^{}]*\}|[^_^]+)", indices):
+                pieces.append((nodes.subscript if mark == "_" else nodes.superscript)("", index.strip("{}")))
+            pieces.append(nodes.Text(rest))
+        text.parent.replace(text, pieces)
 
 
 def setup(app: Sphinx) -> None:
     """Run before Napoleon, which adds markup of its own."""
     app.connect("autodoc-process-docstring", adapt, priority=400)
+    app.connect("doctree-read", typeset_indices)
     app.connect("autodoc-process-signature", shorten)

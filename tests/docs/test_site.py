@@ -27,7 +27,7 @@ def test_the_first_page_cuts_the_readme_at_headings_that_it_has():
 @pytest.mark.slow
 def test_the_api_has_every_exported_name_and_starts_with_the_entry_points():
     pages = dict(runpy.run_path(DOCS / "_ext" / "api_pages.py")["pages"]())
-    listed = re.findall(r"^   (\w+)\.([\w.]+)$", pages["api/index"], re.MULTILINE)
+    listed = re.findall(r"^   (?:\* - :class:`)?(\w+)\.([\w.]+)`?$", pages["api/index"], re.MULTILINE)
     assert listed[0] == ("gossip", "wrap")
     things = [
         resolve_name(f"{package}:{name}") for package, name in listed if package != "experiments" and "." not in name
@@ -48,3 +48,8 @@ def test_every_algorithm_has_a_page_that_says_what_it_accepts():
     assert "``algorithm=choco``" in choco
     assert "(one-peer exponential)\n     - no" in choco
     assert "(one-peer exponential)\n     - yes" in sgp
+
+
+def test_who_looks_for_adpsgd_is_told_how_to_get_it():
+    with pytest.raises(AttributeError, match=r"AD-PSGD is gossip\.DPSGD\(\) with clock=gossip\.Asynchronous\(\)"):
+        _ = gossip.ADPSGD
