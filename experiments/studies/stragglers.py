@@ -1,4 +1,6 @@
-"""Stragglers: one worker of 16 is 2, 10 or 100 times slower; D-PSGD in rounds against AD-PSGD, accuracy against seconds.
+"""Stragglers: one worker of 16 is 2, 10 or 100 times slower; accuracy against seconds.
+
+All-reduce and D-PSGD run in rounds. Under the asynchronous clock they are a parameter server and AD-PSGD.
 
 Messages take no time, so that the speed-up in gradients is s (n − 1 + 1/s)/n (Lian et al. 2018, arXiv 1710.06952): 1.94, 9.4
 and 94 at n = 16. What is left of it in accuracy is what stale gradients and the slow worker's rarer steps cost.
@@ -18,7 +20,7 @@ def main(overrides: list[str]) -> None:
         sweep(STUDY, overrides),
         x="simulated",
         y=["eval/average/accuracy", "eval/mean/accuracy", "idle/mean", "idle/worst"],
-        by=["clock", "cost.work.factor"],
+        by=["recipe", "clock", "cost.work.factor"],
         target=TARGET,
         plot="eval/average/accuracy",
         xscale="log",

@@ -12,10 +12,11 @@ track: "off"
 cost:
   links:
     bandwidth: 1.25e9
+  average: fastest
 hydra:
   sweep:
     dir: runs/geant_2012/${now:%Y-%m-%d_%H-%M-%S}
   sweeper:
     params:
-      recipe: dpsgd,choco_topk,choco_sign,allreduce
+      recipe: allreduce,powersgd,dpsgd,choco_block_sign
       seed: 0,1,2

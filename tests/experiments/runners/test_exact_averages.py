@@ -1,0 +1,50 @@
+"""PowerSGD and the exact averages in few steps through the command: in processes, resumed, and in simulated seconds."""
+
+import pytest
+import torch
+
+from experiments.record import records
+from experiments.train import run
+from tests.support import configs
+
+SMALL = "n=5", "rounds=4", "evaluate_every=2", "track=off", "progress=false", "dtype=float64", "task.model.hidden=[8]"
+
+
+def config(*overrides):
+    return configs.config(*SMALL, *overrides)
+
+
+def test_powersgd_resumes_in_blocks_of_workers(tmp_path):
+    powersgd = "recipe=powersgd", "algorithm.by=doubling"
+    expected = run(config(*powersgd), tmp_path / "whole", keep=True)
+    run(config(*powersgd, "rounds=2", "checkpoint_every=2"), tmp_path / "half")
+    blocks = "launch=blocks", "launch.processes=3", f"resume={tmp_path / 'half'}"
+    resumed = run(config(*powersgd, *blocks), tmp_path / "resumed", keep=True)
+    torch.testing.assert_close(resumed[-1], expected[-1], rtol=0, atol=1e-10)
+    numbers = 2 * (8 + 64) + 8 + 2 * (10 + 8) + 10  # the factors of rank 2, and the biases
+    messages = 1 + 2 * 4 + 1  # worker 4 to its partner, two steps among four, and back
+    for name in ("whole", "resumed"):
+        assert records.read(tmp_path / name).rows[-1]["bits"] == pytest.approx(4 * 64 * numbers * messages / 5)
+
+
+def test_the_fastest_average_changes_only_the_seconds(tmp_path):
+    last = {}
+    for average in ("ring", "fastest"):
+        run(config("recipe=local_sgd", "cost=wan", f"cost.average={average}"), tmp_path / average)
+        last[average] = records.read(tmp_path / average).rows[-1]
+    model = 8 * (8 * 65 + 10 * 9) / 12.5e6  # seconds through a card
+    saved = 8 * (0.01 + model / 5) - (0.01 + 4 * model)
+    assert last["ring"]["simulated"] - last["fastest"]["simulated"] == pytest.approx(4 * saved)
+    assert last["ring"]["bits"] == last["fastest"]["bits"]
+
+
+@pytest.mark.parametrize("study", ["arpanet_1969", "geant_2012"])
+def test_the_real_networks_take_the_fastest_average(study, tmp_path):
+    seconds = {}
+    for average in ((), ("cost.average=ring",)):
+        folder = tmp_path / str(len(average))
+        run(configs.config(f"study={study}", "recipe=allreduce", "rounds=1", "progress=false", *average), folder)
+        seconds[average] = records.read(folder).rows[-1]["simulated"]
+    fastest, ring = seconds.values()
+    # On the ARPANET, Utah's one line is the limit of every way.
+    assert fastest == pytest.approx(ring) if study == "arpanet_1969" else fastest < ring / 5
