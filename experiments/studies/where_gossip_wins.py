@@ -1,21 +1,19 @@
-"""Where gossip wins: D-PSGD on a ring and one-peer against an all-reduce, as a map over bandwidth and latency.
+"""Where gossip wins: D-PSGD and CHOCO against the fastest exact average, as maps over bandwidth and latency.
 
 python -m experiments.studies.where_gossip_wins [overrides of the sweep, for example seed=0]
 
-A round costs an all-reduce 2(n−1)ℓ + 2(n−1)/n M/B, a ring ℓ + 2M/B and one-peer ℓ + M/B (algorithms measured between hosts
-obey this: `make bench`), but gossip needs more of them. So there are two maps: of a round, and of the way to the target,
-for which the rounds are those of real runs on data split unevenly.
+With d neighbours a round of gossip takes ℓ + d M/B. The fastest exact average takes ℓ + (n − 1) M/B or 2ℓ + 2 (n − 1)/n M/B, and
+PowerSGD takes two of them. The maps multiply these seconds by the rounds that real runs need on data that are split unevenly.
 """
 
 from collections.abc import Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
 from experiments.compare import find
 from experiments.studies import command, sweep
-from gossip.cost import model as cost
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
@@ -23,116 +21,120 @@ if TYPE_CHECKING:
 TARGET, KEY = 0.9, "eval/average/accuracy"
 WORK = 0.01  # seconds of a local step
 LATENCIES, RATES = np.logspace(-5, 0, 101), np.logspace(4, 10, 121)  # seconds; bytes per second
-PLACES = {"data centre": (2e-5, 1.25e9), "LAN": (1e-4, 1.25e8), "WAN": (2e-2, 1.25e7), "radio": (5e-2, 1e5)}
-METHODS = ("ring", "one-peer", "all-reduce")
+# LAN and WAN are cost=lan and cost=wan
+PLACES = {"data centre": (2e-5, 3.125e9), "LAN": (1e-4, 1.25e8), "WAN": (1e-2, 1.25e7), "radio": (5e-2, 1e5)}
+GOSSIP = ("D-PSGD, ring", "D-PSGD, one-peer", "CHOCO, ring")
+AVERAGES = {"all-reduce": 1, "PowerSGD": 2}  # exact averages in a round
+_NAMES = {"gossip.AllReduce": "all-reduce", "gossip.PowerSGD": "PowerSGD", "gossip.Choco": "CHOCO, ring"}
 
 
-def needed(folder: Path) -> tuple[dict[str, float], int, float]:
-    """Mean rounds to the target of each method, n, and the bytes of a model.
+class Need(NamedTuple):
+    """What a method needs: mean rounds to the target, and the bytes that a worker sends in a round."""
 
-    Raises ValueError if a run never gets there.
+    rounds: float
+    bytes: float
+
+
+def read_needs(folder: Path) -> tuple[dict[str, Need], int]:
+    """The needs of each method of a sweep, and n.
+
+    Raises ValueError if a run never reaches the target.
     """
-    rounds: dict[str, list[float]] = {name: [] for name in METHODS}
-    n, bytes = 0, 0.0
+    needs: dict[str, list[Need]] = {}
+    n = 0
     for run in find(folder)[0]:
-        n = run.config["n"]
-        if run.config["algorithm"]["_target_"] == "gossip.AllReduce":
-            name = "all-reduce"
-        else:
-            name = "one-peer" if "one_peer" in run.config["schedule"]["_target_"] else "ring"
-            bytes = run.rows[-1]["bits"] / 8 / run.rows[-1]["round"] / (1 if name == "one-peer" else 2)
+        n, last = run.config["n"], run.rows[-1]
+        graph = "ring" if run.config["schedule"]["_target_"] == "graphs.as_schedule" else "one-peer"
+        name = _NAMES.get(run.config["algorithm"]["_target_"], f"D-PSGD, {graph}")
         reached = next((row["round"] for row in run.rows if row[KEY] >= TARGET), None)
         if reached is None:
             raise ValueError(f"{run.folder}: {name} has not reached {KEY}={TARGET:g} by its end. Give it more rounds.")
-        rounds[name].append(reached)
-    return {name: sum(r) / len(r) for name, r in rounds.items()}, n, bytes
+        needs.setdefault(name, []).append(Need(reached, last["bits"] / 8 / last["round"]))
+    return {name: Need(*np.mean(needs[name], 0)) for name in (*AVERAGES, *GOSSIP) if name in needs}, n
 
 
-def seconds(n: int, bytes: float) -> dict[str, np.ndarray]:
-    """Seconds of a round of each method, (latencies, rates)."""
-    formulas = {
-        "ring": lambda l, B: cost.gossip_seconds(2, bytes, l, B),
-        "one-peer": lambda l, B: cost.gossip_seconds(1, bytes, l, B),
-        "all-reduce": lambda l, B: cost.all_reduce_seconds(n, bytes, l, B),
-    }
-    return {name: np.array([[WORK + f(l, B) for B in RATES] for l in LATENCIES]) for name, f in formulas.items()}
+def time_round(name: str, bytes: float, n: int, latency: Any, rate: Any) -> Any:
+    """Seconds of a round in which a worker sends so many bytes; for exact averages, these are the bytes of a ring all-reduce.
+
+    A ring and recursive doubling are never faster than both direct averages if a host's card is the only limit.
+    """
+    if name not in AVERAGES:
+        return WORK + latency + bytes / rate
+    each = bytes / AVERAGES[name]
+    return WORK + AVERAGES[name] * np.minimum(latency + each * n / 2 / rate, 2 * latency + each / rate)
 
 
-def figure(per_round: Mapping[str, np.ndarray], rounds: Mapping[str, float], n: int, bytes: float) -> "Figure":
-    """Two rows (a round; to the target) of two maps (ring, one-peer): how many times faster than the all-reduce."""
+def figure(needs: Mapping[str, Need], n: int) -> "Figure":
+    """How many times sooner each gossip method (columns) reaches the target than all-reduce, and than the faster baseline."""
     from matplotlib.backends.backend_agg import FigureCanvasAgg
     from matplotlib.colors import TwoSlopeNorm
     from matplotlib.figure import Figure
 
-    drawn = Figure(figsize=(10.5, 8.2), layout="constrained")
+    total = {
+        name: rounds * time_round(name, bytes, n, LATENCIES[:, None], RATES) for name, (rounds, bytes) in needs.items()
+    }
+    rivals = {
+        "all-reduce": total["all-reduce"],
+        "all-reduce or PowerSGD": np.minimum.reduce([total[name] for name in AVERAGES if name in total]),
+    }
+    names = [name for name in GOSSIP if name in total]
+    drawn = Figure(figsize=(11.5, 7.2), layout="constrained")
     FigureCanvasAgg(drawn)
-    panels = drawn.subplots(2, 2, sharex=True, sharey=True)
-    image = None
-    for row, whole in zip(panels, (False, True)):
-        for panel, name in zip(row, ("ring", "one-peer")):
-            factor = rounds["all-reduce"] / rounds[name] if whole else 1.0
-            gain = np.log2(per_round["all-reduce"] / per_round[name] * factor)
+    panels = drawn.subplots(2, len(names), sharex=True, sharey=True, squeeze=False)
+    image, axes = None, (RATES, 1e3 * LATENCIES)
+    for row, (rival, seconds) in zip(panels, rivals.items()):
+        for panel, name in zip(row, names):
+            gain = np.log2(seconds / total[name])
             image = panel.pcolormesh(
-                RATES,
-                1e3 * LATENCIES,
-                gain,
-                cmap="RdBu",
-                norm=TwoSlopeNorm(0, -5, 5),
-                shading="nearest",
-                rasterized=True,
+                *axes, gain, cmap="RdBu", norm=TwoSlopeNorm(0, -4, 4), shading="nearest", rasterized=True
             )
-            lines = panel.contour(
-                RATES,
-                1e3 * LATENCIES,
-                gain,
-                levels=[-1, 0, 1, 2, 3, 4],
-                colors="black",
-                linewidths=[0.6, 1.8] + [0.6] * 4,
-            )
-            panel.clabel(lines, fmt=lambda v: f"×{2**v:g}", fontsize=8)
+            if levels := [level for level in range(-4, 5) if gain.min() < level < gain.max()]:
+                widths = [0.6 if level else 1.8 for level in levels]
+                lines = panel.contour(*axes, gain, levels=levels, colors="black", linewidths=widths)
+                panel.clabel(lines, fmt=lambda v: f"×{2**v:g}", fontsize=8)
             for place, (latency, rate) in PLACES.items():
                 panel.plot(rate, 1e3 * latency, "o", color="black", markersize=4)
-                panel.annotate(
-                    place, (rate, 1e3 * latency), xytext=(0, 5), textcoords="offset points", fontsize=8, ha="center"
-                )
-            what = (
-                f"to {TARGET:.0%}: {rounds[name]:.0f} rounds against {rounds['all-reduce']:.0f}" if whole else "a round"
-            )
-            panel.set_title(f"D-PSGD, {name}: {what}", fontsize="medium")
-            panel.set_xscale("log")
-            panel.set_yscale("log")
+                label = f"{place}\n×{_gain_at(gain, latency, rate):.2g}"
+                side = "right" if rate > 1e9 else "center"
+                panel.annotate(label, (rate, 1e3 * latency), (0, 5), textcoords="offset points", fontsize=8, ha=side)
+            panel.set(xscale="log", yscale="log")
+            panel.set_title(f"{name}, against {rival}", fontsize="small")
         row[0].set_ylabel("latency, ms one way")
     for panel in panels[1]:
         panel.set_xlabel("bytes per second of a host's card")
     assert image is not None
-    bar = drawn.colorbar(image, ax=panels, ticks=range(-5, 6), shrink=0.8)
-    bar.ax.set_yticklabels([f"{2.0**v:.3g}" for v in range(-5, 6)])
-    bar.set_label("seconds of the all-reduce / seconds of gossip (blue: gossip wins)")
+    bar = drawn.colorbar(image, ax=panels, ticks=range(-4, 5), shrink=0.8)
+    bar.ax.set_yticklabels([f"{2.0**v:.3g}" for v in range(-4, 5)])
+    bar.set_label("seconds of the baseline / seconds of gossip (blue: gossip wins)")
+    model = needs["all-reduce"].bytes * n / (2 * (n - 1))
     drawn.suptitle(
-        f"{n} workers, a model of {bytes / 1e3:.0f} kB, a local step of {WORK * 1e3:g} ms", fontsize="medium"
+        f"Time to {100 * TARGET:.0f} % accuracy of the averaged model: {n} workers, a model of {model / 1e3:.0f} kB, "
+        f"a local step of {WORK * 1e3:g} ms",
+        fontsize="medium",
     )
     return drawn
 
 
-def table(per_round: Mapping[str, np.ndarray], rounds: Mapping[str, float]) -> str:
-    """Seconds of a round and to the target, at the places that the maps name."""
-    lines = [f"{'':14}" + "".join(f"{name:>24}" for name in METHODS)]
-    lines.append(f"{'rounds':14}" + "".join(f"{rounds[name]:>24.0f}" for name in METHODS))
-    for place, (latency, rate) in PLACES.items():
-        at = int(np.abs(np.log(LATENCIES / latency)).argmin()), int(np.abs(np.log(RATES / rate)).argmin())
-        cells = (f"{1e3 * per_round[m][at]:.3g} ms, {rounds[m] * per_round[m][at]:.3g} s" for m in METHODS)
-        lines.append(f"{place:14}" + "".join(f"{cell:>24}" for cell in cells))
-    return "\n".join(lines)
+def _gain_at(gain: np.ndarray, latency: float, rate: float) -> float:
+    return 2 ** gain[np.abs(np.log(LATENCIES / latency)).argmin(), np.abs(np.log(RATES / rate)).argmin()]
+
+
+def table(needs: Mapping[str, Need], n: int) -> str:
+    """Markdown: the rounds of each method, and its seconds to the target at the places that the maps name."""
+    lines = [["", "rounds", "kB a round", *PLACES], ["---", *["---:"] * (2 + len(PLACES))]]
+    for name, (rounds, bytes) in needs.items():
+        seconds = (f"{rounds * time_round(name, bytes, n, *link):.3g} s" for link in PLACES.values())
+        lines.append([name, f"{rounds:.0f}", f"{bytes / 1e3:.1f}", *seconds])
+    return "\n".join(f"| {' | '.join(line)} |" for line in lines)
 
 
 def main(overrides: list[str]) -> None:
     """Sweep, and draw the maps."""
     folder = sweep("where_gossip_wins", overrides)
-    rounds, n, bytes = needed(folder)
-    per_round = seconds(n, bytes)
-    print(f"\na round, and to {TARGET:.0%} of the average model's accuracy\n{table(per_round, rounds)}")
+    needs, n = read_needs(folder)
+    print(f"\nto {TARGET:.0%} accuracy of the averaged model\n{table(needs, n)}")
     path = folder / "where_gossip_wins.png"
-    figure(per_round, rounds, n, bytes).savefig(path, dpi=150)
+    figure(needs, n).savefig(path, dpi=150)
     print(f"figure: {path}")
 
 

@@ -1,5 +1,5 @@
 # @package _global_
-# How many rounds D-PSGD on a ring and on the one-peer exponential graph and an all-reduce need; the study
+# How many rounds all-reduce, PowerSGD, D-PSGD (on a ring; gossipgrad: on the one-peer exponential graph) and CHOCO need.
 # `python -m experiments.studies.where_gossip_wins` multiplies them by the seconds that a round takes.
 study: where_gossip_wins
 n: 16
@@ -11,6 +11,5 @@ hydra:
     dir: runs/where_gossip_wins/${now:%Y-%m-%d_%H-%M-%S}
   sweeper:
     params:
-      recipe: dpsgd,allreduce
-      schedule: static,one_peer_exponential
+      recipe: allreduce,powersgd,dpsgd,gossipgrad,choco_block_sign
       seed: 0,1,2
