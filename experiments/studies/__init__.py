@@ -7,7 +7,8 @@ import shutil
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from itertools import chain
 from pathlib import Path
 from typing import Any
 
@@ -18,6 +19,7 @@ from experiments.record.keys import higher_is_better
 from experiments.result import Result
 
 SEEDS, TUNING = (0, 1, 2), 100  # of the runs that are reported, and of those that tune
+Options = dict[str, Any]
 
 
 def command(main: Callable[..., object]) -> None:
@@ -88,6 +90,30 @@ def climbed(value: Callable[[float], float], start: float) -> float:
     while (here := max(found, key=lambda x: (found[x], -x))) * 2 not in found:
         found[here * 2] = value(here * 2)
     return here
+
+
+def search_best_first(
+    value: Callable[[Options], float],
+    starts: Sequence[Options],
+    neighbours: Callable[[Options], Iterable[Options]],
+    trials: int,
+) -> Options:
+    """The best of so many trials: the starts, and then always a new neighbour of the best options that have one.
+
+    >>> scaled = lambda options: [{"lr": options["lr"] * factor} for factor in (0.5, 2)]
+    >>> [search_best_first(lambda o: -abs(o["lr"] - 9), [{"lr": 1.0}], scaled, trials)["lr"] for trials in (4, 9)]
+    [4.0, 8.0]
+    """
+    tried: list[Options] = []
+    values: list[float] = []
+    while len(tried) < trials:
+        ranked = (tried[i] for i in sorted(range(len(tried)), key=lambda i: -values[i]))
+        candidates = chain(starts, chain.from_iterable(map(neighbours, ranked)))
+        if (options := next((each for each in candidates if each not in tried), None)) is None:
+            break
+        tried.append(options)
+        values.append(value(options))
+    return tried[values.index(max(values))]
 
 
 def coordinate_search(value: Callable[[dict[str, Any]], float], start: Mapping[str, Any]) -> dict[str, Any]:
