@@ -27,6 +27,7 @@ from experiments.runners.pool import cores, set_environment, start_context, star
 from experiments.runners.replies import GRACE, Replies
 from experiments.runners.supervisor import Member, Supervisor
 from gossip.network.transport_join import refuse_few_files
+from gossip.step_size import lag
 
 # Slow imports, done once for all children if this process has done them.
 PRELOAD = ("torch._dynamo", "scipy.sparse.csgraph", "sklearn.datasets", "sklearn.model_selection")
@@ -266,6 +267,9 @@ def _run_child(settings: ChildSettings, pipe: Any, target: Callable[..., Any], a
                 level=level,
                 format=f"[%(asctime)s][rank {rank}][%(name)s][%(levelname)s] %(message)s",
             )
+            terminal = logging.StreamHandler()  # as in conf/hydra/job_logging/quiet.yaml
+            terminal.setFormatter(logging.Formatter("warning: %(message)s"))
+            lag.log.addHandler(terminal)
         torch.set_num_threads(threads)
         gossip.local_device(device)
         if membership is None:

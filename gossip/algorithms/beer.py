@@ -1,7 +1,7 @@
 """BEER: gradient tracking with compressed models and gradients (Zhao et al. 2022, arXiv 2201.13320)."""
 
 from dataclasses import dataclass
-from typing import Any, NamedTuple
+from typing import Any, ClassVar, NamedTuple
 
 import torch
 from torch import Tensor
@@ -11,6 +11,7 @@ from gossip.compress import Compressor, Identity
 from gossip.compress.compressor import compress, memory_of
 from gossip.network.network import Network
 from gossip.state.optimizer import LocalOptimizer, OptimizerFactory, sgd
+from gossip.step_size.lag import LagWatch
 from gossip.step_size.limits import check_gamma, step_size
 
 
@@ -77,6 +78,7 @@ class BEER(Algorithm):
 
     requires = frozenset({"doubly_stochastic", "symmetric", "static", "contractive"})
     exact = True
+    lag_watch: ClassVar[LagWatch | None] = None  # set by `gossip.prepare`
 
     def __post_init__(self) -> None:
         check_gamma(self.gamma, self.compressor)
@@ -126,4 +128,6 @@ class BEER(Algorithm):
         state.v.add_(state.mix_g, alpha=self.step).add_(state.dv, alpha=self.step)
         state.mix_h.add_(state.dx, alpha=self.alpha)
         state.mix_g.add_(state.dv, alpha=self.alpha)
+        if self.lag_watch:
+            self.lag_watch.observe(self, state, net, "mix_h")
         return state

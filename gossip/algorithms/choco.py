@@ -1,7 +1,7 @@
 """CHOCO-SGD: gossip on compressed model differences (Koloskova et al. 2019, arXiv 1902.00340 and 1907.09356)."""
 
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple
+from typing import Any, ClassVar, NamedTuple
 
 import torch
 from torch import Tensor
@@ -13,6 +13,7 @@ from gossip.compress.difference import compress_difference
 from gossip.network.network import Network
 from gossip.state.host import beside, placed
 from gossip.state.optimizer import LocalOptimizer, OptimizerFactory, sgd
+from gossip.step_size.lag import LagWatch
 from gossip.step_size.limits import check_gamma, damped_rate, step_size
 
 
@@ -70,6 +71,7 @@ class Choco(Algorithm):
     reads_gradient = False
     accepts_writes = True
     memory = frozenset({"hat", "lag", "own"})
+    lag_watch: ClassVar[LagWatch | None] = None  # set by `gossip.prepare`
 
     def __post_init__(self) -> None:
         check_gamma(self.gamma, self.compressor)
@@ -105,6 +107,8 @@ class Choco(Algorithm):
 
     def receive(self, state: State, net: Network) -> State:
         net.receive(state.lag)  # lag_i += Σ_j W_ij q_j − q_i
+        if self.lag_watch:
+            self.lag_watch.observe(self, state, net)
         with beside(state.x, state.lag) as x:
             x.add_(state.lag, alpha=self.step)
         return state

@@ -1,7 +1,7 @@
 """Compressed push-sum: SGP with compressed differences (Taheri et al. 2020, arXiv 2002.12685; γ as in CHOCO, 1902.00340)."""
 
 from dataclasses import dataclass
-from typing import Any, NamedTuple
+from typing import Any, ClassVar, NamedTuple
 
 import torch
 from torch import Tensor
@@ -11,6 +11,7 @@ from gossip.compress import Compressor, Identity
 from gossip.compress.compressor import compress, memory_of
 from gossip.network.network import Network
 from gossip.state.optimizer import LocalOptimizer, OptimizerFactory, sgd
+from gossip.step_size.lag import LagWatch
 from gossip.step_size.limits import check_gamma, step_size
 
 
@@ -65,6 +66,7 @@ class CompressedPushSum(Algorithm):
     lends = True
     requires = frozenset({"column_stochastic", "static", "contractive"})
     reads_gradient = False
+    lag_watch: ClassVar[LagWatch | None] = None  # set by `gossip.prepare`
 
     def __post_init__(self) -> None:
         check_gamma(self.gamma, self.compressor)
@@ -100,6 +102,8 @@ class CompressedPushSum(Algorithm):
 
     def receive(self, state: State, net: Network) -> State:
         net.receive(state.lag, state.dw.zero_())  # lag_i += Σ_j P_ij q_j − q_i
+        if self.lag_watch:
+            self.lag_watch.observe(self, state, net)
         state.x.add_(state.lag, alpha=self.step).addcmul_(state.dw, state.c, value=self.step)
         state.w.add_(state.dw, alpha=self.step)
         return state

@@ -1,7 +1,7 @@
 """EF-DPSGD: D-PSGD with compressed differences and error feedback (Tang et al. 2018, arXiv 1803.06443; memory of 1809.07599)."""
 
 from dataclasses import dataclass
-from typing import Any, NamedTuple
+from typing import Any, ClassVar, NamedTuple
 
 import torch
 from torch import Tensor
@@ -12,6 +12,7 @@ from gossip.compress.compressor import memory_of
 from gossip.compress.difference import compress_difference
 from gossip.network.network import Network
 from gossip.state.optimizer import LocalOptimizer, OptimizerFactory, sgd
+from gossip.step_size.lag import LagWatch
 from gossip.step_size.limits import check_gamma, step_size
 
 
@@ -60,6 +61,7 @@ class EFDPSGD(Algorithm):
 
     requires = frozenset({"doubly_stochastic", "symmetric", "static", "contractive"})
     reads_gradient = False
+    lag_watch: ClassVar[LagWatch | None] = None  # set by `gossip.prepare`
 
     def __post_init__(self) -> None:
         check_gamma(self.gamma, self.compressor)
@@ -104,4 +106,6 @@ class EFDPSGD(Algorithm):
 
     def receive(self, state: State, net: Network) -> State:
         net.receive(state.lag)  # lag_i += Σ_j W_ij q_j − q_i
+        if self.lag_watch:
+            self.lag_watch.observe(self, state, net)
         return state

@@ -19,6 +19,7 @@ from gossip.network.payload import NotFinite
 from gossip.state.by_shape import bound
 from gossip.state.layout import Layout
 from gossip.state.optimizer import sgd, skipping_unused
+from gossip.step_size.lag import attach_watch
 from gossip.step_size.limits import step_size
 from graphs import Schedule, Topology, as_schedule
 
@@ -208,7 +209,8 @@ def prepare(
     """Specialize an algorithm to models of d parameters: resolve γ to a number, and pass the layout to `bind`.
 
     `gamma=None` is the compressor's start value, smaller if short rows keep less than its ratio; "auto" is that of a probe.
-    If `layout` lacks the names of the parameters, the algorithm itself is bound to `named`, which has them.
+    If `layout` lacks the names of the parameters, the algorithm itself is bound to `named`, which has them. An algorithm
+    with public copies gets a new `LagWatch`, which warns if compression leaves a part of the model behind.
 
     >>> import graphs, gossip
     >>> gossip.prepare(gossip.Choco(compressor=gossip.TopK(0.2), gamma="auto"), graphs.ring(8), 50).gamma
@@ -230,7 +232,7 @@ def prepare(
     elif options.get("gamma", 0) is None and hasattr(compressor, "gamma"):
         gamma = step_size(None, vars(algorithm)["compressor"], d)
         algorithm = dataclasses.replace(algorithm, gamma=gamma)  # type: ignore[type-var]
-    return algorithm
+    return attach_watch(algorithm, named or layout, d)
 
 
 def _fields(algorithm: Any) -> dict[str, Any]:

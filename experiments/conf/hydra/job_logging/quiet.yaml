@@ -2,6 +2,8 @@ version: 1
 formatters:
   simple:
     format: '[%(asctime)s][%(name)s][%(levelname)s] %(message)s'
+  warning:
+    format: 'warning: %(message)s'
 handlers:
   file:
     class: logging.FileHandler
@@ -9,6 +11,12 @@ handlers:
     filename: ${hydra.runtime.output_dir}/log.txt
     encoding: utf-8
     delay: true
+  terminal:
+    class: logging.StreamHandler
+    formatter: warning
+loggers:
+  gossip.step_size.lag:  # compression leaves a part of the model behind
+    handlers: [terminal]
 root:
   level: INFO
   handlers: [file]

@@ -1,0 +1,129 @@
+"""The notice that compression leaves a part of a model behind."""
+
+import copy
+import logging
+from functools import cached_property
+from typing import Any, TypeVar
+
+import torch
+from torch import Tensor
+
+from gossip.compress.compressor import lossless
+from gossip.compress.nearest import NearestRounding
+from gossip.compress.sign import Sign
+from gossip.devices import upload
+from gossip.network.network import Network
+from gossip.state.layout import Layout
+
+log = logging.getLogger(__name__)
+A = TypeVar("A")
+
+EVERY, LOOKS = 20, 4  # exchanges between two looks; successive looks at which a part must be behind
+DISTANCE, PULLS = 0.15, 5.0  # see `LagWatch`; `experiments.studies.compression_choice` has runs on either side
+SAMPLE, SMALLEST, RANGES = (
+    1024,
+    256,
+    128,
+)  # numbers looked at in a part; of the smallest part; parts of a row without layout
+
+
+class LagWatch:
+    """Logs one warning if a part of worker 0's model stays far from where an exchange without compression would put it.
+
+    With u = x − x̂, which is not sent yet, and l = (W − I) x̂, an exchange moves x by γ l, and one without compression by about
+    l − u. The rest r = (1 − γ) l − u is large if messages are too small for a tensor, or if they force a small γ. A part is
+    behind if ‖r‖ > `DISTANCE` · ‖x‖ and ‖r‖ > `PULLS` · ‖γ l‖.
+
+    Only a sample of one worker's state is read, so nothing is sent or changed, and a run of many processes warns once.
+
+    Args:
+        layout: its matrices and kernels are the parts. Vectors are left out: many start at 0, so their norm is no yardstick.
+            Without any matrix, the parts are ranges of the row.
+        d: the length of a row.
+    """
+
+    def __init__(self, layout: Layout | None, d: int) -> None:
+        self.parts, self.d = _matrices(layout) or _ranges(d), d
+        self.exchanges, self.done = 0, not self.parts
+        self.behind = torch.zeros(len(self.parts), dtype=torch.int64)  # at how many successive looks
+
+    def observe(self, algorithm: Any, state: Any, net: Network, lag: str = "lag") -> None:
+        """Count an exchange. Call it when the leaf `lag` holds the new l, and before x has moved by it."""
+        if self.done or net.n == 1 or 0 not in (workers := net.workers.tolist()):
+            return
+        self.exchanges += 1
+        if self.exchanges % EVERY or state.x.shape[1] != self.d:
+            return
+        sample, gamma = self._sample(state, workers.index(0)), algorithm.step
+        pull = getattr(sample, lag)
+        rows = sample.x, gamma * pull, (1 - gamma) * pull - algorithm.unsent(sample)
+        size, moved, rest = (row.view(-1, SAMPLE).norm(dim=1) for row in rows)
+        self.behind = (self.behind + 1) * ((rest > DISTANCE * size) & (rest > PULLS * moved))
+        if self.behind.max() >= LOOKS:
+            self.done = True
+            distances = torch.where(self.behind >= LOOKS, rest / size, 0)
+            log.warning(
+                "Compression leaves %s behind. After %d exchanges it is %.0f %% of its norm away from where an exchange without "
+                "compression would put it, so the workers drift apart and may lose accuracy. %s",
+                self.parts[int(distances.argmax())][0],
+                self.exchanges,
+                100 * float(distances.max()),
+                _remedy(algorithm.compressor, gamma),
+            )
+
+    def _sample(self, state: Any, row: int) -> Any:
+        """The state of one worker in main memory and float64, with the sampled columns only."""
+
+        def pick(leaf: Tensor) -> Tensor:
+            own = leaf[row : row + 1]
+            own = own.index_select(1, upload(self._columns, own.device)) if own.shape[1] == self.d else own
+            return own.cpu().double()
+
+        leaves = {name: leaf for name, leaf in state._asdict().items() if isinstance(leaf, Tensor) and leaf.ndim == 2}
+        return state._replace(**{name: pick(leaf) for name, leaf in leaves.items()})
+
+    @cached_property
+    def _columns(self) -> Tensor:
+        """`SAMPLE` columns of each part. Steps of a large prime spread them over the rows and columns of any matrix."""
+        steps = torch.arange(SAMPLE, device="cpu") * 2_654_435_761
+        return torch.cat([start + steps % size for _, start, size in self.parts])
+
+
+def attach_watch(algorithm: A, layout: Layout | None, d: int) -> A:
+    """A copy of the algorithm with a new `lag_watch`, if it has this attribute and loses something by compression.
+
+    The watch is no field, so the copy is equal to the algorithm, and `dataclasses.replace` drops the watch.
+    """
+    if not hasattr(algorithm, "lag_watch") or lossless(getattr(algorithm, "compressor", None)):
+        return algorithm
+    watched = copy.copy(algorithm)
+    object.__setattr__(watched, "lag_watch", LagWatch(layout, d))
+    return watched
+
+
+def _matrices(layout: Layout | None) -> list[tuple[str, int, int]]:
+    """The name, first column and size of each parameter that is large enough and has several axes."""
+    parts, start = [], 0
+    for name, shape, size in zip(layout.names, layout.shapes, layout.sizes) if layout is not None else ():
+        if len(shape) > 1 and size >= SMALLEST:
+            parts.append((f"{name} of shape {tuple(shape)}", start, size))
+        start += size
+    return parts
+
+
+def _ranges(d: int) -> list[tuple[str, int, int]]:
+    """The same for ranges of about equal length."""
+    count = min(RANGES, max(1, d // SAMPLE)) if d >= SMALLEST else 0
+    bounds = [(d * i // count, d * (i + 1) // count) for i in range(count)]
+    return [(f"the part x[{start}:{stop}] of the model", start, stop - start) for start, stop in bounds]
+
+
+def _remedy(compressor: Any, gamma: float) -> str:
+    if not isinstance(compressor, Sign | NearestRounding) or compressor.bucket is None:
+        return (
+            "Use gossip.Sign(bucket=256) or gossip.NearestRounding(bits=2) with gamma=None "
+            "(in the command: compressor=block_sign or compressor=nearest, and algorithm.gamma=null)."
+        )
+    if gamma < compressor.gamma:
+        return f"Raise gamma from {gamma:g} to this compressor's default, {compressor.gamma:g}."
+    return "Use gossip.NearestRounding(bits=4) (compressor=nearest compressor.bits=4), or lower the learning rate."

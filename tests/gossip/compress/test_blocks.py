@@ -1,0 +1,73 @@
+"""Signs in buckets and the block quantiser, against their formulas."""
+
+import dataclasses
+
+import pytest
+import torch
+
+import gossip
+from gossip.compress.coding.tiles import TILE
+
+WIDTHS = {1: 2.0, 2: 1.248, 3: 0.7345, 4: 0.4201}
+
+
+def made(bits: int, bucket: int | None = 256):
+    return gossip.Sign(bucket=bucket) if bits == 1 else gossip.NearestRounding(bits, bucket)
+
+
+def gaussian(m: int, d: int) -> torch.Tensor:
+    return torch.randn(m, d, generator=torch.Generator().manual_seed(d), dtype=torch.float64)
+
+
+@pytest.mark.parametrize("bits", WIDTHS)
+@pytest.mark.parametrize(("d", "bucket"), [(5, 256), (1003, 24), (TILE + 777, 256), (2 * TILE + 99, TILE + 8)])
+def test_each_number_becomes_the_nearest_level_of_its_bucket(bits, d, bucket):
+    x = gaussian(3, d) * torch.logspace(-3, 3, d, dtype=torch.float64)
+    expected = []
+    for part in x.split(bucket, 1):
+        levels = (
+            (torch.arange(2**bits, dtype=x.dtype) - (2**bits - 1) / 2) * WIDTHS[bits] * part.abs().mean(1, keepdim=True)
+        )
+        expected.append(levels.gather(1, (part[:, :, None] - levels[:, None]).abs().argmin(2)))
+    payload = made(bits, bucket)(x)
+    into = torch.zeros_like(x)
+    payload.like(payload.parts()).add_to(into)
+    for found in (payload.dense(), into):
+        torch.testing.assert_close(found, torch.cat(expected, 1), rtol=1e-12, atol=0)
+
+
+@pytest.mark.parametrize(("bits", "loss"), [(1, 0.363), (2, 0.119), (3, 0.0374), (4, 0.0115)])
+def test_bytes_and_the_loss_on_gaussian_rows(bits, loss):
+    """The losses are those of Max's best uniform quantisers."""
+    x = gaussian(1, 256 * 400).float()
+    payload = made(bits)(x)
+    assert payload.bits == 400 * (256 * bits + 32)
+    assert float((payload.dense() - x).square().sum() / x.square().sum()) == pytest.approx(loss, rel=0.04)
+
+
+@pytest.mark.parametrize("bits", WIDTHS)
+def test_delta_holds_for_a_spike_and_is_reached_by_one_number(bits):
+    def gain(x):
+        return 1 - float((made(bits)(x).dense() - x).square().sum() / x.square().sum())
+
+    assert gain(torch.eye(1, 600, dtype=torch.float64)) >= made(bits).delta(600) * (1 - 1e-9) > 0.8 / 256
+    assert gain(torch.ones(1, 1, dtype=torch.float64)) == pytest.approx(made(bits).delta(1))
+
+
+def test_signs_with_one_scale_stay_as_released():
+    @dataclasses.dataclass(frozen=True)
+    class Own(gossip.Sign):
+        factor: float
+
+    assert (repr(gossip.Sign()), gossip.Sign.gamma, gossip.Sign().gamma) == ("Sign()", 0.5, 0.5)
+    assert repr(Own(2.0)).endswith("Own(factor=2.0)")
+    assert repr(gossip.Sign(bucket=256)) == "Sign(bucket=256)"
+
+
+@pytest.mark.parametrize(
+    "options", [{"bits": 1}, {"bits": 5}, {"bits": 2.0}, {"bits": "2"}, {"bucket": 0}, {"bucket": 100}]
+)
+def test_bad_options_are_named(options):
+    ((name, value),) = options.items()
+    with pytest.raises(ValueError, match=f"{name}={value!r} is not"):
+        gossip.NearestRounding(**options)

@@ -1,0 +1,172 @@
+"""A run says once that compression leaves a part of its model behind; healthy runs say nothing."""
+
+import dataclasses
+import logging
+import logging.handlers
+import subprocess
+import sys
+from types import SimpleNamespace
+
+import pytest
+import torch
+from torch import nn
+
+import gossip
+import graphs
+from experiments.data import models
+from experiments.data.partition import dirichlet
+from experiments.data.tasks.digits import digits
+from gossip.step_size import lag
+from tests.support import launch, script, values
+
+ROUNDS = lag.EVERY * (lag.LOOKS + 1)
+SPARSE, BLOCKS = gossip.TopK(0.01), gossip.Sign(bucket=256)
+
+
+def model() -> nn.Module:
+    return models.seeded(0, nn.ModuleDict, {"body": nn.Linear(64, 64), "head": nn.Linear(64, 8)})
+
+
+def quarrel(n: int) -> SimpleNamespace:
+    """A task whose workers agree on everything but head.weight."""
+    layout = gossip.Layout.of(model())
+    start = 0.1 * torch.randn(layout.d, generator=torch.Generator().manual_seed(0))
+    goals = start.repeat(n, 1)
+    layout.views(goals)["head.weight"].add_(torch.randn(n, 8, 64, generator=torch.Generator().manual_seed(1)))
+    return SimpleNamespace(
+        n=n, layout=layout, initial=lambda: start, gradient=lambda x, workers, step: x - goals[workers]
+    )
+
+
+def said(caplog) -> list[str]:
+    return [record.getMessage() for record in caplog.records if record.name == lag.log.name]
+
+
+def final(task, algorithm, n=4, **options) -> gossip.Record:
+    *_, last = gossip.simulate(task, algorithm, graphs.ring(n), ROUNDS, every=ROUNDS, **options)
+    return last
+
+
+@pytest.mark.parametrize(
+    ("kind", "options"),
+    [
+        (gossip.Choco, {}),
+        (gossip.Choco, {"overlap": True}),
+        (gossip.Choco, {"clock": gossip.Asynchronous()}),
+        (gossip.EFDPSGD, {}),
+        (gossip.CompressedPushSum, {}),
+    ],
+)
+def test_one_notice_names_the_tensor_and_the_remedy(kind, options, caplog):
+    final(quarrel(4), kind(compressor=BLOCKS), **options)
+    assert not said(caplog)
+    final(quarrel(4), kind(compressor=SPARSE), **options)
+    (notice,) = said(caplog)
+    assert notice.startswith("Compression leaves head.weight of shape (8, 64) behind.")
+    assert "gossip.Sign(bucket=256)" in notice
+    assert "compressor=block_sign" in notice
+
+
+def test_beer_is_watched(caplog):
+    final(quarrel(4), gossip.BEER(compressor=SPARSE))
+    assert "head.weight" in "".join(said(caplog))
+
+
+def test_every_run_of_one_algorithm_warns_and_watching_changes_nothing(caplog, monkeypatch):
+    algorithm = gossip.Choco(compressor=SPARSE)
+    watched = [final(quarrel(4), algorithm) for _ in range(2)]
+    assert len(said(caplog)) == 2
+    assert gossip.prepare(dataclasses.replace(algorithm, gamma=0.1), graphs.ring(4), 999) == gossip.Choco(
+        compressor=SPARSE, gamma=0.1
+    )
+    monkeypatch.setattr(lag.LagWatch, "observe", lambda *_: None)
+    plain = final(quarrel(4), algorithm)
+    assert torch.equal(plain.x, watched[0].x)
+    assert plain.bits == watched[0].bits
+
+
+def test_without_a_layout_the_columns_are_named(caplog):
+    task = quarrel(4)
+    final(task.gradient, gossip.Choco(compressor=SPARSE), x0=task.initial())
+    (notice,) = said(caplog)
+    assert "x[3510:4680]" in notice
+
+
+def test_a_small_gamma_is_blamed_only_with_compression(caplog):
+    final(quarrel(4), gossip.Choco(gamma=0.02))
+    assert not said(caplog)
+    final(quarrel(4), gossip.Choco(compressor=BLOCKS, gamma=0.02))
+    assert "Raise gamma from 0.02" in said(caplog)[0]
+
+
+def test_a_single_worker_and_averaging_alone_say_nothing(caplog):
+    task = quarrel(1)
+    list(gossip.simulate(task, gossip.Choco(compressor=gossip.RandK(0.001)), torch.ones(1, 1), ROUNDS, every=ROUNDS))
+    gossip.consensus(torch.randn(4, 2000), graphs.ring(4), ROUNDS, compressor=SPARSE)
+    assert not said(caplog)
+
+
+@pytest.mark.parametrize(
+    ("compressor", "notices"), [(gossip.Sign(), 1), (BLOCKS, 0), (gossip.NearestRounding(), 0)], ids=str
+)
+def test_one_scale_for_a_network_leaves_its_last_layer_behind(compressor, notices, caplog):
+    task = digits(16, partition=lambda labels, n, seed: dirichlet(labels, n, 0.1, seed), model=models.mlp)
+    final(task, gossip.Choco(compressor=compressor), 16)
+    assert ["3.weight of shape (10, 128)" in notice for notice in said(caplog)] == [True] * notices
+
+
+def _wrapped(rank, size, store):
+    transport, notices = gossip.connect(rank, size, store), {}
+    for clock, compressor in (("lockstep", BLOCKS), ("lockstep", SPARSE), ("live", SPARSE)):
+        lag.log.addHandler(handler := logging.handlers.BufferingHandler(100))
+        net, goal = model(), torch.randn(8, 64, generator=torch.Generator().manual_seed(rank))
+        optimizer = torch.optim.SGD(net.named_parameters(), lr=0.1)
+        optimizer = gossip.wrap(
+            optimizer, gossip.Choco(compressor=compressor), graphs.path(size), transport=transport, clock=clock
+        )
+        for step in range(100_000):
+            if (step if clock == "lockstep" else optimizer.live.exchanges + optimizer.live.answers) >= ROUNDS:
+                break
+            optimizer.zero_grad()
+            ((net["head"].weight - goal).square().sum() / 2).backward()
+            optimizer.step()
+        if clock == "live":
+            optimizer.finish()
+        notices[clock, compressor] = [record.getMessage() for record in handler.buffer]
+    gossip.disconnect()
+    return notices
+
+
+def test_under_wrap_the_first_worker_says_it(tmp_path):
+    first, second = values(launch(_wrapped, 2, tmp_path))
+    assert not any(second.values())
+    assert not first["lockstep", BLOCKS]
+    for clock in ("lockstep", "live"):
+        (notice,) = first[clock, SPARSE]
+        assert "head.weight" in notice
+
+
+COMMAND = f"algorithm=choco compressor=topk topology=ring n=16 rounds={ROUNDS} track=off progress=false"
+SHOWN = "warning: Compression leaves 3.weight of shape (10, 128) behind."
+
+
+def test_the_command_shows_it_once_and_keeps_it_in_its_log(tmp_path):
+    code, output = script(
+        "from experiments.train import cli; cli()", tmp_path, *COMMAND.split(), f"hydra.run.dir={tmp_path}/run"
+    )
+    assert code == 0, output
+    assert output.count(SHOWN) == 1
+    assert "Compression leaves" in (tmp_path / "run" / "log.txt").read_text()
+
+
+@pytest.mark.slow
+def test_several_processes_show_it_once(tmp_path):
+    words = [
+        sys.executable,
+        "-m",
+        "experiments.train",
+        *COMMAND.split(),
+        "launch=blocks",
+        f"hydra.run.dir={tmp_path}/run",
+    ]
+    assert subprocess.run(words, capture_output=True, text=True, check=True, timeout=280).stderr.count(SHOWN) == 1
