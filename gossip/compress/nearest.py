@@ -1,6 +1,5 @@
 """Block quantiser: each coordinate rounded to the nearest of 2^b even levels, with a scale per bucket (levels of Max 1960)."""
 
-import math
 from dataclasses import dataclass
 
 from torch import Tensor
@@ -10,17 +9,18 @@ from gossip.compress.coding.tiles import check_bucket
 from gossip.compress.compressor import checked_rows
 from graphs.numbers import WHOLE
 
-# the distance of levels with the least squared error on Gaussian numbers, in units of their mean magnitude
-_WIDTHS = {2: 1.248, 3: 0.7345, 4: 0.4201}
+# the distance of levels with the least squared error on Gaussian numbers, in units of their ‖x‖₂² / ‖x‖₁ = σ √(π/2)
+_WIDTHS = {2: 0.7944, 3: 0.4676, 4: 0.2675}
 
 
 @dataclass(frozen=True)
 class NearestRounding:
-    """C(x) is the nearest of the 2^b levels ±Δ/2, ±3Δ/2, …, where Δ = c · mean |x| in each bucket. Nothing is random.
+    """C(x) is the nearest of the 2^b levels ±Δ/2, ±3Δ/2, …, with Δ = min(c ‖x‖₂² / ‖x‖₁, 2 mean |x|) in each bucket.
 
-    c is 1.25, 0.73 or 0.42 for 2, 3 or 4 bits, which is best for Gaussian numbers (Max 1960, "Quantizing for minimum
-    distortion"). Of those it loses 12 %, 3.7 % or 1.2 % of ‖x‖², where `Sign`, the same rule for one bit, loses 36 %. A
-    contraction, see `delta`. A message is b bits per coordinate and one scale per bucket.
+    c is 0.79, 0.47 or 0.27 for 2, 3 or 4 bits, which gives Gaussian numbers the best even levels (Max 1960, "Quantizing for
+    minimum distortion"). Of those it loses 12 %, 3.7 % or 1.2 % of ‖x‖², where `Sign` loses 36 %. The ratio of norms spreads
+    the levels for the heavy tails of gradients, and the upper limit keeps C a contraction. Nothing is random. A message is b bits
+    per coordinate and one scale per bucket.
 
     Args:
         bits: b: 2, 3 or 4.
@@ -29,7 +29,7 @@ class NearestRounding:
     >>> import torch
     >>> q = NearestRounding(bits=2)(torch.tensor([[-2.0, -0.5, 0.1, 1.4]]))
     >>> q.dense(), q.bits                    # a byte of levels and a scale
-    (tensor([[-1.8720, -0.6240,  0.6240,  1.8720]]), 40)
+    (tensor([[-1.8529, -0.6176,  0.6176,  1.8529]]), 40)
     """
 
     bits: int = 2
@@ -45,16 +45,14 @@ class NearestRounding:
 
     def __call__(self, x: Tensor, key: Tensor | None = None) -> Blocks:
         """Compress each row of (m, d)."""
-        return round_blocks(checked_rows(x), int(self.bits), _WIDTHS[self.bits], self.bucket)
+        return round_blocks(checked_rows(x), self.bucket, int(self.bits), _WIDTHS[self.bits])
 
     gamma = 1.0
 
     def delta(self, d: int) -> float:
-        """δ = (1 − e²) / d, d at most the bucket; e is the relative error of a number of the mean magnitude μ.
+        """δ = 3 / (4 d), d at most the bucket.
 
-        Rounding x to q gains x² − (x − q)² = |q| (2 |x| − |q|), a maximum of linear functions of |x|. By Jensen's inequality a
-        bucket gains at least d μ² (1 − e²), and ‖x‖² ≤ d² μ².
+        Rounding x to q gains x² − (x − q)² = |q| (2 |x| − |q|), a maximum of linear functions of |x|. The mean magnitude μ is
+        rounded with an error of at most μ/2, so by Jensen's inequality a bucket gains at least ¾ d μ². And ‖x‖² ≤ d² μ².
         """
-        width = _WIDTHS[self.bits]
-        error = 1 - (math.floor(1 / width) + 0.5) * width
-        return (1 - error**2) / min(d, self.bucket or d)
+        return 0.75 / min(d, self.bucket or d)

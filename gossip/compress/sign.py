@@ -38,7 +38,7 @@ class Sign:
     def __post_init__(self) -> None:
         check_bucket(self.bucket)
         if self.bucket is not None:
-            object.__setattr__(self, "gamma", 0.8)
+            object.__setattr__(self, "gamma", 1.0)
 
     def __repr__(self) -> str:
         # checkpoints compare this text, and those of one scale hold "Sign()"
@@ -48,7 +48,7 @@ class Sign:
         """Compress each row of (m, d)."""
         x = checked_rows(x)
         if self.bucket is not None:
-            return round_blocks(x, 1, 2.0, self.bucket)
+            return round_blocks(x, self.bucket)
         d, packed = x.shape[1], []
 
         def measure(y: Tensor) -> Tensor:

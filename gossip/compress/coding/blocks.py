@@ -1,4 +1,4 @@
-"""Rounding to the nearest of a few levels, which are scaled by the mean magnitude of each bucket; in one pass over memory.
+"""Rounding to the nearest of a few levels, with a scale for each bucket; in one pass over memory.
 
 A pass over a tile evicts Python's code from the cache, which makes every call slow. So the views of all tiles are made at once.
 """
@@ -64,39 +64,42 @@ def stretches(d: int, bucket: int | None, columns: int) -> list[Stretch]:
     return [stretch for stretch in both if stretch.count and stretch.size]
 
 
-def round_blocks(x: Tensor, bits: int, width: float, bucket: int | None) -> Blocks:
-    """Rows (m, d) rounded to the 2^bits levels ±Δ/2, ±3Δ/2, …, where Δ is `width` times the mean magnitude of a bucket."""
+def round_blocks(x: Tensor, bucket: int | None, bits: int = 1, width: float = 2.0) -> Blocks:
+    """Rows (m, d) rounded to the 2^bits levels ±Δ/2, ±3Δ/2, ….
+
+    In a bucket of mean magnitude μ, Δ = min(`width` · ‖x‖₂² / ‖x‖₁, 2 μ). With one bit it is always 2 μ.
+    """
     form, packed = Form(x.shape[1], 2**bits, 2**bits - 1, 2, bucket, x.dtype), []
 
     def measure(y: Tensor) -> Tensor:
-        codes, sums = _encode(y, form, width)
+        codes, spans = _encode(y, form, width)
         packed[:] = [codes]
-        return sums
+        return spans
 
     _, scale, exponent = in_range(x, measure)
     for stretch in stretches(form.d, bucket, form.d):
-        scale.narrow(1, stretch.first, stretch.count).mul_(width / 2 / stretch.size)
+        scale.narrow(1, stretch.first, stretch.count).div_(stretch.size if bits == 1 else 2 * stretch.size)
     payload = Blocks(packed[0], scaled_back(scale, exponent), None, form)
     return payload if bits == 1 else refuse_overflow(payload, scale * form.zero, exponent)
 
 
 def _encode(x: Tensor, form: Form, width: float) -> tuple[Tensor, Tensor]:
-    """The packed codes, and the 1-norms of the buckets (m, buckets)."""
+    """The packed codes, and the `span` of each bucket (m, buckets), see `Rounder.round`."""
     (m, d), device = x.shape, x.device
     packed = empty_rows(m, code_bytes(form.base, d), torch.uint8, device)
-    norms = torch.zeros(m, buckets(d, form.bucket), dtype=working_dtype(x.dtype), device=device)
+    spans = torch.zeros(m, buckets(d, form.bucket), dtype=working_dtype(x.dtype), device=device)
     height = tile_height(m, d, device)
     with np.errstate(over="ignore", invalid="ignore"):  # `in_range` scales or refuses such rows afterwards
         for stretch in stretches(d, form.bucket, tile_width(m, d, device=device)) if m else ():
-            for rows, sums, out in zip(x.split(height), norms.split(height), packed.split(height)):
+            for rows, own, out in zip(x.split(height), spans.split(height), packed.split(height)):
                 data, shape = as_array(out), None
-                for start, part, total in zip(stretch.starts(), stretch.parts_of(rows), stretch.scales_of(sums)):
+                for start, part, span in zip(stretch.starts(), stretch.parts_of(rows), stretch.scales_of(own)):
                     if part.shape != shape:
                         shape = part.shape
-                        rounder = cached(Rounder, shape, form.base, width, norms.dtype, device)
-                    rounder.round(part, total)
+                        rounder = cached(Rounder, shape, form.base, width, spans.dtype, device)
+                    rounder.round(part, span)
                     rounder.packer.pack(data, start, shape[1] * shape[2], d)
-    return packed, norms
+    return packed, spans
 
 
 class Rounder:
@@ -104,25 +107,29 @@ class Rounder:
 
     def __init__(self, shape: torch.Size, base: int, width: float, dtype: torch.dtype, device: torch.device) -> None:
         rows, count, size = shape
-        self.base, self.factor, self.cpu = base, size / width, device.type == "cpu"
+        self.base, self.width, self.size, self.cpu = base, width, size, device.type == "cpu"
         self.packer = Packer(rows, count * size, base, device)
         self.y = torch.empty(shape, dtype=dtype, device=device)
         self.middle = torch.full((size,), base // 2, dtype=dtype, device=device)
         self.flat, self.codes = as_array(self.y.view(rows, -1)), as_array(self.packer.buffer(rows, count * size))
         self.long, self.tiny = is_long(size, device), torch.finfo(dtype).tiny
 
-    def round(self, part: Tensor, norms: Tensor) -> None:
-        """Round a tile, and write the 1-norms of its buckets into `norms` (r, buckets, 1)."""
+    def round(self, part: Tensor, span: Tensor) -> None:
+        """Round a tile, and write Δ · size into `span` (r, buckets, 1); for signs, half of it: the 1-norm."""
         y = self.y
         if part.dtype != y.dtype:
             part = part.to(y.dtype)
         torch.abs(part, out=y)
         if self.long:  # where torch's sum would depend on the number of threads
-            y.numpy().sum(2, keepdims=True, out=norms.numpy())
+            y.numpy().sum(2, keepdims=True, out=span.numpy())
         else:
-            torch.sum(y, 2, keepdim=True, out=norms)
+            torch.sum(y, 2, keepdim=True, out=span)
         if self.base > 2:
-            torch.addcdiv(self.middle, part, norms.clamp(min=self.tiny), value=self.factor, out=y)
+            ratio = torch.linalg.vector_norm(y, dim=2, keepdim=True).div_(span.clamp(min=self.tiny))
+            span.mul_(
+                ratio.square_().mul_(self.width * self.size).clamp_(self.width, 2)
+            )  # squares may have underflowed
+            torch.addcdiv(self.middle, part, span.clamp(min=self.tiny), value=self.size, out=y)
             y.clamp_(0, self.base - 1)
         if not self.cpu:
             self.codes.copy_(self.flat if self.base > 2 else (part >= 0).flatten(1))

@@ -8,7 +8,7 @@ import torch
 import gossip
 from gossip.compress.coding.tiles import TILE
 
-WIDTHS = {1: 2.0, 2: 1.248, 3: 0.7345, 4: 0.4201}
+WIDTHS = {1: 2.0, 2: 0.7944, 3: 0.4676, 4: 0.2675}
 
 
 def made(bits: int, bucket: int | None = 256):
@@ -25,9 +25,8 @@ def test_each_number_becomes_the_nearest_level_of_its_bucket(bits, d, bucket):
     x = gaussian(3, d) * torch.logspace(-3, 3, d, dtype=torch.float64)
     expected = []
     for part in x.split(bucket, 1):
-        levels = (
-            (torch.arange(2**bits, dtype=x.dtype) - (2**bits - 1) / 2) * WIDTHS[bits] * part.abs().mean(1, keepdim=True)
-        )
+        mean, square = part.abs().mean(1, keepdim=True), part.square().mean(1, keepdim=True)
+        levels = (torch.arange(2**bits) - (2**bits - 1) / 2) * torch.minimum(WIDTHS[bits] * square / mean, 2 * mean)
         expected.append(levels.gather(1, (part[:, :, None] - levels[:, None]).abs().argmin(2)))
     payload = made(bits, bucket)(x)
     into = torch.zeros_like(x)
@@ -46,12 +45,16 @@ def test_bytes_and_the_loss_on_gaussian_rows(bits, loss):
 
 
 @pytest.mark.parametrize("bits", WIDTHS)
-def test_delta_holds_for_a_spike_and_is_reached_by_one_number(bits):
-    def gain(x):
-        return 1 - float((made(bits)(x).dense() - x).square().sum() / x.square().sum())
+def test_delta_holds_for_spikes_of_every_width(bits):
+    x = torch.ones(256, 256, dtype=torch.float64).tril()
+    gain = 1 - (made(bits)(x).dense() - x).square().sum(1) / x.square().sum(1)
+    assert float(gain.min()) >= made(bits).delta(600) * (1 - 1e-9) > 0.7 / 256
 
-    assert gain(torch.eye(1, 600, dtype=torch.float64)) >= made(bits).delta(600) * (1 - 1e-9) > 0.8 / 256
-    assert gain(torch.ones(1, 1, dtype=torch.float64)) == pytest.approx(made(bits).delta(1))
+
+def test_four_bits_keep_most_of_a_heavy_tail():
+    """Levels that follow the mean magnitude alone lose almost half of it."""
+    x = gaussian(1, 256 * 100) ** 3
+    assert (made(4)(x).dense() - x).square().sum() < 0.2 * x.square().sum()
 
 
 def test_signs_with_one_scale_stay_as_released():
