@@ -17,17 +17,15 @@ from pathlib import Path
 from typing import Any
 
 import hydra
-from omegaconf import DictConfig, OmegaConf
+from omegaconf import DictConfig
 
 from experiments.config import command_line, restarts
+from experiments.config.schema import CONF
 from experiments.record.settings import word
 from experiments.runners.outcome import under_torchrun
 
+
 # What imports torch is imported when a job begins: --help and misspelt words are answered at once.
-CONF = Path(__file__).parent / "conf"
-OmegaConf.register_new_resolver("mul", lambda a, b: a * b, replace=True)
-
-
 def run(config: dict[str, Any], folder: Path, *more: Any, **options: Any) -> Any:
     """One run of a resolved config, recorded in `folder`: see `experiments.runners.job.run`."""
     from experiments.runners import job

@@ -311,21 +311,16 @@ def refuse_local_steps(algorithm: Algorithm, local_steps: int) -> None:
         )
 
 
-def refuse_to_skip(nonfinite: str, algorithm: Algorithm, elsewhere: bool = False) -> None:
-    """Refuse `nonfinite="skip"` if no worker can be left out of an exchange; `elsewhere`: with another clock, buckets, …."""
+def refuse_to_skip(nonfinite: str, algorithm: Algorithm) -> None:
+    """Refuse `nonfinite="skip"` if no worker can be left out of an exchange."""
     if nonfinite not in ("stop", "skip"):
         raise ValueError(
             f'nonfinite={nonfinite!r} is not "stop" or "skip". It says what NaN in a model does. Give one of these.'
         )
-    if nonfinite == "skip" and (elsewhere or not algorithm.may_be_left_out):
-        situation = (
-            "with buckets, faults, attacks or another clock than lockstep"
-            if elsewhere
-            else f"with {type(algorithm).__name__}"
-        )
+    if nonfinite == "skip" and not algorithm.may_be_left_out:
         raise Incompatible(
-            f'nonfinite="skip" {situation}. A worker can only be left out of an exchange of whole models that nobody remembers. '
-            'Use "stop", or DPSGD or SGP in rounds.'
+            f'nonfinite="skip" with {type(algorithm).__name__}. A worker can only be left out of an exchange of whole models '
+            'that nobody remembers. Use "stop", or DPSGD or SGP.'
         )
 
 

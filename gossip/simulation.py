@@ -29,6 +29,7 @@ from gossip.runs import BITS, MESSAGES, LockstepRun, RunOptions
 from gossip.state.buffers import mixes
 from gossip.state.heap import keep_freed_memory
 from gossip.step_size.search import prepare
+from gossip.support import check_support
 from graphs import Incompatible, Schedule, Topology, as_schedule
 from graphs.limits import check_memory
 from graphs.numbers import whole
@@ -143,21 +144,39 @@ def simulate(
     keep_freed_memory()
     schedule, rounds, every = as_schedule(mixing), whole("rounds", rounds, 0), whole("every", every, 1)
     faults, lossless = faults if isinstance(faults, Faults | None) else Faults(faults), schedule
-    if faults is not None and isinstance(algorithm, Algorithm):
+    _refuse_kinds(algorithm, clock, cost, attack)
+    mix = mixes(buffers)
+    settings = {
+        "asynchronous": None if clock is None else "clock=gossip.Asynchronous(…)",
+        "step_function": "a function for local_steps" if callable(local_steps) else None,
+        "overlap": f"overlap={overlap}" if overlap else None,
+        "buffers": 'buffers="mix"' if mix else None,
+        "nonfinite": 'nonfinite="skip"' if nonfinite == "skip" else None,
+        "faults": None if faults is None else "faults",
+        "attack": None if attack is None else f"attack={attack!r}",
+    }
+    check_support("simulate", settings)
+    if faults is not None:
         faults.check(links_of(lossless, faults), algorithm, real=False, rounds=rounds)
         schedule = drop_messages(lossless, algorithm, faults.loss, seed)
-    _check(algorithm, schedule, clock, cost, attack, overlap=overlap, local_steps=local_steps, force=force)
-    refuse_to_skip(nonfinite, algorithm, clock is not None or attack is not None)
+    if clock is None:
+        check(
+            algorithm, schedule, overlap=overlap, local_steps=2 if callable(local_steps) else local_steps, force=force
+        )
+    else:
+        clock.check(algorithm, schedule, force=force)
+        refuse_local_steps(algorithm, cast("int", local_steps))
+    refuse_to_skip(nonfinite, algorithm)
     n, x = schedule.n, _start(task, x0, schedule.n)
     if algorithm.adds_noise and (batch := getattr(algorithm, "batch", 1)) > 1:
         task = with_clipped_examples(task, cast("Any", algorithm).clip, batch)
     function: Any = getattr(task, "gradient", task)
     algorithm = prepare(algorithm, schedule, x.shape[1], getattr(task, "layout", None))
-    kept, mix = buffers_of(task), mixes(buffers)
-    if mix and (clock is not None or not (kept or hasattr(task, "oracle"))):
+    kept = buffers_of(task)
+    if mix and not (kept or hasattr(task, "oracle")):
         raise ValueError(
-            'buffers="mix" with a clock, or for a task without an `oracle`. The buffers of its gossip.Oracle are mixed after '
-            'each round in lockstep. Use buffers="local".'
+            'buffers="mix" for a task without an `oracle`. The buffers of its gossip.Oracle are mixed after each round. Use '
+            'buffers="local".'
         )
     stops = chain(range(every, rounds, every), [rounds])
     if clock is not None:
@@ -222,33 +241,11 @@ def spread_rows(x: Tensor, workers: Sequence[int], n: int) -> Tensor:
     return models
 
 
-def _check(
-    algorithm: Any, schedule: Schedule, clock: Any, cost: Any, attack: Any, *, force: bool, **options: Any
-) -> None:
+def _refuse_kinds(algorithm: Any, clock: Any, cost: Any, attack: Any) -> None:
     if not isinstance(algorithm, Algorithm):
         raise TypeError(f"simulate got {algorithm!r} for an algorithm. It takes an instance. Pass gossip.DPSGD(), say.")
-    varies = callable(options["local_steps"])
-    if clock is None:
-        check(algorithm, schedule, force=force, **options | ({"local_steps": 2} if varies else {}))
-    else:
-        if varies:
-            raise ValueError(
-                "local_steps is a function, which says how many steps a round has, and a clock has no rounds. Give a number, or "
-                "gossip.Asynchronous(interval=…)."
-            )
-        if options["overlap"]:
-            raise ValueError(
-                "overlap=True under an asynchronous clock. There is no round to overlap with, as nobody waits for one. Leave "
-                "it out."
-            )
-        if not isinstance(clock, Asynchronous):
-            raise TypeError(f"clock={clock!r} is no gossip.Asynchronous(…). Pass one, or None for rounds in lockstep.")
-        clock.check(algorithm, schedule, force=force)
-        refuse_local_steps(algorithm, options["local_steps"])
-        if attack is not None:
-            raise ValueError(
-                f"attack={attack!r} with a clock. Attacks are of rounds in lockstep. Leave out one of the two."
-            )
+    if not isinstance(clock, Asynchronous | None):
+        raise TypeError(f"clock={clock!r} is no gossip.Asynchronous(…). Pass one, or None for rounds in lockstep.")
     if not isinstance(attack, Attack | None):
         raise TypeError(
             f"attack={attack!r} is no attack. Pass one of gossip.attacks, such as gossip.attacks.SignFlip((0,))."

@@ -1,4 +1,4 @@
-"""Imports run one way, stay light, and torch.distributed has one door."""
+"""Imports run one way, have no cycles, stay light, and torch.distributed has one door."""
 
 import ast
 import functools
@@ -8,6 +8,7 @@ import subprocess
 import sys
 from pathlib import Path
 
+import networkx
 import pytest
 
 ROOT = Path(__file__).parent.parent
@@ -45,6 +46,7 @@ ROOMS += (
     "local_steps",
     "clocks",
     "membership",
+    "support",
     "runs",
     "simulation",
     "planning",
@@ -61,6 +63,13 @@ def parsed(path: Path) -> ast.Module:
     return ast.parse(path.read_text())
 
 
+def source_of(node: ast.ImportFrom, path: Path) -> str:
+    """The absolute name of the module after `from`."""
+    parents = list(path.relative_to(ROOT).parent.parts)
+    base = parents[: len(parents) + 1 - node.level] if node.level else []
+    return ".".join([*base, *([node.module] if node.module else [])])
+
+
 @functools.cache
 def imports(path: Path) -> set[str]:
     """Absolute names of all modules that a file imports, wherever in the file."""
@@ -69,9 +78,7 @@ def imports(path: Path) -> set[str]:
         if isinstance(node, ast.Import):
             found |= {alias.name for alias in node.names}
         elif isinstance(node, ast.ImportFrom):
-            parents = list(path.relative_to(ROOT).parent.parts)
-            base = parents[: len(parents) + 1 - node.level] if node.level else []
-            name = ".".join([*base, *([node.module] if node.module else [])])
+            name = source_of(node, path)
             found |= {name} | {f"{name}.{alias.name}" for alias in node.names}
     return found
 
@@ -91,6 +98,34 @@ def test_imports_run_one_way():
     wrong = [f for f in FILES["graphs"] if top(f) & {"gossip", "experiments"}]
     wrong += [f for f in FILES["gossip"] if "experiments" in top(f)]
     assert wrong == []
+
+
+def cycles(imported: dict[str, set[str]]) -> list[list[str]]:
+    """The groups of modules that import each other, directly or not."""
+    graph = networkx.DiGraph((module, other) for module, others in imported.items() for other in others - {module})
+    return sorted(sorted(group) for group in networkx.strongly_connected_components(graph) if len(group) > 1)
+
+
+def modules_imported(path: Path, known: set[str]) -> set[str]:
+    """The modules that a file imports. `from package import module` imports only the module, and any other name the package."""
+    found = set()
+    for node in ast.walk(parsed(path)):
+        if isinstance(node, ast.Import):
+            found |= {alias.name for alias in node.names}
+        elif isinstance(node, ast.ImportFrom):
+            base = source_of(node, path)
+            found |= {name if (name := f"{base}.{alias.name}") in known else base for alias in node.names}
+    return found & known
+
+
+def test_no_modules_import_each_other():
+    """Not even inside a function, or for types alone."""
+    paths = [path for files in FILES.values() for path in files]
+    modules = {".".join(p.relative_to(ROOT).with_suffix("").parts).removesuffix(".__init__"): p for p in paths}
+    imported = {name: modules_imported(path, set(modules)) for name, path in modules.items()}
+    assert cycles(imported) == []
+    imported["gossip.runs"].add("gossip.simulation")
+    assert cycles(imported) == [["gossip.runs", "gossip.simulation"]]
 
 
 def test_only_the_transport_knows_torch_distributed():

@@ -16,9 +16,9 @@ from omegaconf import DictConfig
 from omegaconf.errors import OmegaConfBaseException
 
 from experiments.config import command_line, own_files, schema
+from experiments.config.schema import CONF
 from experiments.record.files import printable
 from experiments.runners.outcome import WorkerError
-from experiments.train import CONF
 
 
 @contextlib.contextmanager

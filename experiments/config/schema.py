@@ -17,7 +17,9 @@ from omegaconf import DictConfig, OmegaConf, flag_override
 
 from experiments.config import epochs, own_files
 from experiments.config.secret import mask
-from experiments.record import keys, tensorboard
+from experiments.record import keys
+
+CONF = Path(__file__).parent.parent / "conf"
 
 
 @dataclass
@@ -88,6 +90,7 @@ def _clock(default: str, algorithm: str, launch: str) -> str:
 
 OmegaConf.register_new_resolver("clock", _clock, replace=True)
 ConfigStore.instance().store(name="schema", node=Schema)
+OmegaConf.register_new_resolver("mul", lambda a, b: a * b, replace=True)
 OmegaConf.register_new_resolver("share", lambda part, whole: int(part * whole), replace=True)
 KEYS = tuple(field.name for field in fields(Schema))
 GROUPS = tuple(field.name for field in fields(Schema) if field.type is Any)
@@ -114,7 +117,7 @@ def resolved(config: DictConfig, given: Sequence[str] = (), objects: dict[str, A
     plain: dict[str, Any] = cast("dict[str, Any]", OmegaConf.to_container(config, resolve=True)) | overruled
     if all(plain.get(name) is None for name in epochs.REPLACES):
         return plain
-    from experiments.runners.building import task_of  # here, as it imports torch, which --help does not need
+    from experiments.data.building import task_of  # here, as it imports torch, which --help does not need
 
     check(plain)
     if "device" in plain["task"]:  # this process has not chosen its GPU yet
@@ -164,8 +167,7 @@ def check(config: dict[str, Any]) -> None:
     }.items():
         if config[name] not in choices:
             raise ValueError(f"{name}={config[name]!r} is not one of {', '.join(str(c).lower() for c in choices)}")
-    if config["track"] == "tensorboard":
-        tensorboard.check()
+    keys.check_installed(config["track"])
     from gossip.devices import checked_device  # here, as --help does not need torch
 
     kind = checked_device(config["device"])

@@ -1,5 +1,6 @@
 """The names of metrics and of x-axes; without torch, whose import takes longer than a comparison."""
 
+import importlib.util
 import re
 from collections.abc import Collection, Iterable, Mapping
 
@@ -62,3 +63,11 @@ def title(key: str) -> str:
         forms = {"average": f"{name} of the averaged model", "mean": f"mean {name} of the workers"}
         return forms.get(found[1], f"{name} of the {found[1]} worker")
     return units.get(key, key.removeprefix("eval/").replace("/", " "))
+
+
+def check_installed(track: str) -> None:
+    """Raise ValueError if this one of the `TRACKERS` needs a package that is not installed."""
+    if track == "tensorboard" and importlib.util.find_spec("tensorboard") is None:
+        raise ValueError(
+            "track=tensorboard, and TensorBoard is not installed. It is an extra. pip install '.[tensorboard]' in the clone"
+        )

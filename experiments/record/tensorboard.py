@@ -4,7 +4,6 @@ TensorBoard has only a step and a time for x. So each x-axis is a TensorBoard ru
 `samples` and `bits` have these as steps, and seconds of training as time ("relative"); `simulated` has the simulated seconds.
 """
 
-import importlib.util
 import time
 from collections.abc import Mapping
 from pathlib import Path
@@ -16,14 +15,6 @@ from experiments.record.settings import encode
 
 FOLDER = "tensorboard"
 STEPS = ("round", "samples", "bits")
-
-
-def check() -> None:
-    """Raise ValueError if TensorBoard is not installed."""
-    if importlib.util.find_spec("tensorboard") is None:
-        raise ValueError(
-            "track=tensorboard, and TensorBoard is not installed. It is an extra. pip install '.[tensorboard]' in the clone"
-        )
 
 
 class Events:

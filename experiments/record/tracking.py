@@ -161,7 +161,7 @@ def tracker(
             f"track={track!r} is not one of {', '.join(keys.TRACKERS)}. It says who shows the metrics. Give one of these."
         )
     if track == "tensorboard":
-        tensorboard.check()
+        keys.check_installed(track)
         try:
             return Tracker(tensorboard.Events(config, Path(folder)), Path(folder), "TensorBoard")
         except Exception as error:  # from its packages or the disk

@@ -132,7 +132,7 @@ def default_choice(entry: str | None) -> str | None:
 
 def _is_float(key: str) -> bool:
     """Whether the schema converts a key's 0 into 0.0."""
-    from experiments.config.schema import Schema  # here, as it imports this module
+    from experiments.config.schema import Schema  # here, as it imports Hydra
 
     return Schema.__annotations__.get(key) in (float, float | None)
 

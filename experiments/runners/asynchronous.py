@@ -17,31 +17,9 @@ from experiments.record import metrics
 from experiments.runners.buffers import restore_buffers, saved_buffers
 from experiments.runners.setup import Setup
 from gossip import checkpoint
-from gossip.algorithm import refuse_local_steps
 from gossip.oracle.buffers import buffers_of
 
 log = logging.getLogger(__name__)
-
-
-def check(config: Mapping[str, Any], clock: gossip.Asynchronous, algorithm: Any, schedule: Any) -> None:
-    """Refuse what the asynchronous clock cannot do."""
-    if config["overlap"]:
-        raise gossip.Incompatible(
-            "overlap=true with clock=asynchronous. There nobody waits for a round. Set overlap=false; clock.wait=false "
-            "lets a worker compute while its message is in flight."
-        )
-    if config.get("faults"):
-        raise gossip.Incompatible(
-            "faults with clock=asynchronous. Faults happen in rounds or in real time. Use clock=lockstep or clock=live."
-        )
-    if config["resume"] is not None and config["resume_average"]:
-        raise ValueError(
-            "resume_average=true with clock=asynchronous. Its gradients in flight belong to the saved workers. Resume "
-            "with the same n."
-        )
-    clock.parted(config["n"])
-    clock.check(algorithm, schedule, config["force"])
-    refuse_local_steps(algorithm, config["local_steps"])
 
 
 class EventRun:

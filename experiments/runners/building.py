@@ -10,14 +10,14 @@ from omegaconf import OmegaConf
 
 import gossip
 import graphs
-from experiments.data.protocols import Task
-from experiments.data.tasks.held_out import hold_out
-from experiments.runners import asynchronous, live
+from experiments.data.building import task_of
+from experiments.runners import live
 from experiments.runners.devices import select_device
 from experiments.runners.launch import under_torchrun
 from experiments.runners.protocol import with_protocol
 from experiments.runners.setup import Setup
-from gossip.algorithm import refuse_to_skip
+from experiments.runners.support import refuse_conflicts
+from gossip.algorithm import refuse_local_steps, refuse_to_skip
 from gossip.attacked import AttackedNetwork
 from gossip.attacks import Attack, LabelFlip
 from gossip.faults import Kill, Pause
@@ -39,18 +39,6 @@ def clock_of(config: Mapping[str, Any]) -> gossip.Asynchronous | Literal["live"]
 
 def _part(nodes: Any, objects: Mapping[str, Any], name: str) -> Any:
     return objects[name] if name in objects else instantiate(nodes[name])
-
-
-def task_of(config: Mapping[str, Any], task: Any = None) -> Task:
-    """The task of a config, or the one that is given, without the samples that the config holds out."""
-    if task is None:
-        task = instantiate(OmegaConf.create({"task": config["task"]}).task)  # errors name the key
-    if task.n != config["n"]:
-        raise ValueError(
-            f"n={config['n']} and the task has {task.n} workers. Both must be the same. Leave task.n=${{n}} as it is."
-        )
-    hold_out(task, config["validation"], config["worker_tests"], config["seed"])
-    return task
 
 
 def build(config: Mapping[str, Any], objects: Mapping[str, Any] | None = None) -> Setup:
@@ -76,6 +64,7 @@ def _build(config: Mapping[str, Any], objects: Mapping[str, Any] | None) -> Setu
         faults = gossip.Faults(faults)
     if faults is not None:
         faults = _timed(faults, config["rounds"])
+    refuse_conflicts(config, clock, faults)
     lossless = None
     if faults is not None and faults.loss and clock != "live":
         lossless, schedule = schedule, drop_messages(schedule, algorithm, faults.loss, config["seed"])
@@ -85,19 +74,17 @@ def _build(config: Mapping[str, Any], objects: Mapping[str, Any] | None) -> Setu
             f"of {config['n']} workers, or n={schedule.n}."
         )
     if isinstance(clock, gossip.Asynchronous):
-        asynchronous.check(config, clock, algorithm, schedule)
+        clock.parted(config["n"])
+        clock.check(algorithm, schedule, config["force"])
+        refuse_local_steps(algorithm, config["local_steps"])
     else:
         gossip.check(
             algorithm, schedule, overlap=config["overlap"], local_steps=config["local_steps"], force=config["force"]
         )
-    if config.get("buffers") == "mix" and clock is not None:
-        raise gossip.Incompatible(
-            "buffers=mix with another clock than lockstep. Buffers are mixed after each round, and this clock has none. Use "
-            "buffers=local; the average model gets statistics of all workers either way."
-        )
-    refuse_to_skip(config["nonfinite"], algorithm, clock is not None or bool(nodes.attack))
+    refuse_to_skip(config["nonfinite"], algorithm)
     if faults is not None:
-        _check_faults(faults, config, links_of(lossless or schedule, faults, topology), algorithm)
+        links, real = links_of(lossless or schedule, faults, topology), config["launch"]["kind"] == "workers"
+        faults.check(links, algorithm, real, config["rounds"])
     task = task_of(config, (objects or {}).get("task"))
     algorithm = with_protocol(algorithm, config, task)
     start = task.initial()
@@ -118,10 +105,10 @@ def _build(config: Mapping[str, Any], objects: Mapping[str, Any] | None) -> Setu
         gossip.Timeline(cost, config["n"])  # refuses tables of fewer workers
     attack = instantiate(nodes.attack) if nodes.attack else None
     if attack is not None:
-        _check_attack(attack, config, clock, task, schedule)
+        _check_attack(attack, task, schedule)
     setup = Setup(task, algorithm, schedule, topology, cost, faults, attack, clock, lossless=lossless)
     if clock == "live":
-        live.check(config, setup, under_torchrun())
+        live.check(config, setup)
     return setup
 
 
@@ -183,13 +170,8 @@ def _compile(task: Any, config: Mapping[str, Any]) -> None:
         )
 
 
-def _check_attack(attack: Attack, config: Mapping[str, Any], clock: Any, task: Any, schedule: Schedule) -> None:
-    """Refuse an attack that cannot run here; flip the task's labels for `LabelFlip`."""
-    if under_torchrun() or config["launch"]["kind"] != "here" or clock is not None or config["faults"]:
-        raise gossip.Incompatible(
-            "attack=… in a run of several processes, with faults or with another clock than lockstep. Attackers know what all "
-            "others send, in rounds. Use launch=here, clock=lockstep and faults=none."
-        )
+def _check_attack(attack: Attack, task: Any, schedule: Schedule) -> None:
+    """Refuse an attack that does not fit the run; flip the task's labels for `LabelFlip`."""
     AttackedNetwork(schedule, attack)  # checks the attackers' numbers
     if isinstance(attack, LabelFlip):
         if not hasattr(task, "flip_labels"):
@@ -208,22 +190,3 @@ def _timed(faults: gossip.Faults, rounds: int) -> gossip.Faults:
         return dataclasses.replace(event, round=rounds // 2) if untimed else event
 
     return gossip.Faults(tuple(map(timed, faults.events)))
-
-
-def _check_faults(faults: gossip.Faults, config: Mapping[str, Any], topology: Any, algorithm: gossip.Algorithm) -> None:
-    launch = config["launch"]["kind"]
-    if under_torchrun():
-        raise ValueError(
-            "faults under torchrun. It ends all processes when one dies. Start the run without torchrun, by "
-            "launch=workers."
-        )
-    if launch == "blocks":
-        raise gossip.Incompatible(
-            "faults with launch=blocks. There a death would take several workers. Use launch=workers or launch=here."
-        )
-    if config["cost"] and launch == "workers" and any(kill.seconds is not None for kill in faults.kills):
-        raise gossip.Incompatible(
-            "cost with a death at seconds of real time. Simulated seconds need the bytes that each worker sent, and a dead "
-            "worker cannot report them. Give the round of the death, or leave out cost."
-        )
-    faults.check(topology, algorithm, real=launch == "workers", rounds=config["rounds"])

@@ -12,7 +12,6 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-import gossip
 from experiments.record import metrics
 from experiments.record.settings import refuse_another_run
 from experiments.record.workers import Evaluation
@@ -23,6 +22,7 @@ from experiments.runners.supervisor import Member
 from gossip import checkpoint
 from gossip.checkpoint.lazy import loaded
 from gossip.checkpoint.transfer import normalised
+from gossip.clocks.finite import finite
 from gossip.clocks.gradient import StaleGradient
 from gossip.clocks.live.checks import edges_of
 from gossip.clocks.live.clock import Live
@@ -47,17 +47,8 @@ class Snapshot(NamedTuple):
     buffers: dict[str, Any] | None = None
 
 
-def check(config: Mapping[str, Any], setup: Setup, torchrun: bool) -> None:
-    """Refuse options that the live clock cannot run."""
-    if config["launch"]["kind"] != "workers" or torchrun:
-        raise gossip.Incompatible(
-            "clock=live runs in real time, and launch is not workers. It needs a process per worker. Set launch=workers; "
-            "clock=asynchronous simulates it, and under torchrun gossip.wrap(…, clock='live') runs it."
-        )
-    if clash := [f"{name}={config[name]}" for name in ("overlap", "cost") if config[name]]:
-        raise gossip.Incompatible(
-            f"clock=live cannot take {', '.join(clash)}. Its exchanges always overlap, and its seconds are real. Leave it out."
-        )
+def check(config: Mapping[str, Any], setup: Setup) -> None:
+    """Refuse an algorithm, a schedule or a pace that the live clock cannot run."""
     refuse_unless_pairwise(setup.algorithm)
     edges_of(setup.schedule)
     _paces(config)
@@ -65,11 +56,6 @@ def check(config: Mapping[str, Any], setup: Setup, torchrun: bool) -> None:
 
 def resumable(config: Mapping[str, Any], setup: Setup) -> int:
     """The round to resume from, by the steps in all workers' checkpoints; refuses those of another algorithm or model."""
-    if config["resume_average"]:
-        raise ValueError(
-            "resume_average=true with clock=live. Each worker of a live run continues from its own checkpoint. Resume with the "
-            "same n, and without resume_average."
-        )
     steps = 0
     with tempfile.TemporaryDirectory(prefix="gossip-") as folder:
         topology, x = complete(1), setup.task.initial()[None].clone()
@@ -120,6 +106,7 @@ def work(
         answers=bool(member.restarts),  # others first load their checkpoint, or report their model of round 0
         common_start=True,
         incidents=member.incidents,
+        nonfinite=config["nonfinite"],
     )
     if member.restarts and not row.received_model:
         send({"event": f"worker {member.worker} came back too late"})
@@ -148,6 +135,9 @@ class Worker:
         self.loss, self.began = math.nan, time.perf_counter()
         self.buffers = buffers_of(setup.task)
         self.snapshots = 0  # the number of evaluations for which a snapshot was sent
+        self.repairs = (
+            0  # exchanges that have replaced a model that was not finite, and after which the buffers were renewed
+        )
         self.saved = 0  # the round of the last checkpoint
         if "buffers" in row.extra:
             self.buffers.load([self.worker], [row.extra["buffers"]])
@@ -190,10 +180,15 @@ class Worker:
                 time.sleep(max(0.0, pace - (time.perf_counter() - started)))
             with row.hold() as x:
                 row.step(StaleGradient(g, x, row.algorithm), z, row.scale() if reweight else 1.0)
+            if (repairs := row.left_out) > self.repairs and finite(z):
+                self.repairs = repairs
+                self.buffers.renew(rows)
             if int(row.step_counts[worker]) % steps == 0:
                 row.exchange()
             self._save()
         report = row.finish(rounds=config["clock"].get("consensus"))
+        if row.left_out:
+            self.buffers.renew(rows)
         self._save(last=True)
         self._send_snapshot(config["rounds"], report)
 
@@ -201,6 +196,8 @@ class Worker:
         """Send the model to the launcher for each evaluation that is due."""
         every, rounds = self.config["evaluate_every"], self.config["rounds"]
         while self.snapshots * every <= self.done and self.snapshots * every < rounds:
+            if self.config["nonfinite"] == "skip" and not finite(self.row.x):
+                return  # until an exchange has repaired it
             self._send_snapshot(self.snapshots * every)
             self.snapshots += 1
 
@@ -317,6 +314,8 @@ class Viewer:
             names = ("exchanges", "answers", "busy", "seconds waited", "seconds per exchange")
             names += tuple(f"staleness/{of}/{value}" for of in ("gradient", "exchange") for value in ("mean", "max"))
             row |= {f"live/{name.replace(' ', '_')}": sum(r[name] for r in reports) / len(reports) for name in names}
+            if self.config["nonfinite"] == "skip":
+                row["nonfinite/left_out"] = sum(report["left out, not finite"] for report in reports)
             share = reports[0]["share"]
             row |= {"live/share/smallest": min(share), "live/share/largest": max(share)}
         return row

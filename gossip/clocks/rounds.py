@@ -1,9 +1,10 @@
-"""Rounds: the one place that knows the order of a round. `lockstep`, `simulate`, `wrap` and runs with faults drive it."""
+"""Rounds: the one place that knows the order of a round. `gossip.runs`, `wrap` and `lockstep` advance it."""
 
 import contextlib
 from collections.abc import Callable, Iterator
 from typing import Any
 
+import torch
 from torch import Tensor
 
 from gossip.algorithm import Algorithm, Gradient, State
@@ -80,6 +81,12 @@ class Rounds:
         """The hosted workers' models (m, d), a live view."""
         return self.algorithm.params(self.state)
 
+    @property
+    def worker_ids(self) -> Tensor:
+        """(m,) the hosted workers. Once a worker is absent, the ids after it differ from the rows of the network."""
+        ids = self.net.meter.ids
+        return self.net.workers if ids[-1] == len(ids) - 1 else torch.tensor(ids)[self.net.workers]
+
     def step(self, grad: Gradient) -> None:
         """One local step along `grad(x)`; after the last one of a round the exchange."""
         self.compute(grad)
@@ -121,7 +128,7 @@ class Rounds:
 
     def _meet(self, round: int) -> None:
         self.net.begin(round)
-        with naming(self.net.workers, self._place):
+        with naming(self.worker_ids, self._place):
             self._arrived(self.algorithm.communicate(self.state, self.net))
         self.unmixed = 0
 
@@ -155,7 +162,7 @@ class Rounds:
         if self.unmixed:
             self._meet(self.rounds)
         if self.net.n == 1:
-            with naming(self.net.workers, self._place):
+            with naming(self.worker_ids, self._place):
                 refuse_in(self.models)
 
     def _place(self) -> str:
@@ -166,13 +173,13 @@ class Rounds:
     def send(self) -> None:
         """Begin the round by its message, which is then in flight."""
         self.net.begin(self.rounds)
-        with naming(self.net.workers, self._place):
+        with naming(self.worker_ids, self._place):
             self.algorithm.send(self.state, self.net)
         self.in_flight, self.unmixed = True, 0
 
     def receive(self) -> None:
         """Apply the message in flight."""
-        with naming(self.net.workers, self._place):
+        with naming(self.worker_ids, self._place):
             self._arrived(self.algorithm.receive(self.state, self.net))
         self.in_flight = False
 

@@ -132,6 +132,8 @@ class LiveMember(Member):
             answers=False,
             common_start=self._mean is not None,
             incidents=self._incidents,
+            nonfinite=old.nonfinite,
+            integrity=old.integrity,
         )
         live.continue_from(old, view.workers, [steps for steps, _ in self._counts])
         self._offset = max(total for _, total in self._counts) - live.total

@@ -135,10 +135,14 @@ class WorkerBuffers:
             new = [[own.get(name, self._initial[name]).clone() for name in names] for own in each]
             self._mixed.mix_each(new, net.mix)
             self.update(workers, [own | dict(zip(names, values)) for own, values in zip(each, new)])
-        elif net.healed and self.statistics:
-            for worker in workers.tolist():
-                with self._replica.holding(self[worker]) as self.held[worker]:
-                    renew(self._replica.module)
+        elif net.healed:
+            self.renew(workers)
+
+    def renew(self, workers: Tensor) -> None:
+        """Let the statistics of these workers begin again where they are not finite."""
+        for worker in workers.tolist() if self.statistics else ():
+            with self._replica.holding(self[worker]) as self.held[worker]:
+                renew(self._replica.module)
 
     @cached_property
     def _replica(self) -> Replica:

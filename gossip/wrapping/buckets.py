@@ -72,6 +72,8 @@ class Buckets:
         self._used: dict[Tensor, tuple[Tensor | None, list[Tensor]]] = {}
         self._options: dict[str, str] = {}
         self._stepped = self._sent = 0
+        self.next_step = 1  # the local step that the next backward pass is for
+        self.local_steps = 1  # buckets are for the last step of each round
         if not is_torch_own(row.optimizer):
             log.warning(
                 "With buckets=%d, %s.step() is called once for each bucket. The result differs if it counts its calls or uses "
@@ -103,6 +105,11 @@ class Buckets:
         """Whether the backward pass has stepped some buckets of this round."""
         return self._stepped > 0
 
+    @property
+    def due(self) -> bool:
+        """Whether the next local step is taken in buckets."""
+        return self.enabled and self.next_step % self.local_steps == 0
+
     def begin(self, round: int) -> None:
         """Set the round whose W the next exchange uses."""
         for net in self.nets:
@@ -111,7 +118,7 @@ class Buckets:
     @torch.no_grad()
     def _ready(self, p: Tensor) -> None:
         """Called when a parameter has its gradient: step and send the next buckets that are complete."""
-        if not self.enabled or self.released:
+        if not self.due or self.released:
             return
         b = self._bucket[id(p)]
         if b < self._stepped:
@@ -144,7 +151,7 @@ class Buckets:
 
     def _send(self) -> None:
         net = self.nets[self._sent]
-        with naming(net.workers, lambda: f" at local step {net.round + 1}{self.row.not_finite(self.row.x)}"):
+        with naming(net.workers, lambda: f" at local step {self.next_step}{self.row.not_finite(self.row.x)}"):
             self.algorithm.send(self.states[self._sent], net)
         self._sent += 1
 
@@ -209,6 +216,7 @@ class BucketRounds(Rounds):
     ) -> None:
         super().__init__(algorithm, net, state, **options)
         self.buckets = Buckets(algorithm, net, state, row, count, integrity)
+        self.buckets.local_steps = self.local_steps
 
     @property
     def apart(self) -> bool:  # type: ignore[override]
@@ -221,12 +229,13 @@ class BucketRounds(Rounds):
 
     def compute(self, grad: Gradient | None, counts: bool = True) -> None:
         """Step the remaining buckets. Without buckets if nothing is exchanged, or if the step is skipped."""
-        if grad is None or not self.buckets.enabled:
+        if grad is None or not self.buckets.due:
             super().compute(grad, counts)
-            return
-        self.buckets.step()
-        self.steps += counts
-        self.unmixed += 1
+        else:
+            self.buckets.step()
+            self.steps += counts
+            self.unmixed += 1
+        self.buckets.next_step = self.steps + 1
 
     def _meet(self, round: int) -> None:
         """Send the remaining buckets, and receive all."""

@@ -108,11 +108,11 @@ def wrap(
             several local steps, True means during all of them, and a number k during the last k.
         interval: the time between two exchanges in seconds, in place of `local_steps`: the first step that ends later
             exchanges. Slow workers then take fewer steps, and the others hardly wait for them. Put the loop into
-            `with optimizer.join():`, as the workers' loops end at different exchanges.
+            `with optimizer.join():`, as the workers' loops end at different exchanges. The live clock needs no `join`.
         buckets: the number of groups of parameters. Each group is stepped and sent as soon as its gradients are complete, so
             the exchange of the last layers starts while the backward pass works on the first ones. The result is the same, to the
-            last bit. For algorithms whose exchange is x ← W x (DPSGD, SGP, gradient tracking), without overlap or local steps.
-            A step may have only one backward pass, and gradients, weights and learning rates must not be changed between
+            last bit. For algorithms whose exchange is x ← W x (DPSGD, SGP, gradient tracking), in the last step of a round.
+            That step may have only one backward pass, and gradients, weights and learning rates must not be changed between
             it and `step` (clipping, GradScaler).
         model: the module of these parameters. `buffers` and `average_model` need it for BatchNorm statistics. The ranks also
             compare the names of its parameters; an optimizer that was given `named_parameters()` knows them itself.
@@ -130,8 +130,9 @@ def wrap(
             worker, the step and the parameter. "skip" leaves the worker out, and it continues from its neighbours' average
             (see `gossip.network.skipping`; DPSGD, SGP, AllReduce). `report()` counts these cases.
         integrity: add a checksum (CRC-32) to every chunk of a message. If a byte was changed on its way, the run stops with an
-            error that names the sender, the round and the chunk. On one host, 40 MB take three times as long. Averages over all
-            workers have no checksum.
+            error that names the sender, the round and the chunk. With `on_loss="continue"` the exchange is dropped
+            instead, and under the live clock only the receiver stops. On one host, 40 MB take three times as long. Averages over
+            all workers have no checksum.
         force: run with a warning although the algorithm refuses the schedule.
         clock: "lockstep" returns a `GossipOptimizer`; "live" returns a `gossip.LiveOptimizer`, whose workers average in pairs
             and never wait (DPSGD, or Choco for compressed exchanges). Call its `finish()` at the end (else `disconnect()` does);
@@ -144,7 +145,7 @@ def wrap(
             continues. Train one optimizer only, and sum your own metrics by `optimizer.transport`.
 
     Raises:
-        Incompatible: the algorithm refuses the schedule, the overlap or the clock.
+        Incompatible: the algorithm refuses the schedule, the overlap or the clock, or two options conflict (`gossip.support`).
         ValueError: the ranks disagree on shapes, algorithm or schedule; the message names the first difference.
 
     >>> import gossip, graphs, tempfile                 # a single worker; under torchrun `connect()` needs no arguments

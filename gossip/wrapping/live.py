@@ -2,6 +2,7 @@
 
 import contextlib
 import os
+import time
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
@@ -11,12 +12,14 @@ from torch import Tensor, nn
 from gossip.algorithm import Algorithm
 from gossip.checkpoint.lazy import mapped
 from gossip.checkpoint.state import WorkerState
+from gossip.clocks.finite import finite
 from gossip.clocks.live.checks import edges_of
 from gossip.clocks.live.clock import Live
 from gossip.clocks.live.pair import refuse_unless_pairwise
 from gossip.membership.live import LiveMember
 from gossip.network.transport import Transport
 from gossip.network.transport_join import BEFORE_DISCONNECT
+from gossip.state.buffers import renew
 from gossip.step_size.search import prepare
 from gossip.wrapping.base import RunFacts, WrappedOptimizer
 from gossip.wrapping.gradient import LoopGradient
@@ -49,6 +52,8 @@ class LiveOptimizer(WrappedOptimizer):
         broadcast: start every worker from rank 0's model: all parameters, also frozen ones, and the buffers of `model`.
         reweight: multiply the learning rate by `Live.scale`, mean steps / own steps within [1/8, 8], so that the data of
             workers that step often do not count more.
+        interval: try to begin an exchange after the first step that ends so many seconds after the last one began.
+        nonfinite, integrity: see `Live`.
 
     Attributes:
         live: the row's exchanges; `live.report()` has their measurements.
@@ -82,6 +87,9 @@ class LiveOptimizer(WrappedOptimizer):
         seed: int = 0,
         broadcast: bool = True,
         reweight: bool = False,
+        interval: float = 0.0,
+        nonfinite: str = "stop",
+        integrity: bool = False,
     ) -> None:
         refuse_unless_pairwise(algorithm)
         topology = edges_of(schedule)
@@ -89,7 +97,8 @@ class LiveOptimizer(WrappedOptimizer):
         self._schedule, self._seed = schedule, seed
         self.local_steps, self.reweight, self._finished = local_steps, reweight, False
         facts = {"local_steps": local_steps, "seed": seed, "edges": topology.edge_index.tolist()}
-        facts = self._agree(algorithm, facts, broadcast)
+        self._interval, self._last_exchange, self._repairs = interval, time.perf_counter(), 0
+        facts = self._agree(algorithm, facts | {"nonfinite": nonfinite, "integrity": integrity}, broadcast)
         row = self.row
         algorithm = prepare(algorithm, schedule, row.layout.d, row.layout, named=row.named_layout)
         if self._elastic:  # alone, until it has entered the run
@@ -107,6 +116,8 @@ class LiveOptimizer(WrappedOptimizer):
             timeout=transport.timeout,
             answers=False,
             common_start=broadcast,
+            nonfinite=nonfinite,
+            integrity=integrity,
         )
         with self.live.hold() as x:
             self.z = x.clone()
@@ -144,9 +155,17 @@ class LiveOptimizer(WrappedOptimizer):
             self.live.step(None if self._overflow else grad, self.z, self.live.scale() if self.reweight else 1.0)
         self.row.refresh()
         self.row.end_step()
-        if self.steps % self.local_steps == 0:
-            self.live.exchange()
+        self._renew_buffers()
+        now = time.perf_counter()
+        if self.steps % self.local_steps == 0 and now - self._last_exchange >= self._interval and self.live.exchange():
+            self._last_exchange = now
         return None if evaluated is None else evaluated.loss
+
+    def _renew_buffers(self) -> None:
+        """Let buffers that are not finite begin again, once the loop sees a model that an exchange has repaired."""
+        if self._model is not None and (repairs := self.live.left_out) > self._repairs and finite(self.z):
+            self._repairs = repairs
+            renew(self._model)
 
     def consensus_distance(self) -> float:
         """(1/n) Σ_i ‖x_i − x̄‖² over all workers, now; every rank must call it."""
@@ -174,6 +193,7 @@ class LiveOptimizer(WrappedOptimizer):
                 self.transport.ends_with_barrier = self.live.all_finished
         self.z.copy_(self.live.x)
         self.row.refresh()
+        self._renew_buffers()
         self._finished = True
         return report
 

@@ -1,4 +1,4 @@
-"""The options of `wrap`: their valid values, and the combinations that are refused."""
+"""The options of `wrap`: their valid values, and what they need of the algorithm and the processes."""
 
 from dataclasses import dataclass
 from typing import Any
@@ -10,6 +10,7 @@ from gossip.algorithm import Algorithm, check, refuse_to_skip
 from gossip.membership.schedules import refuse_unless_restarts
 from gossip.network.transport import Transport
 from gossip.network.transport_elastic import ElasticTransport
+from gossip.support import check_support
 from gossip.wrapping.buckets import refuse_whole_rows
 from graphs import Incompatible, Schedule
 from graphs.numbers import WHOLE, whole
@@ -19,21 +20,6 @@ CHOICES = {
     "clock": {"lockstep": "rounds", "live": "pairs, without rounds"},
     "on_loss": {"stop": "an error", "continue": "with the remaining workers"},
 }
-# (option, other option, reason): at most one of the two may differ from its default.
-CONFLICTS = (
-    ("clock", "overlap", "live exchanges always overlap"),
-    ("clock", "buckets", "live exchanges always overlap"),
-    ("clock", "buffers", "buffers are local under the live clock"),
-    ("clock", "interval", "live workers never wait for each other"),
-    ("clock", "integrity", "live messages have no checksums"),
-    ("on_loss", "buckets", "a failed exchange is dropped whole"),
-    ("on_loss", "interval", "the remaining workers must take equally many steps"),
-    ("on_loss", "integrity", "a damaged message would count as a lost worker"),
-    ("interval", "local_steps", "both define when to exchange"),
-    ("interval", "buckets", "buckets are sent in each backward pass"),
-    ("buckets", "overlap", "buckets are sent in each backward pass"),
-    ("buckets", "local_steps", "buckets are sent in each backward pass"),
-)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -71,23 +57,25 @@ class WrapOptions:
             )
         if self.interval and not self.interval > 0:
             raise ValueError(f"interval={self.interval} is no positive number of seconds. Give one, or leave it out.")
-        if self.reweight and self.clock != "live":
-            raise ValueError(
-                "reweight=True has no effect without a live clock. In lockstep, all take equally many steps. Leave it out."
-            )
         whole("seed", self.seed)
-        for name, other, reason in CONFLICTS:
-            if self._is_set(name) and self._is_set(other):
-                raise Incompatible(
-                    f"{_keyword(self, name)} cannot be used with {_keyword(self, other)}: {reason}. "
-                    f"Set {_keyword(WrapOptions, other)}."
-                )
+        check_support("wrap", self._settings())
+
+    def _settings(self) -> dict[str, str | None]:
+        """The features of `gossip.support`, each as it was asked for."""
+        names = ("local_steps", "interval", "overlap", "buckets", "buffers", "integrity", "reweight", "on_loss")
+        settings = {name: self._keyword(name) if self._is_set(name) else None for name in names}
+        settings["nonfinite"] = self._keyword("nonfinite") if self.nonfinite == "skip" else None
+        return settings | {self.clock: self._keyword("clock")}
 
     def _is_set(self, name: str) -> bool:
         value = getattr(self, name)
         if name == "local_steps" and not isinstance(value, WHOLE):  # `check` has the better message
             return False
         return bool(value) and value != getattr(WrapOptions, name)
+
+    def _keyword(self, name: str) -> str:
+        value = getattr(self, name)
+        return f'{name}="{value}"' if isinstance(value, str) else f"{name}={value}"
 
     def check(
         self, algorithm: Algorithm, schedule: Schedule, model: nn.Module | None = None, process_group: Any = None
@@ -97,10 +85,8 @@ class WrapOptions:
             raise ValueError(
                 'buffers="mix" needs the model. The optimizer does not know the module\'s buffers. Pass model=….'
             )
-        if self.on_loss == "continue" and process_group is not None:
-            raise Incompatible(
-                'on_loss="continue" cannot be used with process_group: all ranks connect again after a loss. Leave one out.'
-            )
+        if process_group is not None:
+            check_support("wrap", self._settings() | {"process_group": "process_group"})
         check(algorithm, schedule, overlap=self.overlap, local_steps=self.local_steps, force=self.force)
         if self.on_loss == "continue":
             refuse_unless_restarts(algorithm, schedule)
@@ -116,7 +102,7 @@ class WrapOptions:
                     f"buckets={self.buckets} cannot be used with a model under DDP. Its gradients are averaged after the "
                     "backward pass, in which buckets are sent. Leave buckets out."
                 )
-        refuse_to_skip(self.nonfinite, algorithm, self.clock == "live" or self.buckets > 1 or self.on_loss != "stop")
+        refuse_to_skip(self.nonfinite, algorithm)
 
     def check_transport(self, transport: Transport, schedule: Schedule) -> None:
         """Refuse options that do not fit the connected processes."""
@@ -160,13 +146,8 @@ class WrapOptions:
     def optimizer_arguments(self) -> dict[str, Any]:
         """The keyword arguments of the clock's optimizer, `GossipOptimizer` or `LiveOptimizer`."""
         common = {"seed": whole("seed", self.seed), "broadcast": self.broadcast, "local_steps": int(self.local_steps)}
+        common |= {name: getattr(self, name) for name in ("interval", "nonfinite", "integrity")}
         if self.clock == "live":
             return common | {"reweight": self.reweight}
-        names = ("overlap", "interval", "buckets", "on_loss", "nonfinite", "integrity")
+        names = ("overlap", "buckets", "on_loss")
         return common | {name: getattr(self, name) for name in names} | {"mix_buffers": self.buffers == "mix"}
-
-
-def _keyword(options: WrapOptions | type[WrapOptions], name: str) -> str:
-    """An option as it is written in a call; its default, if `options` is the class."""
-    value = getattr(options, name)
-    return f'{name}="{value}"' if isinstance(value, str) else f"{name}={value}"

@@ -244,11 +244,6 @@ class GossipOptimizer(WrappedOptimizer):
         Every step inside costs one more small all-reduce. Averages are always over all workers: under AllReduce, one whose loop
         has ended contributes a gradient of zero. Evaluate after the block, not inside.
         """
-        if self._member is not None:
-            raise Incompatible(
-                'join() cannot be used with on_loss="continue". The remaining workers must take equally many steps. Leave out '
-                "one of the two."
-            )
         self._joining = True
         try:
             yield
@@ -256,8 +251,13 @@ class GossipOptimizer(WrappedOptimizer):
             self._joining = False
         self._accept_writes()
         with torch.no_grad():
-            while self._any_active(0):
+            while True:
+                if self._member is not None:
+                    self._member.before_step()
+                if not self._any_active(0):
+                    break
                 self._refuse_others()
+                self._send(after_step=False)
                 self.run.compute(None)
                 self._exchange()
 
@@ -371,6 +371,7 @@ class GossipOptimizer(WrappedOptimizer):
         run.unmixed = run.unmixed if state.unmixed is None else state.unmixed
         if isinstance(run, BucketRounds):
             run.buckets.begin(run.rounds)
+            run.buckets.next_step = run.steps + 1
         self._show()
         if state.in_flight is not None:  # every rank saved the message that it had sent, and sends it again
             parts = tuple(part.to(self.row.x.device, copy=True) for part in state.in_flight)

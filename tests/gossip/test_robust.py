@@ -218,7 +218,7 @@ def test_attacks_are_refused_where_they_cannot_be():
         attacks.SignFlip((1, 1))
     with pytest.raises(ValueError, match="one of the attackers"):
         attacks.Mimic((1,), 1)
-    with pytest.raises(ValueError, match="with a clock"):
+    with pytest.raises(ValueError, match="Asynchronous.* cannot be used with attack=SignFlip.*Set attack=None"):
         next(gossip.simulate(ZERO, gossip.DPSGD(), SCHEDULES["ring"], 1, x0=start(), clock=gossip.Asynchronous(),
                              attack=attacks.SignFlip()))  # fmt: skip
 
@@ -287,8 +287,8 @@ def test_honest_workers_alone_are_measured():
 @pytest.mark.parametrize(
     ("overrides", "words"),
     [
-        (["attack=sign_flip", "launch=workers"], "launch=here, clock=lockstep and faults=none"),
-        (["attack=sign_flip", "clock=asynchronous"], "launch=here, clock=lockstep and faults=none"),
+        (["attack=sign_flip", "launch=workers"], "cannot be used with launch=workers.*Use launch=here"),
+        (["attack=sign_flip", "clock=asynchronous"], "cannot be used with an attack.*Set attack=none"),
         (["attack=label_flip", "task=quadratic"], "has no labels"),
         (["attack=sign_flip", "attack.workers=[12]"], "count from 0 to 11"),
     ],

@@ -12,7 +12,7 @@ import torch
 from torch import Tensor
 
 from gossip import rng
-from gossip.algorithm import Algorithm, Gradient, State
+from gossip.algorithm import Algorithm, Gradient, State, refuse_to_skip
 from gossip.checkpoint.newcomer import Handover, load_optimizers
 from gossip.checkpoint.schema import without_room
 from gossip.clocks.asynchronous.subset_state import changed
@@ -21,7 +21,7 @@ from gossip.clocks.live.checks import refuse
 from gossip.clocks.live.edge import BODY, HEADER, Closed, Edge, serve, start_threads
 from gossip.clocks.live.handover import encode_handover, receive_handover
 from gossip.clocks.live.last_rounds import mix, rounds_needed
-from gossip.clocks.live.pair import PairNetwork, kept_until_receive, refuse_unless_pairwise
+from gossip.clocks.live.pair import PairNetwork, SkippingPairNetwork, kept_until_receive, refuse_unless_pairwise
 from gossip.clocks.live.protocol import ANSWER, COPY, END, MODEL, NOTE, REQUEST, Progress
 from gossip.network.meter import Meter
 from gossip.network.payload import naming
@@ -79,6 +79,8 @@ class Live:
         common_start: whether all workers start with the same x. Then the public copies x̂ of CHOCO also start there, else at 0.
         incidents: returns the workers that have died and those that were restarted so far. Without it, a neighbour that dies
             before it has connected is awaited until the timeout.
+        nonfinite: "stop" raises an error if the model is not finite. With "skip" it takes the neighbour's in the next exchange.
+        integrity: add a checksum to the message of each exchange. A worker that receives a damaged one stops with an error.
 
     Attributes:
         state: the algorithm's state.
@@ -122,8 +124,12 @@ class Live:
         answers: bool = True,
         common_start: bool = False,
         incidents: Callable[[], Incidents] | None = None,
+        nonfinite: str = "stop",
+        integrity: bool = False,
     ) -> None:
         refuse_unless_pairwise(algorithm)
+        refuse_to_skip(nonfinite, algorithm)
+        self.nonfinite, self.integrity, self.left_out = nonfinite, integrity, 0
         refuse(topology, rank, drop)
         self.algorithm, self.topology, self.rank, self.timeout = algorithm, topology, rank, timeout
         self.seed, self.drop, self.cut, self.restarts, self.returning = seed, drop, cut, restarts, returning
@@ -156,7 +162,10 @@ class Live:
             self._await(lambda: self.received_model or len(self.lost) == len(self.edges), timeout)
 
     def _network(self, peer: int, meter: Meter) -> PairNetwork:
-        net = PairNetwork(self.rank, peer, self.topology.n, self.seed, meter, self._start)
+        arguments = self.rank, peer, self.topology.n, self.seed, meter, self._start, self.integrity
+        if self.nonfinite == "skip":
+            return SkippingPairNetwork(*arguments, push="column_stochastic" in self.algorithm.requires)
+        net = PairNetwork(*arguments)
         net.refuse = self._refuse_to_send
         return net
 
@@ -204,7 +213,16 @@ class Live:
         with self.lock:
             self.step_counts.copy_(torch.tensor(steps))
             self.meter.continue_from(former.meter, ids)
-            for name in ("exchanges", "answers", "busy", "dropped", "waited", "_reply_seconds", "_staleness"):
+            for name in (
+                "exchanges",
+                "answers",
+                "busy",
+                "dropped",
+                "left_out",
+                "waited",
+                "_reply_seconds",
+                "_staleness",
+            ):
                 setattr(self, name, getattr(former, name))
 
     def leave(self) -> None:
@@ -235,6 +253,8 @@ class Live:
             scale: factor of the change of the model by this step, see the method `scale`.
         """
         with self.hold() as x, torch.no_grad():
+            if self.nonfinite == "skip" and snapshot is not None and not finite(snapshot):
+                grad = None  # taken before an exchange has repaired the model, which it would spoil again
             before = x.clone() if scale != 1 else x
             self.state = self.algorithm.skip(self.state) if grad is None else self.algorithm.compute(self.state, grad)
             if scale != 1:
@@ -321,6 +341,8 @@ class Live:
         if self.ending:
             return self.report() | {"averaged": self._averaged}
         begun = time.perf_counter()
+        if self.nonfinite == "skip":
+            self._repair()
         if not finite(self.x):
             self.leave()
             self._refuse_to_send(self.x)
@@ -354,6 +376,17 @@ class Live:
                 self._averaged = True
         return self.report() | {"averaged": self._averaged}
 
+    def _repair(self) -> None:
+        """Exchange with one neighbour after the other, until the model is finite."""
+        self._answer_from_now_on()
+        for edge in self.edges.values():
+            with self.hold(), torch.no_grad():
+                self._await(lambda edge=edge: edge.free or not edge.open, self.timeout)
+                if edge.free and not finite(self.x):
+                    edge.begun, edge.step = time.monotonic(), int(self.step_counts[self.rank])
+                    self._send(edge, MODEL)
+                    self._await(lambda edge=edge: not edge.pending, self.timeout)
+
     def _wait_for_all(self) -> None:
         """Answer until all workers that can be reached have finished; hold the lock."""
         heartbeat = time.monotonic()
@@ -379,6 +412,8 @@ class Live:
             "seconds waited": self.waited,
             "seconds per exchange": self._seconds_per_exchange,
         }
+        if self.nonfinite == "skip":
+            report["left out, not finite"] = self.left_out
         for kind, (number, total, largest) in self._staleness.items():
             report |= {f"staleness/{kind}/mean": total / max(1, number), f"staleness/{kind}/max": largest}
         return report | {"share": self.share, "lost": dict(self.lost)}
@@ -422,6 +457,7 @@ class Live:
             edge.wait_until_sent()
             with self.lock:
                 edge.sending = False
+                self.lock.notify_all()
         return kind != END
 
     def _hand_over(self, peer: int) -> Handover:
@@ -450,6 +486,10 @@ class Live:
         edge.net.check(number)
         state = self.of(edge)
         changed(state, self.algorithm.receive(state, edge.net))
+        if edge.net.healed:
+            self.left_out += 1
+            for optimizer in tree.optimizers(self.state).values():
+                optimizer.heal()
         edge.pending, edge.sending = False, True
         self._exchanges_since_step += 1
         if not began or kind == MODEL and self.rank > edge.peer:  # if both began, one message counts as the answer

@@ -16,6 +16,7 @@ from gossip.network.meter import Meter
 from gossip.network.network import Network
 from gossip.network.placement import Placement
 from gossip.network.routing import Edges
+from gossip.network.skipping import SkippingNetwork
 from gossip.state import tree
 from graphs import Incompatible, static
 
@@ -67,15 +68,20 @@ class PairNetwork(FiniteNetwork):
         seed: for compressors.
         meter: counts the sent bits.
         start: (1, d), the model from which all workers start; None if their models differ.
+        integrity: whether messages have checksums.
 
     >>> PairNetwork(3, 5, 8, 0, Meter(8)).weights
     tensor([[0.5000]], dtype=torch.float64)
     """
 
-    def __init__(self, own: int, peer: int, n: int, seed: int, meter: Meter, start: Tensor | None = None) -> None:
+    def __init__(
+        self, own: int, peer: int, n: int, seed: int, meter: Meter, start: Tensor | None = None, integrity: bool = False
+    ) -> None:
         self.link, self._start = Link(), start
         rank = int(own > peer)
-        super().__init__(PAIR, Placement(((0,), (1,)), rank), cast("Any", self.link), seed, cast("int", math.inf))
+        super().__init__(
+            PAIR, Placement(((0,), (1,)), rank), cast("Any", self.link), seed, cast("int", math.inf), integrity
+        )
         self.workers, self.n, self.meter = torch.tensor([own]), n, meter
         self.plan.edges = Edges(self.workers, torch.tensor([peer]), torch.ones(1, dtype=torch.int64))
         self.peer, self.restarts, self._peer_rank = peer, (0, 0), 1 - rank
@@ -144,6 +150,13 @@ class PairNetwork(FiniteNetwork):
         """Refuse a received message of another exchange than `number`, or of another length."""
         route = next(route for route in self.plan.routes.values() if route.incoming)
         route.incoming[self._peer_rank].lead.check(number, self._peer_rank, 0)
+
+
+class SkippingPairNetwork(SkippingNetwork, PairNetwork):
+    """A network of two in which a model that is not finite is replaced by the neighbour's, which stays as it is."""
+
+    def _check(self, parts: tuple[Any, ...]) -> None:
+        """Such a message is marked, and not refused."""
 
 
 def refuse_unless_pairwise(algorithm: Algorithm) -> None:

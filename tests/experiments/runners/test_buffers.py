@@ -84,7 +84,7 @@ def test_live_workers_are_evaluated_and_resumed_with_their_statistics(run, tmp_p
 
 
 def test_buffers_are_mixed_in_rounds_only(run):
-    with pytest.raises(gossip.Incompatible, match="Use buffers=local"):
+    with pytest.raises(gossip.Incompatible, match="Set buffers=local"):
         run("run", "buffers=mix", "clock=asynchronous")
 
 

@@ -462,10 +462,13 @@ def test_live_runs_stand_deaths_and_returns(tmp_path):
 @pytest.mark.parametrize(
     ("options", "told"),
     [
-        (("faults=kill", "faults.seconds=1", "cost=wan", "launch=workers"), "cost with a death at seconds"),
-        (("faults=kill", "clock=asynchronous"), "faults with clock=asynchronous"),
-        (("overlap=true", "clock=asynchronous"), "overlap=true with clock=asynchronous"),
-        (("faults=kill", "launch=blocks"), "launch=blocks. There a death would take several"),
+        (
+            ("faults=kill", "faults.seconds=1", "cost=wan", "launch=workers"),
+            "a death at seconds of real time cannot be used with a cost",
+        ),
+        (("faults=kill", "clock=asynchronous"), "clock=asynchronous cannot be used with faults"),
+        (("overlap=true", "clock=asynchronous"), "clock=asynchronous cannot be used with overlap=true"),
+        (("faults=kill", "launch=blocks"), "launch=blocks: a death would take several"),
         (("faults=drop", "algorithm=choco"), "Choco requires a schedule that is static"),
         (("faults=drop", "algorithm=diloco"), "DiLoCo cannot lose messages"),
         (("clock=live",), "clock=live .* needs a process per worker"),

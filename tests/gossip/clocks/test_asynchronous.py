@@ -643,7 +643,7 @@ def test_in_a_notebook():
     assert torch.equal(records[-1].x, run.models)
     assert records[-1].seconds == run.queue.time == pytest.approx(80 / 7.25, abs=1)
     assert records[-1].messages == 2 * 80
-    with pytest.raises(ValueError, match="overlap=True under an asynchronous clock"):
+    with pytest.raises(ValueError, match="Asynchronous.* cannot be used with overlap=True"):
         next(gossip.simulate(PROBLEM.gradient, DPSGD(), graphs.ring(N), 1, overlap=True, **options))
     with pytest.warns(UserWarning, match="forced although incompatible"):
         next(gossip.simulate(PROBLEM.gradient, gossip.ExactDiffusion(), graphs.ring(N), 1, force=True, **options))
@@ -764,7 +764,7 @@ def test_options_of_the_algorithm_reach_the_clock(tmp_path):
 @pytest.mark.parametrize(
     ("overrides", "says"),
     [
-        (["overlap=true"], r"overlap=true with clock=asynchronous.*Set overlap=false"),
+        (["overlap=true"], r"clock=asynchronous cannot be used with overlap=true.*Set overlap=false"),
         (["topology=exponential", "weights=uniform"], r"DPSGD .*has no way back.*SGP, which pushes"),
         (["algorithm=exact_diffusion"], r"ExactDiffusion requires a schedule that is static"),
         (["clock.groups=5"], r"groups=5 for n=4 workers.*Give 1 to 4"),

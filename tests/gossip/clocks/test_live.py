@@ -488,7 +488,7 @@ def test_what_cannot_be_live_is_refused():
     inner = torch.optim.SGD(model.parameters(), lr=0.1)
     with pytest.raises(ValueError, match="clock='sundial'"):
         gossip.wrap(inner, gossip.DPSGD(), graphs.ring(3), clock="sundial")
-    with pytest.raises(ValueError, match="without a live clock"):
+    with pytest.raises(ValueError, match="cannot be used with reweight=True"):
         gossip.wrap(inner, gossip.DPSGD(), graphs.ring(3), reweight=True)
     with pytest.raises(gossip.Incompatible, match="always overlap"):
         gossip.wrap(inner, gossip.DPSGD(), graphs.ring(3), clock="live", overlap=True)

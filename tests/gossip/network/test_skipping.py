@@ -165,13 +165,9 @@ def test_the_command_stops_with_the_workers_name_or_goes_on_and_counts(tmp_path)
 def test_it_is_refused_where_others_remember(tmp_path):
     transport = gossip.connect(0, 1, f"file://{tmp_path / 'store'}")
     wrap = partial(gossip.wrap, mixing=graphs.complete(1), transport=transport)
-    for algorithm, options, told in (
-        (gossip.Choco(), {}, "with Choco"),
-        (gossip.DPSGD(), {"buckets": 2}, "with buckets, faults"),
-        (gossip.DPSGD(), {"clock": "live"}, "with buckets, faults"),
-    ):
-        with pytest.raises(gossip.Incompatible, match=f'nonfinite="skip" {told}'):
-            wrap(SGD([torch.nn.Parameter(torch.zeros(1))]), algorithm, nonfinite="skip", **options)
+    for clock in ("lockstep", "live"):
+        with pytest.raises(gossip.Incompatible, match='nonfinite="skip" with Choco'):
+            wrap(SGD([torch.nn.Parameter(torch.zeros(1))]), gossip.Choco(), nonfinite="skip", clock=clock)
     with pytest.raises(ValueError, match="nonfinite=\"ignore\" is not|nonfinite='ignore' is not"):
         wrap(SGD([torch.nn.Parameter(torch.zeros(1))]), gossip.DPSGD(), nonfinite="ignore")
     gossip.disconnect()

@@ -1088,7 +1088,6 @@ def test_buckets_refuse_what_would_come_too_late(alone):
             r"buckets cannot be used with Decor. .* treats each number separately",
         ),
         ({"overlap": True}, r"buckets=2 cannot be used with overlap=True"),
-        ({"local_steps": 3}, r"buckets=2 cannot be used with local_steps=3"),
         ({"buckets": 0}, r"buckets=0 is no whole number of at least 1"),
         ({"buckets": "2"}, r"buckets='2' is no whole number of at least 1"),
         ({"local_steps": 2.5}, r"local_steps=2.5 is not a whole number"),

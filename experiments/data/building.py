@@ -1,0 +1,22 @@
+"""Builds the task of a config."""
+
+from collections.abc import Mapping
+from typing import Any
+
+from hydra.utils import instantiate
+from omegaconf import OmegaConf
+
+from experiments.data.protocols import Task
+from experiments.data.tasks.held_out import hold_out
+
+
+def task_of(config: Mapping[str, Any], task: Task | None = None) -> Task:
+    """The task of a config, or the one that is given, without the samples that the config holds out."""
+    if task is None:
+        task = instantiate(OmegaConf.create({"task": config["task"]}).task)  # errors name the key
+    if task.n != config["n"]:
+        raise ValueError(
+            f"n={config['n']} and the task has {task.n} workers. Both must be the same. Leave task.n=${{n}} as it is."
+        )
+    hold_out(task, config["validation"], config["worker_tests"], config["seed"])
+    return task

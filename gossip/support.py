@@ -1,0 +1,147 @@
+"""Which options can be used together. `simulate`, `wrap` and the command ask this table, and the manual is made from it.
+
+What an algorithm or a graph cannot do is not listed here, because that follows from their own flags and properties.
+"""
+
+from collections.abc import Mapping
+from typing import Literal, NamedTuple
+
+from graphs import Incompatible
+
+EntryPoint = Literal["simulate", "wrap", "command"]
+
+
+class Feature(NamedTuple):
+    """Something that a run may ask for, and the setting that turns it off at each entry point; None where it does not exist."""
+
+    title: str
+    simulate: str | None = None
+    wrap: str | None = None
+    command: str | None = None
+
+
+class Conflict(NamedTuple):
+    """Two features that cannot be used together. Unless there is a `remedy`, the error advises to turn off the second."""
+
+    first: str
+    second: str
+    reason: str
+    remedy: str = ""
+    error: type[ValueError] = Incompatible
+
+
+FEATURES = {
+    "lockstep": Feature("the lockstep clock", "clock=gossip.Asynchronous()", 'clock="live"', "clock=live"),
+    "asynchronous": Feature("the asynchronous clock", "clock=None", None, "clock=lockstep"),
+    "live": Feature("the live clock", None, 'clock="lockstep"', "clock=lockstep"),
+    "local_steps": Feature("`local_steps`", "local_steps=1", "local_steps=1", "local_steps=1"),
+    "step_function": Feature("`local_steps` as a function", "local_steps=1"),
+    "interval": Feature("`interval`", None, "interval=0"),
+    "overlap": Feature("`overlap`", "overlap=False", "overlap=False", "overlap=false"),
+    "buckets": Feature("`buckets`", None, "buckets=1"),
+    "buffers": Feature("`buffers=mix`", 'buffers="local"', 'buffers="local"', "buffers=local"),
+    "nonfinite": Feature("`nonfinite=skip`", 'nonfinite="stop"', 'nonfinite="stop"', "nonfinite=stop"),
+    "integrity": Feature("`integrity`", None, "integrity=False"),
+    "reweight": Feature("`reweight`", None, "reweight=False", "clock.reweight=false"),
+    "on_loss": Feature("`on_loss=continue`", None, 'on_loss="stop"'),
+    "process_group": Feature("`process_group`", None, "process_group=None"),
+    "faults": Feature("`faults`", "faults=None", None, "faults=none"),
+    "timed_death": Feature("a death at `seconds`", None, None, "faults.seconds=null"),
+    "attack": Feature("`attack`", "attack=None", None, "attack=none"),
+    "cost": Feature("`cost`", "cost=None", None, "cost=none"),
+    "resume_average": Feature("`resume_average`", None, None, "resume_average=false"),
+    "here": Feature("`launch=here`", None, None, "launch=workers"),
+    "blocks": Feature("`launch=blocks`", None, None, "launch=workers"),
+    "workers": Feature("`launch=workers`", None, None, "launch=here"),
+    "torchrun": Feature("the command under torchrun", None, None, "launch=workers"),
+}
+_WITHOUT_TORCHRUN = "Start the run without torchrun, by launch=workers."
+_SIMULATE_ATTACKS = "Use launch=here, without torchrun."
+_OMNISCIENT = "attackers know all messages of a round, which only a simulation has"
+CONFLICTS = (
+    Conflict("lockstep", "reweight", "all workers take equally many steps, so it has no effect", error=ValueError),
+    # the asynchronous clock
+    Conflict(
+        "asynchronous",
+        "overlap",
+        "nobody waits for a round, and the clock's own option wait lets a worker compute during an exchange",
+    ),
+    Conflict(
+        "asynchronous",
+        "step_function",
+        "the function gives the length of a round, and this clock has none",
+        "Give a number, or gossip.Asynchronous(interval=…).",
+        ValueError,
+    ),
+    Conflict("asynchronous", "buffers", "gradients are computed ahead of their events, and with them the buffers"),
+    Conflict("asynchronous", "nonfinite", "a gradient that was computed ahead would spoil the repaired model again"),
+    Conflict("asynchronous", "faults", "a fault changes the graph between two rounds, and this clock has none"),
+    Conflict("asynchronous", "attack", "attackers know all messages of a round, and this clock has none"),
+    Conflict(
+        "asynchronous", "resume_average", "the saved gradients in flight belong to the saved workers", "", ValueError
+    ),
+    # the live clock
+    Conflict("live", "here", "it runs in real time and needs a process per worker"),
+    Conflict("live", "blocks", "it runs in real time and needs a process per worker"),
+    Conflict(
+        "live",
+        "torchrun",
+        "the command's own launcher collects the models for evaluation",
+        f'{_WITHOUT_TORCHRUN} Or use gossip.wrap(…, clock="live").',
+    ),
+    Conflict("live", "overlap", "live exchanges always overlap"),
+    Conflict(
+        "live", "buckets", "a neighbour may ask for the whole model at any time, and no step waits for an exchange"
+    ),
+    Conflict("live", "buffers", "threads mix at any time, also while a forward pass writes the buffers"),
+    Conflict("live", "attack", "attackers know all messages of a round, and this clock has none"),
+    Conflict("live", "cost", "its seconds are real"),
+    Conflict("live", "resume_average", "each worker continues from a checkpoint of its own", "", ValueError),
+    # rounds under wrap
+    Conflict("interval", "local_steps", "both define when to exchange"),
+    Conflict(
+        "interval", "buckets", "buckets leave in the backward pass, before step() finds whether the interval is over"
+    ),
+    Conflict(
+        "buckets", "overlap", "an overlapped message leaves before the forward pass, and buckets in the backward pass"
+    ),
+    Conflict("buckets", "nonfinite", "the first buckets have left before the last ones are known to be finite"),
+    Conflict(
+        "on_loss", "buckets", "members change at the beginning of step(), when the first buckets have left already"
+    ),
+    Conflict("on_loss", "process_group", "a recovery closes all process groups, also those of the model"),
+    # faults and attacks
+    Conflict("faults", "torchrun", "it ends all processes when one dies", _WITHOUT_TORCHRUN, ValueError),
+    Conflict("faults", "blocks", "a death would take several workers", "Use launch=workers or launch=here."),
+    Conflict(
+        "timed_death",
+        "cost",
+        "simulated seconds need the bytes that each worker sent, and a dead one cannot report them",
+    ),
+    Conflict("attack", "torchrun", _OMNISCIENT, _SIMULATE_ATTACKS),
+    Conflict("attack", "blocks", _OMNISCIENT, _SIMULATE_ATTACKS),
+    Conflict("attack", "workers", _OMNISCIENT, _SIMULATE_ATTACKS),
+    Conflict("attack", "faults", "an attack names attackers and victim by their rows in W, which a loss renumbers"),
+    Conflict(
+        "attack", "nonfinite", "attacks are computed from the honest messages, so one NaN would reach all their targets"
+    ),
+)
+
+
+def check_support(entry_point: EntryPoint, settings: Mapping[str, str | None]) -> None:
+    """Refuse the first pair of features in use that is one of the `CONFLICTS`.
+
+    Args:
+        entry_point: in whose terms the remedy is given.
+        settings: feature → the setting that asks for it, as the user writes it; None if it is not in use.
+
+    >>> check_support("wrap", {"live": 'clock="live"', "local_steps": "local_steps=4", "overlap": None})
+    >>> check_support("command", {"live": "clock=live", "overlap": "overlap=true"})
+    Traceback (most recent call last):
+    graphs.properties.Incompatible: clock=live cannot be used with overlap=true: live exchanges always overlap. Set overlap=false.
+    """
+
+    for first, second, reason, remedy, error in CONFLICTS:
+        if settings.get(first) and settings.get(second):
+            remedy = remedy or f"Set {getattr(FEATURES[second], entry_point)}."
+            raise error(f"{settings[first]} cannot be used with {settings[second]}: {reason}. {remedy}")
