@@ -78,7 +78,7 @@ def run(
         data: `loss`, `metrics`, `labels`, `columns`, `augment` and `num_workers` of
             `experiments.data.tasks.supervised.Supervised`.
         collate_fn: makes a batch of a list of samples, as for a DataLoader: (inputs, targets), or a dict with `labels`.
-        options: further keys of the command: ``seed=1, epochs=5, compressor="topk", **{"compressor.ratio": 0.1}``.
+        options: further keys of the command: ``seed=1, epochs=5, compressor="nearest", **{"compressor.bits": 4}``.
 
     Raises ValueError for what does not fit, with the rule and the remedy.
 

@@ -1,6 +1,6 @@
 """The command: one run, or a sweep with -m, from a Hydra config to a record on disk.
 
-gossip-sgd train algorithm=choco compressor=topk topology=ring n=16 task=digits
+gossip-sgd train recipe=choco_block_sign topology=ring n=16 task=digits
 gossip-sgd train -m algorithm=dpsgd,choco topology=ring,torus seed=0,1,2
 torchrun --nproc-per-node 4 -m experiments.train launch=blocks n=16
 

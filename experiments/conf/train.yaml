@@ -1,4 +1,4 @@
-# gossip-sgd train algorithm=choco compressor=topk topology=ring n=16 task=digits
+# gossip-sgd train recipe=choco_block_sign topology=ring n=16 task=digits
 defaults:
   - schema
   - compressor: identity  # before the algorithm, which may choose another default
@@ -75,10 +75,10 @@ hydra:
     header: |
       Gossip SGD: one decentralized training run, or a sweep of them with -m.
 
-        gossip-sgd train algorithm=choco compressor=topk topology=ring n=16 task=digits
-        gossip-sgd train -m algorithm=dpsgd,choco compressor=sign topology=ring,torus seed=0,1,2
+        gossip-sgd train recipe=choco_block_sign topology=ring n=16 task=digits
+        gossip-sgd train -m algorithm=dpsgd,choco compressor=block_sign topology=ring,torus seed=0,1,2
         gossip-sgd train study=demo -m         # a study sets everything, the sweep included
-        gossip-sgd train recipe=choco_sign     # a method with its tuned learning rate and γ
+        gossip-sgd train recipe=choco_nearest  # a method with its tuned learning rate and γ
 
       n                 workers
       rounds            each is local_steps gradient steps per worker, then one exchange

@@ -47,6 +47,6 @@ def _of_compressor(config: Mapping[str, Any]) -> str:
     if "compressor" not in config["algorithm"]:
         return f"{name} takes no compressor, so {chosen} is not used" if chosen != "gossip.Identity" else ""
     if (config["algorithm"]["compressor"] or {}).get("_target_") == "gossip.Identity":
-        advice = _UNBIASED.get(name, "sign")
+        advice = _UNBIASED.get(name, "block_sign")
         return f"{name} can compress its messages, but has no compressor here, so it sends whole models. Try compressor={advice}"
     return ""

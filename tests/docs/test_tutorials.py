@@ -30,11 +30,11 @@ def test_a_table_of_ones_own_is_three_commands_from_a_figure(tmp_path, monkeypat
     install, sweep, figure = [shlex.split(line) for line in first.splitlines()]
     assert install == ["pip", "install", ".[lab]"]
     assert sweep[:2] == ["gossip-sgd", "train"]
-    monkeypatch.setattr(sys, "argv", ["train", *sweep[2:], "rounds=50", "track=off", "progress=false"])
+    monkeypatch.setattr(sys, "argv", ["train", *sweep[2:], "track=off", "progress=false"])
     train.cli()
     found = [records.read(path) for path in records.find(tmp_path / "runs")]
     assert [run.complete for run in found] == [True] * 3
-    assert all(run.rows[-1]["eval/average/accuracy"] > 0.8 for run in found)
+    assert all(run.rows[-1][f"eval/{model}/accuracy"] > 0.95 for run in found for model in ("average", "mean"))
     assert compare.main(figure[2:]) == 0
     assert (tmp_path / "runs" / "latest" / "compare.png").exists()
     assert data.main(shlex.split(look)[2:]) == 0
@@ -59,6 +59,17 @@ def test_own_model_and_arrays_train(tmp_path, monkeypatch):
     assert [run.status for run in names["runs"]] == ["done"] * 3
     for expression in re.findall(r"^\| `(runs.*?)` \|", TEXT["own-model"], re.MULTILINE):
         assert eval(expression, names) is not None
+
+
+def test_own_model_with_compression_ends_level_with_dpsgd(tmp_path, monkeypatch, caplog):
+    monkeypatch.chdir(tmp_path)
+    (code,) = blocks(TEXT["own-model"])
+    *lines, _ = code.replace('"exact_diffusion", ', "").replace('"lr"', '"progress": False, "lr"').splitlines()
+    torch.manual_seed(0)
+    exact, compressed = ran("\n".join(lines))[0]["runs"]
+    for key in ("eval/average/accuracy", "eval/mean/accuracy"):
+        assert compressed[key] > max(0.85, exact[key] - 0.02)
+    assert "Compression leaves" not in caplog.text
 
 
 class Pretrained(nn.Module):
