@@ -1,5 +1,6 @@
 """A run in a notebook: gossip averaging alone, or an algorithm on a task, all rows here."""
 
+import dataclasses
 import functools
 import math
 import warnings
@@ -338,7 +339,7 @@ def consensus(
     check(algorithm, schedule, force=force)
     net = Network(schedule, seed=seed)
     rows = _mixable(x.detach()).reshape(len(x), -1).clone(memory_format=torch.contiguous_format)
-    algorithm = prepare(algorithm, schedule, rows.shape[1])
+    algorithm = dataclasses.replace(prepare(algorithm, schedule, rows.shape[1]))  # drops the watch of training runs
     state = algorithm.init(rows, net)
     momentum = Momentum([rows], schedule(0)) if accelerated else None
     distances = []

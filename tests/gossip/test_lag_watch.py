@@ -99,7 +99,8 @@ def test_a_small_gamma_is_blamed_only_with_compression(caplog):
     assert "Raise gamma from 0.02" in said(caplog)[0]
 
 
-def test_a_single_worker_says_nothing(caplog):
+def test_a_single_worker_and_averaging_alone_say_nothing(caplog):
+    gossip.consensus(torch.randn(4, 2000), graphs.ring(4), ROUNDS, compressor=SPARSE)
     task = quarrel(1)
     list(gossip.simulate(task, gossip.Choco(compressor=gossip.RandK(0.001)), torch.ones(1, 1), ROUNDS, every=ROUNDS))
     assert not said(caplog)

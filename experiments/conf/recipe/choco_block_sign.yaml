@@ -1,5 +1,6 @@
 # @package _global_
-# lr: that of recipe=dpsgd. gamma is the compressor's start value.
+# The recommended compression: signs with a scale for every 256 numbers. gamma is the compressor's start value, 1.
+# lr and gamma: best of the grid of `python -m experiments.studies.tune recipe=choco_block_sign algorithm.gamma=1.0`.
 defaults:
   - override /algorithm: choco
   - override /compressor: block_sign

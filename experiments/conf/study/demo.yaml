@@ -10,6 +10,6 @@ hydra:
     dir: runs/demo/${now:%Y-%m-%d_%H-%M-%S}
   sweeper:
     params:
-      recipe: dpsgd,choco_topk,choco_sign,allreduce
+      recipe: dpsgd,choco_topk,choco_block_sign,allreduce
       topology: ring,torus
       seed: 0,1,2
