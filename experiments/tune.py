@@ -35,19 +35,20 @@ from experiments.tuning.report import figure, table
 
 USAGE = """gossip-sgd tune over='{key: values, …}' [option=value …] [any option of experiments.train]
 
-Tunes the options in `over` for every method, and says which values are best. An option with several values, as in
-algorithm=dpsgd,choco, stands for several methods, which get equally many trials. All train a little, and the best third goes on.
+Tunes the options in `over` for every method by successive halving: all configurations train briefly, and the best third
+trains three times as long, repeatedly. An option with several values, as in algorithm=dpsgd,choco, stands for several methods,
+which get equally many trials.
 
 over=…         '{optimizer.lr: loguniform(1e-3, 1), algorithm.gamma: [0.1, 0.3, 1]}': lists, uniform(…) and loguniform(…).
                An option that only some of the methods have is tuned for these
-trials=18      points of each method, where there are ranges
-sampler=even   or optuna: points that learn from those before, for many options (pip install '.[tune]' in the clone)
-metric=…       what is tuned for (the accuracy of the average model, or what comes near)
+trials=18      configurations per method, if `over` has ranges
+sampler=even   or optuna, which adapts to earlier trials and suits many options (pip install '.[tune]' in the clone)
+metric=…       the objective (by default the accuracy of the averaged model, or else its first metric)
 validation=0.1 holds out this share of the training samples, and tunes on it instead of the test set
 seeds=1        runs of each trial; their seeds begin at 1000, so that no reported run has them
 rounds=…       of the longest trials
 jobs=0         processes; 0: one per core
-out=FOLDER     for the trials, the figure and the options found (default runs/tuned/DATE). A search with the same folder goes on
+out=FOLDER     for the trials, the figure and the options found (default runs/tuned/DATE). Repeat it to resume a search
 
 It ends with the commands that run the methods as they were tuned, and compare them.
 """

@@ -26,7 +26,7 @@ defaults:
 n: 16                 # workers
 rounds: 300
 epochs: null          # passes over the data; sets rounds
-seed: 0               # of the data split, the start and all randomness; only random graphs have their own, topology.seed
+seed: 0               # of the data split, the initial model and all sampling; random graphs have their own, topology.seed
 batch: 32             # samples per worker and local step
 objective: workers    # the mean loss over workers, or over samples: workers then count by their number of samples
 clip: null            # largest 2-norm of a worker's gradient; null: any
@@ -37,8 +37,8 @@ warmup_from: null     # the learning rate of the first step; null: near 0
 decay_norms: true     # false: no weight decay on normalisation layers
 decay_biases: true    # false: none on biases
 per_layer: false      # compress each parameter tensor by itself
-overlap: false        # send before the gradient: the exchange is in flight meanwhile; a number: during so many local steps
-compile: false        # gradients, by a C++ compiler; auto: if the run is long enough to earn it back
+overlap: false        # overlap communication with the computation of gradients; a number: during so many local steps
+compile: false        # gradients, by a C++ compiler; auto: if the run is long enough to benefit
 dtype: float32
 precision: full       # bf16: forward passes under autocast; models and messages stay float32
 buffers: local        # BatchNorm's statistics: each worker keeps its own, or mix: they are mixed by W after each round
@@ -80,23 +80,23 @@ hydra:
         gossip-sgd train study=demo -m         # a study sets everything, the sweep included
         gossip-sgd train recipe=choco_nearest  # a method with its tuned learning rate and γ
 
-      n                 workers
+      n                 the number of workers
       rounds            each is local_steps gradient steps per worker, then one exchange
       epochs            passes over the data, instead of rounds; likewise local_epochs and evaluate_every_epochs
-      warmup_epochs     in which the learning rate rises linearly, from warmup_from; scheduler=multistep or cosine lowers it
+      warmup_epochs     the learning rate rises linearly for so long, from warmup_from; scheduler=multistep or cosine lowers it
       decay_norms       false: no weight decay on normalisation layers; decay_biases=false: none on biases
       per_layer         compress each parameter tensor by itself
       batch             samples per worker and local step; null: all of them
       objective         workers: minimise the mean of the workers' losses; samples: the mean over all samples, so that a worker
                         counts by its number of samples (its gradients are scaled, which local Adam ignores)
-      clip              scale gradients of a larger 2-norm down to it, each worker's alone
+      clip              the maximum 2-norm of each worker's gradient
       overlap           send before the gradient: the exchange is in flight meanwhile
       seed              of the data split, the start and all randomness; only random graphs have their own, topology.seed
       launch            here: all workers in this process; workers: a process each; blocks: several in each process
       clock             lockstep: rounds; asynchronous, swarm, hybrid, adaptive, paced: virtual time; live: real time,
                         with launch=workers
       cost              simulated seconds: stragglers, lan, wan, datacenter, fibre, file; none
-      faults            kill, rejoin, pause, cut, drop: what goes wrong, simulated or for real
+      faults            kill, rejoin, pause, cut, drop: failures of workers and links, simulated or real
       attack            sign_flip, label_flip, noise, inner_product, a_little_is_enough, dissensus, mimic: what some workers
                         send; metrics are of the honest ones
       compile           true: gradients are compiled, which needs a C++ compiler; auto: if the run is long enough to earn it back
@@ -108,7 +108,7 @@ hydra:
       validation        share of the training samples that is held out: the metrics val_…, which tune then uses
       worker_tests      share of its samples that is each worker's own test set: the metrics local_…
       final_average     after the last round every worker takes the average model
-      checkpoint_every  rounds between checkpoints, 0 for none; resume=FOLDER goes on from a run's
+      checkpoint_every  rounds between checkpoints; with 0, no model is saved. resume=FOLDER continues a run from its last one
       resume_average    resume from the average model, also with another n
       track             W&B: offline (no account needed), online; tensorboard; off
       dtype, device     float32 or float64; cpu, cuda (each process takes its own GPU), cuda:1 or mps
@@ -119,7 +119,7 @@ hydra:
                         pooled from the workers' running statistics
       progress          the progress bar
 
-      A record lies in runs/DATE/TIME and runs/latest; gossip-sgd compare --help reads records.
+      The record is written to runs/DATE/TIME, and runs/latest links to it. To read it, see gossip-sgd compare --help.
   callbacks:
     sweep:
       _target_: experiments.config.sweep.Sweep
