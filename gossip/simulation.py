@@ -39,7 +39,7 @@ P = ParamSpec("P")
 
 
 class Task(Protocol):
-    """What a run needs to know of the problem. Any object with these members is a task."""
+    """The interface of an optimization problem. Any object with these members is a task."""
 
     n: int
 
@@ -66,7 +66,9 @@ class Record(NamedTuple):
 
 
 def consensus_distance(x: Tensor) -> float:
-    """(1/n) Σ_i ‖x_i − x̄‖² of rows (n, d), in float64: in float32 the mean of equal rows is not one of them.
+    """The consensus distance (1/n) Σ_i ‖x_i − x̄‖² of models (n, d).
+
+    It is computed in float64, because in float32 the mean of equal models can differ from them.
 
     >>> consensus_distance(torch.tensor([[0.0, 1.0], [2.0, 1.0]]))
     1.0
@@ -301,7 +303,7 @@ def consensus(
     force: bool = False,
     accelerated: bool = False,
 ) -> Tensor | tuple[Tensor, Tensor]:
-    """Gossip averaging: the rows after some rounds of x ← W x, or of CHOCO-Gossip if a compressor is given.
+    """Average vectors by gossip, x ← W x, or by CHOCO-Gossip if a compressor is given.
 
     .. math:: q_i = C(x_i − \\hat x_i), \\; \\hat x_i ← \\hat x_i + q_i, \\; x_i ← x_i + γ Σ_j W_{ij} (\\hat x_j − \\hat x_i)
 

@@ -26,7 +26,7 @@ FIBRE = 2.0e5  # km/s: light in glass, two thirds of its speed in vacuum
 
 @dataclass(frozen=True)
 class Links:
-    """The links between workers, and what their hosts' network cards and CPUs add.
+    """The latencies and bandwidths between workers, and the limits of their hosts' network cards and CPUs.
 
     .. math:: \\mathrm{message}_{ij}(M) = ℓ_{ij} + 2 o + M / \\min(B_{ij}, N_i, N'_j)
 

@@ -20,7 +20,7 @@ DUST = 1e-12  # smaller weights are rounding errors of a solver: they count neit
 
 
 class Incompatible(ValueError):
-    """A graph, matrix or schedule lacks a property that its user needs. The message names all three, and a remedy."""
+    """An algorithm cannot run with a graph, matrix, schedule or option. The message says why, and gives a remedy."""
 
 
 def checked(W: Any) -> Tensor:

@@ -18,7 +18,9 @@ def karate() -> Topology:
 
 
 def davis() -> Topology:
-    """Davis's Southern women (1941): 18 women and the 14 events they attended, bipartite, 89 edges; CHOCO's social graph.
+    """Davis's Southern women (1941), the social graph of the CHOCO-SGD paper.
+
+    It is bipartite: 89 edges join 18 women to the 14 events that they attended.
 
     >>> from graphs import gap, metropolis
     >>> round(gap(metropolis(davis())), 7)

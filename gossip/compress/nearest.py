@@ -15,7 +15,9 @@ _WIDTHS = {2: 0.7944, 3: 0.4676, 4: 0.2675}
 
 @dataclass(frozen=True)
 class NearestRounding:
-    """C(x) is the nearest of the 2^b levels ±Δ/2, ±3Δ/2, …, with Δ = min(c ‖x‖₂² / ‖x‖₁, 2 mean |x|) in each bucket.
+    """Deterministic rounding to a few bits per coordinate, with a scale per bucket.
+
+    C(x) is the nearest of the 2^b levels ±Δ/2, ±3Δ/2, …, with Δ = min(c ‖x‖₂² / ‖x‖₁, 2 mean |x|) in each bucket.
 
     c is 0.79, 0.47 or 0.27 for 2, 3 or 4 bits, which gives Gaussian numbers the best even levels (Max 1960, "Quantizing for
     minimum distortion"). Of those it loses 12 %, 3.7 % or 1.2 % of ‖x‖², where `Sign` loses 36 %. The ratio of norms spreads

@@ -15,7 +15,9 @@ from gossip.devices import widest
 
 @dataclass(frozen=True)
 class Sign:
-    """C(x) = (‖x‖₁ / d) · sign(x), with sign(0) = +1; with `bucket`, the same for each bucket of the row.
+    """Scaled sign compression, with one bit per coordinate.
+
+    C(x) = (‖x‖₁ / d) · sign(x), with sign(0) = +1; with `bucket`, the same for each bucket of the row.
 
     A contraction: ‖C(x) − x‖² = (1 − ‖x‖₁² / (d ‖x‖₂²)) ‖x‖², so δ ≥ 1/d, and 2/π for Gaussian rows. A message is
     ⌈d/8⌉ bytes of signs and one scale per bucket. (The scale is from arXiv 1901.09847.)

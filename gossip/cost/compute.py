@@ -20,7 +20,10 @@ _COUNTERS = ("", "step", "round", "index", "iteration", "iter", "epoch", "batch"
 
 
 class Work(Protocol):
-    """A function from workers (m,) and the numbers of their steps (m,) to the seconds (m,) float64 of these steps."""
+    """The interface of a model of compute times.
+
+    A function from workers (m,) and the numbers of their steps (m,) to the seconds (m,) float64 of these steps.
+    """
 
     def __call__(self, workers: Tensor, steps: Tensor) -> Tensor: ...
 

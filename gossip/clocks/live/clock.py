@@ -36,7 +36,7 @@ _OPEN: "weakref.WeakSet[Live]" = weakref.WeakSet()
 
 
 class Live:
-    """Pairwise gossip in real time: the state of this worker, and the threads that answer its neighbours.
+    """The clock of AD-PSGD in real time. It holds this worker's state, and the threads that answer its neighbours.
 
     .. math:: x_i ← x_i + \\tfrac12 (b − a), \\quad x_j ← x_j + \\tfrac12 (a − b)
 
