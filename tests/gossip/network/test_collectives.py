@@ -1,6 +1,7 @@
 """Exact averages and all-gathers by doubling and directly: their results, bits and seconds, in every placement."""
 
 import math
+import os
 from dataclasses import replace
 
 import pytest
@@ -182,3 +183,35 @@ def test_real_processes_under_wrap_equal_the_simulation(tmp_path):
 def test_the_laws_hold(cls, by):
     laws = ["placement", "resume", "metering"]
     assert list(gossip.testing.check_algorithm(cls(by=by), graphs.ring(5), only=laws).passed) == laws
+
+
+def loses(rank, size, store, algorithm, options):
+    transport, x = gossip.connect(rank, size, store, timeout=60), torch.nn.Parameter(torch.zeros(5))
+    optimizer = gossip.wrap(
+        sgd(0.1)([x]), algorithm, graphs.complete(size), transport=transport, on_loss="continue", **options
+    )
+    for step in range(8):
+        if (rank, step) == (size - 1, 3):
+            os._exit(0)
+        x.grad = x.detach() - rank
+        optimizer.step()
+    optimizer.finish()
+    workers = optimizer.report()["workers"]
+    gossip.disconnect()
+    return workers, x.detach()
+
+
+@pytest.mark.parametrize(
+    ("algorithm", "options"),
+    [
+        (gossip.PowerSGD(rank=1, by="doubling"), {}),
+        pytest.param(gossip.DiLoCo(by="doubling"), {"overlap": True}, marks=pytest.mark.slow),
+    ],
+    ids=["at once", "in the background"],
+)
+def test_the_others_continue_without_a_lost_worker(tmp_path, algorithm, options):
+    """Worker 1 has no message with worker 2, which is lost."""
+    (workers, x), (_, other), _ = values(launch(loses, 3, tmp_path, algorithm, options, timeout=200))
+    assert workers == 2
+    assert options or torch.equal(x, other)  # under overlap, each has kept its last steps
+    assert x.isfinite().all()
