@@ -35,6 +35,7 @@ TWICE = {
     gossip.Decor: 1,  # g, clipped by its norm
     gossip.PrivateSGD: 1,  # the same
     gossip.PowerGossip: 2,  # x, once its products with the directions are known
+    gossip.PowerSGD: 4,  # e is read for P, again for Q once P is averaged, and then read and written
     gossip.RobustGossip: 6,  # the models of six neighbours, which lie too far apart for the cache
     gossip.QGAdam: 3,  # x is written by the exchange; x and the last models are read again once the norm of the move is known
 }

@@ -41,7 +41,7 @@ def cnn() -> nn.Module:
 
 
 def wrapped(mixing: Any, algorithm: gossip.Algorithm, **options: Any) -> Callable[..., tuple[nn.Module, Any]]:
-    """A method that gossips: model → (what is called in the loop, optimizer)."""
+    """A method of this library: model → (what is called in the loop, optimizer)."""
 
     def make(model: nn.Module, transport: gossip.Transport) -> tuple[nn.Module, Any]:
         sgd = torch.optim.SGD(model.parameters(), lr=0.02, momentum=0.9)
@@ -56,10 +56,12 @@ def data_parallel(model: nn.Module, transport: gossip.Transport) -> tuple[nn.Mod
 
 
 METHODS: dict[str, Callable[..., tuple[nn.Module, Any]]] = {
-    "all-reduce": data_parallel,
+    "DDP": data_parallel,
+    "direct average": wrapped(graphs.complete(HOSTS), gossip.AllReduce(by="direct")),
+    "PowerSGD, rank 4": wrapped(graphs.complete(HOSTS), gossip.PowerSGD(by="direct")),
     "ring": wrapped(graphs.ring(HOSTS), gossip.DPSGD()),
     "one-peer, overlapped": wrapped(graphs.one_peer_exponential(HOSTS), gossip.DPSGD(), overlap=True),
-    "CHOCO top-k 1 %": wrapped(graphs.ring(HOSTS), gossip.Choco(compressor=gossip.TopK(0.01), gamma=0.04)),
+    "CHOCO, block signs": wrapped(graphs.ring(HOSTS), gossip.Choco(compressor=gossip.Sign(bucket=256))),
 }
 
 
@@ -241,9 +243,12 @@ def rows() -> Iterator[Row]:
         code += f"; accuracies(int(os.environ['RANK']), {HOSTS})"
         printed = hosts.everywhere([sys.executable, "-c", code], timeout=1200)[0]
     methods = json.loads(printed.partition("RESULT ")[2])
-    _, rounds, seconds = methods["all-reduce"]
+    fastest = min(("DDP", "direct average"), key=lambda name: methods[name][2] / methods[name][1])
+    _, rounds, seconds = methods[fastest]
     for name, (accuracy, own_rounds, own) in methods.items():
         detail = f"{own / own_rounds * 1e3:.0f} against {seconds / rounds * 1e3:.0f} ms"
-        yield reported(f"a round of training, CNN, {name}, {where}", "DDP", seconds / rounds * own_rounds / own, detail)
+        yield reported(
+            f"a round of training, CNN, {name}, {where}", fastest, seconds / rounds * own_rounds / own, detail
+        )
         reached = f"{own:.0f} s, {own_rounds} rounds" if accuracy >= ACCURACY else f"only {accuracy:.3f} in {own:.0f} s"
-        yield reported(f"to accuracy {ACCURACY:g}, CNN, {name}, {where}", "DDP", seconds / own, reached)
+        yield reported(f"to accuracy {ACCURACY:g}, CNN, {name}, {where}", fastest, seconds / own, reached)
