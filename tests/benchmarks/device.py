@@ -15,6 +15,7 @@ from .harness import Row, at_most
 
 PARAMETERS = 11_000_000  # a ResNet-18
 COMPRESSORS = {"sign": gossip.Sign(), "top-k": gossip.TopK(0.01), "QSGD": gossip.QSGD(), "cast": gossip.Cast()}
+COMPRESSORS |= {"signs in blocks": gossip.Sign(bucket=256), "2 bits": gossip.NearestRounding()}
 METHODS = {"D-PSGD": gossip.DPSGD()} | {
     f"CHOCO, {name}": gossip.Choco(compressor=compressor, gamma=0.1) for name, compressor in COMPRESSORS.items()
 }

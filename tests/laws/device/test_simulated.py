@@ -2,6 +2,7 @@
 
 import dataclasses
 from functools import partial
+from unittest import mock
 
 import pytest
 import torch
@@ -11,6 +12,7 @@ import graphs
 from gossip import rng
 from gossip.compress.cast import FORMATS
 from gossip.compress.coding import tiles
+from gossip.step_size import lag
 from tests.support import made_once, slow_unless, values
 from tests.support.accelerator import (
     REAL,
@@ -71,6 +73,16 @@ def diverges(kind):
         list(gossip.simulate(lambda *_: g, gossip.DPSGD(), graphs.ring(4), 1, x0=torch.zeros(1, device=kind)))
 
 
+def lags(kind):
+    """The sample of the state is taken on the device, and of offloaded copies on the host."""
+    b, x0 = drawn(4, 300).to(kind), torch.zeros(300, device=kind)
+    for offload in (False, True):
+        algorithm = gossip.Choco(compressor=gossip.Sign(bucket=64), gamma=0.01, offload=offload)
+        with mock.patch.object(lag, "EVERY", 2), mock.patch.object(lag.log, "warning") as warning:
+            list(gossip.simulate(lambda x, *_: x - b, algorithm, graphs.ring(4), 10, x0=x0, every=10))
+        warning.assert_called_once()
+
+
 def noisy(algorithm):
     options = {"clip": 1.0, "sigma": 0.5, "correlated": 0.5}
     return dataclasses.replace(algorithm, **{k: v for k, v in options.items() if k in fields(algorithm)})
@@ -79,6 +91,7 @@ def noisy(algorithm):
 METHODS, CHOCO = methods(), gossip.Choco(compressor=gossip.TopK(0.2), gamma=0.2)
 FORMS = [*map(coarse, COMPRESSORS), *map(gossip.Cast, FORMATS), gossip.TopK(0.01), gossip.TopK(0.1, chunk=64)]
 FORMS += [cls(bucket=64) for cls in COMPRESSORS if "bucket" in fields(cls)]
+FORMS += [gossip.NearestRounding(3), gossip.NearestRounding(4)]
 FORMS += [gossip.RangeCoded(gossip.QSGD()), gossip.PerLayer(gossip.Threshold())]
 CASES = selected(
     {name: same(simulated, a) for name, a in (VARIANTS | METHODS).items()}
@@ -94,6 +107,7 @@ CASES = selected(
         "local steps": same(simulated, gossip.DPSGD(), local_steps=2),
         "a large sparse graph": same(simulated, gossip.DPSGD(), schedule=graphs.as_schedule(graphs.ring(300))),
         "consensus": same(averaged),
+        "a part that is left behind": lags,
         "a diverged worker is named": diverges,
     }
 )
