@@ -15,6 +15,7 @@ from experiments.comparison import against, curves, labels
 from experiments.comparison import runs as selection
 from experiments.comparison.curves import Curve
 from experiments.comparison.figure import Look, draw
+from experiments.comparison.pareto import undominated
 from experiments.comparison.runs import available, complete, find, metric
 from experiments.comparison.statistics import Stat
 from experiments.comparison.table import cells, legend, table
@@ -37,6 +38,7 @@ class Comparison:
         members: label → its runs.
         look: colours, dashes and scales of the figure.
         interval: the kind of uncertainty in rows and curves.
+        pareto: cost axis → the labels that no other beats in both that cost and the first y. The table marks them.
     """
 
     rows: list[dict[str, Any]]
@@ -47,6 +49,7 @@ class Comparison:
     members: dict[str, list[Run]] = field(default_factory=dict, repr=False)
     look: Look = Look()
     interval: str = "se"
+    pareto: dict[str, list[str]] = field(default_factory=dict)
 
     def table(self, format: str = "text") -> str:
         """The rows as aligned "text", "markdown", "latex" or "csv": see `experiments.comparison.table.table`."""
@@ -138,6 +141,8 @@ def compare(
         result.curves[name] = {(a, b): curves.curve(used, a, b, interval) for a in xs for b in drawn}
         missing = [(a, b) for (a, b), curve in result.curves[name].items() if b in plotted and not curve.x]
         result.notes += [f"{label} has no {b} over {a}" for a, b in missing]
+    if at is None:
+        _mark_pareto(result, xs, ys[0])
     if best:
         result.notes.append(f"best {ys[0]} is optimistic: each run's evaluation is picked by that value itself")
     if baseline is not None:
@@ -155,10 +160,22 @@ class _Row(dict[str, Any]):
 
     def __init__(self, columns: Any = (), hide_best: bool = False) -> None:
         super().__init__(columns)
+        self.pareto: list[str] = []  # the cost columns that the table marks
         self._hidden = {key: self.pop(key) for key in list(self) if hide_best and key.startswith("best ")}
 
     def __missing__(self, key: str) -> Stat:
         return self._hidden[key]
+
+
+def _mark_pareto(result: Comparison, costs: Sequence[str], metric: str) -> None:
+    """Mark the rows that no other beats in both the metric and a cost, for each cost in which the finished rows differ."""
+    rows: list[Any] = [row for row in result.rows if all(run.complete for run in result.members[row["label"]])]
+    for cost in (key for key in costs if key in AXES and key != metric):
+        points = {row["label"]: (row[cost].mean, row[metric].mean) for row in rows if row[cost].n}
+        if len({f"{x:.9g}" for x, _ in points.values()}) > 1:
+            result.pareto[cost] = undominated(points, higher_is_better(metric))
+    for row in rows:
+        row.pareto = [cost for cost, labels in result.pareto.items() if row["label"] in labels]
 
 
 def _title(rows: list[dict[str, Any]], incomplete: int, interval: str) -> str:

@@ -51,42 +51,57 @@ def table(rows: Sequence[dict[str, Any]], by: str, format: str = "text", interva
 
 
 def legend(rows: Sequence[dict[str, Any]], interval: str = "se") -> list[str]:
-    """What ± and brackets mean; nothing if every row is a single run. A table has at most one kind of ±.
+    """What ±, brackets and asterisks mean, where the table has them. A table has at most one kind of ±.
 
     >>> legend([{"label": "a", "runs": 3, "difference": Stat.over([1.0, 2.0, 3.0])}])
     ['mean ± standard error', 'against the baseline: mean [95 % confidence interval (t)]']
     """
+    marks = ["* no other row is at least as good in this cost and in the first metric, and better in one"] * any(
+        map(_marked, rows)
+    )
     if all(row["runs"] == 1 for row in rows):
-        return []
+        return marks
     return [
         _MEANINGS[interval][0],
         *["against the baseline: mean [95 % confidence interval (t)]"] * ("difference" in rows[0]),
+        *marks,
     ]
+
+
+def _marked(row: dict[str, Any]) -> Sequence[str]:
+    """The cost columns in which a row is Pareto-optimal."""
+    return getattr(row, "pareto", ())
 
 
 def plain(rows: Sequence[dict[str, Any]], interval: str = "se") -> list[list[Any]]:
     """The header and the rows, with separate columns for centre, error and count, see `Stat`, and for the ends of intervals.
 
-    The last column, `uncertainty`, says what these are.
+    The last column, `uncertainty`, says what these are. Before it, `pareto` names the costs in which a row is Pareto-optimal.
     """
     columns = [c for c in rows[0] if c not in ("label", "runs")]
-    ends = any(r[c].interval for r in rows for c in columns)
+    ends, marks = any(r[c].interval for r in rows for c in columns), any(map(_marked, rows))
     parts = ("", " error", " n", *((" low", " high") if ends else ()))
 
     def numbers(stat: Stat) -> list[Any]:
         return [stat.mean, stat.error, stat.n, *((stat.interval or (math.nan, math.nan)) if ends else ())]
 
-    header = ["label", "runs", *(f"{c}{part}" for c in columns for part in parts), "uncertainty"]
+    header = ["label", "runs", *(f"{c}{part}" for c in columns for part in parts), *["pareto"] * marks, "uncertainty"]
     meaning = _MEANINGS[interval][1]
     if "difference" in columns:
         meaning += ". Against the baseline low and high are the 95 % confidence interval (t) and error is half of it"
-    return [header, *([r["label"], r["runs"], *(v for c in columns for v in numbers(r[c])), meaning] for r in rows)]
+    last = [[*[" ".join(_marked(r))] * marks, meaning] for r in rows]
+    return [
+        header,
+        *([r["label"], r["runs"], *(v for c in columns for v in numbers(r[c])), *end] for r, end in zip(rows, last)),
+    ]
 
 
 def cells(rows: Sequence[dict[str, Any]], by: str) -> tuple[list[str], list[list[str]]]:
     """The header, and the rows as text."""
     columns = [c for c in rows[0] if c not in ("label", "runs")]
-    body = [[printable(r["label"]), str(r["runs"]), *(str(r[c]) for c in columns)] for r in rows]
+    body = [
+        [printable(r["label"]), str(r["runs"]), *(str(r[c]) + "*" * (c in _marked(r)) for c in columns)] for r in rows
+    ]
     return [by, "runs", *columns], body
 
 
@@ -110,7 +125,7 @@ def _latex(rows: Sequence[dict[str, Any]], by: str, notes: Sequence[str]) -> str
     for k, column in enumerate(header[2:], 2):
         bold = best(rows, column)
         for i, line in enumerate(body):
-            line[k] = _math(line[k], i in bold)
+            line[k] = _math(line[k].removesuffix("*"), i in bold) + "$^*$" * line[k].endswith("*")
     names = [re.sub(r"\beval/", "", name).replace("/", " ") for name in header]
     lines = [names, *([line[0], *line[1:]] for line in body)]
     texts = [" & ".join([latex(line[0]), *(map(latex, line[1:]) if line is names else line[1:])]) for line in lines]

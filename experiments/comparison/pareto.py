@@ -1,0 +1,29 @@
+"""Finds the entries of a comparison that no other beats in both quality and cost."""
+
+import math
+from collections.abc import Mapping
+
+
+def undominated(points: Mapping[str, tuple[float, float]], grows: bool = True) -> list[str]:
+    """The Pareto-optimal names of {name: (cost, quality)}: no other point is as good in both and better in one.
+
+    Args:
+        grows: a higher quality is better, as for an accuracy; False for a loss.
+
+    Points with a value that is not finite take no part.
+
+    >>> undominated({"a": (1, 0.8), "b": (2, 0.9), "c": (2, 0.85), "d": (0, float("nan"))})
+    ['a', 'b']
+    """
+    sign = -1 if grows else 1
+    # Rounded, since sums in another order give equal costs that differ in their last digits.
+    costs = {
+        name: (float(f"{cost:.9g}"), float(f"{sign * quality:.9g}"))
+        for name, (cost, quality) in points.items()
+        if math.isfinite(cost) and math.isfinite(quality)
+    }
+    return [
+        name
+        for name, own in costs.items()
+        if not any(other != own and other[0] <= own[0] and other[1] <= own[1] for other in costs.values())
+    ]

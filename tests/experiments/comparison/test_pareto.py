@@ -1,0 +1,50 @@
+"""The marks of the rows that no other row beats in both quality and cost."""
+
+import csv
+import math
+
+import pytest
+
+from experiments.compare import compare
+from experiments.comparison.page import page
+from experiments.comparison.pareto import undominated
+from tests.experiments.comparison.test_compare import config, write
+
+
+@pytest.fixture
+def sweep(tmp_path):
+    methods = {"Choco": (1e4, 0.05), "DPSGD": (2e6, 0.1), "AllReduce": (1e6, 0.12), "SGP": (1e6, 0.11)}
+    for name, (cost, gain) in methods.items():
+        write(tmp_path / name, config(0, name), gain=gain, cost=cost)
+    write(tmp_path / "cut", config(0, "LEAD"), stop=10, cost=1.0)  # cheapest only because it has not finished
+    return tmp_path
+
+
+def test_only_rows_that_no_other_beats_are_marked(sweep):
+    result = compare(sweep, x="megabytes,round", by="algorithm", figure=False)
+    assert {cost: sorted(labels) for cost, labels in result.pareto.items()} == {"megabytes": ["AllReduce", "Choco"]}
+    for form, mark in (("text", "*"), ("markdown", "\\* |"), ("latex", "$^*$")):
+        lines = [line for line in result.table(form).splitlines() if mark in line and "no other row" not in line]
+        assert sorted(line.strip("| ").split()[0] for line in lines) == ["AllReduce", "Choco"]
+        assert "no other row" in result.table(form)
+    marked = {row["label"]: row["pareto"] for row in csv.DictReader(result.table("csv").splitlines()) if row["pareto"]}
+    assert marked == {"AllReduce": "megabytes", "Choco": "megabytes"}
+    assert page(result).count("*</td>") == 2
+
+
+def test_a_lower_loss_is_better(sweep):
+    assert sorted(compare(sweep, x="bits", y="eval/average/loss", figure=False).pareto["bits"])[0].startswith(
+        "AllReduce"
+    )
+
+
+def test_equal_costs_and_equal_budgets_get_no_marks(sweep):
+    for options in ({}, {"x": "megabytes", "at": ("megabytes", 5.0)}):
+        assert "*" not in compare(sweep, by="algorithm", figure=False, **options).table()
+
+
+def test_ties_and_rounding():
+    assert undominated({"a": (0.3, 1.0), "b": (0.1 + 0.2, 1.0), "c": (0.1 + 0.2 - 1e-16, 0.5), "d": (0, math.nan)}) == [
+        "a",
+        "b",
+    ]
