@@ -9,7 +9,7 @@ import graphs
 
 
 def main() -> None:
-    """Four workers on a ring, each with a quarter of the digits, exchanging a tenth of the coordinates per step."""
+    """Four workers on a ring, each with a quarter of the digits, sending about one bit per parameter and step."""
     transport = gossip.connect()
     rank, size = transport.rank, transport.size
 
@@ -23,7 +23,7 @@ def main() -> None:
     model = torch.nn.Sequential(torch.nn.Linear(64, 128), torch.nn.ReLU(), torch.nn.Linear(128, 10))
     optimizer = torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9)
     optimizer = gossip.wrap(
-        optimizer, gossip.Choco(compressor=gossip.TopK(0.1), gamma=0.2), graphs.ring(size), transport=transport
+        optimizer, gossip.Choco(compressor=gossip.Sign(bucket=256)), graphs.ring(size), transport=transport
     )
 
     for _ in range(10):

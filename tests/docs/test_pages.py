@@ -14,6 +14,7 @@ import torch
 import gossip
 from tests.docs import commands
 from tests.support.guides import DOCS, FENCE, PAGES, ROOT, page, parse
+from tests.support.shown import check_records
 from tests.tables import filled
 
 # The commands of this interpreter and this checkout, whatever is on PATH.
@@ -82,6 +83,8 @@ def test_examples(path, folder, capsys):
         elif runs(block):
             exec(compile(block.code, f"{name(path)}, block {number}", "exec"), names)
             printed = capsys.readouterr().out
+    if path.parent.name == "tutorials":
+        check_records(folder)
 
 
 @pytest.mark.parametrize("path", PAGES, ids=name)

@@ -1,0 +1,15 @@
+"""What the runs of the README and the tutorials must reach."""
+
+from experiments.record import records
+
+LEAST = {"eval/average/accuracy": 0.9, "eval/mean/accuracy": 0.8}
+
+
+def check_records(folder):
+    """All runs under a folder ended well. Returns their number."""
+    runs = [records.read(path) for path in records.find(folder)]
+    for run in runs:
+        reached = {key: run.rows[-1][key] for key in LEAST}
+        assert run.complete, run.status
+        assert all(reached[key] >= LEAST[key] for key in LEAST), (run.status.get("overrides"), reached)
+    return len(runs)
