@@ -41,3 +41,30 @@ def test_a_bridged_graph_loses_nobody(algorithm, mixing):
         assert left.workers == workers
         algorithm.check(left.schedule)
     assert restrict(schedule, tuple(range(6)), algorithm).schedule is schedule
+
+
+@pytest.mark.parametrize(
+    ("algorithm", "schedule"),
+    [
+        (gossip.DPSGD(), graphs.one_peer_exponential(6)),
+        (gossip.DPSGD(), graphs.matchings(graphs.complete(6))),
+        (gossip.SGP(), graphs.one_peer_exponential(6)),
+    ],
+)
+@pytest.mark.parametrize("workers", [(0, 1, 2, 3, 4, 5), (0, 1, 2, 4, 5)])
+def test_cut_links_carry_nothing_in_any_round_and_one_peer_stays_one(algorithm, schedule, workers):
+    left = restrict(schedule, workers, algorithm, cut=frozenset({(0, 1), (0, 2), (3, 4)}))
+    algorithm.check(left.schedule)
+    for k in left.schedule.rounds:
+        peers = (left.schedule(k).to_dense() != 0).fill_diagonal_(False)
+        assert not peers[0, 1:3].any()
+        assert not peers[1:3, 0].any()
+        assert max(peers.sum(0).max(), peers.sum(1).max()) <= 1
+
+
+def test_messages_for_absent_workers_go_on_by_the_stochastic_complement():
+    schedule, present, absent = graphs.as_schedule(graphs.exponential(20)), [*range(2, 9), *range(10, 20)], [0, 1, 9]
+    W = schedule(0).to_dense()
+    passed_on = W[present][:, absent] @ torch.linalg.solve(torch.eye(3) - W[absent][:, absent], W[absent][:, present])
+    restricted = restrict(schedule, tuple(present), gossip.DPSGD()).schedule(0).to_dense()
+    torch.testing.assert_close(restricted, W[present][:, present] + passed_on, rtol=0, atol=1e-15)

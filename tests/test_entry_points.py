@@ -1,0 +1,213 @@
+"""One run has one result, whether `simulate`, the command or `wrap` drives it."""
+
+import copy
+import json
+import os
+import signal
+from functools import partial
+from itertools import pairwise
+from pathlib import Path
+
+import pytest
+import torch
+from torch.optim.lr_scheduler import CosineAnnealingLR
+
+import gossip
+import graphs
+from experiments import train
+from experiments.record import records
+from experiments.runners.building import build
+from gossip.faults import Cut, Drop, Kill
+from tests.support import configs, until
+from tests.support.elastic import Cluster
+
+N, ROUNDS, DEATH, BACK = 5, 12, 4, 8
+SGD = partial(torch.optim.SGD, lr=0.05, momentum=0.9)
+COSINE = partial(CosineAnnealingLR, T_max=ROUNDS)
+COMMAND = ("task=quadratic", "task.sigma=0.5", "partition=iid", "dtype=float64", f"n={N}", f"rounds={ROUNDS}", "seed=3")
+COMMAND += ("optimizer=momentum", "optimizer.lr=0.05", "scheduler=cosine", "topology=complete", "evaluate_every=1")
+COMMAND += ("track=off", "progress=false", "launch.threads=1")
+REJOIN = ("faults=rejoin", f"faults.round={DEATH}", f"faults.back={BACK}")
+
+
+def commanded(folder, *options, faults=None):
+    """The models (rounds, n, d) after each round of the command, and its record."""
+    config = configs.config(*COMMAND, *options)
+    if faults is not None:
+        events = [{"_target_": f"gossip.faults.{type(each).__name__}", **vars(each)} for each in faults]
+        config["faults"] = {"_target_": "gossip.Faults", "_convert_": "all", "events": json.loads(json.dumps(events))}
+    return train.run(config, folder, keep=True)[1:], records.read(folder)
+
+
+def same(one, other):
+    torch.testing.assert_close(one, other, rtol=0, atol=1e-10, equal_nan=True)
+
+
+def _user_loop(rank, n, folder, note, task, schedule, **connect):
+    """Worker 1 is killed before step `DEATH`, and the others wait before step `BACK` until it has applied again."""
+    gossip.connect(rank, n, elastic=True, **connect)
+    task = copy.deepcopy(task)  # multiprocessing has shared its tensors
+    x = torch.nn.Parameter(task.initial())
+    optimizer = gossip.wrap(SGD([x]), gossip.DPSGD(), schedule, on_loss="continue")
+    scheduler, models = COSINE(optimizer), {}
+    optimizer.register_state(scheduler=scheduler)
+    while (step := optimizer.steps) < ROUNDS:
+        if step == DEATH:
+            optimizer.transport.barrier()
+            if rank == 1:
+                note(trapped=True)
+                os.kill(os.getpid(), signal.SIGKILL)
+            optimizer.transport.barrier()
+        if step == BACK and not optimizer.joined:
+            note(waits=True)
+            until(optimizer._member.changes.decided)
+        x.grad = task.gradient(x.detach()[None], torch.tensor([rank]), step)[0][0].clone()
+        optimizer.step()
+        scheduler.step()
+        models[step] = x.tolist()
+        note(models=models)
+    gossip.disconnect()
+
+
+def wrapped(folder, task, schedule):
+    folder.mkdir()
+    with Cluster(folder, N, _user_loop, task=task, schedule=schedule) as cluster:
+        cluster.start(*range(N))
+        cluster.until(lambda: 1 not in cluster.workers and all(worker["waits"] for worker in cluster.workers.values()))
+        cluster.start(1)
+        cluster.until(lambda: all(worker.process.exitcode == 0 for worker in cluster.workers.values()))
+    models = torch.full((ROUNDS, N, len(task.initial())), torch.nan, dtype=torch.float64)
+    for rank, worker in zip([*range(N), 1], cluster.started):
+        for step, x in worker["models"].items():
+            models[int(step), rank] = torch.tensor(x, dtype=torch.float64)
+    return models
+
+
+@pytest.mark.parametrize("schedule", ["matchings", pytest.param("one_peer_exponential", marks=pytest.mark.slow)])
+def test_a_loss_and_a_return_give_one_run_at_all_three_entry_points(schedule, tmp_path):
+    options = (f"schedule={schedule}", *REJOIN)
+    setup = build(configs.config(*COMMAND, *options))
+    algorithm, kill = gossip.DPSGD(gossip.scheduled(SGD, COSINE)), Kill(1, DEATH, back=BACK)
+    simulated = list(gossip.simulate(setup.task, algorithm, setup.schedule, ROUNDS, seed=3, faults=kill))
+    models = torch.stack([record.x for record in simulated])
+    assert models[:, :, 0].isnan().nonzero().tolist() == [[k, 1] for k in range(DEATH, BACK)]
+    assert max(b.messages - a.messages for a, b in zip(simulated, simulated[1:])) <= N  # still one peer a round
+
+    here, record = commanded(tmp_path / "here", *options)
+    processes, their_record = commanded(tmp_path / "processes", *options, "launch=workers")
+    same(here, models)
+    same(processes, models)
+    same(wrapped(tmp_path / "wrap", setup.task, setup.schedule), models)
+
+    assert record.status["reason"] == "worker 1 lost at round 4; 4 of 5 go on; worker 1 is back at round 8"
+    assert their_record.status["reason"] == record.status["reason"]
+    assert record.rows[-1]["bits"] * N == simulated[-1].bits
+    for row, theirs in zip(record.rows[1:], their_record.rows[1:], strict=True):
+        assert theirs | {"seconds": 0} == pytest.approx(row | {"seconds": 0}, abs=1e-10)
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        ("schedule=matchings", "local_steps=2", "overlap=1", "cost=wan", "nonfinite=skip"),
+        pytest.param(("algorithm=sgp", "topology=exponential", "weights=push"), marks=pytest.mark.slow),
+    ],
+    ids=["one peer", "push-sum"],
+)
+def test_processes_have_the_simulation_s_run_under_all_planned_faults(options, tmp_path):
+    faults = (Kill(4, 2, back=6), Kill(3, 6), Cut((1, 2), 3, 9), Drop(0.2))
+    here, record = commanded(tmp_path / "here", *options, faults=faults)
+    processes, their_record = commanded(tmp_path / "processes", *options, "launch=workers", faults=faults)
+    same(processes, here)
+    assert their_record.rows[-1] | {"seconds": 0} == pytest.approx(record.rows[-1] | {"seconds": 0}, abs=1e-10)
+    assert [row["workers"] for row in record.rows] == [5] * 3 + [4] * 10
+
+
+@pytest.mark.parametrize("launch", ["here", pytest.param("workers", marks=pytest.mark.slow)])
+def test_a_checkpoint_on_the_static_graph_of_earlier_releases_resumes_on_its_schedule(launch, tmp_path, recwarn):
+    """They replaced any schedule by the topology after a fault. A run whose schedule is that topology saves the same."""
+    options = ("faults=kill", "faults.round=2", "checkpoint_every=6", "scheduler=constant")
+    commanded(tmp_path / "first", *options, "rounds=6")
+    _, record = commanded(
+        tmp_path / "second", *options, "schedule=matchings", f"resume={tmp_path / 'first'}", f"launch={launch}"
+    )
+    bits = [row["bits"] for row in record.rows]
+    peers = [(after - before) / 640 for before, after in pairwise(bits)]  # in each round, of a worker on average
+    assert peers[5] == 3
+    assert 0 < min(peers[6:]) <= max(peers[6:]) <= 1
+    assert [row["workers"] for row in record.rows[3:]] == [4] * 10
+    assert not [warning for warning in recwarn if "another graph" in str(warning.message)]
+
+
+def test_simulate_leaves_out_a_worker_that_is_not_finite_also_after_a_loss():
+    def gradient(x, workers, step):
+        return torch.where((workers[:, None] == 3) & (step == 4), torch.nan, x - workers[:, None])
+
+    simulate = partial(
+        gossip.simulate, gradient, gossip.DPSGD(), graphs.ring(5), 8, x0=torch.zeros(2), faults=Kill(1, 2)
+    )
+    with pytest.raises(gossip.NotFinite, match="worker 3"):
+        list(simulate())
+    last = list(simulate(nonfinite="skip"))[-1]
+    assert last.x.isfinite().all(1).tolist() == [True, False, True, True, True]
+
+
+# -- the live clock ----------------------------------------------------------------------------------------------------
+
+
+class Slope:
+    """All gradients are 1. Workers 0 and 2 stop at their step 31 until worker 1 has stepped in its second process."""
+
+    batch_size = size = None
+
+    def __init__(self, n, folder):
+        self.n, self.folder = n, Path(folder)
+
+    def initial(self):
+        return torch.zeros(7, dtype=torch.float64)
+
+    def gradient(self, x, workers, step):
+        if int(workers) == 1:
+            (self.folder / f"worker-1-{os.getpid()}").touch()
+        elif step == 31:
+            until(lambda: len(list(self.folder.glob("worker-1-*"))) == 2)
+        return torch.ones_like(x), torch.zeros(1)
+
+    def evaluate(self, x):
+        return {"moved": x.mean(1)}
+
+
+def logged_sgd(params, folder):
+    """SGD that writes the learning rate and the momentum before each step into a file of its process."""
+
+    def log(optimizer, *_):
+        (x,) = optimizer.param_groups[0]["params"]
+        if x.shape == (1, 7):
+            momentum = float(optimizer.state.get(x, {}).get("momentum_buffer", torch.zeros(1)).mean())
+            with Path(folder, f"steps-{os.getpid()}").open("a") as file:
+                print(optimizer.param_groups[0]["lr"], momentum, file=file)
+
+    optimizer = SGD(params)
+    optimizer.register_step_pre_hook(log)
+    return optimizer
+
+
+def test_a_live_worker_returns_with_momentum_and_no_learning_rate_climbs(tmp_path):
+    options = ("n=3", "rounds=40", "clock=live", "launch=workers", "clock.pace=[0,0.05,0]", "evaluate_every=40")
+    config = configs.config(*COMMAND, *options, "faults=rejoin", "faults.round=5", "faults.back=10")
+    config["task"] = {"_target_": f"{__name__}.Slope", "n": 3, "folder": str(tmp_path)}
+    optimizer = {"_target_": f"{__name__}.logged_sgd", "_partial_": True, "folder": str(tmp_path)}
+    config["optimizer"] = config["algorithm"]["optimizer"] = optimizer
+    train.run(config, tmp_path / "run")
+    steps = {
+        file.name.split("-")[1]: [tuple(map(float, line.split())) for line in file.read_text().splitlines()]
+        for file in tmp_path.glob("steps-*")
+    }
+    assert max(map(len, steps.values())) > 40  # more steps than the cosine has
+    for own in steps.values():
+        rates = [rate for rate, _ in own]
+        assert rates == sorted(rates, reverse=True)
+    returned = max(tmp_path.glob("worker-1-*"), key=lambda file: file.stat().st_mtime_ns).name.split("-")[2]
+    rate, momentum = steps[returned][0]
+    assert rate < 0.05
+    assert momentum > 1
