@@ -43,13 +43,14 @@ def _export(paths: list[str], out: str, options: Sequence[str]) -> None:
     import torch  # here, as --help does not need it
 
     import gossip
-    from experiments.runners.building import task_of
-    from experiments.runners.saving import model_of, with_estimated_statistics
+    from experiments.data.building import task_of
+    from experiments.data.protocols import model_of
+    from experiments.runners.saving import with_estimated_statistics
     from gossip.checkpoint.storage import replacing
 
     composed = config(options) if options else None
     task = task_of(composed) if composed else None
-    weights = gossip.export(paths, out, model=model_of(task))
+    weights = gossip.export(paths, out, model=None if task is None else model_of(task))
     print(f"{out}: the average model, {len(weights)} tensors")
     if not any(key.endswith("running_var") for key in weights):
         return

@@ -23,6 +23,7 @@ from experiments.config import epochs, resuming, schema
 from experiments.config.command_line import cause_of
 from experiments.config.described import described, digest
 from experiments.config.options import composed, kept
+from experiments.data.protocols import report_of
 from experiments.data.tasks import intake, own
 from experiments.data.tasks.sources import Collate, Tensors
 from experiments.record import records
@@ -228,7 +229,7 @@ def _recorded(config: dict[str, Any], given: dict[str, Any], folder: Any, choice
         raise
     finally:
         torch.set_num_threads(threads)
-    report = getattr(setup.task, "report", str)()
+    report = report_of(setup.task)
     result = Result(place, None if models is None else models[-1], setup.task, report, folder is not None)
     if folder is None:
         weakref.finalize(result, shutil.rmtree, place, ignore_errors=True)

@@ -13,6 +13,7 @@ from hydra.utils import instantiate
 from torch import Tensor, nn
 
 from experiments.comparison.labels import text_of
+from experiments.data.protocols import NormalisesInputs, ScalesInputs, layout_of, model_of, supports
 from experiments.record import records
 from gossip import devices
 from gossip.oracle.average_model import average_buffers
@@ -85,26 +86,26 @@ class Result(os.PathLike):
         It is the average of the honest workers that are left. Its BatchNorm statistics are estimated on their training batches,
         or with `batchnorm="pool"` pooled from their running statistics.
         """
-        trained = getattr(self._task, "oracle", self._task)
+        trained, layout = model_of(self._task), layout_of(self._task)
         finite = "nonfinite/workers" not in self.rows[-1]
-        if self.models is None or not finite or not hasattr(trained, "model") or not hasattr(self._task, "layout"):
+        if self.models is None or not finite or trained is None or layout is None:
             raise ValueError(
                 "this run has no model: it has diverged, or its task is none of a torch model. See `models`."
             )
         attack = self.config.get("attack")
         attackers = instantiate(attack).workers if attack else ()
         counted = [i for i, row in enumerate(self.models) if i not in attackers and not row.isnan().all()]
-        module = copied(trained.model, shared=()).eval()
+        module = copied(trained, shared=()).eval()
         mean = devices.widen(self.models[counted]).mean(0).to(self._task.initial())
         own, pool = [self._buffers[i] for i in counted], self.config["batchnorm"] == "pool"
         assign(module, average_buffers(self._task, mean, counted, own=own, pool=pool))
-        average = self._task.layout.views(mean)
+        average = layout.views(mean)
         with torch.no_grad():
             for name, values in average.items():  # frozen parameters are not in it
                 module.get_parameter(name).copy_(values)
-        if getattr(self._task, "normalise", None) is not None:
+        if supports(self._task, NormalisesInputs) and self._task.normalise is not None:
             module.register_forward_pre_hook(partial(_normalised, self._task.normalise), prepend=True)
-        if getattr(self._task, "scale", 1) != 1:
+        if supports(self._task, ScalesInputs) and self._task.scale != 1:
             raw = getattr(getattr(self._task, "feeder", None), "raw", None) or torch.uint8
             module.register_forward_pre_hook(partial(_scaled, self._task.scale, raw=raw), prepend=True)
         return module

@@ -4,6 +4,8 @@ import math
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from experiments.data.protocols import Task, batch_and_size
+
 # an option in epochs, and the option that it sets
 REPLACES = {"local_epochs": "local_steps", "epochs": "rounds", "evaluate_every_epochs": "evaluate_every"}
 
@@ -30,9 +32,9 @@ def check(config: Mapping[str, Any]) -> None:
             raise ValueError(f"{name}={config[name]:g} is negative or not finite. Give 0 or more, or leave it out.")
 
 
-def steps_per_epoch(task: Any, option: str) -> float:
+def steps_per_epoch(task: Task, option: str) -> float:
     """N / (n b): the local steps in an epoch, not rounded. ValueError names the `option` if the task has no samples to count."""
-    size, batch = getattr(task, "size", None), getattr(task, "batch_size", None)
+    batch, size = batch_and_size(task)
     if not size or not batch:
         raise ValueError(
             f"{option} counts epochs, and the task {type(task).__name__} has no fixed number of samples. Give lengths in "
@@ -50,7 +52,7 @@ def steps_of(epochs: float, per_epoch: float) -> int:
     return max(1, math.ceil(round(epochs * per_epoch, 6)))
 
 
-def lengths(config: Mapping[str, Any], task: Any) -> dict[str, int]:
+def lengths(config: Mapping[str, Any], task: Task) -> dict[str, int]:
     """The values that a resolved config's options in epochs give to `local_steps`, `rounds` and `evaluate_every`."""
     asked = [name for name in REPLACES if config[name] is not None]
     per_epoch = steps_per_epoch(task, f"{asked[0]}={config[asked[0]]:g}")

@@ -14,6 +14,7 @@ from experiments.config import command_line
 from experiments.config.options import config, separated
 from experiments.data.heterogeneity import heterogeneity
 from experiments.data.picture import draw
+from experiments.data.protocols import HasPartition, Task, report_of, supports
 from experiments.data.split_file import save
 
 USAGE = """gossip-sgd data [any option of experiments.train] [out=split.png] [save=split.json]
@@ -41,20 +42,22 @@ def main(arguments: Sequence[str]) -> int:
     return command_line.exit_status(act)
 
 
-def _show(task: object, out: str, split: str) -> None:
-    if (out or split) and not hasattr(task, "partition"):
+def _show(task: Task, out: str, split: str) -> None:
+    if (out or split) and not supports(task, HasPartition):
         raise ValueError(
             "out=… or save=…, and this task has no samples to split. Choose another task, or leave it out."
         )
     if out and Path(out).suffix not in (".png", ".svg", ".pdf"):
         raise ValueError(f"out={out}: a picture ends in .png, .svg or .pdf. Rename it.")
-    print(getattr(task, "report", lambda: "this task has no report")())
+    print(report_of(task) or "this task has no report")
     print(heterogeneity(task))
+    if not supports(task, HasPartition):
+        return
     if out:
-        draw(task.partition).savefig(out, dpi=150)  # pyrefly: ignore
+        draw(task.partition).savefig(out, dpi=150)
         print(f"picture: {out}")
     if split:
-        save(task.partition, split)  # pyrefly: ignore
+        save(task.partition, split)
         print(f"split: {split}")
 
 

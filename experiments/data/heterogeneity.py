@@ -1,11 +1,12 @@
 """Measures how much the workers' gradients differ: ζ² = (1/n) Σ‖∇fᵢ(x) − ∇f(x)‖² at the common start, over all samples."""
 
 import copy
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 import torch
 from torch import Tensor
 
+from experiments.data.protocols import HasBatches, supports
 from experiments.data.tasks import losses
 from experiments.data.tasks.batches import Batches
 from experiments.data.tasks.supervised import Supervised
@@ -42,9 +43,10 @@ def heterogeneity(task: Any, x: Tensor | None = None) -> Heterogeneity:
 
 def _gradient(task: Any, x: Tensor, worker: int) -> Tensor:
     """∇fᵢ(x) in float64, over all samples of worker i if the task has samples."""
-    if not hasattr(task, "batches"):
+    if not supports(task, HasBatches):
         return task.gradient(x, torch.tensor([worker]), 0)[0][0].cpu().double()
-    task, part, first = copy.copy(task), task.partition[worker], torch.tensor([0])
+    task = cast("Any", copy.copy(task))
+    part, first = task.partition[worker], torch.tensor([0])
     total, weights = torch.zeros(x.shape[1], dtype=torch.float64), 0.0
     for samples in part.split(BATCH):
         task.batches, weight = Batches([samples], None, 0), len(samples)

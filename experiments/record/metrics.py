@@ -28,6 +28,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from experiments.data.protocols import HoldsOut, Task, batch_and_size, supports
 from experiments.record.keys import higher_is_better
 from experiments.record.workers import MOST, Evaluation
 from gossip import devices
@@ -80,7 +81,7 @@ def axes(round: float, bits: float, seconds: float, simulated: float | None = No
     return row if simulated is None else row | {"simulated": simulated}
 
 
-def work(task: Any, steps: float, n: int) -> dict[str, float]:
+def work(task: Task, steps: float, n: int) -> dict[str, float]:
     """The axes `samples`, of a worker, and `epoch`, how often it has seen its own samples; both are means over n workers.
 
     Args:
@@ -92,7 +93,7 @@ def work(task: Any, steps: float, n: int) -> dict[str, float]:
     >>> work(SimpleNamespace(batch_size=32, size=1280), steps=20, n=4)
     {'samples': 640, 'epoch': 2.0}
     """
-    batch, size = getattr(task, "batch_size", None), getattr(task, "size", None)
+    batch, size = batch_and_size(task)
     if batch is None:
         return {}
     return {"samples": steps * batch} | ({"epoch": steps * batch * n / size} if size else {})
@@ -135,20 +136,23 @@ def evaluation(
     return row
 
 
-def compression(net: Any, x: Tensor) -> dict[str, float]:
-    """The size of the models x (m, d) over the mean size of all messages so far -> `train/compression`; none before the first.
+def traffic(net: Any) -> tuple[int, int]:
+    """The messages and the bits that all workers of a network have sent. Every process must call it."""
+    counts = torch.stack((net.meter.messages, net.meter.bits), 1)[net.workers]
+    messages, bits = net.gather(counts).sum(0).tolist()
+    return messages, bits
 
-    Every process must call it.
+
+def compression_ratio(x: Tensor, messages: int, bits: int) -> dict[str, float]:
+    """The size of the models x (m, d) over the mean size of all messages so far -> `train/compression`; none before the first.
 
     >>> import gossip, graphs
     >>> net, x = gossip.Network(graphs.as_schedule(graphs.ring(4))), torch.ones(4, 1000)
     >>> net.send(gossip.TopK(0.01)(x))
     >>> net.receive(x)
-    >>> round(compression(net, x)["train/compression"], 1)
+    >>> round(compression_ratio(x, *traffic(net))["train/compression"], 1)
     76.9
     """
-    counts = torch.stack((net.meter.messages, net.meter.bits), 1)[net.workers]
-    messages, bits = net.gather(counts).sum(0).tolist()
     return {"train/compression": messages * x.shape[1] * 8 * x.element_size() / bits} if bits else {}
 
 
@@ -174,7 +178,7 @@ def final_average(net: Any, x: Tensor, n: int) -> tuple[Tensor, float]:
 
 
 def measured(
-    task: Any,
+    task: Task,
     net: Any,
     x: Tensor,
     losses: Tensor,
@@ -219,17 +223,18 @@ def measured(
     return row
 
 
-def _common_tests(task: Any, x: Tensor, buffers: Sequence[Any]) -> dict[str, Tensor]:
+def _common_tests(task: Task, x: Tensor, buffers: Sequence[Any]) -> dict[str, Tensor]:
     """The metrics of rows with these buffers on the test set, and on the validation set if there is one."""
-    validation = getattr(getattr(task, "held_out", None), "validation", None)
+    validated: dict[str, Tensor] = {}
     with buffers_of(task).by_row(buffers):
-        validated = {} if validation is None else task.evaluate(x, validation)
+        if supports(task, HoldsOut) and task.held_out and task.held_out.validation is not None:
+            validated = task.evaluate(x, task.held_out.validation)
         return {**task.evaluate(x), **{f"val_{name}": values for name, values in validated.items()}}
 
 
-def _own_tests(task: Any, x: Tensor, buffers: Sequence[Any], workers: Sequence[int]) -> dict[str, Tensor]:
+def _own_tests(task: Task, x: Tensor, buffers: Sequence[Any], workers: Sequence[int]) -> dict[str, Tensor]:
     """The metrics of each row on the test set of its worker, if workers have their own."""
-    if not (tests := getattr(getattr(task, "held_out", None), "tests", ())):
+    if not (supports(task, HoldsOut) and task.held_out and (tests := task.held_out.tests)):
         return {}
     found = []
     for row, own, worker in zip(x, buffers, workers):

@@ -15,6 +15,7 @@ from typing import Any
 
 import torch
 
+from experiments.data.protocols import HasBatches, Task, supports
 from experiments.data.tasks.batches import Batches
 from gossip.oracle.buffers import buffers_of
 from gossip.privacy import epsilon
@@ -27,13 +28,12 @@ def is_private(algorithm: Any) -> bool:
     return algorithm.adds_noise and bool(algorithm.sigma)
 
 
-def releases(task: Any, steps: Sequence[int], start: Sequence[int] | None = None) -> int:
+def releases(task: Task, steps: Sequence[int], start: Sequence[int] | None = None) -> int:
     """The most batches that any example was in, from each worker's step `start` (0 by default) to its `steps`."""
     end = torch.tensor(steps)
     begin = torch.zeros_like(end) if start is None else torch.tensor(start)
-    batches = getattr(task, "batches", None)
-    if isinstance(batches, Batches):
-        return batches.most_uses(begin, end)
+    if supports(task, HasBatches) and isinstance(task.batches, Batches):
+        return task.batches.most_uses(begin, end)
     return int((end - begin).max())
 
 
@@ -51,7 +51,7 @@ def accounted(sigma: float, count: int) -> float:
     return epsilon(sigma, count, DELTA, sensitivity=2)
 
 
-def metrics(task: Any, algorithm: Any, count: float) -> dict[str, float]:
+def metrics(task: Task, algorithm: Any, count: float) -> dict[str, float]:
     """(ε, δ) of an example that was in `count` batches; ε is infinite if the model's buffers learn without noise."""
     spent = accounted(algorithm.sigma, int(count)) if count else 0.0
     if count and _keeps_statistics(task):
@@ -75,6 +75,6 @@ def _accountant() -> ModuleType:
     return gdp
 
 
-def _keeps_statistics(task: Any) -> bool:
+def _keeps_statistics(task: Task) -> bool:
     buffers = buffers_of(task)
     return bool(buffers) and bool(buffers.statistics)

@@ -17,11 +17,13 @@ import graphs
 from experiments.config import own_files
 from experiments.data import picture
 from experiments.data.partition import Partition
+from experiments.data.protocols import HasPartition, report_of, supports
 from experiments.record import records, tracking, writing
 from experiments.record.divergence import Divergence
 from experiments.record.effective import uses_graph
 from experiments.record.latest import link_latest
 from experiments.record.workers import Evaluation
+from experiments.runners.setup import Setup
 from gossip.state.by_shape import bound
 
 log = logging.getLogger(__name__)
@@ -33,7 +35,7 @@ LARGEST = 1024  # workers up to which the spectral gap is recorded: its time can
 def recorded(
     run: Callable[[Callable[[dict[str, Any]], None]], Any],
     config: dict[str, Any],
-    setup: Any,
+    setup: Setup,
     folder: Path,
     *,
     begun: list[dict[str, Any]],
@@ -53,15 +55,14 @@ def recorded(
         choices, overrides: the chosen file of each config group, and the overrides of the command, for the record.
         varied: the overrides in which the jobs of a sweep differ, for the run's name.
     """
-    report = getattr(setup.task, "report", str)()
+    report = report_of(setup.task)
     if report := "\n".join([*(line for line in setup.read if line not in report), report]).strip():
         log.info("%s", report)
         say(report)
-    topology = setup.topology if hasattr(setup.topology, "edge_index") else None
-    partition = getattr(setup.task, "partition", None)
+    partition = setup.task.partition if supports(setup.task, HasPartition) else None
     split = picture.to_record(partition) if isinstance(partition, Partition) else None
     mixing = mixing_fields(config, setup.algorithm, setup.schedule)
-    header = writing.header(config, topology, choices=choices or {}, split=split, **mixing)
+    header = writing.header(config, setup.topology, choices=choices or {}, split=split, **mixing)
     header["read"] = list(setup.read)
     if sources := own_files.sources(config):
         header["sources"] = sources
@@ -108,7 +109,7 @@ def _watched(
 
 def mixing_fields(config: Mapping[str, Any], algorithm: Any, schedule: Any) -> dict[str, Any]:
     """The header's `gamma` of a prepared algorithm, and its `mixing` and `spectral_gap`, which are None without a graph."""
-    fields = {"gamma": getattr(algorithm, "gamma", None), "mixing": None, "spectral_gap": None}
+    fields: dict[str, Any] = {"gamma": getattr(algorithm, "gamma", None), "mixing": None, "spectral_gap": None}
     if not uses_graph(config):
         return fields
     fields["mixing"] = mixing = mixing_of(schedule)

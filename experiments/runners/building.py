@@ -11,6 +11,17 @@ from omegaconf import OmegaConf
 import gossip
 import graphs
 from experiments.data.building import task_of
+from experiments.data.protocols import (
+    ClipsExamples,
+    FlipsLabels,
+    HasAbout,
+    HasOracle,
+    Task,
+    WeighsWorkers,
+    batch_and_size,
+    layout_of,
+    supports,
+)
 from experiments.runners import live
 from experiments.runners.devices import select_device
 from experiments.runners.launch import under_torchrun
@@ -49,8 +60,8 @@ def build(config: Mapping[str, Any], objects: Mapping[str, Any] | None = None) -
     select_device(config)
     with delimited.reports() as read:
         setup = _build(config, objects)
-    if (config["task"] or {}).get("path"):
-        read += getattr(setup.task, "about", "").splitlines()
+    if (config["task"] or {}).get("path") and supports(setup.task, HasAbout):
+        read += setup.task.about.splitlines()
     return setup._replace(read=tuple(dict.fromkeys(read)))
 
 
@@ -89,7 +100,7 @@ def _build(config: Mapping[str, Any], objects: Mapping[str, Any] | None) -> Setu
     algorithm = with_protocol(algorithm, config, task)
     start = task.initial()
     check_rows(schedule.n, start, 1 if under_torchrun() else 2)
-    algorithm = gossip.prepare(algorithm, schedule, len(start), getattr(task, "layout", None))
+    algorithm = gossip.prepare(algorithm, schedule, len(start), layout_of(task))
     if getattr(algorithm, "batch", 1) > 1:
         task = _clip_examples(task, algorithm)
     _adapt(task, config)
@@ -112,7 +123,7 @@ def _build(config: Mapping[str, Any], objects: Mapping[str, Any] | None) -> Setu
     return setup
 
 
-def _adapt(task: Any, config: Mapping[str, Any]) -> None:
+def _adapt(task: Task, config: Mapping[str, Any]) -> None:
     """Let the task weigh its workers and compile its gradients, if the config asks for it."""
     if config["objective"] == "samples":
         _weigh(task)
@@ -121,12 +132,12 @@ def _adapt(task: Any, config: Mapping[str, Any]) -> None:
     _compile(task, config)
 
 
-def _clip_examples(task: Any, algorithm: Any) -> Any:
+def _clip_examples(task: Task, algorithm: Any) -> Task:
     """The task that clips each example, as the algorithm's noise is for a batch of clipped examples."""
-    if hasattr(task, "with_clipped_examples"):
+    if supports(task, ClipsExamples):
         return task.with_clipped_examples(algorithm.clip, algorithm.batch)
-    size = getattr(task, "batch_size", None)
-    if not hasattr(task, "oracle") or size != algorithm.batch:
+    size, _ = batch_and_size(task)
+    if not supports(task, HasOracle) or size != algorithm.batch:
         raise ValueError(
             f"algorithm.batch={algorithm.batch} with task={type(task).__name__} and batches of {size}. "
             "It is the number of examples whose gradients are clipped each. Set algorithm.batch=${batch}, or 1 to clip the batch."
@@ -135,9 +146,9 @@ def _clip_examples(task: Any, algorithm: Any) -> Any:
     return task
 
 
-def _weigh(task: Any) -> None:
+def _weigh(task: Task) -> None:
     """Let the task weigh each worker by its number of samples."""
-    if not hasattr(task, "weigh_by_samples"):
+    if not supports(task, WeighsWorkers):
         raise ValueError(
             f"objective=samples with task={type(task).__name__}. Only tasks of a model on samples can weigh their workers. "
             "Leave it out."
@@ -150,8 +161,8 @@ def _weigh(task: Any) -> None:
     task.weigh_by_samples()
 
 
-def _set_precision(task: Any, precision: str) -> None:
-    if hasattr(task, "oracle"):
+def _set_precision(task: Task, precision: str) -> None:
+    if supports(task, HasOracle):
         task.oracle.set_precision(precision)
     elif precision != "full":
         raise ValueError(
@@ -159,9 +170,9 @@ def _set_precision(task: Any, precision: str) -> None:
         )
 
 
-def _compile(task: Any, config: Mapping[str, Any]) -> None:
+def _compile(task: Task, config: Mapping[str, Any]) -> None:
     """Let the task compile its gradients if the config asks for it; "auto" passes over tasks without a model."""
-    if config["compile"] and hasattr(task, "oracle"):
+    if config["compile"] and supports(task, HasOracle):
         task.oracle.compile(config["compile"], config["rounds"] * config["local_steps"])
     elif config["compile"] is True:
         raise ValueError(
@@ -170,11 +181,11 @@ def _compile(task: Any, config: Mapping[str, Any]) -> None:
         )
 
 
-def _check_attack(attack: Attack, task: Any, schedule: Schedule) -> None:
+def _check_attack(attack: Attack, task: Task, schedule: Schedule) -> None:
     """Refuse an attack that does not fit the run; flip the task's labels for `LabelFlip`."""
     AttackedNetwork(schedule, attack)  # checks the attackers' numbers
     if isinstance(attack, LabelFlip):
-        if not hasattr(task, "flip_labels"):
+        if not supports(task, FlipsLabels):
             raise gossip.Incompatible(
                 f"attack=label_flip, and the task {type(task).__name__} has no labels. Its workers have no classes to swap. Take "
                 "another attack, or a task of classification."

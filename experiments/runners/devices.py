@@ -12,6 +12,7 @@ import torch
 
 import gossip
 from experiments.record import lock
+from experiments.runners.setup import Setup
 from gossip.compress.compressor import made_of
 from gossip.devices import checked_device, local_device, widest
 from gossip.network.transport_nccl import backend_of
@@ -52,7 +53,7 @@ def devices_of(device: str, processes: int) -> list[torch.device]:
     return [torch.device(own.type, (own.index + rank) % torch.accelerator.device_count()) for rank in range(processes)]
 
 
-def backend_for(config: Mapping[str, Any], setup: Any, devices: list[torch.device] | None = None) -> Backend:
+def backend_for(config: Mapping[str, Any], setup: Setup, devices: list[torch.device] | None = None) -> Backend:
     """The backend of a run whose processes have these devices. Without them it may stay "auto", for `connect` to decide.
 
     Raises:

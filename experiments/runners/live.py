@@ -16,6 +16,7 @@ from experiments.record import metrics
 from experiments.record.settings import refuse_another_run
 from experiments.record.workers import Evaluation
 from experiments.runners.buffers import restore_buffers
+from experiments.runners.rows import Moment, evaluate_row
 from experiments.runners.saving import run_fields
 from experiments.runners.setup import Setup
 from experiments.runners.supervisor import Member
@@ -45,6 +46,7 @@ class Snapshot(NamedTuple):
     seconds: float
     report: dict[str, Any] | None  # only at the end
     buffers: dict[str, Any] | None = None
+    messages: int = 0
 
 
 def check(config: Mapping[str, Any], setup: Setup) -> None:
@@ -203,10 +205,10 @@ class Worker:
 
     def _send_snapshot(self, round: int, report: dict[str, Any] | None = None) -> None:
         with self.row.hold() as x:
-            model = x.to("cpu", copy=True)
+            model, bits, messages = x.to("cpu", copy=True), self.row.bits, int(self.row.meter.messages.sum())
         seconds = time.perf_counter() - self.began
         buffers = portable(self.buffers[self.worker])
-        self.send(Snapshot(self.worker, round, model, self.loss, self.row.bits, seconds, report, buffers))
+        self.send(Snapshot(self.worker, round, model, self.loss, bits, seconds, report, buffers, messages))
 
     def _save(self, last: bool = False) -> None:
         """Write this worker's checkpoint if it is due."""
@@ -292,22 +294,22 @@ class Viewer:
 
     def _row(self, round: int, snapshots: list[Snapshot]) -> Evaluation:
         task, count = self.setup.task, len(snapshots)
-        x, losses = (
-            torch.cat([s.x for s in snapshots]).to(self.config["device"]),
-            torch.tensor([s.loss for s in snapshots]),
-        )
-        workers = [s.worker for s in snapshots]
+        workers, steps = [s.worker for s in snapshots], round * self.config["local_steps"]
         buffers_of(task).load(workers, [s.buffers or {} for s in snapshots])
-        bits, seconds = sum(s.bits for s in snapshots) / count, sum(s.seconds for s in snapshots) / count
-        last = round >= self.config["rounds"]
-        if merged := last and self.config["final_average"]:
-            x, sent = metrics.final_average(metrics.Here(), x, count)
-            bits += sent
-        individually = last or self.config["evaluate_workers"]
-        row = metrics.measured(task, metrics.Here(), x, losses, workers, individually=individually, merged=merged)
-        row |= metrics.axes(round, bits, seconds)
-        row.steps = round * self.config["local_steps"]
-        row |= metrics.work(task, row.steps, self.config["n"])
+        bits = sum(s.bits for s in snapshots)
+        now = Moment(
+            x=torch.cat([s.x for s in snapshots]).to(self.config["device"]),
+            losses=torch.tensor([s.loss for s in snapshots]),
+            workers=workers,
+            round=round,
+            bits=bits / count,
+            seconds=sum(s.seconds for s in snapshots) / count,
+            simulated=None,
+            worked={"steps": steps} | metrics.work(task, steps, self.config["n"]),
+            traffic=(sum(s.messages for s in snapshots), bits),
+            last=round >= self.config["rounds"],
+        )
+        row, _ = evaluate_row(self.config, self.setup, metrics.Here(), now)
         row["workers"] = count
         reports = [s.report for s in snapshots if s.report is not None]
         if reports:

@@ -15,6 +15,7 @@ import gossip
 from experiments.record import metrics, privacy
 from experiments.record.divergence import Divergence
 from experiments.runners.outcome import WorkerError
+from experiments.runners.rows import Moment, evaluate_row
 from experiments.runners.saving import run_fields
 from experiments.runners.setup import Setup
 from gossip import checkpoint
@@ -205,20 +206,20 @@ class Loop:
     def evaluate(self) -> bool:
         """Emit a row of metrics; returns False if the run has diverged."""
         run, net = self.run, self.run.net
-        x, task = run.models, run.setup.task
-        bits = float(net.gather(run.bits).double().mean())
-        if merged := run.over and self.config["final_average"]:
-            x, sent = metrics.final_average(net, x, len(run.alive))
-            bits += sent
-        individually = run.over or self.config["evaluate_workers"]
-        row = metrics.measured(task, net, x, run.losses, run.alive, individually=individually, merged=merged)
-        row |= metrics.axes(run.round, bits, self.seconds, run.simulated) | self._worked()
-        row.steps = row.pop("steps")
-        if "releases" in row:
-            row |= privacy.metrics(task, run.setup.algorithm, row.pop("releases"))
+        now = Moment(
+            x=run.models,
+            losses=run.losses,
+            workers=run.alive,
+            round=run.round,
+            bits=float(net.gather(run.bits).double().mean()),
+            seconds=self.seconds,
+            simulated=run.simulated,
+            worked=self._worked(),
+            traffic=metrics.traffic(net),
+            last=run.over,
+        )
+        row, x = evaluate_row(self.config, run.setup, net, now)
         row |= run.metrics()
-        if getattr(run.setup.algorithm, "compressor", None) is not None:
-            row |= metrics.compression(net, x)
         gathered = net.gather(x) if self.keep else None
         if net.placement.rank == 0:
             self.emit(row)

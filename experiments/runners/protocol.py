@@ -10,12 +10,13 @@ from torch.optim.lr_scheduler import CosineAnnealingLR
 
 import gossip
 from experiments.config.epochs import steps_of, steps_per_epoch
+from experiments.data.protocols import Task, layout_of, model_of
 from experiments.schedulers import Warmup, multistep
 from gossip.state.decay import WithoutDecay, exempt
 from gossip.state.optimizer import clipped
 
 
-def with_protocol(algorithm: Any, config: Mapping[str, Any], task: Any) -> gossip.Algorithm:
+def with_protocol(algorithm: Any, config: Mapping[str, Any], task: Task) -> gossip.Algorithm:
     """The algorithm with the local optimizer and the compressor that the config asks for."""
     if config["clip"] is not None:  # first, so that the weight decay is not clipped
         algorithm = dataclasses.replace(algorithm, optimizer=clipped(algorithm.optimizer, config["clip"]))
@@ -33,9 +34,9 @@ def with_protocol(algorithm: Any, config: Mapping[str, Any], task: Any) -> gossi
     return algorithm
 
 
-def _exempt(config: Mapping[str, Any], task: Any) -> frozenset[str]:
-    model = getattr(getattr(task, "oracle", task), "model", None)
-    if model is None or not hasattr(task, "layout"):
+def _exempt(config: Mapping[str, Any], task: Task) -> frozenset[str]:
+    model = model_of(task)
+    if model is None or layout_of(task) is None:
         raise ValueError(
             f"decay_norms=false or decay_biases=false with the task {type(task).__name__}, which has no torch model and "
             "so neither norms nor biases. Set both to true."
@@ -43,7 +44,7 @@ def _exempt(config: Mapping[str, Any], task: Any) -> frozenset[str]:
     return exempt(model, norms=not config["decay_norms"], biases=not config["decay_biases"])
 
 
-def _scheduler(config: Mapping[str, Any], task: Any) -> Callable[..., Any] | None:
+def _scheduler(config: Mapping[str, Any], task: Task) -> Callable[..., Any] | None:
     scheduler: Any = instantiate(config["scheduler"])
     kind = getattr(scheduler, "func", None)
     if kind is multistep:

@@ -3,22 +3,18 @@
 from collections.abc import Mapping
 from typing import Any
 
-from torch import Tensor, nn
+from torch import Tensor
 
+from experiments.data.protocols import Task, layout_of, model_of
 from experiments.record.settings import identity
+from experiments.runners.setup import Setup
 from gossip.checkpoint.description import describe
 from gossip.oracle.average_model import EstimatesStatistics, average_buffers
 from gossip.oracle.replica import copied
 from gossip.state.layout import Layout
 
 
-def model_of(task: Any) -> nn.Module | None:
-    """The torch module of a task, if it has one."""
-    model = getattr(getattr(task, "oracle", task), "model", None)
-    return model if isinstance(model, nn.Module) else None
-
-
-def with_estimated_statistics(task: Any, weights: dict[str, Tensor]) -> dict[str, Tensor]:
+def with_estimated_statistics(task: Task, weights: dict[str, Tensor]) -> dict[str, Tensor]:
     """The state dict of an average model, with BatchNorm's statistics estimated on the task's training data."""
     if not isinstance(task, EstimatesStatistics) or (model := model_of(task)) is None:
         return weights
@@ -33,7 +29,7 @@ def with_estimated_statistics(task: Any, weights: dict[str, Tensor]) -> dict[str
     }
 
 
-def run_fields(config: Mapping[str, Any], setup: Any) -> dict[str, Any]:
+def run_fields(config: Mapping[str, Any], setup: Setup) -> dict[str, Any]:
     """The settings that a resume compares, and what an export needs to know."""
     attackers = [] if setup.attack is None else list(setup.attack.workers)
     return {
@@ -44,9 +40,9 @@ def run_fields(config: Mapping[str, Any], setup: Any) -> dict[str, Any]:
     }
 
 
-def _described(task: Any) -> dict[str, Any]:
+def _described(task: Task) -> dict[str, Any]:
     """The parameters of a task by name; without a layout, the whole row as "x"."""
-    layout, model = getattr(task, "layout", None), model_of(task)
+    layout, model = layout_of(task), model_of(task)
     if layout is None:
         return describe([("x", task.initial())], [(1,)], None, ())
     known = {} if model is None else dict(model.named_parameters())

@@ -8,6 +8,7 @@ from typing import Any
 import torch
 
 import gossip
+from experiments.data.protocols import HasDigest, supports
 from experiments.record.settings import flat, refuse_another_run
 from experiments.runners import live
 from experiments.runners.asynchronous import EventRun
@@ -146,6 +147,6 @@ def hosted(
     placement = None
     if member is None:
         placement = gossip.Placement.even(config["n"], transport.size, rank)
-        transport.agree({**flat(config), "data": getattr(setup.task, "digest", "")})
+        transport.agree({**flat(config), "data": setup.task.digest if supports(setup.task, HasDigest) else ""})
     trajectory = train(config, setup, send, placement, transport, folder, keep, member)
     return None if trajectory is None else trajectory.cpu()  # the launcher may have another GPU

@@ -5,8 +5,8 @@ import torch
 
 import gossip
 from experiments import export, train
+from experiments.data.protocols import model_of
 from experiments.runners.building import build
-from experiments.runners.saving import model_of
 from tests.support.configs import config
 
 SMALL = ("n=3", "topology=path", "optimizer=momentum", "dtype=float64", "track=off", "progress=false")

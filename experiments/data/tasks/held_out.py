@@ -1,24 +1,15 @@
 """Samples that workers hold out of their training: a common validation set, and a test set for each worker."""
 
 from dataclasses import replace
-from typing import Any, NamedTuple
+from typing import cast
 
 import numpy as np
 import torch
 
-from experiments.data.partition import Partition
-from experiments.data.tasks.sources import Source
+from experiments.data.protocols import CanHoldOut, HeldOut, HoldsOut, Task, supports
 
 
-class HeldOut(NamedTuple):
-    """`whole` is the partition with the held-out samples; `tests` has those of each worker, or is empty."""
-
-    whole: Partition
-    validation: Source | None
-    tests: tuple[Source, ...]
-
-
-def hold_out(task: Any, validation: float, worker_tests: float, seed: int) -> None:
+def hold_out(task: Task, validation: float, worker_tests: float, seed: int) -> None:
     """Take these shares of each worker's samples out of a task's training, into `task.held_out`; it undoes a former call.
 
     >>> from experiments.data.tasks.digits import digits
@@ -26,15 +17,15 @@ def hold_out(task: Any, validation: float, worker_tests: float, seed: int) -> No
     >>> task.partition.sizes.tolist(), task.held_out.validation.size, task.held_out.tests[0].size
     ([335, 335, 335], 144, 96)
     """
-    if (former := getattr(task, "held_out", None)) is not None:
-        task.train_on(former.whole)
+    if supports(task, HoldsOut) and task.held_out is not None:
+        task.train_on(task.held_out.whole)
         task.held_out = None
     if not (validation or worker_tests):
         return
     asked = f"validation={validation:g} worker_tests={worker_tests:g}"
     if not (validation >= 0 and worker_tests >= 0 and validation + worker_tests < 1):
         raise ValueError(f"{asked}. Both are shares of the training samples, with a sum below 1. Give 0.1, say.")
-    if not (hasattr(task, "train_on") and hasattr(task, "partition")):
+    if not supports(task, CanHoldOut):
         raise ValueError(
             f"{asked} with the task {type(task).__name__}. Only a model on numbered samples, not on a stream or a graph, can "
             "hold some out. Leave both at 0."
@@ -56,6 +47,6 @@ def hold_out(task: Any, validation: float, worker_tests: float, seed: int) -> No
             f"{asked} holds out no sample for validation, as the workers have so few. Give a larger share."
         )
     own = tuple(map(task.train.subset, tests)) if worker_tests else ()
-    task.held_out = HeldOut(task.partition, task.train.subset(common) if validation else None, own)
+    cast("HoldsOut", task).held_out = HeldOut(task.partition, task.train.subset(common) if validation else None, own)
     note = f"held out: {len(common)} samples for validation, {sum(map(len, tests))} for the workers' own tests"
     task.train_on(replace(task.partition, parts=rest, note="; ".join(filter(None, (task.partition.note, note)))))

@@ -14,12 +14,12 @@ from torch import Tensor, nn
 import gossip
 from experiments.data.models import seeded
 from experiments.data.partition import Partition, iid, reshuffled
+from experiments.data.protocols import HeldOut
 from experiments.data.tasks import intake, losses
 from experiments.data.tasks.batches import BLANK, batches_of
 from experiments.data.tasks.defaults import Trial
 from experiments.data.tasks.evaluation import activations, evaluated
 from experiments.data.tasks.feeding import Feeder
-from experiments.data.tasks.held_out import HeldOut
 from experiments.data.tasks.sources import BLOCK, TARGETS, Collate, Loaded, Source, Stream, Tensors
 from gossip import devices
 from gossip.oracle.average_model import buffers_for_rows
