@@ -76,6 +76,8 @@ CONFLICTS = (
     Conflict("asynchronous", "buffers", "gradients are computed ahead of their events, and with them the buffers"),
     Conflict("asynchronous", "nonfinite", "a gradient that was computed ahead would spoil the repaired model again"),
     Conflict("asynchronous", "faults", "a fault changes the graph between two rounds, and this clock has none"),
+    Conflict("asynchronous", "timed_death", "its seconds are virtual"),
+    Conflict("asynchronous", "reweight", "that is an option of the live clock"),
     Conflict("asynchronous", "attack", "attackers know all messages of a round, and this clock has none"),
     Conflict(
         "asynchronous", "resume_average", "the saved gradients in flight belong to the saved workers", "", ValueError
