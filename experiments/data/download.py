@@ -1,29 +1,34 @@
-"""Finds the files of a named data set on this machine, or downloads them, with a checksum and a progress bar."""
+"""Finds the files of a named data set on this machine, or downloads them, with a checksum and a progress bar.
+
+A download that breaks off goes on from where it was, in the same run or in a later one.
+"""
 
 import hashlib
 import http.client
 import os
 import shutil
 import tarfile
+import tempfile
 import urllib.error
 import urllib.request
 import zipfile
 import zlib
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import IO
 from uuid import uuid4
 
-from filelock import FileLock
+from filelock import FileLock, Timeout
 from tqdm import tqdm
 
 from experiments.data.paths import existing
 from gossip.cache_folder import cache_folder
 
 SILENCE = 30  # seconds without an answer, after which a server is given up
-QUEUE = 3600  # seconds to wait for another process that downloads the same set
+QUEUE = 600  # seconds to wait for another process that downloads the same set, since it last made progress
+CONNECTIONS = 20  # to one server for one file, if each breaks off after some progress
 
 
 @dataclass(frozen=True)
@@ -64,8 +69,8 @@ class Source:
         try:
             if os.environ.get("GOSSIP_OFFLINE", "0") not in ("", "0"):
                 raise OSError("GOSSIP_OFFLINE is set")
-            home.mkdir(parents=True, exist_ok=True)
-            with FileLock(home / ".lock", timeout=QUEUE):  # the jobs of a sweep start together
+            home = _writable([root / self.title.lower() for root in _roots()])
+            with _locked(home):  # the jobs of a sweep start together
                 for name in self.downloads:
                     if not (home / name).is_file():
                         self._download(home / name)
@@ -114,34 +119,105 @@ def _roots() -> list[Path]:
     return [Path(data).expanduser(), cache_folder()] if data else [cache_folder()]
 
 
+def _writable(folders: Sequence[Path]) -> Path:
+    """The first of these folders in which files can be made, as a shared data folder may be read-only; else the last."""
+    for folder in folders[:-1]:
+        with suppress(OSError):
+            folder.mkdir(parents=True, exist_ok=True)
+            with tempfile.TemporaryFile(dir=folder):
+                return folder
+    folders[-1].mkdir(parents=True, exist_ok=True)
+    return folders[-1]
+
+
+@contextmanager
+def _locked(folder: Path) -> Iterator[None]:
+    """Hold the folder's lock. The wait for it lasts as long as its holder's download grows."""
+    lock, former = FileLock(folder / ".lock"), None
+    while not lock.is_locked:
+        try:
+            lock.acquire(timeout=QUEUE)
+        except Timeout:
+            sizes = {file.name: _size(file) for file in folder.iterdir()}
+            if sizes == former:
+                raise
+            former = sizes
+    try:
+        yield
+    finally:
+        lock.release()
+
+
+def _size(file: Path) -> int:
+    try:
+        return file.stat().st_size
+    except FileNotFoundError:
+        return 0
+
+
 def _fetch(url: str, file: Path, md5: str) -> None:
-    request, digest = (
-        urllib.request.Request(url, headers={"User-Agent": "gossip-sgd"}),
-        hashlib.md5(usedforsecurity=False),
-    )
-    with urllib.request.urlopen(request, timeout=SILENCE) as response, _written(file) as out:
-        total = int(response.headers.get("Content-Length", 0)) or None
-        with tqdm(total=total, desc=file.name, unit="B", unit_scale=True) as bar:
-            while block := response.read(2**16):
-                digest.update(block)
+    """Download a file, from the end of the part that is there. A part is kept unless its checksum proves it wrong."""
+    part = file.with_name(f".{file.name}.part")
+    inherited = _size(part) > 0  # perhaps from a server that sent something else
+    for left in reversed(range(CONNECTIONS)):
+        before = _size(part)
+        try:
+            _append(url, part, file.name)
+        except (OSError, http.client.HTTPException):
+            if _size(part) > before and left:
+                continue
+            raise
+        with part.open("rb") as data:
+            found = hashlib.file_digest(data, lambda: hashlib.md5(usedforsecurity=False)).hexdigest()
+        if found == md5:
+            part.replace(file)
+            return
+        part.unlink()
+        if not (inherited and left):
+            raise OSError(f"its MD5 checksum is {found}, not {md5}")
+        inherited = False
+
+
+def _append(url: str, part: Path, name: str) -> None:
+    """Add the rest of a download to its part. Raises OSError if the connection ends early."""
+    start = _size(part)
+    headers = {"User-Agent": "gossip-sgd"} | ({"Range": f"bytes={start}-"} if start else {})
+    try:
+        response = urllib.request.urlopen(urllib.request.Request(url, headers=headers), timeout=SILENCE)
+    except urllib.error.HTTPError as error:
+        if start and error.code == http.HTTPStatus.REQUESTED_RANGE_NOT_SATISFIABLE:  # there is no rest
+            return error.close()
+        raise
+    start = start if response.status == http.HTTPStatus.PARTIAL_CONTENT else 0  # some servers always send all
+    with response, part.open("ab" if start else "wb") as out:
+        total = start + int(length) if (length := response.headers.get("Content-Length")) else None
+        with tqdm(total=total, initial=start, desc=name, unit="B", unit_scale=True) as bar:
+            while block := response.read1(2**16):
                 bar.update(out.write(block))
-        if digest.hexdigest() != md5:
-            raise OSError(f"its MD5 checksum is {digest.hexdigest()}, not {md5}")
+                out.flush()
+        if total is not None and out.tell() < total:
+            raise OSError(f"the connection ended after {out.tell():,} of {total:,} bytes, which are kept")
 
 
 def _unpack(archive: Path, members: Sequence[str]) -> list[Path]:
-    """Copy these members, and nothing else, to their places beside the archive."""
+    """Copy these members, and nothing else, to their places beside the archive, or into the cache if that is read-only."""
+    status = archive.stat()
+    key = hashlib.sha256(repr((archive.resolve(), status.st_size, status.st_mtime_ns)).encode()).hexdigest()[:16]
+    cached = cache_folder() / "unpacked" / key
+    if all((cached / name).is_file() for name in members):
+        return [cached / name for name in members]
+    folder = _writable([archive.parent, cached])
     try:
         with zipfile.ZipFile(archive) if archive.suffix == ".zip" else tarfile.open(archive) as opened:
             for name in members:
                 member = opened.open(name) if isinstance(opened, zipfile.ZipFile) else opened.extractfile(name)
                 if member is None:
                     raise KeyError(f"{name} is no file")
-                with member, _written(archive.parent / name) as out:
+                with member, _written(folder / name) as out:
                     shutil.copyfileobj(member, out)
     except (KeyError, EOFError, tarfile.TarError, zipfile.BadZipFile, zlib.error) as error:
         raise ValueError(f"{archive} cannot be unpacked ({error}). Delete it, and download it again.") from error
-    return [archive.parent / name for name in members]
+    return [folder / name for name in members]
 
 
 @contextmanager

@@ -2,10 +2,13 @@
 
 import importlib
 import math
-from collections.abc import Sequence
+import warnings
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from functools import partial
 from typing import Any
 
+import torch
 from torch import Tensor, nn
 
 from experiments.data.models import image_shape, norm_layer
@@ -27,11 +30,19 @@ def torchvision(
     """`torchvision.models.get_model(name, **options)` with `classes` outputs. Grey images are repeated in three channels.
 
     `pretrained` loads the default weights, except those of a head of another size. `norm` "group" is GroupNorm with 2 groups.
+    A vision transformer is built for the size of the task's images.
     """
     library = imported("torchvision").models
     if norm != "batch":
         options["norm_layer"] = partial(norm_layer, groups=2, norm=norm)
     model = library.get_model(name, num_classes=classes, **options)
+    if "image_size" not in options and getattr(model, "image_size", side := _image(shape)[-1]) != side:
+        with _suggesting(name, shape, "image_size"):
+            model = library.get_model(name, num_classes=classes, image_size=side, **options)
+        if pretrained:
+            warnings.warn(
+                f"{name} was trained on images of another size, so its position embedding is random.", stacklevel=2
+            )
     if pretrained:
         own, weights = model.state_dict(), library.get_model(name, weights="DEFAULT").state_dict()
         model.load_state_dict(own | {k: v for k, v in weights.items() if k in own and v.shape == own[k].shape})
@@ -39,12 +50,42 @@ def torchvision(
 
 
 def timm(name: str, shape: Sequence[int], classes: int, pretrained: bool = False, **options: Any) -> nn.Module:
-    """`timm.create_model(name, **options)` with the task's channels and classes."""
-    channels = _image(shape)[0]
-    model = imported("timm").create_model(
-        name, pretrained=pretrained, num_classes=classes, in_chans=channels, **options
+    """`timm.create_model(name, **options)` with the task's channels and classes, and its image size if the model needs one."""
+    channels, *size = _image(shape)
+    make = partial(
+        imported("timm").create_model, name, pretrained=pretrained, num_classes=classes, in_chans=channels, **options
     )
+    model = make()
+    fixed = getattr(model, "pretrained_cfg", {}).get("fixed_input_size") or hasattr(model, "patch_embed")
+    if fixed and "img_size" not in options and not _accepts(model, _image(shape)):
+        with _suggesting(name, shape, "img_size"):
+            model = make(img_size=size[0] if size[0] == size[1] else tuple(size))
     return _for_images(model, shape, channels)
+
+
+def _accepts(model: nn.Module, shape: Sequence[int]) -> bool:
+    """Whether a model runs on an image of this shape."""
+    training = model.training
+    try:
+        with torch.no_grad():
+            model.eval()(torch.zeros(1, *shape))
+    except (AssertionError, RuntimeError):
+        return False
+    finally:
+        model.train(training)
+    return True
+
+
+@contextmanager
+def _suggesting(name: str, shape: Sequence[int], option: str) -> Iterator[None]:
+    """Explain a library's refusal to build a model for the task's image size."""
+    try:
+        yield
+    except (AssertionError, RuntimeError, TypeError, ValueError) as error:
+        raise ValueError(
+            f"{name} cannot be built with {option} for images of the shape {_image(shape)} ({error}). Choose a model with "
+            "smaller patches, or larger images by task.size if the task has this option."
+        ) from error
 
 
 def transformers(

@@ -7,6 +7,6 @@ and `units` read numbers, `sheet` holds the columns, and `reading` joins these s
 from graphs.delimited.decoding import decode
 from graphs.delimited.layout import fold
 from graphs.delimited.reading import read
-from graphs.delimited.sheet import Sheet, reports
+from graphs.delimited.sheet import Sheet, add_report, reports
 
-__all__ = ["Sheet", "decode", "fold", "read", "reports"]
+__all__ = ["Sheet", "add_report", "decode", "fold", "read", "reports"]

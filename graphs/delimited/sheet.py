@@ -30,6 +30,12 @@ def reports() -> Iterator[list[str]]:
         _REPORTS.reset(token)
 
 
+def add_report(text: str) -> None:
+    """Add a line on how a file was read to those that `reports` collects."""
+    if text not in (collected := _REPORTS.get([])):
+        collected.append(text)
+
+
 @dataclass
 class Sheet:
     """The cells of a file by column.
@@ -180,8 +186,7 @@ class Sheet:
     def report(self) -> str:
         """A line on how the file was read, which also goes to `reports`."""
         text = f"{self.path}: {len(self.lines)} rows; {'; '.join(self.notes)}"
-        if text not in (collected := _REPORTS.get([])):
-            collected.append(text)
+        add_report(text)
         return text
 
     def _plain(self, packed: str, cells: list[str]) -> np.ndarray | None:

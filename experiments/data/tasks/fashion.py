@@ -20,9 +20,12 @@ from experiments.data.download import Source
 from experiments.data.own_model import maker
 from experiments.data.partition import iid
 from experiments.data.tasks.supervised import Supervised
+from graphs import delimited
 
 DEBIAN = Path("/usr/share/datasets/fashion-mnist")
 FILES = ("train-images-idx3-ubyte", "train-labels-idx1-ubyte", "t10k-images-idx3-ubyte", "t10k-labels-idx1-ubyte")
+# The first training labels tell the two sets apart. A checksum would not: Debian's files are compressed anew.
+FASHION_LABELS, MNIST_LABELS = [9, 0, 0, 3, 0, 2, 7, 2, 5, 5], [5, 0, 4, 1, 9, 2, 1, 3, 1, 4]
 FASHION = Source(
     "Fashion-MNIST",
     (
@@ -83,12 +86,16 @@ def read_idx(path: Path) -> Tensor:
 def folder() -> Path:
     """The folder of Fashion-MNIST: $GOSSIP_DATA/fashion-mnist, $GOSSIP_DATA itself, the Debian package's or the cache.
 
-    Raises FileNotFoundError with the remedy if there is none.
+    Files of MNIST, which have the same names, are passed over. Raises FileNotFoundError with the remedy if there is none.
     """
     folders = [DEBIAN]
     if data := os.environ.get("GOSSIP_DATA"):
         folders = [Path(data).expanduser() / "fashion-mnist", Path(data).expanduser(), *folders]
-    if found := next(filter(None, map(FASHION.inside, folders)), None) or FASHION.find():
+    present = filter(None, map(FASHION.inside, folders))
+    if (
+        found := next((files for files in present if read_idx(files[1])[:10].tolist() != MNIST_LABELS), None)
+        or FASHION.find()
+    ):
         return found[0].parent
     raise FileNotFoundError(
         f"Fashion-MNIST is in none of {', '.join(map(str, folders))}. Run `make data` (as root: `apt-get install "
@@ -104,7 +111,12 @@ def load(
     if path is None and source is FASHION:
         with suppress(FileNotFoundError):
             path = folder()
-    x, y, test_x, test_y = map(read_idx, source.get(path))
+    files = source.get(path)
+    x, y, test_x, test_y = map(read_idx, files)
+    if y[:10].tolist() != (FASHION_LABELS if source is FASHION else MNIST_LABELS):
+        delimited.add_report(
+            f"{files[0].parent}: {len(y)} training images, whose labels are not those of {source.title}"
+        )
     return (x.flatten(1), y.long()), (test_x.flatten(1), test_y.long())
 
 

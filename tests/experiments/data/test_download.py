@@ -1,27 +1,37 @@
 """Named data sets, on small files of the real formats that a server on loopback offers."""
 
 import dataclasses
+import gzip
 import hashlib
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from http.server import BaseHTTPRequestHandler, HTTPServer
 
+import filelock
 import numpy as np
 import pytest
 import torch
 
 from experiments.config.options import config
+from experiments.data import download
 from experiments.data.tasks import cifar, fashion, wikitext
 from experiments.runners.building import task_of
+from graphs import delimited
 from tests.support import datasets
 
 
 class Handler(BaseHTTPRequestHandler):
     def do_GET(self):
         self.server.asked.append(self.path)
-        self.send_response(200 if self.path in self.server.files else 404)
+        data, start = self.server.files.get(self.path, b""), 0
+        if self.server.ranges and "Range" in self.headers:
+            start = int(self.headers["Range"].removeprefix("bytes=").removesuffix("-"))
+        self.send_response(404 if not data else 416 if start >= len(data) else 206 if start else 200)
+        self.send_header("Content-Length", max(0, len(data) - start))
         self.end_headers()
-        self.wfile.write(self.server.files.get(self.path, b""))
+        part = data[start:][: self.server.cuts.pop(0) if self.server.cuts else None]
+        self.server.sent += len(part)
+        self.wfile.write(part)
 
 
 @pytest.fixture
@@ -36,6 +46,7 @@ def server(tmp_path, monkeypatch):
 
     with HTTPServer(("127.0.0.1", 0), Handler) as http:
         http.files, http.asked, http.offer, http.url = {}, [], offer, f"http://127.0.0.1:{http.server_port}"
+        http.ranges, http.cuts, http.sent = True, [], 0  # the next connections break after so many bytes
         names = {
             "GOSSIP_MIRROR": http.url,
             "GOSSIP_DATA": tmp_path,
@@ -123,3 +134,67 @@ def test_binary_cifar100_has_the_fine_class_second(tmp_path):
     (images, classes), _ = cifar.load(datasets.put({"train.bin": rows, "test.bin": rows}, tmp_path), 100)
     assert np.array_equal(images, datasets.pixels(3, 32, 32))
     assert classes.unique().tolist() == [99]
+
+
+@pytest.fixture
+def archive(server):
+    server.offer(wikitext.SOURCE, datasets.wikitext())
+    return server.files["/wikitext-2/wikitext-2-v1.zip"]
+
+
+def test_a_broken_download_goes_on_where_it_was(server, archive):
+    server.cuts = [100, 50, 0, 70]
+    with pytest.raises(FileNotFoundError, match="ended after 150 of"):
+        wikitext.SOURCE.get()
+    assert len(wikitext.SOURCE.get()) == 3
+    assert server.sent == len(archive)
+
+
+@pytest.mark.parametrize(("ranges", "size"), [(False, 100), (True, 100), (True, 10**5)])
+def test_a_part_that_cannot_be_continued_is_replaced(server, archive, tmp_path, ranges, size):
+    server.ranges = ranges
+    datasets.put({".wikitext-2-v1.zip.part": b"x" * size}, tmp_path / "wikitext-2")
+    wikitext.SOURCE.get()
+    assert (tmp_path / "wikitext-2/wikitext-2-v1.zip").read_bytes() == archive
+
+
+def test_a_job_waits_for_another_as_long_as_its_download_grows(tmp_path, monkeypatch):
+    waits = []
+
+    def acquire(lock, timeout):
+        waits.append(timeout)
+        (tmp_path / "part").write_bytes(b"x" * min(len(waits), 5))
+        raise filelock.Timeout("lock")
+
+    monkeypatch.setattr(filelock.FileLock, "acquire", acquire)
+    with pytest.raises(TimeoutError), download._locked(tmp_path):
+        pass
+    assert len(waits) == 6
+
+
+def test_an_archive_in_a_read_only_folder_is_unpacked_into_the_cache(server, tmp_path, monkeypatch):
+    shared, temporary = datasets.put(datasets.cifar(10), tmp_path / "shared"), download.tempfile.TemporaryFile
+
+    def refuse(dir):  # as permissions do not bind root
+        if dir == shared:
+            raise PermissionError(dir)
+        return temporary(dir=dir)
+
+    monkeypatch.setattr(download.tempfile, "TemporaryFile", refuse)
+    assert len(cifar.load(shared)[0][1]) == 100
+    assert [file.name for file in shared.iterdir()] == ["cifar-10-python.tar.gz"]
+    monkeypatch.delattr(download.tarfile, "open")  # once
+    assert len(cifar.load(shared)[0][1]) == 100
+
+
+def test_loose_files_are_not_taken_for_fashion_mnist_in_silence(server, tmp_path):
+    files = datasets.mnist()
+    datasets.put(files, tmp_path)
+    with delimited.reports() as reports:
+        fashion.load()
+    assert reports == [f"{tmp_path}: 20 training images, whose labels are not those of Fashion-MNIST"]
+    name = "train-labels-idx1-ubyte.gz"
+    labels = gzip.decompress(files[name])[:8] + bytes([5, 0, 4, 1, 9, 2, 1, 3, 1, 4] * 2)
+    datasets.put({name: gzip.compress(labels)}, tmp_path)
+    with pytest.raises(FileNotFoundError, match="Fashion-MNIST is in none of"):
+        fashion.folder()

@@ -99,6 +99,28 @@ def test_wrong_columns_and_splits_are_refused(saved):
             trained(saved, option)
 
 
+class FixedSize(nn.Module):
+    """Like the vision transformers of both libraries."""
+
+    def __init__(self, name, num_classes, image_size=224, img_size=224, **_):
+        super().__init__()
+        self.image_size, self.patch_embed = min(image_size, img_size), nn.Linear(1, num_classes)
+        assert self.image_size % int(name) == 0, "indivisible by the patch size"
+
+    def forward(self, x):
+        assert x.shape[-1] == self.image_size
+        return self.patch_embed(x.mean((1, 2, 3))[:, None])
+
+
+@pytest.mark.parametrize("library", ["torchvision", "timm"])
+def test_a_vision_transformer_gets_the_size_of_the_images(monkeypatch, library):
+    stand_in = SimpleNamespace(create_model=FixedSize, models=SimpleNamespace(get_model=FixedSize))
+    monkeypatch.setitem(sys.modules, library, stand_in)
+    assert maker(f"{library}:16", (3, 32, 32), 10)()(torch.zeros(2, 3, 32, 32)).shape == (2, 10)
+    with pytest.raises(ValueError, match=r"\(1, 28, 28\) \(indivisible.*smaller patches"):
+        maker(f"{library}:16", (784,), 10)()
+
+
 @pytest.mark.parametrize("library", ["torchvision", "timm"])
 def test_a_named_model_gets_the_classes_and_images_of_the_task(monkeypatch, library):
     def make(name, num_classes, in_chans=3, pretrained=False):
