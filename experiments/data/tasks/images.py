@@ -1,5 +1,6 @@
 """A folder of images, task=images: a class per subfolder, or train/ and test/ (or val/) with such subfolders each."""
 
+import re
 from pathlib import Path
 from typing import Any
 
@@ -9,6 +10,10 @@ import torch
 from experiments.data import samples
 from experiments.data.paths import existing
 from experiments.data.tasks.supervised import Supervised
+from graphs import delimited
+
+Labelled = list[tuple[Path, str]]  # files with their classes
+TRAIN, TESTS = "train(ing)?", ("test(ing)?", "val", "valid", "validation")  # names of folders, by preference
 
 
 def images(
@@ -17,35 +22,73 @@ def images(
     """The task. Images are scaled to `size` × `size` pixels and kept as bytes, (3, size, size), or (1, size, size) if `grey`.
     Transparent pixels become white.
 
+    The test images are in the first of test/, val/, valid/ and validation/ that has the classes of train/, as subfolders or in
+    a file such as Tiny ImageNet's val_annotations.txt. Without one, the share `test` is held out.
+
     Hidden files and files without the suffix of an image are ignored. An image that cannot be read raises ValueError.
     """
-    from PIL import Image
-
     folder = existing(path, "folder")
     if size < 1:
         raise ValueError(f"task.size={size} pixels. An image has at least one. Use 32.")
-    tests = [part for part in ("test", "val", "valid", "validation") if (folder / part).is_dir()]
-    split = (folder / "train").is_dir() and bool(tests)
-    if [part.name for part in folder.iterdir() if part.is_dir()] == ["train"]:
-        folder = folder / "train"
-    suffixes = Image.registered_extensions()
-    files = [
-        (file, label.name, part != "train")
-        for part in (("train", tests[0]) if split else ("",))
-        for label in sorted((folder / part).iterdir())
-        if label.is_dir() and not label.name.startswith(".")
-        for file in sorted(label.rglob("*"))
-        if file.suffix.lower() in suffixes and not file.name.startswith(".")
-    ]
-    if not files:
+    training, testing, notes = _find_images(folder)
+    if not training:
         raise ValueError(
             f"{path} has no images in subfolders. Each class has a folder of its own: {path}/cat/1.png. Sort them so."
         )
-    pixels = np.stack([_pixels(file, size, grey) for file, *_ in files])
-    targets = samples.targets([label for _, label, _ in files], "folder", "classification")
-    tested = np.array([test for *_, test in files]) if split else samples.held_out(targets, test, split_seed)
-    about = f"{path}: {len(files)} images, {size} × {size} pixels; {targets.description}"
+    files = training + testing
+    pixels = np.stack([_pixels(file, size, grey) for file, _ in files])
+    targets = samples.targets([label for _, label in files], "folder", "classification")
+    tested = np.arange(len(files)) >= len(training) if testing else samples.held_out(targets, test, split_seed)
+    about = "; ".join([f"{path}: {len(files)} images, {size} × {size} pixels", targets.description, *notes])
     return samples.split(torch.from_numpy(pixels), targets, tested, about=about, scale=1 / 255).task(**run)
+
+
+def _find_images(folder: Path) -> tuple[Labelled, Labelled, list[str]]:
+    """The training images, the test images if the folder sets some apart, and notes for the report."""
+    while len(inner := _subfolders(folder)) == 1 and _subfolders(
+        inner[0]
+    ):  # as an archive is unpacked, or train/ alone
+        folder = inner[0]
+    train, *others = (
+        [part for part in inner if re.fullmatch(rf"(.*[_ -])?{name}([_ -]?(set|data|images))?", part.name.lower())]
+        for name in (TRAIN, *TESTS)
+    )
+    if len(train) != 1 or not any(others) or not _subfolders(train[0]):
+        return _by_subfolder(folder), [], []
+    training, notes = _by_subfolder(train[0]), []
+    classes = {label for _, label in training}
+    for part in (part for parts in others for part in parts):
+        for testing in (_by_subfolder(part), _by_annotation(part)):
+            if classes & (labels := {label for _, label in testing}):
+                if unknown := sorted(labels - classes):
+                    notes.append(f"no training images show the test classes {', '.join(unknown):.200}")
+                return training, testing, [*notes, f"tested on {part.name}/"]
+        notes.append(f"{part.name}/ is left out, as it has none of the classes of {train[0].name}/")
+    return training, [], [*notes, "tested on a share of the training images"]
+
+
+def _subfolders(folder: Path) -> list[Path]:
+    return sorted(part for part in folder.iterdir() if part.is_dir() and not part.name.startswith((".", "__MACOSX")))
+
+
+def _image_files(folder: Path) -> list[Path]:
+    from PIL import Image
+
+    suffixes = Image.registered_extensions()
+    return [
+        file for file in sorted(folder.rglob("*")) if file.suffix.lower() in suffixes and not file.name.startswith(".")
+    ]
+
+
+def _by_subfolder(folder: Path) -> Labelled:
+    return [(file, label.name) for label in _subfolders(folder) for file in _image_files(label)]
+
+
+def _by_annotation(folder: Path) -> Labelled:
+    """The images of a folder with the classes in its annotations, whose lines begin with a file's name and its class."""
+    lines = (line for file in folder.glob("*annotations.txt") for line in delimited.decode(file)[0].split("\n"))
+    labels = {cells[0]: cells[1] for line in lines if len(cells := line.split()) > 1}
+    return [(file, labels[file.name]) for file in _image_files(folder) if file.name in labels] if labels else []
 
 
 def _pixels(file: Path, size: int, grey: bool) -> np.ndarray:

@@ -326,6 +326,27 @@ def test_images_of_16_bits_keep_their_greys(tmp_path):
         images._pixels(tmp_path / "f.tif", 8, True)
 
 
+def test_tiny_imagenet_is_tested_on_its_annotated_images(tmp_path):
+    def save(name, shade):
+        (tmp_path / "tiny" / name).parent.mkdir(parents=True, exist_ok=True)
+        Image.new("L", (4, 4), shade).save(tmp_path / "tiny" / name, "PNG")
+
+    for k in range(6):
+        save(f"train/n0{k % 2}/images/{k}.JPEG", 255 * (k % 2))
+        save(f"val/images/val_{k}.JPEG", 255 * (k < 2))
+        save(f"test/images/test_{k}.JPEG", 99)
+    annotations = tmp_path / "tiny/val/val_annotations.txt"
+    annotations.write_text("".join(f"val_{k}.JPEG\tn0{int(k < 2)}\t0\t0\t3\t3\n" for k in reversed(range(6))))
+    for path in (tmp_path / "tiny", tmp_path):
+        task = images.images(str(path), n=2, size=4, grey=True)
+        assert "2 classes (n00, n01); test/ is left out" in task.about
+        x, y = task.tested(0, 6)
+        assert x[:, 0, 0, 0].tolist() == y.tolist() == [1, 1, 0, 0, 0, 0]
+    annotations.unlink()
+    assert "6 images" in (about := images.images(str(tmp_path), n=2, size=4).about)
+    assert "tested on a share of the training images" in about
+
+
 def test_images_may_be_validated_and_transparent(tmp_path):
     for part, name in itertools.product(("train", "val"), ("a", "b")):
         (tmp_path / part / name).mkdir(parents=True)
