@@ -19,9 +19,8 @@ _PAIR = re.compile(
     r"(.*)(a|x|1|0|left|head|parent|row|first|von|de) \1(b|y|2|1|right|tail|child|col|column|second|nach|vers)|"
     rf"{_NODE} (neighbou?r|peer)"
 )
-# Folded names of columns that are neither an end nor a link's latency or bandwidth.
-OTHER = re.compile(
-    r".*(weight|cost|price|length|distance|loss|jitter|std|error|hops|count|timestamp|date|year|type|label|prob).*|time|km|w"
+_OTHER = re.compile(
+    r"(weight|cost|price|length|distance|loss|jitter|std|stddev|error|hop|count|timestamp|date|year|type|label)s?"
 )
 _BYTES_PER_WORKER = 64  # degrees, components and self weights
 
@@ -43,6 +42,12 @@ def names_ends(row: list[str], below: Sequence[list[str]]) -> bool:
     return not any(end in other for other in below if other != row for end in ends)
 
 
+def names_other_thing(name: str) -> bool:
+    """Whether a column is known to be neither an end of an edge nor a link's latency or bandwidth, such as loss_rate."""
+    words = re.split(r"[\W_]+|(?<=[a-z])(?=[A-Z])", name)
+    return fold(name) in ("time", "km", "w") or any(_OTHER.fullmatch(word.lower()) for word in words)
+
+
 def locate_ends(sheet: Sheet, taken: Collection[int], most: int) -> dict[str, int]:
     """The columns of source and target under a header, among those that are not taken; fewer if the names do not tell.
 
@@ -50,13 +55,13 @@ def locate_ends(sheet: Sheet, taken: Collection[int], most: int) -> dict[str, in
     columns or fewer, the first two are the ends, with a warning.
     """
     found = sheet.locate(ENDS)
-    free = [k for k in sheet.remaining([*taken, *found.values()]) if not OTHER.fullmatch(fold(sheet.names[k]))]
-    missing = [end for end in ENDS if end not in found]
-    if len(free) <= len(missing) or not missing:
-        return found | dict(zip(missing, free))
-    pairs = [pair for pair in pairwise(free) if _PAIR.fullmatch(" ".join(fold(sheet.names[k]) for k in pair))]
+    left, missing = sheet.remaining([*taken, *found.values()]), [end for end in ENDS if end not in found]
+    pairs = [pair for pair in pairwise(left) if _PAIR.fullmatch(" ".join(fold(sheet.names[k]) for k in pair))]
     if len(pairs) == 1 and not found:
         return dict(zip(ENDS, pairs[0]))
+    free = [k for k in left if not names_other_thing(sheet.names[k])]
+    if len(free) <= len(missing) or not missing:
+        return found | dict(zip(missing, free))
     guess = dict(zip(ENDS, sheet.remaining()))
     if len(sheet.remaining()) > most or guess != found | dict(zip(missing, free)):
         return found
@@ -77,6 +82,14 @@ def read_labels(sheet: Sheet, columns: dict[str, int]) -> tuple[list[str], list[
     for k, label in enumerate(labels):
         if ids[k] is None and (label in notation.BLANK or (numbered and notation.is_missing(label))):
             raise ValueError(f"{sheet.where(k // 2)} is no edge, as a worker is missing. Complete or remove the line.")
+    spellings: dict[str, str] = {}
+    for label in dict.fromkeys(labels) if not numbered else ():
+        if len(label) > 2 and (first := spellings.setdefault(label.casefold().rstrip("."), label)) != label:
+            sheet.warn(
+                f"line {sheet.lines[labels.index(label) // 2]}",
+                f"{first!r:.40} and {label!r:.40} are read as two workers.",
+            )
+            break
     return labels, ids
 
 

@@ -74,7 +74,7 @@ def _drop_counts(sheet: Sheet, n: int | None) -> int | None:
     # As an edge, the line would differ in form from the others, join only new workers, or leave workers without edges.
     certain = len(first) != len(second) or stacked or ids.isdisjoint(counts) or workers == n == len(labels) < counts[-1]
     if not (certain or (counts[-1] > workers + 1 and counts[-1] not in ids)):
-        if workers == len(labels) and not ids.issuperset(counts):
+        if workers == len(labels) and counts[0] != counts[-1]:
             sheet.warn(
                 f"line {sheet.lines[0]}",
                 f"{' '.join(first)} is read as an edge, but may count the workers and edges. Set header=True to skip the line, "

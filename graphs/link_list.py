@@ -1,14 +1,15 @@
 """Files of links: a line holds two hosts, the latency and the bandwidth."""
 
+import dataclasses
 import re
 from collections.abc import Sequence
 from typing import NamedTuple
 
 import numpy as np
 
-from graphs.delimited import Sheet, fold, notation
+from graphs.delimited import Sheet, notation
 from graphs.delimited.units import RATE, TIME, Dimension, parse_name
-from graphs.edge_ends import ENDS, OTHER, locate_ends, read_labels, worker_numbers
+from graphs.edge_ends import ENDS, locate_ends, names_other_thing, read_labels, worker_numbers
 
 
 class _Role(NamedTuple):
@@ -21,27 +22,11 @@ class _Role(NamedTuple):
 
 
 _ROUND_TRIP = re.compile(r"(?i)rtt|round.?trip|(?<![a-z])ping")
-_NO_OTHER = f"(?!(?:{OTHER.pattern})$)"
+_LATENCY = ("(latency|delay).*|seconds", ".*(latency|delay).*|owd.*", "(.*(rtt|roundtrip)|ping).*")
+_BANDWIDTH = ("(bandwidth|bw|rate|capacity|throughput|speed).*", ".*(bandwidth|throughput|(bit|data)rate).*")
 _ROLES = {
-    "latency": _Role(
-        TIME,
-        (
-            f"{_NO_OTHER}(latency|delay).*|seconds",
-            f"{_NO_OTHER}.*(latency|delay).*|owd.*",
-            f"{_NO_OTHER}(.*(rtt|roundtrip)|ping).*",
-        ),
-        (0.0, 2.0),
-        "latency_ms",
-    ),
-    "bandwidth": _Role(
-        RATE,
-        (
-            f"{_NO_OTHER}(bandwidth|bw|rate|capacity|throughput|speed).*",
-            f"{_NO_OTHER}.*(bandwidth|throughput|(bit|data)rate).*",
-        ),
-        (1e4, np.inf),
-        "bandwidth_Mbps",
-    ),
+    "latency": _Role(TIME, _LATENCY, (0.0, 2.0), "latency_ms"),
+    "bandwidth": _Role(RATE, _BANDWIDTH, (1e4, np.inf), "bandwidth_Mbps"),
 }
 
 
@@ -77,23 +62,23 @@ def _locate(sheet: Sheet) -> tuple[dict[str, int], list[str]]:
     """The column of each role, by its name or else its unit; and the roles for which only the position speaks."""
     in_order = dict(zip((*ENDS, *_ROLES), sheet.remaining())) if len(sheet.remaining()) <= 4 else {}
     columns = sheet.locate(ENDS) if sheet.named else {end: in_order[end] for end in ENDS if end in in_order}
+    relevant = dataclasses.replace(sheet, names=["other" if names_other_thing(name) else name for name in sheet.names])
     for role, (units, patterns, _, _) in _ROLES.items():
-        named = (found for pattern in patterns if sheet.named and (found := sheet.locate({role: pattern})))
+        named = (found for pattern in patterns if sheet.named and (found := relevant.locate({role: pattern})))
         columns |= next(named, {})
         in_unit = [k for k in _candidates(sheet, columns) if units.get(sheet.unit(k, units))]
         if role not in columns and len(in_unit) == 1:
             columns[role] = in_unit[0]
     if not sheet.named:
-        return columns | dict(
-            zip([role for role in _ROLES if role not in columns], _candidates(sheet, columns) if in_order else [])
-        ), []
+        unplaced = [role for role in _ROLES if role not in columns and in_order]
+        return columns | dict(zip(unplaced, _candidates(sheet, columns))), []
     columns |= locate_ends(sheet, [k for role, k in columns.items() if role in _ROLES], 4)
     guessed = [role for role in _ROLES if role not in columns and in_order.get(role) in _candidates(sheet, columns)]
     return columns | {role: in_order[role] for role in guessed}, guessed
 
 
 def _candidates(sheet: Sheet, columns: dict[str, int]) -> list[int]:
-    return [k for k in sheet.remaining(columns.values()) if not OTHER.fullmatch(fold(sheet.name(k)))]
+    return [k for k in sheet.remaining(columns.values()) if not names_other_thing(sheet.name(k))]
 
 
 def _read_quantity(sheet: Sheet, role: str, k: int, guessed: bool) -> np.ndarray:
@@ -121,9 +106,8 @@ def _read_quantity(sheet: Sheet, role: str, k: int, guessed: bool) -> np.ndarray
 
 def _read_ends(sheet: Sheet, columns: dict[str, int], n: int | None, names: Sequence[str] | None) -> np.ndarray:
     """(rows, 2) the ids of the hosts. Names are numbered as in `names`, or else in the order of their appearance."""
-    if 2 * sum(notation.is_word(cell) for end in ENDS for cell in set(sheet.column(columns[end]))) <= sum(
-        len(set(sheet.column(columns[end]))) for end in ENDS
-    ):
+    distinct = {cell for end in ENDS for cell in sheet.column(columns[end])}
+    if 2 * sum(map(notation.is_word, distinct)) <= len(distinct):
         return np.stack([sheet.quantity(columns[end], end) for end in ENDS], 1)
     labels, _ = read_labels(sheet, columns)
     hosts = list(dict.fromkeys(labels))

@@ -36,7 +36,7 @@ def read_text_matrix(sheet: Sheet, certain: bool) -> Topology | None:
         return None
     order = [names.index(label, 1) for label in sheet.column(0)] if labelled else range(sheet.width)
     A = np.stack([sheet.quantity(k, "entry") for k in order], 1)[int(counted) :]
-    if not certain and not (A[:, :2] % 1).any():  # fractions are no workers
+    if not certain and (A[:, :2] == A[:, :2].round()).all():  # fractions are no workers
         hollow, weights = not A.diagonal().any(), bool(((A >= 0) & (A <= 1)).all())
         if len(A) < 4:  # as a list it would have loops or repeated edges
             edges = {tuple(row[:2]) for row in A.tolist() if set(row[:2]) == {0, 1}}

@@ -186,7 +186,8 @@ def _append(url: str, part: Path, name: str) -> None:
         response = urllib.request.urlopen(urllib.request.Request(url, headers=headers), timeout=SILENCE)
     except urllib.error.HTTPError as error:
         if start and error.code == http.HTTPStatus.REQUESTED_RANGE_NOT_SATISFIABLE:  # there is no rest
-            return error.close()
+            error.close()
+            return
         raise
     start = start if response.status == http.HTTPStatus.PARTIAL_CONTENT else 0  # some servers always send all
     with response, part.open("ab" if start else "wb") as out:

@@ -1,6 +1,7 @@
 """Models of compute time: the seconds of a local step, a pure function of (seed, worker, number of the step)."""
 
 import math
+import re
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import cached_property
@@ -236,6 +237,11 @@ def _read_steps(sheet: delimited.Sheet) -> np.ndarray:
     columns = [k for k, name in enumerate(names) if name not in _COUNTERS]
     owners = [k for k in columns if names[k] in ("worker", "workerid", "rank")]
     if not owners or len(columns) == 1:
+        numbered = [re.fullmatch(r"(\D*)(\d+)(\D*)", names[k] or "") for k in columns]
+        if len({found and (found[1], found[3]) for found in numbered}) == 1 and all(
+            numbered
+        ):  # such as w0, w1, w10, w2
+            columns = [k for _, k in sorted((int(found[2]), k) for found, k in zip(numbered, columns) if found)]
         return np.array([sheet.quantity(k, "time", TIME) for k in columns]).T
     others = [k for k in columns if k != owners[0]]
     workers, counts = np.unique(owner := sheet.quantity(owners[0], "worker"), return_counts=True)

@@ -192,6 +192,7 @@ def lines(form, edges=SQUARE):
         *(counts + lines("{} {}") for counts in ("4 4\n", "4\n", "4\n4\n", "4 4 4\n")),
         *(f"source,target,{name}\n" + lines("{},{},5") for name in ("weight", "cost", "latency_ms", "year")),
         "time,a,b\n" + lines("7,{},{}"),
+        *(names + lines("{},{}") for names in ("country,partner\n", "label_a,label_b\n")),
         "weight,left,right\n" + lines("-2,{},{}"),
         "source,target,weight\n" + lines("{},{},strong"),
         "# a b weight\n" + lines("{} {} 3"),
@@ -232,6 +233,8 @@ def test_columns_that_are_not_understood_are_named(file):
         assert graphs.from_file(file("source,target,distance_hops\n0,1,3\n")).lengths is None
     with pytest.warns(UserWarning, match="line 1: the columns p and q are taken for source and target"):
         assert graphs.from_file(file("p,q,r\n" + lines("{},{},9"))) == graphs.from_edges(SQUARE)
+    with pytest.warns(UserWarning, match="line 2: 'Bern' and 'BERN' are read as two workers"):
+        graphs.from_file(file("Oslo Bern\nBERN Oslo\n"))
     signed = file(lines("{} {} -3 1700000000"))
     with pytest.raises(ValueError, match="line 1 has 4 cells.*option columns"):
         graphs.from_file(signed)
@@ -317,7 +320,7 @@ def test_a_map_has_its_labels_and_distances(tmp_path, suffix):
 @pytest.mark.parametrize(
     "text",
     [
-        "iteration,gpu0_msec,gpu1_msec\n1,100,200\n2,300,400\n",
+        "iteration,gpu10_msec,gpu9_msec\n1,200,100\n2,400,300\n",
         "step,worker,seconds\n0,1,0.2\n0,0,0.1\n1,0,0.3\n1,1,0.4\n",
     ],
 )

@@ -20,11 +20,17 @@ from experiments.data.tasks.supervised import Supervised
 from graphs import delimited
 
 COLUMNS = {
-    "user": "(user|customer|reviewer)(id)?|uid|u",
-    "item": "(item|movie|film|product|book)(id)?|iid|isbn|i",
-    "rating": "(book)?ratings?|stars|score|r",
-    "time": "(unix|review|rating)*(time(stamp)?|date(time)?)(s|ms|utc)?|ts|t|createdat",
+    "user": "(user|customer|reviewer)(id)?|uid",
+    "item": "(item|movie|film|product|book)(id)?|iid|isbn",
+    "rating": "(book)?ratings?|stars|score",
+    "time": "(unix)?time(stamp)?|ts|date",
 }
+RARER = {
+    "user": "u",
+    "item": "i",
+    "rating": "r",
+    "time": "t|.*(time|date).*|(created|rated)at",
+}  # if none of those is there
 
 
 def movielens(
@@ -86,6 +92,8 @@ def read(path: str, **form: Any) -> np.ndarray:
     if not sheet.lines:
         raise ValueError(f"{path} is empty. {rule}. Give such a file.")
     columns, needed = sheet.locate(COLUMNS), ("user", "item", "rating")
+    if sheet.named and sheet.width <= len(COLUMNS):
+        columns |= sheet.locate({role: names for role, names in RARER.items() if role not in columns})
     in_order = dict(zip(COLUMNS, sheet.remaining())) if len(sheet.remaining()) <= len(COLUMNS) else {}
     unnamed = [role for role in needed if role not in columns and role in in_order]
     if unnamed and columns.items() <= in_order.items() and _look_like_ratings(sheet, in_order):

@@ -117,7 +117,7 @@ def test_a_vision_transformer_gets_the_size_of_the_images(monkeypatch, library):
     stand_in = SimpleNamespace(create_model=FixedSize, models=SimpleNamespace(get_model=FixedSize))
     monkeypatch.setitem(sys.modules, library, stand_in)
     assert maker(f"{library}:16", (3, 32, 32), 10)()(torch.zeros(2, 3, 32, 32)).shape == (2, 10)
-    with pytest.raises(ValueError, match=r"\(1, 28, 28\) \(indivisible.*smaller patches"):
+    with pytest.raises(ValueError, match=r"(?s)\(1, 28, 28\) \(indivisible.*smaller patches"):
         maker(f"{library}:16", (784,), 10)()
 
 
