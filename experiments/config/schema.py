@@ -16,6 +16,7 @@ from hydra.core.config_store import ConfigStore
 from omegaconf import DictConfig, OmegaConf, flag_override
 
 from experiments.config import epochs, own_files
+from experiments.config.file_workers import count_workers
 from experiments.config.secret import mask
 from experiments.record import keys
 
@@ -113,6 +114,9 @@ def resolved(config: DictConfig, given: Sequence[str] = (), objects: dict[str, A
         objects: parts that exist already, as for `build`. A task that is loaded to count its samples is added to them.
     """
     mask(config)
+    if (n := count_workers(config, given)) is not None:
+        with flag_override(config, "readonly", False):
+            config.n = n
     overruled = {name: None for name in epochs.overruled(given) if name in config}
     plain: dict[str, Any] = cast("dict[str, Any]", OmegaConf.to_container(config, resolve=True)) | overruled
     if all(plain.get(name) is None for name in epochs.REPLACES):

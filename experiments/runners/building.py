@@ -111,7 +111,7 @@ def _build(config: Mapping[str, Any], objects: Mapping[str, Any] | None) -> Setu
         raise ValueError(
             f"{type(algorithm).__name__} cannot start ({error}). Look at optimizer.* and scheduler.*."
         ) from error
-    cost = instantiate(nodes.cost) if nodes.cost else None
+    cost = _build_cost(nodes.cost, topology) if nodes.cost else None
     if cost is not None:
         gossip.Timeline(cost, config["n"])  # refuses tables of fewer workers
     attack = instantiate(nodes.attack) if nodes.attack else None
@@ -121,6 +121,15 @@ def _build(config: Mapping[str, Any], objects: Mapping[str, Any] | None) -> Setu
     if clock == "live":
         live.check(config, setup)
     return setup
+
+
+def _build_cost(node: Any, topology: Any) -> gossip.Cost:
+    """The cost model. A file of links that names its hosts numbers them as the topology does."""
+    names = getattr(topology, "names", None)
+    if not names or OmegaConf.select(node, "links._target_") != "gossip.links.table" or "names" in node.links:
+        return instantiate(node)
+    links = instantiate(node.links, _partial_=True)(names=names)
+    return instantiate(node, links=None, _partial_=True)(links=links)
 
 
 def _adapt(task: Task, config: Mapping[str, Any]) -> None:
