@@ -1,14 +1,17 @@
 """Graphs with labelled nodes: Cora and CiteSeer, split as by Yang et al. (2016, arXiv 1603.08861), and Zachary's karate club."""
 
 import os
-from functools import cache
+from functools import cache, lru_cache
 from pathlib import Path
 from typing import Any
+
+from torch.utils.data import Dataset
 
 import graphs
 from experiments.data.cut import cut
 from experiments.data.cut import quotient as quotient_of
 from experiments.data.graph_models import geometric
+from experiments.data.own_model import attribute, source
 from experiments.data.tasks.nodes import Nodes
 from gossip.cache_folder import cache_folder
 from graphs import Topology
@@ -33,27 +36,43 @@ def folder(name: str) -> Path:
     )
 
 
-@cache
 def load(name: str) -> Any:
-    """The PyG `Data` of Cora, CiteSeer or KarateClub; the features of a node sum to 1.
+    """The PyG `Data` of Cora, CiteSeer or KarateClub, whose features sum to 1 at each node; or the one named `file.py:data`.
 
     >>> load("KarateClub")
     Data(x=[34, 34], edge_index=[2, 156], y=[34], train_mask=[34])
     """
+    path, _, variable = name.rpartition(":")
+    if not path.endswith(".py"):
+        return _load_named(name)
+    data = attribute(source(path), variable, path)
+    if isinstance(data, Dataset) or any(getattr(data, field, None) is None for field in ("x", "y", "edge_index")):
+        raise ValueError(
+            f"{name} is {data!r:.100}. The task needs one PyG Data with x, y, edge_index and train_mask. Of a data set take "
+            "dataset[0]."
+        )
+    return data
+
+
+@cache
+def _load_named(name: str) -> Any:
     if name == "KarateClub":
         return geometric("datasets").KarateClub()[0]
     if name not in PLANETOID:
         raise ValueError(
-            f"there is no graph {name} with labelled nodes. Choose from {', '.join(PLANETOID)}, KarateClub."
+            f"there is no graph {name} with labelled nodes. Choose from {', '.join(PLANETOID)}, KarateClub, or name "
+            "your own as file.py:data."
         )
     data = geometric("io").read_planetoid_data(str(folder(name)), name.lower())  # as PyG's Planetoid does
     data.x /= data.x.sum(1, keepdim=True).clamp(min=1)
     return data
 
 
-@cache
 def _cut(name: str, n: int) -> Any:
-    return cut(graphs.from_data(load(name)), n)
+    return _cut_graph(graphs.from_data(load(name)), n)
+
+
+_cut_graph = lru_cache(8)(cut)  # the task and its topology ask for the same cut
 
 
 def nodes(data: str, n: int, **run: Any) -> Nodes:

@@ -108,3 +108,14 @@ def test_cora_is_the_published_one():
     data = load("Cora")
     assert (*data.x.shape, int(data.y.max()) + 1) == (2708, 1433, 7)
     assert [int(mask.sum()) for mask in (data.train_mask, data.val_mask, data.test_mask)] == [140, 500, 1000]
+
+
+def test_a_graph_of_the_user_is_cut_like_a_named_one(tmp_path):
+    (tmp_path / "own.py").write_text(
+        "from torch_geometric.datasets import KarateClub\nall = KarateClub()\ndata = all[0]\n"
+    )
+    named = build(config("task=karate", "topology=quotient", "n=4"))
+    own = build(config("task=nodes", f"task.data='{tmp_path}/own.py:data'", "topology=quotient", "n=4"))
+    assert (own.task.digest, own.topology) == (named.task.digest, named.topology)
+    with pytest.raises(Exception, match=r"take dataset\[0\]"):
+        build(config("task=nodes", f"task.data='{tmp_path}/own.py:all'", "n=4"))

@@ -67,6 +67,7 @@ NEEDS = {
 LEFT_OUT = {
     "clock=live",  # needs processes, see test_choice.py
     *(f"task={name}" for name in outside.FINDERS.keys() - {"cifar10"}),  # other data for the same kinds of task
+    "task=nodes",  # task=karate with another graph
     *(f"task/model={name}" for name in ("gcn", "gpt", "factorisation")),  # run as the defaults of their tasks
     *(f"task/model={name}" for name in ("resnet18", "resnet20")),  # larger forms of resnet
     *(f"task/model={name}" for name in ("timm", "torchvision", "transformers")),  # models of other libraries
