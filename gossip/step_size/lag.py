@@ -18,13 +18,13 @@ from gossip.state.layout import Layout
 log = logging.getLogger(__name__)
 A = TypeVar("A")
 
-EVERY, LOOKS = 20, 4  # exchanges between two looks; successive looks at which a part must be behind
-DISTANCE, PULLS = 0.15, 5.0  # see `LagWatch`; `experiments.studies.compression_choice` has runs on either side
-SAMPLE, SMALLEST, RANGES = (
-    1024,
-    256,
-    128,
-)  # numbers looked at in a part; of the smallest part; parts of a row without layout
+EVERY = 20  # exchanges between two looks
+LOOKS = 4  # successive looks at which a part must be behind
+# The limits of `LagWatch`. They separate the good from the bad runs of `experiments.studies.compression_choice`.
+DISTANCE, PULLS, GROWTH = 0.15, 5.0, 1.1
+SAMPLE = 1024  # numbers of a part that are looked at
+SMALLEST = 256  # numbers of the smallest part
+RANGES = 128  # parts of a long row without layout
 
 
 class LagWatch:
@@ -32,7 +32,8 @@ class LagWatch:
 
     With u = x − x̂, which is not sent yet, and l = (W − I) x̂, an exchange moves x by γ l, and one without compression by about
     l − u. The rest r = (1 − γ) l − u is large if messages are too small for a tensor, or if they force a small γ. A part is
-    behind if ‖r‖ > `DISTANCE` · ‖x‖ and ‖r‖ > `PULLS` · ‖γ l‖.
+    behind if ‖r‖ > `DISTANCE` · ‖x‖ and either ‖r‖ > `PULLS` · ‖γ l‖, or ‖r‖ has grown by the factor `GROWTH` since the last
+    look, as it does if γ is unstable.
 
     Only a sample of one worker's state is read, so nothing is sent or changed, and a run of many processes warns once.
 
@@ -45,7 +46,8 @@ class LagWatch:
     def __init__(self, layout: Layout | None, d: int) -> None:
         self.parts, self.d = _matrices(layout) or _ranges(d), d
         self.exchanges, self.done = 0, not self.parts
-        self.behind = torch.zeros(len(self.parts), dtype=torch.int64)  # at how many successive looks
+        self.behind = torch.zeros(len(self.parts), dtype=torch.int64, device="cpu")  # at how many successive looks
+        self.rest = torch.zeros(len(self.parts), dtype=torch.float64, device="cpu")  # ‖r‖ at the last one
 
     def observe(self, algorithm: Any, state: Any, net: Network, lag: str = "lag") -> None:
         """Count an exchange. Call it when the leaf `lag` holds the new l, and before x has moved by it."""
@@ -58,17 +60,18 @@ class LagWatch:
         pull = getattr(sample, lag)
         rows = sample.x, gamma * pull, (1 - gamma) * pull - algorithm.unsent(sample)
         size, moved, rest = (row.view(-1, SAMPLE).norm(dim=1) for row in rows)
-        self.behind = (self.behind + 1) * ((rest > DISTANCE * size) & (rest > PULLS * moved))
+        grows, self.rest = rest > GROWTH * self.rest, rest
+        self.behind = (self.behind + 1) * ((rest > DISTANCE * size) & ((rest > PULLS * moved) | grows))
         if self.behind.max() >= LOOKS:
             self.done = True
-            distances = torch.where(self.behind >= LOOKS, rest / size, 0)
+            worst = int(torch.where(self.behind >= LOOKS, rest / size, 0).argmax())
             log.warning(
                 "Compression leaves %s behind. After %d exchanges it is %.0f %% of its norm away from where an exchange without "
                 "compression would put it, so the workers drift apart and may lose accuracy. %s",
-                self.parts[int(distances.argmax())][0],
+                self.parts[worst][0],
                 self.exchanges,
-                100 * float(distances.max()),
-                _remedy(algorithm.compressor, gamma),
+                100 * float(rest[worst] / size[worst]),
+                _remedy(algorithm.compressor, gamma, unstable=bool(grows[worst])),
             )
 
     def _sample(self, state: Any, row: int) -> Any:
@@ -118,7 +121,9 @@ def _ranges(d: int) -> list[tuple[str, int, int]]:
     return [(f"the part x[{start}:{stop}] of the model", start, stop - start) for start, stop in bounds]
 
 
-def _remedy(compressor: Any, gamma: float) -> str:
+def _remedy(compressor: Any, gamma: float, unstable: bool) -> str:
+    if unstable:
+        return f'The distance keeps growing. Lower gamma from {gamma:g}, let gamma="auto" find one, or lower the learning rate.'
     if not isinstance(compressor, Sign | NearestRounding) or compressor.bucket is None:
         return (
             "Use gossip.Sign(bucket=256) or gossip.NearestRounding(bits=2) with gamma=None "

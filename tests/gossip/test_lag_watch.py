@@ -99,6 +99,12 @@ def test_a_small_gamma_is_blamed_only_with_compression(caplog):
     assert "Raise gamma from 0.02" in said(caplog)[0]
 
 
+def test_an_unstable_gamma_is_to_be_lowered(caplog):
+    final(quarrel(4), gossip.Choco(compressor=SPARSE, gamma=0.8))
+    (notice,) = said(caplog)
+    assert "Lower gamma from 0.8," in notice
+
+
 def test_a_single_worker_and_averaging_alone_say_nothing(caplog):
     gossip.consensus(torch.randn(4, 2000), graphs.ring(4), ROUNDS, compressor=SPARSE)
     task = quarrel(1)
