@@ -41,8 +41,7 @@ def at_average(optimizer: Wrapped) -> contextlib.AbstractContextManager[None]:
     """`average_model` under either clock. Live workers wait for each other here, and average the models that they show."""
     if isinstance(optimizer, GossipOptimizer):
         return optimizer.average_model()
-    optimizer._accept_writes()
-    return optimizer._at_average(optimizer.row.shown, None)
+    return optimizer._at_average(None)
 
 
 def metrics_of(optimizer: Wrapped) -> dict[str, float]:

@@ -30,10 +30,12 @@ from gossip.wrapping import row_state
 from gossip.wrapping.buckets import release
 from gossip.wrapping.data_parallel import ALSO_AVERAGED, holders
 from gossip.wrapping.fitting import INTEGRATIONS, Misfit, fitted
+from gossip.wrapping.freezing import saved_row
 from gossip.wrapping.gradient import Closure
 from gossip.wrapping.model_row import DIGESTED, ModelRow
 from gossip.wrapping.registered import RegisteredState
 from gossip.wrapping.row_checks import WRAPPED, facts, local
+from gossip.wrapping.writes import Write
 from graphs import Schedule
 
 log = logging.getLogger("gossip")
@@ -105,10 +107,8 @@ class WrappedOptimizer(torch.optim.Optimizer):
 
     def _broadcast(self, transport: Transport, x: Tensor) -> None:
         """Start all from rank 0's row x, the rest of its model, and its optimizer."""
-        rest = self.row.rest  # a frozen pretrained model is equal already, and would take minutes on a slow link
-        digests = transport.gather([digest(tensor) for tensor in rest], "compare frozen parameters and buffers")
-        for tensor in (x, *(tensor for tensor, *each in zip(rest, *digests) if len(set(each)) > 1)):
-            transport.broadcast_(tensor, what="start all at the model")
+        transport.broadcast_(x, what="start all at the model")
+        self._broadcast_differing(transport, self.row.rest)
         has_stepped = transport.gather(len(self.inner.state) > 0, "compare the optimizers' steps")
         if any(has_stepped):
             first = self.inner.state_dict() if transport.rank == 0 else None
@@ -116,6 +116,13 @@ class WrappedOptimizer(torch.optim.Optimizer):
                 transport.deal([first] * transport.size, "start all with the optimizer of rank 0")
             )
             self._share()
+
+    @staticmethod
+    def _broadcast_differing(transport: Transport, tensors: list[Tensor]) -> None:
+        """A frozen pretrained model is equal already, and would take minutes on a slow link."""
+        digests = transport.gather([digest(tensor) for tensor in tensors], "compare frozen parameters and buffers")
+        for tensor in (tensor for tensor, *each in zip(tensors, *digests) if len(set(each)) > 1):
+            transport.broadcast_(tensor, what="start all at the model")
 
     def _look_for_data_parallel(self) -> None:
         """Warn of DDP over the gossip workers. It is called by `wrap`, and by the first step for a DDP that came later."""
@@ -133,6 +140,9 @@ class WrappedOptimizer(torch.optim.Optimizer):
         if self.param_groups is not self.inner.param_groups or self.state is not self.inner.state:
             self._share()
         self._accept_writes()
+        self.row.refuse_changes()
+        if thawed := self.row.thawed():
+            self._grow(thawed)
         self.row.begin_step()
         self._registered.begin_step()
         if not self._has_stepped:
@@ -167,13 +177,11 @@ class WrappedOptimizer(torch.optim.Optimizer):
         self.inner.zero_grad(set_to_none)
 
     def add_param_group(self, param_group: dict[str, Any]) -> None:
-        """Refused after `wrap`: a worker's row has a fixed length."""
+        """Add parameters to the user's optimizer, on every rank. They are exchanged from the next step on."""
         if hasattr(self, "inner"):
-            raise ValueError(
-                "A parameter group was added after wrap. The model's row has no place for it. Add the group to the optimizer "
-                "first, then wrap it."
-            )
-        super().add_param_group(param_group)
+            self.inner.add_param_group(param_group)
+        else:
+            super().add_param_group(param_group)
 
     def _distance(self, x: Tensor) -> float:
         """(1/n) Σ_i ‖x_i − x̄‖² over all ranks, in float64: in float32, the mean of equal rows may differ from them."""
@@ -209,32 +217,32 @@ class WrappedOptimizer(torch.optim.Optimizer):
         estimate_statistics(self._model, inputs, self._model)
 
     @contextlib.contextmanager
-    def _at_average(self, x: Tensor, batches: Iterable[Any] | None) -> Iterator[None]:
-        """Inside, the model's row x (1, d) and its buffers are the average of all ranks. Afterwards they are restored."""
+    def _at_average(self, batches: Iterable[Any] | None) -> Iterator[None]:
+        """Inside, the model's weights and buffers are the average of all ranks. Afterwards they are restored.
+
+        The algorithm does not follow a write here, so a loop may swap in other weights for an evaluation.
+        """
         self._refuse_averaged("another average_model()")
 
         def average(row: Tensor) -> Tensor:
             return self._transport.sum_(row, "average_model: average").div_(self._transport.size)
 
         with self._estimated(None):
-            mean = average(x.clone())
+            mean = average(self.row.weights().clone())
             self._compare_gradients()
-            own = x.clone()  # only now: a loss during the sum restarts the algorithm, which may move x
-            x.copy_(mean)
-            del mean
-            self.row.refresh()
-            self._averaged = True
-            try:
-                if batches is not None:
-                    self._estimate(batches)
-                if self._model is not None and mixable(self._model):
-                    MixedBuffers(self._model).mix(average)
-                yield
-            finally:
-                self._averaged = False
-                with torch.no_grad():
-                    x.copy_(own)
+            with self.row.borrowed():  # only now: a loss during the sum restarts the algorithm, which may move the row
+                self.row.shown.copy_(mean)
+                del mean
                 self.row.refresh()
+                self._averaged = True
+                try:
+                    if batches is not None:
+                        self._estimate(batches)
+                    if self._model is not None and mixable(self._model):
+                        MixedBuffers(self._model).mix(average)
+                    yield
+                finally:
+                    self._averaged = False
 
     def _refuse_averaged(self, what: str) -> None:
         if self._averaged:
@@ -268,6 +276,7 @@ class WrappedOptimizer(torch.optim.Optimizer):
     def worker_state(self) -> WorkerState:
         """Everything that this worker needs to continue. It communicates nothing, and its tensors are views."""
         self._refuse_averaged("state_dict()")
+        self.row.note_groups()
         return WorkerState(
             clock=self.clock,
             worker=self.worker,
@@ -283,6 +292,7 @@ class WrappedOptimizer(torch.optim.Optimizer):
             CheckpointError: it is of another model, algorithm or clock. Then nothing has changed.
         """
         self._refuse_averaged("load_state_dict()")
+        self._make_room(state)
         self._load(self._fitted(state))
 
     def state_dict(self) -> dict[str, Any]:
@@ -303,7 +313,9 @@ class WrappedOptimizer(torch.optim.Optimizer):
     def misfit(self, state_dict: dict[str, Any]) -> str:
         """The reason why `load_state_dict` would refuse this one, or an empty string."""
         try:
-            self._fitted(WorkerState.from_dict(state_dict))
+            state = WorkerState.from_dict(state_dict)
+            if self._other_row(state) is None:
+                self._fitted(state)
         except CheckpointError as error:
             return getattr(error, "reason", str(error))
         return ""
@@ -322,6 +334,32 @@ class WrappedOptimizer(torch.optim.Optimizer):
         for hook in self._optimizer_load_state_dict_pre_hooks.values():
             saved = saved if (changed := hook(self, saved)) is None else changed
         return WorkerState.from_dict(saved)
+
+    def _other_row(self, state: WorkerState) -> list[Tensor] | None:
+        """The parameters of a saved row that has more or fewer than this one, if this one can be laid out like it."""
+        self.row.note_groups()
+        return None if self._fixed_row() else saved_row(state, self.row)
+
+    def _make_room(self, state: WorkerState) -> None:
+        """Before a state is loaded, give the row the parameters that it had then. Every rank must call it."""
+        if (params := self._other_row(state)) is not None:
+            self._lay_out(params)
+
+    def _fixed_row(self) -> str:
+        """The option because of which the row cannot grow, or an empty string."""
+        return f'clock="{self.clock}"'
+
+    def _lay_out(self, params: list[Tensor]) -> None:
+        """Begin the algorithm on a new row of these parameters, unless the row is fixed."""
+        raise NotImplementedError
+
+    def _grow(self, thawed: list[Tensor]) -> None:
+        """Take parameters into the row that were thawed or added since the last step. Every rank must do so at the same step."""
+        raise RuntimeError(
+            f"A parameter of shape {tuple(thawed[0].shape)} was thawed or added after wrap. With {self._fixed_row()}, the set of "
+            "exchanged parameters is fixed. Give the optimizer all parameters that will ever be trained, leave them trainable "
+            "until wrap (under Lightning, until on_fit_start), and freeze them afterwards."
+        )
 
     def _fitted(self, state: WorkerState) -> WorkerState:
         """The state as this worker can load it; raises `Misfit` otherwise."""
@@ -410,8 +448,26 @@ class WrappedOptimizer(torch.optim.Optimizer):
             setattr(inner, name, value)
 
     def _accept_writes(self) -> None:
-        """Continue from what the loop has written to the weights. Call it before the state is read or shown again."""
-        self.row.accept_writes()
+        """Continue from what the loop has written to the weights. Call it before the state is changed or shown again."""
+        if (write := self.row.accept_writes()) is not None:
+            self.row.warn_once(self._follow(self._run_facts().state, write))
+
+    def _start_at_model(self) -> bool:
+        """Whether no step was taken yet, and so the algorithm could begin again at written weights. Every rank must call it."""
+        return False
+
+    @abstractmethod
+    def _follow(self, state: Any, write: Write) -> str:
+        """See `gossip.wrapping.following.follow`."""
+
+    def _written_leaves(self) -> dict[str, Tensor]:
+        """The leaves as they would be after `_accept_writes`. The state stays as it is, since the loop may undo its write."""
+        if (write := self.row.pending_write()) is None:
+            return self._leaves
+        state = tree.copied(self._run_facts().state)
+        self._follow(state, write)
+        leaves: Any = tree.nodes(state)
+        return {name: leaves[name] for name in self._leaves}
 
     def _on_row(self, method: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         self._accept_writes()

@@ -15,6 +15,7 @@ from gossip.network.network import Network
 from gossip.network.payload import naming
 from gossip.state import tree
 from gossip.state.optimizer import RowOptimizer
+from gossip.wrapping.following import follow
 from gossip.wrapping.gradient import LoopGradient
 from gossip.wrapping.model_row import ModelRow
 from gossip.wrapping.part import Part
@@ -57,6 +58,7 @@ class Buckets:
                 "pass, in which buckets are sent. Leave buckets out."
             )
         self.algorithm, self.row, self.enabled, self.released = algorithm, row, True, False
+        self._whole = state
         self.parts = [Part(row, *slices) for slices in _cut([p.numel() for p in row.params], count)]
         self._copies: list[tuple[Tensor, Tensor]] = []  # (leaf of another shape than the row, a bucket's copy)
         self.states = [tree.mapped(partial(self._columns, part), state) for part in self.parts]
@@ -136,7 +138,8 @@ class Buckets:
         self._start()
         b = self._stepped
         if not b:
-            self.row.accept_writes()
+            if (write := self.row.accept_writes()) is not None:
+                self.row.warn_once(follow(self.algorithm, self._whole, write))
             self._options = options_of(self.row.optimizer)
         part = self.parts[b]
         self.states[b] = self.algorithm.compute(self.states[b], LoopGradient(part, self.algorithm))

@@ -95,9 +95,9 @@ def wrap(
 ) -> GossipOptimizer | LiveOptimizer:
     """Make an optimizer decentralized: this process is one worker, and each `step` ends with an exchange.
 
-    The parameters become views of one flat row, so mixing needs no copies. Frozen parameters stay local. For parameters in half
-    precision and for sharded ones, the row is a float32 master copy, from which they are refreshed. The loop may write to the
-    weights between steps; where the algorithm cannot continue from them, the next step says so.
+    The parameters become views of one flat row, so mixing needs no copies. Frozen parameters stay local until they thaw. For
+    parameters in half precision and for sharded ones, the row is a float32 master copy, from which they are refreshed. The loop
+    may write to the weights between steps, and freeze, thaw or add parameters on every rank.
 
     Args:
         optimizer: any torch optimizer over this worker's parameters; its learning rates can still be changed.

@@ -56,7 +56,7 @@ def fitted(
     saved_kinds = {name: plain["kind"] for name, (_, plain) in state.optimizers.items()}
     if saved_kinds != kinds:
         raise Misfit(f"the algorithm's optimizers are {saved_kinds or 'none'} as saved and {kinds or 'none'} here")
-    layout, order = layout_of(row), _order(state.names, row.names)
+    layout, order = layout_of(row), saved_order(state.names, row.names)
     for i, shape in enumerate(row.shapes if state.shapes else ()):
         if (saved := tuple(state.shapes[order[i]])) != shape:
             raise Misfit(f"parameter {row.names[i] or i} has shape {saved} as saved and {shape} here")
@@ -74,7 +74,7 @@ def _stems(names: list[str]) -> list[str]:
     return [".".join(path[shared:]) for path in paths]
 
 
-def _order(saved: list[str], names: list[str]) -> list[int]:
+def saved_order(saved: list[str], names: list[str]) -> list[int]:
     """For each parameter here, the position of the saved one."""
     if saved and len(saved) != len(names):
         raise Misfit(f"there are {len(saved)} parameters as saved and {len(names)} here")
@@ -123,7 +123,7 @@ def _inner_in_order(inner: dict[str, Any], row: ModelRow, order: list[int]) -> d
 
 def _rows_in_order(state: WorkerState, row: ModelRow, here: list[dict[str, Any]], order: list[int]) -> WorkerState:
     """The state with the columns of its rows in the order and the memory format of this run."""
-    positions = [order[i] for i, p in enumerate(row.every) if p.requires_grad]
+    positions = [order[i] for i, p in enumerate(row.every) if row.holds(p)]
     place = {position: k for k, position in enumerate(sorted(positions))}
     sources = [place[position] for position in positions]
     there = [entry for _, entry in sorted(zip(sources, here))]  # what earlier versions leave unsaid is taken as here

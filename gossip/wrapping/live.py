@@ -22,8 +22,10 @@ from gossip.network.transport_join import BEFORE_DISCONNECT
 from gossip.state.buffers import renew
 from gossip.step_size.search import prepare
 from gossip.wrapping.base import RunFacts, WrappedOptimizer
+from gossip.wrapping.following import follow
 from gossip.wrapping.gradient import LoopGradient
 from gossip.wrapping.worker import WrappedWorker
+from gossip.wrapping.writes import Write
 from graphs import Schedule, complete
 
 
@@ -228,9 +230,11 @@ class LiveOptimizer(WrappedOptimizer):
 
     def _capture(self) -> dict[str, Any]:
         """Copies, as the threads keep averaging; see `Live.state_dict`."""
-        self._accept_writes()
         with self.live.hold():
-            return self.live.state_dict() | {"meter": self.live.meter.state_dict()}
+            saved = self.live.state_dict()
+            for name, leaf in self._written_leaves().items():
+                saved["leaves"][name].copy_(leaf)
+            return saved | {"meter": self.live.meter.state_dict()}
 
     def _restore(self, state: WorkerState, restart: bool) -> None:
         """There is nothing to restart: the memory of the edges is not saved."""
@@ -246,11 +250,17 @@ class LiveOptimizer(WrappedOptimizer):
             super()._resume_counts(steps, wire_bytes)
             self.live.step_counts.copy_(torch.tensor(steps))
 
-    def _accept_writes(self) -> None:
-        if self._finished:
-            self.row.absorb()
-        else:
-            super()._accept_writes()
+    def _follow(self, state: Any, write: Write) -> str:
+        """Exchanges may have moved x since the snapshot was taken. They are kept, except where the very first write is."""
+        assert self.row.writes is not None
+        assert write.columns is not None
+        with self.live.hold():
+            x = self.live.algorithm.params(state)
+            written, before = write.weights, write.before
+            weights = torch.where(write.columns, written, x) if before is None else written + (x - before)
+            if state is self.live.state and not self._finished:
+                self.row.writes.keep_copies()
+            return follow(self.live.algorithm, state, write._replace(weights=weights))
 
     def _on_row(self, method: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         with self.live.hold(), torch.no_grad():

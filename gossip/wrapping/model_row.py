@@ -24,12 +24,13 @@ from gossip.wrapping.row_checks import (
     WRAPPED,
     local,
     names_of,
+    refuse_second_wrap,
     refuse_unless_element_wise,
     refuse_what_is_no_row,
     sharded,
     with_own_storage,
 )
-from gossip.wrapping.writes import Writes
+from gossip.wrapping.writes import Write, Writes
 
 DIGESTED = 1 << 16  # numbers of a frozen parameter, so that a large pretrained model costs no time
 log = logging.getLogger("gossip")
@@ -44,18 +45,19 @@ class ModelRow(RowOptimizer):
     are in `stand_ins`.
 
     Args:
-        optimizer: the user's, over this worker's parameters; frozen ones (`requires_grad=False`) are not in the row.
+        optimizer: the user's, over this worker's parameters; those that are frozen (`requires_grad=False`) begin outside the row.
         model: the module of these parameters, if it is known. Its buffers and the names of its parameters must be equal at all
             workers. An optimizer that was given `named_parameters()` knows the names itself.
 
     Attributes:
+        every: the optimizer's parameters; `params`: those in the row.
         x: the row (1, d) with which an algorithm starts.
         own: (1, d) on the meta device, without numbers. It represents the parameters' own gradients, which are not copied.
         shown: the row (1, d) that the model's parameters show.
         masters: for each parameter, its view of the row that the optimizer steps.
         stand_ins: parameter → master, where the optimizer gets the master itself, with the parameter's attributes. Torch cannot
             point a DTensor at other memory, and DDP loses its hooks on a parameter whose dtype changes.
-        writes: watches the weights, if the algorithm cannot continue from arbitrary ones.
+        writes: watches the weights, if the algorithm's state must follow a write to them.
         averaged: whether the optimizer steps along an average of gradients.
 
     >>> linear = torch.nn.Linear(3, 2)
@@ -70,32 +72,62 @@ class ModelRow(RowOptimizer):
 
     def __init__(self, optimizer: torch.optim.Optimizer, model: nn.Module | None = None) -> None:
         self.optimizer, self.model = optimizer, model
-        self.every = [p for group in optimizer.param_groups for p in group["params"]]
-        self.names = names_of(optimizer, model)
-        refuse_what_is_no_row(optimizer, self.every, self.names)
-        self._stepping, self._warned = False, False
-        self.changes = Changes(optimizer, self.every, model)
-        self.params = [p for p in self.every if p.requires_grad]
+        refuse_second_wrap(optimizer)
+        self.every: list[Tensor] = []
+        self.names: list[str] = []
+        self.note_groups()
+        self.stand_ins: dict[Tensor, Tensor] = {}
+        self._lay_out([p for p in self.every if p.requires_grad], {})
+        self.aliases = Aliases(optimizer, self.params)
+        self.averaged = self._remembers_model = self._stepping = self._in_step = False
+        self._warned: set[str] = set()
+        self._borrowed: set[int] = set()  # addresses of parameters that stay in other memory, see `borrowed`
+        self._versions: list[int] = []
+
+    def note_groups(self) -> None:
+        """Take note of parameters that were added to the optimizer. They are not in the row yet."""
+        every = [p for group in self.optimizer.param_groups for p in group["params"]]
+        if len(every) > len(self.every):
+            names = names_of(self.optimizer, self.model)
+            refuse_what_is_no_row(every, names)
+            self.every, self.names = every, names
+
+    def holds(self, p: Tensor) -> bool:
+        """Whether a parameter is in the row."""
+        return p in self._master_of
+
+    def thawed(self) -> list[Tensor]:
+        """The trainable parameters of the optimizer that are not in the row."""
+        self.note_groups()
+        outside = self.every if len(self.every) > len(self.params) else ()
+        return [p for p in outside if p.requires_grad and not self.holds(p)]
+
+    @torch.no_grad()
+    def lay_out(self, params: list[Tensor]) -> None:
+        """Make a new row x of these parameters, with their present weights. `state_of` and `show` must follow."""
+        for p in set(self.params) - set(params):
+            if not sharded(p):
+                p.data = p.data.clone()  # or it would keep the whole former row alive
+        self._lay_out(params, dict(zip(self.params, self.layout.pieces(self.shown[0]))))
+        for name in ("named_layout", "whole", "g", "views_g"):
+            vars(self).pop(name, None)
+
+    def _lay_out(self, params: list[Tensor], known: dict[Tensor, Tensor]) -> None:
+        """`known` has weights that are more precise than their parameters."""
+        self.params, self.changes = params, Changes(self.optimizer, params, self.model)
         dtype = torch.float32
-        for p in self.params:
+        for p in params:
             dtype = torch.promote_types(dtype, p.dtype)
-        self.layout = Layout.of([(f"parameter {i}", local(p).detach().to(dtype)) for i, p in enumerate(self.params)])
-        self.x = self.layout.flatten([("", local(p)) for p in self.params])[None]
+        self.layout = Layout.of([(f"parameter {i}", local(p).detach().to(dtype)) for i, p in enumerate(params)])
+        self.x = self.shown = self.layout.flatten([("", known.get(p, local(p))) for p in params])[None]
         self.own = torch.empty_like(self.x, device="meta")
         if self.sharded:
-            refuse_unless_element_wise(optimizer, self.x)
+            refuse_unless_element_wise(self.optimizer, self.x)
         self.masters = [torch.nn.Parameter(view) for view in self.layout.views(self.x[0]).values()]
-        self._master_of = dict(zip(self.params, self.masters))
+        self._master_of = dict(zip(params, self.masters))
+        self.stand_ins = {p: self._master_of[p] for p in params if sharded(p) or p in self.stand_ins}
         self.copies: list[tuple[Tensor, Tensor]] = []  # (parameter's storage, its view of the row)
-        self.shown = self.x
-        self.stand_ins: dict[Tensor, Tensor] = {}
-        self.stand_in_for(filter(sharded, self.params))
-        self.aliases = Aliases(optimizer, self.params)
         self.writes: Writes | None = None
-        self.averaged = False
-        self._algorithm, self._remembers_model = "", False
-        self._versions: list[int] = []
-        self._in_step = False
 
     def stand_in_for(self, params: Iterable[Tensor]) -> None:
         """From now on, the optimizer steps the masters of these parameters in their place."""
@@ -104,7 +136,7 @@ class ModelRow(RowOptimizer):
     @cached_property
     def named_layout(self) -> Layout:
         """The layout with the parameters' own names, if all are known."""
-        names = tuple(name for name, p in zip(self.names, self.every) if p.requires_grad)
+        names = tuple(name for name, p in zip(self.names, self.every) if self.holds(p))
         known = all(names) and len(set(names)) == len(names)
         return dataclasses.replace(self.layout, names=names) if known else self.layout
 
@@ -124,9 +156,10 @@ class ModelRow(RowOptimizer):
 
     def show(self, z: Tensor) -> None:
         """From now on, the model's parameters are those of the row z (1, d), and only the row may step the optimizer."""
-        WRAPPED.add(self.optimizer)
-        self.optimizer.register_step_pre_hook(partial(self._refuse_outside, "step()"))
-        self.optimizer.register_load_state_dict_pre_hook(partial(self._refuse_outside, "load_state_dict()"))
+        if self.optimizer not in WRAPPED:
+            WRAPPED.add(self.optimizer)
+            self.optimizer.register_step_pre_hook(partial(self._refuse_outside, "step()"))
+            self.optimizer.register_load_state_dict_pre_hook(partial(self._refuse_outside, "load_state_dict()"))
         for p in self.params:
             if p in self.optimizer.state:  # it has stepped before
                 self.optimizer.state[p] = {
@@ -141,51 +174,101 @@ class ModelRow(RowOptimizer):
                 self.copies.append((local(p).detach(), view))
         self.shown = z
         self.changes.settle()
-        derived = z.data_ptr() != self.x.data_ptr()
-        self.writes = Writes(z, derived, self._algorithm) if derived or self._remembers_model else None
+        watched = self.derived or self._remembers_model
+        self.writes = Writes(z, self.layout.sizes, self.derived, self._remembers_model) if watched else None
+
+    @property
+    def derived(self) -> bool:
+        """Whether the model shows another row than the one that the optimizer steps."""
+        return self.shown.data_ptr() != self.x.data_ptr()
 
     def refresh(self) -> None:
-        """Call it after each change of the shown row: it updates the parameters that are copies."""
-        self._update_copies()
+        """Call it after each change of the shown row, to give the model its weights."""
+        self._update_model()
         self._versions = [p._version for p in self.params]
         if self.writes is not None:
             self.writes.note(self._in_step)
 
     @torch.no_grad()
-    def _update_copies(self) -> None:
+    def _update_model(self) -> None:
+        moved = self.changes.moved()
+        views = dict(zip(self.params, self.layout.pieces(self.shown[0]))) if moved else {}
+        for p, home in moved:
+            if p.data_ptr() in self._borrowed:
+                p.data.copy_(views[p])
+            else:
+                p.data = home
         for p, view in self.copies:
             p.copy_(view)
 
     @torch.no_grad()
-    def absorb(self) -> None:
-        """Bring writes to parameters that are copies into the row. Numbers that were not changed keep their precision."""
+    def _absorb(self, moved: bool = True) -> None:
+        """Bring writes to parameters that are copies into the row. Numbers that were not changed keep their precision.
+
+        Args:
+            moved: first bring back the parameters that are in other memory, with the values that they have there.
+        """
+        for p, home in self.changes.moved() if moved else ():
+            p.data = home.copy_(p)
         for p, view in self.copies:
             rounded = view.to(p.dtype)
             if not (p.is_cpu and torch.equal(p, rounded)):  # on a device, the comparison would make the host wait
                 torch.where(p == rounded, view, p, out=view)
 
-    def accept_writes(self) -> None:
-        """Continue from what the loop has written to the weights, or raise `RuntimeError` if the algorithm cannot."""
-        self.absorb()
-        if self.writes is not None:
-            self.writes.refuse()
+    @torch.no_grad()
+    def weights(self) -> Tensor:
+        """The model's weights (1, d): the shown row, or a new one if parameters are in other memory.
+
+        These stay there, as the loop may have swapped in other weights by `p.data = …`, and may still swap back.
+        """
+        self._absorb(moved=False)
+        moved = dict(self.changes.moved())
+        weights = self.shown.clone() if moved else self.shown
+        for p, view in zip(self.params, self.layout.pieces(weights[0])) if moved else ():
+            if p in moved:
+                torch.where(p == view.to(p.dtype), view, p, out=view)
+        return weights
+
+    def pending_write(self) -> Write | None:
+        """A write of the loop that the algorithm's state has yet to follow. The write is not accepted."""
+        weights = self.weights()
+        if self.writes is None:
+            return None if weights is self.shown else Write(weights)
+        write = self.writes.find(weights)
+        return write if write and (self.derived or write.replaces or weights is not self.shown) else None
+
+    def accept_writes(self) -> Write | None:
+        """Take what the loop has written to the weights into the shown row. The algorithm's state must `follow` the result."""
+        self._absorb()
+        if self.writes is None or (write := self.writes.find(self.shown)) is None:
+            return None
+        self.writes.note(stepped=False)
+        return write
 
     def written(self) -> bool:
-        """Whether the loop has loaded other weights since `refresh`. The shown row then has them."""
-        self.absorb()
+        """Whether the loop has written to the weights since `refresh`. The shown row then has them."""
+        self._absorb()
         loaded = any(p._version != version for p, version in zip(self.params, self._versions))
-        return loaded or (self.writes is not None and self.writes.found())
+        return loaded or (self.writes is not None and self.writes.find(self.shown) is not None)
 
-    def begin_step(self) -> None:
-        """Refuse a model whose parameters are no longer those of the row, and warn once if none has a gradient."""
+    def warn_once(self, text: str) -> None:
+        """Log a warning, unless it is empty or was given before."""
+        if text and text not in self._warned:
+            self._warned.add(text)
+            log.warning(text)
+
+    def refuse_changes(self) -> None:
+        """Refuse a model whose parameters are no longer those of the row."""
         if (change := self.changes.first()) is not None:
             raise RuntimeError(
                 f"{change}. wrap uses the former parameters. Change the model first, then build the optimizer and "
                 "wrap again."
             )
-        if not self._warned and all(p.grad is None for p in self.params):
-            self._warned = True
-            log.warning(
+
+    def begin_step(self) -> None:
+        """Warn once if no parameter has a gradient."""
+        if all(p.grad is None for p in self.params):
+            self.warn_once(
                 "No parameter has a gradient, so this step changes nothing. Call backward() first. If you did, the "
                 "parameters were replaced after wrap: build the optimizer and wrap again."
             )
@@ -199,31 +282,38 @@ class ModelRow(RowOptimizer):
 
     @contextlib.contextmanager
     def keeping_writes(self) -> Iterator[None]:
-        """Around a change of the row: loaded weights that the algorithm cannot continue from stay, and are found again."""
-        self.absorb()
-        if self.writes is None or not self.writes.found():
+        """Around a change of the row: weights that the state has yet to follow stay, and are found again."""
+        self._absorb()
+        with contextlib.nullcontext() if self.pending_write() is None else self.borrowed():
             yield
-            return
-        loaded, writes, self.writes = self.shown.clone(), self.writes, None
+
+    @contextlib.contextmanager
+    def borrowed(self) -> Iterator[None]:
+        """Inside, the shown row may get any weights. Afterwards the model is as before, with its writes still to be found."""
+        own, elsewhere = self.shown.clone(), [(p.data, p.data.clone()) for p, _ in self.changes.moved()]
+        writes, self.writes = self.writes, None
+        outside, self._borrowed = self._borrowed, {memory.data_ptr() for memory, _ in elsewhere}
         try:
             yield
         finally:
-            self.writes = writes
-            self.shown.copy_(loaded)
-            self._update_copies()
+            self.shown.detach().copy_(own)
+            self.refresh()
+            self.writes, self._borrowed = writes, outside
+            for memory, values in elsewhere:
+                memory.copy_(values)
 
     @contextlib.contextmanager
     def at(self, x: Tensor) -> Iterator[None]:
         """Inside, the model has the weights x (1, d). Afterwards its weights and buffers are restored."""
         saved = [tensor.clone() for tensor in (self.shown, *self.buffers)]
         self.shown.copy_(x)
-        self._update_copies()
+        self._update_model()
         try:
             yield
         finally:
             for tensor, old in zip((self.shown, *self.buffers), saved):
                 tensor.copy_(old)
-            self._update_copies()
+            self._update_model()
 
     def gradient(self, scale: Tensor | None = None, read: bool = False) -> Tensor:
         """The parameters' gradients (1, d), divided by the `scale` of a GradScaler if given.
@@ -253,8 +343,10 @@ class ModelRow(RowOptimizer):
             refuse_momentum(self.optimizer)
             # schedulers may add momentum later
             self.optimizer.register_step_pre_hook(lambda optimizer, *_: refuse_momentum(optimizer))
-        self._algorithm, self.averaged = type(algorithm).__name__, algorithm.averages_gradients
-        self._remembers_model = not algorithm.accepts_writes and any(map(self._is_copy, tree.nodes(state).values()))
+        self.averaged = algorithm.averages_gradients
+        models = algorithm.params(state)
+        others = (node for node in tree.nodes(state).values() if node is not models)
+        self._remembers_model = not algorithm.accepts_writes and any(map(self._is_copy, others))
         return tree.replaced(state, dict.fromkeys(replaced, self))
 
     def _is_copy(self, node: Tensor | RowOptimizer) -> bool:
@@ -371,7 +463,7 @@ class ModelRow(RowOptimizer):
     def not_finite(self, x: Tensor) -> str:
         """The name of the first parameter that is not finite in a row (1, d), as words for an error."""
         text = self.layout.not_finite(x)
-        names = [name for p, name in zip(self.every, self.names) if p.requires_grad]
+        names = [name for p, name in zip(self.every, self.names) if self.holds(p)]
         return re.sub(r"parameter (\d+)", lambda match: f"{match[0]} {names[int(match[1])]}".rstrip(), text)
 
     @property
@@ -393,10 +485,10 @@ class ModelRow(RowOptimizer):
 
     @property
     def frozen(self) -> dict[str, str]:
-        """A digest of the beginning of each frozen parameter, by name."""
+        """A digest of the beginning of each frozen parameter that is not in the row, by name."""
         named = [(name or f"parameter {i}", p) for i, (name, p) in enumerate(zip(self.names, self.every))]
-        named += [] if self.model is None else self.model.named_parameters()
-        return seal({name: local(p).data.reshape(-1)[:DIGESTED] for name, p in named if not p.requires_grad})
+        named += [] if self.model is None else [(k, p) for k, p in self.model.named_parameters() if not p.requires_grad]
+        return seal({name: local(p).data.reshape(-1)[:DIGESTED] for name, p in named if not self.holds(p)})
 
     @property
     def shapes(self) -> list[tuple[int, ...]]:

@@ -73,12 +73,15 @@ class Part:
     def _pieces(self, g: Tensor, skipped: bool) -> list[Tensor | None]:
         """A direction that the algorithm has made, by parameter: None where it is zero and this worker did not use the parameter.
 
-        So a parameter that no worker uses gets no weight decay and no momentum, as under DDP. A worker that has `skipped` its
-        gradient does not know what is used: it reads that from an average, and otherwise steps all parameters.
+        So a parameter that no worker uses, or a frozen one, gets no weight decay and no momentum, as under DDP. A worker that has
+        `skipped` its gradient does not know what is used: it reads that from an average, and otherwise steps all parameters.
         """
         self.g.copy_(g)  # some optimizers write into gradients (foreach Nesterov), and g is the algorithm's
         used = [not self.row.averaged if skipped else p.grad is not None for p in self.params]
-        pieces = [view if known or view.any() else None for known, view in zip(used, self.views_g)]
+        pieces = [
+            view if known or ((p.requires_grad or self.row.averaged) and view.any()) else None
+            for p, known, view in zip(self.params, used, self.views_g)
+        ]
         if self.row.averaged:
             first = self.g[0, self._starts]
             self.g[0, self._starts] = first.masked_fill(first.abs() <= 2 * self._mark, 0)

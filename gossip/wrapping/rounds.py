@@ -27,9 +27,13 @@ from gossip.state.buffers import MixedBuffers, mixable, renew
 from gossip.step_size.search import prepare
 from gossip.wrapping.base import RunFacts, WrappedOptimizer
 from gossip.wrapping.buckets import BucketRounds
+from gossip.wrapping.following import follow
+from gossip.wrapping.freezing import stop_momentum
 from gossip.wrapping.gradient import LoopGradient
 from gossip.wrapping.measured import report, traced
+from gossip.wrapping.row_checks import local
 from gossip.wrapping.worker import WrappedWorker
+from gossip.wrapping.writes import Write
 from graphs import Incompatible, Schedule, static
 
 
@@ -84,7 +88,7 @@ class GossipOptimizer(WrappedOptimizer):
             "on_loss": on_loss,
         }
         facts = self._agree(algorithm, options, broadcast)
-        row = self.row
+        row, self._unprepared, self._broadcasts = self.row, algorithm, broadcast
         algorithm = prepare(algorithm, schedule, row.layout.d, row.layout, named=row.named_layout)
         placement = Placement.even(schedule.n, transport.size, transport.rank)
         verify(schedule, placement.blocks, plans=64)
@@ -178,6 +182,7 @@ class GossipOptimizer(WrappedOptimizer):
         if counts:
             if self.steps % self.local_steps == 0 and self._attempt(self.run.exchange):
                 self._exchange_buffers()
+                stop_momentum(self.algorithm, self.run.state, self.row)
             self._last_exchange = time.perf_counter()
             self._send(after_step=True)
         self._note_flight()
@@ -278,10 +283,10 @@ class GossipOptimizer(WrappedOptimizer):
                 model are first estimated from them, as the workers' own may fit it badly. Frozen layers keep theirs.
         """
         self._refuse_joining("average_model()")
-        self._accept_writes()
+        self._start_at_model()
         apart, self.run.apart = self.run.apart, False  # a backward pass inside sends no buckets
         try:
-            with self._at_average(self.run.models, batches):
+            with self._at_average(batches):
                 yield
         finally:
             self.run.apart = apart
@@ -290,8 +295,8 @@ class GossipOptimizer(WrappedOptimizer):
         """(1/n) Σ_i ‖x_i − x̄‖² over all workers; every rank must call it. Of a sharded model, it is that of this shard."""
         self._refuse_averaged("consensus_distance()")
         self._refuse_joining("consensus_distance()")
-        self._accept_writes()
-        return self._distance(self.run.models)
+        self._start_at_model()
+        return self._distance(self.row.weights())
 
     def report(self) -> dict[str, float]:
         """Measurements of this worker's exchanges, see `gossip.wrapping.measured.report`."""
@@ -316,6 +321,8 @@ class GossipOptimizer(WrappedOptimizer):
         """
         self._refuse_averaged("finish()")
         self._refuse_joining("finish()")
+        if self.algorithm.averages_all:  # its anchors can follow loaded weights only when no average is in flight
+            self._land()
         self._accept_writes()
         with torch.no_grad():
             unmixed = self.run.unmixed
@@ -347,9 +354,8 @@ class GossipOptimizer(WrappedOptimizer):
         return RunFacts(self.algorithm, self.run.state, net.schedule, net.seed, self.local_steps, net.meter)
 
     def _capture(self) -> dict[str, Any]:
-        self._accept_writes(collective=False)
         return {
-            "leaves": self._leaves,
+            "leaves": self._written_leaves(),
             "optimizers": {name: [own.tensors, own.plain] for name, own in self._optimizers.items()},
             "steps": self.run.steps,
             "unmixed": self.run.unmixed,
@@ -383,14 +389,54 @@ class GossipOptimizer(WrappedOptimizer):
             self.net.meter.load_state_dict(mapped(Tensor.cpu, state.meter), self.net.workers)
 
     @torch.no_grad()
-    def _accept_writes(self, collective: bool = True) -> None:
-        """Before the first step, the algorithm starts again at a model that was loaded after `wrap`, which may communicate."""
-        if isinstance(self.run, BucketRounds) and self.run.buckets.started:
-            return  # the first bucket has done it
-        if self.run.steps or self.run.unmixed or not collective:
-            self.row.accept_writes()
-        elif self.row.written():
+    def _accept_writes(self) -> None:
+        if not (self._buckets_started or self._start_at_model()):  # the first bucket has done it
+            super()._accept_writes()
+
+    @property
+    def _buckets_started(self) -> bool:
+        return isinstance(self.run, BucketRounds) and self.run.buckets.started
+
+    @torch.no_grad()
+    def _start_at_model(self) -> bool:
+        if self.run.steps or self.run.unmixed or self._buckets_started:
+            return False
+        if self.row.written():
             self._copy_leaves(self.run.algorithm.init(self.row.shown.clone(), self.net))
+        return True
+
+    def _follow(self, state: Any, write: Write) -> str:
+        return follow(self.algorithm, state, write, self.run.in_flight)
+
+    def _fixed_row(self) -> str:
+        fixed = {
+            'on_loss="continue"': self._member is not None,
+            "buckets": isinstance(self.run, BucketRounds),
+            "join()": self._joining,
+        }
+        return next((option for option, applies in fixed.items() if applies), "")
+
+    def _lay_out(self, params: list[Tensor]) -> None:
+        run, row = self.run, self.row
+        self._land()
+        row.lay_out(params)
+        run.algorithm = prepare(self._unprepared, self.net.schedule, row.layout.d, row.layout, named=row.named_layout)
+        run.state = row.state_of(run.algorithm, self.net)
+        row.show(run.models)
+        row.refresh()
+
+    def _grow(self, thawed: list[Tensor]) -> None:
+        """The algorithm restarts from each worker's own weights, as after the loss of a worker."""
+        if self._fixed_row():
+            super()._grow(thawed)
+        row, former, new = self.row, self.run.state, set(thawed)
+        named = [(name, tuple(p.shape)) for name, p in zip(row.names, row.every) if p in new]
+        self._transport.agree({"the thawed or added parameters": named})
+        if self._broadcasts:
+            self._broadcast_differing(self._transport, [local(p).data for p in thawed])
+        self._lay_out([p for p in row.every if row.holds(p) or p in new])
+        self._copy_leaves(self.algorithm.restart(former, row.shown.clone(), torch.tensor([0]), self.net))
+        self._look_for_data_parallel()
 
     def _copy_leaves(self, state: Any) -> None:
         """Continue from the tensors of another state."""
@@ -403,11 +449,12 @@ class GossipOptimizer(WrappedOptimizer):
     def _start_at_average(self) -> None:
         self._refuse_averaged("average_")
         self._refuse_joining("average_")
-        loaded = self.row.shown.clone() if self.row.written() and self.row.writes is not None else None
         self._land()
+        if (write := self.row.accept_writes()) is not None:
+            self._follow(self.run.state, write)  # without its warning, which advises this very call
 
         def average(transport: Transport) -> None:
-            x = transport.sum_((self.run.models if loaded is None else loaded).clone(), "average_: average")
+            x = transport.sum_(self.run.models.clone(), "average_: average")
             self._copy_leaves(
                 self.run.algorithm.restart(self.run.state, x.div_(transport.size), torch.tensor([0]), self.net)
             )

@@ -55,13 +55,16 @@ def names_of(optimizer: torch.optim.Optimizer, model: nn.Module | None) -> list[
     return [known.get(p, "") for group in optimizer.param_groups for p in group["params"]]
 
 
-def refuse_what_is_no_row(optimizer: torch.optim.Optimizer, params: list[Tensor], names: list[str]) -> None:
-    """Refuse a second `wrap`, and parameters that are lazy, without numbers, complex, or overlap in memory."""
+def refuse_second_wrap(optimizer: torch.optim.Optimizer) -> None:
     if optimizer in WRAPPED:
         raise ValueError(
             f"This {type(optimizer).__name__} was wrapped before. Its state belongs to that run. Build a new optimizer "
             "over the parameters and wrap that one."
         )
+
+
+def refuse_what_is_no_row(params: list[Tensor], names: list[str]) -> None:
+    """Refuse parameters that are lazy, without numbers, complex, or overlap in memory."""
     for i, (p, name) in enumerate(zip(params, names)):
         label = f"parameter {i}{f', {name},' if name else ''}"
         if nn.parameter.is_lazy(p):
@@ -123,7 +126,7 @@ def facts(row: Any, algorithm: Any) -> dict[str, Any]:
     named |= {f"frozen parameter or buffer {i}": f"{tuple(b.shape)} {b.dtype}" for i, b in enumerate(row.rest)}
     order = iter(row.layout.strides)
     for i, p in enumerate(row.every):
-        if not p.requires_grad:
+        if not row.holds(p):
             named[f"parameter {i}"] += " frozen"
         elif (stride := next(order)) != torch.empty(local(p).shape, device="meta").stride():
             named[f"parameter {i}"] += f" in memory by strides {stride}"

@@ -13,7 +13,7 @@ from gossip.wrapping.model_row import ModelRow
 
 def layout_of(row: ModelRow) -> dict[str, Any]:
     """The description of a row's model, see `gossip.checkpoint.description`."""
-    trained = [(name, p) for name, p in zip(row.names, row.every) if p.requires_grad]
+    trained = [(name, p) for name, p in zip(row.names, row.every) if row.holds(p)]
     return describe(trained, row.layout.strides, row.model, () if row.model is None else dense(row.model))
 
 

@@ -1,6 +1,8 @@
 """`save` and `load`: after a crash, a run in your own training loop continues exactly where it was saved."""
 
+import contextlib
 import re
+from collections import OrderedDict
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -21,14 +23,37 @@ from gossip.wrapping.row_checks import shard_of
 from gossip.wrapping.row_state import layout_of
 from graphs.numbers import whole
 
+_OFF: Any = type("Off", (), {"__repr__": lambda _: "False"})()  # a flag that was not given
+FLAGS = ("sharded", "background")
+
+
+class _Extras(dict[str, Any]):
+    """The extras of a sharded checkpoint. The flags that it was saved with are no entries, but can be looked up like extras."""
+
+    def __init__(self, extra: dict[str, Any]) -> None:
+        self._flags = {name: True for name in FLAGS if extra.get(name) is True}
+        super().__init__({name: value for name, value in extra.items() if name not in self._flags})
+
+    def __missing__(self, name: str) -> bool:
+        return self._flags[name]
+
+    def __contains__(self, name: object) -> bool:
+        return super().__contains__(name) or name in self._flags
+
+    def get(self, name: str, default: Any = None) -> Any:  # type: ignore[override]
+        return super().get(name, self._flags.get(name, default))
+
+    def __reduce__(self) -> Any:
+        return OrderedDict, (), None, None, iter(self.items())  # which torch's safe mode loads
+
 
 def save(
     path: str | Path,
     optimizer: WrappedOptimizer,
     *,
     keep: int = 2,
-    sharded: bool = False,
-    background: bool = False,
+    sharded: bool = _OFF,
+    background: bool = _OFF,
     **extra: Any,
 ) -> BackgroundSave | None:
     """Write one checkpoint of all workers. Every rank must call it; in lockstep, after the same step.
@@ -44,7 +69,8 @@ def save(
         sharded: each rank writes its own part into the folder `<path>.shards`, and `path` lists the parts.
         background: with `sharded`, copy the state to main memory and return while a thread writes it. The next `save`, `load`
             or `disconnect` waits for the thread, and raises its error.
-        extra: tensors and plain Python types, for example `epoch=3, scheduler=scheduler.state_dict()`.
+        extra: tensors and plain Python types, for example `epoch=3, scheduler=scheduler.state_dict()`. `load` also
+            gives back `sharded` and `background` if they were passed, as `**vars(args)` may do.
 
     Returns:
         With `background`, an object whose `result()` waits until the checkpoint is complete.
@@ -66,11 +92,18 @@ def save(
     """
     _refuse_other(optimizer, "gossip.save")
     keep = whole("keep", keep, 0)
-    for name, flag in (("sharded", sharded), ("background", background)):
-        if not isinstance(flag, bool):  # an extra of that name, such as a background colour
-            extra[name] = flag
-    sharded, background = sharded is True, background is True
-    optimizer._accept_writes()
+    extra |= {name: flag for name, flag in zip(FLAGS, (sharded, background)) if flag is not _OFF}
+    sharded, background = (
+        sharded is True,
+        background is True,
+    )  # other values are only extras, such as a background colour
+    if background and not sharded:
+        background = False
+        optimizer.row.warn_once(
+            "gossip.save got background=True without sharded=True, so it stores that as an extra and returns when the file is "
+            "complete. To save in the background, pass both."
+        )
+    optimizer._start_at_model()
 
     def write(transport: Transport) -> BackgroundSave | None:
         checkpoint.wait()
@@ -136,7 +169,8 @@ def load(
         optimizer._resume_counts(steps, own["wire_bytes"])
         if own["random"] is not None:
             checkpoint.set_random_state(own["random"])
-        return own["extra"]
+        flagged = own["extra"].get("sharded") is True and state.version >= 3  # before, it was an extra like any other
+        return _Extras(own["extra"]) if flagged else own["extra"]
 
 
 def _refuse_other(optimizer: Any, call: str) -> None:
@@ -169,6 +203,8 @@ def _claim(path: str | Path, transport: Transport) -> None:
 def _part(optimizer: WrappedOptimizer, transport: Transport, extra: dict[str, Any]) -> dict[str, Any]:
     """This worker's part of the checkpoint, as views."""
     state, run = WorkerState.from_dict(optimizer._state_dict(copy=False)), optimizer._run_facts()
+    with optimizer.row.borrowed() if optimizer.row.derived else contextlib.nullcontext():
+        models = models_leaf(run.algorithm, run.state)  # which computes the model again, and would undo a write to it
     return {
         "run": _identity(optimizer),
         "n": transport.size,
@@ -177,7 +213,7 @@ def _part(optimizer: WrappedOptimizer, transport: Transport, extra: dict[str, An
         "local_steps": run.local_steps,
         "kind": type(optimizer.inner).__name__,
         "optimizer": next(name for name, own in tree.optimizers(run.state).items() if own is optimizer.row),
-        "models": models_leaf(run.algorithm, run.state),
+        "models": models,
         "personalized": run.algorithm.personalizes,
         "shard": shard_of(optimizer.row.params),
     } | state.to_part(transport.rank, run.meter.wire_bytes, random=checkpoint.random_state(), extra=extra)
@@ -287,6 +323,7 @@ def _at_average(table: dict[str, Any], optimizer: WrappedOptimizer, n: int) -> l
 def _fitted(own: dict[str, Any], optimizer: WrappedOptimizer, average: bool) -> WorkerState:
     with readable("state"):
         state = replace(optimizer._read(own), worker=None)  # after a loss, the saved workers get new numbers
+        optimizer._make_room(state)
         if average:  # memory for each neighbour has another shape on another graph, and is restarted anyway
             here = optimizer._leaves
             kept = {

@@ -1,6 +1,7 @@
 """Finds writes to the weights between two steps. It compares values, as a write through `p.data` leaves no other trace."""
 
 from functools import lru_cache
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
@@ -22,12 +23,17 @@ def sketch(tensor: Tensor) -> Tensor:
     x = x.to(torch.promote_types(x.dtype, torch.float32))
     if len(x) <= EXACT:
         return x.clone()
-    width = min(BLOCK, -(-len(x) // EXACT))
+    width = _width(len(x))
     blocks, rest = divmod(len(x), width)
     out = x.new_empty(blocks + rest)
     torch.mv(x[: blocks * width].view(blocks, width), _projection(width, x.dtype, x.device), out=out[:blocks])
     out[blocks:] = x[blocks * width :]
     return out
+
+
+def _width(d: int) -> int:
+    """The numbers for one entry of the sketch of d numbers."""
+    return min(BLOCK, -(-d // EXACT))
 
 
 @lru_cache(maxsize=256)
@@ -41,63 +47,108 @@ def distance(new: Tensor, old: Tensor) -> Tensor:
     """‖new − old‖ of two sketches, without the entries that differ by rounding only, as after x += e and x −= e."""
     if new.shape != old.shape:
         return new.new_full((), torch.inf)
+    return _differences(new, old).norm()
+
+
+def _differences(new: Tensor, old: Tensor) -> Tensor:
     change, size = (new - old).abs(), old.abs()
     rounding = 16 * torch.finfo(old.dtype).eps * (size + size.mean())
-    return torch.where(change > rounding, change, 0).norm()
+    return torch.where(change > rounding, change, 0)
+
+
+def _magnitudes(row: Tensor) -> Tensor:
+    """The first number and the norm of each block of a row. A write that only shrinks numbers shrinks all of these."""
+    x, width = row.reshape(-1), _width(row.numel())
+    whole = len(x) - len(x) % width
+    return torch.cat([x[:whole:width], torch.linalg.vector_norm(x[:whole].view(-1, width), dim=1), x[whole:]])
+
+
+class Write(NamedTuple):
+    """What the loop has written to the weights.
+
+    Attributes:
+        weights: the row (1, d) that the model has now.
+        columns: (1, d) True where it has changed, in whole blocks of the sketch; None if nothing depends on that.
+        large: whether the algorithm remembers earlier weights, and the write is more than twice as long as the last step.
+        replaces: whether it is large, and no projection that only shrinks weights, as clipping, a mask and `max_norm` do.
+        before: the row (1, d) before the write, if a copy was kept.
+    """
+
+    weights: Tensor
+    columns: Tensor | None = None
+    large: bool = False
+    replaces: bool = False
+    before: Tensor | None = None
 
 
 class Writes:
-    """Watches the row that the model shows, where the algorithm cannot continue from arbitrary weights.
-
-    There are two such cases. If the model is derived from the state (x / w of push-sum, the snapshot of the live clock), any
-    write would be lost. If the state remembers an earlier model (DiLoCo, DecentLaM), a write counts as progress and enters the
-    momentum. That is right for a projection such as a clamp, which moves the weights no farther than the step before it, and
-    wrong for loaded weights.
+    """Watches the row that the model shows, where a write to it needs more than that; see `gossip.wrapping.following`.
 
     Args:
         shown: the row (1, d).
-        derived: whether it is the first case.
-        algorithm: its name, for the error.
+        sizes: of its parameters.
+        derived: whether the model is computed from the state: x / w of push-sum, or the snapshot of the live clock.
+        remembers: whether the state holds earlier weights, as in DiLoCo and DecentLaM.
+
+    Attributes:
+        before: the row before any write, after `keep_copies`.
+
+    >>> row = torch.tensor([[1.0, -2.0, 3.0]])
+    >>> writes = Writes(row, (3,), derived=False, remembers=True)
+    >>> writes.find(row), writes.find(row.clamp(-1, 1)).replaces, writes.find(row + 1).replaces
+    (None, False, True)
     """
 
-    def __init__(self, shown: Tensor, derived: bool, algorithm: str) -> None:
-        self.shown, self.derived, self.algorithm = shown, derived, algorithm
-        self._sketch, self.last_step = sketch(shown), shown.new_zeros(())
+    def __init__(self, shown: Tensor, sizes: tuple[int, ...], derived: bool, remembers: bool) -> None:
+        self.shown, self.sizes, self.derived, self.remembers = shown, sizes, derived, remembers
+        self.last_step = shown.new_zeros(())
+        self.before: Tensor | None = None
+        self.note(stepped=False)
 
     def begin_step(self) -> None:
         """Measure a new step. It is noted in several parts if the members change during it."""
         self.last_step = torch.zeros_like(self.last_step)
 
     def resume(self, last_step: float) -> None:
-        """Allow the writes that were allowed when a state was saved."""
-        if not self.derived:
-            self.last_step = torch.full_like(self.last_step, last_step)
+        """Compare writes with the step before a state was saved."""
+        self.last_step = torch.full_like(self.last_step, last_step)
+
+    def keep_copies(self) -> None:
+        """From now on, keep the row `before` a write. That takes a model's memory, so it is only for loops that write."""
+        if self.before is None:
+            self.before = self.shown.clone()
 
     def note(self, stepped: bool) -> None:
-        """Accept the present values, which a step or another call of the optimizer has made."""
+        """Accept the present values."""
         new = sketch(self.shown)
-        if stepped and not self.derived:
-            self.last_step = self.last_step + (new - self._sketch).norm()
+        if self.remembers:
+            self._magnitudes = _magnitudes(self.shown)
+            if stepped:
+                self.last_step = self.last_step + (new - self._sketch).norm()
         self._sketch = new
+        if self.before is not None:
+            self.before.copy_(self.shown)
 
-    def found(self) -> bool:
-        """Whether there was a write that the algorithm cannot continue from."""
-        new = sketch(self.shown)
-        if distance(new, self._sketch) > 2 * self.last_step:  # twice, as a sketch only estimates lengths
-            return True
-        self._sketch = new
-        return False
+    def find(self, weights: Tensor) -> Write | None:
+        """The write that has made these weights (1, d) of the noted ones, if there was one."""
+        differences = _differences(sketch(weights), self._sketch)
+        length, last_step = torch.stack([differences.norm(), self.last_step]).tolist()  # one wait for a device
+        if not length:
+            return None
+        large = self.remembers and length > 2 * last_step  # twice, as a sketch only estimates lengths
+        if not (large or self.derived):
+            return Write(weights)
+        width, changed = _width(weights.numel()), differences > 0
+        blocks = weights.numel() // width
+        columns = torch.cat([changed[:blocks].repeat_interleave(width), changed[blocks:]])[None]
+        replaces = large and not self._shrinks(weights, columns)
+        before = None if self.before is None else self.before.clone()
+        return Write(weights.clone() if self.derived else weights, columns, large, replaces, before)
 
-    def refuse(self) -> None:
-        """Raise `RuntimeError` after such a write. The weights stay as they were written."""
-        if self.found():
-            reason = (
-                "Here the model is computed from the algorithm's state, so the write would be lost"
-                if self.derived
-                else f"{self.algorithm} remembers the previous weights, and would mistake the change for a very large step"
-            )
-            raise RuntimeError(
-                f"The model was written to after wrap (load_state_dict, p.data.copy_). {reason}. To continue from the new "
-                "weights, call gossip.average_(optimizer) on every rank (lockstep clock), or wrap again. Put a constraint into "
-                "optimizer.inner.register_step_post_hook."
-            )
+    def _shrinks(self, weights: Tensor, columns: Tensor) -> bool:
+        """Whether no number has grown or changed its sign. To set a whole parameter to zero is to initialise it, though."""
+        new, old = _magnitudes(weights), self._magnitudes
+        if (new * (new - old) > 16 * torch.finfo(old.dtype).eps * old.square()).any():
+            return False
+        pieces = zip(weights[0].split(self.sizes), columns[0].split(self.sizes))
+        return not any(len(piece) > 1 and changed.all() and not piece.any() for piece, changed in pieces)

@@ -74,8 +74,6 @@ def _training_continues_while_a_thread_writes(transport, folder):
         gossip.save(path, optimizer, **WAYS["background"])
         with pytest.raises(OSError, match="could not be written"):
             gossip.save(path, optimizer)
-    with pytest.raises(ValueError, match="needs sharded=True"):
-        gossip.save(path, optimizer, background=True)
     gossip.load(path, optimizer)
     assert seal(optimizer.state_dict()) == saved
 

@@ -38,9 +38,6 @@ def test_a_message_in_flight_does_not_undo_or_hide_loaded_weights(alone, algorit
     nn.init.constant_(model.weight, 5)
     alone.settle()  # as in disconnect and in the next wrap
     assert model.weight.item() == 5
-    with pytest.raises(RuntimeError, match="was written to"):
-        optimizer.step()
-    gossip.average_(optimizer)
     optimizer.step()
     assert model.weight.item() == pytest.approx(5, abs=0.5)
 

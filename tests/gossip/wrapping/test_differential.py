@@ -117,12 +117,9 @@ def drawn(seed):
 
 def announced(case):
     """Patterns of the errors that the case may end with."""
-    writes = any(name.startswith("write") for name in case.habits)
-    return (
-        ["steps tensors that it kept"] * (case.optimizer == "kept memory")
-        + ["was written to after wrap"] * (writes and case.algorithm == "sgp")
-        + ["was changed after the backward pass"] * ("buckets" in case.options and bool(BEFORE.keys() & case.habits))
-    )
+    return ["steps tensors that it kept"] * (case.optimizer == "kept memory") + [
+        "was changed after the backward pass"
+    ] * ("buckets" in case.options and bool(BEFORE.keys() & case.habits))
 
 
 def made(case, seed):

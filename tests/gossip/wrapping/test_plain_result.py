@@ -1,4 +1,4 @@
-"""What the differential test cannot reach: closures, loaded weights under every algorithm, and mistakes across ranks."""
+"""What the differential test cannot reach: closures, projections, and mistakes across ranks."""
 
 import logging
 from dataclasses import dataclass
@@ -53,34 +53,6 @@ def test_a_closure_is_evaluated_where_the_algorithm_asks(alone, in_place, clock)
         optimizer.step()
 
 
-def _loaded(rank, size, store):
-    transport, found = gossip.connect(rank, size, store), {}
-    names = "DPSGD Choco SGP DiLoCo NoLoCo SparseLoCo SlowMo DecentLaM QGDSGDm QGAdam ExactDiffusion EXTRA KGT GradientTracking"
-    for name in names.split():
-        for dtype in (torch.float32, torch.bfloat16):
-            model = nn.Linear(3, 2000).to(dtype)
-            algorithm = getattr(gossip, name)(**({"gamma": 0.5} if name == "Choco" else {}))
-            optimizer = gossip.wrap(SGD(model.parameters(), lr=0), algorithm, graphs.complete(2), transport=transport)
-            trained(model, optimizer, 12)
-            model.weight.data[700, 1] = 5
-            refusal = ""
-            try:
-                trained(model, optimizer, 1)
-            except RuntimeError as error:
-                refusal = str(error)
-                gossip.average_(optimizer)
-            trained(model, optimizer, 13)
-            found[name, dtype] = model.weight[700, 1].item(), refusal
-    return found
-
-
-def test_written_weights_stay_at_once_or_after_the_advised_call(tmp_path):
-    for (name, _), (weight, refusal) in values(launch(_loaded, 2, tmp_path))[0].items():
-        assert weight == pytest.approx(5), name
-        accepts = name in ("DPSGD", "Choco", "ExactDiffusion", "GradientTracking")
-        assert not refusal if accepts else "gossip.average_(optimizer)" in refusal, name
-
-
 def test_a_projection_after_each_step_is_part_of_the_local_progress(alone):
     x = nn.Parameter(torch.zeros(3))
     optimizer = gossip.wrap(SGD([x], lr=0.1), gossip.DiLoCo(), ONE, transport=alone, local_steps=4)
@@ -106,10 +78,6 @@ def test_a_loop_that_begins_with_a_projection_resumes(alone, algorithm, tmp_path
 
     assert train(5, "cut.pt")[0].max() > 0.25
     assert torch.equal(train(9, "cut.pt")[0], train(9, "whole.pt")[0])
-    x, optimizer = train(9, "cut.pt")
-    x.data.fill_(100)
-    with pytest.raises(RuntimeError, match="was written to after wrap"):
-        optimizer.step()
 
 
 def test_averaging_private_heads_is_announced(alone, tmp_path, caplog):

@@ -393,11 +393,6 @@ def _starts(rank, size, store):
     sparse.step()
     moved = before - embedding.weight.detach()
     torch.testing.assert_close(moved, torch.tensor([0.0, 0.1, 0.0, 0.0, 0.0])[:, None].expand(5, 2), rtol=0, atol=1e-6)
-
-    with pytest.raises(
-        ValueError, match="A parameter group was added after wrap.*Add the group to the optimizer first"
-    ):
-        optimizer.add_param_group({"params": [nn.Parameter(torch.zeros(2))]})
     gossip.disconnect()
     return said
 

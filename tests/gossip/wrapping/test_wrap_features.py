@@ -447,8 +447,8 @@ def changes(rank, transport):
             optimizer.step()
 
     model, _, optimizer = start()
-    model.first.weight.requires_grad_(False)
-    refused(optimizer, r"parameter 0 of shape \(3, 3\) was frozen after wrap")
+    optimizer.param_groups[0]["params"].pop()
+    refused(optimizer, "a parameter was removed from the optimizer")
     model = Net()
     model.first.requires_grad_(False)
     head, _, optimizer = start(model)
@@ -456,14 +456,9 @@ def changes(rank, transport):
     own = head.first.weight.data_ptr()
     optimizer.step()
     assert head.first.weight.data_ptr() == own
-    head.first.weight.requires_grad_(True)
-    refused(optimizer, r"parameter 0 of shape \(3, 3\) was unfrozen after wrap")
-    model, inner, optimizer = start()
-    inner.add_param_group({"params": [nn.Parameter(torch.zeros(2))]})
-    refused(optimizer, "a parameter group was added")
     model, _, optimizer = start()
     model.to(torch.float32)
-    refused(optimizer, r"a parameter of shape \(3, 3\) was given other memory after wrap")
+    refused(optimizer, r"a parameter of shape \(3, 3\) was given another dtype, .* after wrap")
 
     one = nn.Conv2d(3, 2, 3)
     if rank == 2:
@@ -1135,7 +1130,7 @@ def test_two_optimizers_of_one_shape_are_not_mixed_with_each_other(options, tmp_
 
 
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float64], ids=str)
-def test_a_model_loaded_after_wrap_is_noticed_where_it_would_be_lost(alone, dtype):
+def test_a_model_loaded_after_wrap_reaches_the_state_that_it_is_computed_from(alone, dtype):
     """SGP's parameters show x / w."""
     algorithm = gossip.SGP()
     model, other = Net(dtype=dtype), Net(dtype=dtype)
@@ -1150,13 +1145,15 @@ def test_a_model_loaded_after_wrap_is_noticed_where_it_would_be_lost(alone, dtyp
     optimizer.load_state_dict(saved)
     backward(model, 0, 2, dtype)
     optimizer.step()
+    optimizer.zero_grad()
     model.load_state_dict(other.state_dict())
-    with pytest.raises(RuntimeError, match=r"was written to after wrap \(load_state_dict.*wrap again"):
-        optimizer.step()
+    optimizer.step()
+    torch.testing.assert_close(model.state_dict(), other.state_dict(), rtol=0, atol=0)
     optimizer.load_state_dict(saved)
     model.first.weight.data.clamp_(-0.01, 0.01)  # which changes no version
-    with pytest.raises(RuntimeError, match=r"was written to after wrap.*wrap again"):
-        optimizer.step()
+    clamped = model.first.weight.clone()
+    optimizer.step()
+    assert torch.equal(model.first.weight, clamped)
 
 
 @pytest.mark.parametrize(
