@@ -109,6 +109,8 @@ class Algorithm(ABC):
             `wrap` loads other weights, they are replaced too, so that the change does not enter the momentum.
         memory: leaves of the state that remember earlier messages of a link. The asynchronous and the live clock keep one for
             each neighbour.
+        conserves_without_rounds: whether the sums of `invariant` also stay constant under the asynchronous and the live clock.
+            False if momentum comes from past exchanges: workers apply it at different times, which moves the mean.
     """
 
     requires: ClassVar[frozenset[str]] = frozenset({"doubly_stochastic", "contractive"})
@@ -133,6 +135,7 @@ class Algorithm(ABC):
     accepts_writes: ClassVar[bool] = False
     anchors: ClassVar[tuple[str, ...]] = ()
     memory: ClassVar[frozenset[str]] = frozenset()
+    conserves_without_rounds: ClassVar[bool] = True
 
     if not TYPE_CHECKING:  # type checkers, like `inspect`, keep the signature of __init__
         __signature__ = _InitSignature()
@@ -234,9 +237,10 @@ class Algorithm(ABC):
     def rate(self, W: Tensor) -> float | None:
         """The factor by which disagreement shrinks per round when gradients are zero; None without a closed form.
 
-        By default the SLEM of W. A rate of 0 for W = 11ᵀ/n means that the algorithm is mini-batch SGD for this W.
+        By default the SLEM of W. A rate of 0 for W = 11ᵀ/n means that the algorithm is mini-batch SGD for this W. With
+        a `message_dtype` it is None, as disagreement then shrinks only to the level of the rounding errors.
         """
-        return slem(W)
+        return slem(W) if getattr(self, "message_dtype", None) is None else None
 
     def check(self, schedule: Schedule) -> None:
         """Raise `Incompatible` unless the schedule has every property that the algorithm requires."""

@@ -73,6 +73,8 @@ class MultiGossip(Algorithm):
             )
 
     def rate(self, W: Tensor) -> float | None:
+        if getattr(self, "message_dtype", None) is not None:
+            return None
         return accelerated_contraction(W, self.gossip_steps) if self.accelerated else slem(W) ** self.gossip_steps
 
     def receive(self, state: State, net: Network) -> State:

@@ -60,6 +60,7 @@ class NoLoCo(Algorithm):
 
     lends = True
     reads_gradient = False
+    conserves_without_rounds = False
     anchors = ("phi",)
 
     def __post_init__(self) -> None:

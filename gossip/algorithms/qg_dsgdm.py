@@ -36,6 +36,9 @@ class QGDSGDm(Algorithm):
     that of D-PSGD for every β (with Nesterov, of D-PSGD with η (1 + β)); with β = 0 it is D-PSGD. On one worker it is not
     heavy-ball momentum. A message is one model. It does not support overlap.
 
+    In rounds, exchanges conserve the mean of the models. Under the asynchronous clock they do not: the momentum includes past
+    exchanges, and each worker applies it at other times. The mean then drifts even at zero gradient, until the models agree.
+
     Args:
         optimizer: a factory of the local optimizer, for −η g; without momentum of its own.
         beta: how much of the momentum a step takes, β in [0, 1).
@@ -60,6 +63,7 @@ class QGDSGDm(Algorithm):
     lends = True
     requires = frozenset({"doubly_stochastic", "contractive"})
     reads_gradient = False
+    conserves_without_rounds = False
     anchors = ("old",)
 
     def __post_init__(self) -> None:

@@ -23,6 +23,7 @@ from gossip.state import tree
 from gossip.state.layout import Layout
 from gossip.testing import pairs
 from gossip.testing.cases import Case, Problem, Run, accepted, schedules
+from gossip.testing.decay import slowest_mode
 from gossip.testing.laws import Broken, Laws, NotApplicable, Report, expect, expect_close, verify
 from gossip.testing.probes import Borrowing, Drawing, Opaque, OwnModel, Split, Weighing
 from gossip.testing.processes import wrapped
@@ -280,22 +281,29 @@ def consensus(case: Case) -> None:
     list, "the inherited rate(W) is the SLEM, which holds for x ← W x. Override it, and return None if it is unknown."
 )
 def rate(case: Case) -> None:
-    """Without gradients, disagreement shrinks by the factor rate(W) per round."""
+    """Without gradients, disagreement shrinks by the factor rate(W) per round, to within 1 % of 1 − rate(W)."""
     claimed = case.algorithm.rate(case.schedule(0)) if case.schedule.static else None
-    if claimed is None or not 0.2 < claimed < 0.995:
-        raise NotApplicable("not claimed" if claimed is None else "too fast or too slow to measure")
-    rounds = int(-26 / math.log(claimed))  # by a factor e^-26 in all
-    run = Run(case.with_sgd(0.1), problem=case.flat(), x=case.apart())
-    distances = [math.sqrt(consensus_distance(run.models)) for _ in run.advance(rounds)]
-    if max(distances) < 1e-12:
-        raise NotApplicable("the models agree after one round")
-    window, half = rounds // 4, rounds // 2  # the peak over a window, for modes that oscillate
-    measured = (max(distances[-window:]) / max(1e-300, *distances[-window - half : -half])) ** (1 / half)
-    tolerance = max(0.03, 1.5 / half)  # a repeated eigenvalue adds a factor that grows like the number of rounds
-    if measured < claimed and torch.linalg.matrix_rank(case.schedule(0).to_dense(), atol=1e-12) < case.n:
-        return  # the slowest mode may be one of the state that W removes from the models
-    holds = abs(measured / claimed - 1) <= tolerance and distances[-1] < 1e-5 * max(distances)
-    expect(holds, f"the factor is {measured:.4g}, and rate(W) is {claimed:.4g}")
+    if claimed is None or case.n == 1:
+        raise NotApplicable("not claimed" if claimed is None else "needs two workers")
+    run, gap = Run(case.with_sgd(0.1), problem=case.flat(), x=case.apart()), max(abs(1 - claimed), 0.005)
+    models, states = [], []
+    for _ in run.advance(max(60, int(5 / gap))):
+        models.append(run.models.clone())
+        states.append(torch.cat([x for x in tree.leaves(run.state).values() if x.shape == run.models.shape], 1))
+    expect(run.models.isfinite().all(), f"the models diverge, and rate(W) is {claimed:.5g}")
+
+    def factor(rows: Tensor) -> float:
+        return slowest_mode(rows - rows.mean(1, keepdim=True))
+
+    distances = torch.tensor([consensus_distance(x) for x in models], dtype=torch.float64).sqrt()
+    near = int((distances > 1e-3 * distances[0]).sum())  # a method may be linear only near the consensus
+    starts = [0, near] if near < len(models) - 30 and distances[near] > 1e-5 else [0]
+    measured = [factor(torch.stack(models[first:])) for first in starts]
+    # An eigenvalue 0 of W can hide the slowest mode of the state from the models. Differences leave out the state's limit.
+    if torch.linalg.matrix_rank(case.schedule(0).to_dense(), atol=1e-12) < case.n and measured[0] < claimed:
+        measured.append(factor(torch.stack(states).diff(dim=0)))
+    holds = any(abs(value - claimed) <= 0.01 * gap for value in measured)
+    expect(holds, f"the factor is {measured[len(starts) - 1]:.5g}, and rate(W) is {claimed:.5g}")
 
 
 @LAWS.add(
@@ -356,10 +364,10 @@ def left_out(case: Case) -> None:
 @LAWS.add(
     list,
     "state about neighbours that is missing in `memory`; a counter without the axis of workers. A method that needs common "
-    "rounds sets follows_rounds = True.",
+    "rounds sets follows_rounds = True, and one whose momentum moves the mean conserves_without_rounds = False.",
 )
 def asynchronous(case: Case) -> None:
-    """If the asynchronous clock accepts it, it resumes exactly there; with mixes or memory, it keeps what is conserved."""
+    """If the asynchronous clock accepts it, it resumes exactly there, and keeps what is conserved unless it says otherwise."""
     clock, updates = Asynchronous(), case.n * case.rounds
     _unless_refused(clock.check, case.algorithm, case.schedule)
 
@@ -372,12 +380,14 @@ def asynchronous(case: Case) -> None:
     for run in (whole, resumed):
         run.advance(updates)
     expect_close(resumed.models, whole.models, "after a checkpoint, a model")
-    # Others may have momentum from past exchanges. Workers apply it at different times, which rightly moves the sums.
-    if case.algorithm.mixes or case.algorithm.memory:
-        run = started(case.with_sgd(0.0), case.flat(), case.apart())
-        totals = _totals(case.algorithm, run.progress.state)[:1]
+    # A parameter server hands out its own model, so there the workers start together.
+    if case.algorithm.conserves_without_rounds:
+        run = started(
+            case.with_sgd(0.0), case.flat(), case.together() if case.algorithm.averages_gradients else case.apart()
+        )
+        totals = _totals(case.algorithm, run.progress.state)
         run.advance(updates)
-        _expect_totals(_totals(case.algorithm, run.progress.state)[:1], totals, f"after {updates} steps")
+        _expect_totals(_totals(case.algorithm, run.progress.state), totals, f"after {updates} steps")
 
 
 @LAWS.add(
@@ -387,10 +397,12 @@ def asynchronous(case: Case) -> None:
 def live(case: Case) -> None:
     """If the live clock accepts it, exchanges in pairs in real time keep what is conserved."""
     _unless_refused(refuse_unless_pairwise, case.algorithm)
+    if not case.algorithm.conserves_without_rounds:
+        raise NotApplicable("not claimed")
     algorithm = case.with_sgd(0.0).algorithm
 
     def totals() -> list[Tensor]:
-        each = [_totals(algorithm, worker.state)[:1] for worker in workers]
+        each = [_totals(algorithm, worker.state) for worker in workers]
         return [torch.stack(parts).sum(0) for parts in zip(*each)]
 
     with pairs.on_a_path(algorithm, case.apart()) as workers:

@@ -297,6 +297,54 @@ def test_the_live_law_finds_the_same_violation_in_every_run(cls):
     assert "sum of invariant" in message
 
 
+@dataclasses.dataclass(frozen=True)
+class Claims(Plain):
+    claimed: float = 0.0
+
+    def rate(self, W):
+        return self.claimed
+
+
+class Saturates(Plain):
+    """Linear only near the consensus."""
+
+    def receive(self, state, net):
+        pulls = (20 * (net.receive_each()[0] - state.x[:, None])).tanh() / 20
+        state.x.add_((net.weights.to(pulls)[..., None] * pulls).sum(1))
+        return state
+
+
+@pytest.mark.parametrize(
+    ("graph", "truth", "wrong"),
+    [
+        (graphs.ring(8), (1 + 2**0.5) / 3, (0.95, 0.81, 0.8, 0.1, 0.0, 0.999)),
+        (graphs.ring(6), 2 / 3, (0.9, 0.68)),  # W is singular
+        (graphs.complete(4), 0.0, (0.5,)),
+    ],
+)
+def test_the_law_of_the_rate_takes_only_the_true_one(graph, truth, wrong):
+    assert check_algorithm(Claims(claimed=truth), graph, only="rate").passed == {"rate": 1}
+    for claimed in wrong:
+        assert f"rate(W) is {claimed:g}" in str(
+            violation(check_algorithm, Claims(claimed=claimed), mixing=graph, only="rate")
+        )
+
+
+def test_a_rate_may_hold_only_near_the_consensus_and_none_is_claimed_for_rounded_messages():
+    assert check_algorithm(Saturates(), graphs.ring(8), only="rate").passed == {"rate": 1}
+    for rounding in (gossip.DPSGD(message_dtype="bfloat16"), gossip.SGP(message_dtype="bfloat16")):
+        assert check_algorithm(rounding, only="rate").skipped == {"rate": "not claimed"}
+
+
+@pytest.mark.parametrize("cls", [gossip.QGDSGDm, gossip.NoLoCo])
+def test_a_method_that_moves_the_mean_without_rounds_has_to_say_so(cls):
+    class Silent(cls):
+        conserves_without_rounds = True
+
+    assert check_algorithm(cls(), graphs.ring(5), only="asynchronous").passed == {"asynchronous": 1}
+    assert "sum of invariant" in str(violation(check_algorithm, Silent(), mixing=graphs.ring(5), only="asynchronous"))
+
+
 def test_the_case_is_the_smallest_that_fails():
     assert violation(check_algorithm, GlobalNorm()).case.n == 2
     assert violation(check_algorithm, IgnoresWeights(), only="conservation").case.graph == "path(3)"
