@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 import yaml
+from hydra.core.override_parser.overrides_parser import OverridesParser
 from hydra.errors import HydraException, InstantiationException, MissingConfigException, OverrideParseException
 from omegaconf import OmegaConf
 from omegaconf.errors import (
@@ -24,6 +25,7 @@ from omegaconf.errors import (
 
 from experiments.config import own_files, schema
 from experiments.config.secret import masked
+from experiments.record import settings
 from experiments.record.settings import flat
 from experiments.runners.outcome import WorkerError, under_torchrun
 
@@ -37,17 +39,13 @@ def words(arguments: Sequence[str], conf: Path) -> list[str]:
     """Translate the command's arguments into Hydra's.
 
     -m comes first and other flags last. A W&B agent's --a.b=c becomes a.b=c, and the choice of a nested group gets its slash
-    (task.model=cnn becomes task/model=cnn). `recipe=FILE.yaml` is replaced by the options in the file, and choices
-    FILE.py:NAME become known to Hydra.
+    (task.model=cnn becomes task/model=cnn). `recipe=FILE.yaml` is replaced by the options in the file; with several
+    values, each job of the sweep does that. Choices FILE.py:NAME become known to Hydra.
 
     Raises SystemExit with a line about a key or a flag that does not exist, or a sweep under torchrun.
     """
     many = [word for word in arguments if word in ("-m", "--multirun")]
-    files = (
-        _options_in(word) if re.fullmatch(r"recipe=.+\.ya?ml", word) else [word]
-        for word in arguments
-        if word not in many
-    )
+    files = (_recipes(word, conf) if word.startswith("recipe=") else [word] for word in arguments if word not in many)
     rest = [masked(_plain(word, conf)) for options in files for word in options]
     for word in rest:
         if word.startswith("-"):
@@ -83,6 +81,29 @@ def _without_flags(words: Sequence[str]) -> tuple[list[str], list[str]]:
         (flags if word.startswith("-") or is_value else options).append(word)
         former = word
     return options, flags
+
+
+def is_recipe_file(value: object) -> bool:
+    """Whether the value of `recipe=` is a file of options, and not the name of a built-in recipe."""
+    return isinstance(value, str) and re.fullmatch(r".+\.ya?ml", value) is not None
+
+
+def _recipes(word: str, conf: Path) -> list[str]:
+    """The options in the file of `recipe=FILE.yaml`. Several recipes stay one word, once their files are checked."""
+    value = word.removeprefix("recipe=")
+    names = [value] if os.path.isfile(value) else [name.strip("'\"") for name in value.split(",")]
+    if not any(map(is_recipe_file, names)):
+        return [word]
+    if len(names) == 1:
+        return _options_in(f"recipe={names[0]}")
+    for name in filter(is_recipe_file, names):
+        with readable():
+            options = OverridesParser.create().parse_overrides(words([f"recipe={name}"], conf))
+        if several := [option.input_line for option in options if option.is_sweep_override()]:
+            raise SystemExit(
+                f"error: {name} has {several[0]}. In a sweep over recipes, a file is one setting. Move that to the command line"
+            )
+    return [f"recipe={','.join(settings.word('', name)[1:] for name in names)}"]
 
 
 def _options_in(word: str) -> list[str]:

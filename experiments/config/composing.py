@@ -12,6 +12,9 @@ from hydra.core.override_parser.overrides_parser import OverridesParser
 from hydra.core.override_parser.types import Override
 from omegaconf import DictConfig, OmegaConf, flag_override
 
+from experiments.config import command_line, epochs
+from experiments.config.schema import CONF
+
 
 class Snapshot(CachingConfigRepository):
     """The config files as they were when the sweep began, so that later changes of files change no job, in any process.
@@ -37,10 +40,13 @@ class Composer(ConfigLoaderImpl):
         self.repository: Any = Snapshot(loader.repository)
         # choices → config; pickled, as copying takes five times as long
         self._composed: dict[tuple[str, ...], bytes] = {}
+        self._recipes: dict[str, list[str]] = {}  # file → its options
 
     def load_sweep_config(self, master_config: DictConfig, sweep_overrides: Sequence[str]) -> DictConfig:
         """The config of a job, the same as from Hydra's own loader but without the texts of --help."""
-        words = OverridesParser.create().parse_overrides(list(sweep_overrides))
+        parser = OverridesParser.create()
+        given = parser.parse_overrides(list(sweep_overrides))
+        words = [option for word in given for option in self._expanded(word, parser)]
         values = [word for word in words if self._is_value(word)]
         choices = tuple(str(word.input_line) for word in words if not self._is_value(word))
         if choices not in self._composed:
@@ -57,14 +63,33 @@ class Composer(ConfigLoaderImpl):
             self._composed[choices] = pickle.dumps(composed)
         config = pickle.loads(self._composed[choices])
         self._apply_overrides_to_config(values, config)
-        job, task = config.hydra.job, [word for word in words if not word.is_hydra_override()]
+        for file in filter(None, map(_recipe_file, given)):
+            config.recipe = config.hydra.runtime.choices.recipe = file
+            for name in epochs.overruled(
+                [str(word.input_line) for word in words]
+            ):  # the job does not see the file's order
+                config[name] = None
+        job, task = config.hydra.job, [word for word in given if not word.is_hydra_override()]
         config.hydra.overrides.task = [word.input_line for word in task]
         form = job.config.override_dirname
         job.override_dirname = get_overrides_dirname(task, form.exclude_keys, form.item_sep, form.kv_sep)
         OmegaConf.copy_cache(from_config=master_config, to_config=config)
         return config
 
+    def _expanded(self, word: Override, parser: OverridesParser) -> list[Override]:
+        """The options in the file of `recipe=FILE.yaml`, or else the word itself."""
+        if not (file := _recipe_file(word)):
+            return [word]
+        if file not in self._recipes:
+            self._recipes[file] = command_line.words([f"recipe={file}"], CONF)
+        return parser.parse_overrides(self._recipes[file])
+
     def _is_value(self, word: Override) -> bool:
         if word.is_hydra_override():
             return False
         return isinstance(word.value(), dict) or not self.repository.group_exists(word.key_or_group)
+
+
+def _recipe_file(word: Override) -> str:
+    value = word.value() if word.key_or_group == "recipe" else None
+    return str(value) if command_line.is_recipe_file(value) else ""

@@ -1,11 +1,14 @@
 """Each recipe runs as a user starts it, with a record. What its algorithm computes is tested elsewhere."""
 
+import sys
+
 import pytest
 
+from experiments.comparison.comparison import compare
 from experiments.config.options import config
 from experiments.record import records
 from experiments.runners import job
-from experiments.train import CONF
+from experiments.train import CONF, cli
 from tests.support import slow_unless
 
 RECIPES = sorted(path.stem for path in CONF.glob("recipe/*.yaml"))
@@ -15,3 +18,34 @@ RECIPES = sorted(path.stem for path in CONF.glob("recipe/*.yaml"))
 def test_recipes_run(recipe, tmp_path):
     job.run(config([f"recipe={recipe}", "task=digits", "n=4", "rounds=2", "track=off", "progress=false"]), tmp_path)
     assert records.read(tmp_path).status["status"] == "done"
+
+
+def test_a_sweep_over_files_of_options_runs_each_as_it_would_run_alone(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    files = {
+        "a.yaml": ["recipe=choco_sign", "algorithm.gamma=0.3", "optimizer.lr=0.5", "epochs=9", "rounds=3"],
+        "b ü.yml": ["algorithm=sgp", "topology=path", "rounds=2"],
+    }
+    for name, options in files.items():
+        (tmp_path / name).write_text(str(options))
+    rest = ["task=quadratic", "n=4", "evaluate_every=300", "optimizer.lr=0.05", "track=off", "progress=false"]
+
+    def sweep(recipes, *flags):
+        monkeypatch.setattr(sys, "argv", ["train", *flags, f"recipe={recipes}", *rest, "hydra.sweep.dir=s"])
+        cli()
+        return [records.read(folder) for folder in records.find(tmp_path / "s")]
+
+    first, _ = sweep("a.yaml,b ü.yml", "-m")
+    runs = sweep("b ü.yml,a.yaml,dpsgd", "-m")  # extends it
+    assert runs[1].status == first.status
+    for run, name in zip(runs, ("b ü.yml", "a.yaml", "dpsgd"), strict=True):
+        assert run.complete
+        assert run.header["config"] == config([*files.get(name, [f"recipe={name}"]), *rest]) | {"recipe": name}
+    assert [row["label"] for row in compare("s", by="recipe", figure=False).rows] == ["b ü.yml", "a.yaml", "dpsgd"]
+    with pytest.raises(SystemExit, match="gives several values. .* Add -m"):
+        sweep("a.yaml,dpsgd")
+    with pytest.raises(SystemExit, match="recipe=c.yaml: the file cannot be read"):
+        sweep("a.yaml,c.yaml", "-m")
+    (tmp_path / "c.yaml").write_text("- seed=0,1")
+    with pytest.raises(SystemExit, match="c.yaml has seed=0,1"):
+        sweep("a.yaml,c.yaml", "-m")
