@@ -18,13 +18,14 @@ import experiments
 import gossip
 from experiments import console
 from experiments.config import extending, options, resuming, swept_options
+from experiments.entry.gossip_sgd import __main__ as entry
 from experiments.record import latest, records
 from experiments.runners import job, pool
 from experiments.train import CONF
 from gossip.network import transport_join
 from gossip.network.block import full_precision
 from gossip.network.transport_launched import launched
-from tests.support import script
+from tests.support import script, slow_unless
 
 ROOT = Path(__file__).parent.parent
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
@@ -82,6 +83,57 @@ def test_the_command_and_its_workers_run_beside_namesakes(tmp_path):
     assert re.search(
         r"graphs\.py hides the package `graphs`.*Rename it", python(tmp_path, "-c", "import gossip").stderr
     )
+
+
+LOOKS = ("compare .", "watch .", "compare . html=page.html", "export .", "graphs ring n=4", "train --help")
+
+
+@pytest.mark.parametrize("words", [slow_unless(words in LOOKS[:2], words) for words in LOOKS])
+def test_looking_at_a_run_executes_nothing_of_its_folder(words, tmp_path):
+    """The folder has namesakes of installed modules, and of missing ones that libraries try to import."""
+    job.run(options.config([*SMALL, "checkpoint_every=2", *["task=digits"] * words.startswith("export")]), tmp_path)
+    for name in (
+        "yaml",
+        "numpy",
+        "pathlib",
+        "dill",
+        "optree",
+        "pynvml",
+        "colorama",
+        "defusedxml",
+        "winreg",
+        "msvcrt",
+        "org",
+    ):
+        (tmp_path / f"{name}.py").write_text(f"import os; open({str(tmp_path / 'executed')!r}, 'a').write(__name__)")
+    (tmp_path / "matplotlibrc").write_text("text.usetex: True\ntext.latex.preamble: \\broken")
+    path = os.pathsep.join([str(ROOT), str(ROOT / "experiments" / "entry")])
+    command, env = [sys.executable, "-m", "gossip_sgd", *words.split()], os.environ | {"PYTHONPATH": path}
+    ran = subprocess.run(command, cwd=tmp_path, env=env, capture_output=True, text=True, timeout=280)
+    assert not (tmp_path / "executed").exists(), (tmp_path / "executed").read_text()
+    assert ran.returncode == 0, ran.stderr
+
+
+@pytest.mark.parametrize(
+    ("words", "takes"),
+    [
+        ("train task=digits", True),
+        ("tune over=x", True),
+        ("export . task=python task.factory=mine.make", True),
+        ("data task.factory=package.tasks:make", True),
+        ("export . task.model=nets/own.py:Net", True),
+        ("export . out=mine.pt task=csv task.path=mine.csv optimizer.lr=0.1", False),
+        ("compare . algorithm=mine.py:Mine", False),
+        ("graphs from_file path=mine.txt", False),
+        ("", False),
+    ],
+)
+def test_the_working_directory_is_imported_only_for_training_or_by_name(words, takes, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    for name in ("mine.py", "mine.csv"):
+        (tmp_path / name).touch()
+    (tmp_path / "package").mkdir()
+    assert entry._takes_own_modules(words.split()) == takes
 
 
 def test_a_sweep_sets_an_option_of_its_choices_even_without_the_internals_of_hydra(tmp_path):
