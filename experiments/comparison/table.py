@@ -5,12 +5,13 @@ import html
 import io
 import math
 import re
+import textwrap
 from collections.abc import Sequence
 from typing import Any
 
 from experiments.comparison.statistics import Stat
 from experiments.record.files import printable
-from experiments.record.keys import higher_is_better
+from experiments.record.keys import higher_is_better, title
 
 FORMATS = ("text", "markdown", "latex", "csv", "parquet")
 # interval → what a cell shows, and what the columns of CSV hold
@@ -126,7 +127,7 @@ def _latex(rows: Sequence[dict[str, Any]], by: str, notes: Sequence[str]) -> str
         bold = best(rows, column)
         for i, line in enumerate(body):
             line[k] = _math(line[k].removesuffix("*"), i in bold) + "$^*$" * line[k].endswith("*")
-    names = [re.sub(r"\beval/", "", name).replace("/", " ") for name in header]
+    names = [_in_words(name) for name in header]
     lines = [names, *([line[0], *line[1:]] for line in body)]
     texts = [" & ".join([latex(line[0]), *(map(latex, line[1:]) if line is names else line[1:])]) for line in lines]
     rules = ["\\toprule", f"{texts[0]} \\\\", "\\midrule", *(f"{text} \\\\" for text in texts[1:]), "\\bottomrule"]
@@ -197,7 +198,17 @@ def _aligned(header: Sequence[str], body: Sequence[Sequence[str]]) -> str:
     return "\n".join("  ".join(cells).rstrip() for cells in aligned)
 
 
+def _in_words(name: str) -> str:
+    """A column's name for a reader. Markdown and CSV keep the keys, which programs look up.
+
+    >>> _in_words("eval/mean/accuracy at 10 megabytes")
+    'mean accuracy of the workers at 10 megabytes'
+    """
+    return re.sub(r"\beval/\S+", lambda key: title(key[0]), name).replace("/", " ")
+
+
 def _broken(name: str) -> str:
     """A column's name, broken into several lines."""
-    text = name.removeprefix("eval/").replace("best eval/", "best ")
-    return text.replace("/", "\n").replace(" to ", "\nto ")
+    if "eval/" in name:
+        return textwrap.fill(_in_words(name), 15, break_long_words=False)
+    return name.replace("/", "\n").replace(" to ", "\nto ")

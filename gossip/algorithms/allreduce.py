@@ -1,4 +1,4 @@
-"""AllReduce SGD: the centralized baseline, every worker steps along the average gradient."""
+"""All-reduce SGD: the centralized baseline, in which every worker applies the average gradient."""
 
 from dataclasses import dataclass
 from typing import Any, NamedTuple
@@ -46,7 +46,7 @@ class AllReduce(Algorithm):
     schedule is GossipGraD that averages models (Daily et al. 2018, arXiv 1803.05880). Local steps between averages are refused.
 
     Args:
-        optimizer: makes the local optimizer from parameters; all workers' copies stay equal.
+        optimizer: a factory of the local optimizer; all workers' copies stay equal.
         by: ring, doubling, direct, server or neighbours.
 
     >>> import gossip, graphs

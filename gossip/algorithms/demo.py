@@ -1,4 +1,4 @@
-"""DeMo: the fast components of each worker's momentum are sent, the others stay (Peng et al. 2024, arXiv 2411.19870)."""
+"""DeMo: decoupled momentum, of which workers exchange only the largest DCT coefficients (Peng et al. 2024, arXiv 2411.19870)."""
 
 import math
 from dataclasses import dataclass, field
@@ -37,16 +37,16 @@ class DeMo(Algorithm):
         m_i ← β m_i + g_i(x), \\quad q_i = C(\\mathrm{DCT}(m_i)), \\quad m_i ← m_i − \\mathrm{DCT}^{-1}(q_i), \\quad
         x ← x − η \\, \\mathrm{sign}\\left(\\mathrm{DCT}^{-1}\\left(Σ_i q_i / |\\{i : q_i ≠ 0\\}|\\right)\\right)
 
-    The mean is taken coefficient by coefficient over the workers that sent it. The DCT is the orthonormal one (DCT-II) of every
-    `chunk` neighbouring numbers of the row; the paper's code transforms matrices in blocks of 64 × 64. One worker that sends all
-    is signSGD. All workers hear all messages (an all-gather), so it needs no graph, and their models stay equal to the last bit.
-    It exchanges after every step. No overlapped form.
+    The mean is taken coefficient by coefficient over the workers that sent it. The DCT is the orthonormal one (DCT-II) of
+    every `chunk` neighbouring numbers of the row; the paper's code transforms matrices in blocks of 64 × 64. One worker that
+    sends all is signSGD. All workers receive all messages (an all-gather), so it needs no graph, and their models stay equal
+    to the last bit. It exchanges after every step. It does not support overlap.
 
     The authors' code accumulates the update, m_i ← β m_i + η g_i: `accumulate="update"`. With a constant η both variants take
     the same steps. Under warm-up or decay they differ, so use "update" to reproduce the paper.
 
     Args:
-        optimizer: makes what steps along the signs: plain SGD for the formula, its weight decay is the paper's.
+        optimizer: a factory of the optimizer that gets the signs: plain SGD for the formula, its weight decay is the paper's.
         compressor: C; the paper has the largest 32 of every 4,096.
         beta: β in [0, 1).
         chunk: numbers that are transformed together.

@@ -1,4 +1,4 @@
-"""DiLoCo: many local steps, then an outer optimizer on the averaged change (Douillard et al. 2023, arXiv 2311.08105)."""
+"""DiLoCo: many local steps, then an outer optimizer on the averaged pseudo-gradient (Douillard et al. 2023, arXiv 2311.08105)."""
 
 from dataclasses import dataclass, field
 from functools import partial
@@ -54,11 +54,10 @@ class DiLoCo(Algorithm):
         θ_i ← θ_i − η \\, \\mathrm{opt}(g_i(θ_i)) \\; (H \\text{ times}), \\quad
         D = φ − \\frac1n Σ_i θ_i, \\quad φ ← \\mathrm{outer}(φ, D), \\quad θ_i ← φ
 
-    H is the run's `local_steps` (the paper: 500). The outer optimizer is SGD with Nesterov momentum: v ← μ v + D,
-    φ ← φ − λ (D + μ v). With λ = 1 and μ = 0 it is local SGD. On quadratics of curvature h it is stable for
-    λ a < 1 + 1/(1 + 2 μ), a = 1 − (1 − η h)^H. The inner optimizers keep their buffers. Needs no graph (`NoLoCo` is the same
-    by gossip); a ring all-reduce sends 2 (n − 1) / n models per worker and round. Biased for H > 1, and with
-    `overlap`, when the workers' data differ.
+    H is the run's `local_steps` (the paper: 500). The outer optimizer is SGD with Nesterov momentum: v ← μ v + D, φ ← φ − λ
+    (D + μ v). With λ = 1 and μ = 0 it is local SGD. On quadratics of curvature h it is stable for λ a < 1 + 1/(1 + 2 μ), a =
+    1 − (1 − η h)^H. The inner optimizers keep their buffers. Needs no graph (`NoLoCo` is the same by gossip); a ring
+    all-reduce sends 2 (n − 1) / n models per worker and round. Biased for H > 1, and with `overlap`, on heterogeneous data.
 
     Streaming DiLoCo (Douillard et al. 2025, arXiv 2501.18512) is `fragments=P`: the row is cut into P parts, and each exchange
     sends the next one. So no message is larger than d/P, and each part is exchanged every P · `local_steps` steps.
@@ -68,9 +67,9 @@ class DiLoCo(Algorithm):
     λ ≤ 1 have if a ≤ 1. `alpha` is the paper's rule instead.
 
     Args:
-        optimizer: makes the inner optimizer from parameters (the paper: AdamW).
-        outer: makes the outer optimizer from parameters; any element-wise torch optimizer.
-        fragments: P.
+        optimizer: a factory of the inner optimizer (the paper: AdamW).
+        outer: a factory of the outer optimizer; any element-wise torch optimizer.
+        fragments: P, the number of parts of the model that are exchanged in turn.
         alpha: α of Streaming DiLoCo, θ_i ← α θ_i + (1 − α) φ; with 0 the steps meanwhile are lost. None to keep them.
         message_dtype: "bfloat16", "float16" or "int8" (with a scale for every 256 numbers) to send the changes θ_i − φ rounded,
             in a reduce-scatter and an all-gather. Without `alpha`, what is rounded off stays in θ_i and is sent with the next

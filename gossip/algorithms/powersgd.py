@@ -43,7 +43,7 @@ class PowerSGD(Algorithm):
     The models are those of torch's `powerSGD_hook` with `min_compression_rate=1` and without its uncompressed first steps.
 
     Args:
-        optimizer: makes the local optimizer from parameters; all workers' copies stay equal.
+        optimizer: a factory of the local optimizer; all workers' copies stay equal.
         rank: r ≥ 1.
         layout: a `gossip.Layout` or the parameters' shapes; if None, the trainer and `wrap` fill in the model's, and without them
             the row is folded into a square.

@@ -1,4 +1,4 @@
-"""SlowMo, Gossip-PGA: gossip, now and then an exact average, and slow momentum on that (Wang et al. 2019, arXiv 1910.00643)."""
+"""SlowMo and Gossip-PGA: gossip with a periodic global average and slow momentum (Wang et al. 2019, arXiv 1910.00643)."""
 
 import math
 from dataclasses import dataclass, field
@@ -36,11 +36,11 @@ class SlowMo(Algorithm):
     In the other rounds it is D-PSGD, x_i ← Σ_j W_ij (x_j − η g_j). So SlowMo on local SGD is `period=1` with the run's
     `local_steps`, SlowMo on gossip is `period=12` with one local step, and `beta=0` is Gossip-PGA (Chen et al. 2021, arXiv
     2105.09080). The paper divides u by the learning rate η and multiplies it by the current one; this u needs no division and
-    does not jump when η changes. With `period=1` it is DiLoCo with SGD(α, momentum β) as outer optimizer. Biased
-    when the workers' data differ, unless all average after every step. No overlapped form.
+    does not jump when η changes. With `period=1` it is DiLoCo with SGD(α, momentum β) as outer optimizer. Biased on
+    heterogeneous data, unless all average after every step. It does not support overlap.
 
     Args:
-        optimizer: makes the local optimizer from parameters.
+        optimizer: a factory of the local optimizer.
         period: an exact average in every so many rounds.
         alpha: slow learning rate α.
         beta: slow momentum β in [0, 1).

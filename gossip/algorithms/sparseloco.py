@@ -1,4 +1,4 @@
-"""SparseLoCo: DiLoCo that sends a small part of each change, with error feedback (Sarfi et al. 2025, arXiv 2508.15706)."""
+"""SparseLoCo: DiLoCo with sparsified pseudo-gradients and error feedback (Sarfi et al. 2025, arXiv 2508.15706)."""
 
 import itertools
 from dataclasses import dataclass, field
@@ -50,13 +50,13 @@ class SparseLoCo(Algorithm):
     Compression (Lin et al. 2018, arXiv 1712.01887): what is not sent yet are steps, so momentum is corrected; clip gradients
     locally. With C = `OneBit()` it is 1-bit SGD with error feedback (Seide et al. 2014).
 
-    All workers hear all messages (an all-gather), so it needs no graph, and their φ stay equal to the last bit; over a graph use
-    `Choco` or `DeepSqueeze` with the same compressor and local steps. No overlapped form.
+    All workers receive all messages (an all-gather), so it needs no graph, and their φ stay equal to the last bit; over a
+    graph use `Choco` or `DeepSqueeze` with the same compressor and local steps. It does not support overlap.
 
     Args:
-        optimizer: makes the inner optimizer from parameters (the paper: AdamW).
+        optimizer: a factory of the inner optimizer (the paper: AdamW).
         compressor: C; the paper has the largest 128 of every 4,096 and 2 bits for each of their values.
-        outer: makes the outer optimizer from parameters.
+        outer: a factory of the outer optimizer.
         beta: β in [0, 1].
         over_senders: False for the mean over all workers, A = (1/n) Σ_i q_i.
         offload: keep φ, e and the outer optimizer in host memory, and compress there.

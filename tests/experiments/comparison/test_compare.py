@@ -486,6 +486,7 @@ def test_latex_has_bold_bests_and_escaped_names(tmp_path):
     assert r"Top\_K & 1 & $0.8$" in text
     assert r"50\% & 1 & $\mathbf{0.9}$" in text
     assert text.count(r"\\") == 3
+    assert "& accuracy of the averaged model &" in text
     assert [word for word in ("toprule", "midrule", "bottomrule") if word not in text] == []
 
 
@@ -517,7 +518,7 @@ def test_the_best_evaluation_is_shown_only_if_it_is_asked_for(sweep, capsys):
     assert [form for form in ("text", "markdown", "latex", "csv") if "best" in result.table(form)] == []
     assert command.main([str(sweep), "best=true", "out=null"]) == 0
     said = capsys.readouterr().out
-    assert "best average" in said
+    assert "best accuracy" in said
     assert "note: best eval/average/accuracy is optimistic" in said
     assert command.main([str(sweep), "best=1"]) == 2
 
