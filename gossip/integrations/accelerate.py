@@ -118,7 +118,7 @@ class PreparedOptimizer(AcceleratedOptimizer):
         return metrics_of(self.training.optimizer)
 
     def finish(self) -> None:
-        """End the training: every worker gets the average model."""
+        """End the training: every worker gets the average model. Call it again after copying a moving average into it."""
         self.training.finish()
 
     def state_dict(self) -> dict[str, Any]:
@@ -131,7 +131,8 @@ class PreparedOptimizer(AcceleratedOptimizer):
             super().load_state_dict(state_dict)
 
     def save_workers(self, file: Path, **more: Any) -> None:
-        """`gossip.save`, with each worker's own loss scale."""
+        """`gossip.save`, with each worker's own loss scale and derived parameters."""
+        more |= {"derived": own} if (own := self.training.own_derived()) else {}
         save(file, self.training.optimizer, keep=0, scaler=self.scaler and self.scaler.state_dict(), **more)
 
     def load_workers(self, file: Path) -> dict[str, Any]:
@@ -143,6 +144,7 @@ class PreparedOptimizer(AcceleratedOptimizer):
                 f"{file} is missing. It holds the states of the gossip workers. Resume from a whole checkpoint of a gossip run, "
                 "or load only the weights before the training starts."
             )
+        self.training.load_derived(more.get("derived", {}))
         if self.scaler is not None and more["scaler"]:
             self.scaler.load_state_dict(more["scaler"])
         return more

@@ -8,19 +8,25 @@ from typing import Any
 from gossip.algorithm import Algorithm
 from gossip.checkpoint import random_state, set_random_state
 from gossip.checkpoint.schema import CheckpointError
+from gossip.integrations import derived
 from gossip.integrations.training import Graph, Training, extra, metrics_of
 from graphs import Incompatible
 
 with extra("lightning"):
+    from lightning.pytorch.callbacks import Callback
     from lightning.pytorch.strategies import DDPStrategy
+
+OWN = "gossip_derived_weights"  # in a checkpoint: for each worker, its own values of the tensors that are stored as averages
+NO_WEIGHTS = ("optimizer_states", "lr_schedulers", "loops", "hyper_parameters")  # of a checkpoint
 
 
 class GossipStrategy(DDPStrategy):
     """Each process is a gossip worker. It keeps the launcher, the sampler and the metrics of DDP, but averages no gradients.
 
-    Validation, the weights of a checkpoint and the model after `fit` are the average x̄ = (1/n) Σ_i x_i. A checkpoint also holds
-    the state of every worker, from which `fit(ckpt_path=…)` continues. The loggers get `gossip/bytes`, `gossip/seconds_waited`
-    and `gossip/consensus_distance` every `log_every_n_steps`.
+    Validation, the weights of a checkpoint and the model after `fit` are the average x̄ = (1/n) Σ_i x_i, also where a callback
+    puts in other weights, such as a moving average. A checkpoint also holds the state of every worker, from which
+    `fit(ckpt_path=…)` continues. The loggers get `gossip/bytes`, `gossip/seconds_waited` and `gossip/consensus_distance` every
+    `log_every_n_steps`.
 
     Args:
         algorithm: for example `gossip.DPSGD()`.
@@ -39,11 +45,18 @@ class GossipStrategy(DDPStrategy):
         super().__init__(**(ddp or {}))
         self.algorithm, self.graph, self.options = algorithm, graph, options
         self._trainings: list[Training] = []
-        self._validation: contextlib.ExitStack | None = None
+        self._marks: list[derived.Marks] = []  # from before the callbacks' on_validation_start
+        self._validation: contextlib.ExitStack | None = None  # the average model, around the hooks of a validation
+        self._batches: contextlib.ExitStack | None = None  # the average of what these hooks swap in, around its batches
         self._log_every = 0
 
     def configure_ddp(self) -> None:
         """Leave the model without DistributedDataParallel."""
+
+    def setup(self, trainer: Any) -> None:
+        """Add a callback that runs before the others."""
+        trainer.callbacks[:] = [_First(), *(other for other in trainer.callbacks if not isinstance(other, _First))]
+        super().setup(trainer)
 
     def setup_optimizers(self, trainer: Any) -> None:
         """Wrap each optimizer of the module. Its schedulers keep working, as both share their parameter groups."""
@@ -53,8 +66,9 @@ class GossipStrategy(DDPStrategy):
             for inner in self.optimizers
         ]
         self.optimizers = [training.optimizer for training in self._trainings]
-        for training in self._trainings:  # Lightning clips only gradients that it unscales itself
-            training.optimizer._step_supports_amp_scaling = False
+        for training in self._trainings:
+            training.others = [other for other in self._trainings if other is not training]
+            training.optimizer._step_supports_amp_scaling = False  # Lightning clips only what it unscales itself
         self._log_every = self.broadcast(trainer.log_every_n_steps if trainer.loggers else 0)
 
     def optimizer_step(self, optimizer: Any, closure: Callable[[], Any], model: Any = None, **kwargs: Any) -> Any:
@@ -74,11 +88,41 @@ class GossipStrategy(DDPStrategy):
         return result
 
     def on_validation_start(self) -> None:
-        """Show the average model."""
-        self._validation = self._averaged()
+        """Show the average model, unless a callback has swapped in other weights. It then swaps the worker's own back itself."""
+        marks, self._marks = self._marks, []
+        swapped = any(each.changed() for each in marks)
+        if not all(training.finished for training in self._trainings):
+            swapped = any(self._trainings[0].optimizer.transport.gather(swapped, "ask whether weights were swapped"))
+            self._validation = None if swapped else self._each(Training.averaged_for_callbacks)
+
+    def validation_step(self, *args: Any, **kwargs: Any) -> Any:
+        """Validate the average of the weights that the module has now."""
+        self._begin_batches()
+        return super().validation_step(*args, **kwargs)
+
+    def test_step(self, *args: Any, **kwargs: Any) -> Any:
+        """Test the average of the weights that the module has now."""
+        self._begin_batches()
+        return super().test_step(*args, **kwargs)
+
+    def predict_step(self, *args: Any, **kwargs: Any) -> Any:
+        """Predict by the average of the weights that the module has now."""
+        self._begin_batches()
+        return super().predict_step(*args, **kwargs)
+
+    def _begin_batches(self) -> None:
+        if self._batches is None:
+            self._batches = self._each(Training.swapped_in_averaged)
+
+    def _end_batches(self) -> None:
+        """Before the callbacks swap back, so that each gets the very weights that it has swapped in."""
+        if self._batches is not None:
+            self._batches.close()
+            self._batches = None
 
     def on_validation_end(self) -> None:
         """Show the worker's own model again."""
+        self._end_batches()
         if self._validation is not None:
             self._validation.close()
             self._validation = None
@@ -94,7 +138,7 @@ class GossipStrategy(DDPStrategy):
 
     def lightning_module_state_dict(self) -> dict[str, Any]:
         """The average model."""
-        with self._averaged():
+        with self._each(Training.averaged):
             weights = super().lightning_module_state_dict()
             for training in self._trainings:
                 training.kept(weights)
@@ -105,18 +149,43 @@ class GossipStrategy(DDPStrategy):
         validating = self._validation is not None  # ModelCheckpoint saves before the strategy's on_validation_end
         self.on_validation_end()
         own = {
+            "derived": self._trainings[self.optimizers.index(optimizer)].own_derived(),
             "optimizer": optimizer.state_dict(),
             "random": random_state(),
             "scaler": None if self._scaler is None else self._scaler.state_dict(),
         }
         workers = optimizer.transport.collect(own, "collect the checkpoint")
         if validating:
-            self.on_validation_start()
+            self._validation = self._each(Training.averaged_for_callbacks)
         return {"workers": workers}
+
+    def save_checkpoint(self, checkpoint: dict[str, Any], *args: Any, **kwargs: Any) -> None:
+        """Store the average of all weights that callbacks and the module have added, and for a resume each worker's own."""
+        if self._trainings and not (transport := self._trainings[0].optimizer.transport).closed:
+            assert self.lightning_module is not None
+            shapes = {
+                tensor.shape for tensor in (*self.lightning_module.parameters(), *self.lightning_module.buffers())
+            }
+            found = derived.tensors_in({key: value for key, value in checkpoint.items() if key not in NO_WEIGHTS})
+            own = derived.differing(transport, {path: t.detach() for path, t in found.items() if t.shape in shapes})
+            if own:
+                checkpoint = derived.with_tensors(checkpoint, {k: derived.mean(transport, t) for k, t in own.items()})
+            if own and "optimizer_states" in checkpoint:
+                checkpoint[OWN] = transport.collect(own, "collect the derived weights")
+        super().save_checkpoint(checkpoint, *args, **kwargs)
+
+    def load_checkpoint(self, *args: Any, **kwargs: Any) -> dict[str, Any]:
+        """To resume, give each worker its own weights in place of their averages."""
+        checkpoint = super().load_checkpoint(*args, **kwargs)
+        assert self.lightning_module is not None
+        workers = checkpoint.pop(OWN, ())
+        if self.lightning_module.trainer.state.fn == "fit" and len(workers) == self.world_size:
+            return derived.with_tensors(checkpoint, workers[self.global_rank])
+        return checkpoint
 
     def load_optimizer_state_dict(self, checkpoint: Mapping[str, Any]) -> None:
         """Give each worker its own state."""
-        for optimizer, saved in zip(self.optimizers, checkpoint["optimizer_states"], strict=True):
+        for training, saved in zip(self._trainings, checkpoint["optimizer_states"], strict=True):
             workers = saved.get("workers", ())
             if len(workers) != self.world_size:
                 raise CheckpointError(
@@ -124,7 +193,8 @@ class GossipStrategy(DDPStrategy):
                     "strategy and number of processes, or start from its weights by load_from_checkpoint."
                 )
             own = workers[self.global_rank]
-            optimizer.load_state_dict(own["optimizer"])
+            training.load_derived(own.get("derived", {}))
+            training.optimizer.load_state_dict(own["optimizer"])
             set_random_state(own["random"])
             if self._scaler is not None and own["scaler"]:
                 self._scaler.load_state_dict(own["scaler"])
@@ -133,10 +203,10 @@ class GossipStrategy(DDPStrategy):
     def _scaler(self) -> Any:
         return getattr(self.precision_plugin, "scaler", None)
 
-    def _averaged(self) -> contextlib.ExitStack:
+    def _each(self, context: Callable[[Training], contextlib.AbstractContextManager[Any]]) -> contextlib.ExitStack:
         with contextlib.ExitStack() as stack:
             for training in self._trainings:
-                stack.enter_context(training.averaged())
+                stack.enter_context(context(training))
             return stack.pop_all()
 
     def _once(self, closure: Callable[[], Any]) -> Callable[[], Any]:
@@ -152,6 +222,22 @@ class GossipStrategy(DDPStrategy):
             return calls.pop()()
 
         return call
+
+
+class _First(Callback):
+    """Lightning calls the strategy after all callbacks. This one lets it act before them."""
+
+    def on_validation_start(self, trainer: Any, pl_module: Any) -> None:
+        trainer.strategy._marks = [training.marks() for training in trainer.strategy._trainings]
+
+    def on_validation_epoch_end(self, trainer: Any, pl_module: Any) -> None:
+        trainer.strategy._begin_batches()  # a rank without batches has to take part
+        trainer.strategy._end_batches()
+
+    on_test_epoch_end = on_predict_epoch_end = on_validation_epoch_end
+
+    def on_train_end(self, trainer: Any, pl_module: Any) -> None:
+        trainer.strategy.on_train_end()  # or the last exchange would treat the weights that a callback loads as progress
 
 
 @contextlib.contextmanager

@@ -14,7 +14,9 @@ import torch
 from torch import Tensor, nn
 
 from gossip.algorithm import Algorithm
+from gossip.integrations import derived
 from gossip.network.transport_join import connect
+from gossip.state.buffers import mixable, written
 from gossip.wrapping.build import wrap
 from gossip.wrapping.live import LiveOptimizer
 from gossip.wrapping.rounds import GossipOptimizer, average_
@@ -63,6 +65,7 @@ class Training:
 
     Attributes:
         optimizer: the result of `wrap`.
+        others: the trainings of the model's other optimizers.
     """
 
     def __init__(
@@ -90,13 +93,35 @@ class Training:
             _connect_alone()
         mixing = graph if isinstance(graph, Mixing) or not callable(graph) else graph(size)
         self.optimizer: Wrapped = wrap(optimizer, algorithm, mixing, model=model, **options)
-        self._inside = False
+        self.others: list[Training] = []
+        self._model, self._inside = model, False
         self._finished_at: int | None = None
+        self._changed: list[Tensor] = []  # derived weights that are their average now
+        self._personal: set[str] = set()  # frozen weights that were left different on purpose
+        if not options.get("broadcast", True):
+            self._personal = set(derived.differing(self.optimizer.transport, self._derived()))
 
     @property
     def finished(self) -> bool:
         """Whether no step has followed `finish`, so that all workers have the same model."""
         return self._finished_at == self.optimizer.steps
+
+    def _parameters(self) -> dict[str, Tensor]:
+        """The model's parameters, except those of other optimizers."""
+        named = self._model.named_parameters()
+        own = {name: p for name, p in named if not any(other.optimizer.row.holds(p) for other in self.others)}
+        return {name: p for name, p in own.items() if derived.averageable(p) and name not in self._personal}
+
+    def _derived(self) -> dict[str, Tensor]:
+        """The parameters that no optimizer trains. The module may compute them from the others, like a moving average."""
+        return {name: p for name, p in self._parameters().items() if not self.optimizer.row.holds(p)}
+
+    def _weights(self) -> dict[str, Tensor]:
+        return self._parameters() | {name: written(self._model.get_buffer(name)) for name in mixable(self._model)}
+
+    def marks(self) -> derived.Marks:
+        """To find out later whether a callback has written to the parameters."""
+        return derived.Marks(self._parameters().values())
 
     @contextlib.contextmanager
     def averaged(self) -> Iterator[None]:
@@ -104,17 +129,45 @@ class Training:
         if self._inside or self.finished:
             yield
             return
-        with at_average(self.optimizer):
+        with at_average(self.optimizer), derived.averaged(self.optimizer.transport, self._derived()) as self._changed:
             self._inside = True
             try:
                 yield
             finally:
-                self._inside = False
+                self._inside, self._changed = False, []
+
+    @contextlib.contextmanager
+    def averaged_for_callbacks(self) -> Iterator[None]:
+        """Like `averaged`, but what callbacks write inside stays. One may put back the worker's own weights, or load the best."""
+        if self._inside or self.finished:
+            yield
+            return
+        with self.averaged():
+            marks = self.marks()
+            yield
+            changed = marks.changed()
+            kept = [(tensor, tensor.detach().clone()) for tensor in changed and (*changed, *self.optimizer.row.buffers)]
+        for tensor, values in kept:
+            tensor.data.copy_(values)
+
+    def swapped_in_averaged(self) -> contextlib.AbstractContextManager[Any]:
+        """Inside, the weights that the model has now are their average, whoever has put them there. The row takes no part."""
+        transport = self.optimizer.transport
+        return contextlib.nullcontext() if transport.closed else derived.averaged(transport, self._weights())
+
+    def own_derived(self) -> dict[str, Tensor]:
+        """For a checkpoint: the derived parameters in which the workers differ."""
+        return {name: p.detach() for name, p in derived.differing(self.optimizer.transport, self._derived()).items()}
+
+    def load_derived(self, saved: Mapping[str, Tensor]) -> None:
+        """Continue from `own_derived`."""
+        for name, values in saved.items():
+            self._model.get_parameter(name).data.copy_(values)
 
     def kept(self, state_dict: dict[str, Any]) -> dict[str, Any]:
         """A state dict from inside `averaged`, changed so that it stays valid afterwards. Frozen weights are not copied."""
         row = self.optimizer.row
-        changing = {tensor.data_ptr() for tensor in (*row.params, *row.buffers)}
+        changing = {tensor.data_ptr() for tensor in (*row.params, *row.buffers, *self._changed)}
         copies: dict[Any, Tensor] = {}  # tied weights stay tied
         for name, value in state_dict.items():
             if isinstance(value, Tensor) and value.layout == torch.strided and value.data_ptr() in changing:
@@ -124,9 +177,17 @@ class Training:
 
     @torch.no_grad()
     def finish(self) -> None:
-        """Complete the last exchange, and give every worker the average model with the average BatchNorm statistics."""
-        if self.finished:
-            return
+        """Complete the last exchange, and give every worker the average model with the average BatchNorm statistics.
+
+        A second call averages what was written since the first, such as each worker's moving average.
+        """
+        if not self.finished:
+            self._end_exchanges()
+        transport = self.optimizer.transport
+        for tensor in () if transport.closed else derived.differing(transport, self._weights()).values():
+            tensor.data.copy_(derived.mean(transport, tensor))
+
+    def _end_exchanges(self) -> None:
         self.optimizer.finish()
         if buffers := self.optimizer.row.buffers:
             with self.averaged():

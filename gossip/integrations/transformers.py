@@ -56,6 +56,12 @@ class GossipTrainer(Trainer):
             self.optimizer, self.model_wrapped = prepared, prepared.model
         return self.optimizer
 
+    def train(self, *args: Any, **kwargs: Any) -> Any:
+        """Train, and end with the average model."""
+        result = super().train(*args, **kwargs)
+        self._prepared.finish()  # once more, as a callback may have loaded each worker's moving average at the end
+        return result
+
     def evaluate(self, *args: Any, **kwargs: Any) -> Any:
         """Evaluate the average model."""
         with self._averaged():
@@ -86,7 +92,7 @@ class GossipTrainer(Trainer):
         if not isinstance(self.optimizer, PreparedOptimizer):
             return contextlib.nullcontext()
         self.optimizer.eval()  # a schedule-free optimizer moves the weights, which must happen before the average
-        return self.optimizer.average_model()
+        return self.optimizer.training.averaged_for_callbacks()
 
     # These methods are private in Transformers. Its callbacks come too late: rank 0's state is loaded everywhere before them.
 

@@ -1,0 +1,96 @@
+"""Averages weights that the optimizer knows nothing of: a moving average that a callback keeps, or a teacher in the model.
+
+Such weights are linear in the worker's past models, so their average over the workers is what the average model would have given.
+Only tensors that differ between the workers are sent, so a frozen pretrained model stays where it is.
+"""
+
+import contextlib
+import copy
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from gossip.network.transport import Transport
+from gossip.wrapping.writes import distance, sketch
+
+_BITS = {2: torch.int16, 4: torch.int32, 8: torch.int64}
+
+
+def averageable(value: Any) -> bool:
+    """Whether it is a plain tensor of floating-point numbers with 16 bits or more."""
+    plain = type(value) in (Tensor, torch.nn.Parameter) and value.layout == torch.strided and not value.is_meta
+    return plain and value.is_floating_point() and value.itemsize in _BITS
+
+
+def differing(transport: Transport, tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
+    """The tensors that all ranks have, but not with the same values. Every rank must call it."""
+    # The sum of the bit patterns does not depend on the order of additions, and so not on the processor.
+    own = {name: (tuple(t.shape), int(t.detach().view(_BITS[t.itemsize]).sum())) for name, t in tensors.items()}
+    first, *others = transport.gather(own, "compare the derived weights")
+    shared = [name for name in first if all(name in other and other[name][0] == first[name][0] for other in others)]
+    return {name: tensors[name] for name in shared if any(other[name] != first[name] for other in others)}
+
+
+def mean(transport: Transport, tensor: Tensor) -> Tensor:
+    """The average over all ranks, as a new tensor."""
+    total = tensor.detach().to(torch.promote_types(tensor.dtype, torch.float32), copy=True)
+    return transport.sum_(total, "average the derived weights").div_(transport.size).to(tensor.dtype)
+
+
+@contextlib.contextmanager
+def averaged(transport: Transport, tensors: Mapping[str, Tensor]) -> Iterator[list[Tensor]]:
+    """Inside, the tensors are their average over all ranks. Yields those that have changed for that."""
+    own = [(tensor, tensor.data, tensor.data.clone()) for tensor in differing(transport, tensors).values()]
+    try:
+        for tensor, memory, _ in own:
+            memory.copy_(mean(transport, tensor))
+        yield [tensor for tensor, _, _ in own]
+    finally:
+        for tensor, memory, values in own:
+            memory.copy_(values)
+            tensor.data.copy_(values)  # `flatten_parameters` may have moved it
+
+
+class Marks:
+    """Tells which tensors have changed since it was made, by more than rounding."""
+
+    def __init__(self, tensors: Iterable[Tensor]) -> None:
+        self._sketches = [(tensor, sketch(tensor)) for tensor in tensors]
+
+    def changed(self) -> list[Tensor]:
+        return [tensor for tensor, old in self._sketches if distance(sketch(tensor), old)]
+
+
+def tensors_in(node: Any, path: str = "") -> dict[str, Tensor]:
+    """The tensors that can be averaged in nested dicts, lists and tuples, by their paths.
+
+    >>> tensors_in({"ema": [torch.ones(1), torch.tensor(3)], "decay": 0.9})
+    {'/ema/0': tensor([1.])}
+    """
+    if averageable(node):
+        return {path: node}
+    return {k: v for key, child in _children(node) for k, v in tensors_in(child, f"{path}/{key}").items()}
+
+
+def with_tensors(node: Any, tensors: Mapping[str, Tensor], path: str = "") -> Any:
+    """The nested values with other tensors at these paths. The containers are copied, as a callback may still use its own.
+
+    >>> with_tensors({"ema": [torch.ones(1)], "decay": 0.9}, {"/ema/0": torch.zeros(1)})
+    {'ema': [tensor([0.])], 'decay': 0.9}
+    """
+    if path in tensors:
+        return tensors[path]
+    if not _children(node):
+        return node
+    result = list(node) if isinstance(node, tuple) else copy.copy(node)
+    for key, child in _children(node):
+        result[key] = with_tensors(child, tensors, f"{path}/{key}")
+    return tuple(result) if isinstance(node, tuple) else result
+
+
+def _children(node: Any) -> list[tuple[Any, Any]]:
+    if isinstance(node, dict):
+        return list(node.items())
+    return list(enumerate(node)) if type(node) in (list, tuple) else []
