@@ -156,8 +156,10 @@ class Training:
         return contextlib.nullcontext() if transport.closed else derived.averaged(transport, self._weights())
 
     def own_derived(self) -> dict[str, Tensor]:
-        """For a checkpoint: the derived parameters in which the workers differ."""
-        return {name: p.detach() for name, p in derived.differing(self.optimizer.transport, self._derived()).items()}
+        """For a checkpoint: the derived parameters in which the workers differ. Call it before saving the optimizer."""
+        own = derived.differing(self.optimizer.transport, self._derived())
+        self.optimizer.row.saved_beside = set(own.values())
+        return {name: p.detach() for name, p in own.items()}
 
     def load_derived(self, saved: Mapping[str, Tensor]) -> None:
         """Continue from `own_derived`."""

@@ -199,7 +199,7 @@ def _by_name(
 def _compare_frozen(saved: dict[str, str], frozen: dict[str, str]) -> None:
     there = dict(zip(_stems(list(saved)), saved.values()))
     for stem, (name, digest) in zip(_stems(list(frozen)), frozen.items()):
-        if saved.get(name, there.get(stem, digest)) != digest:
+        if saved.get(name, there.get(stem, digest)) not in (digest, ""):
             log.warning(
                 "The frozen %s had other numbers when the run was saved. A checkpoint does not contain frozen parameters. Load "
                 "them before wrap, or initialise them by the same seed.",

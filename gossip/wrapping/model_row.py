@@ -58,6 +58,7 @@ class ModelRow(RowOptimizer):
         stand_ins: parameter → master, where the optimizer gets the master itself, with the parameter's attributes. Torch cannot
             point a DTensor at other memory, and DDP loses its hooks on a parameter whose dtype changes.
         writes: watches the weights, if the algorithm's state must follow a write to them.
+        saved_beside: frozen parameters that a framework's checkpoint holds. Their digests are empty.
         averaged: whether the optimizer steps along an average of gradients.
 
     >>> linear = torch.nn.Linear(3, 2)
@@ -80,6 +81,7 @@ class ModelRow(RowOptimizer):
         self._lay_out([p for p in self.every if p.requires_grad], {})
         self.aliases = Aliases(optimizer, self.params)
         self.averaged = self._remembers_model = self._stepping = self._in_step = False
+        self.saved_beside: set[Tensor] = set()
         self._warned: set[str] = set()
         self._borrowed: set[int] = set()  # addresses of parameters that stay in other memory, see `borrowed`
         self._versions: list[int] = []
@@ -488,7 +490,8 @@ class ModelRow(RowOptimizer):
         """A digest of the beginning of each frozen parameter that is not in the row, by name."""
         named = [(name or f"parameter {i}", p) for i, (name, p) in enumerate(zip(self.names, self.every))]
         named += [] if self.model is None else [(k, p) for k, p in self.model.named_parameters() if not p.requires_grad]
-        return seal({name: local(p).data.reshape(-1)[:DIGESTED] for name, p in named if not self.holds(p)})
+        digests = seal({name: local(p).data.reshape(-1)[:DIGESTED] for name, p in named if not self.holds(p)})
+        return digests | {name: "" for name, p in named if name in digests and p in self.saved_beside}
 
     @property
     def shapes(self) -> list[tuple[int, ...]]:
