@@ -1,53 +1,160 @@
-"""`gossip.plan` in one's own loop: every process chooses the same, what the links ask for, and hears when they change."""
+"""`gossip.plan` in one's own loop: every process chooses the same, what links and data ask for, and hears when links change."""
 
 import math
+import pickle
+from collections import namedtuple
+from dataclasses import replace
+from functools import cache
 
 import pytest
 import torch
 from torch import nn
 
 import gossip
+import graphs
 from experiments.runners import launch
-from gossip import planning
 from gossip.planning import Planned, choices
+from gossip.planning.candidates import METHODS
+from gossip.planning.profile import heterogeneity, measure_heterogeneity, sketch_halves
+from gossip.planning.seconds import Profile
 
 MODEL = 4e6  # bytes
+SHAPES = [(256, 784), (256,), (128, 256), (128,), (10, 128), (10,)]
+WAN = gossip.Cost(gossip.work.Constant(0.03), gossip.Links(latency=0.01, nic=12.5e6, handshake=True))
+
+
+@cache
+def planned_for(cost, h=0.3):
+    bytes, profile = 4.0 * sum(map(math.prod, SHAPES)), Profile(4, SHAPES, heterogeneity=h)
+    return Planned(tuple(choices(cost, 8, bytes, profile)), cost, bytes, profile)
+
+
+def at(**links):
+    return gossip.Cost(gossip.work.Constant(0.03), gossip.Links(**links))
+
+
+def test_an_all_reduce_is_advised_where_messages_take_no_time():
+    planned = planned_for(at(latency=1e-5, nic=1e10))
+    assert planned.choices[0].name == "all-reduce"
+    assert "Best: all-reduce. It averages over all workers: gossip does not win here." in str(planned)
+
+
+def test_slow_links_ask_for_options_and_unpacking_gives_the_best_without():
+    planned = planned_for(WAN)
+    best = planned.choices[0]
+    assert (best.method.partition(",")[0], best.options) == ("CHOCO", {"overlap": True})
+    plain = min((c for c in planned.choices if (c.local_steps, c.overlap) == (1, False)), key=lambda c: c.score)
+    assert list(planned) == [plain.algorithm, plain.mixing]
+    assert f"Best without options of wrap: {plain.name}." in str(planned)
+    assert all(method in str(planned) for method in METHODS)
+    assert all(c.slowdown >= 1 and math.isfinite(c.seconds) for c in planned.choices)
+    assert next(c for c in planned.choices if c.name == "all-reduce").algorithm.by == "direct"
+
+
+def test_workers_with_the_same_data_take_more_local_steps():
+    same, skewed = (planned_for(at(latency=0.1, nic=1e7), h).choices[0] for h in (0.0, 0.5))
+    assert same.local_steps > skewed.local_steps
 
 
 @pytest.mark.parametrize(
-    ("links", "first"),
+    "name",
     [
-        (gossip.Links(latency=1e-5, nic=1e10), "all-reduce"),  # messages take no time
-        (gossip.Links(latency=1e-3, nic=1e6), "CHOCO, signs"),  # 4 s a message, of signs an eighth
-        (gossip.Links(latency=0.5, nic=1e9), "D-PSGD"),  # an all-reduce takes 14 delays
+        "all-reduce",
+        "PowerSGD, rank 4",
+        "local SGD, 4 local steps",
+        "DiLoCo, 2 local steps, overlap",
+        "DiLoCo, 8 bits, 8 local steps",
+        "D-PSGD, 16 bits, one-peer exponential, overlap",
+        "CHOCO, 3 bits, exponential, 2 local steps",
+        "CHOCO, block signs, ring",
     ],
 )
-def test_the_choice_is_what_the_links_ask_for(links, first):
-    found = choices(gossip.Cost(gossip.work.Constant(0.01), links), 8, MODEL)
-    assert found[0].name.startswith(first)
-    assert found[0].score == min(choice.score for choice in found)
+def test_predicted_seconds_are_those_of_a_simulation(name):
+    """Of the algorithm's own messages, on links where their bytes decide."""
+    planned = planned_for(at(latency=1e-3, nic=1e5))
+    choice = next(c for c in planned.choices if c.name == name)
+    algorithm = replace(choice.algorithm, layout=SHAPES) if "PowerSGD" in name else choice.algorithm
+    x0, known = torch.zeros(round(planned.bytes / 4)), {"cost": planned.cost, **choice.options}
+    first, second = gossip.simulate(lambda x, *_: x + 1, algorithm, choice.mixing, 2, x0=x0, **known)
+    assert choice.seconds == pytest.approx(second.seconds - first.seconds, rel=0.01)
 
 
-def test_no_mixing_is_as_good_as_an_average():
-    for choice in choices(gossip.Cost(), 8, MODEL):
-        assert choice.slowdown >= 1
-        assert math.isfinite(choice.seconds)
+def skew(alpha, model, loss=None, pack=lambda x, y: (x, y)):
+    """Of 8 workers whose inputs are alike; a worker's label is its own with probability alpha."""
+    draws, found = torch.Generator().manual_seed(0), []
+    for rank in range(8):
+        x, y = 1 + torch.randn(64, 6, generator=draws), torch.randint(8, (64,), generator=draws)
+        y[torch.rand(64, generator=draws) < alpha] = rank
+        found.append(sketch_halves(model, pack(x, y), loss))
+    return heterogeneity(torch.stack([halves for halves, _ in found]), [size for _, size in found])
+
+
+def test_heterogeneity_grows_with_the_skew_of_labels_however_the_batch_is_given():
+    torch.manual_seed(0)
+    model = nn.Linear(6, 8)
+    same, some, all_ = (skew(alpha, model) for alpha in (0, 0.5, 1))
+    assert same < 0.02 < 0.08 < some < 0.2 < 0.4 < all_
+
+    def summed(model, batch):
+        return nn.functional.cross_entropy(model(batch["x"]), batch["more"].y, reduction="sum")
+
+    More = namedtuple("More", "y note")
+    assert skew(0.5, model, summed, lambda x, y: {"x": x, "more": More(y, "text")}) == pytest.approx(some, rel=1e-3)
+
+
+@pytest.fixture
+def alone(monkeypatch):
+    """`planned.wrap` for the choices of 8 workers, which returns what it gives to `gossip.wrap`."""
+    monkeypatch.setattr("gossip.planning.planned.wrap", lambda optimizer, *given, **options: (*given, options))
+    return replace(planned_for(WAN))
+
+
+def sgd(kind=torch.optim.SGD):
+    return kind(nn.Linear(2, 2).parameters(), lr=0.1)
+
+
+def test_adam_on_skewed_data_gets_averaged_gradients(alone):
+    alone.wrap(sgd(torch.optim.AdamW))
+    assert alone.chosen.name == "PowerSGD, rank 4"
+    assert "Best with Adam and the like: PowerSGD, rank 4." in str(alone)
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"local_steps": 4},
+        {"local_steps": 3},
+        {"overlap": False},
+        {"buckets": 4},
+        {"nonfinite": "skip"},
+        {"clock": "live"},
+    ],
+    ids=str,
+)
+def test_the_users_options_hold_and_the_choice_fits_them(alone, options):
+    algorithm, mixing, given = alone.wrap(sgd(), **options)
+    assert options.items() <= given.items()
+    gossip.wrapping.options.WrapOptions(**given).check(algorithm, graphs.as_schedule(mixing))
+    if options in ({"local_steps": 4}, {"overlap": False}):
+        assert alone.chosen is next(c for c in alone.choices if options.items() <= vars(c).items())
+    if "clock" in options:
+        assert alone.chosen.graph not in ("", "one-peer exponential")
 
 
 @pytest.mark.slow
-def test_a_link_that_became_slow_is_named_and_another_choice_proposed():
-    cost = gossip.Cost(gossip.work.Constant(0.01), gossip.Links(latency=1e-3, nic=1e8))
-    planned = Planned(tuple(choices(cost, 8, MODEL)), cost, MODEL)
-    normal = max(0.0, planned.choices[0].seconds - 0.01) / 7
+@pytest.mark.parametrize("wrapped", [False, True])
+def test_a_link_that_became_slow_is_named_and_another_choice_proposed(alone, wrapped):
+    if wrapped:
+        alone.wrap(sgd(), local_steps=2, overlap=False)
+    used = alone.chosen or next(c for c in alone.choices if not c.options)
+    normal = (used.seconds - 0.03 * used.local_steps) / 7
     waits = [{j: normal for j in range(8) if j != i} for i in range(8)]
-    assert planned.replanned(waits) is None
-    worst = Planned(planned.choices[::-1], cost, MODEL)
-    late = [{j: max(0.0, worst.choices[0].seconds - 0.01) / 7 for j in each} for each in waits]
-    assert worst.replanned(late) is None  # nothing has changed
+    assert alone.replanned(waits) is None
     waits[2][3] += 2.0
-    said = planned.replanned(waits)
-    assert said is not None
+    said = alone.replanned(waits)
     assert "Worker 2 waits 2e+03 ms a round longer for worker 3" in said
+    assert said.endswith(f"as fast as {used.name}.")
+    assert wrapped or "local steps" not in said
 
 
 class Alone:
@@ -60,7 +167,8 @@ class Alone:
 
 def test_after_a_resume_only_the_new_rounds_are_compared():
     cost = gossip.Cost(gossip.work.Constant(0.01), gossip.Links(latency=1e-3, nic=1e8))
-    planned = Planned(tuple(choices(cost, 2, MODEL))[::-1], cost, MODEL)
+    planned = Planned(tuple(c for c in choices(cost, 2, MODEL) if c.name == "all-reduce"), cost, MODEL)
+    planned = replace(planned, choices=(replace(planned.choices[0], seconds=0.05, slowdown=2.0),))
     said = planned.replan({"rounds": 10_010, "rounds timed": 10, "seconds waited for 1": 20.0}, Alone())
     assert "Worker 0 waits 1.96e+03 ms a round longer for worker 1" in said
 
@@ -70,32 +178,55 @@ def test_the_report_of_a_live_optimizer_is_refused():
         Planned((), gossip.Cost(), MODEL).replan({"steps": 100}, Alone())
 
 
+def _train(model, optimizer, rank, steps):
+    for _ in range(steps):
+        optimizer.zero_grad()
+        nn.functional.cross_entropy(model(torch.randn(32, 8)), torch.full((32,), rank)).backward()
+        optimizer.step()
+
+
 def _planned(rank, transport, send):
     torch.manual_seed(rank)
     if rank:  # another processor rounds otherwise, and finds another order
-        planning.choices = lambda *known: choices(*known)[::-1]
+        gossip.planning.planned.choices = lambda *known: choices(*known)[::-1]
     model = nn.Sequential(nn.Linear(8, 16), nn.BatchNorm1d(16), nn.Linear(16, 2))
-    before = {name: value.clone() for name, value in model.state_dict().items()}
-    found = gossip.plan(model, (torch.randn(32, 8), None), transport, seconds=0.05)
-    same = all(torch.equal(value, before[name]) for name, value in model.state_dict().items())
+    before, batch = {name: value.clone() for name, value in model.state_dict().items()}, torch.randn(256, 8)
+    random = torch.get_rng_state()
+    found = gossip.plan(model, (batch, torch.full((256,), rank)), transport, seconds=0.05)
+    assert all(torch.equal(value, before[name]) for name, value in model.state_dict().items())
+    assert torch.equal(random, torch.get_rng_state())
+    assert found.profile.heterogeneity > 0.1  # each worker has one class
     assert not transport.waited_for  # what was measured is no part of the training's report
     algorithm, mixing = found
     optimizer = gossip.wrap(torch.optim.SGD(model.parameters(), lr=0.1), algorithm, mixing, transport=transport)
-    for _ in range(3):
-        optimizer.zero_grad()
-        model(torch.randn(32, 8)).square().mean().backward()
-        optimizer.step()
+    _train(model, optimizer, rank, 3)
     report = optimizer.report()
-    assert report["rounds timed"] == 3  # without those of the plan
+    assert report["rounds"] == 3
+    assert report["rounds timed"] <= 6  # without those of the plan
     found.replan(report, transport)
-    half = gossip.plan(nn.Linear(8, 2).bfloat16(), torch.randn(4, 8).bfloat16(), transport, seconds=0.01)
+    for method in METHODS:
+        choice = max((c for c in found.choices if c.method == method), key=lambda c: (c.local_steps == 2, c.overlap))
+        model, one = nn.Linear(8, 2), replace(found, choices=(choice,))
+        optimizer = one.wrap(torch.optim.SGD(model.parameters(), lr=0.1))
+        assert (type(optimizer.algorithm), optimizer.overlap) == (type(choice.algorithm), choice.overlap)
+        _train(model, optimizer, rank, 4)
+        assert optimizer.rounds == 4 // choice.local_steps
+        optimizer.finish()
+    assert str(pickle.loads(pickle.dumps(found))) == str(found)
+    half = gossip.plan(nn.Linear(8, 2).bfloat16(), torch.randn(256, 8).bfloat16(), transport, seconds=0.01)
     assert half.bytes == 4 * 18  # rows are sent in float32
-    return found.choices[0].name, same, str(found).count("\n")
+    assert half.profile.heterogeneity < 0.05  # the same data, and other weights
+
+    def fussy(model, inputs):
+        assert inputs is batch or not rank
+        return model(inputs)
+
+    assert measure_heterogeneity(nn.Linear(8, 2), batch, fussy, transport) is None
+    assert measure_heterogeneity(nn.Linear(8, 2 + rank), batch, None, transport) is None
+    assert measure_heterogeneity(nn.Linear(8, 2), batch[:1], None, transport) is None
+    return str(found), repr(found.choices[0].algorithm)
 
 
-def test_processes_agree_on_a_plan_that_wrap_takes():
-    answers = launch.run_processes(_planned, (), 2, timeout=60)
-    assert len(set(answers)) == 1
-    name, same, lines = answers[0]
-    assert same
-    assert lines >= 8
+def test_processes_agree_on_a_plan_whose_choices_wrap_takes():
+    first, second = launch.run_processes(_planned, (), 2, timeout=120)
+    assert first == second

@@ -1,0 +1,6 @@
+"""`plan(model, batch)`: which algorithm, graph and options to give to `wrap`, after measuring this very run."""
+
+from gossip.planning.candidates import Choice, choices
+from gossip.planning.planned import FASTER, Planned, plan
+
+__all__ = ["FASTER", "Choice", "Planned", "choices", "plan"]

@@ -1,0 +1,160 @@
+"""What `plan` compares: methods on graphs, with local steps and overlap."""
+
+from collections.abc import Iterator
+from dataclasses import dataclass, replace
+from functools import partial
+from itertools import product
+from typing import Any, NamedTuple
+
+import torch
+
+import graphs
+from gossip.algorithm import Algorithm
+from gossip.algorithms import DPSGD, AllReduce, Choco, DiLoCo, PowerSGD, SlowMo
+from gossip.compress import NearestRounding, Sign
+from gossip.cost.collectives import fastest_average
+from gossip.cost.model import Cost
+from gossip.planning.seconds import Profile, message_sizes, time_round
+from gossip.planning.slowdown import LAW, UNKNOWN, Lags, Law, lag
+from graphs import Schedule, Topology
+
+LOCAL_STEPS = (1, 2, 4, 8, 16, 32)
+# The paper's momentum of 0.9 is for rounds of hundreds of steps.
+OUTER = partial(torch.optim.SGD, lr=0.7, momentum=0.5, nesterov=True)
+
+
+class Method(NamedTuple):
+    """An algorithm that the planner tries.
+
+    Attributes:
+        algorithm: with all that it needs but `by`.
+        local_steps: the numbers that are tried.
+        factor: of the slowdown, for what its messages lose beyond the law.
+    """
+
+    algorithm: Algorithm
+    local_steps: tuple[int, ...] = LOCAL_STEPS
+    factor: float = 1.0
+
+    def lags(self, mixing: Schedule | Topology) -> Lags:
+        """Of its exchanges."""
+        if self.algorithm.averages_all:
+            return Lags()
+        exact, compressor = lag(mixing), getattr(self.algorithm, "compressor", None)
+        return Lags(exact, exact if compressor is None else lag(mixing, compressor))
+
+    def slowdown(
+        self, lags: Lags, local_steps: int, overlap: bool, heterogeneity: float, *, adaptive: bool, law: Law = LAW
+    ) -> float:
+        """By the law; `adaptive` for Adam and the like, which does no harm where gradients are averaged first."""
+        age = law.age(lags, local_steps, overlap, outer=hasattr(self.algorithm, "outer"))
+        return self.factor * law.slowdown(age, heterogeneity, adaptive and self.algorithm.steps_locally)
+
+
+METHODS = {  # of equals, the first is taken
+    "all-reduce": Method(AllReduce(), (1,)),
+    "PowerSGD, rank 4": Method(PowerSGD(rank=4), (1,), factor=1.1),
+    "local SGD": Method(SlowMo(beta=0.0), LOCAL_STEPS[1:]),
+    "DiLoCo": Method(DiLoCo(outer=OUTER), LOCAL_STEPS[1:]),
+    "DiLoCo, 8 bits": Method(DiLoCo(outer=OUTER, message_dtype="int8"), LOCAL_STEPS[1:], factor=1.02),
+    "D-PSGD": Method(DPSGD()),
+    "D-PSGD, 16 bits": Method(DPSGD(message_dtype="bfloat16"), factor=1.02),
+    "CHOCO, 3 bits": Method(Choco(compressor=NearestRounding(bits=3))),
+    "CHOCO, block signs": Method(Choco(compressor=Sign(bucket=256))),
+}
+
+
+@dataclass(frozen=True)
+class Choice:
+    """An algorithm on a graph with options, and what a round of it takes.
+
+    Attributes:
+        name: in words.
+        algorithm, mixing: for `wrap`.
+        seconds: of a round, compute included.
+        slowdown: how many times the steps of an all-reduce it needs for the same accuracy, about.
+        local_steps, overlap: for `wrap`.
+        adaptive_slowdown: the slowdown with Adam and the like.
+        method, graph: their names; an exact average has no graph.
+    """
+
+    name: str
+    algorithm: Algorithm
+    mixing: Schedule | Topology
+    seconds: float
+    slowdown: float
+    local_steps: int = 1
+    overlap: bool = False
+    adaptive_slowdown: float = 1.0
+    method: str = ""
+    graph: str = ""
+
+    @property
+    def score(self) -> float:
+        """Seconds for as much progress as a step with an exact average makes."""
+        return self.seconds / self.local_steps * self.slowdown
+
+    @property
+    def adaptive_score(self) -> float:
+        """The same with Adam and the like."""
+        return self.seconds / self.local_steps * self.adaptive_slowdown
+
+    @property
+    def options(self) -> dict[str, Any]:
+        """The keywords that `wrap` needs for it; empty if the defaults do."""
+        own = {"local_steps": self.local_steps, "overlap": self.overlap}
+        return {name: value for name, value in own.items() if value != getattr(Choice, name)}
+
+
+def choices(cost: Cost, n: int, bytes: float, profile: Profile | None = None) -> list[Choice]:
+    """What `plan` compares at this cost, among n workers and with models of so many bytes, the fastest first."""
+    if n == 1:
+        return [Choice("one worker", DPSGD(), graphs.complete(1), float(cost.first_steps(1)), 1.0)]
+    mixings, everybody, profile = _mixings(cost, n, bytes), {"": graphs.complete(n)}, profile or Profile()
+    found: list[Choice] = []
+    for name, method in METHODS.items():
+        for graph, mixing in (everybody if method.algorithm.averages_all else mixings).items():
+            if isinstance(mixing, Topology) or "static" not in method.algorithm.requires:
+                found += _variants(name, graph, mixing, cost, bytes, profile)
+    return sorted(found, key=lambda c: c.score)
+
+
+def retime(choice: Choice, cost: Cost, bytes: float, profile: Profile) -> Choice:
+    """The same choice at another cost."""
+    sizes = message_sizes(choice.algorithm, choice.mixing.n, bytes, profile)
+    timing = time_round(choice.algorithm, choice.mixing, cost, sizes, profile.busy.get(choice.method, 0.0))
+    return replace(choice, seconds=timing.round(choice.local_steps, choice.overlap))
+
+
+def _mixings(cost: Cost, n: int, bytes: float) -> dict[str, Schedule | Topology]:
+    mixings: dict[str, Schedule | Topology] = {
+        "ring": graphs.ring(n),
+        "one-peer exponential": graphs.one_peer_exponential(n),
+        "exponential": graphs.exponential(n, directed=False),
+        "complete": graphs.complete(n),
+    }
+    if cost.links.n is not None:
+        compute = cost.first_steps(n).tolist()
+        mixings["ring along the links"] = graphs.design.ring(cost.links, bytes, compute, directed=False, n=n)
+        mixings["graph from edge swaps"] = graphs.design.search(cost.links, bytes, compute, n=n)
+    return mixings
+
+
+def _variants(
+    name: str, graph: str, mixing: Schedule | Topology, cost: Cost, bytes: float, profile: Profile
+) -> Iterator[Choice]:
+    """A method on a graph with each number of local steps, with and without overlap."""
+    method = METHODS[name]
+    algorithm: Any = method.algorithm
+    sizes = message_sizes(algorithm, mixing.n, bytes, profile)
+    if algorithm.averages_all and getattr(algorithm, "message_dtype", None) is None:
+        algorithm = replace(algorithm, by=fastest_average(cost, mixing.n, sizes[0]))
+    timing = time_round(algorithm, mixing, cost, sizes, profile.busy.get(name, 0.0))
+    lags = method.lags(mixing)
+    h = UNKNOWN if profile.heterogeneity is None else profile.heterogeneity
+    for steps, overlap in product(method.local_steps, (False, True) if algorithm.overlaps else (False,)):
+        words = ", ".join(filter(None, [name, graph, f"{steps} local steps" * (steps > 1), "overlap" * overlap]))
+        plain, adaptive = (method.slowdown(lags, steps, overlap, h, adaptive=kind) for kind in (False, True))
+        yield Choice(
+            words, algorithm, mixing, timing.round(steps, overlap), plain, steps, overlap, adaptive, name, graph
+        )

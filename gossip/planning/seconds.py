@@ -1,0 +1,93 @@
+"""The seconds of a round of an algorithm, from the bytes of its messages and the cost model."""
+
+import math
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from typing import Any, NamedTuple
+
+import torch
+
+from gossip.compress.rounding import BLOCK, dtype_of
+from gossip.cost.compute import Constant
+from gossip.cost.model import Cost
+from gossip.cost.timeline import seconds_per_round
+from gossip.state.layout import matrices
+from graphs import Schedule, Topology, as_schedule
+
+ROUNDS = 12  # of the timeline
+
+
+@dataclass(frozen=True)
+class Profile:
+    """What `plan` knows of a model besides its bytes.
+
+    Attributes:
+        itemsize: bytes of a number in a message that is not compressed.
+        shapes: of the parameters; None for a square matrix.
+        busy: by method, the seconds that a worker computes for an exchange with one neighbour, beyond those of D-PSGD.
+        heterogeneity: the share of the gradients' variance that lies between workers; None if it is unknown.
+    """
+
+    itemsize: int = 4
+    shapes: Sequence[Sequence[int]] | None = None
+    busy: Mapping[str, float] = field(default_factory=dict)
+    heterogeneity: float | None = None
+
+
+class Timing(NamedTuple):
+    """Seconds of the parts of a round.
+
+    Attributes:
+        step: the slowest worker's local step.
+        first: a round of one step and the first message.
+        flight: that message alone, which overlap can hide.
+        rest: further messages and the processor's work, which overlap cannot hide.
+    """
+
+    step: float
+    first: float
+    flight: float
+    rest: float
+
+    def round(self, local_steps: int = 1, overlap: bool = False) -> float:
+        """A whole round.
+
+        >>> timing = Timing(step=3, first=8, flight=5, rest=1)
+        >>> timing.round(), timing.round(overlap=True), timing.round(4), timing.round(4, overlap=True)
+        (9, 6, 18, 13)
+        """
+        if overlap:
+            return max(local_steps * self.step, self.flight) + self.rest
+        return (local_steps - 1) * self.step + self.first + self.rest
+
+
+def message_sizes(algorithm: Any, n: int, bytes: float, profile: Profile) -> list[float]:
+    """Bytes of the messages of a round, one after the other: to each neighbour, or of each tensor that is averaged."""
+    d = bytes / profile.itemsize
+    if hasattr(algorithm, "compressor"):
+        row = torch.ones(1, max(1, min(math.ceil(d), 4096)))
+        return [algorithm.compressor(row).bits / 8 * d / row.shape[1]]
+    if hasattr(algorithm, "rank"):
+        r, sides = algorithm.rank, matrices(profile.shapes, round(d))
+        factors = [(r * a, r * b) if r * (a + b) < a * b else (a * (b or 1), 0) for a, b in sides]
+        return [profile.itemsize * sum(side) for side in zip(*factors) if sum(side)] or [0.0]
+    dtype = dtype_of(getattr(algorithm, "message_dtype", None), ("bfloat16", "float16", "int8"))
+    if dtype is None:
+        return [bytes]
+    size = d * (dtype.itemsize + (0 if dtype.is_floating_point else 4 / BLOCK))
+    return [size / n] * 2 if algorithm.averages_all else [size]  # a reduce-scatter and an all-gather
+
+
+def time_round(algorithm: Any, mixing: Schedule | Topology, cost: Cost, sizes: Sequence[float], busy: float) -> Timing:
+    """The `Timing` of an algorithm with these `message_sizes`; `busy`: see `Profile`."""
+    schedule, idle = as_schedule(mixing), replace(cost, work=Constant(0.0))
+    by = algorithm.by if algorithm.averages_all and getattr(algorithm, "message_dtype", None) is None else False
+    flights = {size: seconds_per_round(idle, schedule, size, ROUNDS, by) for size in set(sizes)}
+    if hasattr(algorithm, "compressor"):  # it encodes one message, and decodes those of all neighbours
+        busy *= int((schedule(0).to_dense() != 0).sum(1).max()) / 2
+    return Timing(
+        step=float(cost.first_steps(schedule.n).max()),
+        first=seconds_per_round(cost, schedule, sizes[0], ROUNDS, by),
+        flight=flights[sizes[0]],
+        rest=sum(flights[size] for size in sizes[1:]) + busy,
+    )
