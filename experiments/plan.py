@@ -28,7 +28,8 @@ from experiments.record.files import say
 USAGE = """gossip-sgd plan links=… target=0.9 [option=value …] [any option of experiments.train]
 
 Finds the graph, algorithm, compressor and local steps that reach a target in the fewest seconds on given links. Links and local
-steps are measured or read; how many rounds a run takes, pilots on your task find out in simulation.
+steps are measured or read; how many rounds a run takes, pilots on your task find out in simulation. The
+baselines all-reduce, PowerSGD, local SGD and DiLoCo compete, too, each with the fastest way to an exact average.
 
 links=measure     measures this machine's n processes, or torchrun's hosts (torchrun … -m experiments.plan links=measure)
 links=cost.yaml   a file that experiments.calibrate or a former plan has written
@@ -43,7 +44,7 @@ out=FOLDER        for planned.yaml, plan.png and cost.yaml (default runs/plans/D
 --explain         which of the measured numbers decided
 
 gossip-sgd train recipe=FOLDER/planned.yaml    runs the best as it stands
-gossip-sgd plan check FOLDER                   runs the first two and the all-reduce for real: predicted, measured
+gossip-sgd plan check FOLDER                   runs the first two and the best baseline for real: predicted, measured
 
 check runs no code that the folder names. If a plan has such options (task.model=net.py:Net) and you did not make it in the
 current folder, repeat them after FOLDER. planned.yaml is a command line, so read a stranger's before you train with it.

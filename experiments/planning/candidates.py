@@ -5,25 +5,52 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 import gossip
 import graphs
 from experiments.config import schema
 from experiments.config.options import kept
+from gossip.planning.candidates import OUTER
 
 METHODS = {
     "D-PSGD": ("recipe=dpsgd",),
-    "CHOCO, signs": ("recipe=choco_sign",),
+    "D-PSGD, 16 bits": ("recipe=dpsgd", "algorithm.message_dtype=bfloat16"),
+    "CHOCO, 3 bits": ("recipe=choco_nearest", "compressor.bits=3"),
+    "CHOCO, block signs": ("recipe=choco_block_sign",),
     "CHOCO, top-k 5 %": ("recipe=choco_topk",),
 }
 # where some workers are slower than others; real workers do not wait for the answer of a neighbour either
 LOOSE_METHODS = {"AD-PSGD": ("recipe=dpsgd", "clock=asynchronous", "clock.wait=false")}
 # exact averages after any number of local steps
 AVERAGES = ("recipe=allreduce", "algorithm=slowmo", "algorithm.beta=0")
+DILOCO = ("recipe=allreduce", "algorithm=diloco", f"algorithm.outer.momentum={OUTER.keywords['momentum']}")
+
+
+class Baseline(NamedTuple):
+    """A method that averages over all workers, and so has no graph.
+
+    Attributes:
+        options: of `experiments.train`.
+        local: whether it is tried with several local steps, or with one.
+        overlaps: whether it is tried with overlap, too.
+        fewest: the share of the rounds of exact averages that it needs at least; an outer optimizer may save some.
+    """
+
+    options: tuple[str, ...]
+    local: bool = False
+    overlaps: bool = False
+    fewest: float = 1.0
+
+
 BASELINES = {
-    "all-reduce": AVERAGES,
-    "parameter server": ("recipe=parameter_server",),
+    "all-reduce": Baseline(("recipe=allreduce",)),
+    "PowerSGD, rank 4": Baseline(("recipe=allreduce", "algorithm=powersgd", "algorithm.rank=4")),
+    "local SGD": Baseline(AVERAGES, local=True),
+    "DiLoCo": Baseline(DILOCO, local=True, overlaps=True, fewest=0.6),
+    # overlap would hide only the first of its two messages, which a replay cannot tell
+    "DiLoCo, 8 bits": Baseline((*DILOCO, "algorithm.message_dtype=int8"), local=True, fewest=0.6),
+    "parameter server": Baseline(("recipe=parameter_server",)),
 }
 
 
@@ -38,6 +65,7 @@ class Candidate:
         local_steps: of a round.
         overlap: whether messages are in flight during the next round's steps.
         factor: times the learning rate that the options give.
+        by: how it takes exact averages, if not as the options say.
     """
 
     method: str
@@ -47,6 +75,7 @@ class Candidate:
     local_steps: int = 1
     overlap: bool = False
     factor: float = 1.0
+    by: str = ""
 
     @property
     def name(self) -> str:
@@ -57,6 +86,15 @@ class Candidate:
         """
         steps = [f"{self.local_steps} local steps"] * (self.local_steps > 1)
         return ", ".join([self.method, *[self.graph] * bool(self.graph), *steps, *["overlap"] * self.overlap])
+
+    @property
+    def family(self) -> str:
+        """The method whose messages it compresses, or its own.
+
+        >>> [Candidate(*names, ()).family for names in (("CHOCO, 3 bits", "ring"), ("DiLoCo, 8 bits", ""))]
+        ['D-PSGD', 'DiLoCo']
+        """
+        return "D-PSGD" if self.graph and not self.asynchronous else self.method.partition(",")[0]
 
     @property
     def asynchronous(self) -> bool:
@@ -76,6 +114,8 @@ class Candidate:
             found[key] = value
         found.local_steps, found.overlap = self.local_steps, self.overlap
         found.optimizer.lr = self.factor * found.optimizer.lr
+        if self.by:
+            found.algorithm.by = self.by
         if self.made is not None:
             found.topology.edges, found.topology.directed = [], self.made.directed
         plain = schema.resolved(found, [*self.options, *changes, "local_steps"])
@@ -87,6 +127,7 @@ class Candidate:
         """The options with which `gossip-sgd train` runs it."""
         words = [*self.options, f"local_steps={self.local_steps}", f"overlap={str(self.overlap).lower()}"]
         words.append(f"optimizer.lr={self.config()['optimizer']['lr']:g}")
+        words += [f"algorithm.by={self.by}"] * bool(self.by)
         if self.made is not None:
             listed = ",".join(f"[{i},{j}]" for i, j in self.edges)
             words += [f"topology.edges=[{listed}]", f"topology.directed={str(self.made.directed).lower()}"]

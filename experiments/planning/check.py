@@ -1,4 +1,4 @@
-"""Predicted against measured: the first two of a plan and its all-reduce, run for real on the same hosts."""
+"""Predicted against measured: the first two of a plan and its fastest baseline, run for real on the same hosts."""
 
 import json
 import math
@@ -27,7 +27,7 @@ SLOW = 1.25  # times as long as predicted: worth a word on why
 
 def keep(plan: Plan, folder: Path) -> None:
     """Write what `check` needs: the options of each, and what was predicted of it."""
-    chosen = [*plan.found[:2], *plan.baselines[:1]]
+    chosen = [*plan.found[:2], *sorted(plan.baselines, key=lambda f: f.seconds)[:1]]
     runs: list[dict[str, Any]] = [
         {
             "name": f.candidate.name,

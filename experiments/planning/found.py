@@ -65,7 +65,7 @@ class Found:
         if (
             (ours.asynchronous or others.asynchronous)
             or (self.messages.graph, ours.overlap) != (other.messages.graph, others.overlap)
-            or others.method not in ("D-PSGD", ours.method)
+            or others.method not in (ours.family, ours.method)
         ):
             return self
         if ours.local_steps != others.local_steps:
@@ -108,3 +108,16 @@ def on_the_seeds_of(found: Found, first: Found) -> Found:
     if first.seconds == math.inf:
         return found
     return replace(found, luck=fmean(rounds) / fmean(rounds[: len(found.reached)]))
+
+
+def without_needless_compression(found: Iterable[Found]) -> list[Found]:
+    """Without those whose rounds are hardly faster than with larger messages, on the same graph and with the same options."""
+    kept: list[Found] = []
+    fastest: dict[tuple, float] = {}
+    for entry in sorted(found, key=lambda f: -f.messages.largest):
+        c = entry.candidate
+        key = c.family, entry.messages.graph, c.local_steps, c.overlap
+        if entry.per_round < (1 - ALIKE / 2) * fastest.get(key, math.inf):
+            kept.append(entry)
+            fastest[key] = entry.per_round
+    return kept

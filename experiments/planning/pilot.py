@@ -1,9 +1,10 @@
 """A pilot: a simulated run that ends as soon as it has reached its target."""
 
 import json
+import logging
 import math
-from collections.abc import Iterable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from functools import lru_cache
 from statistics import fmean
 from typing import Any, NamedTuple
@@ -108,7 +109,7 @@ def pilot(config: Mapping[str, Any], target: Target, cost: gossip.Cost | None = 
     """
     setup = built(config)
     rows: list[dict[str, float]] = []
-    with torch.no_grad(), suppress(gossip.NotFinite):  # one that diverges never gets there
+    with torch.no_grad(), _without_advice(), suppress(gossip.NotFinite):  # one that diverges never gets there
         run = started(config, setup._replace(cost=cost if setup.clock else None))
         while True:
             rows.append(_row(run, target.metric))
@@ -117,6 +118,17 @@ def pilot(config: Mapping[str, Any], target: Target, cost: gossip.Cost | None = 
                 return found
             run.advance()
     return Reached()
+
+
+@contextmanager
+def _without_advice() -> Iterator[None]:
+    """A search tries poor compressors on purpose, so a pilot does not warn that one lags behind."""
+    log = logging.getLogger("gossip.step_size.lag")
+    before, log.disabled = log.disabled, True
+    try:
+        yield
+    finally:
+        log.disabled = before
 
 
 def built(config: Mapping[str, Any]) -> Setup:

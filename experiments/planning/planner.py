@@ -1,13 +1,13 @@
 """`plan(…)`: from a cost and a target to the fastest method, graph and number of local steps."""
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 
 import gossip
 import graphs
 from experiments.config.options import config as checked
 from experiments.planning.candidates import BASELINES, LOOSE_METHODS, METHODS, alike, every, made_graphs, named_graphs
-from experiments.planning.found import Found
+from experiments.planning.found import Found, without_needless_compression
 from experiments.planning.pilot import Target
 from experiments.planning.report import Plan
 from experiments.planning.search import Search
@@ -53,19 +53,19 @@ def plan(
     say("graphs are made for the links, and their rounds timed")
     candidates = entries(search, base, n)
     say(f"there are {len(candidates)} candidates, and pilots of those that may be the fastest")
-    return concluded(search, base, candidates, seeds)
+    return concluded(search, candidates, seeds)
 
 
-def concluded(search: Search, base: Sequence[str], candidates: Iterable[Found], seeds: int, shown: int = SHOWN) -> Plan:
+def concluded(search: Search, candidates: Sequence[Found], seeds: int, shown: int = SHOWN) -> Plan:
     """The plan that the pilots of a search lead to, with so many candidates in its table."""
-    best = search.best(candidates, search.baselines(base), seeds, shown)
+    best = search.best(candidates, search.baselines(candidates), seeds, shown)
     baselines = tuple(f for name in BASELINES for f in best if f.candidate.method == name)
     found = tuple(f for f in best if f.candidate.method not in BASELINES)[:shown]
     return Plan(found, baselines, search.cost, search.target, search.pilots, search.refused)
 
 
 def entries(search: Search, base: Sequence[str], n: int) -> list[Found]:
-    """Every method on every graph, those made for the links and the size of its messages included."""
+    """Every method on every graph, those made for the links and the size of its messages included, and the baselines."""
     cost = search.cost
     compute = cost.first_steps(n).tolist()
     found: list[Found] = []
@@ -76,7 +76,7 @@ def entries(search: Search, base: Sequence[str], n: int) -> list[Found]:
         with suppress(gossip.Incompatible):  # `search.entries` keeps the reason
             made = _made(designed, cost.links, search.messages(ring).largest, compute)
         found += search.entries(every(base, method, named_graphs(n), made))
-    return found
+    return [*without_needless_compression(found), *search.averages(base)]
 
 
 def _made(

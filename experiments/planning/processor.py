@@ -2,17 +2,21 @@
 
 import time
 from collections.abc import Sequence
+from dataclasses import replace
 from statistics import fmean, median
 from typing import Any
 
 import torch
+from hydra.utils import instantiate
 
 import gossip
 import graphs
-from experiments.planning.candidates import METHODS, Candidate
+from experiments.planning.candidates import BASELINES, METHODS, Candidate
 from experiments.runners.building import build
 from experiments.runners.timing import measure, steps
 from gossip.cost.measured import Measured
+from gossip.planning.profile import time_exchange
+from gossip.state.optimizer import sgd
 
 SECONDS, EXCHANGES = 0.3, 50  # that each is measured for
 
@@ -41,8 +45,20 @@ def busy(rank: int, transport: gossip.Transport, base: Sequence[str], step: floa
     plain, sending = processor(*METHODS["D-PSGD"]), _exchange(rank, transport)
     own = {name: max(0.0, processor(*options) - plain) for name, options in METHODS.items() if name != "D-PSGD"}
     shared = max(1.0, step / plain)
-    every = transport.gather({name: shared * (seconds + sending) for name, seconds in ({"D-PSGD": 0.0} | own).items()})
-    return {name: max(each[name] for each in every) for name in METHODS}
+    found = {name: shared * (seconds + sending) for name, seconds in ({"D-PSGD": 0.0} | own).items()}
+    found |= {name: found["D-PSGD"] + seconds for name, seconds in _beyond_an_average(base).items()}
+    every = transport.gather(found)
+    return {name: max(each[name] for each in every) for name in found}
+
+
+def _beyond_an_average(base: Sequence[str]) -> dict[str, float]:
+    """Seconds that the baselines compute longer than an all-reduce. A second worker is simulated, as some skip work alone."""
+    setup = build(Candidate("", "", tuple(base)).config())
+    x, seconds = setup.task.initial(), {}
+    for name, baseline in BASELINES.items():
+        algorithm = instantiate(Candidate("", "", (*baseline.options, *base)).config()["algorithm"])
+        seconds[name] = time_exchange(replace(algorithm, optimizer=sgd), x.numel(), x.device)
+    return {name: max(0.0, each - seconds["all-reduce"]) for name, each in seconds.items()}
 
 
 def _exchange(rank: int, transport: gossip.Transport) -> float:

@@ -36,6 +36,13 @@ class Messages(Timeline):
         """Bytes of the largest message."""
         return max((float(np.max(m.bytes)) * max(1, m.steps) for _, sent in self.rounds for m in sent), default=0.0)
 
+    @property
+    def averaged(self) -> float:
+        """Bytes of the largest tensor that an all-reduce averages; 0 if there is none."""
+        return self.n * max(
+            (float(np.max(m.bytes)) for _, sent in self.rounds for m in sent if m.steps > 1), default=0.0
+        )
+
     def per_round(self, cost: gossip.Cost, local_steps: int = 1, overlap: bool | int = False) -> float:
         """Mean seconds of a round in the long run, if steps and messages cost so much."""
         timeline, laps, k = Timeline(cost, self.n, local_steps, overlap), 1, 0

@@ -28,7 +28,7 @@ class Plan:
 
     Attributes:
         found: fastest first, the best of each method and graph.
-        baselines: what an all-reduce and a parameter server take.
+        baselines: what the methods take that average over all workers.
         cost: seconds of steps and messages.
         target: what was to be reached.
         pilots: how many runs were simulated.
@@ -90,11 +90,12 @@ class Plan:
             seconds = f"{row['seconds']:.3g}" + f" ± {row['spread']:.2g}" * (row["spread"] > 0)  # none of one pilot
             numbers = (row["rounds"], sum(parts), *parts, row["megabytes"])
             lines.append(f"{row['name']:{width}}{seconds:>18}" + "".join(f"{number:>12.3g}" for number in numbers))
+        best = self.best.candidate.name
+        exact = any(f is self.best for f in self.baselines)
+        if self.best.seconds < math.inf:
+            lines += ["", f"Best: {best}." + " It averages over all workers: gossip does not win here." * exact]
         if tied := self.tied():
-            lines += [
-                "",
-                f"May be as fast as {self.best.candidate.name}: {', '.join(tied)}. More pilots (seeds=) would tell.",
-            ]
+            lines.append(f"May be as fast as {best}: {', '.join(tied)}. More pilots (seeds=) would tell.")
         return "\n".join(lines)
 
     def decided(self) -> list[str]:
@@ -138,11 +139,15 @@ def code(node: Any) -> str:
 
     >>> code({"_target_": "gossip.Choco", "compressor": {"_target_": "gossip.TopK", "ratio": 0.05}, "gamma": 0.2})
     'gossip.Choco(compressor=gossip.TopK(ratio=0.05), gamma=0.2)'
+    >>> code({"_target_": "torch.optim.SGD", "_partial_": True, "lr": 0.7})
+    'functools.partial(torch.optim.SGD, lr=0.7)'
     """
     if isinstance(node, Mapping) and "_target_" in node:
         if node["_target_"] == "graphs.as_schedule":
             return code(node["mixing"])
-        given = [f"{k}={code(v)}" for k, v in node.items() if k not in ("_target_", "optimizer") and v is not None]
+        given = [f"{k}={code(v)}" for k, v in node.items() if k[0] != "_" and k != "optimizer" and v is not None]
+        if node.get("_partial_"):
+            return f"functools.partial({', '.join([node['_target_'], *given])})"
         return f"{node['_target_']}({', '.join(given)})"
     return repr(node)
 

@@ -2,7 +2,8 @@
 
 A run takes τ K seconds: seconds of a round times rounds to the target. τ follows from the messages alone. K takes a pilot. But K
 has lower bounds, and a candidate is tried only if τ times the largest may be less than the seconds of the fastest so far. Gossip
-needs as many rounds as exact averages or more, and compression on the same graph saves none, see `Found.informed`.
+needs as many rounds as exact averages or more, and compression on the same graph saves none, see `Found.informed`. DiLoCo may
+need fewer, see `Baseline`.
 
 Candidates that are close after one pilot race: all run with the next seed, until one is ahead of the others. They are compared
 on the same seeds, because some seeds are hard for all.
@@ -132,20 +133,32 @@ class Search:
         """What its rounds send."""
         config = candidate.config()
         found = messages(config, built(config))
-        found.busy = self.exchange.get(candidate.method, min(self.exchange.values(), default=0.0))
+        found.busy = self._busy(candidate.method)
         return found
 
-    def baselines(self, base: Sequence[str]) -> list[Found]:
-        """What exact averages take, each with its best number of local steps."""
+    def _busy(self, method: str) -> float:
+        """Of a method that was not measured, the most of its algorithm with other messages, or else the least of all."""
+        alike = [s for name, s in self.exchange.items() if name.partition(",")[0] == method.partition(",")[0]]
+        return self.exchange.get(method, max(alike, default=min(self.exchange.values(), default=0.0)))
+
+    def averages(self, base: Sequence[str]) -> list[Found]:
+        """The `entries` of the baselines, each with the fastest way to its averages."""
         found = []
-        for name, options in BASELINES.items():
-            entries = self.entries([Candidate(name, "", (*options, *base))])
-            if name == "parameter server":  # of gradients
-                entries = [f for f in entries if f.candidate.local_steps == 1]
-            if entries:  # else there are no links for it
-                first = min(entries, key=lambda f: f.bound)
-                found.append(self.again(first, 1))
+        for name, baseline in BASELINES.items():
+            if any((steps > 1) == baseline.local for steps in self.least):
+                found += self.entries([Candidate(name, "", (*baseline.options, *base))])
         return found
+
+    def _fastest_way(self, candidate: Candidate, sent: Messages | Meetings) -> Candidate:
+        """The candidate with the fastest `by`, if it takes all-reduces and the cost does not time them as a server's."""
+        if not isinstance(sent, Messages) or not sent.averaged or self.cost.average == "server":
+            return candidate
+        return replace(candidate, by=gossip.fastest_average(self.cost, sent.n, sent.averaged))
+
+    def baselines(self, found: Iterable[Found]) -> list[Found]:
+        """Of each baseline among the candidates, the variant that may be the fastest, with a pilot."""
+        firsts = one_of_each_pair(sorted((f for f in found if f.candidate.method in BASELINES), key=lambda f: f.bound))
+        return [ran for f in firsts if (ran := self._pilot(f, FAR * self.least[f.candidate.local_steps]))]
 
     def entries(self, candidates: Iterable[Candidate]) -> list[Found]:
         """Each candidate with each number of local steps, with and without overlap.
@@ -156,6 +169,8 @@ class Search:
         for candidate in candidates:
             try:
                 sent = self.messages(candidate)
+                if (fastest := self._fastest_way(candidate, sent)) is not candidate:
+                    candidate, sent = fastest, self.messages(fastest)
                 if (candidate.method, sent.graph) not in known:
                     found += self._variants(candidate, sent)
                     known.add((candidate.method, sent.graph))
@@ -164,17 +179,21 @@ class Search:
         return found
 
     def _variants(self, candidate: Candidate, sent: Messages | Meetings) -> list[Found]:
-        found = []
-        for steps, least in self.least.items():
-            for overlap in (False,) if candidate.asynchronous or candidate.method in BASELINES else (False, True):
+        found, baseline = [], BASELINES.get(candidate.method)
+        overlaps = baseline.overlaps if baseline else not candidate.asynchronous
+        for steps, rounds in self.least.items():
+            if baseline and (steps > 1) != baseline.local:
+                continue
+            least = FEWER * rounds * (baseline.fewest if baseline else 1.0)
+            for overlap in (False, True) if overlaps else (False,):
                 variant = replace(candidate, local_steps=steps, overlap=overlap, factor=self.factor[steps])
-                found.append(Found(variant, sent, sent.per_round(self.cost, steps, overlap), FEWER * least))
+                found.append(Found(variant, sent, sent.per_round(self.cost, steps, overlap), least))
         return found
 
     def best(self, found: Iterable[Found], baselines: Sequence[Found], seeds: int = 8, shown: int = 5) -> list[Found]:
         """The fastest of each method and graph and the baselines, fastest first. The first has had a pilot of every seed, and the
         others as many as it took to see that they are slower. If fewer than `shown` raced, the next best get a pilot each."""
-        found = list(found)
+        found = [f for f in found if all(f.candidate != ran.candidate for ran in baselines)]
         first, *others = one_of_each_pair(self._raced([*baselines, *self._tried(found, seeds)], seeds))
         raced = [f for f in others if len(f.reached) > 1 or f.candidate.method in BASELINES]
         settled = {f.pair for f in (first, *raced)}  # the others may be faster with other local steps

@@ -50,7 +50,7 @@ def networks() -> dict[str, Callable[[], tuple[int, gossip.Cost]]]:
     lines[0, 2] = lines[2, 0] = 2e5
     return {
         "LAN": lambda: four(latency=1e-4, nic=125e6),
-        "WAN": lambda: four(latency=2e-2, nic=1.25e6),
+        "slow links": lambda: four(latency=2e-2, nic=1.25e6),
         "asymmetric": lambda: four(nic=1.25e6, nic_in=12.5e6),
         "slow host": lambda: four(slow=5.0),
         "slow link": lambda: four(bandwidth=lines.tolist()),
@@ -88,9 +88,9 @@ def studied(name: str, memory: Memory) -> str:
     options, search = (*OPTIONS, f"n={n}"), Search(cost, Target(0.9), pilot=memory)
     search.exact(options)
     candidates = entries(search, options, n)
-    choices = [concluded(search, options, candidates, SEEDS, shown=1).best]
+    choices = [concluded(search, candidates, SEEDS, shown=1).best]
     search.seed = SWEPT
-    choices.append(concluded(search, options, candidates, SEEDS, shown=1).best)
+    choices.append(concluded(search, candidates, SEEDS, shown=1).best)
     search.seed = FRESH
     ring = next(f for f in candidates if f.candidate.name == "D-PSGD, ring")
     ours, best, naive = (search.again(replace(f, reached=()), SEEDS).seconds for f in (*choices, ring))

@@ -33,9 +33,9 @@ def candidates(search: Search, options: Sequence[str], n: int) -> tuple[Found, l
     """The planner's choice, and all candidates that are not far slower, each with a pilot."""
     search.exact(options)
     every = entries(search, options, n)
-    plan = concluded(search, options, every, SEEDS, shown=1)
+    plan = concluded(search, every, SEEDS, shown=1)
     choice, limit = plan.best, FAR * plan.best.seconds
-    every = [f for f in (*every, *plan.baselines) if f.bound <= limit]
+    every = [f for f in every if f.bound <= limit]
     tried = [search.again(replace(f, reached=(), luck=1.0), 1) for f in every]
     return choice, [f for f in tried if f.seconds <= limit]
 

@@ -10,7 +10,7 @@ import gossip
 import graphs
 from experiments.planning import planner
 from experiments.planning.candidates import Candidate
-from experiments.planning.found import Found
+from experiments.planning.found import Found, without_needless_compression
 from experiments.planning.pilot import Reached, Target
 from experiments.planning.search import Search
 from experiments.planning.timed import round_seconds
@@ -44,6 +44,21 @@ def test_a_pilot_bounds_the_rounds_of_what_is_no_easier(other, rounds):
 
 def test_compression_tells_nothing_about_a_run_without():
     assert entry().informed(entry("CHOCO, signs"), 40).least == 1
+
+
+def test_gossip_tells_nothing_about_a_method_without_a_graph():
+    ring, diloco, narrow = entry(), entry("DiLoCo", ""), entry("DiLoCo, 8 bits", "")
+    diloco.messages.graph = narrow.messages.graph = ring.messages.graph  # the default of their configs
+    assert [diloco.informed(ring, 40).least, narrow.informed(diloco, 40).least] == [1, 40]
+
+
+def test_compression_that_saves_no_time_gets_no_pilot():
+    found = [entry("CHOCO, signs", per_round=0.5), entry("D-PSGD, 16 bits", per_round=0.999), entry()]
+    found.append(entry("D-PSGD, 16 bits", per_round=0.999, overlap=True))
+    for f, size in zip(found, (1, 16, 32, 16)):
+        f.messages.largest = size
+    kept = [f.candidate.name for f in without_needless_compression(found)]
+    assert kept == ["D-PSGD, ring", "D-PSGD, 16 bits, ring, overlap", "CHOCO, signs, ring"]
 
 
 def raced(rounds, seeds=8, say=print, slower=1.0):

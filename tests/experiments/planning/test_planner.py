@@ -1,7 +1,9 @@
 """The planner: its seconds are those of the timeline, its choice is that of trying everything, and its file runs as it stands."""
 
+import functools
 import json
 import math
+from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
@@ -13,7 +15,7 @@ import graphs
 from experiments import calibrate
 from experiments import plan as command
 from experiments.config.cost_file import exchange_seconds
-from experiments.planning.candidates import METHODS, Candidate, every, made_graphs, named_graphs
+from experiments.planning.candidates import BASELINES, METHODS, Candidate, every, made_graphs, named_graphs
 from experiments.planning.check import check
 from experiments.planning.found import Found
 from experiments.planning.pilot import Reached, Target, pilot, reached
@@ -44,7 +46,7 @@ def test_seconds_of_a_round_are_those_of_the_timeline(words):
 @pytest.mark.slow
 def test_no_overlap_hides_the_processor_time_of_an_exchange():
     search = Search(WAN, Target(0.9), exchange={"D-PSGD": 0.1, "CHOCO, signs": 0.3})
-    for method, seconds in (("CHOCO, signs", 0.3), ("all-reduce", 0.1)):
+    for method, seconds in (("CHOCO, block signs", 0.3), ("all-reduce", 0.1)):  # the file of an earlier release
         sent = search.messages(Candidate(method, "", (*QUADRATIC, "topology=ring")))
         assert sent.per_round(WAN, 4, True) == pytest.approx(4 * 0.01 + seconds)
         assert sum(sent.parts(WAN, 4, True).values()) == pytest.approx(4 * 0.01 + seconds)
@@ -57,7 +59,7 @@ def test_every_method_has_the_processor_time_of_its_exchange(tmp_path, monkeypat
     transport = gossip.connect(0, 1, f"file://{tmp_path}/store")
     found = busy(0, transport, ("task=quadratic", "n=1"), step=0.01)
     gossip.disconnect()
-    assert found.keys() == METHODS.keys()
+    assert found.keys() == METHODS.keys() | BASELINES.keys()
     assert min(found.values()) == found["D-PSGD"] > 0
 
 
@@ -98,8 +100,12 @@ def test_options_that_rule_out_a_method_leave_the_others(monkeypatch):
     monkeypatch.setattr("experiments.planning.planner.METHODS", {"D-PSGD": METHODS["D-PSGD"]})
     search = Search(gossip.Cost(gossip.work.Slow(gossip.work.Constant(0.01), 5, (1,))), Target(0.9))
     search._exact, search.factor = {1: Reached(10, 1)}, {1: 1.0}
-    assert {f.candidate.method for f in entries(search, (*QUADRATIC, "nonfinite=skip"), 4)} == {"D-PSGD"}
-    assert "another clock than lockstep" in search.refused["AD-PSGD, ring"]
+    assert {f.candidate.method for f in entries(search, (*QUADRATIC, "nonfinite=skip"), 4)} == {
+        "D-PSGD",
+        "all-reduce",
+        "parameter server",
+    }
+    assert "clock=asynchronous cannot be used with nonfinite=skip" in search.refused["AD-PSGD, ring"]
 
 
 def test_a_run_that_never_gets_there_or_breaks_has_not_reached_its_target():
@@ -170,6 +176,30 @@ def test_the_first_is_what_trying_everything_finds(planned, part):
         config = entry.candidate.config(evaluate_every=max(1, round(entry.least / 8)))
         seconds[entry.candidate.name] = entry.per_round * pilot(config, target).rounds
     assert planned.found[0].seconds <= 1.02 * min(seconds.values())
+
+
+def test_every_baseline_is_in_the_table_with_the_fastest_average(planned):
+    assert [f.candidate.method for f in planned.baselines] == list(BASELINES)
+    for f in planned.baselines:
+        config = Candidate("", "", tuple(f.candidate.words()), local_steps=f.candidate.local_steps).config()
+        assert config["algorithm"] == f.candidate.config()["algorithm"]
+        if f.candidate.method not in ("DiLoCo, 8 bits", "parameter server"):
+            assert config["algorithm"]["by"] == "direct"
+        known = {"gossip": gossip, "graphs": graphs, "torch": torch, "functools": functools}
+        algorithm = eval(wrapped(f).partition("(optimizer, ")[2].partition(", graphs.")[0], known)
+        assert type(algorithm).__name__ == config["algorithm"]["_target_"].removeprefix("gossip.")
+    exact = planned.baselines[0]
+    fastest = gossip.seconds_per_round(WAN, graphs.ring(4), exact.messages.averaged, all_reduce="fastest")
+    assert exact.per_round == pytest.approx(fastest)
+    assert fastest < gossip.seconds_per_round(WAN, graphs.ring(4), exact.messages.averaged, all_reduce="ring") / 2
+
+
+def test_the_plan_says_when_gossip_does_not_win(planned):
+    first = min(planned.baselines, key=lambda f: f.seconds)
+    for factor, wins in ((0.01, False), (100, True)):
+        table = str(replace(planned, found=tuple(replace(f, luck=factor) for f in planned.found)))
+        assert (f"Best: {first.candidate.name}. It averages over all workers: gossip does not win" in table) == wins
+        assert ("gossip does not win" in table) == wins
 
 
 def test_half_the_latency_halves_the_messages_of_empty_links():
