@@ -31,6 +31,7 @@ GROUPS = (
     "models",
     "large",
     "peers",
+    "race",
     "scale",
     "spectra",
     "startup",
