@@ -123,6 +123,37 @@ def test_processes_have_the_simulation_s_run_under_all_planned_faults(options, t
     assert [row["workers"] for row in record.rows] == [5] * 3 + [4] * 10
 
 
+class Counting:
+    """Each worker's gradient is −1 at every step. Worker 2 kills its process in step 5, which no plan foresees."""
+
+    batch_size = size = None
+
+    def __init__(self, n):
+        self.n = n
+
+    def initial(self):
+        return torch.zeros(3, dtype=torch.float64)
+
+    def gradient(self, x, workers, step):
+        if (int(workers), step) == (2, 5):
+            os.kill(os.getpid(), signal.SIGKILL)
+        return -torch.ones_like(x), torch.zeros(1)
+
+    def evaluate(self, x):
+        return {"moved": x.mean(1)}
+
+
+def test_after_an_unplanned_death_every_worker_takes_each_step_once(tmp_path):
+    """All models move alike, so exchanges change nothing, and only a step that is repeated or left out would show."""
+    config = configs.config(*COMMAND, "topology=ring", "launch=workers", "faults=list", f"evaluate_every={ROUNDS}")
+    models = train.run(config | {"task": {"_target_": f"{__name__}.Counting", "n": N}}, tmp_path, keep=True)[-1]
+    x = torch.zeros(3, dtype=torch.float64)
+    algorithm = gossip.DPSGD(gossip.scheduled(SGD, COSINE))
+    *_, alone = gossip.simulate(lambda x, *_: -torch.ones_like(x), algorithm, graphs.complete(1), ROUNDS, x0=x)
+    same(models[[0, 1, 3, 4]], alone.x.expand(4, -1))
+    assert "worker 2 lost at round" in records.read(tmp_path).status["reason"]
+
+
 @pytest.mark.parametrize("launch", ["here", pytest.param("workers", marks=pytest.mark.slow)])
 def test_a_checkpoint_on_the_static_graph_of_earlier_releases_resumes_on_its_schedule(launch, tmp_path, recwarn):
     """They replaced any schedule by the topology after a fault. A run whose schedule is that topology saves the same."""

@@ -57,7 +57,7 @@ class MemberRun(FaultyRun):
         """Connect to the other founders. A worker that was restarted, or is dead in the checkpoint, waits for its return."""
         own, membership = self.process.worker, self.process.membership
         self.engine = self.make_engine(x, gossip.Network(graphs.static(torch.ones(1, 1))))
-        self.member = _LaunchedMember(self)
+        self.member, self.losses = _LaunchedMember(self), torch.full((1,), math.nan)
         self._first_round = self.resumed  # pauses before it are over
         if self.process.restarts or own not in self._founders:
             self._await_return()
@@ -149,8 +149,10 @@ class MemberRun(FaultyRun):
 
     def connect_view(self, view: View) -> gossip.Network:
         """The network of a view. Rounds that the timeline has not read yet are lost with the former one."""
-        self.transport, self.watch = view.transport, None
-        return self.connect(view.workers, view.schedule)
+        self.transport, self.watch, losses = view.transport, None, self.losses
+        net = self.connect(view.workers, view.schedule)
+        self.losses = losses
+        return net
 
     # -- the interface `Worker` ------------------------------------------------------------------------------------
 
@@ -214,22 +216,15 @@ class _LaunchedMember(LockstepMember):
         self._owner = run
 
     def restrict(self, workers: tuple[int, ...], statuses: Statuses) -> Remains:
-        run = self._owner
-        rounds = {
-            w: max(status.step - (status.phase == "interrupted"), 0) // run.local_steps
-            for w, status in statuses.items()
-            if status
-        }
-        latest = math.ceil(max(status.step for status in statuses.values() if status) / run.local_steps)
+        run, known = self._owner, {worker: status for worker, status in statuses.items() if status}
+        latest = math.ceil(max(status.step for status in known.values()) / run.local_steps)
         left = run.restrict(workers, latest)
-        if not rounds.keys() & left.workers:  # the largest part of the graph has no model
-            left = run.restrict(tuple(rounds), latest)
-        # Before the processes connect, and by all of them: whoever reports a loss may be the next to die.
+        if known.keys().isdisjoint(left.workers):  # the largest part of the graph has no model
+            left = run.restrict(tuple(known), latest)
+        # All processes report, and before they connect: any of them may die next, and the rest must agree on who has returned.
         if lost := sorted(set(self.membership.members) - set(statuses)):
-            run.report_loss(lost, left, min(rounds.values()))
+            completed = min(status.step - (status.phase == "interrupted") for status in known.values())
+            run.report_loss(lost, left, max(completed, 0) // run.local_steps)
+        if returned := [worker for worker in left.workers if worker not in known]:
+            run.report_return(returned, latest)
         return left
-
-    def restore(self, view: View) -> None:
-        if view.newcomers:
-            self._owner.report_return(list(view.newcomers), view.step // self._owner.local_steps)
-        super().restore(view)
