@@ -341,7 +341,8 @@ def consensus(
     check(algorithm, schedule, force=force)
     net = Network(schedule, seed=seed)
     rows = _mixable(x.detach()).reshape(len(x), -1).clone(memory_format=torch.contiguous_format)
-    algorithm = dataclasses.replace(prepare(algorithm, schedule, rows.shape[1]))  # drops the watch of training runs
+    prepared: Any = prepare(algorithm, schedule, rows.shape[1])
+    algorithm = dataclasses.replace(prepared)  # drops the watch of training runs
     state = algorithm.init(rows, net)
     momentum = Momentum([rows], schedule(0)) if accelerated else None
     distances = []

@@ -47,7 +47,7 @@ class NearestRounding:
 
     def __call__(self, x: Tensor, key: Tensor | None = None) -> Blocks:
         """Compress each row of (m, d)."""
-        return round_blocks(checked_rows(x), self.bucket, int(self.bits), _WIDTHS[self.bits])
+        return round_blocks(checked_rows(x), self.bucket, self.bits, _WIDTHS[self.bits])
 
     gamma = 1.0
 

@@ -5,6 +5,7 @@ A pass over a tile evicts Python's code from the cache, which makes every call s
 
 from __future__ import annotations
 
+import operator
 from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import NamedTuple
@@ -69,7 +70,8 @@ def round_blocks(x: Tensor, bucket: int | None, bits: int = 1, width: float = 2.
 
     In a bucket of mean magnitude μ, Δ = min(`width` · ‖x‖₂² / ‖x‖₁, 2 μ). With one bit it is always 2 μ.
     """
-    form, packed = Form(x.shape[1], 2**bits, 2**bits - 1, 2, bucket, x.dtype), []
+    base = 2 ** operator.index(bits)  # also of NumPy's integers
+    form, packed = Form(x.shape[1], base, base - 1, 2, bucket, x.dtype), []
 
     def measure(y: Tensor) -> Tensor:
         codes, spans = _encode(y, form, width)
@@ -92,13 +94,12 @@ def _encode(x: Tensor, form: Form, width: float) -> tuple[Tensor, Tensor]:
     with np.errstate(over="ignore", invalid="ignore"):  # `in_range` scales or refuses such rows afterwards
         for stretch in stretches(d, form.bucket, tile_width(m, d, device=device)) if m else ():
             for rows, own, out in zip(x.split(height), spans.split(height), packed.split(height)):
-                data, shape = as_array(out), None
+                data, rounder = as_array(out), None
                 for start, part, span in zip(stretch.starts(), stretch.parts_of(rows), stretch.scales_of(own)):
-                    if part.shape != shape:
-                        shape = part.shape
-                        rounder = cached(Rounder, shape, form.base, width, spans.dtype, device)
+                    if rounder is None or part.shape != rounder.shape:
+                        rounder = cached(Rounder, part.shape, form.base, width, spans.dtype, device)
                     rounder.round(part, span)
-                    rounder.packer.pack(data, start, shape[1] * shape[2], d)
+                    rounder.packer.pack(data, start, rounder.codes.shape[1], d)
     return packed, spans
 
 
@@ -106,7 +107,7 @@ class Rounder:
     """Rounds tiles of one shape (r, buckets, size) to codes below `base`, in the buffer of its `packer`."""
 
     def __init__(self, shape: torch.Size, base: int, width: float, dtype: torch.dtype, device: torch.device) -> None:
-        rows, count, size = shape
+        rows, count, size = self.shape = shape
         self.base, self.width, self.size, self.cpu = base, width, size, device.type == "cpu"
         self.packer = Packer(rows, count * size, base, device)
         self.y = torch.empty(shape, dtype=dtype, device=device)
