@@ -13,7 +13,7 @@ COMMANDS = {
     "plan": ("experiments.plan", "choose a method and a graph for a network"),
     "data": ("experiments.data", "show or save how data are split among workers"),
     "watch": ("experiments.watch", "follow a run or a sweep"),
-    "export": ("experiments.export", "write the average model of a checkpoint as a state dict"),
+    "export": ("experiments.export", "write the averaged model of a checkpoint as a state dict"),
     "calibrate": ("experiments.calibrate", "measure compute and link times for simulations"),
     "store": ("gossip.membership.store", "run the store at which elastic workers meet"),
     "doctor": ("experiments.doctor", "check the devices and the network of a machine or a cluster"),

@@ -26,7 +26,7 @@ USAGE = """gossip-sgd watch [FOLDER] [option=value …]
 Shows how far the runs in FOLDER (runs/latest) have come, while they run in other processes, and ends with them. Ctrl-C ends the
 view, never the runs.
 
-metric=…    the runs are ranked by it (the accuracy of the average model, or what comes near)
+metric=…    the runs are ranked by it (by default the accuracy of the averaged model)
 every=2     seconds between two looks
 once=true   one look; so it is without a terminal
 """

@@ -472,7 +472,7 @@ def _connect(kind: Callable[..., Network], seed: int, integrity: bool, backgroun
 
 
 def average_(optimizer: WrappedOptimizer) -> None:
-    """Give every rank's model the exact average of all, in place; every rank must call it.
+    """Replace every rank's model by the exact average of all models. Every rank must call it.
 
     .. math:: x_i ← \\frac1n Σ_j x_j
 
