@@ -96,7 +96,8 @@ def figure(needs: Mapping[str, Need], n: int) -> "Figure":
                 panel.plot(rate, 1e3 * latency, "o", color="black", markersize=4)
                 label = f"{place}\n×{_gain_at(gain, latency, rate):.2g}"
                 side = "right" if rate > 1e9 else "center"
-                panel.annotate(label, (rate, 1e3 * latency), (0, 5), textcoords="offset points", fontsize=8, ha=side)
+                text = panel.annotate(label, (rate, 1e3 * latency), (0, 6), textcoords="offset points", ha=side)
+                text.set(fontsize=8, bbox={"color": "white", "alpha": 0.85, "pad": 1}, zorder=6)
             panel.set(xscale="log", yscale="log")
             panel.set_title(f"{name}, against {rival}", fontsize="small")
         row[0].set_ylabel("latency, ms one way")
