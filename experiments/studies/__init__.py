@@ -116,23 +116,6 @@ def search_best_first(
     return tried[values.index(max(values))]
 
 
-def coordinate_search(value: Callable[[dict[str, Any]], float], start: Mapping[str, Any]) -> dict[str, Any]:
-    """Options of which no number can be halved or doubled to raise `value`. Strings stay as they are.
-
-    Options depend on each other, so they are searched in turn until a whole pass gains nothing. `value` should keep its results.
-
-    >>> coordinate_search(lambda o: min(o["p"], 4) - abs(o["lr"] - o["p"]) / 2, {"lr": 1.0, "p": 1.0})
-    {'lr': 4.0, 'p': 4.0}
-    """
-    options, numbers = dict(start), [key for key in start if not isinstance(start[key], str)]
-    while True:
-        before = value(options)
-        for key in numbers:
-            options[key] = climbed(lambda x, key=key: value(options | {key: x}), options[key])
-        if not value(options) > before:
-            return options
-
-
 def tuned(folder: Path, run: Callable[[float, int, Path | None], Result], metric: str, lr: float) -> None:
     """Search a method's learning rate, from `lr` on, then record its runs with it under `folder`.
 

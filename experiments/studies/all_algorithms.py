@@ -1,19 +1,21 @@
-"""Every algorithm on two graphs, tuned at equal gradients and at equal bytes.
+"""Every algorithm with the same means and the same number of tuning runs, at equal gradients and at equal bytes.
 
 A small neural network on digits, split by Dirichlet(0.1) over 16 workers. With `fashion` the same on Fashion-MNIST at half its
-resolution, on the ring alone. There are two budgets: 200 gradients per worker, and the bytes of 40 models per worker, however
-many steps that takes. For every algorithm, graph and budget, the learning rate and the options that decide the method are
-searched by halving and doubling, on a seed that no reported run uses. Then three seeds run.
+resolution. There are two budgets: 100 gradients per worker, and the bytes of 20 models per worker, however many steps that takes.
+The learning rate falls linearly as the budget is spent. For every algorithm and budget, 10 runs search the learning rate, the
+momentum and the options that decide the method, by the accuracy on the training data with a seed that no reported run uses. Then
+three seeds run.
 
 python -m experiments.studies.all_algorithms [fashion] [ALGORITHM ...]
 
-With names, such as Choco BEER, only these rows are computed; the others are those of the manual. Scores and figure are written to
-`runs/all_algorithms`. Finished runs are kept there too, so an interrupted study continues; delete the folder after changing code.
+With names, such as Choco BEER, only these rows are computed; the other rows of digits are those of the manual. Scores and figure
+are written to `runs/all_algorithms`. Finished runs are kept there too, so an interrupted study continues; delete the folder after
+changing code.
 """
 
 import dataclasses
 import math
-from collections.abc import Mapping
+from collections.abc import Callable, Iterator, Mapping
 from functools import cache, partial
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -27,20 +29,25 @@ from experiments.data.partition import dirichlet
 from experiments.data.tasks import digits, fashion
 from experiments.data.tasks.supervised import Supervised
 from experiments.runners.pool import parallel_map
-from experiments.studies import SEEDS, TUNING, command, coordinate_search, ranking, remembered
+from experiments.studies import SEEDS, TUNING, Options, command, ranking, remembered, search_best_first
 from experiments.studies.ranking import BUDGETS, MODELS, STEPS, Score
 
 N = 16
 MAX_ROUNDS = 100_000  # in which a method must have spent its bytes
+TRIALS = 10  # runs that tune an algorithm for a graph and a budget
+MOMENTA = {0.0: 1.0, 0.5: 0.5, 0.9: 0.125}  # each with the share of the learning rate at which its search starts
+STAGES = 20  # in which the learning rate falls while the gradients are spent
+LEAST_RATE = 0.01  # as a share of the first; some algorithms divide by the learning rate
 FOLDER = Path("runs/all_algorithms")
 GRAPHS = {
+    "none": graphs.as_schedule(graphs.complete(N)),  # for algorithms that average over all workers
     "ring": graphs.as_schedule(graphs.ring(N)),
     "one-peer": graphs.one_peer_exponential(N),
     "tree": graphs.as_schedule(graphs.relay_tree(N)),  # for algorithms that accept neither of the first two
     "CECA": graphs.one_peer_ceca(N),
 }
 COMPRESSORS = {
-    "sign": gossip.Sign(),
+    "sign": gossip.Sign(bucket=256),
     "top 1/32": gossip.TopK(1 / 32, chunk=4096),
     "top 1/128": gossip.TopK(1 / 128, chunk=4096),
     **{f"{bits} bits": gossip.LInf(bits, bucket=512) for bits in (2, 4, 8)},
@@ -52,42 +59,51 @@ class Search:
     """How an algorithm is run and tuned.
 
     Attributes:
-        start: start values of tuned fields, besides lr = 0.4 and gamma = 0.5. "outer" is the outer optimizer's learning rate.
-        compressors: the candidates of `COMPRESSORS`, if the algorithm takes one.
+        start: start values of tuned fields, besides lr = 1.6 and gamma = 1. "outer" is the outer optimizer's learning rate.
+        choices: the candidates of tuned fields that are no numbers. The compressor's are by default the signs of `COMPRESSORS`.
+        momentum: the field of an algorithm that has momentum of its own, in place of the local optimizer's.
         local_steps: per round.
         gradients: how many all workers together use in a step.
-        sparing: a second start, for options that trade bytes for gradients. The search finds only local optima.
+        sparing: other start values when bytes are the budget, for options that trade bytes for gradients.
     """
 
     start: Mapping[str, float] = dataclasses.field(default_factory=dict)
-    compressors: tuple[str, ...] = ("sign",)
+    choices: Mapping[str, tuple[str, ...]] = dataclasses.field(default_factory=dict)
+    momentum: str | None = None
     local_steps: int = 1
     gradients: int = N
     sparing: Mapping[str, float] = dataclasses.field(default_factory=dict)
 
 
 SEARCHES = {
-    "APIBCD": Search({"pull": 1.0}, gradients=1),
-    "AdaGossip": Search({"lr": 0.8, "gamma": 0.02}),
-    "DAMSGrad": Search({"lr": 0.0125}),
-    "DFedSAM": Search({"rho": 0.05}, gradients=2 * N),
+    "APIBCD": Search({"pull": 0.5}, gradients=1),
+    "AdaGossip": Search({"gamma": 0.04}),
+    "DAMSGrad": Search({"lr": 0.05}, momentum="beta1"),
+    "DFedSAM": Search({"rho": 0.0125}, gradients=2 * N),
     "DPSGD-accelerated": Search({"gossip_steps": 8}, sparing={"gossip_steps": 2}),
-    "DeMo": Search({"lr": 0.0125}, ("top 1/128", "sign")),
-    "DiLoCo": Search({"outer": 0.7}, local_steps=5),
-    "ECDPSGD": Search(compressors=("8 bits",)),  # diverges with fewer
+    "DeMo": Search({"lr": 0.05}, {"compressor": ("top 1/128", "sign")}),
+    "DecentLaM": Search(momentum="beta"),
+    "DeepSqueeze": Search({"gamma": 0.25}),
+    "DiLoCo": Search({"lr": 0.8, "outer": 0.7}, {"message_dtype": ("int8", "float32")}, local_steps=5),
+    "ECDPSGD": Search(choices={"compressor": ("8 bits",)}),  # diverges with fewer
     "GTHSGD": Search({"beta": 0.5}, gradients=2 * N),
     "GradientTracking-accelerated": Search({"gossip_steps": 8}, sparing={"gossip_steps": 2}),
-    "KGT": Search(local_steps=5),
-    "LEAD": Search({"gamma": 0.25}, ("2 bits", "4 bits")),
-    "MoniquaSGD": Search({"theta": 8.0}),
-    "NoLoCo": Search({"outer": 0.7}, local_steps=5),
-    "ProxSkip": Search({"lr": 0.2, "p": 0.5}, sparing={"p": 1 / 32}),
-    "QGAdam": Search({"lr": 0.0125}),
-    "RandomWalk": Search({"lr": 0.1}, gradients=1),
-    "SparseLoCo": Search({"outer": 1.0}, ("top 1/32", "sign"), local_steps=5),
+    "KGT": Search({"lr": 0.8}, local_steps=5),
+    "LEAD": Search({"lr": 0.8}, {"compressor": ("4 bits", "2 bits")}),
+    "MomentumTracking": Search(momentum="beta"),
+    "MoniquaSGD": Search({"theta": 16.0}),
+    "NoLoCo": Search({"lr": 0.8, "outer": 0.7}, local_steps=5),
+    "PowerGossip": Search({"rank": 4}, sparing={"rank": 2}),
+    "PowerSGD": Search({"rank": 4}, sparing={"rank": 2}),
+    "ProxSkip": Search({"lr": 0.8, "p": 1.0}, sparing={"p": 1 / 16}),
+    "QGAdam": Search({"lr": 0.05}, momentum="beta1"),
+    "QGDSGDm": Search(momentum="beta"),
+    "RandomWalk": Search({"lr": 0.4}, gradients=1),
+    "SparseLoCo": Search({"lr": 0.8, "outer": 1.0}, {"compressor": ("top 1/32", "sign")}, local_steps=5),
     "Walkman": Search({"lr": 0.2}, gradients=1),
 }
 ELSEWHERE = {"PrivateSGD", "Decor", "RobustGossip"}  # their accuracy depends on their noise or their rule
+ALSO_ONE_PEER = {"DPSGD", "MomentumTracking", "MoniquaSGD", "NoLoCo"}  # one of each kind that accepts that graph
 NAMES = sorted({*gossip.algorithms.__all__, *SEARCHES} - ELSEWHERE)
 
 
@@ -108,42 +124,67 @@ class Method(NamedTuple):
         """How it is run and tuned."""
         return SEARCHES.get(self.name, Search())
 
-    def starts(self) -> list[dict[str, Any]]:
-        """The options from which the search starts: one set for each compressor, or the usual and the sparing one."""
+    def starts(self, budget: str = "gradients") -> list[Options]:
+        """The first trials, one for each momentum."""
         fields = {field.name for field in dataclasses.fields(self.algorithm)}
-        start = {"lr": 0.4, **({"gamma": 0.5} if "gamma" in fields else {}), **self.search.start}
-        if "compressor" in fields:
-            return [{**start, "compressor": name} for name in self.search.compressors]
-        return [start, {**start, **self.search.sparing}] if self.search.sparing else [start]
+        start: Options = {"lr": 1.6, "momentum": 0.0}
+        start |= {key: value for key, value in (("gamma", 1.0), ("compressor", "sign")) if key in fields}
+        start |= {key: first for key, (first, *_) in self.search.choices.items()}
+        start |= {**self.search.start, **(self.search.sparing if budget == "bytes" else {})}
+        return [start | {"lr": start["lr"] * share, "momentum": momentum} for momentum, share in MOMENTA.items()]
 
-    def made(self, lr: float, **options: Any) -> gossip.Algorithm:
-        """The algorithm with these options."""
+    def neighbours(self, options: Options) -> Iterator[Options]:
+        """The valid options that differ in one: a number is doubled or halved, or another choice is made."""
+        for key, value in options.items():
+            if key == "momentum":
+                changes = [{key: m, "lr": options["lr"] * share / MOMENTA[value]} for m, share in MOMENTA.items()]
+            elif isinstance(value, str):
+                changes = [{key: choice} for choice in self.search.choices.get(key, ())]
+            else:
+                changes = [{key: 2 * value}, {key: value // 2 if isinstance(value, int) else value / 2}]
+            for change in changes:
+                try:
+                    self.made(**options | change)
+                except ValueError:  # beyond its range
+                    continue
+                yield options | change
+
+    def made(
+        self, lr: float, momentum: float = 0.0, left: Callable[[], float] = lambda: 1.0, **options: Any
+    ) -> gossip.Algorithm:
+        """The algorithm with these options. Its learning rate is `lr` times the share of the budget that is `left()`."""
         options |= dict.fromkeys(self.name.split("-")[1:], True)
-        if "gossip_steps" in options:
-            options["gossip_steps"] = int(options["gossip_steps"])
         if "compressor" in options:
             options["compressor"] = COMPRESSORS[options["compressor"]]
+        if options.get("message_dtype") == "float32":
+            options["message_dtype"] = None
         if "outer" in options:
             options["outer"] = partial(self.algorithm.outer, lr=options["outer"])
-        return self.algorithm(optimizer=partial(torch.optim.SGD, lr=lr), **options)
+        if self.search.momentum:
+            options[self.search.momentum], momentum = momentum, 0.0
+        decay = partial(torch.optim.lr_scheduler.LambdaLR, lr_lambda=lambda step: max(left(), LEAST_RATE))
+        optimizer = gossip.scheduled(partial(torch.optim.SGD, lr=lr, momentum=momentum), decay)
+        return self.algorithm(optimizer=optimizer, **options)
 
     def train(self, task: Supervised, budget: str, seed: int, options: Mapping[str, Any]) -> gossip.Record:
         """The last round within the budget. Bytes are read from the meter."""
-        steps = self.search.local_steps
-        simulate = partial(
-            gossip.simulate, task, self.made(**options), GRAPHS[self.graph], local_steps=steps, seed=seed
-        )
+        steps, spent, last = self.search.local_steps, 0.0, None
+        rounds = STEPS * N // (steps * self.search.gradients) if budget == "gradients" else MAX_ROUNDS
+        algorithm, every = self.made(left=lambda: 1 - spent, **options), max(1, N // self.search.gradients)
         if budget == "gradients":
-            rounds = STEPS * N // (steps * self.search.gradients)
-            return next(simulate(rounds, every=rounds))
-        last = None
-        for record in simulate(MAX_ROUNDS):
-            if record.bits > MODELS * N * 32 * task.layout.d:
-                if last is None:
-                    raise ValueError(f"One round of {self.name} sends more than {MODELS} models. Exchange less.")
-                return last
+            every = max(1, rounds // STAGES)
+        for record in gossip.simulate(
+            task, algorithm, GRAPHS[self.graph], rounds, every=every, local_steps=steps, seed=seed
+        ):
+            spent = record.round / rounds if budget == "gradients" else record.bits / (MODELS * N * 32 * task.layout.d)
+            if spent > 1:
+                break
             last = record
-        raise RuntimeError(f"{self.name} has not spent its bytes after {MAX_ROUNDS} rounds. Compress less.")
+        if last is None:
+            raise ValueError(f"One round of {self.name} sends more than {MODELS} models. Exchange less.")
+        if last.round == MAX_ROUNDS:
+            raise RuntimeError(f"{self.name} has not spent its bytes after {MAX_ROUNDS} rounds. Compress less.")
+        return last
 
     def run(self, budget: str, seed: int, options: Mapping[str, Any]) -> dict[str, float] | None:
         """Accuracy of the workers' models and of their average in percent, and gradients per worker; None if the run failed."""
@@ -153,7 +194,7 @@ class Method(NamedTuple):
             task = problem(self.data, seed)
             try:
                 last = self.train(task, budget, seed, options)
-            except ValueError:  # an option beyond its range, divergence, or models further apart than Moniqua's θ
+            except ValueError:  # divergence, or models further apart than Moniqua's θ
                 return None
             if not last.x.isfinite().all():
                 return None
@@ -165,28 +206,28 @@ class Method(NamedTuple):
                 "gradients": gradients,
             }
 
-        return remembered(FOLDER / "ends.jsonl", f"{' '.join(self)} {budget} {seed} {options}", compute)
+        return remembered(FOLDER / "runs.jsonl", f"{' '.join(self)} {budget} {seed} {options}", compute)
 
-    def tuned(self, budget: str) -> dict[str, Any]:
-        """The best options on the tuning seed."""
+    def tuned(self, budget: str) -> Options:
+        """The best options of `TRIALS` runs with the tuning seed."""
 
-        def accuracy(options: dict[str, Any]) -> float:
+        def accuracy(options: Options) -> float:
             # θ must bound the distances of other seeds as well, so it needs a margin
-            if "theta" in options and not self.run(budget, TUNING, options | {"theta": options["theta"] / 2}):
-                return -math.inf
-            end = self.run(budget, TUNING, options)
+            end = self.run(budget, TUNING, options | ({"theta": options["theta"] / 2} if "theta" in options else {}))
             return end["workers"] if end else -math.inf
 
-        return max((coordinate_search(accuracy, start) for start in self.starts()), key=accuracy)
+        return search_best_first(accuracy, self.starts(budget), self.neighbours, TRIALS)
 
-    def score(self, budget: str, options: dict[str, Any]) -> Score:
+    def score(self, budget: str, options: Options) -> Score:
         """The reported seeds with these options."""
         return Score(self.name, self.graph, budget, options, [self.run(budget, seed, options) for seed in SEEDS])
 
 
 def problem(data: str, seed: int) -> Supervised:
-    """32 hidden units: 2,410 parameters for digits, 6,634 for Fashion-MNIST."""
+    """32 hidden units: 2,410 parameters for digits, 6,634 for Fashion-MNIST. The tuning seed is tested on the training data."""
     train, test = samples(data)
+    if seed == TUNING:
+        test = train
     model = partial(models.mlp, train[0].shape[1], 10, hidden=[32])
     return Supervised(model, train, test, partial(dirichlet, alpha=0.1), N, seed=seed)
 
@@ -203,7 +244,7 @@ def samples(data: str) -> Any:
 
 
 def methods(name: str, data: str) -> list[Method]:
-    """The algorithm on the usual graphs that it accepts, or else on a special one."""
+    """The algorithm on the ring, or else on the first graph that it accepts; on "none" if it uses no graph."""
 
     def fits(graph: str) -> bool:
         method = Method(name, graph, data)
@@ -214,8 +255,10 @@ def methods(name: str, data: str) -> list[Method]:
             return False
         return True
 
-    usual = ("ring", "one-peer") if Method(name, "ring", data).algorithm.requires and data == "digits" else ("ring",)
-    return [Method(name, graph, data) for graph in [*filter(fits, usual)] or filter(fits, ("tree", "CECA"))]
+    if Method(name, "none", data).algorithm.averages_all:
+        return [Method(name, "none", data)]
+    first = next(filter(fits, ("ring", "one-peer", "tree", "CECA")))
+    return [Method(name, graph, data) for graph in (first, *["one-peer"] * (name in ALSO_ONE_PEER))]
 
 
 def scores(name: str, data: str) -> list[Score]:

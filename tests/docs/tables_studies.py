@@ -1,5 +1,5 @@
-"""The tables of docs/results/algorithms.md, made from the stored scores of the study."""
+"""The table of docs/results/algorithms.md, made from the stored scores of the study."""
 
 from experiments.studies import ranking
 
-TABLES = {f"ranking_{data}": lambda data=data: ranking.table(ranking.load(data)) for data in ("digits", "fashion")}
+TABLES = {"ranking_digits": lambda: ranking.table(ranking.load("digits"))}

@@ -5,4 +5,4 @@ defaults:
   - override /schedule: epidemic
 recipe: epidemic
 optimizer:
-  lr: 0.8  # the best for D-PSGD on a ring and one-peer, see experiments.studies.all_algorithms
+  lr: 0.8  # that of recipe=dpsgd

@@ -1,6 +1,6 @@
 """The scores of `experiments.studies.all_algorithms`: their files, table and figure.
 
-`digits.jsonl` and `fashion.jsonl` in this folder are output of that study, from which the manual's tables are generated.
+`digits.jsonl` in this folder is output of that study, from which the manual's table is generated.
 """
 
 import json
@@ -14,10 +14,11 @@ from experiments.comparison.statistics import Stat
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
-STEPS, MODELS = 200, 40  # a worker's budgets: gradients, and bytes in models
+STEPS, MODELS = 100, 20  # a worker's budgets: gradients, and bytes in models
 BUDGETS = {"gradients": f"{STEPS} gradients", "bytes": f"bytes of {MODELS} models"}
 _SYMBOLS = {
     "lr": "η",
+    "momentum": "μ",
     "gamma": "γ",
     "theta": "θ",
     "pull": "τ",
@@ -26,7 +27,13 @@ _SYMBOLS = {
     "rho": "ρ",
     "gossip_steps": "K",
 }
-_STYLES = {"ring": ("o", "#0072B2"), "one-peer": ("s", "#D55E00"), "tree": ("^", "#009E73"), "CECA": ("D", "#CC79A7")}
+_STYLES = {
+    "none": ("*", "#000000"),
+    "ring": ("o", "#0072B2"),
+    "one-peer": ("s", "#D55E00"),
+    "tree": ("^", "#009E73"),
+    "CECA": ("D", "#CC79A7"),
+}
 
 
 class Score(NamedTuple):
@@ -61,8 +68,9 @@ class Score(NamedTuple):
 
 
 def load(data: str) -> list[Score]:
-    """The manual's scores for "digits" or "fashion"."""
-    lines = Path(__file__).with_name(f"{data}.jsonl").read_text(encoding="utf-8").splitlines()
+    """The manual's scores for a data set. It has those of "digits" only."""
+    path = Path(__file__).with_name(f"{data}.jsonl")
+    lines = path.read_text(encoding="utf-8").splitlines() if path.exists() else []
     return [Score(**json.loads(line)) for line in lines]
 
 
@@ -104,7 +112,13 @@ def figure(scores: Sequence[Score]) -> "Figure":
             shown = [score for score in scores if (score.graph, score.budget) == (graph, budget)]
             lines = [names.index(score.algorithm) for score in shown]
             panel.plot([s.mean("average") for s in shown], lines, marker, color=color, mfc="none", alpha=0.6)
-            panel.plot([s.mean() for s in shown], lines, marker, color=color, label=graph if shown else None)
+            panel.plot(
+                [s.mean() for s in shown],
+                lines,
+                marker,
+                color=color,
+                label=graph.replace("none", "no graph") if shown else None,
+            )
         panel.set(title=f"{title} per worker", xlabel="accuracy, %", xlim=(0, 100))
         panel.set_yticks(range(len(names)), names)
         panel.grid(color="0.9")

@@ -32,9 +32,31 @@ def test_a_first_round_beyond_the_budget_does_not_count():
     assert method.run("bytes", 0, options) is None
 
 
-@pytest.mark.parametrize("data", ["digits", "fashion"])
-def test_the_manual_has_a_row_for_every_method(data):
-    assert {score.algorithm for score in ranking.load(data)} == set(study.NAMES)
+@pytest.mark.parametrize("name", ["AllReduce", "DecentLaM", "SparseLoCo"])
+def test_all_get_as_many_trials_and_every_momentum(name, monkeypatch):
+    trials = []
+    monkeypatch.setattr(study.Method, "run", lambda self, budget, seed, options: trials.append((seed, options)))
+    study.methods(name, "digits")[0].tuned("bytes")
+    assert len(set(map(str, trials))) == len(trials) == study.TRIALS
+    assert {(seed, options["momentum"]) for seed, options in trials} == {(study.TUNING, m) for m in study.MOMENTA}
+
+
+@pytest.mark.parametrize("name", ["AllReduce", "QGDSGDm"])
+@pytest.mark.parametrize("budget", ranking.BUDGETS)
+def test_momentum_and_decay_take_effect(name, budget, monkeypatch):
+    monkeypatch.setattr(study, "MODELS", 8)
+    (method,), task = study.methods(name, "digits"), study.problem("digits", 0)
+    plain, heavy = (method.train(task, budget, 0, {"lr": 0.1, "momentum": m}).x for m in (0.0, 0.9))
+    monkeypatch.setattr(study, "LEAST_RATE", 1.0)
+    constant = method.train(task, budget, 0, {"lr": 0.1}).x
+    assert not plain.equal(heavy)
+    assert (plain - task.initial()).norm() < 0.95 * (constant - task.initial()).norm()
+
+
+def test_the_manual_has_a_row_for_every_method():
+    rows = {(method.name, method.graph) for name in study.NAMES for method in study.methods(name, "digits")}
+    assert {(score.algorithm, score.graph) for score in ranking.load("digits")} == rows
+    assert {("AllReduce", "none"), ("PowerSGD", "none"), ("DPSGD", "ring")} <= rows
 
 
 def test_a_single_row_joins_the_stored_ones(monkeypatch, tmp_path, capsys):
