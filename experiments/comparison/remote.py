@@ -1,5 +1,6 @@
 """Reads runs from W&B's server (`wandb:entity/project`) in the same form as records on disk."""
 
+import json
 from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
@@ -7,6 +8,7 @@ from typing import Any
 
 from experiments.record import records
 from experiments.record.columns import Columns
+from experiments.record.files import json_object
 from experiments.record.names import WHOLE
 from experiments.record.records import Run
 from experiments.record.settings import decode, dump
@@ -55,14 +57,18 @@ def _is_partial(config: Any) -> bool:
 
 def _run(folder: Path, run: Any, ambiguous: bool) -> Run:
     """`ambiguous`: what tells the run from another one may be lost, so its id does."""
-    config = decode(dict(run.config))
-    stored = config.get(WHOLE) or {"config": config | ({"wandb_id": run.id} if ambiguous else {})}
+    config = dict(run.config)
+    if WHOLE in config:
+        stored = decode(json_object(config[WHOLE]["header"].encode()))
+    else:
+        stored = {"config": decode(config) | ({"wandb_id": run.id} if ambiguous else {})}
+    order = json.loads((getattr(run, "summary_metrics", None) or {}).get(WHOLE, "[]"))
     header = records.checked_header(stored | {"started": str(run.created_at)})
     rows: dict[float, dict[str, Any]] = {}
     for line in run.scan_history():
         row = {key: value for key, value in decode(dict(line)).items() if key[0] != "_" and type(value) in (int, float)}
         if "round" in row:
-            rows[row["round"]] = records.checked_row(row)
+            rows[row["round"]] = records.checked_row({key: row[key] for key in order if key in row} | row)
     done = max(rows, default=0)
     status = {
         "status": _STATES.get(run.state, "interrupted"),

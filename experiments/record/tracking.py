@@ -6,6 +6,7 @@ WANDB_RUN_GROUP, …) work as usual.
 """
 
 import io
+import json
 import logging
 import math
 import os
@@ -63,6 +64,7 @@ class Tracker(Off):
         self._sent = sent
         self._run, self._folder, self._pid, self._service = run, folder, os.getpid(), service
         self._warned: set[str] = set()
+        self._order: dict[str, None] = {}
         self._finished = False
         self._begun = time.monotonic()
 
@@ -72,6 +74,7 @@ class Tracker(Off):
         All x-axes are in the same call, as metrics without them would be missing in a plot over another axis.
         """
         if self._usable("log") and (self._sent is None or row["round"] > self._sent):
+            self._safely(lambda: self._note_order(row))
             count = sum(isinstance(v, float) and not math.isfinite(v) for v in row.values())
             self._safely(lambda: self._run.log({**row, "nonfinite": count} if count else dict(row)))
 
@@ -86,6 +89,12 @@ class Tracker(Off):
         if parts := offline_parts(self._folder) or self._shared_part():
             log.info("to upload: wandb sync %s", " ".join(map(str, parts)))
 
+    def _note_order(self, row: Mapping[str, Any]) -> None:
+        """Keep the order of the metrics in W&B's summary. Its rows lose it, and `compare` shows the first one by default."""
+        if hasattr(self._run, "summary") and not self._order.keys() >= row.keys():
+            self._order |= dict.fromkeys(row)
+            self._run.summary[WHOLE] = json.dumps(list(self._order))
+
     def _close(self, failed: bool) -> None:
         try:
             self._run.finish(exit_code=int(failed))
@@ -93,13 +102,16 @@ class Tracker(Off):
             settings = self._run.settings
             text = f"W&B's server has not taken the whole run within {settings.finish_timeout:g} s"
             text += f". The record is complete. Upload the rest later: wandb sync {shlex.quote(settings.sync_dir)}"
-            log.warning("%s", text)
+            log.info("%s", text)
             print(f"warning: {text}", file=sys.stderr, flush=True)
             os.environ[OFFLINE] = "1"
 
     def _log_media(self) -> None:
         if items := media(self._folder, time.monotonic() - self._begun):
-            self._run.log(items)
+            # A table makes W&B ask its server at once, and `finish_timeout` does not cover that wait.
+            thread = threading.Thread(target=self._safely, args=(lambda: self._run.log(items),), daemon=True)
+            thread.start()
+            thread.join(None if getattr(self._run, "offline", True) else FINISH_TIMEOUT)
 
     def _shared_part(self) -> list[str]:
         """This run's folder in WANDB_DIR, which many runs share."""
@@ -222,8 +234,9 @@ def tracker(
 def _uploaded(config: Mapping[str, Any], header: Mapping[str, Any]) -> dict[str, Any]:
     """W&B's config: ours, the fields that follow from it, and under `WHOLE` what `experiments.comparison.remote` reads."""
     fields = records.fields_of({"config": config, **header}) | {"graph": names.graph_name(effective(config)) or None}
-    whole = {key: header[key] for key in ("format", "choices", "gamma", "spectral_gap", "user_git") if key in header}
-    return encode({**fields, **config, WHOLE: whole | {"config": config}})
+    kept = {key: header[key] for key in ("format", "choices", "gamma", "spectral_gap", "user_git") if key in header}
+    exact = json.dumps(encode(kept | {"config": config}))  # as text, because W&B sorts keys and turns 1.0 into 1
+    return encode({**fields, **config, WHOLE: {"config": config, "header": exact}})
 
 
 def _settings(timeout: float, online: bool) -> Any:

@@ -1,0 +1,124 @@
+"""W&B's own client against a stand-in server: what arrives there, and what happens if the server or the login fails."""
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+import wandb
+
+from experiments.comparison.comparison import compare
+from experiments.config import options
+from experiments.record import names, records, tracking
+from experiments.runners import job
+from tests.support.wandb_server import ENTITY, PROJECT, Server
+
+SMALL = ["task=quadratic", "n=4", "rounds=4", "evaluate_every=2", "progress=false", "track=online"]
+
+
+@pytest.fixture
+def server(monkeypatch, tmp_path):
+    """W&B reads its variables once per session, so each test has its own."""
+    wandb.teardown()
+    with Server() as served:
+        variables = {"BASE_URL": served.url, "API_KEY": "a" * 40, "ENTITY": ENTITY}
+        variables |= {f"{kind}_DIR": str(tmp_path / "home") for kind in ("CONFIG", "CACHE", "DATA")}
+        for name, value in variables.items():
+            monkeypatch.setenv(f"WANDB_{name}", value)
+        monkeypatch.setattr(tracking.tracker, "__defaults__", (120.0, False))  # seconds to start, on a busy machine
+        os.environ.pop(tracking.OFFLINE, None)
+        yield served
+        wandb.teardown()
+        os.environ.pop(tracking.OFFLINE, None)
+
+
+def test_the_tests_have_no_monitor_and_no_error_reports(server):
+    settings = wandb.setup().settings
+    assert (settings.x_disable_stats, settings.x_disable_meta, settings.x_disable_machine_info) == (True,) * 3
+    assert (settings.base_url, wandb.env.error_reporting_enabled()) == (server.url, False)
+
+
+@pytest.mark.filterwarnings("ignore:Exception ignored in.*chosen.yaml")  # W&B leaves the file open
+def test_runs_of_an_agent_are_compared_from_the_server_as_from_their_folders(server, tmp_path, monkeypatch):
+    (tmp_path / "chosen.yaml").write_text("wandb_version: 1\nalgorithm: {value: choco}\noptimizer.lr: {value: 0.05}\n")
+    monkeypatch.setenv("WANDB_SWEEP_ID", "abc")
+    monkeypatch.setenv("WANDB_SWEEP_PARAM_PATH", str(tmp_path / "chosen.yaml"))
+    for gamma in (0.1, 0.2):
+        config = options.config(
+            [*SMALL, "algorithm=choco", "compressor=sign", "optimizer.lr=0.05", f"algorithm.gamma={gamma}"]
+        )
+        job.run(config, tmp_path / "runs" / str(gamma), choices={"algorithm": "choco"})
+    first, _ = server.runs.values()
+    assert (first.state, first.values["displayName"]) == ("finished", "Choco Sign ring n4 optimizer.lr=0.05 seed0")
+    shown = [first.config[key] for key in ("algorithm", "gamma", "spectral_gap", "graph")]
+    assert shown == ["choco", 0.1, pytest.approx(2 / 3), "ring"]
+    here, there = (compare(runs, figure=False) for runs in (tmp_path / "runs", f"wandb:{ENTITY}/{PROJECT}"))
+    assert [row["label"] for row in there.rows] == ["choco gamma=0.1", "choco gamma=0.2"]
+    assert (there.table("csv"), there.notes) == (here.table("csv"), [])
+    both = compare([tmp_path / "runs", f"wandb:{ENTITY}/{PROJECT}"], figure=False)
+    assert [row["runs"] for row in both.rows] == [1, 1]  # the same settings, so copies
+
+    for run in server.runs.values():  # as an earlier release has left them
+        run.values["config"] = '{"algorithm": {"value": "choco"}, "seed": {"value": 0}}'
+    assert len(compare(f"wandb:{ENTITY}/{PROJECT}", figure=False).rows) == 2
+
+
+def test_a_resumed_run_goes_on_under_its_id(server, tmp_path):
+    job.run(options.config([*SMALL, "checkpoint_every=2"]), tmp_path / "run")
+    job.run(options.config([*SMALL, "checkpoint_every=2", "rounds=8"], resume=str(tmp_path / "run")), tmp_path / "run")
+    (run,) = server.runs.values()
+    assert [row["round"] for row in run.rows if "round" in row] == [0, 2, 4, 6, 8]
+    assert run.config[names.WHOLE]["config"]["rounds"] == 8
+
+
+@pytest.mark.parametrize("failing", ["file_stream", pytest.param(".", marks=pytest.mark.slow)])
+def test_a_server_that_fails_in_mid_run_delays_neither_record_nor_result(
+    failing, server, tmp_path, monkeypatch, capsys
+):
+    if not hasattr(wandb.Settings(), "finish_timeout"):
+        pytest.skip("this version of wandb has no finish_timeout")
+    monkeypatch.setattr(tracking, "FINISH_TIMEOUT", 1.0)
+    said, at_finish, log, finish = [], [], tracking.Tracker.log, tracking.Tracker.finish
+
+    def fail(self, row):
+        server.failing = failing
+        log(self, row)
+
+    def look(self, failed=False):
+        at_finish.append((records.read(tmp_path / "run").status["status"], said[-1].startswith("round 4")))
+        finish(self, failed)
+
+    monkeypatch.setattr(tracking.Tracker, "log", fail)
+    monkeypatch.setattr(tracking.Tracker, "finish", look)
+    job.run(options.config(SMALL), tmp_path / "run", say=said.append)
+    assert at_finish[0] == ("done", True)
+    (line,) = [line for line in capsys.readouterr().err.splitlines() if "wandb sync /" in line]
+    assert list(Path(line.rpartition("wandb sync ")[2]).glob("run-*.wandb"))
+    assert tracking.OFFLINE in os.environ  # the next job of a sweep does not wait again
+
+
+def test_a_login_that_nobody_answers_ends_offline(server, tmp_path):
+    pty = pytest.importorskip("pty")
+    code = "from experiments.record import tracking as t; t._unreachable = lambda *_: None; s = t._settings\n"
+    code += "t._settings = lambda _, online: s(120, online)\n"  # only the login is short
+    code += f"t.tracker('online', {{}}, {str(tmp_path / 'run')!r}, timeout=1).finish()"
+    env = {name: value for name, value in os.environ.items() if name != "WANDB_API_KEY"} | {"TERM": "xterm"}
+    ours, theirs = pty.openpty()
+    subprocess.run(
+        [sys.executable, "-c", code], stdin=theirs, stdout=theirs, stderr=theirs, env=env, timeout=250, check=True
+    )
+    said = os.read(ours, 100_000).decode()
+    os.close(ours), os.close(theirs)
+    assert "the run goes on offline (TimeoutError: no API key within 1 s" in said
+    assert (len(tracking.offline_parts(tmp_path / "run")), server.runs) == (1, {})
+
+
+@pytest.mark.parametrize("shared", [False, True], ids=["an id with a hyphen", "in WANDB_DIR"])
+def test_the_parts_of_an_offline_run_share_their_id(shared, server, tmp_path, monkeypatch):
+    monkeypatch.setenv(*(("WANDB_DIR", str(tmp_path)) if shared else ("WANDB_RUN_ID", "job-77")))
+    ids = []
+    for _ in range(2):
+        with tracking.tracker("offline", {}, tmp_path / "run") as track:
+            ids.append(track._run.id)
+    assert ids == [ids[0] if shared else "job-77"] * 2

@@ -1,0 +1,119 @@
+"""A stand-in for W&B's server on loopback, with as much of its protocol as the client needs to write and read runs."""
+
+import gzip
+import http.server
+import json
+import re
+import threading
+from dataclasses import dataclass, field
+
+ENTITY, PROJECT = "us", "gossip-sgd"
+
+
+@dataclass
+class StoredRun:
+    """What the server has received of a run: the variables of `upsertBucket`, and the lines of its files."""
+
+    values: dict = field(default_factory=dict)
+    history: dict[int, str] = field(default_factory=dict)
+    summary: str = "{}"
+    state: str = "running"
+
+    @property
+    def config(self) -> dict:
+        return {key: node["value"] for key, node in json.loads(self.values["config"]).items()}
+
+    @property
+    def rows(self) -> list[dict]:
+        return [json.loads(line) for line in self.history.values()]
+
+    def node(self) -> dict:
+        """The run as GraphQL returns it, with the fields of all queries."""
+        name, owner = self.values["name"], {"id": "1", "name": ENTITY}
+        node = {key: self.values.get(key) for key in ("displayName", "config", "jobType")}
+        node |= {"id": name, "name": name, "state": self.state, "tags": [], "createdAt": "2026-01-01T00:00:00"}
+        node |= {"project": {"id": "1", "name": PROJECT, "entity": owner}, "user": {"name": ENTITY, "username": ENTITY}}
+        node |= {"summaryMetrics": self.summary, "systemMetrics": "{}", "sweepName": None, "stopped": False}
+        node |= {"historyLineCount": len(self.history), "eventsLineCount": 0, "logLineCount": 0, "eventsTail": "[]"}
+        node |= {"historyTail": json.dumps(list(self.history.values())[-1:]), "wandbConfig": '{"t": 1}'}
+        node |= {"historyKeys": {"lastStep": len(self.history) - 1, "keys": {}}, "history": list(self.history.values())}
+        return node | {
+            "parquetHistory": {"parquetUrls": [], "liveData": [{"_step": row["_step"]} for row in self.rows]}
+        }
+
+
+class Server(http.server.ThreadingHTTPServer):
+    """Serves while it is entered. Requests whose path matches `failing` get the status 503."""
+
+    def __init__(self) -> None:
+        super().__init__(("127.0.0.1", 0), _Handler)
+        self.url = f"http://127.0.0.1:{self.server_port}"
+        self.runs: dict[str, StoredRun] = {}
+        self.failing: str | None = None
+
+    def __enter__(self):
+        threading.Thread(target=self.serve_forever, args=(0.05,), daemon=True).start()
+        return self
+
+    def __exit__(self, *_):
+        self.shutdown()
+        self.server_close()
+
+    def stream(self, run: StoredRun, sent: dict) -> dict:
+        files = sent.get("files") or {}
+        if lines := files.get("wandb-history.jsonl"):
+            run.history |= dict(enumerate(lines["content"], lines["offset"]))
+        if lines := files.get("wandb-summary.json"):
+            run.summary = lines["content"][-1]
+        if sent.get("complete"):
+            run.state = "failed" if sent.get("exitcode") else "finished"
+        return {"exitcode": None, "limits": {}}
+
+    def answer(self, query: str, variables: dict) -> dict:
+        if "upsertBucket" in query:
+            name = variables.get("name") or variables["id"]
+            run = self.runs.setdefault(name, StoredRun({"name": name}))
+            run.values |= {key: value for key, value in variables.items() if value is not None}
+            return {"upsertBucket": {"bucket": run.node(), "inserted": True, "serverSettings": {"serverMessages": []}}}
+        if "createRunFiles" in query:
+            files = [{"name": name, "uploadUrl": f"{self.url}/upload"} for name in variables["files"]]
+            return {"createRunFiles": {"runID": variables["run"], "uploadHeaders": [], "files": files}}
+        if "createArtifact(" in query:  # of a table; one that is committed already needs no upload
+            return {"createArtifact": {"artifact": {"id": "1", "state": "COMMITTED", "artifactSequence": {}}}}
+        run = self.runs.get(
+            variables.get("name") or variables.get("run") or variables.get("runName") or variables.get("runId")
+        )
+        edges = [{"node": each.node(), "cursor": name} for name, each in self.runs.items()]
+        project = {"id": "1", "name": PROJECT, "internalId": "1", "readOnly": False, "runCount": len(edges)}
+        project |= {"runs": {"edges": edges, "pageInfo": {"endCursor": None, "hasNextPage": False}}}
+        project |= dict.fromkeys(("run", "bucket"), run and run.node()) | {"artifact": None}
+        viewer = {"id": "1", "entity": ENTITY, "username": ENTITY, "flags": "{}", "teams": {"edges": []}}
+        return {"viewer": viewer, "serverInfo": {"features": []}, "project": project, "model": project}
+
+
+class _Handler(http.server.BaseHTTPRequestHandler):
+    server: Server
+
+    def do_POST(self):
+        body = self.rfile.read(int(self.headers.get("Content-Length") or 0))
+        body = gzip.decompress(body) if self.headers.get("Content-Encoding") == "gzip" else body
+        if self.server.failing and re.search(self.server.failing, self.path):
+            return self.send_error(503)
+        reply = {}
+        if self.path == "/graphql":
+            sent = json.loads(body)
+            reply = {"data": self.server.answer(sent["query"], sent.get("variables") or {})}
+        elif self.path.endswith("/file_stream"):
+            reply = self.server.stream(self.server.runs[self.path.split("/")[-2]], json.loads(body))
+        text = json.dumps(reply).encode()
+        self.send_response(200)
+        self.send_header("Content-Type", "application/json")
+        self.send_header("Content-Length", str(len(text)))
+        self.end_headers()
+        self.wfile.write(text)
+        return None
+
+    do_GET = do_PUT = do_POST
+
+    def log_message(self, *_):
+        pass
