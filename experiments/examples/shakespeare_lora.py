@@ -48,7 +48,8 @@ def passages(workers: int, steps: int) -> tuple[Samples, Samples]:
         tokens = tokenizer("\n\n".join(roles[worker::workers]), verbose=False).input_ids
         own = [tokens[start : start + LENGTH] for start in range(0, len(tokens) - LENGTH, LENGTH)]
         random.Random(worker).shuffle(own)
-        shares.append([{"input_ids": ids, "labels": ids} for ids in own])
+        # The first token is never predicted. With a label there, the Trainer would divide GPT-2's loss by one token too many.
+        shares.append([{"input_ids": ids, "labels": [-100, *ids[1:]]} for ids in own])
     train = [own[held + step % (len(own) - held)] for step in range(steps) for own in shares]
     return train, [sample for own in shares for sample in own[:held]]
 
