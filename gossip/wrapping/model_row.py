@@ -89,7 +89,7 @@ class ModelRow(RowOptimizer):
     def note_groups(self) -> None:
         """Take note of parameters that were added to the optimizer. They are not in the row yet."""
         every = [p for group in self.optimizer.param_groups for p in group["params"]]
-        if len(every) > len(self.every):
+        if set(map(id, every)) != set(map(id, self.every)):
             names = names_of(self.optimizer, self.model)
             refuse_what_is_no_row(every, names)
             self.every, self.names = every, names
