@@ -30,6 +30,7 @@ PACKAGES = ("graphs", "gossip", "experiments")
 SNAPSHOTS = sorted((Path(__file__).parent / "snapshots").glob("[!.]*"))
 SWEEP = ["n=4", "rounds=2", "track=off", "progress=false", "algorithm=choco", "compressor=topk", "algorithm.gamma=0.01"]
 TUNE = ["task=quadratic", "n=4", "rounds=9", "over={optimizer.lr: [0.01, 0.1]}", "jobs=1", "out=tuned"]
+PLAN = ["task=quadratic", "n=4", "optimizer.lr=0.1", "links=wan", "cost.work.seconds=0.01", "steps=1", "seeds=1"]
 COMMANDS = [
     "algorithm=allreduce optimizer=momentum scheduler=cosine task=fashion task/model=cnn partition=iid launch=workers",
     "algorithm=exact_diffusion optimizer=adamw scheduler=step task=quadratic cost=wan faults=kill launch=blocks",
@@ -50,7 +51,10 @@ def parameters(thing) -> str | None:
 
 
 def api() -> dict[str, str | None]:
-    """{"module:attribute": parameters} of all modules, exports with their members, and names in configs and documents."""
+    """{"module:attribute": parameters} of the exports with their members, and of the names in configs and documents.
+
+    A module is recorded if it holds one of these names, if documents name it, or if it is a command. The others may move.
+    """
     found = {}
 
     def add(module: str, name: str) -> None:
@@ -66,18 +70,21 @@ def api() -> dict[str, str | None]:
                     value = getattr(thing, member)
                     found[f"{module}:{name}.{member}"] = parameters(value) if inspect.isroutine(value) else None
 
-    texts = [file for folder in (*PACKAGES, "docs") for file in (ROOT / folder).rglob("*.md")]
+    texts = [
+        file for folder in (*PACKAGES, "docs") for file in (ROOT / folder).rglob("*") if file.suffix in (".md", ".rst")
+    ]
     text = "".join(file.read_text(encoding="utf-8") for file in (*texts, ROOT / "README.md", *CONF.rglob("*.yaml")))
     for package in PACKAGES:
         for file in (ROOT / package).rglob("*.py"):
             module = ".".join(file.relative_to(ROOT).with_suffix("").parts).removesuffix(".__init__")
-            found[f"{module}:"] = None
+            if module.endswith(".__main__") or re.search(rf"(?<![\w.]){re.escape(module)}(?![\w]|\.\w)", text):
+                found[f"{module}:"] = None
             for node in ast.parse(file.read_bytes()).body:
                 if hasattr(node, "name") and re.search(rf"{module}(\.| import .*)\b{node.name}\b", text):
                     add(module, node.name)
         for name in getattr(importlib.import_module(package), "__all__", ()):
             add(package, name)
-    return found
+    return found | {f"{name.partition(':')[0]}:": None for name in found}
 
 
 def config_keys() -> dict[str, list[str]]:
@@ -119,6 +126,7 @@ def write_files() -> None:
         run("data", "n=4", "save=split.json", "out=split.png")
     if (CONF.parent / "tune.py").exists():
         run("tune", *TUNE)
+    run("plan", *PLAN, "target=0.05", "metric=eval/average/distance", "track=off", "progress=false", "out=plan")
     Path("links.csv").write_text("0,1,0.01,1e6\n1,2,0.02,2e6\n")
     Path("trace.csv").write_text("# seconds of a local step, a column per worker\n0.1,0.2\n0.3,0.4\n")
     graph = graphs.from_edges([(0, 1), (1, 2), (2, 3), (0, 2)], lengths=[1.5, 2, 3, 4]).to_networkx()

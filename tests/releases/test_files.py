@@ -10,7 +10,7 @@ from hydra.utils import instantiate
 
 import gossip
 import graphs
-from experiments import tune
+from experiments import plan, tune
 from experiments.compare import compare
 from experiments.config import extending, options
 from experiments.record import records, upgrade
@@ -93,6 +93,23 @@ def test_a_search_continues_and_its_recipe_is_read(release, tmp_path, monkeypatc
     monkeypatch.chdir(tmp_path)
     assert tune.main(TUNE, print) == 0
     assert (tmp_path / "tuned" / trials.name).read_text() == trials.read_text()
+
+
+@releases("plan")
+def test_the_recipe_and_the_candidates_of_a_plan_are_read(release):
+    config = options.config([f"recipe={release / 'plan' / 'planned.yaml'}"])
+    assert (config["n"], config["overlap"], config["optimizer"]["lr"]) == (4, True, 0.2)
+    assert isinstance(instantiate(config["algorithm"]), gossip.Choco)
+    for run in json.loads((release / "plan" / "plan.json").read_text())["runs"]:
+        assert isinstance(instantiate(options.config(run["options"])["algorithm"]), gossip.Algorithm)
+
+
+@pytest.mark.slow
+@releases("plan")
+def test_a_plan_is_checked(release, tmp_path, capsys):
+    folder = shutil.copytree(release / "plan", tmp_path / "plan")
+    assert plan.main(["check", str(folder)]) == 0
+    assert capsys.readouterr().out.count("measured") == len(json.loads((folder / "plan.json").read_text())["runs"])
 
 
 def test_a_sweep_continues_with_the_former_seed_of_its_schedule():

@@ -129,9 +129,13 @@ def failures(factory, check, names):
     return made_once(factory, check.__module__, run)
 
 
-def _check_all(check, names, folder):
+def prepare_process():
     warnings.simplefilter("ignore")  # the frameworks' advice on loaders and devices
     os.environ.update(LOCAL_RANK=str(rank()), GROUP_RANK="0", TORCHELASTIC_RUN_ID="test")
+
+
+def _check_all(check, names, folder):
+    prepare_process()
     found = {}
     try:
         for number, name in enumerate(names):

@@ -6,7 +6,11 @@ import torch
 import gossip
 import graphs
 from gossip.integrations.training import Training, extra
+from tests.gossip.integrations import callbacks
 from tests.gossip.integrations import reference as ref
+from tests.releases.checkpoints import frameworks
+
+NAMES = ["released", "accelerate/UpdatesTeacher/", *ref.CASES]  # the last ones set a precision for the process
 
 
 def trained(case, folder, resume):
@@ -67,6 +71,15 @@ def trained(case, folder, resume):
 
 
 def check(name, folder):
+    if name == "released":
+        frameworks.check("accelerate", folder)
+    elif name in callbacks.NAMES:
+        callbacks.check(name, folder)
+    else:
+        compare(name, folder)
+
+
+def compare(name, folder):
     from safetensors.torch import load_file
 
     case = ref.CASES[name]
@@ -80,9 +93,9 @@ def check(name, folder):
     ref.assert_equal(ref.flat(model), average[4])
 
 
-@pytest.mark.parametrize("name", ref.CASES)
+@pytest.mark.parametrize("name", NAMES)
 def test_accelerate_equals_the_plain_loop(name, tmp_path_factory):
-    failure = ref.failures(tmp_path_factory, check, ref.CASES)[name]
+    failure = ref.failures(tmp_path_factory, check, NAMES)[name]
     assert not failure, failure
 
 

@@ -5,9 +5,19 @@ import torch
 
 import gossip
 import graphs
+from tests.gossip.integrations import callbacks
 from tests.gossip.integrations import reference as ref
+from tests.releases.checkpoints import frameworks
 
-NAMES = [*ref.CASES, "live", "two optimizers"]
+NAMES = [
+    "released",
+    "lightning/CopiesAverage/",
+    "lightning//EMAWeightAveraging",
+    "lightning//BackboneFinetuning",
+    *ref.CASES,
+    "live",
+    "two optimizers",
+]
 
 
 def fitted(case, folder, resume=None, two=False):
@@ -73,6 +83,15 @@ def fitted(case, folder, resume=None, two=False):
 
 
 def check(name, folder):
+    if name == "released":
+        frameworks.check("lightning", folder)
+    elif name in callbacks.NAMES:
+        callbacks.check(name, folder)
+    else:
+        compare(name, folder)
+
+
+def compare(name, folder):
     case = ref.CASES.get(name, ref.Case(options={"clock": "live"} if name == "live" else {}))
     two = name == "two optimizers"
     module = fitted(case, folder, two=two)

@@ -4,9 +4,11 @@ import pytest
 import torch
 
 import graphs
+from tests.gossip.integrations import callbacks
 from tests.gossip.integrations import reference as ref
+from tests.releases.checkpoints import frameworks
 
-NAMES = ["dpsgd", "choco, overlap", "diloco", "lora", "bf16"]
+NAMES = ["released", "trainer/CopiesAverage/", "dpsgd", "choco, overlap", "diloco", "lora", "bf16"]
 # The first label is never predicted, but the Trainer would count it.
 SAMPLES = [{"input_ids": t, "labels": torch.cat([torch.tensor([-100]), t[1:]])} for t in ref.TOKENS]
 
@@ -67,6 +69,15 @@ def trained(case, model, folder, resume=None, defaults=False, **more):
 
 
 def check(name, folder):
+    if name == "released":
+        frameworks.check("trainer", folder)
+    elif name in callbacks.NAMES:
+        callbacks.check(name, folder)
+    else:
+        compare(name, folder)
+
+
+def compare(name, folder):
     case, lora = ref.CASES.get(name, ref.Case()), name == "lora"
     worst = {"load_best_model_at_end": True, "metric_for_best_model": "held_loss", "greater_is_better": True}
     best, steps, evaluated = trained(case, gpt(lora), folder, **worst)

@@ -51,7 +51,10 @@ def commands(version):
     runs["dpsgd-timed"] = ["cost=wan", "optimizer=adam", "scheduler=step"]
     runs["dpsgd-hybrid"] = ["clock=hybrid", "cost=lan", "n=4", "clock.groups=2"]
     runs["dpsgd-bound"] = ["clock=swarm", "cost=stragglers", "clock.bound=1", "local_steps=2"]
-    if version > 1:
+    if version > 2:  # one of each kind, as these states have not changed since version 2
+        runs = {name: runs[name] for name in ("choco", "sgp-asynchronous", "dpsgd-timed")}
+        runs["diloco-sharded"] = ["algorithm=diloco", "local_steps=2", "checkpoint_sharded=true"]
+    elif version > 1:
         runs |= {name: [f"algorithm={name}", "local_steps=2"] for name in ("diloco", "noloco", "sparseloco")}
         runs["sparseloco"] += ["compressor=identity"]
     else:  # Version 2 corrected how these two use gradients. Without momentum, or without further steps, both agree.
@@ -132,6 +135,8 @@ def _store_loops(rank, folder, store):
             torch.save(optimizer.state_dict(), folder / f"{name}.{rank}.state_dict")
             if name != "live" and (version > 1 or "ef_dpsgd" not in name):  # the releases could not save these
                 gossip.save(folder / f"{name}.pt", optimizer, epoch=rank)
+            if version > 2 and name == "diloco-overlap":
+                gossip.save(folder / "sharded.pt", optimizer, epoch=rank, sharded=True)
 
         ends[name] = loop(transport, algorithm, options, range(END), middle=save)
     torch.save(ends, folder / f"loops.{rank}.ends")
@@ -147,7 +152,9 @@ def _store(archive, scratch):
     torch.save(ends, folder / "commands.ends")
     with multiprocessing.get_context("fork").Pool(N) as pool:
         pool.starmap(_store_loops, [(rank, folder, (scratch / "store").as_uri()) for rank in range(N)])
-    if version > 1:
+    if version > 2:
+        torch.save(gossip.export(folder / "sharded.pt"), folder / "export.pt")
+    elif version > 1:
         command(folder / "live", "clock=live", "launch=workers", "clock.pace=0.01", "rounds=8", "checkpoint_every=100")
         model, optimizer = convolutions(gossip.connect(0, 1, (scratch / "alone").as_uri()))
         gossip.save(folder / "channels_last.pt", optimizer, weights=list(model.parameters()))

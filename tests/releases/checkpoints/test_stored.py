@@ -1,6 +1,5 @@
 """The checkpoints that each release wrote continue to the models at which that release ended, see `runs.py`."""
 
-import tarfile
 from functools import partial
 from pathlib import Path
 
@@ -10,9 +9,10 @@ import torch
 import gossip
 from experiments.record import records
 from tests.releases.checkpoints import runs
+from tests.releases.checkpoints.archive import extract
 from tests.support import launch, values
 
-VERSIONS = (1, 2)
+VERSIONS = (1, 2, 3)
 assert_close = partial(torch.testing.assert_close, rtol=1e-9, atol=1e-10)
 
 
@@ -20,10 +20,7 @@ assert_close = partial(torch.testing.assert_close, rtol=1e-9, atol=1e-10)
 def stored(tmp_path_factory):
     folders = {version: tmp_path_factory.mktemp(f"version-{version}") for version in VERSIONS}
     for version, folder in folders.items():
-        with tarfile.open(Path(__file__).with_name(f"version-{version}.tar.xz")) as tar:
-            for member in tar:
-                (folder / member.name).parent.mkdir(parents=True, exist_ok=True)
-                (folder / member.name).write_bytes(tar.extractfile(member).read())
+        extract(Path(__file__).with_name(f"version-{version}.tar.xz"), folder)
         assert torch.load(folder / "dpsgd.pt")["version"] == version
     return folders
 
@@ -58,7 +55,8 @@ def _resume_loops(rank, size, store, version, folder):
             optimizer.load_state_dict(torch.load(file))
 
     for name, (algorithm, options) in runs.loops(version).items():
-        for file in [folder / f"{name}.{rank}.state_dict", *folder.glob(f"{name}.pt")]:
+        sharded = folder.glob("sharded.pt") if name == "diloco-overlap" else ()
+        for file in [folder / f"{name}.{rank}.state_dict", *folder.glob(f"{name}.pt"), *sharded]:
             end = runs.loop(transport, algorithm, options, range(runs.MIDDLE, runs.END), partial(load, file))
             compared = 24 if version == 1 and name.endswith("-local") else None  # the parameters, without statistics
             errors[file.name] = float((end - ends[name])[:compared].abs().max())
@@ -70,6 +68,7 @@ def _resume_loops(rank, size, store, version, folder):
 def test_training_loops_resume(stored, tmp_path, version):
     for errors in values(launch(_resume_loops, runs.N, tmp_path, version, stored[version], timeout=200)):
         assert len(errors) > 40
+        assert ("sharded.pt" in errors) == (version > 2)
         assert {name: error for name, error in errors.items() if not error < 1e-9} == {}
 
 
@@ -79,6 +78,13 @@ def test_the_average_model_is_exported(stored, version):
     model.load_state_dict(gossip.export(stored[version] / "sgp.pt", model=model))
     assert_close(torch.nn.utils.parameters_to_vector(model.parameters()), (leaves["x"] / leaves["w"]).mean(0))
     assert model[1].num_batches_tracked == runs.MIDDLE
+
+
+def test_an_export_opens_and_is_still_that_of_its_sharded_checkpoint(stored):
+    exported = torch.load(stored[3] / "export.pt")
+    runs.network().load_state_dict(exported)
+    assert "parts" in torch.load(stored[3] / "sharded.pt")
+    assert_close(gossip.export(stored[3] / "sharded.pt"), exported)
 
 
 def test_channels_last_moments_of_version_2_get_their_axes_back(stored, tmp_path):

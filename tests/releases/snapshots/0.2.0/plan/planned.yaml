@@ -1,0 +1,14 @@
+- task=quadratic
+- n=4
+- optimizer.lr=0.1
+- track=off
+- progress=false
+- track=off
+- progress=false
+- recipe=choco_sign
+- topology=ring
+- local_steps=1
+- overlap=true
+- optimizer.lr=0.2
+- cost=wan
+- cost.work.seconds=0.01
