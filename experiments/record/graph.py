@@ -33,8 +33,10 @@ def recorded_gap(mixing: Any) -> float | None:
     try:
         if "contraction" in mixing:
             return 1 - float(mixing["contraction"])
-        moduli = [0.0, *np.sort(np.abs(np.linalg.eigvals(_matrix(mixing))))] if mixing["n"] <= 256 else None
-        return moduli and round(1 - float(moduli[-2]), 12)
+        if mixing["n"] > 256:
+            return None
+        moduli = [0.0, *np.sort(np.abs(np.linalg.eigvals(_matrix(mixing))))]
+        return round(1 - float(moduli[-2]), 12)
     except (ValueError, TypeError, LookupError, ArithmeticError):  # a record may hold anything
         return None
 
