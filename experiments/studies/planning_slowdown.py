@@ -69,22 +69,26 @@ FITTED = [
     Setting(8, 0.1, "Adam", 3),
     Setting(8, None, "Adam", 5),
 ]
-UNSEEN = [Setting(16, 0.1, "momentum", 4), Setting(4, 0.1, "momentum", 6)]
+OTHER_SIZES = [Setting(16, 0.1, "momentum", 4), Setting(4, 0.1, "momentum", 6)]
 RUNS = [
     *(Run("D-PSGD", "ring", *options) for options in ((1, False), (1, True), (4, False), (8, True))),
     *(Run("D-PSGD", "one-peer exponential", *options) for options in ((1, False), (2, True), (8, False))),
     Run("D-PSGD", "complete", 4, True),
-    Run("D-PSGD, 16 bits", "one-peer exponential", 1, True),
     *(Run("local SGD", "", steps) for steps in (2, 8, 32)),
     *(Run("DiLoCo, 8 bits", "", *options) for options in ((2, False), (8, False), (32, False), (4, True), (16, True))),
-    *(
-        Run("CHOCO, block signs", graph, 1, overlap)
-        for graph, overlap in (("ring", False), ("ring", True), ("exponential", True))
-    ),
+]
+COMPRESSED = [  # in the fitted settings only
+    Run("D-PSGD, 16 bits", "one-peer exponential", 1, True),
+    Run("CHOCO, block signs", "exponential", 1, True),
     Run("CHOCO, block signs", "complete", 4),
     Run("CHOCO, 3 bits", "ring", 1, True),
     Run("PowerSGD, rank 4"),
 ]
+
+
+def runs(setting: Setting) -> list[Run]:
+    """What runs in a setting."""
+    return RUNS + COMPRESSED * (setting in FITTED)
 
 
 @cache
@@ -143,20 +147,22 @@ def predicted(setting: Setting, run: Run, law: Law = LAW) -> float:
 
 def errors(settings: Sequence[Setting], law: Law = LAW) -> list[float]:
     """Logarithms of predicted over measured slowdowns."""
-    return [math.log(predicted(setting, run, law) / measured(setting, run)) for setting in settings for run in RUNS]
+    return [
+        math.log(predicted(setting, run, law) / measured(setting, run)) for setting in settings for run in runs(setting)
+    ]
 
 
 def main() -> None:
     """Print every slowdown, the errors of the law, and the constants that fit best."""
     torch.set_num_threads(1)
-    settings = [*FITTED, *UNSEEN]
+    settings = [*FITTED, *OTHER_SIZES]
     print("Slowdowns, measured / predicted\n")
     print("| |", " | ".join(f"n={s.n}, α={s.alpha or '∞'}, {s.optimizer}" for s in settings), "|")
     print("|---" * (1 + len(settings)) + "|")
     print("| heterogeneity |", " | ".join(f"{difference(s):.2f}" for s in settings), "|")
-    for run in RUNS:
+    for run in RUNS + COMPRESSED:
         name = ", ".join(filter(None, [*run[:2], f"H={run.local_steps}", "overlap" * run.overlap]))
-        cells = [f"{measured(s, run):.1f} / {predicted(s, run):.1f}" for s in settings]
+        cells = [f"{measured(s, run):.1f} / {predicted(s, run):.1f}" if run in runs(s) else "" for s in settings]
         print(f"| {name} |", " | ".join(cells), "|", flush=True)
     for title, summary in (("median error", median), ("largest error", max)):
         print(f"| {title} |", " | ".join(f"× {math.exp(summary(map(abs, errors([s])))):.2f}" for s in settings), "|")

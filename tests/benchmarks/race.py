@@ -1,6 +1,6 @@
 """The planner's choice beside what users would pick instead, between 8 hosts at 100 Mbit/s and 10 ms.
 
-make bench only=race, or for a quick trial: python -m tests.benchmarks.race 8
+make bench only=race, or for a quick trial: python -m tests.benchmarks.race 32
 
 All train an MLP of 235,146 parameters on Fashion-MNIST, split by Dirichlet(0.1), with the same momentum, learning rate, decay and
 number of steps. Seconds are measured between network namespaces, where a sleep of 30 ms stands in for a GPU's work. Accuracy does
@@ -155,6 +155,7 @@ def on_a_host(rank: int, namespace: str, folder: Path, most: int) -> None:
 def between_hosts(most: int) -> tuple[str, list[Entry]]:
     """The printed plan and the timed entries. All hosts end when one fails."""
     task(0)
+    SGD([torch.zeros(1)])  # the first optimizer imports much of torch, which all hosts then inherit
     with tempfile.TemporaryDirectory() as folder, netlab.delayed(HOSTS, MBIT, DELAY_MS) as hosts:
         ranks = [FORK.Process(target=on_a_host, args=(i, hosts[i], Path(folder), most)) for i in range(HOSTS)]
         for process in ranks:
