@@ -50,6 +50,7 @@ class MemberRun(FaultyRun):
         self.process, self.active = process, True
         self._founders = tuple((resumed or {}).get("alive", range(config["n"])))
         self._paused: set[int] = set()  # numbers of the pauses that have taken place
+        self._scheduler_lags: dict[str, int] = {}  # local steps minus those of each scheduler, between two rounds
         self._owes_recovery = False  # whether it has regrouped with processes that are in `recover`
         super().__init__(config, setup, emit, resumed["round"] if resumed else 0)
 
@@ -77,6 +78,8 @@ class MemberRun(FaultyRun):
         return not self.active or (super().over and not self._owes_recovery)
 
     def advance(self) -> bool:
+        if not self._owes_recovery:
+            self._scheduler_lags = {name: self.steps - own.ticks for name, own in self._local_optimizers().items()}
         evaluates = not self._owes_recovery and super().advance()
         if self._owes_recovery:
             raise gossip.PeerError("A worker was lost while the members changed.")
@@ -121,12 +124,14 @@ class MemberRun(FaultyRun):
         engine.resumes_at = math.ceil(engine.resumes_at / self.local_steps) * self.local_steps
         while engine.steps < engine.resumes_at:
             self.compute()
-        for optimizer in tree.optimizers(engine.state).values():
-            if isinstance(optimizer, LocalOptimizer) and optimizer.factory is getattr(
-                self.algorithm, "optimizer", None
-            ):
-                optimizer.catch_up(engine.steps)  # under AllReduce it steps in the exchange, which was dropped
+        for name, lag in self._scheduler_lags.items():  # under AllReduce it advances in the exchange, which was dropped
+            self._local_optimizers()[name].catch_up(engine.steps - lag)
         self.check_plan_again()
+
+    def _local_optimizers(self) -> dict[str, LocalOptimizer]:
+        """The optimizers that the config's scheduler belongs to, without outer ones."""
+        factory, found = getattr(self.algorithm, "optimizer", None), tree.optimizers(self.engine.state)
+        return {name: own for name, own in found.items() if isinstance(own, LocalOptimizer) and own.factory is factory}
 
     def _await_return(self) -> None:
         """Wait until the others admit this worker, if the faults let it return."""

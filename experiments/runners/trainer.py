@@ -85,6 +85,7 @@ def saved(config: Mapping[str, Any], algorithm: gossip.Algorithm, schedule: Sche
     table.setdefault("local_steps", config["local_steps"])
     refuse_another_run(table, config)
     if config["resume_average"]:
+        table = {key: value for key, value in table.items() if key not in ("alive", "sent")}  # all workers start again
         return checkpoint.reshard(checkpoint.stacked(table), algorithm, schedule)
     return table
 
