@@ -231,7 +231,8 @@ class Remove(importlib.abc.MetaPathFinder):  # what a torch that was built witho
 sys.meta_path.insert(0, Remove())
 import torch, gossip, graphs
 assert not torch.distributed.is_available()
-print(float(gossip.consensus(torch.arange(4.0)[:, None], graphs.ring(4), rounds=50)[0]))
+x = torch.arange(4.0, dtype=torch.float64)[:, None]
+print(round(float(gossip.consensus(x, graphs.ring(4), rounds=50)[0]), 12))  # the last bit depends on the processor
 """
 
 
