@@ -46,7 +46,12 @@ TOPICS = (
         "families expanders random_graphs real_networks social convert files",
         "graphs",
     ),
-    Topic("Mixing matrices", "graphs.equistatic_weights", "weights fastest_weights clustered_weights", "graphs"),
+    Topic(
+        "Mixing matrices",
+        "graphs.given graphs.equistatic_weights",
+        "weights fastest_weights clustered_weights",
+        "graphs",
+    ),
     Topic(
         "Time-varying graphs",
         "graphs.Schedule",
