@@ -244,7 +244,7 @@ def _settings(timeout: float, online: bool) -> Any:
 
     settings = wandb.Settings(init_timeout=timeout, login_timeout=timeout, **_QUIET)
     if online and hasattr(settings, "finish_timeout"):
-        settings.finish_timeout = wandb.setup().settings.finish_timeout or FINISH_TIMEOUT
+        settings.finish_timeout = float(os.environ.get("WANDB_FINISH_TIMEOUT") or FINISH_TIMEOUT)
         settings.finish_timeout_raises = True
     elif online:  # earlier versions have no limit, but give up after so many attempts
         settings.x_file_stream_retry_max = settings.x_graphql_retry_max = settings.x_file_transfer_retry_max = 4
