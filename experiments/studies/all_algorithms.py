@@ -135,6 +135,7 @@ class Method(NamedTuple):
 
     def neighbours(self, options: Options) -> Iterator[Options]:
         """The valid options that differ in one: a number is doubled or halved, or another choice is made."""
+        changes: list[Options]
         for key, value in options.items():
             if key == "momentum":
                 changes = [{key: m, "lr": options["lr"] * share / MOMENTA[value]} for m, share in MOMENTA.items()]
