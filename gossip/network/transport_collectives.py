@@ -45,11 +45,11 @@ def _start_step(transport: Transport, flat: Tensor, step: Transfers, round: int)
     """Start the transfers of this process; the returned function waits for them and adds what has arrived."""
     outgoing, own = ({q: flat[a:b] for q, a, b in side} for side in _sides(step, transport.rank))
     incoming = {q: torch.empty_like(part) for q, part in own.items()} if step.adds else own
-    sides = [{q: [part.view(torch.uint8)] for q, part in side.items()} for side in (outgoing, incoming)]
+    sent, received = ({q: [part.view(torch.uint8)] for q, part in side.items()} for side in (outgoing, incoming))
     if not flat.is_cpu:  # NCCL does not notice a lost peer, so a byte goes through gloo as well
-        for buffers in (*sides[0].values(), *sides[1].values()):
+        for buffers in (*sent.values(), *received.values()):
             buffers.append(torch.zeros(1, dtype=torch.uint8, device=CPU))
-    transport.start(transport.prepare(*sides, False), round)
+    transport.start(transport.prepare(sent, received, False), round)
 
     def finish(background: bool) -> None:
         transport.finish(background)  # also waits for what is sent, which the sum overwrites
