@@ -15,6 +15,7 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
+import yaml
 
 import gossip
 import graphs
@@ -632,5 +633,5 @@ def test_options_may_be_numbers_of_numpy(cls):
 def test_law_10_every_algorithm_and_compressor_is_exported():
     for cls in (*ALGORITHMS, *COMPRESSORS):
         assert getattr(gossip, cls.__name__) is cls
-    files = {p.stem for p in (CONF.parent / "compressor").glob("*.yaml")}
-    assert len(files) == len(COMPRESSORS)
+    files = [yaml.safe_load(p.read_text()) for p in (CONF.parent / "compressor").glob("*.yaml")]
+    assert len({file["_target_"] for file in files}) == len(COMPRESSORS)  # Sign has two files
