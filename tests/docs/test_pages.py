@@ -67,6 +67,7 @@ def folder(tmp_path, monkeypatch):
         sys.modules.pop(module.stem, None)
 
 
+@pytest.mark.filterwarnings("ignore:`torch.jit.script` is deprecated")  # torch_geometric calls it on import
 @pytest.mark.parametrize("path", [marked(path) for path in PAGES if any(map(runs, parse(page(path))))])
 def test_examples(path, folder, capsys):
     names, printed = {"__name__": "__main__"}, ""
