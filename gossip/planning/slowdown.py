@@ -41,7 +41,7 @@ class Law(NamedTuple):
 
     noise: float = 0.15  # a
     drift: float = 1.4  # b
-    compression: float = 0.3  # κ
+    compression: float = 0.1  # κ
     outer: float = 0.8  # ω
     floor: float = 1.7  # c
     bias: float = 20.0  # d
