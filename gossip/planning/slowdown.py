@@ -68,6 +68,7 @@ def lag(mixing: Schedule | Topology, compressor: Compressor | None = None) -> fl
 
     For a symmetric W it is the mean of λ² / (1 − λ²) over all eigenvalues but 1. With a compressor the exchanges are CHOCO's.
 
+    >>> import graphs
     >>> [round(lag(graph), 1) for graph in (graphs.complete(8), graphs.ring(8), graphs.ring(16))]
     [0.0, 0.6, 1.5]
     """
