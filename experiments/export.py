@@ -54,7 +54,7 @@ def _export(paths: list[str], out: str, options: Sequence[str]) -> None:
     print(f"{out}: the average model, {len(weights)} tensors")
     if not any(key.endswith("running_var") for key in weights):
         return
-    if composed is None:
+    if composed is None or task is None:
         print("note: BatchNorm's statistics are pooled. To estimate them as the run did, add the run's task options.")
     elif composed["batchnorm"] == "estimate":
         estimated = with_estimated_statistics(task, weights)

@@ -161,7 +161,7 @@ def main() -> None:
     print("|---" * (1 + len(settings)) + "|")
     print("| heterogeneity |", " | ".join(f"{difference(s):.2f}" for s in settings), "|")
     for run in RUNS + COMPRESSED:
-        name = ", ".join(filter(None, [*run[:2], f"H={run.local_steps}", "overlap" * run.overlap]))
+        name = ", ".join(word for word in (*run[:2], f"H={run.local_steps}", "overlap" * run.overlap) if word)
         cells = [f"{measured(s, run):.1f} / {predicted(s, run):.1f}" if run in runs(s) else "" for s in settings]
         print(f"| {name} |", " | ".join(cells), "|", flush=True)
     for title, summary in (("median error", median), ("largest error", max)):

@@ -458,7 +458,9 @@ def test_a_compressor_without_use_is_told(tmp_path):
 def test_an_algorithm_that_compresses_notes_that_it_has_no_compressor(tmp_path):
     options = "task=quadratic", "n=4", "rounds=2", "algorithm=choco"
     run(config(*options), tmp_path, say=(notes := []).append)
-    assert any(text.startswith("note: Choco can compress its messages") and "compressor=block_sign" in text for text in notes)
+    assert any(
+        text.startswith("note: Choco can compress its messages") and "compressor=block_sign" in text for text in notes
+    )
 
 
 def test_the_checkpoint_of_another_run_is_refused_by_the_key_that_differs(tmp_path):
