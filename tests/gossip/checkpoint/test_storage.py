@@ -48,7 +48,10 @@ def _every_way_resumes(transport, folder):
     assert len(list((own / "sharded.pt.shards").iterdir())) == 2
     for way in WAYS if rank == 0 else ():
         torch.testing.assert_close(gossip.export(folder / f"{way}.pt"), average)
-        assert seal(checkpoint.read(folder / f"{way}.pt")) == torch.load(folder / "single.pt", mmap=True)["seal"]
+        table = checkpoint.read(folder / f"{way}.pt")
+        for worker in table["workers"]:  # the flags come back as extras, and are all that differs
+            assert {flag: worker["extra"].pop(flag) for flag in WAYS[way]} == WAYS[way]
+        assert seal(table) == torch.load(folder / "single.pt", mmap=True)["seal"]
     if rank == 1:
         shutil.rmtree(own / "sharded.pt.shards")
     with pytest.raises(gossip.CheckpointError, match=r"its part .*rank-1-.* is missing"):
