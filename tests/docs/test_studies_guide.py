@@ -18,8 +18,10 @@ TEXT = "".join(map(page, PAGES))
 def test_every_study_has_its_command_which_is_one():
     commands = "".join(blocks(TEXT, "bash"))
     named = set(re.findall(r"-m experiments\.studies\.(\w+)", commands))
-    assert sorted(named) == sorted(path.stem for path in FOLDER.glob("[!_]*.py"))
-    assert all(callable(importlib.import_module(f"experiments.studies.{name}").main) for name in named)
+    modules = {path.stem: path.stem for path in FOLDER.glob("[!_]*.py")}
+    modules |= {path.parent.name: f"{path.parent.name}.__main__" for path in FOLDER.glob("*/__main__.py")}
+    assert sorted(named) == sorted(modules)
+    assert all(callable(importlib.import_module(f"experiments.studies.{name}").main) for name in modules.values())
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,107 @@
+"""Accuracy against bits, and against seconds on a LAN, a WAN and with a straggler, on even and skewed Fashion-MNIST.
+
+python -m experiments.studies.frontier                       all entries, in about half an hour on two cores
+python -m experiments.studies.frontier only=choco,diloco     some of them
+python -m experiments.studies.frontier algorithm=mine.py:Mine topology=hypercube tune=algorithm.beta
+                                                             your method, beside the stored results of the others
+
+With algorithm=…, further options of `gossip-sgd train` belong to that method. Without it, they change the protocol for all.
+
+tune=KEY,…      options that are tuned besides the learning rate; every entry has the same number of trials
+name=…          of your method in the tables
+split=skewed    or even: only this split
+jobs=0          processes; 0: one per core
+out=FOLDER      for the trials, records and results (runs/frontier). A study with the same folder goes on where it ended
+"""
+
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+from experiments.config.options import config, separated, whole
+from experiments.record.settings import differences
+from experiments.runners.building import build
+from experiments.runners.pool import parallel_map
+from experiments.studies import command
+from experiments.studies.frontier import measuring, scores
+from experiments.studies.frontier.entries import ENTRIES, SPLITS, Entry
+
+OWN = {"only": "", "tune": "", "name": "", "split": "", "jobs": "0", "out": "runs/frontier"}
+# What an entry may choose. All other options are the protocol's, and the same for all.
+FREE = {
+    "algorithm",
+    "compressor",
+    "topology",
+    "weights",
+    "schedule",
+    "clock",
+    "overlap",
+    "per_layer",
+    "recipe",
+    "force",
+}
+FREE |= {"local_steps", "local_epochs", "rounds", "evaluate_every", "final_average", "launch", "device", "compile"}
+
+
+def main(words: list[str]) -> None:
+    """Tune and run the entries, print a table for each split, and write the figure."""
+    own, options = separated(words, OWN)
+    splits, jobs = _chosen("split", own["split"], SPLITS), whole("jobs", own["jobs"], "2", least=0)
+    method = next((word.partition("=")[2] for word in options if word.startswith(("algorithm=", "recipe="))), None)
+    if method is None and (own["tune"] or own["name"]):
+        raise ValueError(
+            "tune=… or name=… without algorithm=…. They describe a method of your own. Add it, or leave them out."
+        )
+    if method is not None and own["only"]:
+        raise ValueError(
+            "only=… with algorithm=…. Your method is run alone, beside stored results. Leave one of them out."
+        )
+    if method is None:
+        entries, common, stored = {key: ENTRIES[key] for key in _chosen("only", own["only"], ENTRIES)}, options, []
+    else:
+        entry = Entry(
+            own["name"] or method.rpartition(":")[2], tuple(options), tuple(filter(None, own["tune"].split(",")))
+        )
+        entries, common, stored = {"own": entry}, [], _rivals(entry, splits)
+    for entry in entries.values():  # what is wrong is said before anything runs
+        measuring.start_of(entry, first := measuring.options_of(entry, splits[0], common))
+        build(config(first))
+    folder = Path(own["out"])
+    todo = [(key, entry, split, common, folder) for split in splits for key, entry in entries.items()]
+    run: Any = map if jobs == 1 else lambda *arguments: parallel_map(*arguments, unit="entry", processes=jobs)
+    found = [*stored, *run(measuring.score, *zip(*todo))]
+    for split in splits:
+        print(f"\n{split} data\n{scores.table(found, split)}")
+    print("\n± is the standard error over three seeds. Bold: no other entry is both as cheap and more accurate.")
+    scores.save(found, folder / "scores.jsonl")
+    scores.figure(found).savefig(folder / "frontier.png", dpi=130)
+    print(f"figure: {folder / 'frontier.png'}")
+
+
+def _chosen(option: str, text: str, known: Any) -> list[str]:
+    names = list(dict.fromkeys(text.split(","))) if text else list(known)
+    if unknown := [name for name in names if name not in known]:
+        raise ValueError(f"{option}={unknown[0]} is not part of the benchmark. Choose from {', '.join(known)}.")
+    return names
+
+
+def _rivals(entry: Entry, splits: Sequence[str]) -> list[scores.Score]:
+    """The stored scores, unless the entry changes the protocol, so that they would be no fair comparison."""
+    protocol, own = (config(measuring.options_of(e, splits[0], ())) for e in (ENTRIES["allreduce"], entry))
+    changed = [
+        key for key in differences(protocol, own) if key.partition(".")[0] not in FREE and not key.endswith(".device")
+    ]
+    changed = [key for key in changed if key not in (measuring.RATE, "optimizer.momentum")]
+    if abs(own["rounds"] * own["local_steps"] - protocol["rounds"]) >= own["local_steps"]:
+        changed.append("rounds")
+    if changed:
+        print(f"note: {changed[0]} differs from the protocol, so the stored results of the other methods are left out.")
+        return []
+    stored = [score for score in scores.load() if score.split in splits]
+    if any(score.name == entry.name for score in stored):
+        raise ValueError(f"name={entry.name} is that of another entry. Each needs its own. Give another name.")
+    return stored
+
+
+if __name__ == "__main__":
+    command(main)

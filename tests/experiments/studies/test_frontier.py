@@ -1,0 +1,112 @@
+"""The benchmark: its protocol is the same for all entries, anybody can enter, and its stored results are complete."""
+
+import json
+
+import pytest
+
+from experiments.config.options import composed
+from experiments.record import records
+from experiments.studies import SEEDS
+from experiments.studies.frontier import __main__ as study
+from experiments.studies.frontier import measuring, scores
+from experiments.studies.frontier.entries import ENTRIES, NETWORKS, SPLITS, Entry
+
+MINE = """
+import dataclasses, gossip
+
+@dataclasses.dataclass(frozen=True)
+class Mine(gossip.DPSGD):
+    pass
+"""
+
+
+@pytest.fixture
+def small(monkeypatch):
+    """The protocol on digits, with 16 steps and three trials."""
+    options = measuring.options_of
+    shorter = "task=digits", "~task.standardise", "task.model.hidden=[8]", "epochs=3.1"
+    monkeypatch.setattr(
+        measuring, "options_of", lambda entry, split, common: options(entry, split, (*shorter, *common))
+    )
+    monkeypatch.setattr(measuring, "TRIALS", 3)
+
+
+@pytest.mark.parametrize("key", ENTRIES)
+def test_every_entry_has_the_same_means(key):
+    config = composed(measuring.options_of(ENTRIES[key], "skewed", ()))
+    assert config.optimizer.momentum == 0.9 or (config.optimizer.momentum, config.algorithm.beta) == (0, 0.9)
+    assert config.scheduler._target_.endswith("CosineAnnealingLR")
+    assert (config.epochs, config.warmup_epochs, config.validation, config.cost.average) == (3, 0.15, 0.09, "fastest")
+
+
+def test_a_method_from_a_file_is_tuned_and_shown_beside_the_others(small, tmp_path, capsys, monkeypatch):
+    (tmp_path / "mine.py").write_text(MINE)
+    words = [f"algorithm={tmp_path}/mine.py:Mine", "split=even", "jobs=1", f"out={tmp_path}/out"]
+    study.main(words)
+    printed = capsys.readouterr().out
+    assert all(f"| {name} |" in printed for name in ("Mine", *(entry.name for entry in ENTRIES.values())))
+    assert (tmp_path / "out/frontier.png").exists()
+
+    (trials,) = (tmp_path / "out/trials").iterdir()
+    tried = {json.loads(point)["optimizer.lr"]: v for point, v in map(json.loads, trials.read_text().splitlines())}
+    mine = scores.load(tmp_path / "out/scores.jsonl")[-1]
+    assert len(tried) == 3
+    assert tried[mine.tuned["optimizer.lr"]] == max(tried.values())
+    runs = [records.read(path) for path in records.find(tmp_path / "out/even/WAN")]
+    assert sorted(run.config["seed"] for run in runs) == list(SEEDS)
+    assert measuring.TUNING_SEED not in SEEDS
+    steps = runs[0].config["rounds"]
+    assert mine.point("bits")[0] == pytest.approx(2 * 32)  # a model to each neighbour
+    assert mine.point("straggler")[0] == pytest.approx(steps * 0.1, rel=0.02)
+    assert mine.point("LAN")[0] < mine.point("WAN")[0]
+
+    monkeypatch.setattr(measuring, "train", None)  # a second call runs nothing again
+    monkeypatch.setattr(measuring.job, "run", None)
+    study.main(words)
+    assert scores.load(tmp_path / "out/scores.jsonl")[-1] == mine
+
+
+@pytest.mark.parametrize(("option", "fair"), [("local_steps=4", True), ("batch=16", False), ("rounds=99", False)])
+def test_stored_results_are_shown_only_under_their_protocol(small, option, fair):
+    assert bool(study._rivals(Entry("mine", ("algorithm=dpsgd", option)), ["even"])) == fair
+
+
+@pytest.mark.parametrize(
+    ("words", "told"),
+    [
+        (["only=dpgsd"], "Choose from allreduce"),
+        (["tune=algorithm.gamma"], "without algorithm="),
+        (["algorithm=choco", "tune=algorithm.gamma"], "Add algorithm.gamma=0.5"),
+    ],
+)
+def test_mistakes_are_refused_before_anything_runs(small, words, told, tmp_path):
+    with pytest.raises(ValueError, match=told):
+        study.main([*words, f"out={tmp_path}/out"])
+    assert not (tmp_path / "out").exists()
+
+
+def test_the_stored_results_are_complete():
+    stored = scores.load()
+    assert [(s.split, s.name) for s in stored] == [
+        (split, entry.name) for split in SPLITS for entry in ENTRIES.values()
+    ]
+    assert all([len(s.runs[network]) for network in NETWORKS] == [len(SEEDS)] * 3 for s in stored)
+
+
+def test_the_table_marks_the_front():
+    def score(name, accuracy, bits):
+        return scores.Score(name, "even", {}, {n: [scores.Run(accuracy, accuracy, bits, 1.0)] for n in NETWORKS})
+
+    found = [score("exact", 90, 64), score("worse", 85, 32), score("cheap", 88, 2), score("lost", float("nan"), 1)]
+    assert scores.front(found, "bits") == ["exact", "cheap"]
+    assert scores.front(found, "WAN") == ["exact"]
+    assert "| **2** | 1 | 1 | 1 |" in scores.table(found, "even")
+
+
+@pytest.mark.data
+@pytest.mark.slow
+def test_a_stored_result_is_reproduced(tmp_path):
+    stored = next(s for s in scores.load() if (s.name, s.split) == (ENTRIES["diloco"].name, "even"))
+    found = measuring.score("diloco", ENTRIES["diloco"], "even", (), tmp_path)
+    assert found.point("WAN")[0] == pytest.approx(stored.point("WAN")[0])
+    assert found.point("WAN")[1] == pytest.approx(stored.point("WAN")[1], abs=0.5)
