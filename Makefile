@@ -26,7 +26,7 @@ lint: $(VENV)/.installed
 	$(RUN) -m pyrefly check
 
 test: lint
-	$(RUN) -m pytest -m "not slow" -rfEs -o faulthandler_timeout=330 $(AT_ONCE)
+	$(RUN) -m pytest -m "not slow" -rfEs -o faulthandler_timeout=630 $(AT_ONCE)
 
 # The tests that need data sets from outside: those of `make data`, and those in $GOSSIP_DATA.
 test-data: $(VENV)/.installed
