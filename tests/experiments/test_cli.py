@@ -245,7 +245,7 @@ def test_a_sweep_that_is_repeated_in_its_folder_does_what_is_left_and_another_is
         SystemExit, match="error: s holds another sweep, .*seed=0,1,2. .*Give this one a folder of its own"
     ):
         here(*swept[:-1], "seed=3,4,5")
-    monkeypatch.setattr(writing, "git", lambda: {"commit": "another", "dirty": False})
+    monkeypatch.setattr(writing, "git", lambda *_: {"commit": "another", "dirty": False})
     with pytest.warns(UserWarning, match="The code has changed since this sweep began"):
         here(*swept)
     assert (tmp_path / "s" / "0" / records.METRICS).read_text() == whole["0"]
@@ -369,7 +369,7 @@ def test_options_of_one_choice_in_a_sweep_over_a_group_and_m_in_the_middle(here,
     config = [records.read(tmp_path / "s" / job).config for job in "01"]
     assert [c["algorithm"]["compressor"] for c in config] == [c["compressor"] for c in config]
     assert config[0]["compressor"]["ratio"] == 0.3
-    assert config[1]["compressor"] == {"_target_": "gossip.Sign"}
+    assert config[1]["compressor"] == {"_target_": "gossip.Sign", "bucket": None}
     assert "has no effect" not in capsys.readouterr().out
     here("-m", *SMALL, "progress=false", "++algorithm.gamma=0.3")  # no job has CHOCO
     assert "algorithm.gamma=… has no effect, as no job has this option" in capsys.readouterr().out

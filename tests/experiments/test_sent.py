@@ -129,7 +129,7 @@ def test_an_unsigned_record_of_old_is_read(runs):
     with pytest.raises(ValueError, match="were changed after the run"):
         records.read(runs / "1")
     path = runs / "1" / records.METRICS
-    path.write_text(path.read_text().replace('"format": 2, ', ""))
+    path.write_text(path.read_text().replace(f'"format": {records.FORMAT}, ', ""))
     assert records.read(runs / "1").complete
 
 

@@ -405,7 +405,8 @@ def test_a_run_goes_on_where_tensorboard_cannot_start(tmp_path, capsys, monkeypa
     def broken(*_):
         raise ImportError("protobuf is too old")
 
-    monkeypatch.setattr(tracking, "tensorboard", SimpleNamespace(check=lambda: None, Events=broken))
+    monkeypatch.setattr(tracking, "tensorboard", SimpleNamespace(Events=broken))
+    monkeypatch.setattr(tracking.keys, "check_installed", lambda track: None)
     tracking.tracker("tensorboard", CONFIG, tmp_path).log(ROW)
     said = capsys.readouterr().err
     assert "TensorBoard did not start, the run goes on without it (ImportError: protobuf is too old)" in said

@@ -38,7 +38,7 @@ def test_the_command_takes_the_file_of_a_training_loop_of_version_1(stored, tmp_
 
 
 def test_the_live_command_resumes(stored, tmp_path):
-    words = ["clock=live", "launch=workers", "clock.pace=0.01", "rounds=40", "evaluate_every=4"]
+    words = ["clock=live", "launch=workers", "clock.pace=0.1", "rounds=40", "evaluate_every=4"]
     runs.command(tmp_path / "run", *words, f"resume={stored[2] / 'live'}")
     rounds = [row["round"] for row in records.read(tmp_path / "run").rows]
     assert 8 < rounds[0] < rounds[-1] == 40
