@@ -15,7 +15,6 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
-import yaml
 
 import gossip
 import graphs
@@ -633,5 +632,5 @@ def test_options_may_be_numbers_of_numpy(cls):
 def test_law_10_every_algorithm_and_compressor_is_exported():
     for cls in (*ALGORITHMS, *COMPRESSORS):
         assert getattr(gossip, cls.__name__) is cls
-    files = [yaml.safe_load(p.read_text()) for p in (CONF.parent / "compressor").glob("*.yaml")]
-    assert len({file["_target_"] for file in files}) == len(COMPRESSORS)  # Sign has two files
+    words = {word for p in (CONF.parent / "compressor").glob("*.yaml") for word in p.read_text().split()}
+    assert {f"gossip.{cls.__name__}" for cls in COMPRESSORS} <= words  # each has a config
