@@ -365,7 +365,7 @@ class Live:
             thread.join(self.timeout)
         for edge, work in [(e, w) for e in self.edges.values() if e.open for *_, works in e.notes for w in works]:
             with contextlib.suppress(RuntimeError):
-                work.wait(edge.timeout)  # this process must not end before its messages have left
+                edge.wait([work])  # this process must not end before its messages have left
         self.waited += time.perf_counter() - begun
         self._last = x = self.x
         rounds = rounds_needed(self.topology) if rounds is None else rounds

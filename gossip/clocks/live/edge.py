@@ -1,7 +1,6 @@
 """One neighbour under the live clock: a process group of two, the present exchange, and the state that belongs to the edge."""
 
 import contextlib
-import datetime
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -83,7 +82,7 @@ class Edge:
         `dead` tells whether the neighbour has died, so that nobody waits for it. Without `dead`, the wait ends at the timeout.
         """
         store = dist.PrefixStore(f"{self.pair[0]}-{self.pair[1]}/{restarts}", store)
-        self.timeout = datetime.timedelta(seconds=timeout)
+        self.timeout = timeout
         # It polls, as a thread that waits in the store keeps all others from it.
         watched = Watched(store, lambda: "it has died" if dead is not None and dead() else "", timeout)
         with closing():
@@ -92,7 +91,7 @@ class Edge:
     def receive(self, buffer: Tensor, tag: int) -> None:
         """Wait for the neighbour's next message of this tag."""
         with closing():
-            self.group.recv([buffer], self.peer_rank, tag).wait(self.timeout)
+            self.wait([self.group.recv([buffer], self.peer_rank, tag)])
 
     def send(self, buffer: Tensor, tag: int) -> Any:
         """Start to send a message. Keep its buffer and the returned handle until it has left."""
@@ -102,8 +101,11 @@ class Edge:
     def wait_until_sent(self) -> None:
         """Wait until the own message of the exchange has left."""
         with closing():
-            for work in self.works:
-                work.wait(self.timeout)
+            self.wait(self.works)
+
+    def wait(self, works: list[Any]) -> None:
+        """Wait for these handles; raises a RuntimeError if the connection ends."""
+        cast("Channel", self._channel).wait(works, [(self.peer_rank,)] * len(works), self.timeout)
 
     def close(self) -> None:
         """Close the connection, which ends the waits at both ends."""

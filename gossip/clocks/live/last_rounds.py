@@ -46,9 +46,9 @@ def mix(x: Tensor, edges: list[Edge], rounds: int, lose: Any) -> None:
                 lose(e, str(error))
         for e, into, out in posted:
             try:
-                into.wait(e.timeout)
+                e.wait([into])
                 arrived.append(e)
-                out.wait(e.timeout)
+                e.wait([out])
             except RuntimeError as error:
                 lose(e, str(error))
         for e in arrived:

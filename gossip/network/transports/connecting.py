@@ -22,7 +22,7 @@ import torch.distributed as dist
 from gossip.devices import local_device, local_rank
 from gossip.network.transports.elastic import ElasticTransport
 from gossip.network.transports.launchers import number_given, set_variables
-from gossip.network.transports.links import lazy_groups, refuse_files
+from gossip.network.transports.links import TimeOut, lazy_groups, refuse_files
 from gossip.network.transports.nccl import Unavailable, agreed_backend, backend_of
 from gossip.network.transports.transport import OPEN, TIMEOUT, PeerError, Transport, over_gloo, refuse_timeout
 from gossip.network.waits import logger
@@ -30,6 +30,7 @@ from gossip.network.waits import logger
 BEFORE_DISCONNECT: dict[int, Callable[[], Any]] = {}  # called by `disconnect` on every rank, oldest first
 # Kept until `disconnect`: if only some ranks had garbage-collected a transport, they would end with different barriers.
 _connected: weakref.WeakKeyDictionary[Any, list[Transport]] = weakref.WeakKeyDictionary()  # by default group
+_rings: weakref.WeakKeyDictionary[Any, list[int]] = weakref.WeakKeyDictionary()  # lazy default group → its first peers
 _STORES: dict[tuple, tuple[tuple[dist.Store, Any, Any], int]] = {}  # address → (store, rank, size), former uses
 _timeout: float = TIMEOUT  # seconds, of the first `connect`
 _elastic: ElasticTransport | None = None  # from `connect(elastic=True)` until `disconnect`
@@ -216,6 +217,7 @@ def _connect_ring(rank: int, size: int) -> None:
     steps = [(dist.send, (rank + 1) % size), (dist.recv, (rank - 1) % size)]
     for post, peer in steps[:: -1 if rank % 2 else 1]:
         post(torch.zeros(1, device="cpu"), peer)
+    _rings[dist.group.WORLD] = [peer for _, peer in steps]
 
 
 def _own_store(
@@ -383,4 +385,6 @@ def abandon(abort: bool = True) -> None:
         OPEN.pop().close(abort)
     _connected.clear()
     if dist.is_initialized():
+        if abort:  # the user's own messages may have failed, too
+            TimeOut()(dist.group.WORLD, _rings.get(dist.group.WORLD, ()))
         dist.destroy_process_group()

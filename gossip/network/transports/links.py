@@ -19,7 +19,7 @@ import struct
 import threading
 import time
 import weakref
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from concurrent.futures import Future
 from typing import Any
 
@@ -27,6 +27,7 @@ import torch
 import torch.distributed as dist
 
 from gossip.network.transports.sockets import Sockets, descriptors, packed
+from gossip.network.transports.waiter import each_completed
 
 EXCHANGES, COLLECTIVES = range(2)  # the channels: one gloo group each
 DOOR_BYTES = 96  # of a door's description
@@ -52,10 +53,13 @@ class Channel:
         self.rank, self.size, self.lazy, self.sockets = rank, size, lazy, Sockets()
         self._interfaces = range(len(interfaces()))  # gloo connects each pair once by each
         self._store = dist.HashStore() if lazy else store  # a lazy group gets its peers' addresses from `join`
-        self.group: Any = make_group(self._store, rank, size, timeout, lazy)
-        self.connected = set() if lazy else set(range(size)) - {rank}
         self._joins: dict[int, Future] = {}
         self._lock = threading.Lock()
+        self._connecting, self._hung_up = 0, False
+        self.group: Any = make_group(self._store, rank, size, timeout, lazy)
+        self.connected = set() if lazy else set(range(size)) - {rank}
+        self._collectives: list[Any] = []  # of gloo, which may be running
+        self._time_out = TimeOut()
         ranks = [rank] if lazy else range(size)
         self.records = self._store.multi_get([f"{i}/{q}" for q in ranks for i in self._interfaces])
         for record in self.records:
@@ -66,6 +70,9 @@ class Channel:
         """Connect to a peer that has these gloo addresses, and is about to do the same. A second call joins the first."""
         with self._lock:
             if peer not in self._joins:
+                if self._hung_up:
+                    raise ConnectionError("connection closed")
+                self._connecting += 1
                 for i, record in enumerate(records):
                     self.sockets.add(record)
                     self._store.set(f"{i}/{peer}", record)  # type: ignore[arg-type]
@@ -86,9 +93,11 @@ class Channel:
         except (AttributeError, RuntimeError) as error:  # the first, if the channel was closed before
             failure = str(error)
         posts = work = None
+        with self._lock:
+            self._connecting -= 1
+        if self._hung_up:
+            self._end(held[0])
         held.clear()  # before anybody goes on: a thread that frees a group while the interpreter ends would crash it
-        if self.group is None:
-            self.sockets.shut_down()
         joined.set_result(failure)
 
     @property
@@ -97,11 +106,56 @@ class Channel:
         expected = len(self.connected) * len(self._interfaces)
         return bool(descriptors()) and self.sockets.connections() < expected
 
+    def each_completed(self, works: Sequence[Any], peers: Sequence[Collection[int]], timeout: float) -> Iterator[None]:
+        """Yield once for each operation when it is complete, or raise a RuntimeError. `peers`: those that each one needs."""
+        bound = datetime.timedelta(seconds=timeout)
+        return each_completed(works, bound, lambda position: self._why_ended(peers[position]), self.group)
+
+    def wait(self, works: Sequence[Any], peers: Sequence[Collection[int]], timeout: float) -> None:
+        """Wait for all of `each_completed`."""
+        for _ in self.each_completed(works, peers, timeout):
+            pass
+
+    def start(self, collective: str, *buffers: Any) -> Any:
+        """Start a collective of gloo, and return its handle."""
+        work = getattr(self.group, collective)(*buffers)
+        self._collectives = [*(each for each in self._collectives if not each.is_completed()), work]
+        return work
+
+    def _why_ended(self, peers: Collection[int]) -> str:
+        if (group := self.group) is None or self._hung_up:
+            return "connection closed"
+        try:
+            for peer in peers if self.broken else ():  # gloo refuses any operation on a pair that it has closed
+                group.recv([torch.empty(1, device="cpu")], peer, _UNUSED)
+        except RuntimeError as error:
+            return str(error)
+        return ""
+
     def hang_up(self) -> None:
         """End all connections, so that the waits at both ends fail at once."""
+        self._end(self.group)
+
+    def close(self, abort: bool) -> None:
+        """Drop the group. `abort`: end the connections now, even if messages in flight still hold them."""
+        if abort or self.lazy:
+            self.hang_up()
+        # To free the group would wait for them.
+        for work in (each for each in self._collectives if not each.is_completed()):
+            with contextlib.suppress(RuntimeError):
+                self.wait([work], [()], 0)
+        self.group, self._collectives = None, []
+
+    def _end(self, group: Any) -> None:
+        with self._lock:
+            self._hung_up, connecting = True, self._connecting
         self.sockets.shut_down()
-        for peer in () if self.lazy or self.group is None else self.connected:
-            time_out(self.group, peer)
+        if group is not None and not connecting:  # otherwise the last thread that connects comes here again
+            self._time_out(group, list(self.connected))
+
+    def __del__(self) -> None:
+        if hasattr(self, "_time_out") and self.lazy and self.group is not None and not self._hung_up:
+            self._time_out(self.group, self.connected)
 
 
 class Links:
@@ -172,9 +226,7 @@ class Links:
         if self.door:
             self._close_door()
         for channel in self.channels:
-            if abort:
-                channel.hang_up()
-            channel.group = None
+            channel.close(abort)
 
     def _door_of(self, peer: int) -> tuple[str, int]:
         if not self._doors:
@@ -287,10 +339,25 @@ def lazy_groups() -> Iterator[bool]:
         del os.environ[LAZY]
 
 
-def time_out(group: Any, peer: int) -> None:
-    """Let a wait time out, after which gloo closes the group's connections. A pair that still connects would end the process."""
-    with contextlib.suppress(RuntimeError):
-        group.recv([torch.empty(1, device="cpu")], peer, _UNUSED).wait(datetime.timedelta(milliseconds=1))
+class TimeOut:
+    """Lets a wait time out, after which gloo closes a group's connections. A pair that still connects would end the process.
+
+    To end the sockets is not enough. gloo leaves a message unread if its handle was dropped, as after a failed exchange, and a
+    lazy group with unread data blocks for ever when it is freed.
+    """
+
+    def __init__(self) -> None:  # it keeps all that it needs, for a call while the interpreter ends
+        self._buffer, self._tag, self._moment = (
+            torch.empty(1, device="cpu"),
+            _UNUSED,
+            datetime.timedelta(milliseconds=1),
+        )
+        self._owner, self._getpid, self._suppress = os.getpid(), os.getpid, contextlib.suppress(RuntimeError)
+
+    def __call__(self, group: Any, peers: Collection[int]) -> None:
+        for peer in peers if self._getpid() == self._owner else ():
+            with self._suppress:
+                group.recv([self._buffer], peer, self._tag).wait(self._moment)
 
 
 def refuse_files(more: int, who_needs: str) -> None:

@@ -11,7 +11,6 @@ and after it, with which it forms the ring of large sums and gathers.
 from __future__ import annotations
 
 import contextlib
-import datetime
 import hashlib
 import itertools
 import math
@@ -136,8 +135,6 @@ class Transport:
         self._served = _sockets_of_the_store()
         self._links = Links(self.store(f"gossip/{name}"), name, self.rank, self.size, timeout, connecting or timeout)
         self._tree = Tree(self._links)
-        # gloo closes a connection when a wait times out. So every wait has the whole timeout, and none polls.
-        self._bound = datetime.timedelta(seconds=timeout)
         self.ends_with_barrier, self.agreements, self.order = True, 0, next(_ORDER)
         self.staged, self.stretches = self._nccl is None, True
         self._noted: set[str] = set()
@@ -317,11 +314,12 @@ class Transport:
         on_header: Callable[[int], Any] | None = None,
     ) -> float:
         """Wait for gloo's operations in their order; returns the time at the end."""
-        now = begun
-        for work, operation in zip(works, operations):
+        now, peers = begun, [(cast("int", operation.peer),) for operation in operations]
+        completed = self._links.channels[EXCHANGES].each_completed(works, peers, self.timeout)
+        for operation in operations:
             since, self._waiting[0] = now, Waiting(begun, round, operation)
             try:
-                work.wait(self._bound)
+                next(completed)
             except (RuntimeError, ValueError) as error:
                 raise self._explained(operation, round, begun, error) from error
             now = time.perf_counter()
@@ -449,13 +447,16 @@ class Transport:
     def _start_host_sum(self, x: Tensor, channel: int) -> Callable[[], Any]:
         if channel == COLLECTIVES and x.nbytes <= _SMALL:
             return partial(self._tree.sum_, x)
-        return self._ring(channel).allreduce([torch.view_as_real(x) if x.is_complex() else x]).wait
+        return self._around_ring(channel, "allreduce", [torch.view_as_real(x) if x.is_complex() else x])
 
-    def _ring(self, channel: int) -> Any:
-        """The group of a channel, ready for gloo's all-reduce and all-gather, which pass their data around the ring of ranks."""
-        for peer in {(self.rank + step) % self.size for step in (-1, 1)} - {self.rank}:
+    def _around_ring(self, channel: int, collective: str, *buffers: Any) -> Callable[[], None]:
+        """Start gloo's all-reduce or all-gather, which pass their data around the ring of ranks; returns what waits for it."""
+        peers = {(self.rank + step) % self.size for step in (-1, 1)} - {self.rank}
+        for peer in peers:
             self._links.connect(channel, peer)
-        return self._links.channels[channel].group
+        own = self._links.channels[channel]
+        # Each message of it has the timeout, and the whole has none.
+        return partial(own.wait, [own.start(collective, *buffers)], [peers], 0)
 
     def _agreed_nccl(self, x: Tensor, channel: int) -> Nccl | None:
         """NCCL, if all ranks are alive, have this tensor on their accelerator, and have nothing in flight there."""
@@ -498,7 +499,7 @@ class Transport:
                 parts = list(self._tree.all_gather(own[0]))
             else:
                 parts = [torch.empty_like(own[0]) for _ in range(self.size)]
-                self._ring(COLLECTIVES).allgather([parts], own).wait()
+                self._around_ring(COLLECTIVES, "allgather", [parts], own)()
         return [_read(part) for part in parts]
 
     def collect(self, item: Any, what: str = "collect") -> list[Any]:
@@ -526,8 +527,9 @@ class Transport:
             staged = x.to(CPU)
             peer = target if self.rank == source else source
             self._links.connect(COLLECTIVES, peer)
-            group = self._links.channels[COLLECTIVES].group
-            (group.send if self.rank == source else group.recv)([staged], peer, _tag(x.nbytes)).wait(self._bound)
+            own = self._links.channels[COLLECTIVES]
+            post = own.group.send if self.rank == source else own.group.recv
+            own.wait([post([staged], peer, _tag(x.nbytes))], [(peer,)], self.timeout)
         return x if staged is x or self.rank == source else x.copy_(staged)
 
     def relay_(self, x: Tensor, source: int, target: int, what: str = "relay") -> Tensor:

@@ -4,7 +4,6 @@ The parent of rank r is r without its lowest set bit, so those below r are r + 1
 gloo's own gather and scatter would connect rank 0 to everybody, and its all-gather takes n − 1 steps.
 """
 
-import datetime
 from collections.abc import Sequence
 from typing import Any
 
@@ -124,7 +123,7 @@ class Tree:
         self._transfer(sends=[(whole, child) for child in self.children[::-1]])
 
     def _transfer(self, receives: Sequence[tuple[Tensor, int]] = (), sends: Sequence[tuple[Tensor, int]] = ()) -> None:
-        links, works = self.links, list[Any]()
+        links, works, peers = self.links, list[Any](), list[tuple[int]]()
         group = links.channels[COLLECTIVES].group
         for post, side in ((group.recv, receives), (group.send, sends)):
             for x, peer in side:
@@ -132,8 +131,8 @@ class Tree:
                     links.connect(COLLECTIVES, peer)
                     # by its size, as gloo ends the process if a message is longer than its buffer
                     works.append(post([x], peer, _TAGS + x.nbytes % (1 << 29)))
-        for work in works:
-            work.wait(datetime.timedelta(seconds=links.timeout))
+                    peers.append((peer,))
+        links.channels[COLLECTIVES].wait(works, peers, links.timeout)
 
 
 def new_bytes(*shape: int) -> Tensor:

@@ -96,7 +96,7 @@ def pretending(rank, size, store, path, way):
         transport._notify("gather", len(body), same=False)
         mine = torch.zeros(len(encode({"a": torch.zeros(1000)})), dtype=torch.uint8)
         mine[: len(body)] = torch.frombuffer(body, dtype=torch.uint8)
-        transport._ring(COLLECTIVES).allgather([[torch.empty_like(mine) for _ in range(size)]], [mine]).wait()
+        transport._around_ring(COLLECTIVES, "allgather", [[torch.empty_like(mine) for _ in range(size)]], [mine])()
     return None
 
 

@@ -1,8 +1,11 @@
 """Connections and store requests do not grow with the number of workers, and forked children do not hide a loss."""
 
+import multiprocessing
 import os
 import signal
 import subprocess
+import threading
+import time
 from collections import Counter
 from statistics import median
 
@@ -71,14 +74,88 @@ def test_children_of_the_workers_do_not_hide_a_loss(options, expected, tmp_path)
         (tmp_path / "hold").unlink(missing_ok=True)
 
 
+def reads_a_loader(rank, size, store, algorithm, mixing, options):
+    x = torch.nn.Parameter(torch.zeros(1000))
+    transport = gossip.connect(rank, size, store, timeout=TIMEOUT, elastic=True, min_workers=size)
+    optimizer = gossip.wrap(torch.optim.SGD([x], lr=0.1), algorithm, mixing, on_loss="continue", **options)
+    multiprocessing.current_process()._config["daemon"] = False  # so that it may have children
+    for step in torch.utils.data.DataLoader(range(24), None, num_workers=1, multiprocessing_context="fork"):
+        if (rank, step) == (0, 9):
+            os.kill(os.getpid(), signal.SIGKILL)
+        x.grad = torch.full_like(x, transport.rank)
+        optimizer.step()
+    members = list(optimizer.members)
+    gossip.disconnect()
+    return members
+
+
+@pytest.mark.parametrize(
+    "run", [(gossip.DPSGD(), graphs.ring(4), {}), (gossip.DiLoCo(), graphs.complete(4), {"local_steps": 4})]
+)
+def test_the_survivors_of_a_loop_with_a_loader_process_go_on_before_the_timeout(run, tmp_path):
+    assert values(launch(reads_a_loader, 4, tmp_path, *run, timeout=120)[1:]) == [[1, 2, 3]] * 3
+
+
+def dies_inside_a_message(rank, size, store, kind):
+    def die_once_it_begins():
+        while arriving.numpy()[1 << 16] != 2:
+            time.sleep(1e-4)
+        os.kill(os.getpid(), signal.SIGKILL)
+
+    transport = gossip.connect(rank, size, store, timeout=TIMEOUT)
+    own = torch.full((1 << 24,), 2.0 * (1 - rank))
+    arriving = torch.zeros_like(own) if kind == "exchange" else own
+    if rank == 1:
+        threading.Thread(target=die_once_it_begins).start()
+    sides = [{1 - rank: [each.view(torch.uint8)]} for each in (own, arriving)]
+    once = {
+        "exchange": lambda: (transport.start(transport.prepare(*sides), 0), transport.finish()),
+        "sum": lambda: transport.sum_(own),
+        "broadcast": lambda: transport.broadcast_(own),
+    }[kind]
+    with pytest.raises(gossip.PeerError, match="rank 0 lost"):
+        [once() for _ in range(100)]
+    hang_up()
+    return True
+
+
+@pytest.mark.parametrize("kind", ["exchange", "sum", "broadcast"])
+def test_a_death_in_the_middle_of_a_message_is_noticed_before_the_timeout(kind, tmp_path):
+    assert launch(dies_inside_a_message, 2, tmp_path, kind)[0][:2] == (True, None)
+
+
+def drops_a_handle(rank, size, store, end):
+    transport = gossip.connect(rank, size, store, timeout=TIMEOUT)
+    side = {1 - rank: [torch.zeros(8, dtype=torch.uint8)]}
+    if rank == 0:
+        transport.start(transport.prepare({}, side), 0)
+        transport._pending.clear()  # as when the exchange has failed at another peer
+    transport.barrier()
+    if rank == 1:
+        transport.start(transport.prepare(side, {}), 0)
+        transport.finish()
+    transport.barrier()
+    if end == "garbage":
+        transport._links.channels.clear()
+    else:
+        transport.close(abort=end == "abort")
+    return True
+
+
+@pytest.mark.parametrize("end", ["abort", "close", "garbage"])
+def test_a_message_that_nobody_awaits_any_more_does_not_block_the_end(end, tmp_path):
+    assert values(launch(drops_a_handle, 2, tmp_path, end)) == [True, True]
+
+
 def counts_sockets(rank, size, store, folder):
     environment = dict(os.environ)
     transport = gossip.connect(rank, size, store, timeout=TIMEOUT)
     assert dict(os.environ) == environment
     got = torch.zeros(1)
-    for work in [dist.isend(torch.tensor([float(rank)]), (rank + 1) % size), dist.irecv(got, (rank - 1) % size)]:
-        work.wait()  # the user's own ring, in which all send first
-    assert got == (rank - 1) % size
+    for hop in (1, 3):  # the user's own messages, which all send first
+        for work in [dist.isend(torch.tensor([1.0 * rank]), (rank + hop) % size), dist.irecv(got, (rank - hop) % size)]:
+            work.wait()
+        assert got == (rank - hop) % size
     for tree.BUNDLED in (0, 1 << 22):
         assert transport.collect(rank) == (list(range(size)) if rank == 0 else [])
         assert transport.deal(list(range(size)) if rank == 0 else []) == rank
@@ -104,7 +181,7 @@ def counts_sockets(rank, size, store, folder):
 @pytest.mark.parametrize("n", [11, slow_unless(False, 64)])
 def test_a_worker_of_a_ring_has_few_sockets_also_after_a_loss(n, tmp_path):
     counts = values(launch(counts_sockets, n, tmp_path, tmp_path, timeout=240)[:-1])
-    assert max(counts) <= 16 + 2 * n.bit_length(), counts
+    assert max(counts) <= 18 + 2 * n.bit_length(), counts
 
 
 def meets_the_dead(rank, size, store):
