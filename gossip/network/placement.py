@@ -2,7 +2,9 @@
 
 from dataclasses import dataclass
 from functools import cached_property
+from itertools import chain
 
+import numpy as np
 import torch
 from torch import Tensor
 
@@ -65,10 +67,10 @@ class Placement:
     @cached_property
     def owner(self) -> Tensor:
         """(n,) int64: the process that hosts each worker."""
-        owner = torch.empty(self.n, dtype=torch.int64)
-        for q, block in enumerate(self.blocks):
-            owner[list(block)] = q
-        return owner
+        workers = np.fromiter(chain.from_iterable(self.blocks), np.int64)
+        owner = np.empty_like(workers)
+        owner[workers] = np.arange(len(self.blocks)).repeat(list(map(len, self.blocks)))
+        return torch.from_numpy(owner)
 
     @property
     def alone(self) -> bool:

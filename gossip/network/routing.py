@@ -97,7 +97,7 @@ class Plan:
         self.remote: dict[int, Block] = {}
         self.sends: dict[int, Tensor] = {}
         self._senders: dict[int, Tensor] = {}  # process → the workers whose rows it sends to this one, ascending
-        for q in () if placement.alone else range(len(placement.blocks)):
+        for q in () if placement.alone else np.union1d(host[sender[to_here]], host[receiver[from_here]]).tolist():
             if q == rank:
                 continue
             incoming = to_here & (host[sender] == q)

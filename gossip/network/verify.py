@@ -43,16 +43,15 @@ def verify(
     work: list[list[tuple[int, int, dict[int, int], dict[int, int]]]] = [[] for _ in processes]
     for k in range(rounds):
         compiled = [Plan(schedule(k), Placement(blocks, p)) for p in processes]
-        for p in processes:
-            for q in processes:
-                sent = compiled[p].sends.get(q, ())
-                awaited = compiled[q].remote[p].shape[1] if p in compiled[q].remote else 0
-                if len(sent) != awaited:
-                    raise ValueError(
-                        f"In round {k} process {p} sends {len(sent)} rows to process {q}, which awaits {awaited}. "
-                        "schedule(k) must be the same matrix at every call and in every process. Draw it from k and a "
-                        "seed alone."
-                    )
+        sent = {(p, q): len(rows) for p in processes for q, rows in compiled[p].sends.items()}
+        awaited = {(p, q): block.shape[1] for q in processes for p, block in compiled[q].remote.items()}
+        if sent != awaited:
+            p, q = min(pair for pair, _ in sent.items() ^ awaited.items())
+            raise ValueError(
+                f"In round {k} process {p} sends {sent.get((p, q), 0)} rows to process {q}, which awaits "
+                f"{awaited.get((p, q), 0)}. schedule(k) must be the same matrix at every call and in every process. Draw it "
+                "from k and a seed alone."
+            )
         sizes = [
             (
                 {q: _sizes(specs, len(rows), chunk) for q, rows in plan.sends.items()},

@@ -1,6 +1,6 @@
 """How sockets, the time to the first step and the pause after a kill grow with n, beside DDP with restarts and torchft.
 
-All workers are forked after torch is imported, and train a small model whose step sleeps 0.1 s. So DDP's restart, in which all
+All workers are forked after the libraries are imported, and train a small model whose step sleeps 0.1 s. So DDP's restart, in which all
 workers are replaced at once, is faster than under torchrun. torchft is measured if it is installed.
 
 `python -m tests.benchmarks.cluster` prints the tables of the manual; numbers after it replace the sizes.
@@ -36,6 +36,7 @@ SIZES, LARGE = (8, 32, 96), 1000
 TICK = 1e-3  # seconds of CPU time, below which it is not measured
 LIMIT = 120  # seconds of any wait
 LATENCIES = {"20 µs": 2e-5, "0.1 ms": 1e-4, "10 ms": 1e-2}
+PRELOADED = ["torch._dynamo", "scipy.sparse.csgraph", "tests.benchmarks.elastic_worker", "psutil", "torchft"]
 FORMULA = "w + u + 6 L s"
 SYSTEMS = {"gossip": "D-PSGD on a ring", "loaders": "the same with loader processes", "ddp": "DDP with restarts"}
 SYSTEMS |= {"torchft": "torchft"} if importlib.util.find_spec("torchft") else {}
@@ -113,7 +114,7 @@ def _cpu(workers: Sequence) -> tuple[float, float]:
 def measure(system: str, n: int) -> Measured:
     """Start n workers and kill one. Raises TimeoutError if they do not step within `LIMIT`."""
     context = multiprocessing.get_context("forkserver")
-    context.set_forkserver_preload(["torch._dynamo", "tests.benchmarks.elastic_worker", "psutil", "torchft"])
+    context.set_forkserver_preload(PRELOADED)
     (idle := context.Process(target=int)).start()  # returns when the server has imported them
     idle.join()
     with contextlib.ExitStack() as stack:
