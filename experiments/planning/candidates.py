@@ -19,6 +19,7 @@ METHODS = {
     "CHOCO, 3 bits": ("recipe=choco_nearest", "compressor.bits=3"),
     "CHOCO, block signs": ("recipe=choco_block_sign",),
     "CHOCO, top-k 5 %": ("recipe=choco_topk",),
+    "corrected CHOCO, 3 bits": ("recipe=choco_nearest", "algorithm=corrected_choco", "compressor.bits=3"),
 }
 # where some workers are slower than others; real workers do not wait for the answer of a neighbour either
 LOOSE_METHODS = {"AD-PSGD": ("recipe=dpsgd", "clock=asynchronous", "clock.wait=false")}
@@ -50,6 +51,7 @@ BASELINES = {
     "DiLoCo": Baseline(DILOCO, local=True, overlaps=True, fewest=0.6),
     # overlap would hide only the first of its two messages, which a replay cannot tell
     "DiLoCo, 8 bits": Baseline((*DILOCO, "algorithm.message_dtype=int8"), local=True, fewest=0.6),
+    "DiLoCo, 4 bits": Baseline((*DILOCO, "compressor=nearest", "compressor.bits=4"), local=True, fewest=0.6),
     "parameter server": Baseline(("recipe=parameter_server",)),
 }
 
@@ -94,7 +96,8 @@ class Candidate:
         >>> [Candidate(*names, ()).family for names in (("CHOCO, 3 bits", "ring"), ("DiLoCo, 8 bits", ""))]
         ['D-PSGD', 'DiLoCo']
         """
-        return "D-PSGD" if self.graph and not self.asynchronous else self.method.partition(",")[0]
+        algorithm = self.method.partition(",")[0]
+        return "D-PSGD" if self.graph and not self.asynchronous and algorithm != "corrected CHOCO" else algorithm
 
     @property
     def asynchronous(self) -> bool:

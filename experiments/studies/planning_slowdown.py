@@ -83,6 +83,8 @@ COMPRESSED = [  # in the fitted settings only
     Run("CHOCO, block signs", "complete", 4),
     Run("CHOCO, 3 bits", "ring", 1, True),
     Run("PowerSGD, rank 4"),
+    Run("DiLoCo, 4 bits", "", 8),
+    *(Run("corrected CHOCO, 3 bits", graph) for graph in ("ring", "exponential")),
 ]
 
 

@@ -10,11 +10,11 @@ import torch
 
 import graphs
 from gossip.algorithm import Algorithm
-from gossip.algorithms import DPSGD, AllReduce, Choco, DiLoCo, PowerSGD, SlowMo
+from gossip.algorithms import DPSGD, AllReduce, Choco, CorrectedChoco, DiLoCo, PowerSGD, SlowMo
 from gossip.compress import NearestRounding, Sign
 from gossip.cost.collectives import fastest_average
 from gossip.cost.model import Cost
-from gossip.planning.seconds import Profile, compresses, message_sizes, time_round
+from gossip.planning.seconds import Profile, averages_whole, compresses, message_sizes, time_round
 from gossip.planning.slowdown import LAW, UNKNOWN, Lags, Law, lag
 from graphs import Schedule, Topology
 
@@ -30,11 +30,15 @@ class Method(NamedTuple):
         algorithm: with all that it needs but `by`.
         local_steps: the numbers that are tried.
         factor: of the slowdown, for what its messages lose beyond the law.
+        drift: factors of the heterogeneity that it suffers from, with SGD and with an adaptive optimizer.
+        overlaps: whether overlap is tried, if the algorithm has it.
     """
 
     algorithm: Algorithm
     local_steps: tuple[int, ...] = LOCAL_STEPS
     factor: float = 1.0
+    drift: tuple[float, float] = (1.0, 1.0)
+    overlaps: bool = True
 
     def lags(self, mixing: Schedule | Topology) -> Lags:
         """Of its exchanges."""
@@ -48,7 +52,8 @@ class Method(NamedTuple):
     ) -> float:
         """By the law; `adaptive` for Adam and the like, which does no harm where gradients are averaged first."""
         age = law.age(lags, local_steps, overlap, outer=hasattr(self.algorithm, "outer"))
-        return self.factor * law.slowdown(age, heterogeneity, adaptive and self.algorithm.steps_locally)
+        adaptive = adaptive and self.algorithm.steps_locally
+        return self.factor * law.slowdown(age, heterogeneity * self.drift[adaptive], adaptive)
 
 
 METHODS = {  # of equals, the first is taken
@@ -57,10 +62,14 @@ METHODS = {  # of equals, the first is taken
     "local SGD": Method(SlowMo(beta=0.0), LOCAL_STEPS[1:]),
     "DiLoCo": Method(DiLoCo(outer=OUTER), LOCAL_STEPS[1:]),
     "DiLoCo, 8 bits": Method(DiLoCo(outer=OUTER, message_dtype="int8"), LOCAL_STEPS[1:], factor=1.02),
+    "DiLoCo, 4 bits": Method(DiLoCo(outer=OUTER, compressor=NearestRounding(bits=4)), LOCAL_STEPS[1:], factor=1.03),
     "D-PSGD": Method(DPSGD()),
     "D-PSGD, 16 bits": Method(DPSGD(message_dtype="bfloat16"), factor=1.02),
     "CHOCO, 3 bits": Method(Choco(compressor=NearestRounding(bits=3))),
     "CHOCO, block signs": Method(Choco(compressor=Sign(bucket=256))),
+    "corrected CHOCO, 3 bits": Method(
+        CorrectedChoco(compressor=NearestRounding(bits=3)), (1,), factor=1.02, drift=(0.3, 2.5), overlaps=False
+    ),
 }
 
 
@@ -147,12 +156,14 @@ def _variants(
     method = METHODS[name]
     algorithm: Any = method.algorithm
     sizes = message_sizes(algorithm, mixing.n, bytes, profile)
-    if algorithm.averages_all and getattr(algorithm, "message_dtype", None) is None:
+    if averages_whole(algorithm):
         algorithm = replace(algorithm, by=fastest_average(cost, mixing.n, sizes[0]))
     timing = time_round(algorithm, mixing, cost, sizes, profile.busy.get(name, 0.0))
     lags = method.lags(mixing)
     h = UNKNOWN if profile.heterogeneity is None else profile.heterogeneity
-    for steps, overlap in product(method.local_steps, (False, True) if algorithm.overlaps else (False,)):
+    for steps, overlap in product(
+        method.local_steps, (False, True) if method.overlaps and algorithm.overlaps else (False,)
+    ):
         words = ", ".join(filter(None, [name, graph, f"{steps} local steps" * (steps > 1), "overlap" * overlap]))
         plain, adaptive = (method.slowdown(lags, steps, overlap, h, adaptive=kind) for kind in (False, True))
         yield Choice(

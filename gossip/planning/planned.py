@@ -197,8 +197,8 @@ def plan(
     the difference between the workers' gradients, which is measured on the two halves of each batch at rank 0's weights. Its law
     is fitted to small networks and is rough; `gossip-sgd plan` runs pilots on the task itself.
 
-    The choices are the fastest all-reduce, PowerSGD, local SGD, DiLoCo, D-PSGD and CHOCO, on several graphs, with up to 32 local
-    steps, overlap and narrow messages.
+    The choices are the fastest all-reduce, PowerSGD, local SGD, DiLoCo, D-PSGD, CHOCO and corrected CHOCO, on several graphs,
+    with up to 32 local steps, overlap and narrow messages.
 
     Args:
         model: the worker's own. Neither its parameters nor its buffers change.

@@ -68,29 +68,37 @@ def compresses(algorithm: Any) -> bool:
     return not lossless(getattr(algorithm, "compressor", Identity()))
 
 
+def averages_whole(algorithm: Any) -> bool:
+    """Whether it takes an all-reduce. Rounded or compressed averages are a reduce-scatter and an all-gather instead."""
+    return algorithm.averages_all and getattr(algorithm, "message_dtype", None) is None and not compresses(algorithm)
+
+
 def message_sizes(algorithm: Any, n: int, bytes: float, profile: Profile) -> list[float]:
     """Bytes of the messages of a round, one after the other: to each neighbour, or of each tensor that is averaged."""
     d = bytes / profile.itemsize
-    if compresses(algorithm):
-        row = torch.ones(1, max(1, min(math.ceil(d), 4096)))
-        return [algorithm.compressor(row).bits / 8 * d / row.shape[1]]
     if hasattr(algorithm, "rank"):
         r, sides = algorithm.rank, matrices(profile.shapes, round(d))
         factors = [(r * a, r * b) if r * (a + b) < a * b else (a * (b or 1), 0) for a, b in sides]
         return [profile.itemsize * sum(side) for side in zip(*factors) if sum(side)] or [0.0]
     dtype = dtype_of(getattr(algorithm, "message_dtype", None), ("bfloat16", "float16", "int8"))
-    if dtype is None:
+    if compresses(algorithm):
+        row = torch.ones(1, max(1, min(math.ceil(d), 4096)))
+        size = algorithm.compressor(row).bits / 8 * d / row.shape[1]
+    elif dtype is not None:
+        size = d * (dtype.itemsize + (0 if dtype.is_floating_point else 4 / BLOCK))
+    else:
         return [bytes]
-    size = d * (dtype.itemsize + (0 if dtype.is_floating_point else 4 / BLOCK))
-    return [size / n] * 2 if algorithm.averages_all else [size]  # a reduce-scatter and an all-gather
+    return [size / n] * 2 if algorithm.averages_all else [size]
 
 
 def time_round(algorithm: Any, mixing: Schedule | Topology, cost: Cost, sizes: Sequence[float], busy: float) -> Timing:
     """The `Timing` of an algorithm with these `message_sizes`; `busy`: see `Profile`."""
     schedule, idle = as_schedule(mixing), replace(cost, work=Constant(0.0))
-    by = algorithm.by if algorithm.averages_all and getattr(algorithm, "message_dtype", None) is None else False
+    by = algorithm.by if averages_whole(algorithm) else False
     flights = {size: seconds_per_round(idle, schedule, size, ROUNDS, by) for size in set(sizes)}
-    if compresses(algorithm):  # it encodes one message, and decodes those of all neighbours
+    if (
+        compresses(algorithm) and not algorithm.averages_all
+    ):  # it encodes one message, and decodes those of all neighbours
         busy *= int((schedule(0).to_dense() != 0).sum(1).max()) / 2
     return Timing(
         step=float(cost.first_steps(schedule.n).max()),

@@ -51,6 +51,16 @@ def test_slow_links_ask_for_options_and_unpacking_gives_the_best_without():
     assert next(c for c in planned.choices if c.name == "all-reduce").algorithm.by == "direct"
 
 
+def test_corrected_choco_is_advised_for_skewed_data_with_sgd_and_not_with_adam():
+    choices = planned_for(at(latency=1e-3, nic=3e7), 0.33).choices
+    plain, corrected = (
+        next(c for c in choices if c.name == f"{kind}CHOCO, 3 bits, ring") for kind in ("", "corrected ")
+    )
+    assert corrected.score < plain.score
+    assert corrected.adaptive_score > 1.5 * plain.adaptive_score
+    assert not any(c.options for c in choices if c.method == corrected.method)
+
+
 def test_workers_with_the_same_data_take_more_local_steps():
     same, skewed = (planned_for(at(latency=0.1, nic=1e7), h).choices[0] for h in (0.0, 0.5))
     assert same.local_steps > skewed.local_steps
@@ -64,6 +74,8 @@ def test_workers_with_the_same_data_take_more_local_steps():
         "local SGD, 4 local steps",
         "DiLoCo, 2 local steps, overlap",
         "DiLoCo, 8 bits, 8 local steps",
+        "DiLoCo, 4 bits, 4 local steps",
+        "corrected CHOCO, 3 bits, ring",
         "D-PSGD, 16 bits, one-peer exponential, overlap",
         "CHOCO, 3 bits, exponential, 2 local steps",
         "CHOCO, block signs, ring",
