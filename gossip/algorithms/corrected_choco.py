@@ -1,6 +1,8 @@
 """Corrected CHOCO: CHOCO-SGD with a drift correction at no extra bytes (Liu et al. 2025, arXiv 2501.05701)."""
 
+import logging
 from dataclasses import dataclass
+from functools import cache
 from typing import Any, NamedTuple
 
 import torch
@@ -11,6 +13,8 @@ from gossip.algorithms.choco import Choco
 from gossip.network.network import Network
 from gossip.step_size.correction import SHARE, default_correction
 from graphs.numbers import within
+
+log = logging.getLogger("gossip")
 
 
 class State(NamedTuple):
@@ -48,8 +52,8 @@ class CorrectedChoco(Choco):
 
     Both terms amplify compression errors. The default κ is a quarter of the stability limit for the graph, the compressor and
     γ (see `gossip.step_size.correction.noise_gain`), and at most 0.05. Use 2 to 4 bits. With signs or top-k at their default γ
-    there is no room, the default is 0, and the method is CHOCO-SGD. As in `LEAD`, rounding errors of the running sum add up in e
-    over very long runs in float32.
+    there is no room, the default is 0, and the method is CHOCO-SGD, with a warning. Use it with SGD: with Adam on skewed data it
+    needed more steps than CHOCO-SGD. As in `LEAD`, rounding errors of the running sum add up in e over very long runs in float32.
 
     Args:
         optimizer, compressor, gamma, offload: see `Choco`.
@@ -87,6 +91,8 @@ class CorrectedChoco(Choco):
         derived = 0.0
         if None in (self.correction, self.share):
             derived = default_correction(net.schedule, self.compressor, x.shape[1], self.step, self.beta)
+        if derived == 0 and net.n > 1 and (self.correction, self.share) == (None, None):
+            _warn_of_no_room(repr(self.compressor), self.step)
         strengths = x.new_empty(len(x), 2)
         strengths[:, 0] = derived if self.correction is None else self.correction
         strengths[:, 1] = SHARE * derived if self.share is None else self.share
@@ -115,3 +121,13 @@ class CorrectedChoco(Choco):
         state.p.addcmul_(lag, share, value=self.step).mul_(self.beta)
         state.due.fill_(1)
         return state
+
+
+@cache  # once, as a state is made anew after every change of members
+def _warn_of_no_room(compressor: str, gamma: float) -> None:
+    log.warning(
+        "CorrectedChoco with %s and gamma=%g has no stable correction on this graph, so it runs as Choco. Use "
+        "NearestRounding(bits=3), or a smaller gamma.",
+        compressor,
+        gamma,
+    )

@@ -73,10 +73,12 @@ def test_coarser_messages_get_weaker_defaults():
     assert default_correction(cube, compressors[2], 10_000, 0.4, 0.9) > 0
 
 
-def test_without_room_it_is_choco():
-    assert end(gossip.CorrectedChoco(compressor=gossip.TopK(0.1)), 10).equal(
-        end(gossip.Choco(compressor=gossip.TopK(0.1)), 10)
-    )
+def test_without_room_it_is_choco_and_says_so(caplog):
+    end(gossip.CorrectedChoco(compressor=gossip.NearestRounding(bits=3)), 1)
+    assert not caplog.text
+    sparse = gossip.TopK(0.11)
+    assert end(gossip.CorrectedChoco(compressor=sparse), 10).equal(end(gossip.Choco(compressor=sparse), 10))
+    assert caplog.text.count("so it runs as Choco") == 1
 
 
 @pytest.mark.parametrize("option", [{"correction": -0.1}, {"share": 2.5}, {"beta": 1.0}])
