@@ -164,7 +164,8 @@ def _drop_unusable_compressor(config: dict[str, Any]) -> dict[str, Any]:
     algorithm = config.get("algorithm")
     if isinstance(algorithm, dict) and algorithm.get("_target_") in ("gossip.DiLoCo", "gossip.NoLoCo"):
         changes = (config.get("schedule") or {}).get("_target_") != "graphs.as_schedule"
-        if algorithm.get("message_dtype") is not None or (changes and algorithm["_target_"] == "gossip.NoLoCo"):
+        asymmetric = changes or (config.get("topology") or {}).get("directed") is True
+        if algorithm.get("message_dtype") is not None or (asymmetric and algorithm["_target_"] == "gossip.NoLoCo"):
             algorithm["compressor"] = {"_target_": "gossip.Identity"}
     return config
 

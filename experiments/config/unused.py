@@ -51,7 +51,7 @@ def _of_compressor(config: Mapping[str, Any]) -> str:
         return f"{name} takes no compressor, so {chosen} is not used" if chosen != "gossip.Identity" else ""
     if (config["algorithm"]["compressor"] or {}).get("_target_") == "gossip.Identity":
         if name in _UNCOMPRESSED:
-            where = "with a message_dtype" + " or on a changing graph" * (name == "NoLoCo")
+            where = "with a message_dtype" + " or on a changing or directed graph" * (name == "NoLoCo")
             return f"{name} takes no compressor {where}, so {chosen} is not used" if chosen != "gossip.Identity" else ""
         advice = _UNBIASED.get(name, "block_sign")
         return f"{name} can compress its messages, but has no compressor here, so it sends whole models. Try compressor={advice}"

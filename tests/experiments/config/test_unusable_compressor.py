@@ -13,6 +13,7 @@ from experiments.runners.building import build
         ("algorithm=diloco algorithm.message_dtype=int8", False),
         ("recipe=noloco", False),
         ("algorithm=diloco", True),
+        ("algorithm=noloco topology=exponential", False),
         ("algorithm=noloco", True),
     ],
 )
