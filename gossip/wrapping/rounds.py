@@ -200,8 +200,9 @@ class GossipOptimizer(WrappedOptimizer):
         """
         # Rounding and error feedback apply to changes. An average of whole models removes the difference by itself.
         rounds = getattr(self.algorithm, "message_dtype", None) is not None
-        sends_changes = rounds or getattr(self.run.state, "e", None) is not None
-        if not (self._broadcasts and self.algorithm.averages_all and sends_changes):
+        if not (self._broadcasts and self.algorithm.averages_all):
+            return
+        if not rounds and self.algorithm.unsent(self.run.state) is None:
             return
         for anchor in (getattr(self.run.state, name) for name in self.algorithm.anchors):
             if not self.net.together(anchor):

@@ -1,7 +1,7 @@
 """How sockets, the time to the first step and the pause after a kill grow with n, beside DDP with restarts and torchft.
 
-All workers are forked after the libraries are imported, and train a small model whose step sleeps 0.1 s. So DDP's restart, in which all
-workers are replaced at once, is faster than under torchrun. torchft is measured if it is installed.
+All workers are forked after the libraries are imported, and train a small model whose step sleeps 0.1 s. So DDP's restart, in
+which all workers are replaced at once, is faster than under torchrun. torchft is measured if it is installed.
 
 `python -m tests.benchmarks.cluster` prints the tables of the manual; numbers after it replace the sizes.
 """
