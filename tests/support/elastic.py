@@ -38,6 +38,17 @@ METHODS = {
     "live": lambda n: (gossip.DPSGD(), graphs.ring(n), {"clock": "live"}),
     "live choco": lambda n: (gossip.Choco(compressor=gossip.TopK(0.5), gamma=0.5), graphs.path(n), {"clock": "live"}),
 }
+BITS = gossip.NearestRounding(bits=4)
+WITH_MEMORY = {  # of errors and corrections, which a change of members resets
+    "compressed diloco": lambda n: (
+        gossip.DiLoCo(outer=OUTER, compressor=BITS),
+        graphs.complete(n),
+        {"local_steps": 2},
+    ),
+    "compressed noloco": lambda n: (gossip.NoLoCo(compressor=BITS), graphs.ring(n), {"local_steps": 2}),
+    "gasloc": lambda n: (gossip.GASLoC(), graphs.ring(n), {"local_steps": 2}),
+    "corrected choco": lambda n: (gossip.CorrectedChoco(compressor=BITS), graphs.ring(n), {}),
+}
 EVERY = 6  # steps between two evaluations
 
 
@@ -66,7 +77,7 @@ def train(rank, n, folder, note, method, width=3, padding=0, pace=0.02, **connec
     model = torch.nn.Linear(width, 2).double()
     model.bias.requires_grad_(False)  # stays at the random value of the first worker
     model.register_buffer("seen", torch.zeros(1))
-    algorithm, mixing, options = METHODS[method](n)
+    algorithm, mixing, options = (METHODS | WITH_MEMORY)[method](n)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.5)
     optimizer = gossip.wrap(optimizer, algorithm, mixing, model=model, on_loss="continue", **options)
     scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, rate)

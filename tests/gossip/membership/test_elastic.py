@@ -13,13 +13,13 @@ import graphs
 from gossip.membership import store
 from tests import chaos_wrap
 from tests.support import launch, slow_unless, values
-from tests.support.elastic import METHODS, Cluster
+from tests.support.elastic import METHODS, WITH_MEMORY, Cluster
 
 pytestmark = pytest.mark.timeout(300)
 
 
 @pytest.mark.parametrize(
-    "method", [slow_unless(name in ("one-peer", "choco", "diloco", "live"), name) for name in METHODS]
+    "method", [slow_unless(name in ("one-peer", "choco", "diloco", "live"), name) for name in METHODS | WITH_MEMORY]
 )
 def test_workers_join_die_return_and_leave(method, tmp_path):
     with Cluster(tmp_path, 4, method=method) as cluster:
@@ -31,7 +31,7 @@ def test_workers_join_die_return_and_leave(method, tmp_path):
         cluster.settle()
         own, donor = cluster.workers[0]["entered"], cluster.workers[0]["donor"]
         assert own["steps"] > 0
-        assert own["momentum"] == donor["momentum"] != 0 or method in ("diloco", "allreduce")
+        assert own["momentum"] == donor["momentum"] != 0 or method.endswith(("diloco", "allreduce"))
         if method in ("ring", "one-peer", "choco", "noloco"):
             assert own["weight"] == donor["weight"]
         assert cluster.stop(2, signal.SIGTERM) == 0
