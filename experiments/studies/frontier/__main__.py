@@ -1,7 +1,7 @@
 """Quality against bits, and against seconds on a LAN, a WAN and with a straggler.
 
 python -m experiments.studies.frontier                       an MLP on even and skewed Fashion-MNIST, in about half an hour
-python -m experiments.studies.frontier benchmark=language    a transformer on Shakespeare by role, in about an hour
+python -m experiments.studies.frontier benchmark=language    a transformer on Shakespeare by role, in about two hours
 python -m experiments.studies.frontier only=choco,diloco     some of the entries
 python -m experiments.studies.frontier algorithm=mine.py:Mine topology=hypercube tune=algorithm.beta
                                                              your method, beside the stored results of the others

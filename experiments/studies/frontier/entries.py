@@ -69,6 +69,7 @@ _ON_IMAGES = {
 _MUON = "optimizer=muon optimizer.lr=1.0 optimizer.others.lr=0.016"
 _ON_LANGUAGE = {
     "allreduce": _entry("all-reduce", "algorithm=allreduce"),
+    "allreduce_muon": _entry("all-reduce with Muon", f"algorithm=allreduce {_MUON}"),
     "diloco": _entry(
         "DiLoCo, 4 steps, 4 bits",
         "algorithm=diloco local_steps=4 compressor=nearest compressor.bits=4 algorithm.outer.momentum=0.6",
@@ -81,6 +82,11 @@ _ON_LANGUAGE = {
     ),
     "sparseloco": _entry(
         "SparseLoCo, 4 steps", "algorithm=sparseloco local_steps=4 algorithm.outer.lr=0.5", "algorithm.outer.lr"
+    ),
+    "choco": _entry(
+        "CHOCO-SGD, block signs, ring, overlap",
+        "algorithm=choco compressor=block_sign algorithm.gamma=1.0 topology=ring overlap=true",
+        "algorithm.gamma",
     ),
     "choco_local": _entry(
         "CHOCO-SGD, 4 steps, 2 bits, hypercube",
@@ -107,7 +113,7 @@ BENCHMARKS = {
     "language": Benchmark(
         study="frontier_language",
         metric="loss",
-        trials=4,
+        trials=7,
         entries=_ON_LANGUAGE,
         splits={"roles": ()},
         networks={name: _NETWORKS[name] for name in ("WAN", "straggler")},
