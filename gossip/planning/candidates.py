@@ -161,9 +161,8 @@ def _variants(
     timing = time_round(algorithm, mixing, cost, sizes, profile.busy.get(name, 0.0))
     lags = method.lags(mixing)
     h = UNKNOWN if profile.heterogeneity is None else profile.heterogeneity
-    for steps, overlap in product(
-        method.local_steps, (False, True) if method.overlaps and algorithm.overlaps else (False,)
-    ):
+    overlaps = (False, True) if method.overlaps and algorithm.overlaps else (False,)
+    for steps, overlap in product(method.local_steps, overlaps):
         words = ", ".join(filter(None, [name, graph, f"{steps} local steps" * (steps > 1), "overlap" * overlap]))
         plain, adaptive = (method.slowdown(lags, steps, overlap, h, adaptive=kind) for kind in (False, True))
         yield Choice(

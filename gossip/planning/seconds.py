@@ -96,9 +96,8 @@ def time_round(algorithm: Any, mixing: Schedule | Topology, cost: Cost, sizes: S
     schedule, idle = as_schedule(mixing), replace(cost, work=Constant(0.0))
     by = algorithm.by if averages_whole(algorithm) else False
     flights = {size: seconds_per_round(idle, schedule, size, ROUNDS, by) for size in set(sizes)}
-    if (
-        compresses(algorithm) and not algorithm.averages_all
-    ):  # it encodes one message, and decodes those of all neighbours
+    if compresses(algorithm) and not algorithm.averages_all:
+        # It encodes one message, and decodes those of all neighbours.
         busy *= int((schedule(0).to_dense() != 0).sum(1).max()) / 2
     return Timing(
         step=float(cost.first_steps(schedule.n).max()),

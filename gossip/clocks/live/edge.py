@@ -1,6 +1,7 @@
 """One neighbour under the live clock: a process group of two, the present exchange, and the state that belongs to the edge."""
 
 import contextlib
+import datetime
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -91,7 +92,11 @@ class Edge:
     def receive(self, buffer: Tensor, tag: int) -> None:
         """Wait for the neighbour's next message of this tag."""
         with closing():
-            self.wait([self.group.recv([buffer], self.peer_rank, tag)])
+            work = self.group.recv([buffer], self.peer_rank, tag)
+            if tag == HEADER:  # short, and awaited by every idle edge, which must not keep looking at its connection
+                work.wait(datetime.timedelta(seconds=self.timeout))
+            else:
+                self.wait([work])
 
     def send(self, buffer: Tensor, tag: int) -> Any:
         """Start to send a message. Keep its buffer and the returned handle until it has left."""

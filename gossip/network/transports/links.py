@@ -109,7 +109,7 @@ class Channel:
     def each_completed(self, works: Sequence[Any], peers: Sequence[Collection[int]], timeout: float) -> Iterator[None]:
         """Yield once for each operation when it is complete, or raise a RuntimeError. `peers`: those that each one needs."""
         bound = datetime.timedelta(seconds=timeout)
-        return each_completed(works, bound, lambda position: self._why_ended(peers[position]), self.group)
+        return each_completed(works, bound, lambda position: self._why_ended(peers[position]), self.group, self.hang_up)
 
     def wait(self, works: Sequence[Any], peers: Sequence[Collection[int]], timeout: float) -> None:
         """Wait for all of `each_completed`."""
@@ -347,11 +347,8 @@ class TimeOut:
     """
 
     def __init__(self) -> None:  # it keeps all that it needs, for a call while the interpreter ends
-        self._buffer, self._tag, self._moment = (
-            torch.empty(1, device="cpu"),
-            _UNUSED,
-            datetime.timedelta(milliseconds=1),
-        )
+        self._buffer, self._tag = torch.empty(1, device="cpu"), _UNUSED
+        self._moment = datetime.timedelta(milliseconds=1)
         self._owner, self._getpid, self._suppress = os.getpid(), os.getpid, contextlib.suppress(RuntimeError)
 
     def __call__(self, group: Any, peers: Collection[int]) -> None:

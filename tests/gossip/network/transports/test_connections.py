@@ -4,6 +4,7 @@ import multiprocessing
 import os
 import signal
 import subprocess
+import sys
 import threading
 import time
 from collections import Counter
@@ -145,6 +146,32 @@ def drops_a_handle(rank, size, store, end):
 @pytest.mark.parametrize("end", ["abort", "close", "garbage"])
 def test_a_message_that_nobody_awaits_any_more_does_not_block_the_end(end, tmp_path):
     assert values(launch(drops_a_handle, 2, tmp_path, end)) == [True, True]
+
+
+INTERRUPTED = """
+import os, signal, sys, threading, time, torch, gossip
+rank = int(os.fork() == 0)
+transport = gossip.connect(rank, 2, sys.argv[1], timeout=60)
+if rank:
+    for _ in range(1200):
+        if not transport.lost():
+            time.sleep(0.05)
+    os._exit(0)
+
+class Slow:  # so that the interpreter takes time to end
+    def __del__(self, sleep=time.sleep):
+        sleep(0.3)
+
+torch.slow = Slow()
+threading.Timer(0.5, os.kill, (os.getpid(), signal.SIGINT)).start()
+transport.barrier()
+"""
+
+
+def test_ctrl_c_ends_a_wait_without_a_crash(tmp_path):
+    command = [sys.executable, "-c", INTERRUPTED, tmp_path / "store"]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
+    assert done.returncode == -signal.SIGINT, done.stderr
 
 
 def counts_sockets(rank, size, store, folder):
