@@ -183,7 +183,7 @@ def test_every_baseline_is_in_the_table_with_the_fastest_average(planned):
     for f in planned.baselines:
         config = Candidate("", "", tuple(f.candidate.words()), local_steps=f.candidate.local_steps).config()
         assert config["algorithm"] == f.candidate.config()["algorithm"]
-        if f.candidate.method not in ("DiLoCo, 8 bits", "parameter server"):
+        if f.candidate.method not in ("DiLoCo, 8 bits", "DiLoCo, 4 bits", "parameter server"):
             assert config["algorithm"]["by"] == "direct"
         known = {"gossip": gossip, "graphs": graphs, "torch": torch, "functools": functools}
         algorithm = eval(wrapped(f).partition("(optimizer, ")[2].partition(", graphs.")[0], known)
