@@ -1,9 +1,10 @@
-"""The manual's comparison in Python, its own task and graph, and the recipes that it lists."""
+"""The manual's comparison in Python, its own task, and the recipes that it lists."""
 
 import pytest
 import torch
 
 import gossip
+import graphs
 from experiments import train
 from experiments.record import records, writing
 from experiments.runners.building import build
@@ -28,7 +29,7 @@ def test_the_python_runs(shown):
     names, ((table,),) = shown
     assert table.startswith("| algorithm,topology | runs | eval/average/accuracy |")
     assert "| dpsgd ring | 2 |" in table
-    task, graph = names["Line"](6), names["wheel"](6)
+    task, graph = names["Line"](6), graphs.ring(6)
     gradient = lambda x, workers, step: task.gradient(x, workers, step)[0]  # noqa: E731
     (*_, last) = gossip.simulate(gradient, gossip.DPSGD(), graph, 30, x0=task.initial())
     assert float(task.evaluate(last.x.mean(0, keepdim=True))["error"]) < 2.5

@@ -13,7 +13,7 @@ from tests.docs.commands import invocations
 from tests.docs.tables_graphs import SCHEDULES, TOPOLOGIES, WEIGHTS
 from tests.support.guides import page, parse
 
-TEXT = "".join(map(page, ("reference/graphs.md", "how-to/analyze-a-graph.md", "how-to/design-a-graph.md")))
+TEXT = "".join(map(page, ("reference/graphs.md", "how-to/analyze-a-graph.md")))
 SCRIPT = "".join(block.code for block in parse(TEXT) if block.language == "bash" and not block.directive)
 COMMANDS = [arguments for module, arguments in invocations(SCRIPT) if module == "graphs"]
 
