@@ -56,8 +56,10 @@ from gossip.oracle import Oracle
 from gossip.oracle.calls import sequence_cross_entropy
 from gossip.planning import Planned, plan
 from gossip.simulation import Record, Task, consensus, consensus_distance, simulate
+from gossip.state.by_role import ByRole
 from gossip.state.layout import Layout
 from gossip.state.optimizer import LocalOptimizer, OptimizerFactory, clipped, scheduled, sgd
+from gossip.state.roles import hidden_matrices
 from gossip.step_size.search import Probe, gamma_is_unstable, prepare, probe
 from gossip.wrapping.build import wrap
 from gossip.wrapping.live import LiveOptimizer
@@ -91,6 +93,7 @@ __all__ = [
     "Algorithm",
     "Asynchronous",
     "BlockTopK",
+    "ByRole",
     "Cast",
     "CheckpointError",
     "Compose",
@@ -153,6 +156,7 @@ __all__ = [
     "fastest_average",
     "fibre",
     "gamma_is_unstable",
+    "hidden_matrices",
     "links",
     "export",
     "load",

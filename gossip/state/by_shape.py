@@ -19,9 +19,8 @@ from gossip.state.optimizer import OptimizerFactory
 class ByShape:
     """Makes a local optimizer that treats each row as the parameters of a model, so it need not be element-wise.
 
-    MuLoCo (Thérien et al. 2025, arXiv 2505.23725) uses it as the inner optimizer of DiLoCo: Muon for matrices, AdamW for the
-    rest. `gossip.wrap` does not need it, because there any torch optimizer gets the parameters of the model themselves.
-    A step handles one worker after the other.
+    Every parameter with two axes counts as a matrix, also an embedding and the output layer. `gossip.ByRole` leaves those out,
+    as Muon's authors advise. A step handles one worker after the other.
 
     Args:
         matrices: makes the optimizer for parameters with two axes, for example `functools.partial(torch.optim.Muon, lr=0.02)`.
@@ -50,6 +49,10 @@ class ByShape:
         (rows,) = params
         return RowsByShape(rows, self)
 
+    def select_matrices(self, layout: Layout) -> list[bool]:
+        """For each parameter, whether `matrices` steps it."""
+        return [len(shape) == 2 for shape in layout.shapes]
+
     def bind(self, layout: Layout | None) -> ByShape:
         """The same factory for the parameters of a model, unless it already has a layout; None removes that."""
         return self if None not in (self.layout, layout) else replace(self, layout=layout)
@@ -63,7 +66,9 @@ class RowsByShape(torch.optim.Optimizer):
         self._rows, self._layout = rows, factory.layout
         views = self._views(rows.data)
         self._leaves = [torch.nn.Parameter(view) for view in views]
-        groups = [p for p in self._leaves if p.ndim == 2], [p for p in self._leaves if p.ndim != 2]
+        is_matrix = [False] if self._layout is None else factory.select_matrices(self._layout)
+        pairs = list(zip(self._leaves, is_matrix * len(rows), strict=True))
+        groups = [p for p, matrix in pairs if matrix], [p for p, matrix in pairs if not matrix]
         optimizers: list[Any] = [make(part) for make, part in zip((factory.matrices, factory.others), groups) if part]
         self._inner = [(optimizer, [group["lr"] for group in optimizer.param_groups]) for optimizer in optimizers]
         for group in (group for optimizer in optimizers for group in optimizer.param_groups):

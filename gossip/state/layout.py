@@ -11,6 +11,7 @@ import torch
 from torch import Tensor, nn
 
 from gossip.devices import copy_all
+from gossip.state.roles import hidden_matrices
 
 
 @dataclass(frozen=True)
@@ -33,6 +34,7 @@ class Layout:
     dtype: torch.dtype
     device: torch.device
     _unused: set[int] | None = field(default=None, compare=False, repr=False)
+    _hidden: frozenset[str] | None = field(default=None, compare=False, repr=False)
 
     @classmethod
     def of(cls, model: nn.Module | Iterable[tuple[str, Tensor]]) -> "Layout":
@@ -57,7 +59,17 @@ class Layout:
             )
         (dtype, device), _ = next(iter(examples.items()))
         names, tensors = zip(*named)
-        return cls(names, tuple(p.shape for p in tensors), tuple(_strides(p) for p in tensors), dtype, device)
+        layout = cls(names, tuple(p.shape for p in tensors), tuple(_strides(p) for p in tensors), dtype, device)
+        return layout.with_roles_of(model) if isinstance(model, nn.Module) else layout
+
+    def with_roles_of(self, model: nn.Module) -> "Layout":
+        """An equal layout that knows the `hidden` matrices of this model."""
+        return replace(self, _hidden=hidden_matrices(model))
+
+    @property
+    def hidden(self) -> frozenset[str] | None:
+        """The names of `gossip.hidden_matrices`; None unless the layout was made from a module."""
+        return self._hidden
 
     @cached_property
     def d(self) -> int:

@@ -11,6 +11,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from gossip.state.by_role import Combined
 from gossip.state.optimizer import refuse_unless_row_wise
 
 WRAPPED: "weakref.WeakSet[torch.optim.Optimizer]" = weakref.WeakSet()
@@ -28,6 +29,8 @@ def local(p: Any) -> Tensor:
 
 def is_torch_own(optimizer: torch.optim.Optimizer) -> bool:
     """Whether the optimizer's step is one of `torch.optim`, which treats each parameter of its groups separately."""
+    if type(optimizer) is Combined:
+        return all(map(is_torch_own, optimizer.optimizers))
     return type(optimizer).step.__module__.startswith("torch.optim.")
 
 

@@ -1,3 +1,4 @@
+# Muon for every parameter with two axes, also embeddings and the output layer, which muon_hidden leaves to AdamW
 _target_: gossip.state.by_shape.ByShape
 matrices:
   _target_: torch.optim.Muon

@@ -1,5 +1,5 @@
 # @package _global_
-# MuLoCo: DiLoCo with Muon for the matrices of a model and AdamW for the rest (Thérien et al. 2025, arXiv 2505.23725).
+# MuLoCo with Muon for all matrices, also embeddings and output layer; muloco_hidden has the split of its authors.
 # lr, the factor of both learning rates: best of the grid of `python -m experiments.studies.tune recipe=muloco`.
 defaults:
   - override /algorithm: diloco

@@ -1,0 +1,14 @@
+# Muon for the hidden matrices; AdamW for the embeddings, the output layer and all that has not two axes
+_target_: gossip.ByRole
+_convert_: all
+matrices:
+  _target_: torch.optim.Muon
+  _partial_: true
+  lr: 0.02
+others:
+  _target_: torch.optim.AdamW
+  _partial_: true
+  lr: 0.001
+lr: 1.0  # factor of both
+layout: null  # the model's
+hidden: null  # patterns of the hidden matrices' names, such as ['blocks.*']; null: see gossip.hidden_matrices

@@ -1,0 +1,50 @@
+"""Tells the hidden weight matrices of a model from its embeddings and its output layer."""
+
+import re
+
+from torch import nn
+
+_EMBEDDING = re.compile(r"(^|[._])emb")  # as in `pos_embed`, which may be a bare parameter
+_HEADS = {"head", "lm_head", "classifier", "output_layer", "unembed"}
+
+
+def hidden_matrices(model: nn.Module) -> frozenset[str]:
+    """The names of the parameters with two axes, except those of the embeddings and of the output layer.
+
+    These are the parameters for which `torch.optim.Muon` is meant. Embeddings are the weights of `nn.Embedding` and
+    `nn.EmbeddingBag`, and parameters with a word in their name that starts with "emb". The output layer is the first of these
+    that exists: the model's `get_output_embeddings()`, a layer that is tied to an embedding, the last layer in a module named
+    `head`, `lm_head`, `classifier`, `output_layer` or `unembed`, and the last layer that was added to the model.
+
+    >>> import gossip
+    >>> from torch import nn
+    >>> gossip.hidden_matrices(nn.Sequential(nn.Embedding(11, 8), nn.Linear(8, 8), nn.Linear(8, 11)))
+    frozenset({'1.weight'})
+    """
+    embeddings = [module for module in model.modules() if isinstance(module, nn.Embedding | nn.EmbeddingBag)]
+    excluded = {id(p) for module in (*embeddings, *_find_output_layers(model, embeddings)) for p in module.parameters()}
+    return frozenset(
+        name
+        for name, p in model.named_parameters()
+        if p.ndim == 2 and id(p) not in excluded and not _EMBEDDING.search(name)
+    )
+
+
+def _find_output_layers(model: nn.Module, embeddings: list[nn.Embedding | nn.EmbeddingBag]) -> list[nn.Module]:
+    if hasattr(model, "get_output_embeddings") and (stated := model.get_output_embeddings()) is not None:
+        return [stated]
+    layers = {name: module for name, module in model.named_modules() if _is_layer(module)}
+    tables = {id(p) for embedding in embeddings for p in embedding.parameters()}
+    if tied := [layer for layer in layers.values() if any(id(p) in tables for p in layer.parameters())]:
+        return tied
+    named = [layer for name, layer in layers.items() if _HEADS.intersection(name.split("."))]
+    return (named or list(layers.values()))[-1:]
+
+
+def _is_layer(module: nn.Module) -> bool:
+    """Whether a module has a matrix or a kernel, and is neither an embedding nor made of other layers."""
+    if isinstance(module, nn.Embedding | nn.EmbeddingBag):
+        return False
+    if isinstance(module, nn.Linear):  # also with a parametrization, which moves the weight to a child
+        return True
+    return not list(module.children()) and any(p.ndim > 1 for p in module.parameters())
