@@ -107,6 +107,9 @@ class Algorithm(ABC):
             another leaf. True if that copy only serves compression; False if its distance from x counts as progress.
         anchors: leaves of the state with this worker's earlier weights, which no neighbour keeps a copy of. When a loop under
             `wrap` loads other weights, they are replaced too, so that the change does not enter the momentum.
+        momenta: leaves of the state that move the model past the optimizer, such as a momentum or a drift correction. `wrap`
+            clears them, and the buffers of outer optimizers, for frozen parameters. If None and there are `anchors`, they are
+            all other leaves of the model's shape that are not in `memory`.
         memory: leaves of the state that remember earlier messages of a link. The asynchronous and the live clock keep one for
             each neighbour.
         conserves_without_rounds: whether the sums of `invariant` also stay constant under the asynchronous and the live clock.
@@ -134,6 +137,7 @@ class Algorithm(ABC):
     may_be_left_out: ClassVar[bool] = False
     accepts_writes: ClassVar[bool] = False
     anchors: ClassVar[tuple[str, ...]] = ()
+    momenta: ClassVar[tuple[str, ...] | None] = None
     memory: ClassVar[frozenset[str]] = frozenset()
     conserves_without_rounds: ClassVar[bool] = True
 

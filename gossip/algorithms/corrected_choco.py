@@ -73,6 +73,7 @@ class CorrectedChoco(Choco):
     beta: float = 0.9
 
     exact = True
+    momenta = ("e", "p")
     memory = frozenset()  # e sums to zero only if all workers exchange together, so the clocks without rounds refuse it
 
     def __post_init__(self) -> None:

@@ -131,6 +131,7 @@ class DiLoCo(Algorithm):
     overlaps = True
     reads_gradient = False
     anchors = ("phi",)
+    momenta = ()
 
     def __post_init__(self) -> None:
         refuse_way(self.by)

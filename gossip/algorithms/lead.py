@@ -68,6 +68,7 @@ class LEAD(Algorithm):
     requires = frozenset({"doubly_stochastic", "symmetric", "static", "contractive"})
     exact = True
     reads_gradient = False
+    momenta = ("e",)
 
     def __post_init__(self) -> None:
         check_gamma(self.gamma, self.compressor)

@@ -82,6 +82,7 @@ class NoLoCo(Algorithm):
     reads_gradient = False
     conserves_without_rounds = False
     anchors = ("phi",)
+    momenta = ()
 
     def __post_init__(self) -> None:
         dtype_of(self.message_dtype)

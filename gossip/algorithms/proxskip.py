@@ -51,6 +51,7 @@ class ProxSkip(Algorithm):
     lends = True
     exact = True
     reads_gradient = False
+    momenta = ("y",)
     steps_locally = False
     one_step = "tosses a coin for an exchange after every step"
 

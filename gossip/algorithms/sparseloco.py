@@ -84,6 +84,7 @@ class SparseLoCo(Algorithm):
     averages_all = True
     reads_gradient = False
     anchors = ("phi",)
+    momenta = ()
 
     def __post_init__(self) -> None:
         refuse_way(self.by)
