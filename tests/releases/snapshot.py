@@ -14,6 +14,7 @@ import re
 import shutil
 import subprocess
 import sys
+import tempfile
 from pathlib import Path
 
 import networkx
@@ -140,6 +141,28 @@ def write_files() -> None:
     shutil.rmtree("runs", ignore_errors=True)
 
 
+def write_tokens() -> None:
+    """Write the folder `tokens` of a text, and beside it the tokens that its tokenizer gives."""
+    import tokenizers
+    import transformers
+
+    from experiments.data.__main__ import main as data
+
+    text = " ".join(f"worker {i} sends {i * i} bytes" for i in range(40))
+    with tempfile.TemporaryDirectory() as scratch:
+        Path(scratch, "text.txt").write_text(text)
+        bpe = tokenizers.ByteLevelBPETokenizer()
+        bpe.train_from_iterator([text], vocab_size=300, special_tokens=["<end>"], show_progress=False)
+        bpe.save(f"{scratch}/bpe.json")
+        tokenizer = transformers.PreTrainedTokenizerFast(tokenizer_file=f"{scratch}/bpe.json", eos_token="<end>")
+        tokenizer.save_pretrained(f"{scratch}/tokenizer")
+        with contextlib.chdir(scratch):
+            assert data(["text=text.txt", "tokenizer=tokenizer", "out=tokens"]) == 0
+        shutil.copytree(f"{scratch}/tokens", "tokens")
+    expected = {"vocabulary": len(tokenizer), "tokens": [*tokenizer.encode(text), tokenizer.eos_token_id]}
+    Path("tokens.expected.json").write_text(json.dumps(expected) + "\n")
+
+
 def main(folder: Path) -> None:
     folder.mkdir(parents=True)
     tables = {
@@ -152,6 +175,7 @@ def main(folder: Path) -> None:
         (folder / f"{name}.json").write_text(f"{{\n{lines}\n}}\n")
     with contextlib.chdir(folder):
         write_files()
+        write_tokens()
 
 
 if __name__ == "__main__":

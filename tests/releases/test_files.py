@@ -3,6 +3,7 @@
 import json
 import shutil
 
+import numpy
 import pytest
 import torch
 import yaml
@@ -13,6 +14,7 @@ import graphs
 from experiments import plan, tune
 from experiments.compare import compare
 from experiments.config import extending, options
+from experiments.data.token_files import open_corpus
 from experiments.record import records, upgrade
 from experiments.record.settings import differences, encode, identity
 from tests.releases.snapshot import SNAPSHOTS, SWEEP, TUNE, resolved
@@ -85,6 +87,14 @@ def test_a_split(release):
     assert [part.tolist() for part in task.partition] == json.loads((release / "split.json").read_text())["workers"]
 
 
+@releases("tokens")
+def test_token_files(release):
+    expected, corpus = json.loads((release / "tokens.expected.json").read_text()), open_corpus(str(release / "tokens"))
+    train, val = (file.read(numpy.array([0]), file.count)[0].tolist() for file in (*corpus.train, *corpus.val))
+    assert (train + val, corpus.vocabulary) == (expected["tokens"], expected["vocabulary"])
+    assert len(train) > len(val) > 0
+
+
 @releases("tuned")
 def test_a_search_continues_and_its_recipe_is_read(release, tmp_path, monkeypatch):
     (recipe,), (trials,) = (release / "tuned").glob("*.yaml"), (release / "tuned").glob("*.jsonl")
@@ -99,7 +109,7 @@ def test_a_search_continues_and_its_recipe_is_read(release, tmp_path, monkeypatc
 def test_the_recipe_and_the_candidates_of_a_plan_are_read(release):
     config = options.config([f"recipe={release / 'plan' / 'planned.yaml'}"])
     assert (config["n"], config["overlap"], config["optimizer"]["lr"]) == (4, True, 0.2)
-    assert isinstance(instantiate(config["algorithm"]), gossip.Choco)
+    assert isinstance(instantiate(config["algorithm"]), gossip.Choco | gossip.CorrectedChoco)
     for run in json.loads((release / "plan" / "plan.json").read_text())["runs"]:
         assert isinstance(instantiate(options.config(run["options"])["algorithm"]), gossip.Algorithm)
 

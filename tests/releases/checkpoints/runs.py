@@ -2,11 +2,14 @@
 
 To store the checkpoints of a release with the models at which its runs end, run this in a checkout of that release:
 
-    PYTHONPATH=. python PATH/TO/runs.py PATH/TO/version-N.tar.xz
+    PYTHONPATH=. python PATH/TO/runs.py PATH/TO/ARCHIVE RELEASE
+
+RELEASE counts the releases from 1, and `ARCHIVES` names the archive of each.
 """
 
 import importlib
 import multiprocessing
+import socket
 import sys
 import tarfile
 import tempfile
@@ -20,6 +23,7 @@ import gossip
 import graphs
 from experiments import train
 
+ARCHIVES = {1: "version-1.tar.xz", 2: "version-2.tar.xz", 3: "version-3.tar.xz", 4: "version-3-0.3.0.tar.xz"}
 N, MIDDLE, END = 3, 3, 6
 SIGN = ["compressor=sign", "algorithm.gamma=0.3"]
 ALGORITHMS = {
@@ -42,7 +46,7 @@ COMPRESSORS = {
 }
 
 
-def commands(version):
+def commands(release):
     """The overrides of each run of the command."""
     runs = {name: [f"algorithm={name}", *words] for name, (_, words) in ALGORITHMS.items()}
     for name in ("allreduce", "choco", "deepsqueeze", "dpsgd", "gradient_tracking", "moniqua", "sgp"):
@@ -51,10 +55,18 @@ def commands(version):
     runs["dpsgd-timed"] = ["cost=wan", "optimizer=adam", "scheduler=step"]
     runs["dpsgd-hybrid"] = ["clock=hybrid", "cost=lan", "n=4", "clock.groups=2"]
     runs["dpsgd-bound"] = ["clock=swarm", "cost=stragglers", "clock.bound=1", "local_steps=2"]
-    if version > 2:  # one of each kind, as these states have not changed since version 2
+    if release > 3:  # the states that this release added, and one of each clock
+        runs = {name: runs[name] for name in ("choco", "sgp-asynchronous", "dpsgd-timed")}
+        runs["corrected_choco"] = ["algorithm=corrected_choco", "compressor=nearest", "checkpoint_sharded=true"]
+        runs["powersgd"] = ["algorithm=powersgd"]
+        runs["gasloc"] = ["algorithm=gasloc", "local_steps=2"]
+        for name in ("diloco", "noloco"):
+            runs[f"{name}-compressed"] = [f"algorithm={name}", "compressor=nearest", "local_steps=2"]
+        runs["noloco-matchings"] = ["algorithm=noloco", "compressor=sign", "schedule=matchings"]
+    elif release > 2:  # one of each kind, as these states have not changed since version 2
         runs = {name: runs[name] for name in ("choco", "sgp-asynchronous", "dpsgd-timed")}
         runs["diloco-sharded"] = ["algorithm=diloco", "local_steps=2", "checkpoint_sharded=true"]
-    elif version > 1:
+    elif release > 1:
         runs |= {name: [f"algorithm={name}", "local_steps=2"] for name in ("diloco", "noloco", "sparseloco")}
         runs["sparseloco"] += ["compressor=identity"]
     else:  # Version 2 corrected how these two use gradients. Without momentum, or without further steps, both agree.
@@ -63,11 +75,22 @@ def commands(version):
     return runs
 
 
-def loops(version):
+def loops(release):
     """The algorithm and the options of `wrap` for each run of a training loop."""
     runs = {name: (algorithm, {}) for name, (algorithm, _) in ALGORITHMS.items()}
-    if version > 1:
+    if release > 1:
         runs |= {"diloco": (gossip.DiLoCo(fragments=2), {}), "noloco": (gossip.NoLoCo(), {})}
+    if release > 3:
+        nearest = gossip.NearestRounding(4)
+        runs |= {
+            "corrected_choco": (gossip.CorrectedChoco(compressor=gossip.Sign(bucket=8), gamma=0.3), {}),
+            "demo": (gossip.DeMo(topk=2), {}),
+            "diloco-compressed": (gossip.DiLoCo(compressor=nearest, fragments=2), {}),
+            "gasloc": (gossip.GASLoC(), {}),
+            "noloco-compressed": (gossip.NoLoCo(compressor=nearest), {}),
+            "powersgd": (gossip.PowerSGD(rank=1), {}),
+            "sparseloco": (gossip.SparseLoCo(compressor=gossip.TopK(0.3)), {}),
+        }
     for name, (algorithm, _) in list(runs.items()):
         if algorithm.overlaps:
             runs[f"{name}-overlap"] = algorithm, {"overlap": True}
@@ -125,17 +148,23 @@ def convolutions(transport):
     return model, optimizer
 
 
-def _store_loops(rank, folder, store):
-    transport, version, ends = gossip.connect(rank, N, store, timeout=60), gossip.checkpoint.VERSION, {}
-    for name, (algorithm, options) in loops(version).items():
+def surviving(transport):
+    """The optimizer of one worker with on_loss="continue", whose checkpoints have a writer file."""
+    inner = torch.optim.SGD(network().named_parameters(), lr=0.1)
+    return gossip.wrap(inner, gossip.DPSGD(), graphs.complete(1), transport=transport, on_loss="continue")
+
+
+def _store_loops(rank, folder, store, release):
+    transport, ends = gossip.connect(rank, N, store, timeout=60), {}
+    for name, (algorithm, options) in loops(release).items():
 
         def save(optimizer, name=name):
-            if version == 1 and name.endswith("-local"):  # version 2 corrected where local steps take their gradients
+            if release == 1 and name.endswith("-local"):  # version 2 corrected where local steps take their gradients
                 optimizer.param_groups[0]["lr"] = 0.0
             torch.save(optimizer.state_dict(), folder / f"{name}.{rank}.state_dict")
-            if name != "live" and (version > 1 or "ef_dpsgd" not in name):  # the releases could not save these
+            if name != "live" and (release > 1 or "ef_dpsgd" not in name):  # the releases could not save these
                 gossip.save(folder / f"{name}.pt", optimizer, epoch=rank)
-            if version > 2 and name == "diloco-overlap":
+            if release > 2 and name == "diloco-overlap":
                 gossip.save(folder / "sharded.pt", optimizer, epoch=rank, sharded=True)
 
         ends[name] = loop(transport, algorithm, options, range(END), middle=save)
@@ -143,28 +172,34 @@ def _store_loops(rank, folder, store):
     gossip.disconnect()
 
 
-def _store(archive, scratch):
-    folder, version, ends = scratch / "stored", gossip.checkpoint.VERSION, {}
+def _store(archive, scratch, release):
+    folder, ends = scratch / "stored", {}
     folder.mkdir()
-    for name, words in commands(version).items():
+    for name, words in commands(release).items():
         command(folder / name, *words, f"rounds={MIDDLE}", f"checkpoint_every={MIDDLE}")
         ends[name] = command(scratch / name, *words, f"rounds={END}", f"resume={folder / name}")
     torch.save(ends, folder / "commands.ends")
     with multiprocessing.get_context("fork").Pool(N) as pool:
-        pool.starmap(_store_loops, [(rank, folder, (scratch / "store").as_uri()) for rank in range(N)])
-    if version > 2:
+        pool.starmap(_store_loops, [(rank, folder, (scratch / "store").as_uri(), release) for rank in range(N)])
+    if release > 2:
         torch.save(gossip.export(folder / "sharded.pt"), folder / "export.pt")
-    elif version > 1:
+    elif release > 1:
         command(folder / "live", "clock=live", "launch=workers", "clock.pace=0.01", "rounds=8", "checkpoint_every=100")
         model, optimizer = convolutions(gossip.connect(0, 1, (scratch / "alone").as_uri()))
         gossip.save(folder / "channels_last.pt", optimizer, weights=list(model.parameters()))
         gossip.disconnect()
+    if release > 3:
+        command(folder / "live", "clock=live", "launch=workers", "clock.pace=0.01", "rounds=8", "checkpoint_every=100")
+        gossip.save(folder / "surviving.pt", surviving(gossip.connect(0, 1, (scratch / "alone").as_uri())), epoch=1)
+        gossip.disconnect()
+        note = folder / ".surviving.pt.writer"
+        note.write_text(note.read_text().replace(socket.gethostname(), "host"))
     with tarfile.open(archive, "w:xz") as tar:
         for file in sorted(folder.rglob("*")):
-            if file.suffix in (".pt", ".state_dict", ".ends"):
+            if file.suffix in (".pt", ".state_dict", ".ends", ".writer"):
                 tar.add(file, file.relative_to(folder))
 
 
 if __name__ == "__main__":
     with tempfile.TemporaryDirectory() as scratch:
-        _store(sys.argv[1], Path(scratch))
+        _store(sys.argv[1], Path(scratch), int(sys.argv[2]))
