@@ -86,7 +86,7 @@ else:
         raise AttributeError(f"module 'gossip' has no attribute {name!r}{hint if is_adpsgd else ''}")
 
 
-__version__ = "0.3.0"
+__version__ = "0.4.0"
 __all__ = [
     *algorithms.__all__,
     "QSGD",
