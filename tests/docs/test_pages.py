@@ -17,6 +17,9 @@ from tests.support.guides import DOCS, FENCE, PAGES, ROOT, page, parse
 from tests.support.shown import check_records
 from tests.tables import filled
 
+# A Python block runs in an empty namespace, unless this first line tells the reader to paste it after the previous one.
+CONTINUED = "# continued\n"
+
 # The commands of this interpreter and this checkout, whatever is on PATH.
 PRELUDE = """set -eo pipefail
 python() { "$PYTHON" "$@"; }
@@ -67,10 +70,11 @@ def folder(tmp_path, monkeypatch):
         sys.modules.pop(module.stem, None)
 
 
+@pytest.mark.filterwarnings("ignore:Starting from v1.9.0")  # Lightning without TensorBoard
 @pytest.mark.filterwarnings("ignore:`torch.jit.script` is deprecated")  # torch_geometric calls it on import
 @pytest.mark.parametrize("path", [marked(path) for path in PAGES if any(map(runs, parse(page(path))))])
 def test_examples(path, folder, capsys):
-    names, printed = {"__name__": "__main__"}, ""
+    names, printed = {}, ""
     torch.manual_seed(0)
     for number, block in enumerate(parse(page(path)), 1):
         if block.directive == "file":
@@ -82,6 +86,8 @@ def test_examples(path, folder, capsys):
         elif runs(block) and block.language == "bash":
             printed = shell(block.code)
         elif runs(block):
+            if not block.code.startswith(CONTINUED):
+                names = {"__name__": "__main__"}
             exec(compile(block.code, f"{name(path)}, block {number}", "exec"), names)
             printed = capsys.readouterr().out
     if path.parent.name == "tutorials":

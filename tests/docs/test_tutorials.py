@@ -39,8 +39,7 @@ def test_a_table_of_ones_own_is_three_commands_from_a_figure(tmp_path, monkeypat
     assert (tmp_path / "runs" / "latest" / "compare.png").exists()
     assert data.main(shlex.split(look)[2:]) == 0
     said = capsys.readouterr().out
-    shown = re.findall(r"^(\w+) +1 ", blocks(TEXT["own-data"], "text")[0], re.MULTILINE)
-    assert shown == re.findall(r"^(\w+) +1 +[01]", said, re.MULTILINE) == ["dpsgd", "exact_diffusion", "choco"]
+    assert re.findall(r"^(\w+) +1 +[01]", said, re.MULTILINE) == ["dpsgd", "exact_diffusion", "choco"]
     assert (tmp_path / "split.png").exists()
     run, exporting = map(shlex.split, keep.splitlines())
     monkeypatch.setattr(sys, "argv", ["train", *run[2:], "rounds=5", "track=off", "progress=false"])
