@@ -4,7 +4,7 @@ import logging
 import subprocess
 import warnings
 from collections import defaultdict
-from collections.abc import Hashable, Iterable, Sequence
+from collections.abc import Callable, Hashable, Iterable, Sequence
 from contextlib import suppress
 from functools import cached_property, partial
 from typing import Any, cast
@@ -20,11 +20,13 @@ from gossip.oracle.calls import Batch, Loss, default_loss, logits, mapped, signa
 from gossip.oracle.compiled import Compile, Compiled, fastest
 from gossip.oracle.criteria import refuse_unless_mean
 from gossip.oracle.dense import BLANK, SQUARED, Dense
+from gossip.oracle.joining import joined_gradient
 from gossip.oracle.looped import Job, Looped, Profile
 from gossip.oracle.objective import Objective, checked_smoothing
-from gossip.oracle.parts import WeightedMean, keys_of_part, size_of, slices
+from gossip.oracle.parts import WeightedMean, count_samples, keys_of_part, size_of, slices
 from gossip.oracle.replica import Buffers, copied
 from gossip.oracle.vectorised import Vectorised
+from gossip.oracle.weighting import Weighting
 from gossip.privacy import refuse_noise
 from gossip.state.heap import keep_freed_memory
 from gossip.state.layout import Layout
@@ -61,9 +63,9 @@ class Oracle:
             eager gradients up to rounding (1e-6 in float32), so "auto" may change the last digits of a run.
         steps: how many calls are to come, for compile="auto".
         precision: "bf16" runs forward passes under `torch.autocast`; rows, gradients and losses stay float32.
-        accumulate: take each batch in so many parts, one after the other, with the activations of one part in memory. If the
-            loss is a mean, the result is that of the whole batch: each part counts by what its mean divides by, such as its
-            targets that are not padding. BatchNorm sees each part alone, and dropout draws other masks.
+        accumulate: take each batch in so many parts, one after the other, with the activations of one part in memory. The
+            result is that of the whole batch, or there is a warning, see `gossip.oracle.weighting`. BatchNorm sees each part
+            alone, and dropout draws other masks.
         label_smoothing: ε; every cross-entropy over C classes gets the targets (1 − ε) y + ε / C.
 
     >>> oracle = Oracle(nn.Linear(3, 1, bias=False), nn.functional.mse_loss)
@@ -177,11 +179,56 @@ class Oracle:
             return self._of_examples(x, batch, keys, counted)
         if self.accumulate == 1:
             return self._of_batches(x, batch, keys, workers)
-        mean = WeightedMean(x)
-        for k, part in enumerate(slices(size_of(batch, 1), self.accumulate)):
-            own = mapped(torch.clone, take(batch, (slice(None), part)))  # contiguous, as a batch of this size would be
-            mean.add(*self._of_batches(x, own, keys_of_part(keys, k), workers))
-        return mean.result()
+        parts = slices(size_of(batch, 1), self.accumulate)
+
+        def add_parts(mean: WeightedMean) -> None:
+            for k, part in enumerate(parts):
+                own = mapped(
+                    torch.clone, take(batch, (slice(None), part))
+                )  # contiguous, as a batch of this size would be
+                mean.add(*self._of_batches(x, own, keys_of_part(keys, k), workers), [part.stop - part.start] * m)
+
+        return self._accumulated(
+            x, add_parts, lambda i: [take(batch, (i, part)) for part in parts], keys, workers, True
+        )
+
+    @cached_property
+    def _weighting(self) -> Weighting:
+        return Weighting(self._looped)
+
+    def _accumulated(
+        self,
+        x: Tensor,
+        add_parts: Callable[[WeightedMean], None],
+        parts_of: Callable[[int], Sequence[Batch]],
+        keys: Tensor | None,
+        workers: Tensor | None,
+        can_cut: bool,
+    ) -> tuple[Tensor, Tensor]:
+        """The gradients of batches in parts. The step is repeated if a check of its weighting leads to another one."""
+        weighting, ids = self._weighting, _ids(workers, len(x))
+        buffers = self.buffers.of(ids)
+        if weighting.axes is None:
+            add_parts(mean := WeightedMean(x, weighting.rules[0]))
+            for i in weighting.select_rows(mean) if self._dense is None else ():
+                weighting.check(self._objective, x[i], parts_of(i), buffers[i], can_cut)
+            if weighting.axes is None and weighting.rules[0] is mean.rule:
+                return mean.result()
+            self.buffers.update(ids, buffers)
+        if weighting.axes is None:
+            add_parts(mean := WeightedMean(x, weighting.rules[0]))
+            return mean.result()
+        assert self._profile is not None
+        g, losses = torch.empty_like(x), x.new_empty(len(x))
+        keys = torch.randint(2**62, (len(x),)) if keys is None else keys  # both passes of a part need the same masks
+        for i, worker in enumerate(ids):
+            jobs = [
+                Job(x[i].detach(), g[i], part, int(rng.key(0, "part", keys[i : i + 1], k)), buffers[i])
+                for k, part in enumerate(parts_of(i))
+            ]
+            losses[i], written = joined_gradient(self._looped, self._objective, jobs, weighting.axes, self._profile)
+            self.buffers.update([worker], [written])
+        return g, losses
 
     def _of_examples(
         self, x: Tensor, batch: Batch, keys: Tensor | None, counted: Tensor | None
@@ -225,7 +272,7 @@ class Oracle:
         if self.accumulate == 1 or self.clip is not None:
             return self._of_each(x, batches, keys, workers, counted)
         parts = [[take(batch, part) for part in slices(size_of(batch), self.accumulate)] for batch in batches]
-        return self.each_in_parts(x, parts, keys, workers)
+        return self._of_parts(x, parts, keys, workers, can_cut=True)
 
     def each_in_parts(
         self, x: Tensor, parts: Sequence[Sequence[Batch]], keys: Tensor | None = None, workers: Tensor | None = None
@@ -235,13 +282,24 @@ class Oracle:
             raise ValueError(
                 f"accumulate={self.accumulate} and clip={self.clip}. Parts need accumulate above 1, and no clip. Call each."
             )
-        mean, ids = WeightedMean(x), torch.tensor(_ids(workers, len(x)))
-        for k in range(max(map(len, parts), default=0)):
-            having = [i for i, own in enumerate(parts) if k < len(own)]
-            rows = slice(None) if len(having) == len(x) else having
-            batches = [parts[i][k] for i in having]
-            mean.add(*self._of_each(x[rows], batches, keys_of_part(take(keys, rows), k), ids[rows]), rows)
-        return mean.result()
+        return self._of_parts(x, parts, keys, workers, can_cut=False)
+
+    def _of_parts(
+        self, x: Tensor, parts: Sequence[Sequence[Batch]], keys: Tensor | None, workers: Tensor | None, can_cut: bool
+    ) -> tuple[Tensor, Tensor]:
+        ids = torch.tensor(_ids(workers, len(x)))
+
+        def add_parts(mean: WeightedMean) -> None:
+            for k in range(max(map(len, parts), default=0)):
+                having = [i for i, own in enumerate(parts) if k < len(own)]
+                rows = slice(None) if len(having) == len(x) else having
+                batches = [
+                    mapped(torch.clone, parts[i][k]) for i in having
+                ]  # a pass that works in place may be repeated
+                g, losses = self._of_each(x[rows], batches, keys_of_part(take(keys, rows), k), ids[rows])
+                mean.add(g, losses, [count_samples(*batch) for batch in batches], rows)
+
+        return self._accumulated(x, add_parts, parts.__getitem__, keys, workers, can_cut)
 
     def _of_each(
         self,

@@ -15,7 +15,7 @@ from torch import Tensor, nn
 from gossip import rng
 from gossip.devices import copy_all
 from gossip.oracle.calls import Batch, arguments, mapped, widened
-from gossip.oracle.objective import Objective
+from gossip.oracle.objective import Objective, Traced
 from gossip.oracle.replica import Buffers, Replica, stamp
 from gossip.state.layout import Layout
 
@@ -132,6 +132,35 @@ class Looped:
         with self._forked(training):
             return self._in_any_format(forward)
 
+    def outputs_of_job(self, job: Job) -> tuple[Any, Buffers]:
+        """What the model returns in the forward pass of a job, with the same random numbers, and the buffers after it."""
+
+        def forward() -> tuple[Any, Buffers]:
+            replica = self._replica(0)
+            if job.key is not None:
+                rng.seed_torch(job.key, job.x.device)
+            with torch.no_grad(), replica.holding(job.buffers) as written, replica.at(self.layout.pieces(job.x)):
+                outputs = self._forward(replica, mapped(torch.clone, job.batch[0]))
+            return outputs, written
+
+        with self._forked():
+            return self._in_any_format(forward)
+
+    def trace(self, loss: Objective, x: Tensor, batch: Batch, buffers: Buffers, seed: int = 0) -> tuple[Traced, Tensor]:
+        """The loss and its gradient (d,) at the row x (d,), in evaluation mode and without autocast. Nothing is changed."""
+
+        def differentiate() -> tuple[Traced, Tensor]:
+            replica = self._replica(0, training=False)
+            rng.seed_torch(seed, x.device)
+            with torch.enable_grad(), replica.holding(buffers), replica.at(self.layout.pieces(x.detach().clone())):
+                traced = loss.trace(partial(_call, replica.module), *mapped(torch.clone, batch))
+                pairs = zip(_backward(traced.value, replica.parameters), replica.parameters)
+                grads = [(torch.zeros_like(p) if g is None else g.to_dense()).flatten() for g, p in pairs]
+            return traced._replace(value=traced.value.detach()), torch.cat(grads).detach()
+
+        with self._forked(), torch.backends.cudnn.flags(enabled=False):  # whose RNNs have no backward pass in this mode
+            return self._in_any_format(differentiate)
+
     def statistics(self, x: Tensor, batches: Sequence[Any], buffers: Buffers) -> Buffers:
         """New buffers, whose BatchNorm statistics are those of the row x (d,) on these inputs."""
 
@@ -214,11 +243,10 @@ class Looped:
         return results
 
     def _forward(self, replica: Replica, inputs: Any) -> Any:
-        args, kwargs = arguments(inputs)
         if self.autocast is None:
-            return replica.module(*args, **kwargs)
+            return _call(replica.module, inputs)
         with torch.autocast(self.layout.device.type, self.autocast):
-            return widened(replica.module(*args, **kwargs))
+            return widened(_call(replica.module, inputs))
 
     def _forked(self, enabled: bool = True) -> contextlib.AbstractContextManager[Any]:
         device = self.layout.device
@@ -246,6 +274,11 @@ class Looped:
         except Exception:
             self._replicas, self._channels_last = before, True
             raise
+
+
+def _call(module: nn.Module, inputs: Any) -> Any:
+    args, kwargs = arguments(inputs)
+    return module(*args, **kwargs)
 
 
 def _backward(loss: Tensor, parameters: Sequence[Tensor]) -> list[Tensor | None]:

@@ -12,15 +12,52 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 from torch.overrides import TorchFunctionMode
+from torch.utils.weak import WeakIdKeyDictionary
 
 from gossip.oracle.calls import Loss, scalar_loss, tensors
 from gossip.oracle.criteria import CATEGORICAL, OBSERVED, THRESHOLDS
 from gossip.oracle.dense import BLANK
+from gossip.oracle.parts import count_samples
 from graphs.numbers import NUMBER
 
 MEANS = torch.mean, Tensor.mean
 DIVISIONS = torch.div, torch.true_divide, Tensor.div, Tensor.div_, Tensor.__truediv__, Tensor.__itruediv__
 CLAMPS = torch.clamp, torch.clamp_min, Tensor.clamp, Tensor.clamp_min, Tensor.clip
+NAN_MEANS = torch.nanmean, Tensor.nanmean
+RECIPROCALS = torch.reciprocal, Tensor.reciprocal, Tensor.__rdiv__, Tensor.__rtruediv__
+# They pass a denominator on also between tensors that are no single number, as in (losses * (mask / count)).sum().
+LINEAR = {
+    "mul",
+    "neg",
+    "float",
+    "double",
+    "to",
+    "type_as",
+    "view",
+    "view_as",
+    "reshape",
+    "flatten",
+    "unsqueeze",
+    "detach",
+}
+
+
+class Traced(NamedTuple):
+    """A loss, and what it was seen to divide by.
+
+    Attributes:
+        denominator: up to a constant factor; None if the loss is not known to be a mean.
+        is_plain: the loss is the unchanged result of one of torch's loss functions, with reduction="mean".
+    """
+
+    value: Tensor
+    denominator: Tensor | float | None
+    is_plain: bool
+
+    def weight(self, samples: int) -> Tensor:
+        """The denominator in the dtype of the loss; without one, the number of samples."""
+        count = samples if self.denominator is None else self.denominator
+        return count.detach().to(self.value) if isinstance(count, Tensor) else self.value.new_tensor(count)
 
 
 @dataclass(frozen=True)
@@ -44,14 +81,17 @@ class Objective:
     def __call__(self, forward: Callable[[Any], Any], inputs: Any, targets: Any) -> Tensor:
         if not (self.smoothing or self.weighed):
             return scalar_loss(self.loss, forward(inputs), targets)
-        seen = Denominators()
-        with Smoothing(self.smoothing) if self.smoothing else nullcontext(), seen if self.weighed else nullcontext():
-            value = scalar_loss(self.loss, forward(inputs), targets)
         if not self.weighed:
-            return value
-        if (count := seen.of(value)) is None:
-            count = next((len(t) for t in tensors((targets, inputs)) if t.ndim), 1)
-        return torch.stack((value, count.detach().to(value) if isinstance(count, Tensor) else value.new_tensor(count)))
+            with Smoothing(self.smoothing):
+                return scalar_loss(self.loss, forward(inputs), targets)
+        traced = self.trace(forward, inputs, targets)
+        return torch.stack((traced.value, traced.weight(count_samples(inputs, targets))))
+
+    def trace(self, forward: Callable[[Any], Any], inputs: Any, targets: Any) -> Traced:
+        """The loss with its denominator."""
+        with Smoothing(self.smoothing) if self.smoothing else nullcontext(), Denominators() as seen:
+            value = scalar_loss(self.loss, forward(inputs), targets)
+        return Traced(value, seen.of(value), seen.is_plain(value))
 
 
 def checked_smoothing(smoothing: float) -> float:
@@ -117,38 +157,65 @@ class Denominators(TorchFunctionMode):
 
     def __init__(self) -> None:
         super().__init__()
-        self._noted: list[tuple[Tensor, _Denominator]] = []
-        self._unclamped: list[tuple[Tensor, Tensor]] = []
+        # Tensors are weak keys, so that no activation lives longer than it would.
+        self._noted, self._unclamped, self._plain = WeakIdKeyDictionary(), WeakIdKeyDictionary(), WeakIdKeyDictionary()
 
     def of(self, value: Tensor) -> Tensor | float | None:
         """The denominator of a mean, up to a constant factor; None if it is not known to be one."""
-        found = _last(self._noted, value)
+        found = self._noted.get(value)
         return None if found is None else found.count
 
+    def is_plain(self, value: Tensor) -> bool:
+        """Whether this is the unchanged mean of one of torch's loss functions."""
+        return self._plain.get(value, False)
+
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        value = func(*args, **(kwargs or {}))
-        if isinstance(value, Tensor) and args and (not value.ndim or func is torch.stack):
+        options = kwargs or {}
+        value = func(*args, **options)
+        if not isinstance(value, Tensor) or not args:
+            return value
+        found = None
+        if not value.ndim or func is torch.stack:
+            if value is not args[0] or func not in (
+                Tensor.to,
+                Tensor.float,
+            ):  # `loss += …` returns the same tensor, too
+                self._plain[value] = func in OBSERVED and options.get("reduction") == "mean"
             if func in CLAMPS:  # mask.sum().clamp(min=1) must not give a part without targets a weight
-                self._unclamped.append((value, args[0]))
-            if (found := self._denominator(func, args, kwargs or {})) is not None:
-                self._noted.append((value, found))
+                self._unclamped[value] = args[0]
+            found = self._denominator(func, args, options)
+        elif func in DIVISIONS and len(args) > 1 and isinstance(args[1], Tensor) and not args[1].ndim:
+            found = _Denominator(1, self._unclamp(args[1]))
+        elif self._noted and getattr(func, "__name__", "").strip("_") in LINEAR:
+            found = self._inherit(args)
+        if found is not None:
+            self._noted[value] = found
         return value
 
     def _denominator(self, func: Any, args: Any, options: dict[str, Any]) -> _Denominator | None:
         if func in OBSERVED:
             return _Denominator(2, _count(func, args[1], options)) if options.get("reduction") == "mean" else None
-        known = [found for t in tensors(args) if (found := _last(self._noted, t)) is not None]
         if func in DIVISIONS and len(args) > 1:
-            mean, divisor = _last(self._noted, args[0]), _last(self._unclamped, args[1])
-            divisor = abs(args[1] if divisor is None else divisor)
+            mean, divisor = self._inherit(args[0]), self._unclamp(args[1])
             return _Denominator(1, divisor) if mean is None else mean._replace(count=mean.count * divisor)
-        if known:
-            return max(known, key=lambda found: found.rank)
-        return _Denominator(0, args[0].numel()) if func in MEANS else None
+        known = self._inherit(args)
+        if func in MEANS:
+            return (
+                _Denominator(0, args[0].numel())
+                if known is None
+                else known._replace(count=known.count * args[0].numel())
+            )
+        if func in NAN_MEANS:
+            return _Denominator(0, (~args[0].isnan()).sum())
+        return _Denominator(1, self._unclamp(args[0])) if func in RECIPROCALS and known is None else known
 
+    def _inherit(self, args: Any) -> _Denominator | None:
+        """The denominator of the highest rank among the tensors in these arguments."""
+        known = [self._noted[t] for t in tensors(args) if t in self._noted]
+        return max(known, key=lambda found: found.rank, default=None)
 
-def _last(pairs: list[tuple[Tensor, Any]], tensor: Any) -> Any:
-    return next((value for key, value in reversed(pairs) if key is tensor), None)
+    def _unclamp(self, divisor: Any) -> Any:
+        return abs(self._unclamped.get(divisor, divisor) if isinstance(divisor, Tensor) else divisor)
 
 
 def _count(function: Callable[..., Tensor], targets: Tensor, options: dict[str, Any]) -> Tensor | int:
