@@ -15,7 +15,6 @@ from typing import NamedTuple
 
 import psutil
 
-from gossip.membership import store
 from tests import chaos_loop
 from tests.support.elastic import Cluster
 
@@ -107,9 +106,7 @@ def _trap(cluster, victim, joiners):
 
 def _restart_store(cluster, draw):
     """An empty store takes the place of the former one."""
-    port, cluster.server = cluster.server.port, None
-    time.sleep(draw.uniform(0, 0.5))
-    cluster.server = store.serve(f"127.0.0.1:{port}")
+    cluster.server.restart(after=draw.uniform(0, 0.5))
 
 
 def new_store_and_joiner(cluster, draw):

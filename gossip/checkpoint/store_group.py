@@ -73,7 +73,7 @@ class StoreGroup:
         return values
 
     def _outcome(self) -> str:
-        """Poll for it: a blocking wait would lock the store against the other threads."""
+        """Poll for it, and look for losses meanwhile."""
         key, began = self._key("outcome"), time.monotonic()
         while not self._store.check([key]):
             waited = time.monotonic() - began

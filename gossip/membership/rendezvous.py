@@ -47,7 +47,8 @@ class Rendezvous:
     """
 
     def __init__(self, store: Any, worker: int, incidents: Callable[[], Incidents], timeout: float = TIMEOUT) -> None:
-        self.store, self.worker, self.incidents, self.timeout = as_store(store), worker, incidents, timeout
+        self.store = as_store(store, timeout)
+        self.worker, self.incidents, self.timeout = worker, incidents, timeout
         self.generation, self.restarts = 0, Counter[int]()
 
     def worker_of(self, process: int) -> int:

@@ -5,6 +5,8 @@ import threading
 import time
 from typing import Any, NamedTuple
 
+from gossip.network.transports.errors import PeerError
+
 logger = logging.getLogger("gossip")
 NAMED = 8  # ranks that a message lists
 LONGEST_PAUSE = 0.25  # seconds between two reads of a store
@@ -37,7 +39,8 @@ class Board:
     """One note per rank in a store that all ranks can access: the operation for which it has waited for long.
 
     Args:
-        store: has `set`, `check` and `multi_get`, such as the store of the process group; None if there is none.
+        store: has `set`, `check` and `multi_get`, such as the store of the process group; None if there is none. Its
+            requests need a short deadline, as errors wait for them.
         name: the same for all ranks of a group.
         rank: this process.
         size: of the group.
@@ -68,6 +71,8 @@ class Board:
         try:
             if self.store is not None:
                 self.store.set(self._key(self.rank), text)
+        except PeerError:  # the store is silent, and may answer later
+            pass
         except Exception:  # the host of the store has ended
             self.store = None
 
@@ -118,6 +123,8 @@ class Board:
         try:
             if self.store is not None and self.store.check(keys):
                 return {rank: note.decode() for rank, note in enumerate(self.store.multi_get(keys))}
+        except PeerError:
+            pass
         except Exception:
             self.store = None
         return {}

@@ -14,12 +14,14 @@ import time
 import traceback
 from pathlib import Path
 
+import psutil
 import torch
 
 import gossip
 import graphs
 from gossip.membership import member, store
 from gossip.network.transports.transport import Transport
+from tests.support import until
 from tests.support.preloaded import PRELOADED
 
 # With the default momentum of 0.9, DiLoCo coasts far beyond the optimum in the last steps, which have no gradients.
@@ -191,12 +193,62 @@ class Worker:
         return self.process.exitcode
 
 
+def _serve(address, pipe):
+    server = store.serve(address)
+    pipe.send(server.port)
+    time.sleep(3600)
+
+
+class StoreProcess(contextlib.AbstractContextManager):
+    """A store in a process of its own, which a test can freeze."""
+
+    def __init__(self):
+        self.port = 0
+        self._start()
+
+    def _start(self):
+        context = multiprocessing.get_context("forkserver")
+        context.set_forkserver_preload([*PRELOADED, __name__])
+        reader, writer = context.Pipe(duplex=False)
+        self.process = context.Process(target=_serve, args=(f"127.0.0.1:{self.port}", writer), daemon=True)
+        self.process.start()
+        assert reader.poll(120), "the store did not start"
+        self.port = reader.recv()
+        self.url = f"tcp://127.0.0.1:{self.port}"
+
+    def signal(self, number):
+        os.kill(self.process.pid, number)
+        if number == signal.SIGSTOP:
+            until(lambda: psutil.Process(self.process.pid).status() == psutil.STATUS_STOPPED)
+
+    @contextlib.contextmanager
+    def frozen(self):
+        self.signal(signal.SIGSTOP)
+        try:
+            yield
+        finally:
+            self.signal(signal.SIGCONT)
+
+    def restart(self, after=0.0):
+        """An empty store takes the place of this one, after so many seconds."""
+        self.kill()
+        time.sleep(after)
+        self._start()
+
+    def kill(self):
+        self.process.kill()
+        self.process.join(10)
+
+    def __exit__(self, *error):
+        self.kill()
+
+
 class Cluster(contextlib.AbstractContextManager):
     """A store and its workers. The default timeout is longer than any wait here, so a run that waits for it fails."""
 
     def __init__(self, folder: Path, n, script=train, **options):
-        self.folder, self.n, self.script, self.server = folder, n, script, store.serve("127.0.0.1:0")
-        self.options = {"store": f"tcp://127.0.0.1:{self.server.port}", "timeout": 300} | options
+        self.folder, self.n, self.script, self.server = folder, n, script, StoreProcess()
+        self.options = {"store": self.server.url, "timeout": 300} | options
         self.workers, self.started = {}, []
 
     def spawn(self, rank, **options):
@@ -257,7 +309,7 @@ class Cluster(contextlib.AbstractContextManager):
         for worker in self.started:
             worker.process.kill()
             worker.process.join(10)
-        del self.server
+        self.server.kill()
 
 
 @contextlib.contextmanager

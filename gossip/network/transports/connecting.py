@@ -12,6 +12,7 @@ import sys
 import time
 import weakref
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Any, cast
 from urllib.parse import unquote, urlparse
@@ -20,6 +21,7 @@ import torch
 import torch.distributed as dist
 
 from gossip.devices import local_device, local_rank
+from gossip.network.transports.bounded import BoundedStore, call_store, open_file_store, with_deadlines
 from gossip.network.transports.elastic import ElasticTransport
 from gossip.network.transports.launchers import number_given, set_variables
 from gossip.network.transports.links import TimeOut, lazy_groups, refuse_files
@@ -36,6 +38,7 @@ _timeout: float = TIMEOUT  # seconds, of the first `connect`
 _elastic: ElasticTransport | None = None  # from `connect(elastic=True)` until `disconnect`
 START_AFTER = 10.0  # seconds
 MESH = 8  # processes; the default group of no more connects all pairs at the start, as torch does
+MARGIN = 5.0  # seconds beyond the timeout, in which torch reports a failure in its own words
 ELSEWHERE = "192.0.2.1"  # an address of no host (RFC 5737), reached like any other in the Internet
 
 
@@ -156,8 +159,9 @@ def ready(failure: str = "", timeout: float = 60.0) -> None:
     if not alone or os.environ.get("TORCHELASTIC_USE_AGENT_STORE") != "True":  # without it, there is no store yet
         return
     address, size = (os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"])), int(os.environ["WORLD_SIZE"])
-    agents = dist.TCPStore(*address, size, False, datetime.timedelta(seconds=timeout))
-    store = dist.PrefixStore(f"ready {os.environ.get('TORCHELASTIC_RESTART_COUNT')}", agents)
+    bound = datetime.timedelta(seconds=timeout)
+    agents = call_store(lambda: dist.TCPStore(*address, size, False, bound), timeout + MARGIN, "torchrun's store")
+    store = BoundedStore(agents, timeout).view(f"ready {os.environ.get('TORCHELASTIC_RESTART_COUNT')}")
     if failure:
         store.set("failure", failure)
         return
@@ -181,31 +185,42 @@ def _initialise(
         attempt = os.environ.get("TORCHELASTIC_RESTART_COUNT", "0")
     place = (store or f"{os.environ.get('MASTER_ADDR')}:{os.environ.get('MASTER_PORT')}", attempt, rank, size)
     former, times = _STORES.get(place, (None, 0))
+    timeout, name = bound.total_seconds(), f"The store at {place[0]}"
     if former is not None:
         (base, own, count), times = former, times + 1
-    elif store is not None and store.startswith("file:"):
-        base, own, count = _file_store(store, rank, size), rank, size
     else:
-        numbers = (-1 if number is None else number for number in (rank, size))
-        base, own, count = _own_store(store, rank, size, bound) or next(
-            dist.rendezvous(store or "env://", *numbers, timeout=bound)
-        )
+        base, own, count = call_store(lambda: _open_store(store, rank, size, bound), timeout + MARGIN, name)
     base.set_timeout(bound)
     assert own is not None  # given to the store
     assert count is not None
     names = dist.PrefixStore(f"attempt {attempt}, meeting {times}", base)
     try:
-        backend = agreed_backend(backend, device, names, own, count)
+        backend = agreed_backend(backend, device, BoundedStore(names, timeout), own, count)
     except Unavailable:
         _STORES[place] = (base, own, count), times  # the others may still read it, and all may try another backend
         raise
     if backend == backend_of(device):
         bound *= 2  # NCCL's own timeout ends the process, so the transport's must come first
     with lazy_groups() if backend == "gloo" and count > MESH else contextlib.nullcontext(False) as lazy:
-        dist.init_process_group(backend, store=names, rank=own, world_size=count, timeout=bound)
+        # The group gets torch's own store: the user's program and NCCL's threads use it, too.
+        initialise = partial(dist.init_process_group, backend, store=names, rank=own, world_size=count, timeout=bound)
+        if "gloo" in str(backend):  # it waits for the others' addresses, and then for their connections
+            call_store(initialise, 2 * timeout + MARGIN, name)
+        else:
+            initialise()
     _STORES[place] = (base, own, count), times
     if lazy:
         _connect_ring(own, count)
+
+
+def _open_store(
+    store: str | None, rank: int | None, size: int | None, bound: datetime.timedelta
+) -> tuple[dist.Store, int | None, int | None]:
+    """The store at a URL, or the launcher's, with this process's rank and the number of all."""
+    if store is not None and store.startswith("file:"):
+        return _file_store(store, rank, size), rank, size
+    numbers = (-1 if number is None else number for number in (rank, size))
+    return _own_store(store, rank, size, bound) or next(dist.rendezvous(store or "env://", *numbers, timeout=bound))
 
 
 def _connect_ring(rank: int, size: int) -> None:
@@ -335,13 +350,13 @@ def address() -> str:
     return "127.0.0.1" if name.startswith("lo") else socket.gethostbyname(socket.gethostname())
 
 
-def as_store(store: Any) -> Any:
-    """A key-value store, which may be given by its path."""
+def as_store(store: Any, timeout: float = TIMEOUT) -> Any:
+    """A key-value store, which may be given by its path. Its requests fail once it has been silent for `timeout` seconds."""
     if not isinstance(store, str | os.PathLike):
-        return store
+        return with_deadlines(store, timeout)
     if not os.environ.get("GLOO_SOCKET_IFNAME") and (name := interface("localhost")):
         os.environ["GLOO_SOCKET_IFNAME"] = name
-    return dist.FileStore(os.fspath(store), -1)
+    return open_file_store(os.fspath(store), timeout)
 
 
 def disconnect() -> None:

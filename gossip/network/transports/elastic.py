@@ -10,7 +10,9 @@ from urllib.parse import unquote, urlparse
 
 import torch.distributed as dist
 
-from gossip.network.transports.lasting import LastingStore
+from gossip.network.transports.bounded import open_file_store
+from gossip.network.transports.errors import PeerError
+from gossip.network.transports.lasting import LastingStore, patience
 from gossip.network.transports.transport import refuse_timeout
 from graphs.numbers import whole, within
 
@@ -70,13 +72,18 @@ class ElasticTransport:
 
     def server(self) -> str | None:
         """Names the store's present server; None while there is none."""
-        if not self.restartable:
-            return "file"
-        return self._store.server.decode() if self._store.reachable() else None
+        if self.restartable:
+            return self._store.server.decode() if self._store.reachable() else None
+        try:
+            self.present_store("server").check(["server"])
+        except PeerError:  # a stopped process has the file's lock, or its disk is gone
+            return None
+        return "file"
 
     def present_store(self, name: str) -> Any:
-        """Like `store`, but its requests fail at once when the present server ends."""
-        return dist.PrefixStore(f"gossip/{name}", self._store.client if self.restartable else self._store)
+        """Like `store`, but its requests fail when the present server ends or goes silent."""
+        present = self._store.client if self.restartable else self._store
+        return present.view(f"gossip/{name}", patience(self.timeout))
 
     def set_timeout(self, timeout: float | None) -> None:
         """Use the timeout that `wrap` was given, if any."""
@@ -104,7 +111,7 @@ def _open(address: str, timeout: float) -> Any:
     """A client of the store at a URL. A store that starts later is awaited."""
     url = urlparse(address)
     if url.scheme == "file" and Path(unquote(url.path)).parent.is_dir():
-        return dist.FileStore(unquote(url.path), -1)
+        return open_file_store(unquote(url.path), timeout)
     if url.scheme != "tcp" or not url.hostname or not url.port:
         raise ValueError(
             f'store="{address}" cannot be used. Give "tcp://HOST:PORT" of `gossip-sgd store`, or a file in an existing folder.'
@@ -113,7 +120,7 @@ def _open(address: str, timeout: float) -> Any:
     while True:  # torch would wait as well, but longer than the timeout and deaf to signals
         try:
             return LastingStore(url.hostname, url.port, timeout)
-        except OSError as error:
+        except (OSError, PeerError) as error:
             if time.monotonic() > deadline:
                 raise RuntimeError(
                     f"No store answered at {address} within {timeout:g} s ({error}). With elastic=True, no worker hosts it. "

@@ -6,6 +6,7 @@ from typing import Any
 
 import torch.distributed as dist
 
+from gossip.network.transports.bounded import with_deadlines
 from gossip.network.waits import pause
 
 CONNECT = 10.0  # seconds, the limit for connections between processes that are ready
@@ -22,9 +23,11 @@ class Watched(getattr(dist, "Store", object)):  # a torch may be built without s
         timeout: the longest wait in seconds, also if a wait asks for more.
     """
 
+    has_deadlines = True
+
     def __init__(self, store: Any, failure: Callable[[], str], timeout: float) -> None:
         super().__init__()
-        self.store, self.failure, self.limit = store, failure, timeout
+        self.store, self.failure, self.limit = with_deadlines(store, timeout), failure, timeout
 
     def wait(self, keys: list[str], timeout: Any = None) -> None:
         """Wait until all keys are set."""

@@ -32,6 +32,8 @@ from torch import Tensor
 
 from gossip.devices import CPU, accelerator, download, identity, local_device
 from gossip.network.plain import decode, encode
+from gossip.network.transports.bounded import BRIEF, BoundedStore, has_deadlines, without_prefixes
+from gossip.network.transports.errors import PeerError
 from gossip.network.transports.links import COLLECTIVES, EXCHANGES, Links
 from gossip.network.transports.nccl import Nccl, obstacle
 from gossip.network.transports.sockets import Sockets
@@ -54,10 +56,6 @@ _CLOSED = re.compile(r"connection (was )?(closed|reset|refused)|broken pipe|pair
 _ORDER = itertools.count()
 _POST = Operation("post an exchange")
 OPEN: weakref.WeakSet[Transport] = weakref.WeakSet()
-
-
-class PeerError(RuntimeError):
-    """An exchange has failed. The text names the rank, the peer, the round and the message."""
 
 
 class OutOfStep(RuntimeError):
@@ -129,8 +127,10 @@ class Transport:
         self.ranks = dist.get_process_group_ranks(group or dist.group.WORLD)
         device = device_of(group)
         self._nccl = None if device.type == "cpu" else Nccl(group, device)
-        name = _next_name(self.ranks, self.rank)
-        self._board = Board(store_of_the_group(), name, self.rank, self.size, timeout)
+        self._store = BoundedStore(store_of_the_group(), timeout)
+        self._views: dict[tuple[str, float], BoundedStore] = {}
+        name = _next_name(self.store("gossip"), self.ranks, self.rank)
+        self._board = Board(self.store("waits", BRIEF), name, self.rank, self.size, timeout)
         self._board.note(None)
         self._served = _sockets_of_the_store()
         self._links = Links(self.store(f"gossip/{name}"), name, self.rank, self.size, timeout, connecting or timeout)
@@ -551,9 +551,17 @@ class Transport:
         """Whether this rank or one to which it is connected has ended or hung up. Any thread may ask; it needs no store."""
         return self.closed or any(channel.broken for channel in self._links.channels)
 
-    def store(self, name: str) -> Any:
-        """The key-value store of the process group, with a separate set of keys for each name."""
-        return dist.PrefixStore(name, store_of_the_group())
+    def store(self, name: str, timeout: float | None = None) -> Any:
+        """The key-value store of the process group, with a separate set of keys for each name.
+
+        A request raises a `PeerError` once the store has been silent for `timeout` seconds, by default those of the transport.
+        """
+        if timeout is None and has_deadlines(store := store_of_the_group()):
+            return dist.PrefixStore(name, store)  # after a regrouping; its waits also end when a member dies
+        key = name, timeout or self.timeout
+        if key not in self._views:  # kept, because a `PrefixStore` of a view does not keep it
+            self._views[key] = self._store.view(*key)
+        return self._views[key]
 
     def claimed(self, name: str) -> str | None:
         """Reserve a name for this group on this host. Returns None, or the ranks of the group that reserved it before."""
@@ -685,17 +693,15 @@ def _tag(size: int) -> int:
     return 1 + size % (1 << 30)
 
 
-def _next_name(ranks: list[int], rank: int) -> str:
+def _next_name(store: Any, ranks: list[int], rank: int) -> str:
     """A name for the next transport of these processes: the same in each, and that of no former one in their store."""
     group = hashlib.blake2b(str(ranks).encode(), digest_size=8).hexdigest()
-    return f"{group}-{store_of_the_group().add(f'gossip/transports of {group}/{rank}', 1)}"
+    return f"{group}-{store.add(f'transports of {group}/{rank}', 1)}"
 
 
 def _sockets_of_the_store() -> Sockets:
     """The server's sockets, if this process may host the store. In a child they would accept requests that nobody answers."""
-    sockets, store = Sockets(), store_of_the_group()
-    while isinstance(store, dist.PrefixStore):
-        store = store.underlying_store
+    sockets, store = Sockets(), without_prefixes(store_of_the_group())
     if isinstance(store, dist.TCPStore) and dist.get_rank() == 0:
         sockets.add_port(store.port)
         sockets.close_on_exec()

@@ -110,11 +110,12 @@ def test_a_silent_host_is_replaced_and_cannot_come_back(method, tmp_path):
         cluster.finish()
 
 
+@pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGSTOP])
 @pytest.mark.parametrize("method", ["ring", "live"])
-def test_training_outlives_its_store(method, tmp_path):
-    with Cluster(tmp_path, 2, method=method) as cluster:
+def test_training_outlives_its_store(method, number, tmp_path):
+    with Cluster(tmp_path, 2, method=method, timeout=8 if number == signal.SIGSTOP else 300) as cluster:
         cluster.found(0, 1)
-        cluster.server = None
+        cluster.server.signal(number)
         cluster.until(lambda: "The store cannot be reached" in cluster.workers[0].log)
         cluster.finish()
 

@@ -11,7 +11,6 @@ import gossip
 import graphs
 from gossip import checkpoint
 from gossip.checkpoint.writer import GivenUp, Writer, release
-from gossip.membership import store
 from tests.gossip.checkpoint.test_storage import WAYS
 from tests.support import launch, slow_unless, values
 from tests.support.elastic import Cluster
@@ -92,11 +91,11 @@ def test_joins_losses_and_saves_go_on_after_a_restart_of_the_store(clock, tmp_pa
     every = 5 if clock == "lockstep" else 10**9
     with Cluster(tmp_path, 3, _loop, way="nothing", clock=clock, every=every) as cluster:
         cluster.found(0, 1)
-        port, cluster.server = cluster.server.port, None
+        cluster.server.kill()
         cluster.until(lambda: "The store cannot be reached" in cluster.workers[0].log)
         cluster.settle()
         cluster.start(2, start_after=0)
-        cluster.server = store.serve(f"127.0.0.1:{port}")
+        cluster.server.restart()
         cluster.settle()
         cluster.stop(0)
         cluster.settle()

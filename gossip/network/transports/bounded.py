@@ -1,0 +1,199 @@
+"""The one way to torch's stores: every request has a deadline, so a frozen or vanished host ends in a `PeerError`."""
+
+from __future__ import annotations
+
+import datetime
+import threading
+import time
+from collections.abc import Callable
+from typing import Any, TypeVar
+
+import torch.distributed as dist
+
+from gossip.network.transports.deadlines import Call
+from gossip.network.transports.errors import PeerError
+from gossip.network.waits import pause
+
+T = TypeVar("T")
+BRIEF = 2.0  # seconds, the deadline of a request that only adds detail to an error
+SHORTEST_PAUSE = 0.002  # seconds between two looks for a key
+
+
+class RequestQueue:
+    """Makes the requests of one connection in turn, so a silent store holds up one thread and gets no backlog of requests."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._latest: Call | None = None
+
+    def make(self, request: Callable[[], T], limit: float) -> T:
+        """The result of a request.
+
+        Raises:
+            TimeoutError: it, or an earlier one, has had no answer for `limit` seconds. The store may still carry that one out.
+        """
+        while True:
+            with self._lock:
+                call = self._latest
+                is_own = call is None or call.ended
+                if call is None or is_own:
+                    call = self._latest = Call(request)
+            if not call.ends_within(limit):
+                raise TimeoutError
+            if is_own:
+                return call.result()
+
+
+class BoundedStore(getattr(dist, "Store", object)):  # a torch may be built without stores
+    """A store whose requests raise a `PeerError` once it has been silent for `limit` seconds.
+
+    The silence counts from the oldest request without an answer, so further requests fail at once, until that answer comes.
+    Threads can share it, as it polls for missing keys, for as long as the timeout of the given store.
+
+    Args:
+        store: a `torch.distributed.Store`.
+        limit: seconds.
+        requests: of another `BoundedStore` that has the same connection.
+
+    >>> import torch.distributed as dist
+    >>> store = BoundedStore(dist.HashStore(), limit=60)
+    >>> store.view("run").set("step", "7")
+    >>> store.get("run/step")
+    b'7'
+    """
+
+    has_deadlines = True
+
+    def __init__(self, store: Any, limit: float, requests: RequestQueue | None = None) -> None:
+        super().__init__()
+        self.limit, self._store, self._requests = limit, store, requests or RequestQueue()
+        self.set_timeout(store.timeout)
+
+    def view(self, prefix: str, limit: float | None = None) -> BoundedStore:
+        """The keys with this prefix, and another deadline if one is given."""
+        view = BoundedStore(dist.PrefixStore(prefix, self._store), limit or self.limit, self._requests)
+        view._parent = self  # torch keeps no reference to a store that is written in Python
+        return view
+
+    def _request(self, method: str, *arguments: Any) -> Any:
+        try:
+            return self._requests.make(lambda: getattr(self._store, method)(*arguments), self.limit)
+        except TimeoutError:
+            raise silence_error(describe_store(self._store), self.limit) from None
+
+    def wait(self, keys: list[str], timeout: datetime.timedelta | None = None) -> None:
+        """Wait until all keys are set."""
+        began, seconds = time.monotonic(), (timeout or self.timeout).total_seconds()
+        while not self.check(keys):
+            if 0 < seconds < time.monotonic() - began:
+                raise dist.DistStoreError(f"nobody has set {', '.join(keys[:8])} within {seconds:g} s")
+            pause(began, SHORTEST_PAUSE)
+
+    def get(self, key: str) -> bytes:
+        self.wait([key])
+        return self._request("get", key)
+
+    def multi_get(self, keys: list[str]) -> list[bytes]:
+        self.wait(keys)
+        return self._request("multi_get", keys)
+
+    def set(self, key: str, value: Any) -> None:
+        self._request("set", key, value)
+
+    def multi_set(self, keys: list[str], values: list[Any]) -> None:
+        self._request("multi_set", keys, values)
+
+    def check(self, keys: list[str]) -> bool:
+        return self._request("check", keys)
+
+    def add(self, key: str, value: int) -> int:
+        return self._request("add", key, value)
+
+    def append(self, key: str, value: Any) -> None:
+        self._request("append", key, value)
+
+    def compare_set(self, key: str, expected_value: Any, desired_value: Any) -> bytes:
+        return self._request("compare_set", key, expected_value, desired_value)
+
+    def delete_key(self, key: str) -> bool:
+        return self._request("delete_key", key)
+
+    def num_keys(self) -> int:
+        return self._request("num_keys")
+
+    def list_keys(self) -> list[str]:
+        return self._request("list_keys")
+
+    def queue_push(self, key: str, value: Any) -> None:
+        self._request("queue_push", key, value)
+
+    def queue_len(self, key: str) -> int:
+        return self._request("queue_len", key)
+
+    def queue_pop(self, key: str, block: bool = True) -> bytes:
+        while True:
+            if block:
+                self.wait([key])
+            try:
+                return self._request("queue_pop", key, False)
+            except dist.QueueEmptyError:  # another process was faster
+                if not block:
+                    raise
+
+    deleteKey, getNumKeys = delete_key, num_keys  # the names by which torch's own stores call them
+
+    def clone(self) -> BoundedStore:
+        """This store, which threads can share."""
+        return self
+
+
+def with_deadlines(store: Any, limit: float) -> Any:
+    """A `BoundedStore` of a store of torch, unless its requests go through one already."""
+    if not isinstance(store, dist.Store) or has_deadlines(store):
+        return store
+    return BoundedStore(store, limit)
+
+
+def has_deadlines(store: Any) -> bool:
+    """Whether all requests to a store go through a `BoundedStore`."""
+    return getattr(without_prefixes(store), "has_deadlines", False)
+
+
+def open_file_store(path: str, limit: float) -> BoundedStore:
+    """The store in a file, for any number of processes."""
+    return BoundedStore(call_store(lambda: dist.FileStore(path, -1), limit, f"The store in {path}"), limit)
+
+
+def call_store(function: Callable[[], T], limit: float, name: str) -> T:
+    """Call a function in which torch itself talks to the store of this name, as when it opens one.
+
+    Raises:
+        PeerError: it has not returned within `limit` seconds.
+    """
+    call = Call(function)
+    if not call.ends_within(limit):
+        raise silence_error(name, limit)
+    return call.result()
+
+
+def without_prefixes(store: Any) -> Any:
+    """The store below all `PrefixStore`s."""
+    while isinstance(store, dist.PrefixStore):
+        store = store.underlying_store
+    return store
+
+
+def describe_store(store: Any) -> str:
+    """A store's name in messages."""
+    store = without_prefixes(store)
+    if isinstance(store, dist.TCPStore):
+        return f"The store at {store.host}:{store.port}"
+    return f"The store in {store.path}" if isinstance(store, dist.FileStore) else "The store"
+
+
+def silence_error(name: str, limit: float) -> PeerError:
+    """The error for a store that has not answered."""
+    return PeerError(
+        f"{name} has not answered for {limit:g} s. Its host or process is stopped, or this host is cut off from it. "
+        "Look at that host and at the network."
+    )

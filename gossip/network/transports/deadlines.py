@@ -1,0 +1,106 @@
+"""Gives a deadline to a call that has none, by making it in another thread.
+
+A client of torch's store waits for ever if the server's host freezes or vanishes, whatever its timeout, and nothing interrupts
+it. The same holds for a file store whose lock a stopped process has. Such a call is left behind in a daemon thread.
+"""
+
+import atexit
+import os
+import queue
+import threading
+import time
+from collections.abc import Callable
+from typing import Generic, TypeVar, cast
+
+T = TypeVar("T")
+GRACE_LOOKS, GRACE_LOOK = 5, 0.1  # waits after the deadline, and the seconds of each
+EXIT_WAIT = 0.5  # seconds for which the interpreter waits for running calls when it ends
+
+_idle: list[queue.SimpleQueue] = []  # the inboxes of threads
+_running: set["Call"] = set()
+
+
+class Call(Generic[T]):
+    """A function that runs in another thread from now on.
+
+    >>> call = Call(lambda: 6 * 7)
+    >>> call.ends_within(60), call.result()
+    (True, 42)
+    >>> release = threading.Event()
+    >>> Call(release.wait).ends_within(0.01), release.set()
+    (False, None)
+    """
+
+    def __init__(self, function: Callable[[], T]) -> None:
+        self._function: Callable[[], T] | None = function
+        self._value: T | None = None
+        self._error: BaseException | None = None
+        self._began, self._ended, self._overdue = time.monotonic(), threading.Event(), False
+        try:
+            inbox = _idle.pop()
+        except IndexError:
+            inbox = queue.SimpleQueue()
+            threading.Thread(target=_serve, args=(inbox,), name="gossip requests", daemon=True).start()
+        _running.add(self)
+        inbox.put(self)
+
+    @property
+    def ended(self) -> bool:
+        """Whether the function has returned or raised."""
+        return self._ended.is_set()
+
+    def ends_within(self, seconds: float) -> bool:
+        """Wait for the end, until so many seconds after the call began. Any thread may ask."""
+        if self._ended.wait(self._began + seconds - time.monotonic()):
+            return True
+        # The time may have passed while this process itself was stopped. Counted waits do not depend on the clock.
+        if not self._overdue and any(self._ended.wait(GRACE_LOOK) for _ in range(GRACE_LOOKS)):
+            return True
+        self._overdue = True
+        return False
+
+    def result(self) -> T:
+        """After the end: return the function's value, or raise its error. Only one thread may ask, once."""
+        try:
+            if self._error is not None:
+                raise self._error
+            return cast("T", self._value)
+        finally:
+            self._value = self._error = None  # whose frames would keep connections open
+
+    def _run(self) -> None:
+        function, self._function = self._function, None
+        try:
+            self._value = cast("Callable[[], T]", function)()
+        except BaseException as error:
+            self._error = error
+
+
+def _serve(inbox: queue.SimpleQueue) -> None:
+    while True:
+        call = inbox.get()
+        call._run()
+        ended = call._ended
+        _running.discard(call)
+        del call  # before the caller goes on: a thread that frees a store while the interpreter ends would crash it
+        _idle.append(inbox)
+        ended.set()
+
+
+@atexit.register
+def _await_running() -> None:
+    """A thread that returns from torch while the interpreter ends would crash it, too. One that never returns does no harm."""
+    deadline = time.monotonic() + EXIT_WAIT
+    for call in list(_running):
+        if not call._overdue:
+            call._ended.wait(deadline - time.monotonic())
+
+
+def _forget_threads() -> None:
+    _idle.clear()
+    for call in _running:
+        call._overdue = True
+
+
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_forget_threads)
