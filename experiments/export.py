@@ -48,8 +48,8 @@ def _export(paths: list[str], out: str, options: Sequence[str]) -> None:
     from experiments.data.building import task_of
     from experiments.data.protocols import model_of
     from experiments.runners.saving import with_estimated_statistics
+    from gossip.checkpoint.draft import replacing
     from gossip.checkpoint.exporting import find_files
-    from gossip.checkpoint.storage import replacing
 
     composed = config(options) if options else None
     task = task_of(composed) if composed else None

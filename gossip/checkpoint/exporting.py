@@ -13,6 +13,7 @@ from torch import Tensor, nn
 from gossip.checkpoint import storage
 from gossip.checkpoint.average import average_buffers, average_row, honest
 from gossip.checkpoint.description import describe, inferred, plain_name, views
+from gossip.checkpoint.draft import replacing
 from gossip.checkpoint.lazy import LazyTensor
 from gossip.checkpoint.schema import CheckpointError, readable
 from gossip.state.layout import Layout
@@ -53,7 +54,7 @@ def export(
             "The export averages the workers' private parameters, too. Fine-tune them before you use the model."
         )
     if out is not None:
-        with storage.replacing(Path(out)) as file:
+        with replacing(Path(out)) as file:
             torch.save(weights, file)
     return weights
 

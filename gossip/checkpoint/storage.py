@@ -1,26 +1,23 @@
 """Checkpoint files. They are written completely or not at all, hold checksums, and run no code when they are read."""
 
 import contextlib
-import os
 import re
-import shutil
-from collections.abc import Iterator
 from pathlib import Path
-from typing import IO, Any
+from typing import Any
 
 from gossip.checkpoint import archive
+from gossip.checkpoint.draft import remove_abandoned_drafts, replacing
 from gossip.checkpoint.lazy import loaded
 from gossip.checkpoint.migrations import VERSION, upgrade_table
 from gossip.checkpoint.parts import merged
 from gossip.checkpoint.schema import CheckpointError, readable, refuse_unless_sealed
 from gossip.checkpoint.writer import Writer
-from gossip.network.transports.transport import OutOfStep, PeerError
 
 _LARGEST_INDEX = 1 << 26  # bytes; a larger file is a single checkpoint
 
 
 def write(path: str | Path, table: dict[str, Any], keep: int = 0, writer: Writer | None = None) -> None:
-    """Write a table. If the process crashes meanwhile, the former file stays.
+    """Write a table. If the process crashes meanwhile, the former file stays. Of simultaneous writes, the last to end stays.
 
     Args:
         path: the file, for example `run.pt`. Former files are `run.1.pt` (the last one before it), `run.2.pt`, ….
@@ -32,47 +29,6 @@ def write(path: str | Path, table: dict[str, Any], keep: int = 0, writer: Writer
     """
     with replacing(Path(path), keep, writer) as file:
         archive.dump(table, file)
-
-
-@contextlib.contextmanager
-def replacing(path: Path, keep: int = 0, writer: Writer | None = None) -> Iterator[IO[bytes]]:
-    """A file that takes the place of `path` once it is complete and on disk."""
-    unfinished = path.with_name(f"{path.name}.part" if writer is None else f"{path.name}.{writer.token}.part")
-    try:
-        path.parent.mkdir(parents=True, exist_ok=True)
-        with unfinished.open("wb") as file:
-            yield file
-            file.flush()
-            os.fsync(file.fileno())
-        if writer is not None:
-            writer.check(path)
-        _keep_former(path, keep)
-        unfinished.replace(path)
-    except (PeerError, OutOfStep):
-        raise
-    except (OSError, RuntimeError) as error:  # torch raises RuntimeError after a failed write
-        cause = error.__context__ if isinstance(error.__context__, OSError) else error
-        raise OSError(
-            f"The checkpoint {path} could not be written ({cause}). The former one is as it was. Give a file on a disk "
-            "with room, in a folder that may be written to."
-        ) from error
-    finally:
-        with contextlib.suppress(OSError):
-            unfinished.unlink(missing_ok=True)
-
-
-def _keep_former(path: Path, keep: int) -> None:
-    """Give each former file the next number. The newest file always has a name: for a moment it has both."""
-    former = [path, *(path.with_stem(f"{path.stem}.{k}") for k in range(1, keep + 1))]
-    for newer, older in zip(former[-2:0:-1], former[:1:-1]):
-        if newer.exists():
-            newer.replace(older)
-    if keep and path.exists():
-        former[1].unlink(missing_ok=True)  # after a crash it may be a link to the newest file
-        try:
-            os.link(path, former[1])
-        except OSError:  # the file system has no hard links
-            shutil.copyfile(path, former[1])
 
 
 def read(path: str | Path, lazy: bool = False) -> dict[str, Any]:
@@ -131,17 +87,25 @@ def shards_folder(path: Path) -> Path:
     return path.with_name(f"{path.name}.shards")
 
 
-def shards_in_use(path: Path) -> list[str]:
-    """The names of the parts that a checkpoint and its former files list."""
+def shards_in_use(path: Path) -> list[str] | None:
+    """The names of the parts that a checkpoint and its former files list; None if any other part may be needed, too.
+
+    That is so while another save has a draft, as it writes its parts before it lists them. The drafts are therefore looked at
+    first: a save that has none by then has committed its list, or never will.
+    """
+    if not shards_folder(path).is_dir():
+        return []
+    if not remove_abandoned_drafts(path):
+        return None
+    pattern = re.compile(rf"{re.escape(path.stem)}\.(\d+){re.escape(path.suffix)}")
+    former = {file: int(match[1]) for file in path.parent.iterdir() if (match := pattern.fullmatch(file.name))}
     names: list[str] = []
-    if shards_folder(path).is_dir():
-        pattern = re.compile(rf"{re.escape(path.stem)}(\.\d+)?{re.escape(path.suffix)}")
-        for file in path.parent.iterdir():
-            if pattern.fullmatch(file.name) and file.is_file() and file.stat().st_size < _LARGEST_INDEX:
-                try:
-                    names += [entry["file"] for entry in read_file(file, lazy=True).get("parts", ())]
-                except CheckpointError:  # perhaps only for a moment, and it may list any of them
-                    return [part.name for part in shards_folder(path).iterdir()]
+    for file in (path, *sorted(former, key=former.__getitem__)):  # in the direction in which a new save moves them
+        try:
+            if file.is_file() and file.stat().st_size < _LARGEST_INDEX:
+                names += [entry["file"] for entry in read_file(file, lazy=True).get("parts", ())]
+        except (CheckpointError, FileNotFoundError):  # perhaps only for a moment, and it may list any of them
+            return None
     return names
 
 
@@ -150,8 +114,10 @@ def list_shards(path: Path, prefix: str = "rank-") -> list[Path]:
     return list(shards_folder(path).glob(f"{prefix}*.pt*"))
 
 
-def remove_shards(parts: list[Path], used: list[str]) -> None:
-    """Delete the parts that no checkpoint lists any more, and those of interrupted saves."""
+def remove_shards(parts: list[Path], used: list[str] | None) -> None:
+    """Delete the parts that no checkpoint lists any more, and those of interrupted saves; `used` is of `shards_in_use`."""
+    if used is None:
+        return
     for file in parts:
         if file.name not in used:
             with contextlib.suppress(OSError):

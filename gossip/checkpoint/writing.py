@@ -1,13 +1,16 @@
 """Writes the parts of all processes as one checkpoint: streamed into a single file, or sharded, also in the background."""
 
+import contextlib
 import logging
 import threading
 import uuid
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Any
 
-from gossip.checkpoint import storage
+from gossip.checkpoint import archive, storage
+from gossip.checkpoint.draft import Draft
 from gossip.checkpoint.lazy import LazyTensor, mapped
 from gossip.checkpoint.parts import merged
 from gossip.checkpoint.store_group import StoreGroup
@@ -178,26 +181,34 @@ def _write_single(
 
 
 def _write_sharded(path: Path, part: dict[str, Any], group: Any, keep: int, writer: Writer | None) -> None:
-    """Parts get new names, and replacing the index commits them all at once. Until then the former checkpoint stands."""
-    prefix = f"rank-{group.rank}-"
-    file = storage.shards_folder(path) / f"{prefix}{uuid.uuid4().hex[:12]}.pt"
-    former = storage.list_shards(path, prefix if group.rank else "rank-")
+    """Parts get new names, and replacing the index commits them all at once. Until then the former checkpoint stands.
+
+    The draft of the index exists before any part. It keeps another run that saves here from removing the parts as leftovers.
+    """
+    former = storage.list_shards(path, f"rank-{group.rank}-" if group.rank else "rank-")
+    draft, error = attempt(lambda: Draft(path, writer)) if group.rank == 0 else (None, None)
+    with draft or contextlib.nullcontext():
+        raise_together(group, error, "save: begin the index")
+        entries = _write_parts(path, part, group)
+        index = {"version": storage.VERSION, "n": part["n"], "round": part["round"], "parts": entries}
+
+        def commit(draft: Draft) -> list[str] | None:
+            with draft.committing(keep) as file:
+                archive.dump(index, file)
+            storage.remove_shards(former, used := storage.shards_in_use(path))
+            return used
+
+        used, error = (None, None) if draft is None else attempt(partial(commit, draft))
+    raise_together(group, error, "save: write the index")
+    storage.remove_shards(former, group.gather(used, "save: remove former parts")[0])  # on a disk of its own
+
+
+def _write_parts(path: Path, part: dict[str, Any], group: Any) -> list[dict[str, Any]]:
+    """Write this rank's part; returns the entries of the index. Collective."""
+    file = storage.shards_folder(path) / f"rank-{group.rank}-{uuid.uuid4().hex[:12]}.pt"
     try:
         raise_together(group, attempt(lambda: storage.write(file, part))[1], "save: write the parts")
     except OSError:
         attempt(file.unlink)
         raise
-    entries = group.gather(
-        {"file": file.name, "rows": part["rows"], "shard": part.get("shard")}, "save: list the parts"
-    )
-
-    def commit() -> list[str]:
-        storage.write(
-            path, {"version": storage.VERSION, "n": part["n"], "round": part["round"], "parts": entries}, keep, writer
-        )
-        storage.remove_shards(former, used := storage.shards_in_use(path) + [entry["file"] for entry in entries])
-        return used
-
-    used, error = attempt(commit) if group.rank == 0 else (None, None)
-    raise_together(group, error, "save: write the index")
-    storage.remove_shards(former, group.gather(used, "save: remove former parts")[0])  # on a disk of its own
+    return group.gather({"file": file.name, "rows": part["rows"], "shard": part.get("shard")}, "save: list the parts")
