@@ -86,6 +86,23 @@ def _moved_in_graphs() -> dict[str, list[str]]:
     return ast.literal_eval(table or "{}")
 
 
+def supervised_arguments(state: dict[str, Any]) -> dict[str, Any]:
+    """The arguments that make a `Supervised` task again which 0.1.0 pickled with this state."""
+    partition, batch = state["partition"], state["batch_size"]
+    return {name: state[name] for name in ("n", "loss", "metrics", "scale", "about")} | {
+        "model": state["oracle"].model,
+        "train": (state["inputs"], state["targets"]),
+        "test": (state["test_inputs"], state["test_targets"]),
+        "partition": lambda *_, **__: partition.parts,
+        "labels": partition.labels,
+        "batch": batch if isinstance(batch, int) else None,  # the mean size of full batches is a float
+        "seed": state["_seed"],
+        "augment": state["_augment"],
+        "dtype": str(state["dtype"]).removeprefix("torch."),
+        "device": str(state["device"]),
+    }
+
+
 def install() -> None:
     """Serve the former names."""
     # Loaded by its path: `import graphs` would import torch, which `compare` and --help do without.

@@ -4,6 +4,7 @@ The engine knows none of this: `install` adds it to the classes when the package
 """
 
 import inspect
+import math
 from collections.abc import Callable
 from contextvars import ContextVar
 from functools import wraps
@@ -17,12 +18,16 @@ from gossip import algorithms
 from gossip.algorithm import Algorithm, State
 from gossip.clocks.live.clock import Live
 from gossip.compress import Identity
+from gossip.cost.timeline import Timeline
 from gossip.network.message import row_bits, spec
 from gossip.network.meter import Meter
 from gossip.network.network import Network
 from gossip.network.transports.transport import Transport
+from gossip.oracle.buffers import WorkerBuffers, training_norms
+from gossip.oracle.gradients import Oracle
 from gossip.state import tree
-from graphs.aliases import Aliases, warn
+from gossip.state.optimizer import LocalOptimizer
+from graphs.aliases import Aliases, add_attributes, warn
 
 # A module that was moved, merged or split: the modules that now define its names.
 MOVED: dict[str, list[str]] = {
@@ -95,6 +100,8 @@ MOVED: dict[str, list[str]] = {
 QUIET = ["gossip.network.transport"]
 # A function, class or constant: its present name.
 RENAMED: dict[str, str] = {
+    "gossip.cost.timeline._Exchange": "types.SimpleNamespace",  # in the caches of a pickled Timeline, which are dropped
+    "gossip.timeline._Wires": "types.SimpleNamespace",
     "gossip.Rows": "gossip.ModelState",
     "gossip.algorithm.Rows": "gossip.ModelState",
     "gossip.clocks.live.exchanges.Exchanges": "gossip.Live",
@@ -149,6 +156,7 @@ def install() -> None:
     _extend(Algorithm, __init_subclass__=classmethod(_adapt_subclass), columnwise=columnwise, resend=_resend)
     _extend(Network, exchange=_exchange)
     _extend(Live, __init__=_algorithm_optional(Live.__init__), scale=_with_most(Live.scale))
+    _open_former_pickles()
 
 
 def _extend(cls: type, **members: Any) -> None:
@@ -319,3 +327,45 @@ def _with_most(scale: Callable[..., float]) -> Callable[..., float]:
         return scale(self, *args, **kwargs)
 
     return _declare(wrapper, keywords=("most",))
+
+
+# -- pickles ---------------------------------------------------------------------------------------------------------
+
+
+def _open_former_pickles() -> None:
+    """Complete the instances that earlier releases pickled. A new field of a dataclass needs nothing but its default."""
+    _extend(LocalOptimizer, momentum=True, progress=None, last_tick=math.inf)
+    _extend(Oracle, accumulate=1, _smoothing=0.0, __setstate__=_restore_oracle)
+    _extend(Network, __setstate__=_restore_network)
+    _extend(Timeline, __setstate__=_restore_timeline)
+    _extend(WorkerBuffers, pools=True)  # before there was a choice, BatchNorm's statistics were pooled
+    add_attributes(WorkerBuffers, has_batchnorm=lambda buffers: bool(training_norms(buffers._model)))
+
+
+def _restore_oracle(self: Oracle, state: dict[str, Any]) -> None:
+    if "buffers" in state:
+        vars(self).update(state)
+        return
+    Oracle.__init__(self, state["model"], state["loss"], state.get("clip"))  # of 0.1.0, whose other parts were caches
+    self.compile(state.get("_wanted", False), state.get("_steps"))
+
+
+def _restore_network(self: Network, state: dict[str, Any]) -> None:
+    if "rows" not in state:
+        vars(self).update(state)
+        return
+    Network.__init__(
+        self, state["schedule"], state["placement"], state["transport"], state["seed"]
+    )  # the first release
+    vars(self.meter).update(vars(state["meter"]))
+    self.begin(state["round"])
+
+
+def _restore_timeline(self: Timeline, state: dict[str, Any]) -> None:
+    if "_collectives" in state:
+        vars(self).update(state)
+        return
+    Timeline.__init__(self, state["cost"], state["n"], state["local_steps"], state["overlap"])
+    if "_present" in state:
+        self.only(state["_present"].nonzero()[:, 0].tolist())
+    self.clock, self.idle, self._busy = state["clock"], state["idle"], state["_busy"]

@@ -7,7 +7,8 @@ import importlib
 import pkgutil
 import sys
 import warnings
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
+from functools import cached_property
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from types import CodeType, ModuleType
 from typing import Any
@@ -16,6 +17,14 @@ from typing import Any
 def warn(former: str, replacement: str, stacklevel: int = 2) -> None:
     """Issue the DeprecationWarning for `former`; `stacklevel` counts from the caller, as in `warnings.warn`."""
     warnings.warn(f"{former} is deprecated. Use {replacement}.", DeprecationWarning, stacklevel=stacklevel + 1)
+
+
+def add_attributes(cls: type, **makers: Callable[[Any], Any]) -> None:
+    """Give instances that an earlier release pickled the attributes that they lack, each made of the instance when first read."""
+    for name, make in makers.items():
+        attribute = cached_property(make)
+        attribute.__set_name__(cls, name)
+        setattr(cls, name, attribute)
 
 
 class Aliases:

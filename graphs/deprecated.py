@@ -1,6 +1,10 @@
 """The former modules and names of `graphs`. They keep working, with a DeprecationWarning that names the replacement."""
 
-from graphs.aliases import Aliases
+from torch import Tensor
+
+from graphs.aliases import Aliases, add_attributes
+from graphs.mixing import wrappers
+from graphs.mixing.schedules import Schedule
 
 # A module that was moved, merged or split: the modules that now define its names.
 MOVED: dict[str, list[str]] = {
@@ -56,9 +60,33 @@ RENAMED: dict[str, str] = {
     "graphs.delimited.sheet.read": "graphs.delimited.reading.read",
     "graphs.schedules.one_peer_exponential": "graphs.mixing.finite.one_peer_exponential",
     "graphs.topology.join": "graphs.io.convert.join",
+    # The pickles of schedules name the private functions that make their matrices.
+    "graphs.chance._active": "graphs.mixing.link_budget._matcha_round",
+    "graphs.chance._along": "graphs.mixing.random_schedules._equidyn_round",
+    "graphs.chance._along_moment": "graphs.mixing.random_schedules._equidyn_moment",
+    "graphs.chance._infected": "graphs.mixing.random_schedules._epidemic_round",
+    "graphs.chance._matching": "graphs.mixing.random_schedules._matchings_round",
+    "graphs.chance._pair": "graphs.mixing.random_schedules._pairwise_round",
+    "graphs.chance._pair_moment": "graphs.mixing.random_schedules._pairwise_moment",
+    "graphs.finite._made": "graphs.mixing.finite._weighted_round",
+    "graphs.schedules._changed": "graphs.mixing.schedules._mapped",
+    "graphs.schedules._listed": "operator.getitem",
+    "graphs.schedules.half_from": "graphs.mixing.finite._shift_round",
+    "graphs.wrappers._last_of": "graphs.mixing.wrappers._every_round",
+    "graphs.wrappers._lossy": "graphs.deprecated._drop_round",
+    "graphs.wrappers._lossy_moment": "graphs.deprecated._drop_moment",
 }
 
 
 def install() -> None:
     """Serve the former names."""
     Aliases(MOVED, RENAMED, QUIET).install()
+    add_attributes(Schedule, _matrices=lambda schedule: {})
+
+
+def _drop_round(p: float, inner: Schedule, seed: int, k: int) -> Tensor:
+    return wrappers._drop_round(p, inner, seed, False, k)
+
+
+def _drop_moment(p: float, inner: Schedule) -> Tensor:
+    return wrappers._drop_moment(p, inner, False)

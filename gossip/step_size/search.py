@@ -230,7 +230,7 @@ def prepare(
         log.info("probing γ of %s with %s: some seconds", type(algorithm).__name__, compressor)
         algorithm = dataclasses.replace(algorithm, gamma=probe(algorithm, mixing, d).gamma)  # type: ignore[type-var]
     elif options.get("gamma", 0) is None and hasattr(compressor, "gamma"):
-        gamma = step_size(None, vars(algorithm)["compressor"], d)
+        gamma = step_size(None, _fields(algorithm)["compressor"], d)
         if hasattr(algorithm, "safe_gamma"):
             gamma = min(gamma, algorithm.safe_gamma(as_schedule(mixing)))  # type: ignore[operator]
         algorithm = dataclasses.replace(algorithm, gamma=gamma)  # type: ignore[type-var]

@@ -25,6 +25,7 @@ from omegaconf import OmegaConf
 
 import graphs
 from experiments.train import CONF
+from tests.releases import pickles
 
 ROOT = CONF.parent.parent
 PACKAGES = ("graphs", "gossip", "experiments")
@@ -176,6 +177,7 @@ def main(folder: Path) -> None:
     with contextlib.chdir(folder):
         write_files()
         write_tokens()
+    pickles.write(folder)
 
 
 if __name__ == "__main__":

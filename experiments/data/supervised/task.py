@@ -12,6 +12,7 @@ import torch
 from torch import Tensor, nn
 
 import gossip
+from experiments import deprecated
 from experiments.data.models import seeded
 from experiments.data.partition import Partition, iid, reshuffled
 from experiments.data.protocols import HeldOut
@@ -132,6 +133,12 @@ class Supervised:
         self.oracle = gossip.Oracle(module, self.loss)
         self.layout = self.oracle.layout
         self._refuse_lone_samples(batch or int(self.partition.sizes.min()))
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        if "train" in state:
+            vars(self).update({"tokens_per_sample": None} | state)
+        else:
+            Supervised.__init__(self, **deprecated.supervised_arguments(state))
 
     def _deal(
         self,

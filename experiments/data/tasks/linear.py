@@ -88,6 +88,11 @@ class Linear:
         optimum = f"f* = {self.least:.6g}, smoothness L = {self.smoothness:.3g}: {limit}"
         return "\n".join(filter(None, (self.about, self.partition.report(), optimum)))
 
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        vars(self).update(state)
+        if "_batch" not in state:  # pickled before 0.3.0; the mean size of full batches is a float
+            self._batch = self.batch_size if isinstance(self.batch_size, int) else None
+
     def initial(self) -> Tensor:
         return torch.zeros_like(self.optimum)
 
