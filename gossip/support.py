@@ -85,12 +85,6 @@ CONFLICTS = (
     # the live clock
     Conflict("live", "here", "it runs in real time and needs a process per worker"),
     Conflict("live", "blocks", "it runs in real time and needs a process per worker"),
-    Conflict(
-        "live",
-        "torchrun",
-        "the command's own launcher collects the models for evaluation",
-        f'{_WITHOUT_TORCHRUN} Or use gossip.wrap(…, clock="live").',
-    ),
     Conflict("live", "overlap", "live exchanges always overlap"),
     Conflict(
         "live", "buckets", "a neighbour may ask for the whole model at any time, and no step waits for an exchange"

@@ -22,12 +22,21 @@ def continued(words: Sequence[str]) -> list[str]:
     writes = os.environ["RANK"] == "0"
     if writes:
         options.append(word("hydra.run.dir", str(folder)))
-    if (folder / "checkpoint.pt").exists():
+    if _has_checkpoint(folder):
         options += [word("resume", str(folder)), "resume_average=false"]
     elif writes and (folder / records.METRICS).exists():
         os.replace(folder / records.METRICS, folder / f"cut.{records.METRICS}")
     replaced = {option.partition("=")[0] for option in options}
     return [*options, *(each for each in words if each.lstrip("+").partition("=")[0] not in replaced)]
+
+
+def _has_checkpoint(folder: Path) -> bool:
+    """Whether the run in a folder has saved: all workers together, or under the live clock each by itself."""
+    if (folder / "checkpoint.pt").exists():
+        return True
+    if not (folder / "live-0.pt").exists():
+        return False
+    return all((folder / f"live-{worker}.pt").exists() for worker in range(int(os.environ["WORLD_SIZE"])))
 
 
 def is_restart() -> bool:

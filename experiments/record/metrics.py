@@ -23,7 +23,7 @@ and every x-axis, in one row. The functions do not depend on which process hosts
 """
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import torch
@@ -178,7 +178,12 @@ def final_average(net: Any, x: Tensor, n: int) -> tuple[Tensor, float]:
     >>> final_average(Here(), torch.tensor([[1.0], [3.0]]), 2)[1]
     32.0
     """
-    return net.mean(devices.widen(x)).to(x.dtype).repeat(len(x), 1), 2 * (n - 1) / n * 8 * x.shape[1] * x.element_size()
+    return net.mean(devices.widen(x)).to(x.dtype).repeat(len(x), 1), all_reduce_bits(x, n)
+
+
+def all_reduce_bits(x: Tensor, n: int) -> float:
+    """The bits that each of n workers sends in a ring all-reduce of models like the rows of x (m, d)."""
+    return 2 * (n - 1) / n * 8 * x.shape[1] * x.element_size()
 
 
 def measured(
@@ -212,19 +217,83 @@ def measured(
     per_worker = {name: net.gather(values) for name, values in found.items()}
     local = _own_tests(task, average.expand_as(x), [common] * len(x), hosted)
     of_average = _common_tests(task, average, [common]) | {name: net.gather(v).mean() for name, v in local.items()}
-    squared = net.gather(squared)
-    row = Evaluation(evaluation(per_worker, of_average, squared, net.gather(losses)))
+    row = _assemble(per_worker, of_average, net.gather(squared), net.gather(losses), norm, workers, individually)
+    if not math.isfinite(row["consensus/distance"]):
+        row |= _nonfinite(net.gather(x.isfinite().all(1)), workers)
+    return row
+
+
+def measure_in_turn(
+    task: Task,
+    load: Callable[[int], tuple[Tensor, Any]],
+    losses: Tensor,
+    workers: Sequence[int],
+    *,
+    individually: bool = True,
+    merged: bool = False,
+) -> Evaluation:
+    """The row of `measured`, with memory for a few models whatever the number of workers. It reads each model twice.
+
+    Args:
+        load: a position in `workers` -> that worker's model (1, d) and its buffers, which become the task's.
+        merged: evaluate as if the workers had made a final average.
+    """
+    buffers, finite, (x, _) = buffers_of(task), [], load(0)
+    total = torch.zeros_like(devices.as_double(x))
+    for position, worker in enumerate(workers):
+        x, own = load(position)
+        buffers.load([worker], [own])
+        total += devices.as_double(x)
+        finite.append(bool(x.isfinite().all()))
+    center = total.div_(len(workers))
+    average = center.to(x)
+    if merged:
+        center, finite = devices.as_double(average), [all(finite)] * len(workers)
+    common = average_buffers(task, average[0], workers, Here())
+    tests, local, distances = [], [], []
+    for position, worker in enumerate(workers):
+        x, own = (average, common) if merged else (load(position)[0], buffers[worker])
+        distances.append(squared_distances(x, center[0]))
+        if individually:
+            tests.append(_common_tests(task, x, [own]) | _own_tests(task, x, [own], [worker]))
+        local.append(_own_tests(task, average, [common], [worker]))
+    of_average = _common_tests(task, average, [common]) | {name: v.mean() for name, v in _joined(local).items()}
+    norm = float(center[0].square().sum())
+    row = _assemble(_joined(tests), of_average, torch.cat(distances), losses, norm, workers, individually)
+    row |= _nonfinite(torch.tensor(finite), workers)
+    return row
+
+
+def _joined(each: Sequence[Mapping[str, Tensor]]) -> dict[str, Tensor]:
+    """The metrics of single rows as {name: (rows,)}."""
+    return {name: torch.cat([own[name] for own in each]) for name in each[0]} if each else {}
+
+
+def _assemble(
+    per_worker: Mapping[str, Tensor],
+    of_average: Mapping[str, Tensor],
+    squared: Tensor,
+    losses: Tensor,
+    norm: float,
+    workers: Sequence[int] | None,
+    individually: bool,
+) -> Evaluation:
+    row = Evaluation(evaluation(per_worker, of_average, squared, losses))
     if individually and len(squared) <= MOST:
         each: dict[str, Sequence[float]] = {"workers": list(workers or range(len(squared)))}
         row.each = (
             each | {name: values.tolist() for name, values in per_worker.items()} | {"distance": squared.tolist()}
         )
     row["consensus/norm"] = norm
-    if not math.isfinite(row["consensus/distance"]):
-        bad = (~net.gather(x.isfinite().all(1))).nonzero()[:, 0].tolist()
-        if bad:
-            row |= {"nonfinite/workers": len(bad), "nonfinite/first": workers[bad[0]] if workers else bad[0]}
     return row
+
+
+def _nonfinite(finite: Tensor, workers: Sequence[int] | None) -> dict[str, float]:
+    """(n,) whether each model is finite -> the `nonfinite/…` keys; none if all are."""
+    bad = (~finite).nonzero()[:, 0].tolist()
+    if not bad:
+        return {}
+    return {"nonfinite/workers": len(bad), "nonfinite/first": workers[bad[0]] if workers else bad[0]}
 
 
 def _common_tests(task: Task, x: Tensor, buffers: Sequence[Any]) -> dict[str, Tensor]:

@@ -32,6 +32,7 @@ from gossip.accumulation import batches_per_step, scale_private_batch, with_labe
 from gossip.algorithm import refuse_local_steps, refuse_to_skip
 from gossip.attacked import AttackedNetwork
 from gossip.attacks import Attack, LabelFlip
+from gossip.clocks.live.pair import PAIR
 from gossip.faults import Kill, Pause
 from gossip.membership.schedules import drop_messages, links_of
 from gossip.oracle.buffers import buffers_of
@@ -101,14 +102,16 @@ def _build(config: Mapping[str, Any], objects: Mapping[str, Any] | None) -> Setu
     task = with_label_smoothing(task, config.get("label_smoothing", 0.0))
     algorithm = scale_private_batch(with_protocol(algorithm, config, task), task)
     start = task.initial()
-    check_rows(schedule.n, start, 1 if under_torchrun() else 2)
+    if not (clock == "live" and under_torchrun()):  # there, no host holds all workers
+        check_rows(schedule.n, start, 1 if under_torchrun() else 2)
     algorithm = gossip.prepare(algorithm, schedule, len(start), layout_of(task))
     if getattr(algorithm, "batch", 1) > 1:
         task = _clip_examples(task, algorithm)
     _adapt(task, config)
+    trial = PAIR if clock == "live" else schedule  # live exchanges are on networks of two
     try:
         # This checks the optimizer's options; on the CPU, as the rows of all workers may not fit one GPU.
-        algorithm.init(start.cpu().expand(schedule.n, -1).clone(), gossip.Network(schedule))
+        algorithm.init(start.cpu().expand(trial.n, -1).clone(), gossip.Network(trial))
     except (ArithmeticError, TypeError) as error:
         raise ValueError(
             f"{type(algorithm).__name__} cannot start ({error}). Look at optimizer.* and scheduler.*."

@@ -25,7 +25,7 @@ from experiments.record import lock, records, writing
 from experiments.record.keys import higher_is_better, tuning_metric
 from experiments.record.latest import link_latest
 from experiments.record.recording import recorded
-from experiments.runners import launch, live, pool
+from experiments.runners import launch, live_job, pool
 from experiments.runners.devices import Backend, backend_for, devices_of, spread
 from experiments.runners.supervisor import Losses
 from experiments.runners.trainer import Setup, build, hosted, train
@@ -68,12 +68,13 @@ def run(
     for note in unused.notes(config, options.get("overrides", ())):
         say(f"note: {note}")
     config = _with_gamma(config, setup, say)
-    if (source := resuming.source(config)) is not None:
-        config = config | {"resume": str(source)}
-    begun = resuming.former_rows(config, setup, folder, say)
-    write = partial(
-        recorded, config=config, setup=setup, folder=folder, begun=begun, say=say, progress=progress, **options
-    )
+    prepare = partial(_prepare_record, config, setup, folder, say, progress=progress, **options)
+    if setup.clock == "live":
+        devices = None if launch.under_torchrun() else devices_of(config["device"], processes)
+        _announce(backend_for(config, setup, devices), config, say)
+        live_job.run(config, setup, folder, threads, prepare)
+        return None
+    config, _, write = prepare()
     if launch.under_torchrun():
         return _at_rank(config, folder, keep, write, backend_for(config, setup), say)
     restarts.remember(folder.resolve())
@@ -88,14 +89,22 @@ def run(
         options: dict[str, Any] = {"timeout": config["launch"]["timeout"], "threads": threads, "logs": folder}
         options |= {"receive": losses, "on_loss": losses.add, "faults": setup.faults}
         options |= {"devices": devices, "backend": backend.name, "saves": bool(config["checkpoint_every"])}
-        if setup.clock == "live":
-            viewer = live.Viewer(config, setup, losses)
-            options |= {"receive": viewer.receive, "on_loss": viewer.remove, "faults": setup.faults or gossip.Faults()}
         result = launch.run_processes(hosted, (config, str(folder), keep), processes, **options)[0]
         losses.end()
         return result
 
     return write(started)
+
+
+def _prepare_record(
+    config: dict[str, Any], setup: Setup, folder: Path, say: Callable[[str], object], **options: Any
+) -> live_job.Record:
+    """Find and check the run to resume, if there is one. `options` are those of `recorded`."""
+    if (source := resuming.source(config)) is not None:
+        config = config | {"resume": str(source)}
+    begun = resuming.former_rows(config, setup, folder, say)
+    write = partial(recorded, config=config, setup=setup, folder=folder, begun=begun, say=say, **options)
+    return live_job.Record(config, begun, write)
 
 
 def _announce(backend: Backend, config: dict[str, Any], say: Callable[[str], object]) -> None:
@@ -119,7 +128,7 @@ def _at_rank(
         transport = gossip.connect(backend=backend.name, timeout=config["launch"]["timeout"], device=config["device"])
     except RuntimeError as error:  # another rank's failure, or advice on how to start the others
         raise launch.WorkerError(str(error)) from error
-    rank, failures = transport.rank, transport.store("failure")
+    rank, failures = transport.rank, transport.store("failure", timeout=2.0)
     if rank == 0:
         _announce(backend._replace(name=transport.backend), config, say)
 
@@ -135,7 +144,9 @@ def _at_rank(
                 f"This process was {stop}. Another rank has failed, or the job was cancelled{_first(failures)}"
             ) from None
         except Exception:
-            failures.set("first", f"rank {rank} failed:\n{traceback.format_exc()}")
+            text = f"rank {rank} failed:\n{traceback.format_exc()}"
+            with contextlib.suppress(RuntimeError):  # raising the error must need no store
+                failures.set("first", text)
             raise
 
     try:

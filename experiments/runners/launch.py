@@ -127,6 +127,7 @@ def run_processes(
     devices: Sequence[torch.device] = (),
     backend: str = "gloo",
     saves: bool = False,
+    cancelled: threading.Event | None = None,
 ) -> list[Any]:
     """Run `target(rank, transport, send, *args)` in new processes on this machine and return their results, by rank.
 
@@ -137,7 +138,8 @@ def run_processes(
     With `faults`, the transport is None and targets get `member=Member(…)`, which connects the processes, after each loss anew.
     A killed process is no failure then: `on_loss` is called with its rank, and its result is None.
 
-    If the target `saves`, SIGTERM to this process asks all to do so, and takes effect when they have.
+    If the target `saves`, SIGTERM to this process asks all to do so, and takes effect when they have. Another thread
+    can end the processes by setting `cancelled`.
     """
     loaded = [name for name in PRELOAD if name in sys.modules]
     context = start_context(["torch", "torch.distributed", "gossip", __name__, target.__module__, *loaded])
@@ -190,8 +192,8 @@ def run_processes(
             start(rank)
         grace = 0.0
         try:
-            _collect(children, results, receive, supervisor, request, timeout)
-            grace = GRACE
+            _collect(children, results, receive, supervisor, request, timeout, cancelled)
+            grace = 0.0 if cancelled is not None and cancelled.is_set() else GRACE
         finally:
             _terminate([child for _, child in children.values()], grace)
     return results
@@ -204,11 +206,14 @@ def _collect(
     supervisor: Supervisor | None = None,
     request: Path | None = None,
     timeout: float = 0.0,
+    cancelled: threading.Event | None = None,
 ) -> None:
     """Handle messages until all children have returned; raises the first failure."""
     replies, failure, deadline = Replies(children), None, math.inf
     while (running := replies.running) and time.monotonic() < deadline:
-        wait = max(0.0, min(1.0 if request is None else 0.1, deadline - time.monotonic()))
+        if cancelled is not None and cancelled.is_set():
+            break
+        wait = max(0.0, min(1.0 if request is None and cancelled is None else 0.1, deadline - time.monotonic()))
         if request is not None and preemption.requested() and not request.exists():
             request.touch()
             preemption.allow(timeout)

@@ -1,26 +1,24 @@
-"""A run under the live clock: every worker trains at its own speed, and sends snapshots to the launcher for evaluation."""
+"""A worker of a live run: it trains at its own speed, and sends snapshots and checkpoints to the coordinator."""
 
 import logging
 import math
 import tempfile
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from functools import partial
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 import torch
-from torch import Tensor
 
-from experiments.record import metrics
 from experiments.record.settings import refuse_another_run
-from experiments.record.workers import Evaluation
 from experiments.runners import preemption
 from experiments.runners.buffers import restore_buffers
-from experiments.runners.rows import Moment, evaluate_row
 from experiments.runners.saving import run_fields
 from experiments.runners.setup import Setup
+from experiments.runners.snapshots import Measures
 from experiments.runners.supervisor import Member
+from experiments.runners.uplink import Uplink
 from gossip import checkpoint
 from gossip.checkpoint.lazy import loaded
 from gossip.checkpoint.transfer import normalised
@@ -29,25 +27,12 @@ from gossip.clocks.gradient import StaleGradient
 from gossip.clocks.live.checks import edges_of
 from gossip.clocks.live.clock import Live
 from gossip.clocks.live.pair import refuse_unless_pairwise
-from gossip.faults import Faults, remains
+from gossip.faults import Faults
 from gossip.oracle.buffers import buffers_of, portable
 from graphs import complete
 
 log = logging.getLogger(__name__)
-
-
-class Snapshot(NamedTuple):
-    """A worker's model and measurements when it knew that all workers' steps had the sum `round` · n · local_steps."""
-
-    worker: int
-    round: int
-    x: Tensor
-    loss: float
-    bits: int
-    seconds: float
-    report: dict[str, Any] | None  # only at the end
-    buffers: dict[str, Any] | None = None
-    messages: int = 0
+SEND_AFTER_STOP = 5.0  # seconds for which a worker that has saved on SIGTERM still sends its waiting snapshots
 
 
 def check(config: Mapping[str, Any], setup: Setup) -> None:
@@ -69,13 +54,18 @@ def resumable(config: Mapping[str, Any], setup: Setup) -> int:
     return steps // (config["n"] * config["local_steps"])
 
 
-def _file(folder: str | Path, worker: int) -> Path:
-    """The checkpoint of one worker; each writes its own, at its own time."""
+def saved_steps(config: Mapping[str, Any]) -> list[int]:
+    """The local steps of each worker in the checkpoints to resume from."""
+    return [_saved(config, worker)["steps"] for worker in range(config["n"])]
+
+
+def checkpoint_file(folder: str | Path, worker: int) -> Path:
+    """The checkpoint of one worker; each saves at its own time."""
     return Path(folder, f"live-{worker}.pt")
 
 
 def _saved(config: Mapping[str, Any], worker: int) -> dict[str, Any]:
-    table = checkpoint.read(_file(config["resume"], worker), lazy=True)
+    table = checkpoint.read(checkpoint_file(config["resume"], worker), lazy=True)
     if table["n"] != config["n"]:
         raise ValueError(
             f"The checkpoint in {config['resume']} holds n={table['n']} workers, and this run has n={config['n']}. Each worker "
@@ -86,37 +76,48 @@ def _saved(config: Mapping[str, Any], worker: int) -> dict[str, Any]:
 
 
 def work(
-    config: Mapping[str, Any], setup: Setup, send: Callable[[Any], None], member: Member, folder: str | None = None
+    config: Mapping[str, Any], setup: Setup, rank: int, uplink: Uplink, store: Any, member: Member | None = None
 ) -> None:
-    """Train one worker until the sum of all workers' steps reaches rounds · n · local_steps."""
+    """Train one worker until the sum of all workers' steps reaches rounds · n · local_steps.
+
+    Args:
+        store: in which the neighbours find each other, see `Live`.
+        member: injects the run's faults; None under torchrun.
+    """
     torch.manual_seed(config["seed"])
-    if member.restarts and member.await_invitation() is None:
-        send({"event": f"worker {member.worker} came back too late"})
+    faults, restarts = setup.faults or Faults(), 0 if member is None else member.restarts
+    too_late = f"worker {rank} came back too late"
+    if member is not None and restarts and member.await_invitation() is None:
+        uplink.send_event(too_late)
+        uplink.leave()
         return
-    faults, resume = setup.faults or Faults(), config["resume"] is not None and not member.restarts
+    resumed = uplink.await_checkpoint()
+    uplink.await_start()
     row = Live(
         setup.algorithm,
         setup.task.initial()[None].clone(),
         edges_of(setup.schedule),
-        member.worker,
-        str(Path(member.folder, "live")),
+        rank,
+        store,
         seed=config["seed"],
         drop=faults.loss,
         cut=lambda: faults.cut(worker.done),
-        restarts=member.restarts,
+        restarts=restarts,
         returning=frozenset(k.worker for k in faults.kills if k.back is not None),
-        timeout=member.timeout,
-        answers=bool(member.restarts),  # others first load their checkpoint, or report their model of round 0
+        timeout=config["launch"]["timeout"],
+        answers=bool(restarts),  # others first load their checkpoint, or report their model of round 0
         common_start=True,
-        incidents=member.incidents,
+        incidents=partial(uplink.incidents, config["n"]) if member is None else member.incidents,
         nonfinite=config["nonfinite"],
     )
-    if member.restarts and not row.received_model:
-        send({"event": f"worker {member.worker} came back too late"})
+    if restarts and not row.received_model:
+        uplink.send_event(too_late)
+        uplink.leave()
         return
-    worker = Worker(config, setup, send, member, row, folder)
-    if resume:
-        worker.restore()
+    worker = Worker(config, setup, uplink, member, row)
+    if resumed is not None:
+        worker.restore(*resumed)
+        del resumed
     with torch.no_grad():
         worker.run()
 
@@ -125,16 +126,12 @@ class Worker:
     """The training loop of one worker."""
 
     def __init__(
-        self,
-        config: Mapping[str, Any],
-        setup: Setup,
-        send: Callable[[Any], None],
-        member: Member,
-        row: Live,
-        folder: str | None,
+        self, config: Mapping[str, Any], setup: Setup, uplink: Uplink, member: Member | None, row: Live
     ) -> None:
-        self.config, self.setup, self.send = config, setup, send
-        self.member, self.worker, self.row, self.folder = member, member.worker, row, folder
+        self.config, self.setup, self.uplink = config, setup, uplink
+        self.member, self.worker, self.row = member, row.rank, row
+        self._paused: set[int] = set()  # the numbers of the pauses that have taken place
+        self._invited: set[int] = set()  # restarted workers
         self.loss, self.began = math.nan, time.perf_counter()
         self.buffers = buffers_of(setup.task)
         self.snapshots = 0  # the number of evaluations for which a snapshot was sent
@@ -158,24 +155,20 @@ class Worker:
     def run(self) -> None:
         """Step and exchange until the end of the run."""
         row, config, worker = self.row, self.config, self.worker
-        faults, steps, rows = self.setup.faults or Faults(), config["local_steps"], torch.tensor([worker])
+        steps, rows = config["local_steps"], torch.tensor([worker])
         pace, reweight = _paces(config)[worker], bool(config["clock"].get("reweight"))
-        if self.member.restarts:
-            self.send({"event": f"worker {worker} is back at round {int(self.done)}"})
+        if row.restarts:
             self.snapshots = int(self.done) // config["evaluate_every"] + 1
+            self.uplink.send_return(int(self.done), min(self.snapshots * config["evaluate_every"], config["rounds"]))
         with row.hold() as x:
             z = x.clone()
-        paused: set[int] = set()
-        invited: set[int] = set()
-        deaths = [kill.round for kill in faults.kills if kill.worker == worker and kill.round is not None]
         while self.done < config["rounds"]:
+            self.uplink.check()
             self._send_due_snapshots()
-            if not self.member.restarts and any(death <= self.done for death in deaths):
-                self.member.die()
-            self.member.pause_if_due(faults, self.done, paused)
-            if due := {k.worker for k in faults.kills if k.back is not None and k.back <= self.done} - invited:
-                invited |= due
-                self.member.membership.invite(due)
+            if preemption.requested() or self.uplink.stop_requested:
+                self._stop()
+            if self.member is not None:
+                self._inject_faults(self.member)
             started = time.perf_counter()
             g, losses = self.setup.task.gradient(z, rows, int(row.step_counts[worker]))
             self.loss = float(losses[0])
@@ -189,59 +182,72 @@ class Worker:
             if int(row.step_counts[worker]) % steps == 0:
                 row.exchange()
             self._save()
-            if preemption.requested():
-                row.finish(rounds=0)
-                self._save(last=True)
-                raise preemption.Preempted
+        self._send_due_snapshots()  # of the rounds that have passed during the last step
         report = row.finish(rounds=config["clock"].get("consensus"))
         if row.left_out:
             self.buffers.renew(rows)
         self._save(last=True)
-        self._send_snapshot(config["rounds"], report)
+        self._send_snapshot([config["rounds"]], report)
+        self.uplink.leave()
+
+    def _stop(self) -> None:
+        """Save and end, together with all other workers."""
+        preemption.allow(self.config["launch"]["timeout"])
+        self.uplink.request_stop()
+        self.row.finish(rounds=0)
+        self._save(last=True)
+        self.uplink.leave(SEND_AFTER_STOP)
+        raise preemption.Preempted
+
+    def _inject_faults(self, member: Member) -> None:
+        """Die, pause or invite restarted workers, if that is due."""
+        faults = self.setup.faults or Faults()
+        deaths = [kill.round for kill in faults.kills if kill.worker == self.worker and kill.round is not None]
+        if not member.restarts and any(death <= self.done for death in deaths):
+            self.uplink.flush()
+            member.die()
+        member.pause_if_due(faults, self.done, self._paused)
+        if due := {k.worker for k in faults.kills if k.back is not None and k.back <= self.done} - self._invited:
+            self._invited |= due
+            member.membership.invite(due)
 
     def _send_due_snapshots(self) -> None:
-        """Send the model to the launcher for each evaluation that is due."""
-        every, rounds = self.config["evaluate_every"], self.config["rounds"]
-        while self.snapshots * every <= self.done and self.snapshots * every < rounds:
-            if self.config["nonfinite"] == "skip" and not finite(self.row.x):
-                return  # until an exchange has repaired it
-            self._send_snapshot(self.snapshots * every)
-            self.snapshots += 1
+        """Send the model for the evaluations that are due, other than the last one."""
+        every, reached = self.config["evaluate_every"], min(int(self.done), self.config["rounds"] - 1)
+        due = list(range(self.snapshots * every, reached + 1, every))
+        if not due or (self.config["nonfinite"] == "skip" and not finite(self.row.x)):  # until an exchange repairs it
+            return
+        self._send_snapshot(due)
+        self.snapshots += len(due)
 
-    def _send_snapshot(self, round: int, report: dict[str, Any] | None = None) -> None:
+    def _send_snapshot(self, rounds: list[int], report: dict[str, Any] | None = None) -> None:
         with self.row.hold() as x:
             model, bits, messages = x.to("cpu", copy=True), self.row.bits, int(self.row.meter.messages.sum())
-        seconds = time.perf_counter() - self.began
-        buffers = portable(self.buffers[self.worker])
-        self.send(Snapshot(self.worker, round, model, self.loss, bits, seconds, report, buffers, messages))
+        measures = Measures(self.loss, bits, messages, time.perf_counter() - self.began, report)
+        self.uplink.send_snapshot(rounds, model, portable(self.buffers[self.worker]), measures)
 
     def _save(self, last: bool = False) -> None:
-        """Write this worker's checkpoint if it is due."""
+        """Send this worker's checkpoint if it is due."""
         every = self.config["checkpoint_every"]
-        if not every or self.folder is None or not (last or self.done >= self.saved + every):
+        if not every or not (last or self.done >= self.saved + every):
             return
         self.saved = int(self.done) // every * every
         table = {"version": checkpoint.VERSION, "n": self.config["n"]} | run_fields(self.config, self.setup)
         table["seconds"] = time.perf_counter() - self.began
         if own := self.buffers[self.worker]:
             table["buffers"] = [portable(own)]
-        checkpoint.wait()
-        write = partial(
-            checkpoint.write, _file(self.folder, self.worker), normalised(table | self.row.state_dict()), keep=2
-        )
-        if self.config.get("checkpoint_background") and not last:
-            checkpoint.BackgroundSave(write)
-        else:
-            write()
+        self.uplink.await_confirmation()  # of the former one, so that there is one copy of the state at most
+        self.uplink.send_checkpoint(normalised(table | self.row.state_dict()))
+        if last or not self.config.get("checkpoint_background"):
+            self.uplink.await_confirmation()
 
-    def restore(self) -> None:
-        """Load this worker's checkpoint, and the step counts of all others from theirs."""
-        tables = [_saved(self.config, worker) for worker in range(self.config["n"])]
-        self.row.load_state_dict(loaded(tables[self.worker]))
-        restore_buffers(self.buffers, tables[self.worker], torch.tensor([0]), torch.tensor([self.worker]))
-        self.began -= tables[self.worker].get("seconds", 0.0)
+    def restore(self, table: dict[str, Any], steps: list[int]) -> None:
+        """Load this worker's checkpoint, and the step counts of all workers."""
+        self.row.load_state_dict(table)
+        restore_buffers(self.buffers, table, torch.tensor([0]), torch.tensor([self.worker]))
+        self.began -= table.get("seconds", 0.0)
         with self.row.lock:
-            self.row.step_counts.copy_(torch.tensor([table["steps"] for table in tables]))
+            self.row.step_counts.copy_(torch.tensor(steps))
         self.saved = int(self.done)
         self.snapshots = self.saved // self.config["evaluate_every"] + 1
         log.info("worker %d resumed at round %d", self.worker, self.saved)
@@ -257,72 +263,3 @@ def _paces(config: Mapping[str, Any]) -> list[float | None]:
             "workers."
         )
     return paces
-
-
-class Viewer:
-    """The launcher's side: emits a row of metrics when it has a snapshot of every living worker."""
-
-    def __init__(self, config: Mapping[str, Any], setup: Setup, emit: Callable[[dict[str, Any]], None]) -> None:
-        self.config, self.setup, self.emit = config, setup, emit
-        self.alive = set(range(config["n"]))
-        self.snapshots: dict[int, dict[int, Snapshot]] = {}  # round → worker → its snapshot
-        self.evaluated = -1  # the last evaluated round
-
-    def receive(self, item: Any) -> None:
-        """Handle a `Snapshot`; pass on rows and events."""
-        if not isinstance(item, Snapshot):
-            self.emit(item)
-        elif item.round > self.evaluated:
-            self.snapshots.setdefault(item.round, {})[item.worker] = item
-            self._evaluate()
-
-    def remove(self, worker: int) -> None:
-        """Report the death of a worker, and evaluate without it from now on."""
-        self.alive.discard(worker)
-        n, round = self.config["n"], max(self.evaluated, 0)
-        text = f"worker {worker} lost after round {round}; {len(self.alive)} of {n} go on"
-        self.emit({"event": text, "lost": [worker]})
-        parts = remains(edges_of(self.setup.schedule), tuple(sorted(self.alive))).parts
-        if len(parts) > 1:
-            self.emit(
-                {"event": f"the graph fell into the parts {', '.join(map(str, parts))}, each of which goes on alone"}
-            )
-        self._evaluate()
-
-    def _evaluate(self) -> None:
-        for round in sorted(self.snapshots):
-            if self.alive <= self.snapshots[round].keys():
-                snapshots = [snapshot for _, snapshot in sorted(self.snapshots.pop(round).items())]
-                self.evaluated = round
-                with torch.no_grad():
-                    self.emit(self._row(round, snapshots))
-
-    def _row(self, round: int, snapshots: list[Snapshot]) -> Evaluation:
-        task, count = self.setup.task, len(snapshots)
-        workers, steps = [s.worker for s in snapshots], round * self.config["local_steps"]
-        buffers_of(task).load(workers, [s.buffers or {} for s in snapshots])
-        bits = sum(s.bits for s in snapshots)
-        now = Moment(
-            x=torch.cat([s.x for s in snapshots]).to(self.config["device"]),
-            losses=torch.tensor([s.loss for s in snapshots]),
-            workers=workers,
-            round=round,
-            bits=bits / count,
-            seconds=sum(s.seconds for s in snapshots) / count,
-            simulated=None,
-            worked={"steps": steps} | metrics.work(task, steps, self.config["n"]),
-            traffic=(sum(s.messages for s in snapshots), bits),
-            last=round >= self.config["rounds"],
-        )
-        row, _ = evaluate_row(self.config, self.setup, metrics.Here(), now)
-        row["workers"] = count
-        reports = [s.report for s in snapshots if s.report is not None]
-        if reports:
-            names = ("exchanges", "answers", "busy", "seconds waited", "seconds per exchange")
-            names += tuple(f"staleness/{of}/{value}" for of in ("gradient", "exchange") for value in ("mean", "max"))
-            row |= {f"live/{name.replace(' ', '_')}": sum(r[name] for r in reports) / len(reports) for name in names}
-            if self.config["nonfinite"] == "skip":
-                row["nonfinite/left_out"] = sum(report["left out, not finite"] for report in reports)
-            share = reports[0]["share"]
-            row |= {"live/share/smallest": min(share), "live/share/largest": max(share)}
-        return row

@@ -1,6 +1,6 @@
 """The row of metrics of an evaluation, under every clock."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from torch import Tensor
@@ -42,10 +42,25 @@ def evaluate_row(config: Mapping[str, Any], setup: Setup, net: Any, now: Moment)
         bits += sent
     individually = now.last or config["evaluate_workers"]
     row = metrics.measured(task, net, x, now.losses, now.workers, individually=individually, merged=merged)
+    return _with_axes(row, setup, now, bits), x
+
+
+def evaluate_row_in_turn(
+    config: Mapping[str, Any], setup: Setup, load: Callable[[int], tuple[Tensor, Any]], now: Moment
+) -> Evaluation:
+    """The row of models that are not in memory together, see `metrics.measure_in_turn`. `now.x` is any one model (1, d)."""
+    merged = now.last and config["final_average"]
+    individually = now.last or config["evaluate_workers"]
+    row = metrics.measure_in_turn(setup.task, load, now.losses, now.workers, individually=individually, merged=merged)
+    sent = metrics.all_reduce_bits(now.x, len(now.workers)) if merged else 0
+    return _with_axes(row, setup, now, now.bits + sent)
+
+
+def _with_axes(row: Evaluation, setup: Setup, now: Moment, bits: float) -> Evaluation:
     row |= metrics.axes(now.round, bits, now.seconds, now.simulated) | dict(now.worked)
     row.steps = row.pop("steps")
     if "releases" in row:
-        row |= privacy.metrics(task, setup.algorithm, row.pop("releases"))
+        row |= privacy.metrics(setup.task, setup.algorithm, row.pop("releases"))
     if getattr(setup.algorithm, "compressor", None) is not None:
-        row |= metrics.compression_ratio(x, *now.traffic)
-    return row, x
+        row |= metrics.compression_ratio(now.x, *now.traffic)
+    return row

@@ -56,7 +56,8 @@ def resumable(config: Mapping[str, Any], setup: Setup, closing: bool = False) ->
     With `closing`, the last round is accepted: the run was killed after its final checkpoint, and only has to end its record.
     """
     if setup.clock == "live":
-        return _refuse_finished(config, live.resumable(config, setup))
+        done = live.resumable(config, setup)  # the workers may have passed the end before they learnt of it
+        return _refuse_finished(config, min(done, config["rounds"]) if closing else done, closing)
     table = saved(config, setup.algorithm, setup.schedule)
     refuse_malformed(table)
     large = sum(leaf.nbytes for leaf in table["leaves"].values()) > LARGEST_TRIAL
@@ -129,6 +130,11 @@ def train(
     return torch.stack(tuple(loop.trajectory)) if loop.trajectory else None
 
 
+def agree_on_run(transport: gossip.Transport, config: Mapping[str, Any], setup: Setup) -> None:
+    """Refuse to start unless all processes have the same options and training data."""
+    transport.agree({**flat(config), "data": setup.task.digest if supports(setup.task, HasDigest) else ""})
+
+
 def hosted(
     rank: int,
     transport: gossip.Transport,
@@ -140,15 +146,9 @@ def hosted(
 ) -> torch.Tensor | None:
     """One process's share of a run. It builds its parts from the config, so that only plain data is sent to it."""
     setup = build(config)
-    if setup.clock == "live":
-        assert member is not None
-        live.work(
-            config, setup, member.send, member, folder
-        )  # this `send` does not wait until the launcher has evaluated
-        return None
     placement = None
     if member is None:
         placement = gossip.Placement.even(config["n"], transport.size, rank)
-        transport.agree({**flat(config), "data": setup.task.digest if supports(setup.task, HasDigest) else ""})
+        agree_on_run(transport, config, setup)
     trajectory = train(config, setup, send, placement, transport, folder, keep, member)
     return None if trajectory is None else trajectory.cpu()  # the launcher may have another GPU

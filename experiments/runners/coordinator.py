@@ -1,0 +1,341 @@
+"""The coordinator of a live run: it evaluates the workers' snapshots and keeps their checkpoints, in the process of the record.
+
+Each worker has a `Connection` to it, on one host as on many. No exchange between workers passes through it.
+
+| message | from | meaning |
+|---|---|---|
+| welcome | coordinator | the first; in a resumed run its body is the worker's checkpoint |
+| ready | worker | it can start |
+| state | coordinator | whether the run has started, whether it is to stop, and who is lost; sent at each change |
+| snapshot, skip | worker | a model for evaluation, or the rounds for which it could not keep one |
+| checkpoint, leave | worker | its checkpoint, and its last message; the coordinator answers both with confirm |
+| event, return, stop, failure | worker | a sentence for the record, its restart, its SIGTERM, its error |
+| end | coordinator | the record is closed |
+
+The main thread evaluates and writes the record. Whatever a worker waits for is done by other threads, so that no evaluation
+delays it. These threads leave work for the main thread in a queue.
+"""
+
+import contextlib
+import logging
+import math
+import queue
+import secrets
+import shutil
+import socket
+import threading
+import time
+from collections.abc import Callable, Collection, Iterator, Mapping
+from functools import partial
+from pathlib import Path
+from typing import IO, Any
+
+from experiments.runners import live, preemption
+from experiments.runners.connection import Connection, ConnectionLost, Message, receive_exactly
+from experiments.runners.outcome import WorkerError
+from experiments.runners.setup import Setup
+from experiments.runners.snapshots import Measures, PendingEvaluations, Snapshot, Spool, evaluate_snapshots
+from experiments.runners.uplink import HELLO, Address
+from gossip.checkpoint.storage import replacing
+from gossip.clocks.live.checks import edges_of
+from gossip.faults import remains
+
+log = logging.getLogger(__name__)
+SPOOL = "snapshots.tmp"  # in the run's folder
+TICK = 0.05  # seconds between two looks for SIGTERM
+EVALUATE_AFTER_STOP = (
+    10.0  # seconds from SIGTERM in which waiting snapshots are still evaluated; launchers kill after 30
+)
+
+Emit = Callable[[dict[str, Any]], None]
+
+
+class Coordinator:
+    """Listens from its creation until `close`, and admits workers during `run`.
+
+    Args:
+        config: resolved; `resume` is a folder on this host.
+        folder: of the run.
+        host: the address to listen at.
+        children: the workers whose processes this one starts. The caller reports their deaths by `lose`, and their end by
+            `children_ended`. Any other worker is lost when its connection is.
+        recorded: the last round that the record has already, or -1.
+    """
+
+    def __init__(
+        self,
+        config: Mapping[str, Any],
+        setup: Setup,
+        folder: Path,
+        host: str,
+        children: Collection[int],
+        recorded: int = -1,
+    ) -> None:
+        self._config, self._setup, self._folder, self._children = config, setup, folder, set(children)
+        self._timeout, self._recorded = config["launch"]["timeout"], recorded
+        self._saved_steps = None if config["resume"] is None else live.saved_steps(config)
+        self._server = socket.create_server((host, 0), backlog=config["n"] + 16)
+        self._server.settimeout(TICK)
+        self.address = Address(host, self._server.getsockname()[1], secrets.token_bytes(16))
+        self._listener = threading.Thread(target=self._listen, name="gossip coordinator", daemon=True)
+        self._spool: Spool | None = None
+        self._tasks: queue.SimpleQueue[Callable[[], None]] = queue.SimpleQueue()
+        # Shared by all threads, under the lock:
+        self._lock = threading.RLock()
+        self._connections: list[Connection] = []
+        self._connected, self._ready, self._left = set[int](), set[int](), set[int]()
+        self._lost: list[int] = []  # a restarted worker may be listed twice
+        self._started = self._closed = False
+        self._stopped_at = math.inf
+        # Of the main thread:
+        self._children_run, self._has_skipped = bool(children), False
+        self._last_rounds = dict.fromkeys(range(config["n"]), max(recorded, 0))  # of each worker's snapshots
+
+    # -- the main thread -------------------------------------------------------------------------------------------
+
+    def run(self, emit: Emit) -> None:
+        """Pass rows and events to `emit` until all workers have left or are lost.
+
+        Raises:
+            WorkerError: a worker has failed.
+            Preempted: the workers have saved and ended on SIGTERM.
+        """
+        self._emit, self._spool = emit, Spool(self._folder / SPOOL)
+        self._pending = PendingEvaluations(self._spool, self._config["n"], self._recorded)
+        self._listener.start()
+        while True:
+            # In this order: a worker's snapshots are in the queue before it counts as gone.
+            gone = self._all_gone()
+            self._do_tasks()
+            if not self._evaluate_next():
+                if gone:
+                    break
+                with contextlib.suppress(queue.Empty):
+                    self._tasks.get(timeout=TICK)()
+        if self._pending.done >= self._config["rounds"]:
+            return
+        if self._stopped_at < math.inf:
+            raise preemption.Preempted
+        raise WorkerError(
+            f"Nobody is left to go on after round {max(self._pending.done, 0)} of {self._config['rounds']}. All workers were "
+            "lost. Resume from a checkpoint."
+        )
+
+    def close(self, failure: str = "") -> None:
+        """Tell the workers that the record is closed, with the run's `failure` if it has one, and stop listening."""
+        with self._lock:
+            self._closed = True
+        if self._listener.is_alive():
+            self._listener.join()
+        self._server.close()
+        for connection in self._connections:
+            connection.send({"kind": "end", "failure": failure[-100_000:]})
+        deadline = time.monotonic() + 2.0
+        for connection in self._connections:
+            connection.flush(max(0.0, deadline - time.monotonic()))
+            connection.close()
+        if self._spool is not None:
+            self._spool.clear()
+
+    def _all_gone(self) -> bool:
+        with self._lock:
+            others = set(range(self._config["n"])) - self._children
+            return not self._children_run and others <= {*self._left, *self._lost}
+
+    def _do_tasks(self) -> None:
+        for _ in range(self._tasks.qsize()):
+            self._tasks.get()()
+
+    def _evaluate_next(self) -> bool:
+        """Evaluate a round; False if there is none to evaluate now."""
+        if time.monotonic() > self._stopped_at + EVALUATE_AFTER_STOP:
+            return False
+        complete = self._pending.next_complete()
+        if complete is None:
+            return False
+        round, snapshots = complete
+        self._emit(evaluate_snapshots(self._config, self._setup, round, snapshots))
+        self._pending.mark_done(round)
+        return True
+
+    def _add_snapshot(self, snapshot: Snapshot) -> None:
+        self._last_rounds[snapshot.worker] = snapshot.rounds[-1]
+        self._pending.add(snapshot)
+
+    def _skip(self, rounds: list[int], reason: str) -> None:
+        for round in rounds:
+            self._pending.skip(round)
+        if not self._has_skipped:
+            self._has_skipped = True
+            text = f"some evaluations from round {rounds[0]} on are left out, as {reason}"
+            log.warning("%s. Raise evaluate_every.", text)
+            self._emit({"event": text})
+
+    def _report_loss(self, worker: int) -> None:
+        alive = self._pending.first_rounds
+        alive.pop(worker, None)
+        text = (
+            f"worker {worker} lost after round {self._last_rounds[worker]}; {len(alive)} of {self._config['n']} go on"
+        )
+        self._emit({"event": text, "lost": [worker]})
+        parts = remains(edges_of(self._setup.schedule), tuple(sorted(alive))).parts if alive else ()
+        if len(parts) > 1:
+            listed = ", ".join(map(str, parts))
+            self._emit({"event": f"the graph fell into the parts {listed}, each of which goes on alone"})
+
+    def _report_return(self, worker: int, round: int, first_snapshot: int) -> None:
+        self._pending.first_rounds[worker] = first_snapshot
+        self._emit({"event": f"worker {worker} is back at round {round}"})
+
+    # -- any thread ------------------------------------------------------------------------------------------------
+
+    def lose(self, worker: int) -> None:
+        """Go on without a worker, unless it has done its part."""
+        with self._lock:
+            if worker not in self._left:
+                self._tasks.put(partial(self._report_loss, worker))
+                self._lost.append(worker)
+                self._broadcast_state()
+
+    def children_ended(self, error: BaseException | None) -> None:
+        """All processes of the `children` have ended, or one has failed with this error."""
+
+        def note() -> None:
+            self._children_run = False
+
+        if error is None:
+            self._tasks.put(note)
+        else:
+            self._fail(error)
+
+    def _fail(self, error: BaseException) -> None:
+        def raise_it() -> None:
+            raise error
+
+        self._tasks.put(raise_it)
+
+    def _stop(self) -> None:
+        with self._lock:
+            if self._stopped_at == math.inf:
+                self._stopped_at = time.monotonic()
+                self._broadcast_state()
+
+    def _broadcast_state(self) -> None:
+        """Hold the lock."""
+        for connection in self._connections:
+            connection.send(self._state())
+
+    def _state(self) -> Message:
+        stop = self._stopped_at < math.inf
+        return {"kind": "state", "started": self._started, "stop": stop, "lost": list(self._lost)}
+
+    # -- the listening thread --------------------------------------------------------------------------------------
+
+    def _listen(self) -> None:
+        deadline, allowed = time.monotonic() + self._timeout, False
+        while not self._closed:
+            if preemption.requested() and not allowed:
+                allowed = True
+                preemption.allow(self._timeout)
+                self._stop()
+            if not self._started:
+                self._start_if_ready(overdue=time.monotonic() > deadline)
+            try:
+                sock, _ = self._server.accept()
+            except (TimeoutError, ConnectionAbortedError):
+                continue
+            except OSError as error:  # such as too many open files
+                self._fail(error)
+                return
+            threading.Thread(target=self._admit, args=(sock,), name="gossip greeting", daemon=True).start()
+
+    def _start_if_ready(self, overdue: bool) -> None:
+        """Start all workers together. One that has connected may take any time to receive its checkpoint."""
+        with self._lock:
+            missing = set(range(self._config["n"])) - self._ready - set(self._lost)
+            absent = missing - self._children - self._connected
+            if overdue:
+                for worker in sorted(absent):
+                    self._lose_connection(worker, ConnectionLost("it did not connect within launch.timeout"))
+            if not missing:
+                self._started = True
+                self._broadcast_state()
+
+    # -- the threads of the connections ----------------------------------------------------------------------------
+
+    def _admit(self, sock: socket.socket) -> None:
+        sock.settimeout(self._timeout)
+        try:
+            token, worker, restarts = HELLO.unpack(receive_exactly(sock, HELLO.size))
+        except ConnectionLost:
+            sock.close()
+            return
+        with self._lock:
+            is_child = worker in self._children
+            is_expected = worker < self._config["n"] and (is_child or worker not in {*self._connected, *self._lost})
+            if self._closed or not is_expected or not secrets.compare_digest(token, self.address.token):
+                sock.close()
+                return
+            connection = Connection(
+                sock,
+                None if is_child else self._timeout,
+                lambda message, body: self._receive(worker, connection, message, body),
+                partial(self._lose_connection, worker),
+            )
+            if self._saved_steps is None or restarts:  # a restarted worker gets its state from a neighbour
+                connection.send({"kind": "welcome", "steps": None})
+            else:
+                saved = live.checkpoint_file(self._config["resume"], worker)
+                connection.send({"kind": "welcome", "steps": self._saved_steps}, partial(_copy_file, saved))
+            connection.send(self._state())
+            self._connected.add(worker)
+            self._connections.append(connection)
+            connection.start()
+
+    def _lose_connection(self, worker: int, error: Exception) -> None:
+        if not isinstance(error, ConnectionLost):
+            self._fail(error)
+        elif worker not in self._children and worker not in self._left:
+            log.warning("Worker %d is lost: %s. The others go on.", worker, error)
+            self.lose(worker)
+
+    def _receive(self, worker: int, connection: Connection, message: Message, body: Iterator[bytearray]) -> None:
+        kind = message["kind"]
+        if kind == "snapshot":
+            self._receive_snapshot(worker, message, body)
+        elif kind == "checkpoint":
+            with replacing(live.checkpoint_file(self._folder, worker), keep=2) as file:
+                file.writelines(body)
+            connection.send({"kind": "confirm"})
+        elif kind == "ready":
+            with self._lock:
+                self._ready.add(worker)
+        elif kind == "leave":
+            with self._lock:  # so that no "end" overtakes the confirmation
+                connection.send({"kind": "confirm"})
+                self._left.add(worker)
+        elif kind == "skip":
+            reason = f"the network is too slow for the models of worker {worker}"
+            self._tasks.put(partial(self._skip, message["rounds"], reason))
+        elif kind == "event":
+            self._tasks.put(partial(self._emit, {"event": message["text"]}))
+        elif kind == "return":
+            self._tasks.put(partial(self._report_return, worker, message["round"], message["first_snapshot"]))
+        elif kind == "stop":
+            self._stop()
+        elif kind == "failure":
+            self._fail(WorkerError(f"rank {worker} failed, and the run was ended:\n{message['text']}"))
+
+    def _receive_snapshot(self, worker: int, message: Message, body: Iterator[bytearray]) -> None:
+        assert self._spool is not None
+        rounds = message["rounds"]
+        if rounds[-1] < self._config["rounds"] and not self._spool.has_room(message["bytes"]):
+            self._tasks.put(partial(self._skip, rounds, "the disk has no room for the models that wait"))
+            return
+        snapshot = Snapshot(worker, rounds, Measures(*message["measures"]), self._spool.add(body))
+        self._tasks.put(partial(self._add_snapshot, snapshot))
+
+
+def _copy_file(path: Path, stream: IO[bytes]) -> None:
+    with path.open("rb") as file:
+        shutil.copyfileobj(file, stream)

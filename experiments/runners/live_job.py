@@ -1,0 +1,196 @@
+"""Starts a live run: its coordinator, and a process for each worker.
+
+The process that writes the record is the coordinator, and it trains no worker itself, so that evaluations delay none. On one host
+it starts all workers as its children. Under torchrun, srun or mpirun it is rank 0, and starts only worker 0.
+"""
+
+import contextlib
+import threading
+import traceback
+from collections.abc import Callable, Iterator, Mapping
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import gossip
+from experiments.config import restarts
+from experiments.config.command_line import message
+from experiments.runners import launch, live, preemption
+from experiments.runners.coordinator import Coordinator, Emit
+from experiments.runners.devices import devices_of
+from experiments.runners.outcome import WorkerError, under_torchrun
+from experiments.runners.supervisor import Member
+from experiments.runners.trainer import Setup, agree_on_run, build
+from experiments.runners.uplink import Address, RunEnded, Uplink
+from gossip.membership.store import serve
+from gossip.network.transports.connecting import address, ready
+from gossip.network.transports.lasting import LastingStore
+
+
+class Record(NamedTuple):
+    """A record that is about to be written.
+
+    Attributes:
+        config: with the folder of the run that it resumes.
+        begun: the rows of that run.
+        write: calls a training with the function that records its rows.
+    """
+
+    config: dict[str, Any]
+    begun: list[dict[str, Any]]
+    write: Callable[[Callable[[Emit], Any]], Any]
+
+
+def run(config: dict[str, Any], setup: Setup, folder: Path, threads: int, prepare: Callable[[], Record]) -> None:
+    """Do this process's part of a live run. Only the coordinator calls `prepare`, as only it needs the run's files."""
+    if not under_torchrun():
+        record = prepare()
+        restarts.remember(folder.resolve())
+        with _coordinating(record, setup, folder, "127.0.0.1", config["n"]) as coordinator:
+            record.write(lambda emit: _coordinate(coordinator, record.config, setup, folder, threads, None, emit))
+        return
+    transport = _connect(config, setup)
+    rank = transport.rank
+    if rank != 0:
+        failure, coordinator_address, store_port = _share(transport, None)
+        if failure:
+            raise WorkerError(failure)
+        _work_at_rank(config, setup, rank, Address(*coordinator_address), store_port)
+        return
+    with contextlib.ExitStack() as stack:
+        try:
+            record, host = prepare(), address()
+            store = serve(f"{host}:0")  # in which neighbours find each other
+            coordinator = stack.enter_context(_coordinating(record, setup, folder, host, 1))
+        except Exception as error:
+            _share(transport, (f"rank 0 failed: {message(error)}", None, None))
+            raise
+        restarts.remember(folder.resolve())
+        _share(transport, ("", tuple(coordinator.address), store.port))
+        record.write(lambda emit: _coordinate(coordinator, record.config, setup, folder, threads, store.port, emit))
+
+
+def _connect(config: Mapping[str, Any], setup: Setup) -> gossip.Transport:
+    """Connect all ranks, and refuse to start if they differ in their options or data."""
+    timeout = config["launch"]["timeout"]
+    try:
+        ready(timeout=min(60.0, timeout))
+        transport = gossip.connect(timeout=timeout, device=config["device"])
+        agree_on_run(transport, {**config, "resume": None}, setup)  # only the `resume` of rank 0 counts
+    except (RuntimeError, ValueError) as error:
+        raise WorkerError(str(error)) from error
+    return transport
+
+
+def _share(transport: gossip.Transport, value: Any) -> Any:
+    """The value of rank 0. Then the process group ends, as it could not outlive the loss of a rank."""
+    try:
+        value = transport.gather(value, "share the address of the coordinator")[0]
+    except gossip.PeerError as error:
+        raise WorkerError(str(error)) from error
+    with contextlib.suppress(gossip.PeerError):  # a rank 0 that has failed hangs up as soon as all have the value
+        transport.barrier("wait until all know the coordinator")
+        gossip.disconnect()
+    return value
+
+
+@contextlib.contextmanager
+def _coordinating(record: Record, setup: Setup, folder: Path, host: str, children: int) -> Iterator[Coordinator]:
+    """A coordinator that is closed after the record: launchers kill rank 0 soon after another rank has ended with an error."""
+    recorded = int(record.begun[-1]["round"]) if record.begun else -1
+    coordinator = Coordinator(record.config, setup, folder, host, range(children), recorded)
+    failure = ""
+    try:
+        yield coordinator
+    except BaseException as error:
+        if isinstance(error, WorkerError):
+            failure = str(error)
+        elif isinstance(error, KeyboardInterrupt):
+            failure = "rank 0 was interrupted, and the run was ended"
+        else:
+            failure = f"rank 0 failed, and the run was ended: {message(error)}"
+        raise
+    finally:
+        coordinator.close(failure)
+
+
+def _coordinate(
+    coordinator: Coordinator,
+    config: Mapping[str, Any],
+    setup: Setup,
+    folder: Path,
+    threads: int,
+    store_port: int | None,
+    emit: Emit,
+) -> None:
+    """Run the coordinator, while a thread starts and supervises its children. `store_port` is None on one host."""
+    children = config["n"] if store_port is None else 1
+    saves, cancelled = bool(config["checkpoint_every"]), threading.Event()
+    devices = devices_of(config["device"], children)  # here, as each thread has its own current device
+
+    def supervise() -> None:
+        try:
+            launch.run_processes(
+                _work_as_child,
+                (config, coordinator.address, store_port),
+                children,
+                timeout=config["launch"]["timeout"],
+                threads=threads,
+                logs=folder,
+                faults=setup.faults or gossip.Faults(),
+                on_loss=coordinator.lose,
+                devices=devices,
+                saves=saves,
+                cancelled=cancelled,
+            )
+        except BaseException as error:
+            coordinator.children_ended(error)
+        else:
+            coordinator.children_ended(None)
+
+    supervisor = threading.Thread(target=supervise, name="gossip supervisor", daemon=True)
+    with preemption.deferred(saves):
+        supervisor.start()
+        try:
+            coordinator.run(emit)
+        finally:
+            cancelled.set()
+            supervisor.join()
+
+
+def _work_as_child(
+    rank: int,
+    transport: None,
+    send: Callable[[Any], None],
+    config: Mapping[str, Any],
+    coordinator: Address,
+    store_port: int | None,
+    member: Member,
+) -> None:
+    """A worker that the coordinator has started. Its launcher reports its errors and its death."""
+    setup = build(config)
+    with contextlib.closing(Uplink(coordinator, rank, member.restarts, timeout=None)) as uplink:
+        if store_port is None:
+            live.work(config, setup, rank, uplink, str(Path(member.folder, "live")), member)
+        else:
+            store = LastingStore(coordinator.host, store_port, config["launch"]["timeout"])
+            live.work(config, setup, rank, uplink, store)
+
+
+def _work_at_rank(config: Mapping[str, Any], setup: Setup, rank: int, coordinator: Address, store_port: int) -> None:
+    """A worker that torchrun has started. It ends only when the record is closed, see `_coordinating`."""
+    with (
+        preemption.deferred(bool(config["checkpoint_every"])),
+        contextlib.closing(Uplink(coordinator, rank, 0, config["launch"]["timeout"])) as uplink,
+    ):
+        try:
+            store = LastingStore(coordinator.host, store_port, config["launch"]["timeout"])
+            live.work(config, setup, rank, uplink, store)
+        except RunEnded:
+            return
+        except preemption.Preempted:
+            with contextlib.suppress(WorkerError):  # which says that rank 0 was interrupted
+                uplink.await_end()
+            raise
+        except Exception:
+            uplink.send_failure(traceback.format_exc())
+        uplink.await_end()

@@ -1,0 +1,187 @@
+"""A live worker's side of its connection to the coordinator: see `experiments.runners.coordinator` for the messages."""
+
+import socket
+import struct
+import tempfile
+import threading
+from collections.abc import Callable, Iterator
+from functools import partial
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from torch import Tensor
+
+from experiments.runners.connection import Connection, ConnectionLost, Message
+from experiments.runners.outcome import WorkerError
+from experiments.runners.snapshots import Measures
+from gossip import checkpoint
+from gossip.checkpoint import archive
+from gossip.network.plain import encode
+from gossip.network.transports.store import Incidents
+
+HELLO = struct.Struct("!16sII")  # the run's token, the worker, and how often it was restarted
+MAX_QUEUED_BYTES = 1 << 28  # of snapshots that wait for the network; one snapshot may wait in any case
+
+
+class Address(NamedTuple):
+    """Where the coordinator listens, and the random token by which it knows the workers of its run."""
+
+    host: str
+    port: int
+    token: bytes
+
+
+class RunEnded(Exception):
+    """The coordinator has closed the record without an error while this worker trained: the run has diverged."""
+
+
+class Uplink:
+    """Sends a worker's snapshots, checkpoints and events in the background, and receives the coordinator's decisions.
+
+    Args:
+        timeout: see `Connection`.
+
+    Attributes:
+        stop_requested: whether all workers are to save and end, as some process has got SIGTERM.
+    """
+
+    def __init__(self, address: Address, worker: int, restarts: int, timeout: float | None) -> None:
+        self.stop_requested = False
+        self._changed = threading.Condition()
+        self._error: Exception | None = None
+        self._welcome: Message | None = None
+        self._started = False
+        self._lost: list[int] = []
+        self._unconfirmed = 0  # messages whose arrival the coordinator has yet to confirm
+        try:
+            sock = socket.create_connection((address.host, address.port), timeout)
+            sock.sendall(HELLO.pack(address.token, worker, restarts))
+        except OSError as error:
+            raise WorkerError(
+                f"Worker {worker} cannot reach rank 0 at {address.host}:{address.port} ({error}). Rank 0 records the run. See "
+                "whether it has failed, and open the ports above 1024 between the hosts."
+            ) from error
+        self._connection = Connection(sock, timeout, self._receive, self._fail)
+        self._connection.start()
+
+    def await_checkpoint(self) -> tuple[dict[str, Any], list[int]] | None:
+        """This worker's checkpoint and the steps of all workers in theirs, if the run is resumed."""
+        self._await(lambda: self._welcome is not None)
+        assert self._welcome is not None
+        if self._welcome["steps"] is None:
+            return None
+        return self._welcome.pop("table"), self._welcome["steps"]
+
+    def await_start(self) -> None:
+        """Report that this worker is ready, and wait until all are."""
+        self._connection.send({"kind": "ready"})
+        self._await(lambda: self._started)
+
+    def incidents(self, n: int) -> Incidents:
+        """Those of the n workers that nobody needs to wait for: the lost ones, or all if the run has ended."""
+        return list(self._lost if self._error is None else range(n)), []
+
+    def send_event(self, text: str) -> None:
+        """Add a sentence to the record."""
+        self._connection.send({"kind": "event", "text": text})
+
+    def send_return(self, round: int, first_snapshot: int) -> None:
+        """Report that this worker was restarted at a round, and from which round on it sends snapshots."""
+        self._connection.send({"kind": "return", "round": round, "first_snapshot": first_snapshot})
+
+    def send_snapshot(self, rounds: list[int], x: Tensor, buffers: Any, measures: Measures) -> None:
+        """Queue a model for the evaluations of these rounds. They are skipped if too many wait for the network."""
+        queued, last = self._connection.queued_bytes, measures.report is not None
+        if queued and queued + x.nbytes > MAX_QUEUED_BYTES and not last:
+            self._connection.send({"kind": "skip", "rounds": rounds})
+            return
+        message = {"kind": "snapshot", "rounds": rounds, "measures": measures, "bytes": x.nbytes}
+        self._connection.send_bulk(message, lambda stream: stream.write(encode((x, buffers))), x.nbytes)
+
+    def send_checkpoint(self, table: dict[str, Any]) -> None:
+        """Queue a checkpoint, whose tensors must not change until `await_confirmation` has returned."""
+        self._expect_confirmation()
+        self._connection.send({"kind": "checkpoint"}, partial(archive.dump, table))
+
+    def await_confirmation(self) -> None:
+        """Wait until the checkpoints that were sent are on the coordinator's disk."""
+        self._await(lambda: self._unconfirmed == 0)
+
+    def request_stop(self) -> None:
+        """Ask all workers to save and end."""
+        self._connection.send({"kind": "stop"})
+
+    def flush(self) -> None:
+        """Wait until all that is queued has left."""
+        self._connection.flush()
+
+    def leave(self, patience: float | None = None) -> None:
+        """Send what is queued, and wait until it has arrived. Snapshots that still wait after `patience` seconds are dropped."""
+        self._connection.flush(patience)
+        self._expect_confirmation()
+        self._connection.send({"kind": "leave"})
+        self.await_confirmation()
+
+    def send_failure(self, traceback: str) -> None:
+        """End the run with this worker's error."""
+        self._connection.send({"kind": "failure", "text": traceback[-100_000:]})
+
+    def await_end(self) -> None:
+        """Wait until the record is closed; raises `WorkerError` if the run has failed."""
+        with self._changed:
+            self._changed.wait_for(lambda: self._error is not None)
+        if not isinstance(self._error, RunEnded):
+            self.check()
+
+    def check(self) -> None:
+        """Raise `RunEnded` or `WorkerError` if the coordinator has ended."""
+        if self._error is not None:
+            raise self._error
+
+    def close(self) -> None:
+        """Close the connection. Before `leave`, the coordinator takes this worker for lost."""
+        self._connection.close()
+
+    def _expect_confirmation(self) -> None:
+        with self._changed:
+            self._unconfirmed += 1
+
+    def _await(self, condition: Callable[[], bool]) -> None:
+        """The connection's timeout bounds this wait: without the coordinator's heartbeats, there is an error."""
+        with self._changed:
+            self._changed.wait_for(lambda: condition() or self._error is not None)
+            if not condition():
+                self.check()
+
+    def _receive(self, message: Message, body: Iterator[bytearray]) -> None:
+        kind = message["kind"]
+        if kind == "welcome" and message["steps"] is not None:
+            message["table"] = _read_checkpoint(body)
+        with self._changed:
+            if kind == "welcome":
+                self._welcome = message
+            elif kind == "state":
+                self._started, self.stop_requested, self._lost = message["started"], message["stop"], message["lost"]
+            elif kind == "confirm":
+                self._unconfirmed -= 1
+            elif kind == "end":
+                self._fail(WorkerError(message["failure"]) if message["failure"] else RunEnded())
+            self._changed.notify_all()
+
+    def _fail(self, error: Exception) -> None:
+        if isinstance(error, ConnectionLost):
+            error = WorkerError(
+                f"The connection to rank 0 is lost: {error}. Rank 0 holds the record and the checkpoints, so this worker ends. "
+                "If the run has ended there too, resume it."
+            )
+        with self._changed:
+            self._error = self._error or error
+            self._changed.notify_all()
+
+
+def _read_checkpoint(blocks: Iterator[bytearray]) -> dict[str, Any]:
+    with tempfile.TemporaryDirectory(prefix="gossip-") as folder:
+        path = Path(folder, "resumed.pt")
+        with path.open("wb") as file:
+            file.writelines(blocks)
+        return checkpoint.read(path)

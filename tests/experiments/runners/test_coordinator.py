@@ -1,0 +1,227 @@
+"""The coordinator of a live run, with the test's threads in place of workers; and evaluations of one model at a time."""
+
+import contextlib
+import socket
+import threading
+import weakref
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+import torch
+
+from experiments.record import metrics
+from experiments.runners import coordinator, snapshots, uplink
+from experiments.runners.building import build
+from experiments.runners.connection import Connection
+from experiments.runners.coordinator import Coordinator
+from experiments.runners.outcome import WorkerError
+from experiments.runners.rows import Moment, evaluate_row, evaluate_row_in_turn
+from experiments.runners.snapshots import Measures
+from experiments.runners.uplink import HELLO, Uplink
+from gossip import checkpoint
+from gossip.checkpoint.transfer import normalised
+from gossip.oracle.buffers import buffers_of
+from tests.experiments.runners.test_buffers import PROBLEM
+from tests.support import configs, until
+
+LIVE = ("algorithm=adpsgd", "launch=workers", "task=quadratic", "rounds=10", "evaluate_every=1")
+COUNTS = ("exchanges", "answers", "busy", "seconds waited", "seconds per exchange")
+STALENESS = [f"staleness/{of}/{value}" for of in ("gradient", "exchange") for value in ("mean", "max")]
+REPORT = dict.fromkeys([*COUNTS, *STALENESS], 0) | {"share": [1.0]}
+
+
+class Run:
+    """A coordinator in a thread. It records nothing while `recording` is cleared."""
+
+    def __init__(self, stack, folder, n, timeout):
+        config = configs.config(*LIVE, f"n={n}", f"launch.timeout={timeout}")
+        self.stack, self.timeout, self.emitted, self.recording = stack, timeout, [], threading.Event()
+        self.coordinator = Coordinator(config, build(config), folder, "127.0.0.1", children=())
+        self.recording.set()
+        self.result = stack.enter_context(ThreadPoolExecutor(1)).submit(self.coordinator.run, self.emit)
+        stack.callback(self.coordinator.close)
+        stack.callback(self.coordinator.children_ended, RuntimeError("the test has ended"))
+        stack.callback(self.recording.set)
+
+    def emit(self, row):
+        assert self.recording.wait(60)
+        self.emitted.append(row)
+
+    def join(self, worker):
+        link = Uplink(self.coordinator.address, worker, 0, self.timeout)
+        self.stack.callback(link.close)
+        return link
+
+    def rows(self):
+        self.result.result(60)
+        return [row for row in self.emitted if "event" not in row]
+
+    def events(self):
+        return [row["event"] for row in self.emitted if "event" in row]
+
+
+@pytest.fixture
+def start(tmp_path):
+    with contextlib.ExitStack() as stack:
+        yield lambda n, timeout=60: Run(stack, tmp_path, n, timeout)
+
+
+def send(link, rounds, value=0.0):
+    report = REPORT if rounds == [10] else None
+    link.send_snapshot(rounds, torch.full((1, 10), float(value)), {}, Measures(0.0, 0, 0, 0.0, report))
+
+
+def finish(*links):
+    for link in links:
+        send(link, [10])
+        link.leave()
+
+
+def test_workers_save_and_finish_while_an_evaluation_takes_its_time(start, tmp_path):
+    run = start(2)
+    run.recording.clear()
+    fast, slow = run.join(0), run.join(1)
+    for round in range(10):
+        send(fast, [round], round)
+    send(slow, [0])
+    send(slow, list(range(1, 10)), 1)  # all these passed during one of its steps
+    table = {"version": checkpoint.VERSION, "leaves": {"x": torch.arange(700_000.0)[None]}}  # of several blocks
+    slow.send_checkpoint(normalised(table))
+    slow.await_confirmation()
+    assert torch.equal(checkpoint.read(tmp_path / "live-1.pt")["leaves"]["x"], table["leaves"]["x"])
+    finish(fast, slow)
+    assert not run.emitted
+    run.recording.set()
+    assert [row["round"] for row in run.rows()] == list(range(11))
+    distances = [10 * ((round - 1) / 2) ** 2 for round in range(1, 10)]
+    assert [row["consensus/distance"] for row in run.rows()] == [0, *distances, 0]
+    assert not list((tmp_path / coordinator.SPOOL).iterdir())
+
+
+def test_the_coordinator_holds_a_few_models_whatever_the_number_of_workers(start, monkeypatch):
+    models, counts, decode = [], [], snapshots.decode
+
+    def watched(data):
+        x, buffers = decode(data)
+        models.append(weakref.ref(x))
+        counts.append(sum(model() is not None for model in models))
+        return x, buffers
+
+    monkeypatch.setattr(snapshots, "decode", watched)
+    run = start(8)
+    finish(*map(run.join, range(8)))
+    assert run.rows()[-1]["workers"] == 8
+    assert max(counts) == 2
+
+
+def test_closed_silent_and_absent_workers_are_lost_and_an_idle_one_is_not(start):
+    run = start(4, timeout=2)
+    idle, closed, address = run.join(0), run.join(1), run.coordinator.address
+    send(closed, [0, 1])
+    closed.flush()
+    until(lambda: closed._welcome)
+    closed.close()
+    with socket.create_connection(address[:2]) as silent:
+        silent.sendall(HELLO.pack(address.token, 2, 0))
+        idle.await_start()
+    assert sorted(idle.incidents(4)[0]) == [1, 2, 3]
+    finish(idle)
+    assert run.rows()[-1]["workers"] == 1
+    assert run.events()[0] == "worker 1 lost after round 1; 3 of 4 go on"
+
+
+def test_a_worker_of_another_run_is_turned_away(start):
+    run = start(2)
+    stranger = Uplink(run.coordinator.address._replace(token=bytes(16)), 1, 0, 60)
+    with contextlib.closing(stranger), pytest.raises(WorkerError, match="connection to rank 0 is lost"):
+        stranger.await_checkpoint()
+    finish(run.join(0), run.join(1))
+    assert (run.rows()[-1]["workers"], run.events()) == (2, [])
+
+
+def test_a_worker_ends_when_the_coordinator_is_silent():
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        link = Uplink(uplink.Address(*server.getsockname(), bytes(16)), 1, 0, 0.2)
+        with contextlib.closing(link), pytest.raises(WorkerError, match="did not answer within launch.timeout"):
+            link.await_start()
+
+
+def test_the_failure_of_a_worker_ends_the_run_and_reaches_the_others(start):
+    run = start(2)
+    other = run.join(0)
+    other.await_checkpoint()
+    run.join(1).send_failure("ZeroDivisionError")
+    with pytest.raises(WorkerError, match="rank 1 failed.*\nZeroDivisionError") as caught:
+        run.rows()
+    run.coordinator.close(str(caught.value))
+    with pytest.raises(WorkerError, match="ZeroDivisionError"):
+        other.await_end()
+
+
+def test_a_checkpoint_that_cannot_be_written_fails_the_run(start, tmp_path):
+    (tmp_path / "live-0.pt.part").mkdir()
+    run = start(2)
+    run.join(0).send_checkpoint({"version": checkpoint.VERSION})
+    with pytest.raises(OSError, match="live-0.pt could not be written"):
+        run.rows()
+
+
+def test_a_checkpoint_that_is_cut_off_leaves_the_former_one(start, tmp_path):
+    (tmp_path / "live-1.pt").write_text("former")
+    run = start(2)
+    link = run.join(1)
+
+    def half(stream):
+        stream.write(b"half")
+        raise RuntimeError("its host is gone")
+
+    link._connection.send({"kind": "checkpoint"}, half)
+    finish(run.join(0))
+    assert run.rows()[-1]["workers"] == 1
+    assert [(file.name, file.read_text()) for file in tmp_path.glob("live-*")] == [("live-1.pt", "former")]
+
+
+@pytest.mark.parametrize("bottleneck", ["network", "disk"])
+def test_evaluations_are_left_out_rather_than_piled_up(start, monkeypatch, tmp_path, bottleneck):
+    run = start(2)
+    one, other = run.join(0), run.join(1)
+    send(other, [0, 1, 2, 3])
+    send(one, [0])
+    until(lambda: run.emitted)
+    with monkeypatch.context() as patch:
+        if bottleneck == "network":
+            patch.setattr(Connection, "queued_bytes", uplink.MAX_QUEUED_BYTES)
+        else:
+            patch.setattr(snapshots.Spool, "has_room", lambda self, size: False)
+        send(one, [1, 2])
+        finish(one)  # the last evaluation is never left out
+    finish(other)
+    assert [row["round"] for row in run.rows()] == [0, 10]
+    (event,) = run.events()
+    assert event.startswith(f"some evaluations from round 1 on are left out, as the {bottleneck}")
+    assert not list((tmp_path / coordinator.SPOOL).iterdir())
+
+
+@pytest.mark.parametrize("case", ["between", "average only", "final average", "pooled", "not finite"])
+def test_models_in_turn_give_the_row_of_models_together(tmp_path, case):
+    (tmp_path / "problem.py").write_text(PROBLEM)
+    options = ["task=python", f"task.path={tmp_path}/problem.py", "partition=iid", "n=4", "batch=4", "dtype=float64"]
+    options += ["validation=0.1", "worker_tests=0.2", "final_average=true", "algorithm=choco"]
+    options += {"average only": ["evaluate_workers=false"], "pooled": ["batchnorm=pool"]}.get(case, [])
+    config = configs.config(*options)
+    setup, workers = build(config), [0, 2, 3]
+    x = setup.task.initial() + 0.3 * torch.randn(3, len(setup.task.initial()), dtype=torch.float64)
+    _, losses = setup.task.gradient(x, torch.tensor(workers), 0)
+    buffers = buffers_of(setup.task).of(workers)
+    if case == "not finite":
+        x[1, 0] = torch.nan
+    now = Moment(x, losses, workers, 5, 100.0, 1.0, None, {"steps": 5}, (3, 300), last=case == "final average")
+    with torch.no_grad():
+        together, _ = evaluate_row(config, setup, metrics.Here(), now)
+        buffers_of(setup.task).reset()
+        in_turn = evaluate_row_in_turn(config, setup, lambda i: (x[i : i + 1], buffers[i]), now._replace(x=x[:1]))
+    assert {"eval/average/local_loss", "eval/average/val_loss"} <= together.keys()
+    assert list(in_turn) == list(together)
+    assert in_turn == pytest.approx(together, abs=1e-12, nan_ok=True)
+    for name, values in getattr(together, "each", {}).items():
+        assert in_turn.each[name] == pytest.approx(values, abs=1e-12, nan_ok=True)
