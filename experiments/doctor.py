@@ -17,15 +17,16 @@ import gossip
 import graphs
 from experiments.runners.outcome import under_torchrun
 from gossip import devices, rng
-from gossip.network.transports.connecting import address
+from gossip.network.transports.addresses import address_of_host_name, addresses, host_identity, is_loopback
 from gossip.network.transports.launchers import launched
 from gossip.network.transports.nccl import backend_of
 
 USAGE = """gossip-sgd doctor [device=auto] [backend=auto] [processes=N] [timeout=30]
 torchrun --nproc-per-node 8 --no-python gossip-sgd doctor
 
-Prints the versions, device, backend and network interface of each process. Then it runs a few rounds of the main algorithms
-between the processes, and compares them with a simulation on the CPU. The exit code is 1 if anything fails.
+Checks that the hosts reach each other's addresses and ports, and prints the versions, device, backend and network interfaces of
+each process. Then it runs a few rounds of the main algorithms between the processes, and compares them with a simulation on the
+CPU. The exit code is 1 if anything fails.
 
 device=auto    the accelerator if there is one; or cpu, cuda, mps
 backend=auto   nccl if each process has its own GPU; or nccl, gloo
@@ -59,12 +60,30 @@ def description(device: torch.device, transport: gossip.Transport) -> str:
         module = torch.get_device_module(device)
         model = f"{module.get_device_name(device)}, " if hasattr(module, "get_device_name") else ""
         name += f" ({model}{torch.accelerator.device_count()} visible)"
-    interface = f"{os.environ.get('GLOO_SOCKET_IFNAME', 'default')} ({address()})"
+    interface = f"{os.environ.get('GLOO_SOCKET_IFNAME', 'default')} ({', '.join(addresses())})"
     variables = [
         f"{k}={v}" for k, v in sorted(os.environ.items()) if k.startswith("NCCL_") or k.endswith("_VISIBLE_DEVICES")
     ]
     parts = f"host {socket.gethostname()}", f"device {name}", f"backend {transport.backend}", f"interface {interface}"
     return ", ".join([*parts, *variables])
+
+
+def describe_network(transport: gossip.Transport) -> list[str]:
+    """What is known about the ways between the hosts, whose ports `connect` has tried already. Collective."""
+    found = transport.gather((host_identity(), socket.gethostname(), address_of_host_name()))
+    count = len({host for host, _, _ in found})
+    if count == 1:
+        lines = [
+            "network: one host. To check the ports between hosts, start doctor on all, by torchrun, srun or mpirun."
+        ]
+    else:
+        lines = [f"network: ok, {count} hosts, and another host reaches every rank at all its addresses"]
+    if names := sorted({name for _, name, address in found if is_loopback(address)}):
+        lines.append(
+            f"note: other hosts cannot reach {', '.join(names)} by the address of that name, which is loopback. Set "
+            "GLOO_SOCKET_IFNAME if a framework or your script creates the process group, and use no such name for the store."
+        )
+    return lines
 
 
 def deviation(algorithm: gossip.Algorithm, graph: Any, device: torch.device, transport: gossip.Transport) -> float:
@@ -91,6 +110,8 @@ def examine(rank: int, transport: gossip.Transport, say: Callable[[str], Any], d
     software = versions()
     for other, (text, theirs) in enumerate(transport.gather((description(own, transport), software))):
         say(f"rank {other}: {text}" + (f"\n  with other versions: {theirs}" if theirs != software else ""))
+    for line in describe_network(transport):
+        say(line)
     for name, (algorithm, family) in CHECKS.items():
         begun = time.perf_counter()
         errors = transport.gather(deviation(algorithm, family(transport.size), own, transport))

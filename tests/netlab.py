@@ -7,11 +7,13 @@ import contextlib
 import ctypes
 import fcntl
 import heapq
+import itertools
 import json
 import os
 import select
 import shutil
 import signal
+import socket
 import struct
 import subprocess
 import sys
@@ -21,6 +23,8 @@ from pathlib import Path
 
 ROOT = Path(__file__).parents[1]
 CORES = Path("/sys/fs/cgroup/cpu")  # of control groups, version 1
+NEW_NETWORK, NEW_HOST_NAME = 0x40000000, 0x04000000  # the flags of Linux for these namespaces
+_LABS = itertools.count()  # of this process
 
 
 def unavailable() -> str | None:
@@ -39,19 +43,43 @@ def unavailable() -> str | None:
 
 
 class Hosts:
-    """n hosts by namespace name; host i has the address 198.18.0.(i + 1) on eth0."""
+    """n hosts by namespace name; host i has the address 198.18.0.(i + 1) on eth0, and perhaps 198.18.1.(i + 1) on eth1."""
 
     def __init__(self, n: int) -> None:
-        self.n, self.prefix = n, f"h{os.getpid() % 100_000}n"
+        self.n, self.prefix = n, f"h{os.getpid() % 100_000}x{next(_LABS)}n"
+        self.switch = f"{self.prefix}sw"  # the namespace of the bridges
         self.wrappers: dict[int, list[str]] = {}  # what starts the commands of a host, see `slowed`
 
     def __getitem__(self, i: int) -> str:
         return f"{self.prefix}{i}"
 
     @staticmethod
-    def address(i: int) -> str:
+    def address(i: int, interface: int = 0) -> str:
         """The address of host i."""
-        return f"198.18.0.{i + 1}"
+        return f"198.18.{interface}.{i + 1}"
+
+    def enter(self, i: int, interface: str | None = "eth0") -> None:
+        """Move this process to host i, whose name resolves to loopback, and set gloo's interface. It costs no new interpreter.
+
+        Only the calling thread and those that it starts afterwards are moved.
+        """
+        libc = ctypes.CDLL("libc.so.6", use_errno=True)
+        with open(f"/var/run/netns/{self[i]}") as there:
+            assert libc.setns(there.fileno(), NEW_NETWORK) == libc.unshare(NEW_HOST_NAME) == 0
+        socket.sethostname("localhost")
+        os.environ.pop("GLOO_SOCKET_IFNAME", None)
+        if interface is not None:
+            os.environ["GLOO_SOCKET_IFNAME"] = interface
+
+    def plug(self, i: int, plugged: bool) -> None:
+        """Attach eth0 of a bridged host, or detach it, so that its frames vanish without an error."""
+        _sh(f"ip -n {self.switch} link set p{i} {'master br0' if plugged else 'nomaster'}")
+
+    def reject(self, i: int, j: int) -> None:
+        """Let the connections from host i to host j be refused, as by a firewall. Those from j to i time out."""
+        quiet = f"ip netns exec {self[i]} tee /proc/sys/net/ipv4/conf/all/arp_ignore"  # or i would claim j's address
+        subprocess.run(quiet.split(), input=b"1", capture_output=True, check=True)
+        _sh(f"ip -n {self[i]} route add local {self.address(j)} dev lo")
 
     def start(self, i: int, command: list[str], env: Mapping[str, str] | None = None, **kwargs) -> subprocess.Popen:
         """Start a command on host i."""
@@ -98,7 +126,11 @@ def _sh(command: str) -> None:
 
 @contextlib.contextmanager
 def bridged(
-    n: int, rate: str | None = None, up: str | None = None, slow: Sequence[tuple[int, int, str]] = ()
+    n: int,
+    rate: str | None = None,
+    up: str | None = None,
+    slow: Sequence[tuple[int, int, str]] = (),
+    eth1: bool = False,
 ) -> Iterator[Hosts]:
     """Hosts joined by a bridge.
 
@@ -107,8 +139,10 @@ def bridged(
         rate: what each may receive and send, as "100mbit", limited by `tc tbf`.
         up: what each may send, if it is less.
         slow: (i, j, rate) for links that are slower in both directions.
+        eth1: whether a second bridge without limits joins them too.
     """
-    hosts, switch = Hosts(n), f"h{os.getpid() % 100_000}sw"
+    hosts = Hosts(n)
+    switch = hosts.switch
     try:
         _sh(f"ip netns add {switch}")
         _sh(f"ip -n {switch} link add br0 type bridge")
@@ -128,6 +162,8 @@ def bridged(
                 limit = "root tbf rate {} burst 256kb latency 100ms"
                 _sh(f"ip netns exec {hosts[i]} tc qdisc replace dev eth0 {limit.format(up or rate)}")
                 _sh(f"ip netns exec {switch} tc qdisc replace dev p{i} {limit.format(rate)}")
+        if eth1:
+            _add_second_bridge(hosts)
         for i, j, limit in slow:
             for one, other in ((i, j), (j, i)):
                 _slow_link(hosts, one, other, limit, up or rate or "10gbit")
@@ -135,6 +171,14 @@ def bridged(
     finally:
         for name in (*(hosts[i] for i in range(n)), switch):
             subprocess.run(["ip", "netns", "del", name], capture_output=True)
+
+
+def _add_second_bridge(hosts: Hosts) -> None:
+    _sh(f"ip -n {hosts.switch} link add br1 up type bridge")
+    for i in range(hosts.n):
+        _sh(f"ip -n {hosts.switch} link add q{i} up master br1 type veth peer name eth1 netns {hosts[i]}")
+        _sh(f"ip -n {hosts[i]} link set eth1 up")
+        _sh(f"ip -n {hosts[i]} addr add {hosts.address(i, 1)}/24 dev eth1")
 
 
 def _slow_link(hosts: Hosts, i: int, j: int, rate: str, others: str) -> None:

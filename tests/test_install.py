@@ -23,7 +23,7 @@ from experiments.record import latest, records
 from experiments.runners import job, pool
 from experiments.train import CONF
 from gossip.network.block import full_precision
-from gossip.network.transports import connecting
+from gossip.network.transports import addresses, connecting
 from gossip.network.transports.launchers import launched
 from tests.support import script, slow_unless
 
@@ -200,7 +200,8 @@ def test_store_and_interface_on_windows(monkeypatch):
         "file://server/share/store": r"\\server\share\store",
     }.items():
         assert PureWindowsPath(connecting._path_of(url)) == PureWindowsPath(path)
-    assert connecting.interface("localhost") is None
+    monkeypatch.setattr(addresses, "sys", SimpleNamespace(platform="win32"))
+    assert addresses.interface("localhost") is None
 
 
 def test_runs_latest_without_the_right_to_make_links(monkeypatch, tmp_path, capsys):

@@ -15,6 +15,7 @@ from gossip.membership import attempts
 from gossip.membership.attempts import Attempt
 from gossip.membership.group import Membership
 from gossip.membership.presence import Presence, TicketRendezvous, worker_of
+from gossip.membership.reachability import check_reachability
 from gossip.membership.rendezvous import read_json, read_words
 from gossip.network.transports.transport import PeerError
 
@@ -53,7 +54,8 @@ class Application:
         Raises:
             ValueError: the run differs in a fact, or a living process has this worker id.
             RunFinished: the run has finished.
-            PeerError: too few workers came, or the members took no step in time.
+            PeerError: too few workers came, the members took no step in time, or this process and the other hosts cannot
+                reach each other.
         """
         former, collapsed = None, False
         while True:
@@ -62,6 +64,7 @@ class Application:
             rendezvous = TicketRendezvous(self.connection.store(attempt.name), self.presence)
             membership = Membership(rendezvous, founders)
             if self.presence.ticket in founders:
+                check_reachability(self.presence, founders)
                 if collapsed:
                     log.warning(
                         "No worker with a state is left. The run starts anew; gossip.load resumes a checkpoint."
@@ -128,6 +131,9 @@ class Application:
                 return False
             self._refuse_difference(facts)
             if not self._is_taken(alive) and asked != generation:
+                if asked is None:  # before the members stop their training for this process
+                    check_reachability(presence, alive)
+                    deadline = time.monotonic() + limit
                 asked = generation
                 rendezvous.store.append(f"requests {generation}", f"{presence.ticket} ")
             if time.monotonic() > deadline:

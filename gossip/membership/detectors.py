@@ -3,20 +3,43 @@
 import atexit
 import bisect
 import contextlib
-import itertools
 import os
 import socket
+import struct
 import threading
 import time
 from collections.abc import Collection
-from typing import Any
+from dataclasses import dataclass
+from typing import Any, NamedTuple
 
+from gossip.network.transports.addresses import host_identity, listen_at
 from gossip.network.transports.sockets import Sockets, packed
 
 PATIENCE = 5.0  # seconds; a living host usually answers earlier
 TICK = 0.05  # seconds between two looks at the next process
 UNUSED = 2.0  # seconds after which a connection to a port is dropped if nobody has asked for it
 MISSED_BEATS = 10  # samples without a new heartbeat, after which a process is silent
+BEAT = 1.0  # seconds between two heartbeats, at most
+QUIET = 3 * BEAT  # seconds without a heartbeat, after which a process whose port is closed has ended
+REACHED = "reached"  # the answer to `Liveness.ask_to_call_back`, if it worked
+_CALLER = struct.Struct("!q")  # the process that asks to be called back
+
+
+class Endpoint(NamedTuple):
+    """Where a process listens, and its `host_identity`."""
+
+    address: str
+    port: int
+    host: str
+
+
+@dataclass
+class _Suspect:
+    """A process whose port could not be reached, with its heartbeats, and the time at which they were first seen."""
+
+    beats: int
+    since: float
+    refused: bool
 
 
 class Liveness:
@@ -25,6 +48,9 @@ class Liveness:
 
     The processes form a ring. Each is connected only to the port of the next living one, and adds those that have ended to one
     list in the store. So neither its connections nor its requests grow with the number of processes.
+
+    A firewall or a wrong address refuses connections, too. So a process on another host whose port cannot be reached has ended
+    only once its heartbeats have stopped. They come from `start_heartbeats`, or from `Heartbeats` with the same store.
 
     Args:
         store: the key-value store in which the processes publish their ports.
@@ -44,10 +70,12 @@ class Liveness:
 
     def __init__(self, store: Any, rank: int, address: str, size: int, patient: bool = False) -> None:
         self.store, self.rank, self.size, self.patient = store, rank, size, patient
-        self._server, self._sockets = socket.create_server((address, 0), backlog=2 * size + 16), Sockets()
+        self._server, self._sockets = listen_at(address, 2 * size + 16), Sockets()
         self._server.setblocking(False)
         self._sockets.add(packed(self._server.getsockname()))
-        self._ports: dict[int, tuple[str, int]] = {}
+        self.own = Endpoint(address, self._server.getsockname()[1], host_identity())
+        self._endpoints: dict[int, Endpoint] = {}
+        self._suspects: dict[int, _Suspect] = {}
         self._connections: dict[int, socket.socket] = {}
         self._asked: dict[int, float] = {}  # process → when its connection was last used
         self._accepted: list[socket.socket] = []
@@ -56,7 +84,7 @@ class Liveness:
         self._watched: list[int] = []
         self._lock, self._closed, self._pid = threading.RLock(), threading.Event(), os.getpid()
         store.append("ended", " ")  # so that reading it never waits
-        store.append("ports", f"{rank} {address} {self._server.getsockname()[1]};")
+        store.append("ports", f"{rank} {address} {self.own.port} {self.own.host};")
         self._thread = threading.Thread(target=self._run, name="gossip liveness", daemon=True)
         self._thread.start()
         atexit.register(self.close)
@@ -64,6 +92,50 @@ class Liveness:
     def watch(self, processes: Collection[int]) -> None:
         """From now on, look after the next living one of these processes, also while this one computes or waits."""
         self._watched = sorted(processes)
+
+    def start_heartbeats(self) -> None:
+        """Send heartbeats until `close`, in a thread that no connection can hold up."""
+        heartbeats = Heartbeats(self.store, self.rank)
+
+        def beat() -> None:
+            while not self._closed.wait(BEAT):
+                with contextlib.suppress(RuntimeError):  # the store is gone; whoever needs it reports that
+                    heartbeats.beat()
+
+        threading.Thread(target=beat, name="gossip heartbeat", daemon=True).start()
+
+    def endpoint(self, rank: int) -> Endpoint | None:
+        """What a process has published, if it has."""
+        if rank not in self._endpoints:
+            for entry in self.store.get("ports").decode().split(";")[:-1]:
+                process, address, port, host = entry.split()
+                self._endpoints[int(process)] = Endpoint(address, int(port), host)
+        return self._endpoints.get(rank)
+
+    def ask_to_call_back(self, endpoint: Endpoint) -> str:
+        """Let another process connect to this one's port. Returns `REACHED`, its error, or "" if it does not answer.
+
+        Raises:
+            OSError: its own port cannot be reached.
+        """
+        with socket.create_connection(endpoint[:2], PATIENCE) as line:
+            line.settimeout(PATIENCE + 2 * BEAT)
+            with contextlib.suppress(OSError):
+                line.sendall(_CALLER.pack(self.rank))
+                return line.recv(200).decode(errors="replace")
+        return ""
+
+    def _call_back(self, line: socket.socket, caller: int) -> None:
+        """The other side of `ask_to_call_back`. The address comes from the store, so a stranger cannot choose it."""
+        with line, contextlib.suppress(OSError, RuntimeError):
+            if (endpoint := self.endpoint(caller)) is None:
+                return
+            try:
+                socket.create_connection(endpoint[:2], PATIENCE).close()
+                answer = REACHED
+            except OSError as error:
+                answer = str(error)
+            line.sendall(answer.encode())
 
     def dead(self) -> list[int]:
         """The processes that have ended, of all from 0 to `size` − 1."""
@@ -83,34 +155,70 @@ class Liveness:
     def ended(self, rank: int) -> bool:
         """Whether a process has ended, by a connection to its port."""
         with self._lock:
-            if rank not in self._settled and rank not in self._connections and not self._closed.is_set():
-                self._connect(rank)
             if rank in self._connections:
-                self._asked[rank] = time.monotonic()
-                if not _is_open(self._connections[rank]):
-                    self._connections.pop(rank).close()
-                    self._settled[rank] = True
+                self._look_at_connection(rank)
+            if rank not in self._settled and rank not in self._connections and not self._closed.is_set():
+                if rank in self._suspects:
+                    self._look_at_heartbeats(rank)
+                else:
+                    self._connect(rank)
             return self._settled.get(rank, False)
 
     def _probe(self, ring: list[int]) -> None:
         """Find the next living process. One that is not in the ring lists nobody: a firewall may keep it from all ports."""
-        place = bisect.bisect(ring, self.rank)
-        following = (p for p in ring[place:] + ring[:place] if p not in self._listed)
-        found = list(itertools.takewhile(self.ended, following))
+        place, found = bisect.bisect(ring, self.rank), []
+        for process in ring[place:] + ring[:place]:
+            if process in self._listed:
+                continue
+            if self.ended(process):
+                found.append(process)
+            elif process not in self._suspects or not self._suspects[process].refused:
+                break  # but go on after a refusal, so that the waits for the heartbeats of a whole host overlap
         if found and ring[place - 1] == self.rank:
             self.store.append("ended", "".join(f"{p} " for p in found))
             self._listed.update(found)
 
     def _connect(self, rank: int) -> None:
-        if rank not in self._ports:
-            entries = (entry.split() for entry in self.store.get("ports").decode().split(";")[:-1])
-            self._ports.update({int(process): (host, int(port)) for process, host, port in entries})
+        """Connect to a process's port; or settle whether it has ended; or let it be a suspect."""
+        if (endpoint := self.endpoint(rank)) is None:
+            return
+        suspect = self._suspects.pop(rank, None)
         try:
-            if rank in self._ports:
-                self._connections[rank] = socket.create_connection(self._ports[rank], PATIENCE)
-                self._connections[rank].setblocking(False)
+            self._connections[rank] = socket.create_connection(endpoint[:2], PATIENCE)
         except OSError as error:
-            self._settled[rank] = isinstance(error, ConnectionError) or not self.patient
+            refused = isinstance(error, ConnectionError)
+            if self.patient and not refused:
+                self._settled[rank] = False
+            elif endpoint.host == self.own.host:
+                self._settled[rank] = True
+            else:
+                beats = count_beats(self.store, rank)
+                if suspect is not None and beats == suspect.beats:
+                    self._settled[rank] = True
+                else:
+                    self._suspects[rank] = _Suspect(beats, time.monotonic(), refused)
+        else:
+            self._connections[rank].setblocking(False)
+            self._asked[rank] = time.monotonic()
+
+    def _look_at_connection(self, rank: int) -> None:
+        self._asked[rank] = time.monotonic()
+        try:
+            if self._connections[rank].recv(1):
+                return
+            self._settled[rank] = True  # only the other end closes a connection in order
+        except BlockingIOError:
+            return
+        except OSError:  # a reset, which a firewall may have sent; a new connection will tell
+            pass
+        self._connections.pop(rank).close()
+
+    def _look_at_heartbeats(self, rank: int) -> None:
+        suspect, beats = self._suspects[rank], count_beats(self.store, rank)
+        if beats != suspect.beats:
+            suspect.beats, suspect.since = beats, time.monotonic()
+        elif time.monotonic() > suspect.since + QUIET:
+            self._connect(rank)  # once more: the network may have recovered while the process is stopped
 
     def _run(self) -> None:
         while not self._closed.wait(TICK):
@@ -124,14 +232,24 @@ class Liveness:
                     self._connections.pop(rank).close()
 
     def accept(self) -> None:
-        """Empty the port's queue, which would fill up if processes come and go, and drop the connections of ended ones."""
+        """Empty the port's queue, which would fill up. Drop the connections of ended processes, and call back those that ask."""
         with contextlib.suppress(OSError):  # the queue is empty
             while True:
                 self._accepted.append(self._server.accept()[0])
                 self._accepted[-1].setblocking(False)
-        for connection in [each for each in self._accepted if not _is_open(each)]:
+        for connection in list(self._accepted):
+            try:
+                request = connection.recv(_CALLER.size)
+            except BlockingIOError:
+                continue
+            except OSError:
+                request = b""
             self._accepted.remove(connection)
-            connection.close()
+            if len(request) == _CALLER.size:
+                arguments = (connection, *_CALLER.unpack(request))
+                threading.Thread(target=self._call_back, args=arguments, name="gossip calls back", daemon=True).start()
+            else:
+                connection.close()
 
     def close(self) -> None:
         """Close the port, so that the others see this process as ended."""
@@ -147,11 +265,9 @@ class Liveness:
             connection.close()
 
 
-def _is_open(connection: socket.socket) -> bool:
-    try:
-        return bool(connection.recv(1))
-    except OSError as error:
-        return isinstance(error, BlockingIOError)
+def count_beats(store: Any, process: int) -> int:
+    """The heartbeats of a process so far."""
+    return store.add(f"beats of {process}", 0)
 
 
 class Heartbeats:
@@ -180,7 +296,7 @@ class Heartbeats:
 
     def count(self, process: int) -> int:
         """The heartbeats of a process so far."""
-        return self.store.add(f"beats of {process}", 0)
+        return count_beats(self.store, process)
 
     def watch(self, processes: Collection[int]) -> None:
         """Sample these processes from now on."""

@@ -24,7 +24,8 @@ from gossip.membership.presence import Presence
 from gossip.membership.rendezvous import PortRendezvous, hang_up
 from gossip.membership.schedules import restrict
 from gossip.membership.transport import FaultTolerantTransport
-from gossip.network.transports.connecting import BEFORE_DISCONNECT, address
+from gossip.network.transports.addresses import address, host_identity
+from gossip.network.transports.connecting import BEFORE_DISCONNECT
 from gossip.network.transports.elastic import ElasticTransport
 from gossip.network.transports.transport import PeerError, Transport
 from graphs import Schedule
@@ -145,9 +146,12 @@ class Member(ABC):
         return view
 
     def _watch(self, transport: Transport) -> None:
-        self._run = transport.gather(os.urandom(8).hex())[0]
+        names, hosts = zip(*transport.gather((os.urandom(8).hex(), host_identity())))
+        self._run = names[0]
         store = transport.store(f"survivors {self._run}")  # of this optimizer alone
         self._presence = ports = Liveness(store, self.id, address(), transport.size)
+        if len(set(hosts)) > 1:  # on one host, a closed port is proof enough
+            ports.start_heartbeats()
         self.membership = Membership(PortRendezvous(ports, transport.timeout), self.view.workers)
         transport.barrier("publish the ports that show losses")
         ports.watch(self.view.workers)

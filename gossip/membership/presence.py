@@ -1,6 +1,7 @@
 """One process's presence in the store of an elastic run: its ticket, its signs of life, and those of the others."""
 
 import atexit
+import json
 import logging
 import secrets
 import threading
@@ -9,14 +10,16 @@ from collections.abc import Callable, Collection
 from typing import Any
 
 from gossip.membership.attempts import Attempt, announce
-from gossip.membership.detectors import MISSED_BEATS, Heartbeats, Liveness
-from gossip.membership.rendezvous import Rendezvous
-from gossip.network.transports.connecting import address
+from gossip.membership.detectors import BEAT, MISSED_BEATS, Heartbeats, Liveness
+from gossip.membership.rendezvous import Rendezvous, read_json
+from gossip.network.transports.addresses import address
 from gossip.network.transports.elastic import ElasticTransport
+from gossip.network.transports.lasting import FLEETING
 
 log = logging.getLogger("gossip")
 TICKETS = 10**9  # per worker
 POLLS_PER_SECOND = 5000  # of all workers together, at most
+REFUSAL = f"refusal, {FLEETING}"  # the key of the latest `report_refusal`
 
 
 def worker_of(ticket: int) -> int:
@@ -47,6 +50,7 @@ class Presence:
         self.on_poll: Callable[[], None] = lambda: None
         self.ports = Liveness(self.store, self.ticket, address(), connection.size, patient=True)
         self.heartbeats = Heartbeats(self.store, self.ticket)
+        self._refusal = read_json(self.store, REFUSAL)
         self._closed = threading.Event()
         self._thread = threading.Thread(target=self._run, name="gossip heartbeat", daemon=True)
         self._thread.start()
@@ -76,6 +80,17 @@ class Presence:
         """Whether all these processes have announced that they leave."""
         return self.store.check([f"departure of {ticket}" for ticket in tickets])
 
+    def report_refusal(self, reason: str) -> None:
+        """Tell the other processes why this one cannot enter, as they may go on without it."""
+        self.store.set(REFUSAL, json.dumps([self.ticket, reason]))
+
+    def _warn_of_refusal(self) -> None:
+        latest = read_json(self.store, REFUSAL)
+        if latest not in (None, self._refusal):
+            self._refusal = ticket, reason = latest
+            if ticket != self.ticket:
+                log.warning("Worker %d could not enter the run. %s", worker_of(ticket), reason)
+
     def close(self) -> None:
         """To the others, this process has ended now."""
         atexit.unregister(self.close)
@@ -90,10 +105,11 @@ class Presence:
         while not self._closed.wait(self.interval):
             try:
                 now = time.monotonic()
-                if now - beaten >= min(1.0, period) or not reached:
+                if now - beaten >= min(BEAT, period) or not reached:
                     beaten = now
                     self.heartbeats.beat()
                     self.announce()
+                    self._warn_of_refusal()
                 if now - sampled >= period:
                     sampled = now
                     self.heartbeats.sample()

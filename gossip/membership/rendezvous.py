@@ -4,6 +4,7 @@ import contextlib
 import datetime
 import json
 import sys
+import tempfile
 import time
 from collections import Counter
 from collections.abc import Callable, Collection
@@ -13,10 +14,12 @@ import torch.distributed as dist
 
 from gossip.membership.detectors import Liveness
 from gossip.network.transports.connecting import abandon, as_store
-from gossip.network.transports.links import lazy_groups
+from gossip.network.transports.meeting import default_group_mode
 from gossip.network.transports.store import CONNECT, PAUSE, Incidents, Watched
 from gossip.network.transports.transport import TIMEOUT, PeerError, Transport
 from gossip.network.waits import pause
+
+CONNECT_PER_PEER = 0.5  # seconds
 
 
 class Rendezvous:
@@ -136,17 +139,17 @@ class Rendezvous:
         # torch keeps no reference to the Python object, which its methods need
         self._meeting = store = Watched(self.scratch("meets"), failure, self.timeout)
         connecting = min(self.timeout, CONNECT)
-        bound, rank = datetime.timedelta(seconds=connecting), workers.index(self.worker)
+        rank, size = workers.index(self.worker), len(workers)
+        # In the default group, a process may wait for another that is still connecting to all the rest.
+        bound = datetime.timedelta(seconds=min(self.timeout, max(CONNECT, size * CONNECT_PER_PEER)))
         excepthook = sys.excepthook  # torch would wrap it once more at every meeting
         try:
-            with lazy_groups():  # the transport does not use the default group
-                dist.init_process_group("gloo", store=store, rank=rank, world_size=len(workers), timeout=bound)
+            with default_group_mode(store, rank, size):
+                dist.init_process_group("gloo", store=store, rank=rank, world_size=size, timeout=bound)
             return Transport(None, self.timeout, connecting)
         except RuntimeError as error:
             if not dist.is_initialized():
-                # torch names groups by a counter, which must be equal in all processes. Only destroying a group resets it.
-                dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
-                dist.destroy_process_group()
+                _reset_group_names()
             raise PeerError(f"worker {self.worker_of(self.worker)} could not meet the others: {error}") from error
         finally:
             sys.excepthook = excepthook
@@ -191,6 +194,13 @@ class PortRendezvous(Rendezvous):
 
     def dead(self, members: Collection[int], newcomers: Collection[int] = ()) -> set[int]:
         return self.ports.ended_among({*members, *newcomers})
+
+
+def _reset_group_names() -> None:
+    """torch names groups by a counter, which must be equal in all processes. Only destroying a group resets it."""
+    with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as folder:  # torch has no HashStore on Windows
+        dist.init_process_group("gloo", store=dist.FileStore(f"{folder}/store", 1), rank=0, world_size=1)
+        dist.destroy_process_group()
 
 
 def read_json(store: Any, key: str) -> Any:

@@ -14,6 +14,7 @@ from urllib.parse import urlparse
 
 import torch.distributed as dist
 
+from gossip.network.transports.addresses import is_loopback
 from gossip.network.transports.connecting import listening_at
 
 
@@ -38,6 +39,14 @@ def serve(address: str) -> "dist.TCPStore":
     return dist.TCPStore(host, port, is_master=True, wait_for_workers=False, **listening_at(listener.detach()))
 
 
+def _is_name_of_loopback(host: str) -> bool:
+    """Whether a name other than localhost stands for loopback, as a Debian host's own name does."""
+    with contextlib.suppress(OSError):
+        address = socket.gethostbyname(host)
+        return host not in ("localhost", address) and is_loopback(address)
+    return False
+
+
 def main(argv: Sequence[str] | None = None) -> None:
     """The command."""
     parser = argparse.ArgumentParser(prog="gossip-sgd store", description=__doc__)
@@ -46,6 +55,12 @@ def main(argv: Sequence[str] | None = None) -> None:
         store = serve(parser.parse_args(argv).address)
     except (OSError, ValueError) as error:
         sys.exit(f"error: {error}")
+    if _is_name_of_loopback(store.host):
+        print(
+            f"warning: {store.host} has a loopback address on this host, so workers on other hosts cannot reach the store. Give "
+            "the address by which they reach this host.",
+            file=sys.stderr,
+        )
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     with contextlib.suppress(KeyboardInterrupt):
         print(f"tcp://{f'[{store.host}]' if ':' in store.host else store.host}:{store.port}", flush=True)

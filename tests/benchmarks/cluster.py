@@ -69,6 +69,7 @@ def _work(system: str, rank: int, n: int, address: str, folder: str, together) -
         timeout = max(5, n // 3)  # in which its gloo group must connect all workers
         optimizer = Torchft(sgd, rank, address, module.load_state_dict, module.state_dict, timeout)
     else:
+        os.environ["TORCH_GLOO_LAZY_INIT"] = "1"  # this loop sends nothing through the default group
         gossip.connect(rank, n, address, elastic=True, min_workers=n)
         optimizer = gossip.wrap(sgd, gossip.DPSGD(), graphs.ring(n), on_loss="continue")
         optimizer.consensus_distance()  # so that the connections of metrics count

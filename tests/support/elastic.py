@@ -1,4 +1,4 @@
-"""Elastic runs of real processes on loopback, which a test starts, signals and watches by their logs."""
+"""Elastic runs of real processes on loopback or in network namespaces, which a test starts, signals and watches by their logs."""
 
 import contextlib
 import functools
@@ -149,6 +149,8 @@ def _disturb_hand_over(folder, rank, note):
 def _process(path, script, rank, n, options):
     gc.freeze()
     os.environ["GLOO_SOCKET_IFNAME"] = "lo"
+    if enter := options.pop("enter", None):
+        enter()
     torch.set_num_threads(1)
     os.dup2(os.open(path.with_suffix(".log"), os.O_CREAT | os.O_WRONLY | os.O_APPEND), 2)
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(message)s", force=True)
@@ -193,28 +195,32 @@ class Worker:
         return self.process.exitcode
 
 
-def _serve(address, pipe):
+def _serve(address, enter, pipe):
+    if enter is not None:
+        enter()
     server = store.serve(address)
     pipe.send(server.port)
     time.sleep(3600)
 
 
 class StoreProcess(contextlib.AbstractContextManager):
-    """A store in a process of its own, which a test can freeze."""
+    """A store in a process of its own, which a test can freeze. `enter` moves that process to a host of `tests.netlab`."""
 
-    def __init__(self):
-        self.port = 0
+    def __init__(self, address="127.0.0.1", enter=None):
+        self.address, self.port, self._enter = address, 0, enter
         self._start()
 
     def _start(self):
         context = multiprocessing.get_context("forkserver")
         context.set_forkserver_preload([*PRELOADED, __name__])
         reader, writer = context.Pipe(duplex=False)
-        self.process = context.Process(target=_serve, args=(f"127.0.0.1:{self.port}", writer), daemon=True)
+        self.process = context.Process(
+            target=_serve, args=(f"{self.address}:{self.port}", self._enter, writer), daemon=True
+        )
         self.process.start()
         assert reader.poll(120), "the store did not start"
         self.port = reader.recv()
-        self.url = f"tcp://127.0.0.1:{self.port}"
+        self.url = f"tcp://{self.address}:{self.port}"
 
     def signal(self, number):
         os.kill(self.process.pid, number)
@@ -244,17 +250,31 @@ class StoreProcess(contextlib.AbstractContextManager):
 
 
 class Cluster(contextlib.AbstractContextManager):
-    """A store and its workers. The default timeout is longer than any wait here, so a run that waits for it fails."""
+    """A store and its workers. The default timeout is longer than any wait here, so a run that waits for it fails.
 
-    def __init__(self, folder: Path, n, script=train, **options):
-        self.folder, self.n, self.script, self.server = folder, n, script, StoreProcess()
-        self.options = {"store": self.server.url, "timeout": 300} | options
+    With the `hosts` of `tests.netlab`, worker i runs on host i by default. The store runs on the last, at all its addresses.
+    """
+
+    def __init__(self, folder: Path, n, script=train, hosts=None, **options):
+        self.folder, self.n, self.script, self.hosts = folder, n, script, hosts
+        if hosts is None:
+            self.server = StoreProcess()
+            url = self.server.url
+        else:
+            self.server = StoreProcess("0.0.0.0", functools.partial(hosts.enter, hosts.n - 1))
+            url = f"tcp://{hosts.address(hosts.n - 1)}:{self.server.port}"
+        self.options = {"store": url, "timeout": 300} | options
         self.workers, self.started = {}, []
 
     def spawn(self, rank, **options):
         """A process that need not become a member."""
         path = self.folder / f"{len(self.started)}-worker-{rank}.json"
-        self.started.append(Worker(path, self.script, rank, self.n, self.options | options))
+        options = self.options | options
+        if self.hosts is not None:
+            options["enter"] = functools.partial(
+                self.hosts.enter, options.pop("host", rank), options.pop("interface", None)
+            )
+        self.started.append(Worker(path, self.script, rank, self.n, options))
         return self.started[-1]
 
     def start(self, *ranks, **options):

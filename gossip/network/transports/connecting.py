@@ -7,7 +7,6 @@ import datetime
 import os
 import re
 import socket
-import struct
 import sys
 import time
 import weakref
@@ -21,10 +20,13 @@ import torch
 import torch.distributed as dist
 
 from gossip.devices import local_device, local_rank
+from gossip.network.transports.addresses import address as address  # its former place
+from gossip.network.transports.addresses import interface, listens_everywhere, open_to_other_hosts, use_interface_to
 from gossip.network.transports.bounded import BoundedStore, call_store, open_file_store, with_deadlines
 from gossip.network.transports.elastic import ElasticTransport
 from gossip.network.transports.launchers import number_given, set_variables
-from gossip.network.transports.links import TimeOut, lazy_groups, refuse_files
+from gossip.network.transports.links import TimeOut, refuse_files
+from gossip.network.transports.meeting import Unreachable, check_addresses, default_group_mode
 from gossip.network.transports.nccl import Unavailable, agreed_backend, backend_of
 from gossip.network.transports.transport import OPEN, TIMEOUT, PeerError, Transport, over_gloo, refuse_timeout
 from gossip.network.waits import logger
@@ -37,9 +39,7 @@ _STORES: dict[tuple, tuple[tuple[dist.Store, Any, Any], int]] = {}  # address â†
 _timeout: float = TIMEOUT  # seconds, of the first `connect`
 _elastic: ElasticTransport | None = None  # from `connect(elastic=True)` until `disconnect`
 START_AFTER = 10.0  # seconds
-MESH = 8  # processes; the default group of no more connects all pairs at the start, as torch does
 MARGIN = 5.0  # seconds beyond the timeout, in which torch reports a failure in its own words
-ELSEWHERE = "192.0.2.1"  # an address of no host (RFC 5737), reached like any other in the Internet
 
 
 def connect(
@@ -60,9 +60,13 @@ def connect(
 
     Under `torchrun`, `mpirun` and `srun` no argument is needed. On several hosts, the last two need the variable MASTER_ADDR, an
     address of the first host; MPICH's `mpirun` always needs MASTER_PORT. The network interface to the master is used, unless
-    GLOO_SOCKET_IFNAME names another one. Processes on one machine can find each other by a file, `store="/tmp/store"`, with
-    `rank` and `size`; then no port is opened for it. An existing process group is used. `timeout` is the longest wait in seconds;
-    its default is that of the first call, or 300.
+    GLOO_SOCKET_IFNAME names others. All ephemeral TCP ports must be open between the hosts; `connect` tries one at each address.
+    Processes on one machine can find each other by a file, `store="/tmp/store"`, with `rank` and `size`; then no port is opened
+    for it. An existing process group is used. `timeout` is the longest wait in seconds, also for the store; its default is that
+    of the first call, or 300.
+
+    The default group connects all pairs at the start, for your own messages. If you send none, TORCH_GLOO_LAZY_INIT=1 saves these
+    sockets.
 
     Each process takes the GPU of its local rank, unless it has set or used one already; `device` names another, or "cpu" for
     none (see `gossip.local_device`). `backend="nccl"` sends models straight from GPU to GPU, and needs one GPU for each process.
@@ -108,18 +112,22 @@ def connect(
                 f"There is no rank={own} of size={count}. Ranks count from 0 to {count - 1}, each once. Give one of these."
             )
         host = os.environ.get("MASTER_ADDR", "") if store is None else urlparse(store).hostname or "localhost"
-        _use_interface_to(host)
+        use_interface_to(host)
         if elastic:
             if backend not in ("gloo", "auto"):
                 logger.warning(
                     "Messages go through gloo instead of %s: elastic=True must outlive a failed exchange.", backend
                 )
             _elastic = ElasticTransport(own, count, store, timeout, run, min_workers, start_after)
+            # Workers of other hosts may come at any time, if the store admits them.
+            on_one_host = os.environ.get("LOCAL_WORLD_SIZE") == str(count)
+            if _elastic.port is not None and not on_one_host and listens_everywhere(_elastic.port):
+                open_to_other_hosts(host)
             return cast("Transport", _elastic)
         bound = datetime.timedelta(seconds=timeout)
         try:
-            _initialise(store, rank, size, backend, bound, device)
-        except Unavailable:
+            _initialise(store, host, rank, size, backend, bound, device)
+        except (Unavailable, Unreachable):
             raise
         except (RuntimeError, ValueError) as error:
             start = f"Start all {count} processes within {timeout:g} s, each with a rank of its own"
@@ -134,16 +142,10 @@ def connect(
             "already. It stays in this group. Call gossip.disconnect() first, or leave out rank and size."
         )
     elif not over_gloo(None) and "MASTER_ADDR" in os.environ:  # the user's group is of NCCL, so gloo is not set up yet
-        _use_interface_to(os.environ["MASTER_ADDR"])
+        use_interface_to(os.environ["MASTER_ADDR"])
     transport = Transport(group, timeout)
     _connected.setdefault(dist.group.WORLD, []).append(transport)
     return transport
-
-
-def _use_interface_to(host: str) -> None:
-    """By itself, gloo would use the address of this host's own name, which other hosts may not reach."""
-    if not os.environ.get("GLOO_SOCKET_IFNAME") and (name := interface(host)):
-        os.environ["GLOO_SOCKET_IFNAME"] = name
 
 
 def ready(failure: str = "", timeout: float = 60.0) -> None:
@@ -174,7 +176,13 @@ def ready(failure: str = "", timeout: float = 60.0) -> None:
 
 
 def _initialise(
-    store: str | None, rank: int | None, size: int | None, backend: str, bound: datetime.timedelta, device: torch.device
+    store: str | None,
+    host: str,
+    rank: int | None,
+    size: int | None,
+    backend: str,
+    bound: datetime.timedelta,
+    device: torch.device,
 ) -> None:
     """Initialise the process group with a store that this process reuses, each time with new names for the keys.
 
@@ -194,14 +202,17 @@ def _initialise(
     assert own is not None  # given to the store
     assert count is not None
     names = dist.PrefixStore(f"attempt {attempt}, meeting {times}", base)
+    shared = BoundedStore(names, timeout)
     try:
-        backend = agreed_backend(backend, device, BoundedStore(names, timeout), own, count)
-    except Unavailable:
-        _STORES[place] = (base, own, count), times  # the others may still read it, and all may try another backend
+        if count > 1:
+            check_addresses(shared, own, count, host, timeout)
+        backend = agreed_backend(backend, device, shared, own, count)
+    except (Unavailable, Unreachable):
+        _STORES[place] = (base, own, count), times  # the others may still read it, and all may try again
         raise
     if backend == backend_of(device):
         bound *= 2  # NCCL's own timeout ends the process, so the transport's must come first
-    with lazy_groups() if backend == "gloo" and count > MESH else contextlib.nullcontext(False) as lazy:
+    with default_group_mode(shared, own, count) if backend == "gloo" else contextlib.nullcontext(False) as lazy:
         # The group gets torch's own store: the user's program and NCCL's threads use it, too.
         initialise = partial(dist.init_process_group, backend, store=names, rank=own, world_size=count, timeout=bound)
         if "gloo" in str(backend):  # it waits for the others' addresses, and then for their connections
@@ -315,39 +326,6 @@ def refuse_few_files(size: int, serves_all: bool = True) -> None:
     """Refuse a limit of open files that is too low for a start. `serves_all`: it hosts the store, or starts the others."""
     own = 2 * size.bit_length() + 16 if sys.platform == "linux" else 3 * size  # elsewhere gloo connects all pairs
     refuse_files(own + size * serves_all + 16, f"One of {size} processes needs")
-
-
-def interface(host: str) -> str | None:
-    """The network interface by which this machine reaches a host, or None if it cannot be determined.
-
-    >>> interface("localhost") in ("lo", "lo0", None)
-    True
-    """
-    if host in ("localhost", "127.0.0.1"):
-        return {"linux": "lo", "darwin": "lo0"}.get(sys.platform)  # elsewhere gloo chooses
-    with contextlib.suppress(ImportError, OSError), socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
-        import fcntl
-
-        probe.connect((host, 9))  # finds the route and sends nothing
-        own = socket.inet_aton(probe.getsockname()[0])
-        if own[0] == 127 and os.environ.get("LOCAL_WORLD_SIZE", "many") != os.environ.get("WORLD_SIZE", "many"):
-            return interface(ELSEWHERE)  # a host's own name is often 127.0.1.1, where the other hosts cannot reach it
-        for _, name in socket.if_nameindex() if sys.platform == "linux" else ():
-            with contextlib.suppress(OSError):  # an interface without an address
-                if fcntl.ioctl(probe, 0x8915, struct.pack("256s", name.encode()))[20:24] == own:  # SIOCGIFADDR
-                    return name
-    return None
-
-
-def address() -> str:
-    """This host's address at the network interface that gloo uses."""
-    name = os.environ.get("GLOO_SOCKET_IFNAME", "")
-    with contextlib.suppress(ImportError, OSError), socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
-        import fcntl
-
-        reply = fcntl.ioctl(probe, 0x8915, struct.pack("256s", name.encode()))  # SIOCGIFADDR
-        return socket.inet_ntoa(reply[20:24])
-    return "127.0.0.1" if name.startswith("lo") else socket.gethostbyname(socket.gethostname())
 
 
 def as_store(store: Any, timeout: float = TIMEOUT) -> Any:

@@ -70,6 +70,11 @@ class ElasticTransport:
         """Whether the store is a server, which may have been restarted."""
         return isinstance(self._store, LastingStore)
 
+    @property
+    def port(self) -> int | None:
+        """Of the store's server; None for a file."""
+        return self._store.port if self.restartable else None
+
     def server(self) -> str | None:
         """Names the store's present server; None while there is none."""
         if self.restartable:

@@ -45,7 +45,7 @@ class LastingStore(getattr(dist, "Store", object)):  # a torch may be built with
     def __init__(self, host: str, port: int, timeout: float) -> None:
         super().__init__()
         self._address, self._limit, self._patience = (host, port), timeout, patience(timeout)
-        self._name = f"The store at {host}:{port}"
+        self.port, self._name = port, f"The store at {host}:{port}"
         self._values: dict[str, Any] = {}
         self._appended: dict[str, list[Any]] = {}
         self._added: dict[str, int] = {}

@@ -26,12 +26,12 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from gossip.network.transports.addresses import interfaces
 from gossip.network.transports.sockets import Sockets, descriptors, packed
 from gossip.network.transports.waiter import each_completed
 
 EXCHANGES, COLLECTIVES = range(2)  # the channels: one gloo group each
 DOOR_BYTES = 96  # of a door's description
-LAZY = "TORCH_GLOO_LAZY_INIT"
 _FIRST_USE = (1 << 31) - 1  # this tag and the few below it belong to no message
 _UNUSED = _FIRST_USE - 64
 _GREETING = struct.Struct("!16sBI")  # the name of the transport, the channel, the sender's rank
@@ -297,12 +297,6 @@ def _start(target: Callable[..., None], name: str, *args: Any) -> None:
     threading.Thread(target=target, args=args, name=name, daemon=True).start()
 
 
-def interfaces() -> list[str]:
-    """The network interfaces of gloo; one without a name if gloo chooses."""
-    names = os.environ.get("GLOO_SOCKET_IFNAME", "")
-    return names.split(",") if len(names) > 1 else [""]
-
-
 def make_group(store: Any, rank: int, size: int, timeout: float, lazy: bool) -> Any:
     """A gloo group that torch does not register, so the names and numbers of the user's groups stay as they are."""
     gloo: Any = dist.ProcessGroupGloo
@@ -318,25 +312,14 @@ def make_group(store: Any, rank: int, size: int, timeout: float, lazy: bool) -> 
 @functools.cache
 def connects_lazily() -> bool:
     """Whether gloo can connect pairs on their first use. On macOS and Windows, and with TLS, it connects all at the start."""
+    if not hasattr(dist, "HashStore"):  # torch has none on Windows
+        return False
     try:
         trial = Channel(None, 0, 1, 1.0, lazy=True)
         trial.sockets.listener()
     except RuntimeError:
         return False
     return True
-
-
-@contextlib.contextmanager
-def lazy_groups() -> Iterator[bool]:
-    """Let the groups that torch makes inside connect on first use, unless the user has chosen. Yields whether it did so."""
-    if LAZY in os.environ or not connects_lazily():
-        yield False
-        return
-    os.environ[LAZY] = "1"  # `init_process_group` has no argument for it
-    try:
-        yield True
-    finally:
-        del os.environ[LAZY]
 
 
 class TimeOut:
@@ -357,14 +340,24 @@ class TimeOut:
                 group.recv([self._buffer], peer, self._tag).wait(self._moment)
 
 
-def refuse_files(more: int, who_needs: str) -> None:
-    """Refuse a limit of open files that does not allow so many more: gloo would end the process without a message."""
+def lacks_files(more: int) -> bool:
+    """Whether the limit of open files does not allow so many more."""
+    return len(descriptors()) + more > _file_limit() > 0
+
+
+def _file_limit() -> int:
+    """The limit of open files; not positive if there is none."""
     try:
         import resource
     except ImportError:
-        return
-    needed, limit = len(descriptors()) + more, resource.getrlimit(resource.RLIMIT_NOFILE)[0]
-    if needed > limit > 0:
+        return 0
+    return resource.getrlimit(resource.RLIMIT_NOFILE)[0]
+
+
+def refuse_files(more: int, who_needs: str) -> None:
+    """Refuse a limit of open files that does not allow so many more: gloo would end the process without a message."""
+    if lacks_files(more):
+        needed, limit = len(descriptors()) + more, _file_limit()
         raise OSError(
             f"{who_needs} about {needed} open files, and `ulimit -n` allows {limit}. Each connection is one. Raise the "
             f"limit by `ulimit -n {max(4096, 1 << math.ceil(math.log2(2 * needed)))}`, or start fewer processes (launch=here or "

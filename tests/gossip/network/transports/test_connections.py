@@ -2,6 +2,7 @@
 
 import multiprocessing
 import os
+import resource
 import signal
 import subprocess
 import sys
@@ -18,7 +19,7 @@ import torch.distributed as dist
 import gossip
 import graphs
 from gossip.membership.detectors import Liveness
-from gossip.membership.rendezvous import PortRendezvous, hang_up
+from gossip.membership.rendezvous import PortRendezvous, Rendezvous, hang_up
 from gossip.network.transports import tree
 from gossip.network.transports.store import Watched
 from tests.support import launch, slow_unless, until, values
@@ -175,6 +176,9 @@ def test_ctrl_c_ends_a_wait_without_a_crash(tmp_path):
 
 
 def counts_sockets(rank, size, store, folder):
+    if rank == 2:  # too few for all pairs, so all ranks connect lazily, also after the loss
+        most = len(os.listdir("/proc/self/fd")) + 3 * size + 12
+        resource.setrlimit(resource.RLIMIT_NOFILE, (most, resource.getrlimit(resource.RLIMIT_NOFILE)[1]))
     environment = dict(os.environ)
     transport = gossip.connect(rank, size, store, timeout=TIMEOUT)
     assert dict(os.environ) == environment
@@ -206,9 +210,50 @@ def counts_sockets(rank, size, store, folder):
 
 
 @pytest.mark.parametrize("n", [11, slow_unless(False, 64)])
-def test_a_worker_of_a_ring_has_few_sockets_also_after_a_loss(n, tmp_path):
+def test_with_a_low_limit_of_files_a_worker_of_a_ring_has_few_sockets_also_after_a_loss(n, tmp_path):
     counts = values(launch(counts_sockets, n, tmp_path, tmp_path, timeout=240)[:-1])
     assert max(counts) <= 18 + 2 * n.bit_length(), counts
+
+
+def receives_before_a_barrier(rank, size):
+    got = torch.zeros(1)
+    work = dist.irecv(got, (rank - 3) % size)
+    dist.barrier()
+    dist.send(torch.tensor([1.0 * rank]), (rank + 3) % size)
+    work.wait()
+    return int(got)
+
+
+def uses_the_default_group(rank, size, store):
+    optimizer = wrapped(gossip.connect(rank, size, store, timeout=TIMEOUT), graphs.ring(size), on_loss="continue")
+    senders = [receives_before_a_barrier(rank, size)]
+    optimizer.transport.barrier()
+    if rank == size - 1:
+        os.kill(os.getpid(), signal.SIGKILL)
+    optimizer.transport.barrier()  # the others get a new default group
+    senders.append(receives_before_a_barrier(rank, size - 1))
+    gossip.disconnect()
+    return senders
+
+
+def test_a_receive_of_the_users_own_does_not_wait_for_its_sender(tmp_path):
+    senders = values(launch(uses_the_default_group, 10, tmp_path, timeout=110)[:-1])
+    assert senders == [[(rank - 3) % 10, (rank - 3) % 9] for rank in range(9)]
+
+
+def connects_as_on_windows(rank, size, store):
+    del dist.HashStore
+    optimizer = wrapped(gossip.connect(rank, size, store, timeout=TIMEOUT), graphs.path(size))
+    optimizer.step()
+    total = optimizer.transport.sum_(torch.tensor(rank + 1))
+    gossip.disconnect()
+    with pytest.raises(gossip.PeerError, match="worker 1 died meanwhile"):
+        Rendezvous(f"{store.removeprefix('file://')}-{rank}", 0, lambda: ([1], [])).meet((0, 1))
+    return int(total)
+
+
+def test_a_torch_without_a_hash_store_connects_all_pairs(tmp_path):
+    assert values(launch(connects_as_on_windows, 2, tmp_path)) == [3, 3]
 
 
 def meets_the_dead(rank, size, store):
@@ -264,6 +309,7 @@ class Noting(Watched):
 
 
 def starts_and_recovers(rank, size, store):
+    os.environ["TORCH_GLOO_LAZY_INIT"] = "1"
     noting = Noting(dist.FileStore(store.removeprefix("file://"), -1))
     rendezvous = PortRendezvous(Liveness(noting, rank, "127.0.0.1", size), TIMEOUT)
     transport = rendezvous.meet(tuple(rendezvous.agree(rank, range(size))))
@@ -277,5 +323,5 @@ def starts_and_recovers(rank, size, store):
 
 
 def test_the_store_requests_of_a_start_and_a_recovery_do_not_grow_with_the_workers(tmp_path):
-    few, many = (median(values(launch(starts_and_recovers, n, tmp_path, timeout=120)[:-1])) for n in (4, 12))
+    few, many = (median(values(launch(starts_and_recovers, n, tmp_path, timeout=120)[:-1])) for n in (10, 18))
     assert many < few + 8  # one request for each worker would add 8 to each of the two meetings

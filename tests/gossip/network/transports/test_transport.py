@@ -18,7 +18,7 @@ import torch.distributed as dist
 import gossip
 import graphs
 from gossip import Network, Placement
-from gossip.network.transports import connecting, launchers
+from gossip.network.transports import addresses, connecting, launchers
 from tests.support import launch, slow_unless, until, values
 
 SOON = 60.0  # seconds, on a busy machine; the transport's own bound is far above it
@@ -467,9 +467,9 @@ def test_several_hosts_do_not_meet_at_a_loopback_address(monkeypatch):
     """Debian gives a host's own name the address 127.0.1.1, also where that host is the master."""
     monkeypatch.setenv("WORLD_SIZE", "4")
     monkeypatch.setenv("LOCAL_WORLD_SIZE", "4")
-    assert connecting.interface("127.0.1.1") == connecting.interface("localhost")
+    assert addresses.interface("127.0.1.1") == addresses.interface("localhost")
     monkeypatch.setenv("LOCAL_WORLD_SIZE", "2")
-    assert connecting.interface("127.0.1.1") == connecting.interface(connecting.ELSEWHERE)
+    assert addresses.interface("127.0.1.1") == addresses._outward_interface(addresses.ELSEWHERE) != "lo"
 
 
 def restarted(rank, size, store, port):

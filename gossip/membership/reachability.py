@@ -1,0 +1,75 @@
+"""Checks that a process that enters an elastic run and the other hosts can connect to each other, in both directions."""
+
+import time
+from collections.abc import Collection
+
+from gossip.membership.detectors import BEAT, QUIET, REACHED, Endpoint
+from gossip.membership.presence import Presence, worker_of
+from gossip.network.transports.addresses import is_loopback, unreachable_advice
+from gossip.network.transports.errors import PeerError
+
+TRIED_HOSTS = 3  # at most; if one of them works, the fault lies with the others
+
+
+def check_reachability(presence: Presence, tickets: Collection[int]) -> None:
+    """Try the connections with a few of these processes that are on other hosts. Those that have ended do not count.
+
+    Raises:
+        PeerError: they have failed with some living process, and worked with none.
+    """
+    failures = []
+    for ticket, endpoint in _peers_to_try(presence, tickets):
+        outcome = _try_peer(presence, ticket, endpoint)
+        if outcome == REACHED:
+            return
+        if outcome:
+            failures.append(outcome)
+    if failures:
+        presence.report_refusal(failures[0])
+        # A peer that has the same trouble must see further heartbeats, or it would take this process for dead and train alone.
+        time.sleep(QUIET)
+        raise PeerError(failures[0])
+
+
+def _peers_to_try(presence: Presence, tickets: Collection[int]) -> list[tuple[int, Endpoint]]:
+    """One process on each of the next hosts in the ring of tickets, so that not all ask the same one."""
+    by_host: dict[str, tuple[int, Endpoint]] = {}
+    for ticket in sorted(tickets, key=lambda ticket: (ticket < presence.ticket, ticket)):
+        endpoint = presence.ports.endpoint(ticket)
+        if endpoint is not None and endpoint.host != presence.ports.own.host:
+            by_host.setdefault(endpoint.host, (ticket, endpoint))
+    peers = sorted(by_host.values(), key=lambda peer: is_loopback(peer[1].address))
+    return peers[:TRIED_HOSTS]
+
+
+def _try_peer(presence: Presence, ticket: int, endpoint: Endpoint) -> str:
+    """`REACHED`, or what has failed; "" if the peer has ended or is stopped."""
+    worker, peer, own = worker_of(presence.ticket), worker_of(ticket), presence.ports.own
+    try:
+        answer = presence.ports.ask_to_call_back(endpoint)
+    except OSError as error:
+        if not _heartbeats_go_on(presence, ticket):
+            return ""
+        return _describe_failure(worker, peer, endpoint, str(error))
+    if answer in (REACHED, ""):
+        return answer
+    return _describe_failure(peer, worker, own, answer)
+
+
+def _heartbeats_go_on(presence: Presence, ticket: int) -> bool:
+    """Whether two more come. One may have been under way when the process ended."""
+    first = seen = presence.heartbeats.count(ticket)
+    deadline = time.monotonic() + QUIET
+    while seen < first + 2 and time.monotonic() < deadline:
+        time.sleep(BEAT / 10)
+        before, seen = seen, presence.heartbeats.count(ticket)
+        if seen > before:
+            deadline = time.monotonic() + QUIET
+    return seen >= first + 2
+
+
+def _describe_failure(caller: int, target: int, endpoint: Endpoint, error: str) -> str:
+    return (
+        f"Worker {caller} cannot reach worker {target}, which runs and has published the address {endpoint.address}, port "
+        f"{endpoint.port} ({error}). {unreachable_advice(endpoint.address)}"
+    )

@@ -1,0 +1,113 @@
+"""What the processes settle through their store before gloo connects them: their addresses, and whether all pairs connect."""
+
+import contextlib
+import json
+import os
+import socket
+import time
+from collections.abc import Iterator
+from typing import Any
+
+from gossip.network.transports import addresses
+from gossip.network.transports.links import connects_lazily, lacks_files
+from gossip.network.transports.store import CONNECT
+
+LAZY = "TORCH_GLOO_LAZY_INIT"
+MESH = 8  # processes; no more always connect all pairs of the default group
+LINGER = 5.0  # seconds for which rank 0 keeps its store, so that the others can read why they cannot connect
+
+
+class Unreachable(RuntimeError):
+    """A process has published an address at which another host cannot reach it."""
+
+
+def gather_in_store(store: Any, name: str, rank: int, size: int, value: Any) -> list[Any]:
+    """The values of all ranks, of JSON's types. A rank makes the same number of requests however many there are."""
+    turn = (store.add(f"{name}/arrived", 1) - 1) // size  # torchrun keeps its store when it restarts the processes
+    store.append(f"{name}/{turn}", json.dumps([rank, value]) + "\n")
+    if store.add(f"{name}/{turn}/written", 1) == size:
+        store.set(f"{name}/{turn}/complete", "yes")
+    store.wait([f"{name}/{turn}/complete"])
+    values = dict(map(json.loads, store.get(f"{name}/{turn}").splitlines()))
+    if missing := sorted(set(range(size)) - set(values)):
+        raise RuntimeError(f"{size} processes came, but none with the rank {missing[0]}")
+    return [values[other] for other in range(size)]
+
+
+def check_addresses(store: Any, rank: int, size: int, store_host: str, timeout: float) -> None:
+    """Make sure that another host reaches each process at all its addresses. Every rank must call it.
+
+    Processes on the store's host first take the interface that leads to the other hosts.
+
+    Raises:
+        Unreachable: at every rank.
+    """
+    own = addresses.host_identity()
+    hosts, firsts = zip(*gather_in_store(store, "hosts", rank, size, [own, addresses.address()]))
+    if len(set(hosts)) == 1:
+        return
+    outside = [first for host, first in zip(hosts, firsts) if host != own and not addresses.is_loopback(first)]
+    if outside:
+        addresses.open_to_other_hosts(store_host, outside[0])
+    with contextlib.ExitStack() as stack:  # the ports stay open until all ranks have tried them
+        places = []
+        for address in addresses.addresses():
+            listener = stack.enter_context(addresses.listen_at(address, 4))
+            places.append([address, listener.getsockname()[1]])
+        published = gather_in_store(store, "ports", rank, size, [socket.gethostname(), places])
+        # The others wait for the result, so the attempts must end well before their timeout.
+        failure = _try_ports(rank, hosts, published, min(CONNECT, timeout / 2))
+        failures = [text for text in gather_in_store(store, "failures", rank, size, failure) if text]
+    if failures:
+        _await_readers(store, rank, size)
+        more = f" {len(failures) - 1} more ranks failed to reach another." if len(failures) > 1 else ""
+        raise Unreachable(failures[0] + more)
+
+
+def _try_ports(rank: int, hosts: tuple[str, ...], published: list[Any], timeout: float) -> str:
+    """If the next rank is on another host, try it and those that follow it there. Returns the first failure, or ""."""
+    size = len(hosts)
+    for other in ((rank + step) % size for step in range(1, size)):
+        if hosts[other] != hosts[(rank + 1) % size] or hosts[other] == hosts[rank]:
+            break
+        name, places = published[other]
+        for address, port in places:
+            try:
+                socket.create_connection((address, port), timeout).close()
+            except OSError as error:
+                return (
+                    f"Rank {rank} on {published[rank][0]} cannot reach rank {other} on {name} at {address}, port {port} "
+                    f"({error}). {addresses.unreachable_advice(address)}"
+                )
+    return ""
+
+
+def _await_readers(store: Any, rank: int, size: int) -> None:
+    """Rank 0 raises last, as its process may host the store."""
+    deadline = time.monotonic() + LINGER
+    with contextlib.suppress(RuntimeError):
+        store.add("told", 1)
+        while rank == 0 and store.add("told", 0) % size and time.monotonic() < deadline:
+            time.sleep(0.01)
+
+
+@contextlib.contextmanager
+def default_group_mode(store: Any, rank: int, size: int) -> Iterator[bool]:
+    """Settle how a default group of gloo that is made inside connects. Yields whether this makes it lazy. Collective.
+
+    The toolkit sends nothing through that group, but the user's program may. In a lazy group, a first `isend` or `irecv` blocks
+    until the peer uses the pair too, so correct programs can deadlock. Therefore all pairs connect at the start, unless the user
+    sets torch's variable, or some rank's limit of open files is too low: below three for each process, which leaves room for the
+    store's and the transport's connections.
+    """
+    lazy = False
+    if size > MESH:
+        lacking = gather_in_store(store, "lack of files", rank, size, lacks_files(3 * size + 16))
+        lazy = any(lacking) and LAZY not in os.environ and connects_lazily()
+    if lazy:
+        os.environ[LAZY] = "1"  # `init_process_group` has no argument for it
+    try:
+        yield lazy
+    finally:
+        if lazy:
+            del os.environ[LAZY]
