@@ -1,4 +1,5 @@
-"""The schedules of `tests.chaos` for a user's elastic loop: workers die, leave, pause and join, and the store restarts.
+"""The schedules of `tests.chaos` for a user's elastic loop: workers die, leave, pause and join, hosts vanish, and the store
+freezes and restarts.
 
 The loop, and the check that it ends where it would without faults, are in `tests.chaos_loop`.
 """
@@ -15,10 +16,10 @@ from typing import NamedTuple
 
 import psutil
 
-from tests import chaos_loop
-from tests.support.elastic import Cluster
+from tests import chaos_loop, netlab
+from tests.support.elastic import EVERY, Cluster
 
-SLOW_TIMEOUT = 10  # seconds, in schedules with a slow link, over which a hand-over takes longer
+SLOW_TIMEOUT = 10  # seconds, in schedules with an event that must last longer than the timeout
 PADDING = 500_000  # float32 numbers, so that a hand-over has several slices
 
 
@@ -146,6 +147,39 @@ def slow_link(cluster, draw):
         assert "no answer" not in worker.log[start:]
 
 
+def frozen_store(cluster, draw):
+    """Training and saving go on. Then the store wakes up or is replaced, and a worker joins."""
+    ranks = _absent(cluster, draw, 1)
+    cluster.settle()
+    logs = {worker: len(worker.log) for worker in cluster.workers.values()}
+    cluster.server.signal(signal.SIGSTOP)
+    cluster.until(lambda: all("store cannot be reached" in worker.log[start:] for worker, start in logs.items()))
+    step = max(worker["steps"] for worker in logs) + 2 * EVERY
+    cluster.until(lambda: all(worker["steps"] > step for worker in logs))
+    if draw.random() < 0.5:
+        cluster.server.signal(signal.SIGCONT)
+    else:
+        cluster.server.restart()
+    cluster.start(*ranks)
+
+
+def vanished_host(cluster, draw):
+    """Its frames vanish, so its worker must fail, and the others go on. Without namespaces, the worker is stopped meanwhile."""
+    rank = draw.choice(sorted(cluster.workers))
+    worker = cluster.workers.pop(rank)
+    if cluster.hosts is None:
+        worker.signal(signal.SIGSTOP)
+    else:
+        cluster.hosts.plug(rank, False)
+    cluster.settle()
+    worker.signal(signal.SIGCONT)
+    assert worker.wait() == 1
+    assert "PeerError" in worker["error"].splitlines()[-1], worker["error"]
+    if cluster.hosts is not None:
+        cluster.hosts.plug(rank, True)
+
+
+LONG_EVENTS = (frozen_store, vanished_host, slow_link)  # which wait for the timeout, or a part of it
 EVENTS = (restart, two_deaths, leave, pause, two_joiners, death_during_join, donor_dies, joiner_dies)
 EVENTS += (new_store_and_joiner, new_store_and_death, all_die)
 
@@ -171,7 +205,9 @@ def drawn(seed: int, number: int) -> Schedule:
     """The schedule of this number."""
     draw = random.Random(f"wrap {seed} {number}")
     n, methods = draw.randint(4, 5), list(chaos_loop.METHODS)
-    events = draw.choices(EVENTS, k=draw.randint(1, 3)) + [slow_link] * (number % 10 == 9)
+    events = draw.choices(EVENTS, k=draw.randint(1, 3))
+    if number % 10 in (3, 6, 9):
+        events.append(LONG_EVENTS[number % 10 // 3 - 1])
     founders = sorted(draw.sample(range(n), draw.randint(1, n)))
     saves = draw.choice(["background", "background", *chaos_loop.SAVES, *[None] * (all_die not in events)])
     return Schedule(f"{seed} {number}", methods[number % len(methods)], n, founders, events, draw.random() < 0.6, saves)
@@ -181,9 +217,13 @@ def tried(schedule: Schedule, mistake=None) -> list[str]:
     """Run a schedule, and return a list of errors. Each worker first calls `mistake`, if there is one."""
     folder, draw = Path(tempfile.mkdtemp(prefix="chaos-wrap-")), random.Random(schedule.seed)
     options = {"method": schedule.method, "loader": schedule.loader, "saves": schedule.saves, "mistake": mistake}
-    options |= {"timeout": SLOW_TIMEOUT} if slow_link in schedule.events else {}
+    options |= {"timeout": SLOW_TIMEOUT} if set(LONG_EVENTS) & set(schedule.events) else {}
+    apart = vanished_host in schedule.events and netlab.unavailable() is None
     try:
-        with PatientCluster(folder, schedule.n, chaos_loop.train, padding=PADDING, **options) as cluster:
+        with (
+            netlab.bridged(schedule.n + 1) if apart else contextlib.nullcontext() as hosts,
+            PatientCluster(folder, schedule.n, chaos_loop.train, hosts, padding=PADDING, **options) as cluster,
+        ):
             cluster.found(*schedule.founders)
             for event in schedule.events:
                 if len(cluster.workers) == 1:  # some worker with a state must survive each event

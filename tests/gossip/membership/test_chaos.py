@@ -70,5 +70,8 @@ def test_a_planted_mistake_is_found(mistake, method, finding):
 
 def test_the_schedules_hold_what_real_jobs_do():
     schedules = [chaos_wrap.drawn(0, number) for number in range(100)]
-    assert {event for schedule in schedules for event in schedule.events} == {*chaos_wrap.EVENTS, chaos_wrap.slow_link}
+    assert {event for schedule in schedules for event in schedule.events} == {
+        *chaos_wrap.EVENTS,
+        *chaos_wrap.LONG_EVENTS,
+    }
     assert len({(schedule.loader, schedule.saves) for schedule in schedules}) == 8

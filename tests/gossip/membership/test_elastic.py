@@ -122,7 +122,10 @@ def test_training_outlives_its_store(method, number, tmp_path):
 
 @pytest.mark.parametrize(
     "event",
-    [slow_unless(event is chaos_wrap.donor_dies, event) for event in (*chaos_wrap.EVENTS, chaos_wrap.slow_link)],
+    [
+        slow_unless(event in (chaos_wrap.donor_dies, chaos_wrap.frozen_store), event)
+        for event in (*chaos_wrap.EVENTS, *chaos_wrap.LONG_EVENTS)
+    ],
 )
 def test_a_fault_of_the_chaos_schedules(event):
     assert chaos_wrap.tried(chaos_wrap.Schedule("0 0", "overlap", 4, [0, 1, 3], [event])) == []
