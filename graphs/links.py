@@ -5,6 +5,7 @@ import math
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import cached_property
+from numbers import Real
 from pathlib import Path
 from typing import Any
 
@@ -13,6 +14,7 @@ import torch
 from torch import Tensor
 
 from graphs import delimited
+from graphs.io.edge_checks import check_cut_text
 from graphs.io.edge_ends import names_ends
 from graphs.io.link_list import read_links
 from graphs.limits import check_memory
@@ -251,6 +253,7 @@ def table(
     encoding: str | None = None,
     columns: Sequence[str] | None = None,
     names: Sequence[str] | None = None,
+    bandwidth: float | None = None,
 ) -> Links:
     """Links from a file with one link a line: source, target, latency in seconds, bandwidth in bytes per second.
 
@@ -265,6 +268,9 @@ def table(
         separator, decimal, header, encoding: see `graphs.delimited.read`; found from the file by default.
         columns: the names of the columns, such as ["source", "target", "latency_ms", "bandwidth_Mbps"], instead of the header's.
         names: `topology.names`, if the file names its hosts. Otherwise they are numbered in the order of their appearance.
+        bandwidth: bytes per second of every link, for a file that has only latencies.
+
+    If a link has several lines, the last one counts, with a warning if they differ.
 
     >>> import tempfile
     >>> with tempfile.TemporaryDirectory() as folder:
@@ -279,11 +285,16 @@ def table(
             f"path={str(path)!r} is no file. It has a line per link: source, target, latency, bandwidth. Give the path of "
             "one."
         )
+    if bandwidth is not None and not (isinstance(bandwidth, Real) and float(bandwidth) > 0):
+        raise ValueError(
+            f"bandwidth is {bandwidth!r}. It is a number of bytes per second above 0. Give one, such as 125e6."
+        )
     form = {"separator": separator, "decimal": decimal, "encoding": encoding}
     sheet = delimited.read(path, names_ends, header=header, columns=columns, **form)
+    check_cut_text(sheet)
     lines: list[tuple[int, int, float, float]] = []
     if sheet.lines:
-        lines, n = read_links(sheet, n, renumber, names)
+        lines, n = read_links(sheet, n, renumber, names, bandwidth)
     elif n is None:
         raise ValueError(
             f"{path.name} names no link. It has a line per link: source, target, latency, bandwidth. Add them."
@@ -292,13 +303,13 @@ def table(
         f"The links between {n} workers of {path}", 64 * n * n, "Use fewer, or set renumber=True for sparse ids"
     )
     sheet.report()
-    latency, bandwidth = torch.full((2, n, n), math.inf, dtype=torch.float64)
+    latency, rates = torch.full((2, n, n), math.inf, dtype=torch.float64)
     latency.fill_diagonal_(0.0)
     for flip in (True, False) if both_ways else (False,):
         for i, j, seconds, rate in lines:
             pair = (j, i) if flip else (i, j)
-            latency[pair], bandwidth[pair] = seconds, rate
-    return Links(latency, bandwidth, nic=nic)
+            latency[pair], rates[pair] = seconds, rate
+    return Links(latency, rates, nic=nic)
 
 
 def _table(value: Any) -> Any:

@@ -10,7 +10,7 @@ from graphs.delimited.notation import ERRORS, clean, is_number, is_word
 Row = list[str]
 HeaderTest = Callable[
     [Row, Sequence[Row]], bool
-]  # whether a row, above these others, has the names that a reader expects
+]  # whether a row, among these others, has the names that a reader expects
 
 HEAD = 200  # rows from which the layout is found
 SEPARATORS = {"\t": "tabs", "::": "::", ";": "semicolons", "|": "bars", ",": "commas", " ": "spaces"}  # by preference
@@ -92,7 +92,9 @@ def find_start(head: Sequence[Row], is_header: HeaderTest | None, table: bool) -
     """The index of the first row below the titles, and whether that row names the columns."""
     width = usual_width(head)
     named = [
-        k for k, row in enumerate(head) if is_header and len(row) >= max(2, width - 1) and is_header(row, head[k + 1 :])
+        k
+        for k, row in enumerate(head)
+        if is_header and len(row) >= max(2, width - 1) and is_header(row, _other_rows(head, k, table))
     ]
     if named and not any(filled(row) >= width and not any(map(is_word, row)) for row in head[: named[0]]):
         return named[0], True
@@ -111,6 +113,12 @@ def find_start(head: Sequence[Row], is_header: HeaderTest | None, table: bool) -
     start = next((k for k, row in enumerate(head) if filled(row) > 1 or not is_word(row[0])), 0)
     above = _above_numbers(head[start], head[start + 1 :])
     return start, any(is_word(cell) for k, cell in above.items() if k > 1) and not any(map(is_number, head[start]))
+
+
+def _other_rows(head: Sequence[Row], k: int, table: bool) -> list[Row]:
+    """The rows that would be data if row k were no header. In a list, those above it count, too, if they are as wide."""
+    above = [] if table else [row for row in head[:k] if len(row) == len(head[k])]
+    return [*head[k + 1 :], *above]
 
 
 def is_units(row: Row, below: Sequence[Row]) -> bool:

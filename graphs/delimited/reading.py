@@ -72,13 +72,24 @@ def read(
     )
     sheet = Sheet(path, separator, marks[decimal], prefix)
     sheet.notes.append(f"{encoding}, separated by {layout.SEPARATORS.get(separator, separator)}")
+    if not table:
+        shortened = ((number, kept, line) for number, (kept, line) in enumerate(zip(lines, raw), 1) if kept != line)
+        sheet.cut = {number: (kept, line[len(kept) :]) for number, kept, line in shortened}
     if not table and sheet.decimal != ",":
         lines = [layout.respaced(line, separator) for line in lines]
     if not table and is_header and header is not False:
         _restore_header(raw, lines, separator, is_header)
     remarks: Remarks = defaultdict(list)
     try:
-        _fill(sheet, split_rows(lines, separator, remarks, table), is_header, header, table, remarks)
+        _fill(
+            sheet,
+            split_rows(lines, separator, remarks, table),
+            is_header,
+            header,
+            table,
+            remarks,
+            _is_numbered_by_r(lines),
+        )
     except csv.Error as error:
         raise ValueError(f'{path}, {error}. Close it, and write "" for a quote inside quoted text.') from None
     _note(sheet, remarks)
@@ -120,6 +131,7 @@ def _fill(
     header: bool | None,
     table: bool,
     remarks: Remarks,
+    numbered_by_r: bool,
 ) -> None:
     """Find the header in the first rows, and pack the data below it."""
     head: list[tuple[int, Row]] = []
@@ -135,7 +147,8 @@ def _fill(
         sheet.notes.append("repeated tabs read as one")
         head, cells = [(number, ragged.without_gaps(row)) for number, row in head], [*map(ragged.without_gaps, cells)]
         rows = ((number, ragged.without_gaps(row)) for number, row in rows)
-    remarks["title skipped"] = [number for number, _ in head[:start]]
+    sheet.titles = head[:start]
+    remarks["title skipped"] = [number for number, _ in sheet.titles]
     if named if header is None else header:
         sheet.header_line, sheet.names = head[start]
         start += 1
@@ -147,10 +160,18 @@ def _fill(
     width = len(sheet.names) or (ragged.common_width(cells[start:]) if table else widest)
     data = _data(chain(head[start:], rows), sheet.names, width, table, remarks)
     first = list(islice(data, layout.HEAD))
-    if table and sheet.names and _has_row_names([row for _, row in first], width):
+    # In a list, a cell more than the header has may be a length. Row names are those of a square matrix, or R's numbers.
+    is_matrix = width > 2 and len(first) == min(width, layout.HEAD) and not (is_header and is_header(sheet.names, []))
+    if (table or is_matrix or numbered_by_r) and sheet.names and _has_row_names([row for _, row in first], width):
         sheet.names, width = ["", *sheet.names], width + 1
     body = [row for _, row in first]
     _pack(sheet, ragged.straighten(chain(first, data), body, width, sheet.separator, table, remarks), width)
+
+
+def _is_numbered_by_r(lines: Sequence[str]) -> bool:
+    """Whether the lines below the first start with "1", "2", … and white space, as those of R's write.table."""
+    rows = [line for line in lines[1 : layout.HEAD] if line.strip()]
+    return len(rows) > 1 and all(line.split()[0] == f'"{number}"' for number, line in enumerate(rows, 1))
 
 
 def _has_row_names(body: Sequence[Row], width: int) -> bool:

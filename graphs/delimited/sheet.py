@@ -51,6 +51,8 @@ class Sheet:
         packed: the cells of each column, joined by NUL; a string per cell would take ten times the memory.
         notes: how the file was read.
         attributes: in a list, the text {…} at the end of a line, by row.
+        titles: the line number and the cells of each row that was skipped above the header or the data.
+        cut: in a list, the kept and the removed part of each line that was cut at # or {, by line number.
     """
 
     path: Path
@@ -64,6 +66,8 @@ class Sheet:
     packed: list[str] = field(default_factory=list)
     notes: list[str] = field(default_factory=list)
     attributes: dict[int, str] = field(default_factory=dict)
+    titles: list[tuple[int, Row]] = field(default_factory=list)
+    cut: dict[int, tuple[str, str]] = field(default_factory=dict)
 
     @property
     def width(self) -> int:

@@ -101,7 +101,7 @@ def parse_id(label: str) -> int | None:
 def worker_numbers(
     sheet: Sheet, ids: list[int], n: int | None, renumber: bool
 ) -> tuple[list[int], int, list[int] | None]:
-    """The workers for the ids of a file (two per row), their count, and the sorted ids if they were renumbered."""
+    """The workers for the ids of a file (two per row, then any others), their count, and the sorted ids if renumbered."""
     distinct = sorted(set(ids))
     largest = distinct[-1]
     if largest >= len(distinct) and (renumber or n == len(distinct)):
@@ -113,7 +113,9 @@ def worker_numbers(
     remedy = f"To number the file's ids from 0, set n={len(distinct)} or renumber=True"
     if largest >= (MOST_WORKERS if n is None else worker_count(n)):
         limit = f"the limit of {MOST_WORKERS:,}" if n is None else f"n={n}"
-        raise ValueError(f"{sheet.where(ids.index(largest) // 2)}: worker {largest} is not below {limit}. {remedy}.")
+        row = ids.index(largest) // 2
+        place = sheet.where(row) if row < len(sheet.lines) else sheet.path
+        raise ValueError(f"{place}: worker {largest} is not below {limit}. {remedy}.")
     if n is None and largest >= len(distinct):
         check_memory(f"The workers 0 to {largest} of {sheet.path}", _BYTES_PER_WORKER * (largest + 1), remedy)
         absent = next(number for number, label in enumerate(distinct) if number != label)

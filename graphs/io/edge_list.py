@@ -2,6 +2,7 @@
 
 import dataclasses
 import re
+from collections.abc import Sequence
 from typing import Any
 
 import numpy as np
@@ -9,6 +10,7 @@ import numpy as np
 from graphs.delimited import Sheet, fold, notation
 from graphs.delimited.units import LENGTH, parse_name
 from graphs.io.convert import from_edges
+from graphs.io.edge_checks import Check
 from graphs.io.edge_ends import ENDS, locate_ends, parse_id, read_labels, worker_numbers
 from graphs.topology import Topology
 
@@ -17,31 +19,53 @@ _WEIGHT = "(edge|link|mixing)?weights?|w|wij"
 _ATTRIBUTE = re.compile(r"""\bweight["']?\s*[:=]\s*(?:np\.\w+\()?["']?([+-]?[\d.]+(?:[eE][+-]?\d+)?)""")
 
 
-def read_edges(sheet: Sheet, n: int | None, directed: bool, renumber: bool, header: bool | None) -> Topology:
-    """The topology of a sheet with an edge in each row. The arguments are those of `from_file`."""
+def read_edges(
+    sheet: Sheet,
+    n: int | None,
+    directed: bool,
+    renumber: bool,
+    header: bool | None,
+    checks: Sequence[Check] = (),
+    workers: Sequence[str] = (),
+) -> Topology:
+    """The topology of a sheet with an edge in each row, once it has passed the `checks`.
+
+    `workers` are labels that the file declares, perhaps without an edge. The other arguments are those of `from_file`.
+    """
     if not sheet.lines:
-        if n is None:
+        if n is None and not workers:
             raise ValueError(
                 f"{sheet.path} has no edges. Add lines of two workers, or give n for a graph without edges."
             )
-        return from_edges([], n)
+        return from_edges([], n or len(set(workers)))
     if not sheet.names:
         _drop_marker(sheet)
     if header is None and not sheet.header_line:
         n = _drop_counts(sheet, n)
     columns = _locate(sheet)
     labels, ids = read_labels(sheet, columns)
+    for check in checks:
+        check(sheet, columns, labels)
     values = _read_values(sheet, columns, labels)
     sheet.notes += [f"{role} from column {sheet.name(k)}" for role, k in columns.items()]
     sheet.notes += [f"column {sheet.name(k)} is ignored" for k in sheet.remaining(columns.values())]
-    if None not in ids:
-        numbers, n, names = worker_numbers(sheet, [number or 0 for number in ids], n, renumber)
-        topology = from_edges(zip(numbers[::2], numbers[1::2]), n, directed=directed, **values)
-        return dataclasses.replace(topology, names=tuple(map(str, names))) if names else topology
-    _check_names(sheet, labels, ids, header)
-    if n is not None and n != (count := len(set(labels))):
-        raise ValueError(f"n is {n}, and {sheet.path} names {count} workers. Set n={count}.")
-    return from_edges(zip(labels[::2], labels[1::2]), directed=directed, **values)
+    linked = set(labels)
+    isolated = [label for label in dict.fromkeys(map(notation.clean, workers)) if label not in linked]
+    if isolated:
+        sheet.notes.append(f"worker {isolated[0]!r:.40} has no edge")
+    all_ids = ids + [parse_id(label) for label in isolated]
+    if None not in all_ids:
+        numbers, n, names = worker_numbers(sheet, [number or 0 for number in all_ids], n, renumber)
+    else:
+        _check_names(sheet, labels, ids, header)
+        names = list(dict.fromkeys(labels + isolated))
+        if n is not None and n != len(names):
+            raise ValueError(f"n is {n}, and {sheet.path} names {len(names)} workers. Set n={len(names)}.")
+        number_of = {name: number for number, name in enumerate(names)}
+        numbers, n = [number_of[label] for label in labels], len(names)
+    ends = numbers[: len(labels)]
+    topology = from_edges(zip(ends[::2], ends[1::2]), n, directed=directed, **values)
+    return dataclasses.replace(topology, names=tuple(map(str, names))) if names else topology
 
 
 def _drop_marker(sheet: Sheet) -> None:

@@ -5,7 +5,7 @@ from pathlib import Path
 
 from graphs import delimited
 from graphs.delimited.decoding import OPENERS
-from graphs.io import notations
+from graphs.io import edge_checks, notations
 from graphs.io.edge_ends import names_ends
 from graphs.io.edge_list import read_edges
 from graphs.io.graph_formats import read_graph
@@ -38,7 +38,11 @@ def from_file(
     | .graphml, .gml | read by networkx; direction, labels, coordinates, `length` and `weight` are kept |
     | .npy, .npz, .mtx, .pt | a matrix (NumPy, SciPy, Matrix Market, PyTorch), see `from_adjacency` |
     | .csv, .tsv, .txt, .edges, .edgelist, also compressed | one edge a line, or a matrix |
-    | .dot, .gv, .adjlist | the edges of Graphviz's notation; a worker and its neighbours in each line |
+    | .dot, .gv | Graphviz's DOT, parsed by pydot; nodes, edges, `dir` and `weight` are kept |
+    | .adjlist | a worker and its neighbours in each line |
+
+    Text is accepted only if one format explains all its lines and columns. Otherwise `ValueError` names the first place that is
+    not explained, and the option that settles it. A matrix may have labels above its columns, before its rows, or both.
 
     A line of an edge list holds two workers and perhaps a length in km. Under a header, the columns source, target, length and
     weight (or from, to, km and the like) may stand anywhere, and others are ignored. If all labels are whole numbers, they are
@@ -76,16 +80,38 @@ def from_file(
         return read_stored_matrix(path, suffix)
     if suffix not in _TEXT:
         return read_graph(path, suffix, encoding)
-    if found := None if separator else notations.read(path, suffix, encoding):
-        sheet, directed = found.sheet, directed or found.directed
-        matrix, header = (False, False) if found.edges else (matrix, header)
-        sheet.rename(columns)
-    else:
+    found = None if separator else notations.read(path, suffix, encoding, columns)
+    if found is None:
         form = {"separator": separator, "decimal": decimal, "encoding": encoding}
-        sheet = delimited.read(path, names_ends, header=header, columns=columns, **form)
-    is_list = matrix is False or (columns is not None and not matrix)
-    topology = None if is_list else read_text_matrix(sheet, bool(matrix))
+        found = notations.Found(delimited.read(path, names_ends, header=header, columns=columns, **form), "table")
+        edge_checks.check_cut_text(found.sheet)
+    else:
+        found.sheet.rename(columns)
+    sheet, topology = found.sheet, None
+    if found.kind in (notations.DOT, notations.ARROWS, notations.NEIGHBOURS):
+        header = False
+    elif matrix or (matrix is None and columns is None):
+        topology = read_text_matrix(sheet, bool(matrix), header)
     if topology is None:
-        topology = read_edges(sheet, n, directed, renumber, header)
+        checks = _choose_checks(found.kind, directed, matrix, header) if columns is None else []
+        topology = read_edges(sheet, n, directed or found.directed, renumber, header, checks, found.workers)
     sheet.report()
     return topology
+
+
+def _choose_checks(kind: str, directed: bool, matrix: bool | None, header: bool | None) -> list[edge_checks.Check]:
+    """The checks of an edge list whose doubts neither the notation nor an option has settled."""
+    if kind == notations.DOT:
+        return []
+    if kind == notations.NEIGHBOURS:
+        return [edge_checks.check_labels]
+    checks: list[edge_checks.Check] = [edge_checks.check_labels, edge_checks.check_not_neighbours]
+    if kind == notations.ARROWS:
+        return checks
+    if matrix is None:
+        checks.insert(0, edge_checks.check_not_matrix)
+    if header is None:
+        checks.append(edge_checks.check_no_header)
+    if not directed:
+        checks.append(edge_checks.check_undirected)
+    return [*checks, edge_checks.check_no_index, edge_checks.check_titles]

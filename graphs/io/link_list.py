@@ -7,9 +7,10 @@ from typing import NamedTuple
 
 import numpy as np
 
-from graphs.delimited import Sheet, notation
+from graphs.delimited import Sheet, fold, notation
 from graphs.delimited.units import RATE, TIME, Dimension, parse_name
-from graphs.io.edge_ends import ENDS, locate_ends, names_other_thing, read_labels, worker_numbers
+from graphs.io.edge_ends import ENDS, locate_ends, names_ends, names_other_thing, read_labels, worker_numbers
+from graphs.io.matrix_files import find_square
 
 
 class _Role(NamedTuple):
@@ -22,6 +23,8 @@ class _Role(NamedTuple):
 
 
 _ROUND_TRIP = re.compile(r"(?i)rtt|round.?trip|(?<![a-z])ping")
+# Names that may stand for a latency or a bandwidth, but mean something else if another column does.
+_VAGUE = re.compile(r"(?!timestamp).*(time|cost|weight|latency|delay|bandwidth).*|w")
 _LATENCY = ("(latency|delay).*|seconds", ".*(latency|delay).*|owd.*", "(.*(rtt|roundtrip)|ping).*")
 _BANDWIDTH = ("(bandwidth|bw|rate|capacity|throughput|speed).*", ".*(bandwidth|throughput|(bit|data)rate).*")
 _ROLES = {
@@ -31,17 +34,33 @@ _ROLES = {
 
 
 def read_links(
-    sheet: Sheet, n: int | None, renumber: bool, names: Sequence[str] | None
+    sheet: Sheet, n: int | None, renumber: bool, names: Sequence[str] | None, bandwidth: float | None = None
 ) -> tuple[list[tuple[int, int, float, float]], int]:
     """(source, target, seconds, bytes per second) of each row, and the number of workers. See `graphs.links.table`."""
+    _refuse_matrix(sheet)
     columns, guessed = _locate(sheet)
-    if missing := [role for role in (*ENDS, *_ROLES) if role not in columns]:
+    if missing := [role for role in (*ENDS, "latency") if role not in columns]:
         raise ValueError(
             f"{sheet.where(0)} is no link, as none of its {sheet.width} columns is known to be the {missing[0]}. A link is "
             "source, target, latency, bandwidth, as 0,1,0.02,1e6. Name the columns in a header or by the option columns, or set "
             "separator."
         )
-    seconds, rates = (_read_quantity(sheet, role, columns[role], role in guessed) for role in _ROLES)
+    if bandwidth is None and "bandwidth" not in columns:
+        raise ValueError(
+            f"{sheet.where(0)} is no link, as none of its {sheet.width} columns is known to be the bandwidth. Name it in a "
+            "header or by the option columns, or give all links the same bytes per second by the option bandwidth."
+        )
+    if bandwidth is not None and "bandwidth" in columns and "bandwidth" not in guessed:
+        raise ValueError(
+            f"bandwidth is {bandwidth:g}, and column {sheet.name(columns['bandwidth'])} of {sheet.path} holds bandwidths, too. "
+            "The option is for files without them. Leave it out, or rename the column by the option columns."
+        )
+    seconds = _read_quantity(sheet, "latency", columns["latency"], "latency" in guessed)
+    if bandwidth is None:
+        rates = _read_quantity(sheet, "bandwidth", columns["bandwidth"], "bandwidth" in guessed)
+    else:
+        columns.pop("bandwidth", None)
+        rates = np.full_like(seconds, bandwidth)
     if _ROUND_TRIP.search(sheet.name(columns["latency"])):
         sheet.notes.append("the latency is half of the round trip")
         seconds = seconds / 2
@@ -53,13 +72,51 @@ def read_links(
             f"{sheet.where(int(wrong.argmax()))} is no link. Workers are whole numbers from 0, the latency is at least 0, and "
             "the bandwidth above 0. Correct the line."
         )
-    sheet.notes += [f"{role} from column {sheet.name(columns[role])}" for role in (*ENDS, *_ROLES)]
+    sheet.notes += [f"{role} from column {sheet.name(columns[role])}" for role in (*ENDS, *_ROLES) if role in columns]
     ids, n, _ = worker_numbers(sheet, [int(end) for end in ends.flat], n, renumber)
-    return list(zip(ids[::2], ids[1::2], seconds.tolist(), rates.tolist())), n
+    links = list(zip(ids[::2], ids[1::2], seconds.tolist(), rates.tolist()))
+    _warn_of_repeats(sheet, links)
+    return links, n
+
+
+def _refuse_matrix(sheet: Sheet) -> None:
+    """Refuse a square table of hosts, in which measured latencies are often published."""
+    square = find_square(sheet)
+    if square is None or (len(square.columns) < 3 and not square.has_equal_labels):
+        return
+    if not square.has_equal_labels:
+        cells = [square.body.column(k) for k in square.columns]
+        is_hollow = all(not notation.parse(cells[k][k]) or notation.is_missing(cells[k][k]) for k in range(len(cells)))
+        if not is_hollow or any(map(notation.is_word, cells[0])) or names_ends(sheet.names, []):
+            return
+    header = "0" if square.column_labels else "None"
+    options = f"header={header}, index_col={0 if square.row_labels else None}"
+    raise ValueError(
+        f"{sheet.where(0)} starts a matrix of {len(square.columns)} hosts. A file of links has one link in each line. Convert "
+        f"it, as by t = pandas.read_csv(path, {options}); t.set_axis(t.index, axis=1).stack().dropna().to_csv('links.csv', "
+        "header=False). Then set columns=[source,target,latency_ms], or rtt_ms for round trips, and the option bandwidth."
+    )
+
+
+def _warn_of_repeats(sheet: Sheet, links: list[tuple[int, int, float, float]]) -> None:
+    """Warn if the lines of one link differ, as only the last one counts."""
+    rows: dict[tuple[int, int], list[int]] = {}
+    for row, (source, target, _, _) in enumerate(links):
+        rows.setdefault((source, target), []).append(row)
+    repeated = [own for own in rows.values() if len({links[row] for row in own}) > 1]
+    if repeated:
+        first, last = repeated[0][0], repeated[0][-1]
+        median = np.median([links[row][2:] for row in repeated[0]], axis=0)
+        sheet.warn(
+            f"line {sheet.lines[last]}",
+            f"the link of line {sheet.lines[first]} is repeated with other values (such links: {len(repeated)}). The last line "
+            f"counts: {links[last][2]:g} s and {links[last][3]:g} B/s, where the median is {median[0]:g} s and {median[1]:g} "
+            "B/s. Keep one line for each link.",
+        )
 
 
 def _locate(sheet: Sheet) -> tuple[dict[str, int], list[str]]:
-    """The column of each role, by its name or else its unit; and the roles for which only the position speaks."""
+    """The column of each role, by its name or else its unit; and the roles whose column is a guess."""
     in_order = dict(zip((*ENDS, *_ROLES), sheet.remaining())) if len(sheet.remaining()) <= 4 else {}
     columns = sheet.locate(ENDS) if sheet.named else {end: in_order[end] for end in ENDS if end in in_order}
     relevant = dataclasses.replace(sheet, names=["other" if names_other_thing(name) else name for name in sheet.names])
@@ -73,8 +130,18 @@ def _locate(sheet: Sheet) -> tuple[dict[str, int], list[str]]:
         unplaced = [role for role in _ROLES if role not in columns and in_order]
         return columns | dict(zip(unplaced, _candidates(sheet, columns))), []
     columns |= locate_ends(sheet, [k for role, k in columns.items() if role in _ROLES], 4)
-    guessed = [role for role in _ROLES if role not in columns and in_order.get(role) in _candidates(sheet, columns)]
-    return columns | {role: in_order[role] for role in guessed}, guessed
+    guessed = {}
+    for role in (role for role in _ROLES if role not in columns):
+        free = sheet.remaining(columns.values())
+        by_name = [
+            k for k in free if re.fullmatch(_ROLES[role].names[0], fold(sheet.name(k)))
+        ]  # such as latency_per_hop
+        k = in_order.get(role)
+        if len(by_name) == 1:
+            guessed[role] = by_name[0]
+        elif k in free and (k in _candidates(sheet, columns) or _VAGUE.fullmatch(fold(sheet.name(k)))):
+            guessed[role] = k
+    return columns | guessed, list(guessed)
 
 
 def _candidates(sheet: Sheet, columns: dict[str, int]) -> list[int]:
@@ -85,12 +152,12 @@ def _read_quantity(sheet: Sheet, role: str, k: int, guessed: bool) -> np.ndarray
     """Seconds or bytes per second. A column without a unit gets a warning if its name or its values are in doubt."""
     units, _, (low, high), example = _ROLES[role]
     values = sheet.quantity(k, role, units)
-    if sheet.unit(k, units) or not sheet.named:
+    if sheet.unit(k, units):
         return values
     name, place = sheet.name(k), f"line {sheet.header_line or sheet.lines[0]}"
     finite = values[np.isfinite(values) & (values > 0)]
     typical = float(np.median(finite)) if len(finite) else low
-    unknown, usual = parse_name(name, units).unknown, low <= typical < high
+    unknown, usual = parse_name(name, units).unknown if sheet.named else [], low <= typical < high
     remedy = f"Give it a name such as {example}, in the header or by the option columns"
     # "mb" may be megabits or megabytes, but certainly not the base unit.
     if not usual and (ambiguous := [word for word in unknown if units.get(word.upper())]):

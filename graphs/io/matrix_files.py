@@ -2,16 +2,17 @@
 
 import dataclasses
 import pickle
+import re
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 from zipfile import BadZipFile
 
 import numpy as np
 import torch
 
-from graphs.delimited import Sheet, notation
+from graphs.delimited import Sheet, fold, notation
 from graphs.io.convert import from_adjacency
-from graphs.io.edge_ends import names_ends
+from graphs.io.edge_ends import names_ends, parse_id
 from graphs.limits import check_memory, check_messages
 from graphs.numbers import worker_count
 from graphs.topology import Topology
@@ -19,37 +20,156 @@ from graphs.topology import Topology
 STORED = (".npy", ".npz", ".mtx", ".pt")
 
 
-def read_text_matrix(sheet: Sheet, certain: bool) -> Topology | None:
-    """The topology of a square table of numbers, with or without labels; None if the sheet is a list."""
+class Square(NamedTuple):
+    """A table that is square without its labels.
+
+    Attributes:
+        body: the sheet below the labels of the columns.
+        row_labels, column_labels: empty if there are none.
+    """
+
+    body: Sheet
+    row_labels: list[str]
+    column_labels: list[str]
+
+    @property
+    def columns(self) -> list[int]:
+        """The columns of the body that hold entries, in the order of the rows if the labels tell it."""
+        if self.has_equal_labels:
+            position = {label: k for k, label in enumerate(self.column_labels, 1)}
+            return [position[label] for label in self.row_labels]
+        if self.has_similar_labels:
+            position = {_simplify(label): k for k, label in enumerate(self.column_labels, 1)}
+            return [position[_simplify(label)] for label in self.row_labels]
+        return list(range(bool(self.row_labels), self.body.width))
+
+    @property
+    def has_equal_labels(self) -> bool:
+        """Whether rows and columns have the same labels."""
+        return bool(self.row_labels) and sorted(self.row_labels) == sorted(self.column_labels)
+
+    @property
+    def has_similar_labels(self) -> bool:
+        """Whether they are the same but for what R and pandas change, as in X1, V1 or 1.0 for 1, or New.York."""
+        rows = set(map(_simplify, self.row_labels))
+        return len(rows) == len(self.body.lines) and rows == set(map(_simplify, self.column_labels))
+
+
+def find_square(sheet: Sheet, header: bool | None = None) -> Square | None:
+    """The sheet as a square table with labels above its columns, before its rows, both or neither; None if it is not square."""
+    if not sheet.names and header is None and (names := _find_numeric_header(sheet)):
+        sheet = dataclasses.replace(sheet, names=names, header_line=sheet.lines[0])
+        sheet.drop_first_row()
     rows, names = len(sheet.lines), [name.strip() for name in sheet.names]
-    labelled = rows > 0 and sheet.width == rows + 1 and sorted(sheet.column(0)) == sorted(names[1:])
-    counted = rows == sheet.width + 1 > 4 and all(sheet.column(k)[0] == str(k) for k in range(sheet.width))
-    square = rows - counted == sheet.width - labelled > 0
-    if certain and not square:
-        raise ValueError(
-            f"{sheet.path} has {rows} rows and {sheet.width} columns. A matrix is square. Check it, or set header."
-        )
-    certain = certain or labelled
-    if not square or (not certain and (names_ends(names, []) or any(map(notation.is_word, sheet.column(0))))):
+    if rows and sheet.width == rows:
+        return Square(sheet, [], names)
+    if rows and sheet.width == rows + 1 and len(set(sheet.column(0))) == rows:
+        return Square(sheet, sheet.column(0), names[1:])
+    return None
+
+
+def _find_numeric_header(sheet: Sheet) -> list[str] | None:
+    """The first row if it labels the columns of a square table with numbers, which the reader of tables takes for data."""
+    rows = len(sheet.lines) - 1
+    if rows < 2 or sheet.width not in (rows, rows + 1):
         return None
-    if not certain and rows < 4 and any(not notation.is_number(c) for k in range(rows) for c in sheet.column(k)):
+    first = [sheet.cell(k, 0) for k in range(sheet.width)]
+    if sheet.width == rows:
+        are_ids = len(set(first)) == rows and all(cell.isdecimal() for cell in first)
+        return first if are_ids and rows > 3 else None
+    labels = sorted(sheet.column(0)[1:])
+    if not first[-1] and sorted(first[:-1]) == labels:  # without a cell above the labels of the rows
+        return ["", *first[:-1]]
+    has_corner = not first[0] or (rows > 2 and notation.is_word(first[0]))
+    return first if has_corner and (sorted(first[1:]) == labels or _counts(first[1:])) else None
+
+
+def _simplify(label: str) -> str:
+    number = parse_id(re.sub(r"^[XV](?=\d)", "", label))
+    return fold(label) if number is None else str(number)
+
+
+def _counts(labels: list[str]) -> bool:
+    """Whether the labels count from 0 or 1, perhaps behind a common word, as in V1, V2 or [1,], [2,]."""
+    numbers = [parse_id(label) for label in labels]
+    if None in numbers and len({re.sub(r"\d+", "#", label, count=1) for label in labels}) == 1:
+        numbers = [parse_id(re.sub(r"\D", "", label)) for label in labels]
+    return bool(labels) and numbers in (list(range(len(labels))), list(range(1, len(labels) + 1)))
+
+
+def read_text_matrix(sheet: Sheet, certain: bool, header: bool | None = None) -> Topology | None:
+    """The topology of a square table of numbers, with or without labels; None if the sheet is a list.
+
+    `certain` says that the user has asked for a matrix, and `header` is the option of `from_file`.
+    """
+    square = find_square(sheet, header)
+    if square is None:
+        if certain:
+            raise ValueError(
+                f"{sheet.path} has {len(sheet.lines)} rows and {sheet.width} columns. A matrix is square. Check it, or set "
+                "header."
+            )
         return None
-    order = [names.index(label, 1) for label in sheet.column(0)] if labelled else range(sheet.width)
-    A = np.stack([sheet.quantity(k, "entry") for k in order], 1)[int(counted) :]
-    if not certain and (A[:, :2] == A[:, :2].round()).all():  # fractions are no workers
-        hollow, weights = not A.diagonal().any(), bool(((A >= 0) & (A <= 1)).all())
-        if len(A) < 4:  # as a list it would have loops or repeated edges
-            edges = {tuple(row[:2]) for row in A.tolist() if set(row[:2]) == {0, 1}}
-            if (weights and len(edges) < len(A)) or (len(A) == 3 and hollow and (A == A.T).all()):
-                raise ValueError(
-                    f"{sheet.where(0)} may start a matrix of {len(A)} workers or an edge list. Set matrix=True or matrix=False."
-                )
-        if len(A) < 4 or not (hollow or weights or (A == A.T).all()):
-            return None
+    certain = certain or square.has_equal_labels or (square.has_similar_labels and len(square.row_labels) > 3)
+    if not certain and not _may_be_matrix(square):
+        return None
+    A = np.stack([square.body.quantity(k, "entry") for k in square.columns], 1)
+    if not certain and not _is_matrix(square, A):
+        return None
     sheet.notes.append("a matrix")
-    names = [names[k] for k in order if names]
+    has_row_names = square.row_labels and (square.has_similar_labels or not _counts(square.row_labels))
+    names = square.row_labels if has_row_names else square.column_labels or square.row_labels
     topology = from_adjacency(A)
     return topology if names in ([], [*map(str, range(len(A)))]) else dataclasses.replace(topology, names=tuple(names))
+
+
+def _may_be_matrix(square: Square) -> bool:
+    """Whether labels and cells allow a matrix: the header names no ends of edges, and the entries start with numbers."""
+    body, names, columns = square.body, square.column_labels, square.columns
+    if square.row_labels and len(columns) < 3:  # two edges with lengths
+        return False
+    is_series = len(names) > 2 and (_counts(names) or all(len(name) == 1 for name in names) and len(names) > 3)
+    if names_ends([name.strip() for name in body.names if name.strip()], []) and not is_series:
+        return False
+    if len(columns) < 4 or square.row_labels:
+        return all(notation.is_number(cell) for k in columns[:4] for cell in body.column(k))
+    return not any(map(notation.is_word, body.column(columns[0])))
+
+
+def _is_matrix(square: Square, A: np.ndarray) -> bool:
+    """Whether the entries are those of a matrix rather than of edges. Raises `ValueError` if they may be both."""
+    where = square.body.where(0)
+    hollow, symmetric, weights = not A.diagonal().any(), bool((A == A.T).all()), bool(((A >= 0) & (A <= 1)).all())
+    has_fractions = bool((A[:, :2] != A[:, :2].round()).any())  # which are no workers
+    if square.row_labels:
+        if not (hollow or symmetric or weights or (has_fractions and not square.body.named)):
+            return False
+        rows_count, columns_count = _counts(square.row_labels), _counts(square.column_labels)
+        are_ids = all(map(notation.is_number, square.row_labels))
+        if not (
+            rows_count or square.has_similar_labels or (not are_ids and (columns_count or not square.column_labels))
+        ):
+            raise ValueError(
+                f"{where}: the label {square.row_labels[0]!r:.40} of the row is not that of a column. Give rows and columns the "
+                "same labels, or set matrix=True to match them by their order. For an edge list, set matrix=False."
+            )
+        return True
+    if has_fractions:
+        return True
+    if len(A) < 4:  # as a list it would have loops or repeated edges
+        edges = {tuple(row[:2]) for row in A.tolist() if set(row[:2]) == {0, 1}}
+        has_loop = len(A) == 3 and bool((A[:, 0] == A[:, 1]).any())
+        if (weights and len(edges) < len(A)) or (len(A) == 3 and hollow and (symmetric or has_loop)):
+            raise ValueError(
+                f"{where} may start a matrix of {len(A)} workers or an edge list. Set matrix=True or matrix=False."
+            )
+        return False
+    counts = np.arange(len(A))
+    if not square.column_labels and (A[0] == counts).all() and (A[:, 0] == counts).all() and A[1:, 1:].max() <= 1:
+        raise ValueError(
+            f"{where} may hold the labels of the columns or the first row. Set header=True or matrix=True."
+        )
+    return hollow or weights or symmetric
 
 
 def read_stored_matrix(path: Path, suffix: str) -> Topology:

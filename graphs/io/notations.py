@@ -1,4 +1,7 @@
-"""Graphs in text that is no table: arrows and DOT, Python's lists of pairs, lists of neighbours, matrices of fractions."""
+"""Graphs in text that is no table: DOT, arrows, Python's lists of pairs, lists of neighbours, matrices of fractions.
+
+The first lines of a file choose the notation. Its reader then accounts for all text, or refuses the file.
+"""
 
 import re
 from collections.abc import Iterator, Sequence
@@ -8,8 +11,10 @@ from typing import NamedTuple
 
 from graphs.delimited import Sheet, decode
 from graphs.delimited.layout import HEAD
+from graphs.io import dot, neighbour_lists
+from graphs.io.edge_ends import parse_id
+from graphs.io.neighbour_lists import Lines
 
-Lines = Sequence[tuple[int, str]]  # each with its number
 Rows = list[tuple[int, list[str]]]
 
 _NUMBER = r"[+-]?(?:\d+\.?\d*|\.\d+)(?:[eE][+-]?\d+)?"
@@ -21,40 +26,109 @@ _CHAIN = re.compile(
     rf"(?P<chain>(?:{_NAME})(?:[\s,]*(?:{_ARROW})[\s,]*(?:{_NAME}))+)"
     rf"(?:[\s,:]+(?P<value>{_NUMBER})|\s*\[(?P<attributes>.*)\])?"
 )
-_DOT = re.compile(r"(/\*.*?\*/\s*)?(strict\s+)?(di)?graph(\s+(\w+|\"[^\"]*\"))?\s*\{", re.IGNORECASE | re.DOTALL)
-_NO_EDGE = re.compile(rf"(?:{_NAME})\s*(?:\[.*\]|=.*)?", re.DOTALL)  # DOT's nodes and settings
+_DRAWING_SETTING = re.compile(rf"^[ \t]*(?:(?:node|graph) *\[[^\]\n]*\]|\w+ *= *(?:{_QUOTED}|[\w.]+))", re.MULTILINE)
 
 
 class Found(NamedTuple):
-    """The rows of a file; whether they are certainly edges, not a matrix; and whether the file gives them a direction."""
+    """What a notation says.
+
+    Attributes:
+        sheet: a row for each edge, or the rows of a matrix.
+        kind: the name of the notation.
+        directed: whether a row stands for one direction.
+        workers: the labels that the file declares, with or without edges.
+    """
 
     sheet: Sheet
-    edges: bool
-    directed: bool
+    kind: str
+    directed: bool = False
+    workers: Sequence[str] = ()
 
 
-def read(path: Path, suffix: str, encoding: str | None) -> Found | None:
-    """A file in one of these notations; None for delimited text."""
+class _Edge(NamedTuple):
+    line: int
+    cells: list[str]  # source, target and perhaps a value
+    one_way: bool = False
+    attributes: str = ""
+
+
+DOT, ARROWS, NEIGHBOURS, BRACKETS, FRACTIONS = "DOT", "arrows", "lists of neighbours", "lists in brackets", "fractions"
+
+
+def read(path: Path, suffix: str, encoding: str | None, columns: Sequence[str] | None = None) -> Found | None:
+    """A file in one of these notations; None for delimited text. Three `columns` or more rule out bare lists of neighbours."""
     text = decode(path, encoding)[0]
-    head, directed, attributes = _content(text.split("\n", HEAD)[:HEAD]), False, {}
+    if (body := dot.find_body(text)) is not None:
+        return _read_dot(path, text, body)
+    first_lines = text.split("\n", HEAD)
+    head = _content(first_lines[:HEAD])
     if not head:
         return None
-    if _DOT.match("\n".join(line for _, line in head)) or suffix in (".dot", ".gv"):
-        kind, (rows, directed, attributes) = "DOT", _arrows(path, _statements(text))
-    elif 2 * sum(bool(_CHAIN.match(_spaced(line))) for _, line in head) > len(head):
-        kind, (rows, directed, attributes) = "arrows", _arrows(path, _statements(text, dot=False))
-    elif all(line[0] in "([])" for _, line in head) and (rows := _bracketed(_content(text.split("\n")))):
-        kind = "lists in brackets"
-    elif suffix == ".adjlist" or _are_neighbours(head):
-        kind, rows = "lists of neighbours", list(_neighbours(_content(text.split("\n"))))
-    elif rows := _fractions(head, text):
-        kind = "fractions"
-    else:
-        return None
+    if suffix in (".dot", ".gv") or 2 * sum(bool(_CHAIN.match(_spaced(line))) for _, line in head) > len(head):
+        return _from_edges(path, ARROWS, _without_heading(_arrows(path, text)))
+    if all(line[0] in "([])" for _, line in head) and (rows := _bracketed(path, _content(text.split("\n")))):
+        return Found(_to_sheet(path, BRACKETS, rows), BRACKETS)
+    from_networkx = neighbour_lists.is_from_networkx(text)
+    if suffix == ".adjlist" or from_networkx or neighbour_lists.have_colons(head):
+        return _read_neighbours(path, _content(text.split("\n")), from_networkx)
+    if len(columns or ()) < 3 and neighbour_lists.are_mutual(head, is_whole_file=len(first_lines) <= HEAD):
+        lines = _content(text.split("\n"))
+        if neighbour_lists.are_mutual(lines, is_whole_file=True):
+            return _read_neighbours(path, lines, from_networkx)
+    if rows := _fractions(head, text):
+        return Found(_to_sheet(path, FRACTIONS, rows), FRACTIONS)
+    return None
+
+
+def _to_sheet(path: Path, kind: str, rows: Rows) -> Sheet:
     packed = ["\0".join(column) for column in zip_longest(*(row for _, row in rows), fillvalue="")]
-    lines = [number for number, _ in rows]
-    sheet = Sheet(path, decimal=".", lines=lines, packed=packed, notes=[kind], attributes=attributes)
-    return Found(sheet, kind not in ("lists in brackets", "fractions"), directed)
+    return Sheet(path, decimal=".", lines=[number for number, _ in rows], packed=packed, notes=[kind])
+
+
+def _from_edges(path: Path, kind: str, edges: list[_Edge], workers: Sequence[str] = ()) -> Found:
+    """A row for each edge. If some edge has one direction, the others get a second row for their reverse."""
+    directed = any(edge.one_way for edge in edges)
+    if directed:
+        edges = edges + [edge._replace(cells=edge.cells[1::-1] + edge.cells[2:]) for edge in edges if not edge.one_way]
+    sheet = _to_sheet(path, kind, [(edge.line, edge.cells) for edge in edges])
+    sheet.attributes = {row: edge.attributes for row, edge in enumerate(edges) if edge.attributes}
+    return Found(sheet, kind, directed, workers)
+
+
+def _read_dot(path: Path, text: str, body: int) -> Found:
+    try:
+        nodes, drawn = dot.read(path, text)
+    except dot.NotDotError as error:
+        # Arrows between the braces may use what DOT forbids: <->, or both -- and ->.
+        try:
+            inside = "\n" * text.count("\n", 0, body) + text[body:].rstrip().removesuffix(";").removesuffix("}")
+            return _from_edges(path, ARROWS, _arrows(path, _DRAWING_SETTING.sub("", inside)))
+        except ValueError:
+            raise error from None
+    edges = [
+        _Edge(edge.line, [edge.source, edge.target], edge.one_way, f"weight={edge.attributes.get('weight')}")
+        for edge in drawn
+    ]
+    return _from_edges(path, DOT, edges, nodes)
+
+
+def _read_neighbours(path: Path, lines: Lines, from_networkx: bool) -> Found:
+    entries = neighbour_lists.read(path, lines, from_networkx)
+    if not from_networkx and _is_heading([[entry.worker, *entry.neighbours] for entry in entries]):
+        entries = entries[1:]
+    edges = [_Edge(entry.line, [entry.worker, other]) for entry in entries for other in entry.neighbours]
+    return _from_edges(path, NEIGHBOURS, edges, [entry.worker for entry in entries])
+
+
+def _is_heading(rows: Sequence[list[str]]) -> bool:
+    """Whether the first row has only words, and all others only the numbers of workers."""
+    if len(rows) < 3 or any(parse_id(label) is not None for label in rows[0]):
+        return False
+    return all(parse_id(label) is not None for row in rows[1:] for label in row)
+
+
+def _without_heading(edges: list[_Edge]) -> list[_Edge]:
+    return edges[1:] if _is_heading([edge.cells[:2] for edge in edges]) else edges
 
 
 def _content(lines: Sequence[str]) -> Lines:
@@ -67,74 +141,71 @@ def _spaced(line: str) -> str:
     return re.sub(r"^(\d+)[-–](\d+)$", r"\1 -- \2", line)
 
 
-def _statements(text: str, dot: bool = True) -> Iterator[tuple[int, str]]:
-    """The statements between semicolons and line ends. Of DOT, only those that may be edges."""
-    if dot:
-        text = re.sub(r"/\*.*?\*/", lambda found: "\n" * found[0].count("\n"), text, flags=re.DOTALL)
-        text = re.sub(  # attributes on one line, and the lines after them keep their numbers
-            rf'\[(?:{_QUOTED}|[^"\]])*+\]',
-            lambda found: found[0].replace("\n", " ") + "\n" * found[0].count("\n"),
-            text,
-        )
+def _statements(text: str) -> Iterator[tuple[int, str]]:
+    """The statements between semicolons and line ends."""
     for number, line in _content(text.split("\n")):
-        line = re.sub(r"(?i)\b(?:strict\s+)?(?:di|sub)?graph\b[^{\[;]*(?:\{|$)|^\{$|\}\s*$", ";", line) if dot else line
         for statement in re.findall(rf'(?:{_QUOTED}|\[[^\]]*\]|[^;"\[]|["\[])+', line):
-            statement = _spaced(statement.strip().removesuffix(","))
-            if statement and not (dot and _NO_EDGE.fullmatch(statement) and not _CHAIN.fullmatch(statement)):
+            if statement := _spaced(statement.strip().removesuffix(",")):
                 yield number, statement
 
 
-def _arrows(path: Path, statements: Iterator[tuple[int, str]]) -> tuple[Rows, bool, dict[int, str]]:
-    """A row for each edge, whether some arrow has one direction, and the attributes […] by row."""
-    edges: list[tuple[int, list[str], bool, str]] = []
-    for number, statement in statements:
+def _arrows(path: Path, text: str) -> list[_Edge]:
+    """The edges of statements such as a -- b, or a -> b -> c [weight=2]."""
+    edges = []
+    for number, statement in _statements(text):
         if not (found := _CHAIN.fullmatch(statement)):
             raise ValueError(
                 f"{path}, line {number}: {statement!r:.60} is no edge. In this file an edge is written a -- b or a -> b. "
-                "Correct the line, or put # before it."
+                "Correct the line, or put # before it. A DOT file starts with graph { or digraph {."
             )
         parts = re.findall(rf"{_ARROW}|{_NAME}", found["chain"])
         for a, arrow, b in zip(parts[::2], parts[1::2], parts[2::2]):
             back, forth = arrow[0] in "<←↔", arrow[-1] in ">→↔"
-            ends = [end.strip('"') for end in ((b, a) if back and not forth else (a, b))]
-            edges.append(
-                (number, ends + [found["value"]] * bool(found["value"]), back != forth, found["attributes"] or "")
-            )
-    if directed := any(one_way for _, _, one_way, _ in edges):
-        edges += [(number, [b, a, *rest], True, text) for number, (a, b, *rest), one_way, text in edges if not one_way]
-    return [edge[:2] for edge in edges], directed, {row: edge[3] for row, edge in enumerate(edges) if edge[3]}
+            cells = [end.strip('"') for end in ((b, a) if back and not forth else (a, b))]
+            if found["value"]:
+                cells.append(found["value"])
+            edges.append(_Edge(number, cells, back != forth, found["attributes"] or ""))
+    return edges
 
 
-def _bracketed(lines: Lines) -> Rows:
-    """The innermost lists of text such as [(0, 1), (1, 2)]; no rows if there is anything else."""
-    rows, number, text = [], 0, "\n".join(line for _, line in lines)
-    for found in re.finditer(r"[(\[]([^()\[\]]+)[)\]]|(\n)|[^\s,;()\[\]]", text):
-        if not (found[1] or found[2]):
-            return []
+def _bracketed(path: Path, lines: Lines) -> Rows:
+    """The innermost lists of text such as [(0, 1), (1, 2)]; no rows if there is other text between them."""
+    rows: Rows = []
+    outer_lists, depth, row = 0, 0, 0
+    text = "\n".join(line for _, line in lines)
+    for found in re.finditer(r"[(\[]([^()\[\]]*)[)\]]|[^ \t,;]", text):
         if found[1]:
             cells = re.findall(r""""([^"]*)"|'([^']*)'|([^\s,]+)""", found[1])
-            rows.append((lines[number][0], ["".join(cell) for cell in cells]))
-        number += found[0].count("\n")
+            rows.append((lines[row][0], ["".join(cell) for cell in cells]))
+        elif found[0] in ("(", "["):
+            depth, outer_lists = depth + 1, outer_lists + 1
+        elif found[0] in (")", "]"):
+            depth -= 1
+        elif not found[0].isspace():
+            return []
+        row += found[0].count("\n")
+    if depth:
+        raise ValueError(
+            f"{path}, line {lines[-1][0]}: the brackets do not match. The file may be incomplete. Correct it."
+        )
+    is_one_list = outer_lists == 1
+    is_one_per_line = outer_lists == 0 and len({number for number, _ in rows}) in (1, len(rows))
+    if not (is_one_list or is_one_per_line):
+        _refuse_tuples_as_names(path, rows)
     return rows
 
 
-def _are_neighbours(lines: Lines) -> bool:
-    """Whether each line is a worker and its neighbours: after a colon, or such that every neighbour names the worker, too."""
-    if all(re.match(r"[^\s,;:]+ ?:(\s|$)", line) for _, line in lines):
-        return True
-    rows = [re.split(r"[\s,;]+", line) for _, line in lines]
-    if len({row[0] for row in rows}) < len(rows) or max(map(len, rows)) < 3:
-        return False
-    known = {row[0]: row[1:] for row in rows}
-    back = [row[0] in known[other] and other != row[0] for row in rows for other in row[1:] if other in known]
-    complete = len(back) == sum(map(len, known.values()))
-    return all(back) and (complete or len(back) > HEAD)  # of a long file, only the first lines are known
-
-
-def _neighbours(lines: Lines) -> Iterator[tuple[int, list[str]]]:
-    for number, line in lines:
-        worker, *others = re.findall(r"""[^\s,;:\[\]{}"']+""", line) or [""]
-        yield from ((number, [worker, other]) for other in others)
+def _refuse_tuples_as_names(path: Path, rows: Rows) -> None:
+    """Tuples that stand in groups may be edges, or the names of workers in a grid. Only names recur, or repeat a number."""
+    seen = set()
+    for number, cells in rows:
+        if tuple(cells) in seen or len(set(cells[:2])) == 1:
+            raise ValueError(
+                f"{path}, line {number}: ({', '.join(cells):.40}) is no edge, but seems to be the name of a worker. Put such "
+                "names in quotes, set separator if it differs from the marks in them, or number the workers, as "
+                "networkx.convert_node_labels_to_integers does."
+            )
+        seen.add(tuple(cells))
 
 
 def _fractions(head: Lines, text: str) -> Rows:

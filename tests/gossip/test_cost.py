@@ -323,11 +323,11 @@ def test_local_steps_add_up():
 
 
 def test_w_along_no_link_is_refused(tmp_path):
-    (tmp_path / "links.csv").write_text("0 1 0.1 10\n")
+    (tmp_path / "links.csv").write_text("0 1 0.1 1e6\n")
     links = gossip.links.table(tmp_path / "links.csv", n=3)
     with pytest.raises(ValueError, match="worker 2 sends to 0"):
         Timeline(Cost(FREE, links), 3).round(0, graphs.metropolis(graphs.ring(3)), Sent(1.0))
-    (tmp_path / "wrong.csv").write_text("0 3 0.1 10\n")
+    (tmp_path / "wrong.csv").write_text("0 3 0.1 1e6\n")
     with pytest.raises(ValueError, match="line 1"):
         gossip.links.table(tmp_path / "wrong.csv", n=3)
 
@@ -395,7 +395,7 @@ def test_latencies_follow_the_kilometres():
 def test_every_cost_of_the_configuration_can_be_made(name, tmp_path):
     more = {"file": f"cost.path={tmp_path / 'c.yaml'}", "links": f"cost.links.path={tmp_path / 'l.csv'}"}.get(name)
     (tmp_path / "c.yaml").write_text(COST_FILE)
-    (tmp_path / "l.csv").write_text("0 1 0.1 10\n")
+    (tmp_path / "l.csv").write_text("0 1 0.1 1e6\n")
     settings = config(f"cost={name}", "topology=arpanet", *([more] if more else []))
     assert settings["cost"] == {} if name == "none" else isinstance(instantiate(settings["cost"]), Cost)
 

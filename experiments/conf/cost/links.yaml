@@ -8,6 +8,7 @@ links:
   path: ???
   n: ${n}
   nic: .inf        # bytes per second of each host's card
+  bandwidth: null  # bytes per second of every link, for a file that has only latencies
   both_ways: true  # a line stands for both directions, unless the other has a line of its own
   renumber: false  # number the ids from 0; also done if the file has exactly n
   separator: null  # null: found from the file; or comma, semicolon, tab, space

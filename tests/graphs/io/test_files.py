@@ -16,15 +16,6 @@ from tests.support import forms
 TOWNS = ["Malmö", "San José", "Paris, TX", "L'Aquila", "Ulm", "NA", "Graz", "Pisa"]
 
 
-@pytest.fixture
-def file(tmp_path):
-    def write(text, name="f.csv"):
-        (tmp_path / name).write_text(text, encoding="utf-8")
-        return tmp_path / name
-
-    return write
-
-
 def test_an_edge_list_in_a_random_form_reads_back(tmp_path):
     for seed in range(300):
         random = Random(seed)
@@ -97,8 +88,8 @@ def test_ids_with_gaps_are_renumbered_or_warned_of(file):
         assert graphs.from_file(file("10 30\n30 20\n"), n=3).names == ("10", "20", "30")
     assert "ids 10 to 30 are workers 0 to 2" in reports[0]
     with pytest.warns(UserWarning, match="Workers count from 0"):
-        graphs.links.table(file("1 2 0.5 10\n"))
-    assert graphs.links.table(file("1 2 0.5 10\n"), n=2).message(0, 1, 10) == 1.5
+        graphs.links.table(file("1 2 0.5 1e6\n"))
+    assert graphs.links.table(file("1 2 0.5 1e6\n"), n=2).message(0, 1, 1e6) == 1.5
 
 
 @pytest.mark.parametrize(
@@ -152,7 +143,7 @@ def test_sizes_are_refused_before_memory_is_taken(file, monkeypatch):
         lambda: graphs.torus(10**5, 10**5),
         lambda: graphs.hypercube(26),
         lambda: graphs.from_edges([(0, 10**9)]),
-        lambda: graphs.links.table(file("0 1 1 1\n"), n=10**6),
+        lambda: graphs.links.table(file("0 1 1 1e6\n"), n=10**6),
         lambda: graphs.from_file(file(f"%%MatrixMarket matrix array real general\n{10**6} {10**6}\n1\n", "f.mtx")),
     ):
         with pytest.raises(ValueError, match="limit"):
@@ -208,8 +199,6 @@ def test_arrows_keep_names_directions_and_weights(file):
     assert topology.edge_index.T.tolist() == [[0, 1], [0, 2], [1, 2], [2, 1]]
     topology = graphs.from_file(file("digraph {\na -> b [weight=0.25]\nb -> a [weight=0.5]\n}", "f.dot"))
     assert graphs.given(topology).to_dense().tolist() == [[0.5, 0.5], [0.25, 0.75]]
-    with pytest.raises(ValueError, match="line 2: 'a -- {b c}' is no edge"):
-        graphs.from_file(file("graph {\na -- {b c};\n}"))
 
 
 def test_a_line_of_counts_is_no_edge(file):

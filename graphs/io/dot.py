@@ -1,0 +1,201 @@
+"""Graphviz's DOT language: pydot parses it, and this module lists the nodes and edges that the statements declare."""
+
+import re
+import threading
+import warnings
+from functools import lru_cache
+from itertools import product
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+if TYPE_CHECKING:
+    import pydot
+
+# pydot needs about 0.7 ms for each name or value, and parses a group in braces twice.
+MAX_WORDS = 200_000
+
+_QUOTED = r'"(?:[^"\\]|\\.)*+"'
+_COMMENT = r"/\*.*?\*/|(?://|#)[^\n]*"
+_HTML = r"<(?![-=])(?:[^<>]|<[^<>]*+>)*+>"
+_TOKEN = re.compile(rf"(?P<comment>{_COMMENT})|(?P<word>{_QUOTED}|{_HTML}|[\w.]+)|<[-=]|->|--|[{{}}]", re.DOTALL)
+_GAP = rf"(?:\s|{_COMMENT})*+"
+_START = re.compile(rf"{_GAP}(?:strict\s+)?(?:di)?graph\b{_GAP}(?:[\w.]+|{_QUOTED})?{_GAP}\{{", re.I | re.DOTALL)
+_UNPARSED = re.compile(
+    rf"(?P<text>{_COMMENT}|{_QUOTED}|{_HTML})|(?P<bracket>[][])|;|(?P<reserved>\b(?:name|src|dst|obj_dict|self)(?=\s*=))|"
+    r"(?P<hyphenated>(?<![\w.])(?:[^\W\d][\w.]*+(?:-[\w.]+)+|[\d.]+[eE][+-]\d+))",
+    re.DOTALL,
+)
+_PARSER_LOCK = threading.Lock()  # pydot's parser is not thread-safe
+
+
+class NotDotError(ValueError):
+    """The text does not follow the grammar of DOT."""
+
+
+class Edge(NamedTuple):
+    """An edge as it is drawn. `line` is the first by which both of its ends have been named."""
+
+    source: str
+    target: str
+    one_way: bool
+    attributes: dict[str, str]
+    line: int
+
+
+def find_body(text: str) -> int | None:
+    """The position behind the opening brace if the text starts like a DOT file, else None.
+
+    >>> find_body("digraph G { a -> b }"), find_body("graph theory")
+    (11, None)
+    """
+    start = _START.match(text)
+    return start.end() if start else None
+
+
+def read(path: Path, text: str) -> tuple[list[str], list[Edge]]:
+    """The nodes and the edges of a DOT file, in the order of their statements.
+
+    An edge at a group in braces stands for one at each of its nodes. Ports are dropped, and the attribute `dir` is applied.
+    """
+    first_lines, operators = _scan(path, text)
+    graphs = _parse(path, text)
+    if len(graphs) > 1:
+        raise ValueError(f"{path} holds {len(graphs)} graphs. A file describes one. Remove the others.")
+    kind = graphs[0].get_type()
+    own, other = ("->", "--") if kind == "digraph" else ("--", "->")
+    if own in operators and other in operators:
+        raise NotDotError(
+            f"{path}, line {operators[other]}: {other} is no edge of a {kind}. Write {own}, and set the direction by "
+            "[dir=both] or [dir=forward]."
+        )
+    collector = _Collector(first_lines)
+    nodes = collector.visit(graphs[0], {"dir": "forward" if "->" in operators else "none"})
+    if hidden := [edge for edge in collector.edges if "invis" in edge.attributes.get("style", "")]:
+        warnings.warn(
+            f"{path}: the edge from {hidden[0].source!r:.40} to {hidden[0].target!r:.40} is invisible, but is read like the "
+            "others. Remove it if it only serves the layout.",
+            stacklevel=2,
+        )
+    return nodes, collector.edges
+
+
+def _scan(path: Path, text: str) -> tuple[dict[str, int], dict[str, int]]:
+    """The first line of each word and of each edge operator, which pydot does not keep. Refuses a file that is too large."""
+    words: dict[str, int] = {}
+    operators: dict[str, int] = {}
+    line, position, depth, size = 1, 0, 0, 0
+    for token in _TOKEN.finditer(text):
+        line += text.count("\n", position, token.start())
+        position = token.start()
+        if token["word"]:
+            words.setdefault(_unquote(token[0]), line)
+        elif token[0] in ("->", "--"):
+            operators.setdefault(token[0], line)
+        elif token[0] in ("<-", "<="):
+            raise NotDotError(
+                f"{path}, line {line}: {token[0]} is no edge of DOT. Write -> [dir=back] or -> [dir=both]."
+            )
+        depth += (token[0] == "{") - (token[0] == "}")
+        if token["word"] or token[0] == "{":
+            size += 2 ** max(depth - 1, 0)
+        if size > MAX_WORDS:
+            raise ValueError(
+                f"{path} is too large for DOT from line {line} on. The limit is {MAX_WORDS:,} names and values, and each "
+                "enclosing subgraph doubles their count. Save the graph as an edge list or as GraphML."
+            )
+    return words, operators
+
+
+@lru_cache(maxsize=1)  # the command reads a file once to count the workers, and again for the run
+def _parse(path: Path, text: str) -> list["pydot.Dot"]:
+    with _PARSER_LOCK:
+        with warnings.catch_warnings(action="ignore"):  # pyparsing warns of the way in which pydot builds its grammar
+            from pydot.dot_parser import graphparser
+        from pyparsing import ParseBaseException
+
+        # pydot.graph_from_dot_data would print its errors, and ignore whatever follows the last graph that it can parse.
+        try:
+            return list(graphparser.parse_string(_prepare(text), parse_all=True))
+        except ParseBaseException as error:
+            raise NotDotError(
+                f"{path}, line {error.lineno}: {error.line.strip()!r:.60} is not DOT from column {error.column} on. Correct "
+                "the statement. A name with other characters than letters, digits and _ needs double quotes."
+            ) from None
+
+
+def _prepare(text: str) -> str:
+    """The text without what pydot fails at: semicolons between attributes, bare names such as gpu-1, and some attributes."""
+    in_attributes = False
+
+    def replace(found: re.Match[str]) -> str:
+        nonlocal in_attributes
+        if found["bracket"]:
+            in_attributes = found[0] == "["
+        elif found["reserved"]:  # pydot passes attributes to its constructors, whose own parameters have these names
+            return f"_{found[0]}"
+        elif found["hyphenated"]:
+            return f'"{found[0]}"'
+        elif found[0] == ";" and in_attributes:
+            return ","
+        return found[0]
+
+    return _UNPARSED.sub(replace, text)
+
+
+def _unquote(word: str) -> str:
+    return word[1:-1].replace('\\"', '"') if word.startswith('"') else word
+
+
+def _read_attributes(statement: "pydot.Node | pydot.Edge") -> dict[str, str]:
+    return {_unquote(key): _unquote(value or "") for key, value in statement.get_attributes().items()}
+
+
+class _Collector:
+    """Walks through the statements of a graph and its subgraphs, and collects the edges."""
+
+    def __init__(self, first_lines: dict[str, int]) -> None:
+        self.first_lines = first_lines
+        self.edges: list[Edge] = []
+        self.members: dict[str, dict[str, None]] = {}  # of named subgraphs, which may be opened again
+
+    def visit(self, graph: "pydot.Graph", defaults: dict[str, str]) -> list[str]:
+        """Collect the edges of a graph under these default attributes, and return its nodes."""
+        import pydot
+
+        name = graph.get_name() if isinstance(graph, pydot.Subgraph) else None
+        nodes = self.members.setdefault(_unquote(name), {}) if name else {}
+        statements = [*graph.get_nodes(), *graph.get_edges(), *graph.get_subgraphs()]
+        last_end, targets = None, list[str]()
+        for statement in sorted(statements, key=lambda statement: statement.get_sequence() or 0):
+            if isinstance(statement, pydot.Edge):
+                # In a chain a -> {…} -> b, two edges share the group, whose own edges count once.
+                start = statement.get_source()
+                sources = targets if start is last_end else self._visit_end(start, defaults)
+                last_end = statement.get_destination()
+                targets = self._visit_end(last_end, defaults)
+                self._add_edges(sources, targets, defaults | _read_attributes(statement))
+                nodes.update(dict.fromkeys(sources + targets))
+            elif isinstance(statement, pydot.Graph):
+                nodes.update(dict.fromkeys(self.visit(statement, defaults)))
+            elif statement.get_name() == "edge":  # pydot stores default attributes as nodes
+                defaults = defaults | _read_attributes(statement)
+            elif statement.get_name() not in ("node", "graph"):
+                nodes.update(dict.fromkeys(self._visit_end(statement.get_name(), defaults)))
+        return list(nodes)
+
+    def _visit_end(self, end: Any, defaults: dict[str, str]) -> list[str]:
+        """The nodes at one end of an edge: a name with an optional port, or the contents of a subgraph."""
+        import pydot
+
+        if not isinstance(end, str):
+            return self.visit(pydot.Subgraph(obj_dict=end), defaults)
+        name = re.match(rf"{_QUOTED}|{_HTML}|[^:]*", end, re.DOTALL)
+        return [_unquote(name[0] if name else end)]
+
+    def _add_edges(self, sources: list[str], targets: list[str], attributes: dict[str, str]) -> None:
+        one_way = attributes["dir"] not in ("both", "none")
+        for source, target in product(sources, targets):
+            if attributes["dir"] == "back":
+                source, target = target, source
+            line = max(self.first_lines.get(source, 1), self.first_lines.get(target, 1))
+            self.edges.append(Edge(source, target, one_way, attributes, line))

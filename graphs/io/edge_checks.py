@@ -1,0 +1,213 @@
+"""Checks that an edge list explains its whole file.
+
+Almost any table can be read as edges between its first two columns. Each check refuses a file in which that reading leaves
+text unexplained, or which another kind of table explains as well. It names the place, and the option that settles the doubt.
+"""
+
+import re
+from collections.abc import Callable, Sequence
+
+from graphs.delimited import Sheet, fold
+from graphs.io.edge_ends import ENDS, parse_id
+
+Check = Callable[[Sheet, dict[str, int], list[str]], None]  # takes the columns by role, and two labels for each row
+
+_NUMBER = r"[+-]?(?:\d++\.?+\d*+|\.\d++)(?:[eE][+-]?\d++)?"
+_NOT_AN_ID = re.compile(rf"(?=.*[.-]){_NUMBER}|-?\d+,\d+")
+_SEVERAL_NUMBERS = re.compile(rf"[(\[{{]\s*{_NUMBER}(?:[\s,;|]+{_NUMBER})*,?\s*[)\]}}]|{_NUMBER}(?:[\s,;|]+{_NUMBER})+")
+_ATTRIBUTES = re.compile(r"\{\s*(?:[^:=]*[:=].*)?\}[\s,;|]*(?:#.*)?")
+
+
+def check_cut_text(sheet: Sheet) -> None:
+    """Refuse a list if text that was cut from its lines is neither a comment nor the attributes of an edge."""
+    rows = set(sheet.lines)
+    for number, (kept, cut) in sheet.cut.items():
+        if cut.startswith("{") and (not kept.strip() or (number in rows and not _ATTRIBUTES.fullmatch(cut))):
+            raise ValueError(
+                f"{sheet.path}, line {number}: {cut!r:.60} is not understood. Braces may only hold the attributes at the end of "
+                "an edge, as in 0 1 {'weight': 2}. Correct the line, or put # before it."
+            )
+        follows_name = (kept if sheet.separator == " " else kept.rstrip())[-1:].isalpha()
+        if number in rows and follows_name and re.match(r"#\d+\s*(?:$|[,;|\t{])", cut):
+            raise ValueError(
+                f"{sheet.path}, line {number}: {cut!r:.60} may be a comment or the end of a name. Put the name in quotes, or a "
+                "space behind #."
+            )
+
+
+def check_titles(sheet: Sheet, columns: dict[str, int], labels: list[str]) -> None:
+    """Refuse a list if lines that were skipped as titles declare workers that have no edge, or a header stands among edges."""
+    ids = set(map(parse_id, set(labels)))
+    declared = [(number, row[0]) for number, row in sheet.titles if len(row) > 1 and parse_id(row[0]) is not None]
+    for number, label in declared if len(declared) > 1 else ():
+        if parse_id(label) not in ids:
+            raise ValueError(
+                f"{sheet.path}, line {number} is neither a title nor an edge, and {label} occurs in no edge. Remove the lines "
+                "above the edges, and give the number of workers by n."
+            )
+    words = [k for k, label in enumerate(labels) if None in ids and parse_id(label) is None]
+    if len(words) == 2 and words[0] // 2 == words[1] // 2 > 0 and len(labels) > 4:
+        raise ValueError(
+            f"{sheet.where(words[0] // 2)} holds words, and all other lines hold numbers. Remove it if it is a header. "
+            f"{_settle(sheet, columns)}."
+        )
+
+
+def check_undirected(sheet: Sheet, columns: dict[str, int], labels: list[str]) -> None:
+    """Refuse a list whose title, as in Pajek's files, says that its edges have a direction."""
+    for number, row in sheet.titles:
+        if row[0].lower().startswith("*arcs") and number == sheet.titles[-1][0]:
+            raise ValueError(f"{sheet.path}, line {number}: {row[0]:.20} announces directed edges. Set directed=True.")
+
+
+def check_labels(sheet: Sheet, columns: dict[str, int], labels: list[str]) -> None:
+    """Refuse labels that are pieces of a longer text, lists of workers, or measured values."""
+    distinct = list(dict.fromkeys(labels))
+    names = [label for label in distinct if parse_id(label) is None]
+
+    def refuse(label: str, reason: str, remedy: str) -> None:
+        raise ValueError(
+            f"{sheet.where(labels.index(label) // 2)}: {label!r:.40} is no worker, as it {reason}. {remedy}."
+        )
+
+    for label in names:
+        if any(label.count(left) != label.count(right) for left, right in ("()", "[]", "{}")) or label.endswith(":"):
+            refuse(
+                label,
+                "is a piece of a longer text",
+                f"Put names in quotes, or set separator. {_settle(sheet, columns)}",
+            )
+    lists = [label for label in names if _SEVERAL_NUMBERS.fullmatch(label)]
+    are_coordinates = len(lists) == len(distinct) < len(labels) or len(lists) == len(labels) == 2
+    if lists and not are_coordinates:
+        refuse(
+            lists[0],
+            "holds several numbers",
+            f"Write one edge in each line, or set separator. {_settle(sheet, columns)}",
+        )
+    values = [label for label in names if _NOT_AN_ID.fullmatch(label)]
+    are_dotted_names = all(re.fullmatch(r"\d+\.\d{1,2}", label) for label in distinct) and len(distinct) < len(labels)
+    if values and not are_dotted_names and not _has_named_ends(sheet, columns):
+        refuse(values[0], "is negative or a fraction", f"For a matrix, set matrix=True. {_settle(sheet, columns)}")
+
+
+def check_not_matrix(sheet: Sheet, columns: dict[str, int], labels: list[str]) -> None:
+    """Refuse a table of values, whose first columns give loops and repeated edges while the others stay unused."""
+    pairs = list(zip(labels[::2], labels[1::2]))
+    if sheet.width < 3 or len(pairs) < 3 or _has_named_ends(sheet, columns):
+        return
+    unused = [k for k in sheet.remaining(columns.values()) if sheet.names]
+    in_series = [k for k in unused if _continues_series(sheet.names, columns, k)]
+    if sheet.names and set(sheet.column(0)) <= set(map(str.strip, sheet.names[1:])) and len(unused) > 1:
+        raise ValueError(
+            f"{sheet.where(0)}: the rows have the labels of the columns, but {len(pairs)} rows and {sheet.width - 1} columns "
+            "are no square matrix. Remove or add the columns that differ. If the file is an edge list, set matrix=False."
+        )
+    if in_series and (row := _find_loop_or_repeat(pairs)) is not None:
+        what = f"column {sheet.name(in_series[0])} is not used"
+    elif len(set(labels)) <= 2 and len(set(pairs)) < len(pairs):
+        row, what = _find_loop_or_repeat(pairs) or 0, f"its {len(pairs)} rows name only {len(set(labels))} workers"
+    else:
+        return
+    raise ValueError(
+        f"{sheet.where(row)} would be a loop or a repeated edge, and {what}. A matrix is square and holds only numbers; set "
+        "matrix=True to read one. If the file is an edge list, set matrix=False."
+    )
+
+
+def check_not_neighbours(sheet: Sheet, columns: dict[str, int], labels: list[str]) -> None:
+    """Refuse a table with a row for each worker, in which the other cells are its neighbours."""
+    count = len(sheet.lines)
+    workers = len(set(labels))
+    if count < 4 or not workers <= count <= workers * sheet.width or _has_named_ends(sheet, columns):
+        return
+    rows = [[_normalize(cell) for cell in row] for row in zip(*map(sheet.column, range(sheet.width)))]
+    used = sheet.remaining()
+    readings = [{str(first + k): [row[c] for c in used] for k, row in enumerate(rows)} for first in (0, 1)]
+    readings.append({row[0]: row[1:] for row in rows})
+    # In a directed graph the neighbours are not mutual, but a third column that names each worker once is hardly a length.
+    is_directed = (
+        not sheet.named
+        and sheet.width == 3
+        and all(len(set(row)) == 3 for row in rows)
+        and all({row[k] for row in rows} == readings[-1].keys() for k in (1, 2))
+    )
+    if any(len(table) == count and (is_directed or _are_mutual(table)) for table in readings):
+        raise ValueError(
+            f"{sheet.where(0)} may be an edge, or the neighbours of the first worker. For lists of neighbours, start each line "
+            f"with its worker, and give the file the suffix .adjlist. {_settle(sheet, columns)}."
+        )
+
+
+def check_no_index(sheet: Sheet, columns: dict[str, int], labels: list[str]) -> None:
+    """Refuse three columns without names if the first may number the rows, as pandas and R write them."""
+    if sheet.names or sheet.width != 3 or len(sheet.lines) < 3:
+        return
+    first, second, third = ([parse_id(cell) for cell in sheet.column(k)] for k in range(3))
+    pairs, count = list(zip(labels[::2], labels[1::2])), len(first)
+    if first in (list(range(count)), list(range(1, count + 1))) and None not in second + third:
+        is_graph = _find_loop_or_repeat(list(zip(sheet.column(1), sheet.column(2)))) is None
+        is_poor_list = _find_loop_or_repeat(pairs) is not None or _has_gaps(first + second)
+        is_path = second[:-1] == first[1:] and (count < 4 or third[:-1] != second[1:])  # in the first reading only
+        if is_graph and (is_poor_list or not (is_path or _has_gaps(second + third))):
+            raise ValueError(
+                f"{sheet.where(0)}: column 1 may number the rows or hold a worker. Set columns=[index,source,target] or "
+                "columns=[source,target,length]."
+            )
+
+
+def check_no_header(sheet: Sheet, columns: dict[str, int], labels: list[str]) -> None:
+    """Refuse a first row 0,1,2 that differs from the edges below it. pandas writes it above columns without names."""
+    if sheet.names or len(sheet.lines) < 3 or [sheet.cell(k, 0) for k in range(sheet.width)] != ["0", "1", "2"]:
+        return
+    are_weights = all(re.fullmatch(r"0[.,]\d+|1[.,]0", cell) for cell in sheet.column(2)[1:])
+    if are_weights or (0, 1) in zip(map(parse_id, labels[2::2]), map(parse_id, labels[3::2])):
+        raise ValueError(f"{sheet.where(0)} may number the columns or be an edge. Set header=True or header=False.")
+
+
+def _continues_series(names: Sequence[str], columns: dict[str, int], k: int) -> bool:
+    """Whether the name of a column is of one kind with those of the ends, as V3 is with V1 and V2, or c with a and b."""
+    kinds = {
+        re.sub(r"\d+|(?<![^\W_])[^\W\d_]$", "#", names[c].strip()) for c in (columns["source"], columns["target"], k)
+    }
+    return len(kinds) == 1 and "#" in kinds.pop()
+
+
+def _has_named_ends(sheet: Sheet, columns: dict[str, int]) -> bool:
+    """Whether the header calls the ends source and target or the like. Letters and numbered names may be those of workers."""
+    names = [fold(sheet.name(columns[end])) for end in ENDS]
+    is_word = all(len(name) > 1 and not re.search(r"\d", name) for name in names)
+    return is_word and all(re.fullmatch(pattern, name) for pattern, name in zip(ENDS.values(), names))
+
+
+def _settle(sheet: Sheet, columns: dict[str, int]) -> str:
+    roles = {k: role for role, k in columns.items()}
+    return f"To read it as an edge list, set columns=[{','.join(roles.get(k, 'other') for k in range(sheet.width))}]"
+
+
+def _has_gaps(ids: list[int | None]) -> bool:
+    """Whether the ids are not all those from 0 or 1 to the largest."""
+    distinct = {worker or 0 for worker in ids}
+    return min(distinct) > 1 or len(distinct) <= max(distinct) - min(distinct)
+
+
+def _normalize(cell: str) -> str:
+    number = parse_id(cell)
+    return cell if number is None else str(number)
+
+
+def _find_loop_or_repeat(pairs: Sequence[tuple[str, str]]) -> int | None:
+    seen = set()
+    for row, (source, target) in enumerate(pairs):
+        if source == target or (source, target) in seen:
+            return row
+        seen.add((source, target))
+    return None
+
+
+def _are_mutual(table: dict[str, list[str]]) -> bool:
+    """Whether the cells of each worker's row are different other workers, whose rows name it in turn."""
+    rows = {worker: [cell for cell in row if cell] for worker, row in table.items()}
+    if max(map(len, rows.values())) < 2 or any(len(set(row)) < len(row) for row in rows.values()):
+        return False
+    return all(other != worker and worker in rows.get(other, ()) for worker, row in rows.items() for other in row)

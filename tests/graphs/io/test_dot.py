@@ -1,0 +1,74 @@
+"""DOT files give the graph that Graphviz draws."""
+
+import subprocess
+import sys
+
+import pytest
+
+import graphs
+from graphs.io import dot
+
+
+def arrows(topology):
+    return {topology.names[a] + topology.names[b] for a, b in topology.edge_index.T.tolist()}
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        'graph { label="a -- z"; a -- b; b -- c;// a -- c\n c -- d; d -- a }',
+        "graph lab { {rank=same; a c} a -- {b d}\n c -- {b d} }",
+        'strict graph { a:n -- "b":port:sw -- c:p -- d -- a [color=red; name=x] [src=y] }',
+        "digraph { edge [dir=both]; a -> b -> c -> d -> a }",
+        "digraph { subgraph cluster { edge [dir=none]; a -> b -> c } {a c} -> d; {a c} -> d [dir=back] }",
+        "graph { subgraph s {b} subgraph s {d} {a c} -- subgraph s {} }",
+        "# made by a tool\n/* of ours */ graph { a [label=<<b>x -- y</b>>]; a -- b -- c -- d -- a };",
+        "graph {\n node [shape=box]\n a <-> b -- c\n c -- d -- a\n}",
+    ],
+)
+def test_forms_of_a_ring(file, text):
+    assert arrows(graphs.from_file(file(text, "f.dot"))) == {"ab", "ba", "bc", "cb", "cd", "dc", "da", "ad"}
+
+
+def test_a_group_in_a_chain_has_its_own_edges_once(file):
+    assert arrows(graphs.from_file(file("digraph { a -> {b -> c} -> d }"))) == {"ab", "ac", "bc", "bd", "cd"}
+
+
+def test_edges_number_the_workers_and_nodes_without_edges_follow(file):
+    topology = graphs.from_file(file('graph { z; gpu-2; "node"; node [shape=box]; gpu-1 -- gpu-2 }'))
+    assert (topology.names, topology.connected) == (("gpu-1", "gpu-2", "z", "node"), False)
+    assert graphs.from_file(file("graph { 2; 1 -- 0 }")) == graphs.from_edges([(0, 1)], n=3)
+
+
+def test_default_weights_apply_to_later_edges(file):
+    topology = graphs.from_file(file("graph { edge [weight=2.5e-1]; a -- b; b -- c [weight=0.5] }"))
+    assert graphs.given(topology).to_dense()[1].tolist() == [0.25, 0.25, 0.5]
+
+
+def test_an_invisible_edge_is_warned_of(file):
+    with pytest.warns(UserWarning, match="from 'a' to 'b' is invisible"):
+        graphs.from_file(file("graph { a -- b [style=invis] }"))
+
+
+@pytest.mark.parametrize(
+    ("text", "words"),
+    [
+        ("graph {\na -- b\nb -- ;\n}", "line 3: 'b -- ;' is not DOT"),
+        ("graph { a -- b }\nc -- d }", "line 2: .* is not DOT"),
+        ("graph { a -- b }\ngraph { c -- d }", "holds 2 graphs"),
+        ("graph { a -- {b c}\nb -> c }", "line 2: -> is no edge of a graph"),
+        ("graph {" + "{" * 30 + "a -- b" + "}" * 31, "too large.*200,000.*edge list"),
+        ("graph {" + "a -- b\n" * (dot.MAX_WORDS // 2) + "}", "too large.*200,000.*edge list"),
+    ],
+    ids=range(6),
+)
+def test_other_text_is_refused_without_printing(file, capsys, text, words):
+    with pytest.raises(ValueError, match=words):
+        graphs.from_file(file(text, "f.dot"))
+    assert capsys.readouterr().out == ""
+
+
+@pytest.mark.slow
+def test_pydot_is_imported_late_and_without_warnings(file):
+    code = "import sys, graphs; assert 'pydot.dot_parser' not in sys.modules; graphs.from_file(sys.argv[1])"
+    subprocess.run([sys.executable, "-W", "error", "-c", code, file("graph { a -- b }")], check=True, timeout=300)
