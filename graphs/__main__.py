@@ -7,7 +7,7 @@ import inspect
 import io
 import json
 import math
-import shlex
+import os
 import sys
 import warnings
 from collections.abc import Sequence
@@ -19,6 +19,7 @@ from torch import Tensor
 import graphs
 from graphs import delimited
 from graphs.analysis.pictures import CYCLE, STYLES, start
+from graphs.commands import quote_option
 from graphs.design import command
 from graphs.io.files import SUFFIXES
 from graphs.mixing.given_weights import can_mix
@@ -86,12 +87,20 @@ def mixing(graph: graphs.Topology | graphs.Schedule, rule: str | None = None) ->
     return graphs.static(getattr(graphs, rule or default_rule(graph))(graph))
 
 
-def describe_weights(name: str, graph: graphs.Topology | graphs.Schedule, rule: str | None) -> str:
-    """A line on whether the numbers are those of a topology's own weights; empty if it has none."""
+def describe_weights(
+    name: str, graph: graphs.Topology | graphs.Schedule, rule: str | None, options: dict[str, Any] | None = None
+) -> str:
+    """A line on whether the numbers are those of a topology's own weights; empty if it has none.
+
+    Of the command's `options`, those that tell how to read a file go into the suggested command.
+    """
     if not isinstance(graph, graphs.Topology) or graph.weights is None:
         return ""
     if (rule := rule or default_rule(graph)) == "given":
-        train = f"gossip-sgd train topology=file {shlex.quote(f'topology.path={name}')} weights=given"
+        known = inspect.signature(graphs.from_file).parameters
+        reading = {"path": name} | {key: value for key, value in (options or {}).items() if key in known}
+        words = [quote_option(key if key == "n" else f"topology.{key}", value) for key, value in reading.items()]
+        train = f"gossip-sgd train topology=file {' '.join(words)} weights=given"
         return f"These numbers are for the weights given in {name}. To train with them: {train}"
     try:
         graphs.given(graph)
@@ -225,9 +234,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
     )
     parser.add_argument("--no-figure", action="store_true", help="save no figure")
     args = parser.parse_intermixed_args(arguments)  # options may stand between the words
-    names = [word for word in args.names if "=" not in word]
+    names = [word for word in args.names if "=" not in word or os.path.isfile(word)]
     try:
-        options = dict(_option(word) for word in args.names if "=" in word)
+        options = dict(_option(word) for word in args.names if word not in names)
         if names[:1] == ["design"]:
             return _design(names[1:], options, args)
         compare = names[:1] == ["compare"]
@@ -246,7 +255,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
             print(json.dumps(rows if compare else next(iter(rows.values())), indent=2))
             return 0
         print(table(rows))
-        notes += [describe_weights(str(options.get("path", name)), graph, rule) for name, graph in by_name.items()]
+        notes += [
+            describe_weights(str(options.get("path", name)), graph, rule, options) for name, graph in by_name.items()
+        ]
         print("".join(f"\n{note}\n" for note in notes if note), end="")
         if not compare:
             schedule = mixing(next(iter(by_name.values())), rule)

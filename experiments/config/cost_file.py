@@ -1,6 +1,7 @@
 """Writes and reads the file of `cost=file`: seconds of steps, and latency and bandwidth of links, as plain data."""
 
 import os
+import shlex
 import time
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -43,7 +44,8 @@ def read(path: str) -> gossip.Cost:
     Raises ValueError if there is no such file, or if it has other keys than a cost file, or values that are no numbers.
     """
     if not Path(path).exists():
-        raise ValueError(f"cost.path={path} is no file. gossip-sgd calibrate out={path} measures one and writes it.")
+        command = shlex.join(["gossip-sgd", "calibrate", f"out={path}"])
+        raise ValueError(f"cost.path={path} is no file. {command} measures one and writes it.")
     try:
         data = contents(Path(path), LARGEST)
         if b"&" in data or data.count(b"[") > 10**4:  # a short file with aliases can expand to more than the memory

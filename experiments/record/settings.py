@@ -151,6 +151,10 @@ def word(key: str, value: Any) -> str:
     ('optimizer.lr=0.1', 'clip=null', 'task.path="my data.csv"', 'resume="Müller/a"')
     """
     plain = isinstance(value, str) and re.fullmatch(r"[\w./-]+", value, re.ASCII)
+    if isinstance(value, str) and not plain:
+        # Unlike JSON, Hydra takes a backslash for an escape only before a quote.
+        escaped = re.sub(r'(\\*)("|\Z)', lambda found: 2 * found[1] + ('\\"' if found[2] else ""), value)
+        return f'{key}="{escaped}"'
     return f"{key}={value if plain else json.dumps(value, ensure_ascii=False, default=_of_numpy)}"
 
 

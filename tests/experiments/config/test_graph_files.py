@@ -1,13 +1,19 @@
 """A graph, its weights and its links from files reach a run of the command."""
 
+import re
+import shlex
+
 import numpy as np
 import pytest
 import torch
+from hydra.core.override_parser.overrides_parser import OverridesParser
 
 import experiments
 import graphs
 from experiments.config.options import config
+from experiments.record.settings import word
 from experiments.runners.building import build
+from graphs.__main__ import main
 from tests.graphs.mixing.test_given_weights import RING
 
 
@@ -52,3 +58,23 @@ def test_named_hosts_of_links_are_the_workers_of_the_topology(folder):
     (folder / "links.txt").write_text("Ulm Graz 250ms 8Mbit\nGraz Pisa 500ms 8Mbit\n")
     links = build(config(words("net.txt", "cost=links", "cost.links.path=links.txt"))).cost.links
     assert [links.message(0, 1, 0), links.message(1, 2, 0)] == [0.5, 0.25]
+
+
+def test_a_file_of_latencies_gets_its_bandwidth_from_the_config(folder):
+    (folder / "links.txt").write_text("0 1 250ms\n")
+    options = ["task=quadratic", "n=2", "cost=links", "cost.links.path=links.txt", "cost.links.bandwidth=1e6"]
+    assert build(config(options)).cost.links.message(0, 1, 1e6) == 1.25
+
+
+@pytest.mark.parametrize("name", ["W (1).txt", 'it\'s, "ü".txt', "n=2 $x.txt", "a\\b.txt", "1.txt"])
+def test_the_command_that_graphs_suggests_runs(folder, capsys, name):
+    (folder / name).write_text("0/1/0.25\n1/2/0.5\n")
+    assert main([name, "separator=/", "columns=[source,target,weight]", "--no-figure"]) == 0
+    command = re.search("To train with them: gossip-sgd train (.*)", capsys.readouterr().out)[1]
+    setup = build(config(["task=quadratic", *shlex.split(command)]))
+    assert setup.schedule(0).to_dense()[1].tolist() == [0.25, 0.25, 0.5]
+
+
+@pytest.mark.parametrize("text", ["runs/a (1)", "a\\b", "a\\", 'a\\"b', "a\tb"])
+def test_hydra_reads_back_the_text_of_an_option(text):
+    assert OverridesParser.create().parse_override(word("resume", text)).value() == text

@@ -1,0 +1,32 @@
+"""Options of commands that are printed for the user to run."""
+
+import re
+import shlex
+from collections.abc import Sequence
+
+Value = str | float | bool | Sequence[str] | None
+
+
+def quote_option(key: str, value: Value) -> str:
+    """`key=value`, quoted so that a POSIX shell and then Hydra's override grammar give back the value.
+
+    >>> from graphs.commands import quote_option
+    >>> print(quote_option("topology.path", "W (1).txt"), quote_option("n", 4), quote_option("topology.path", "a/W.npy"))
+    'topology.path="W (1).txt"' n=4 topology.path=a/W.npy
+    """
+    return shlex.quote(f"{key}={_format_value(value)}")
+
+
+def _format_value(value: Value) -> str:
+    if value is None:
+        return "null"
+    if isinstance(value, bool | int | float):
+        return str(value).lower()
+    if not isinstance(value, str):
+        return f"[{','.join(map(_format_value, value))}]"
+    is_plain = re.fullmatch(r"(?:\.*/|[A-Za-z])[\w./-]*", value, re.ASCII)
+    if is_plain and value.lower() not in ("null", "none", "true", "false", "inf", "nan"):
+        return value
+    # A backslash is an escape only before a quote, and at the end.
+    value = re.sub(r'(\\*)("|\Z)', lambda found: 2 * found[1] + ('\\"' if found[2] else ""), value)
+    return f'"{value}"'
