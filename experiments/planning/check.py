@@ -60,11 +60,6 @@ def check(
     found, begun = [], folder / time.strftime("check-%Y-%m-%d_%H-%M-%S")
     for k, (name, options, rounds, seconds) in enumerate(runs):
         live, last, place = "clock=asynchronous" in options, math.ceil(rounds), begun / str(k)
-        if live and launch.under_torchrun():
-            say(
-                f"{name}: not run, as a live run starts its processes itself. In your own loop gossip.wrap does it here."
-            )
-            continue
         words = [o for o in options if o != "clock=asynchronous" and not o.startswith("clock.")]
         words += ["clock=live"] * live  # the same in real time
         times = 1 if seconds >= ENOUGH else 1 + math.ceil(ENOUGH / seconds)

@@ -43,9 +43,8 @@ from gossip.faults import remains
 log = logging.getLogger(__name__)
 SPOOL = "snapshots.tmp"  # in the run's folder
 TICK = 0.05  # seconds between two looks for SIGTERM
-EVALUATE_AFTER_STOP = (
-    10.0  # seconds from SIGTERM in which waiting snapshots are still evaluated; launchers kill after 30
-)
+EVALUATE_AFTER_STOP = 10.0  # seconds from SIGTERM or a failure in which evaluations go on; torchrun allows 30
+RECEIVE_AFTER_FAILURE = 1.0  # seconds for the snapshots that are on their way
 
 Emit = Callable[[dict[str, Any]], None]
 
@@ -86,9 +85,11 @@ class Coordinator:
         self._connected, self._ready, self._left = set[int](), set[int](), set[int]()
         self._lost: list[int] = []  # a restarted worker may be listed twice
         self._started = self._closed = False
-        self._stopped_at = math.inf
+        self._children_run = bool(children)
+        self._stopped_at = self._failed_at = math.inf
+        self._failure: BaseException | None = None
         # Of the main thread:
-        self._children_run, self._has_skipped = bool(children), False
+        self._has_skipped = False
         self._last_rounds = dict.fromkeys(range(config["n"]), max(recorded, 0))  # of each worker's snapshots
 
     # -- the main thread -------------------------------------------------------------------------------------------
@@ -105,13 +106,15 @@ class Coordinator:
         self._listener.start()
         while True:
             # In this order: a worker's snapshots are in the queue before it counts as gone.
-            gone = self._all_gone()
+            over = self._all_gone() or time.monotonic() > self._failed_at + RECEIVE_AFTER_FAILURE
             self._do_tasks()
             if not self._evaluate_next():
-                if gone:
+                if over:
                     break
                 with contextlib.suppress(queue.Empty):
                     self._tasks.get(timeout=TICK)()
+        if self._failure is not None:
+            raise self._failure
         if self._pending.done >= self._config["rounds"]:
             return
         if self._stopped_at < math.inf:
@@ -148,7 +151,7 @@ class Coordinator:
 
     def _evaluate_next(self) -> bool:
         """Evaluate a round; False if there is none to evaluate now."""
-        if time.monotonic() > self._stopped_at + EVALUATE_AFTER_STOP:
+        if time.monotonic() > min(self._stopped_at, self._failed_at) + EVALUATE_AFTER_STOP:
             return False
         complete = self._pending.next_complete()
         if complete is None:
@@ -199,20 +202,16 @@ class Coordinator:
 
     def children_ended(self, error: BaseException | None) -> None:
         """All processes of the `children` have ended, or one has failed with this error."""
-
-        def note() -> None:
+        with self._lock:
             self._children_run = False
-
-        if error is None:
-            self._tasks.put(note)
-        else:
-            self._fail(error)
+            if error is not None:
+                self._fail(error)
 
     def _fail(self, error: BaseException) -> None:
-        def raise_it() -> None:
-            raise error
-
-        self._tasks.put(raise_it)
+        """End the run with the first error, once the evaluations before it are in the record."""
+        with self._lock:
+            if self._failure is None:
+                self._failure, self._failed_at = error, time.monotonic()
 
     def _stop(self) -> None:
         with self._lock:

@@ -3,6 +3,7 @@
 import logging
 import math
 import tempfile
+import threading
 import time
 from collections.abc import Mapping
 from functools import partial
@@ -32,7 +33,8 @@ from gossip.oracle.buffers import buffers_of, portable
 from graphs import complete
 
 log = logging.getLogger(__name__)
-SEND_AFTER_STOP = 5.0  # seconds for which a worker that has saved on SIGTERM still sends its waiting snapshots
+SEND_AFTER_STOP = 5.0  # seconds for which a worker still sends its waiting snapshots after SIGTERM or an error
+SAVE_ALONE_AFTER = 10.0  # seconds for which a worker waits for the others after SIGTERM; torchrun allows 30
 
 
 def check(config: Mapping[str, Any], setup: Setup) -> None:
@@ -44,14 +46,17 @@ def check(config: Mapping[str, Any], setup: Setup) -> None:
 
 def resumable(config: Mapping[str, Any], setup: Setup) -> int:
     """The round to resume from, by the steps in all workers' checkpoints; refuses those of another algorithm or model."""
-    steps = 0
+    steps, planned = 0, None
     with tempfile.TemporaryDirectory(prefix="gossip-") as folder:
         topology, x = complete(1), setup.task.initial()[None].clone()
         trial = Live(setup.algorithm, x, topology, 0, str(Path(folder, "store")), answers=False)
         for worker in range(config["n"]):
             trial.load_state_dict(table := loaded(_saved(config, worker)))
-            steps += table["steps"]
-    return steps // (config["n"] * config["local_steps"])
+            steps, planned = steps + table["steps"], table.get("run", {}).get("rounds")
+    done = steps // (config["n"] * config["local_steps"])
+    if planned == config["rounds"]:  # workers pass the end of a run by some steps, before they learn of it
+        return min(done, config["rounds"])
+    return done
 
 
 def saved_steps(config: Mapping[str, Any]) -> list[int]:
@@ -118,8 +123,12 @@ def work(
     if resumed is not None:
         worker.restore(*resumed)
         del resumed
-    with torch.no_grad():
-        worker.run()
+    try:
+        with torch.no_grad():
+            worker.run()
+    except Exception:
+        uplink.flush(SEND_AFTER_STOP)  # the evaluations before an error belong in the record
+        raise
 
 
 class Worker:
@@ -194,7 +203,16 @@ class Worker:
         """Save and end, together with all other workers."""
         preemption.allow(self.config["launch"]["timeout"])
         self.uplink.request_stop()
-        self.row.finish(rounds=0)
+        # Once all have finished, no exchange is in flight, and the checkpoints fit together. But a worker that is slow or
+        # silent may keep the others waiting until they are killed.
+        save_alone = threading.Timer(SAVE_ALONE_AFTER, self._save, kwargs={"last": True})
+        save_alone.daemon = True
+        save_alone.start()
+        try:
+            self.row.finish(rounds=0)
+        finally:
+            save_alone.cancel()
+        save_alone.join()
         self._save(last=True)
         self.uplink.leave(SEND_AFTER_STOP)
         raise preemption.Preempted

@@ -56,8 +56,7 @@ def resumable(config: Mapping[str, Any], setup: Setup, closing: bool = False) ->
     With `closing`, the last round is accepted: the run was killed after its final checkpoint, and only has to end its record.
     """
     if setup.clock == "live":
-        done = live.resumable(config, setup)  # the workers may have passed the end before they learnt of it
-        return _refuse_finished(config, min(done, config["rounds"]) if closing else done, closing)
+        return _refuse_finished(config, live.resumable(config, setup), closing)
     table = saved(config, setup.algorithm, setup.schedule)
     refuse_malformed(table)
     large = sum(leaf.nbytes for leaf in table["leaves"].values()) > LARGEST_TRIAL

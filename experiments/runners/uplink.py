@@ -111,13 +111,13 @@ class Uplink:
         """Ask all workers to save and end."""
         self._connection.send({"kind": "stop"})
 
-    def flush(self) -> None:
-        """Wait until all that is queued has left."""
-        self._connection.flush()
+    def flush(self, patience: float | None = None) -> None:
+        """Wait until all that is queued has left. Snapshots that still wait after `patience` seconds are dropped."""
+        self._connection.flush(patience)
 
     def leave(self, patience: float | None = None) -> None:
-        """Send what is queued, and wait until it has arrived. Snapshots that still wait after `patience` seconds are dropped."""
-        self._connection.flush(patience)
+        """`flush`, and wait until all has arrived."""
+        self.flush(patience)
         self._expect_confirmation()
         self._connection.send({"kind": "leave"})
         self.await_confirmation()

@@ -10,11 +10,12 @@ import pytest
 import torch
 
 from experiments.record import metrics
-from experiments.runners import coordinator, snapshots, uplink
+from experiments.runners import coordinator, live, snapshots, uplink
 from experiments.runners.building import build
 from experiments.runners.connection import Connection
 from experiments.runners.coordinator import Coordinator
 from experiments.runners.outcome import WorkerError
+from experiments.runners.preemption import Preempted
 from experiments.runners.rows import Moment, evaluate_row, evaluate_row_in_turn
 from experiments.runners.snapshots import Measures
 from experiments.runners.uplink import HELLO, Uplink
@@ -148,18 +149,50 @@ def test_a_worker_ends_when_the_coordinator_is_silent():
 
 def test_the_failure_of_a_worker_ends_the_run_and_reaches_the_others(start):
     run = start(2)
-    other = run.join(0)
-    other.await_checkpoint()
-    run.join(1).send_failure("ZeroDivisionError")
+    other, failing = run.join(0), run.join(1)
+    run.recording.clear()
+    for link in (other, failing):
+        send(link, [0, 1, 2])
+        link.flush()
+    failing.send_failure("ZeroDivisionError")
+    until(lambda: run.coordinator._failure)
+    run.recording.set()
     with pytest.raises(WorkerError, match="rank 1 failed.*\nZeroDivisionError") as caught:
         run.rows()
+    assert [row["round"] for row in run.emitted] == [0, 1, 2]
     run.coordinator.close(str(caught.value))
     with pytest.raises(WorkerError, match="ZeroDivisionError"):
         other.await_end()
 
 
+def test_after_sigterm_a_worker_saves_even_if_its_neighbour_is_stuck_in_a_step(start, tmp_path, monkeypatch):
+    monkeypatch.setattr(live, "SAVE_ALONE_AFTER", 0.1)
+    monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
+    config = configs.config(*LIVE, "n=2", "rounds=100000", "checkpoint_every=100000", "clock.pace=0.01")
+    run, setups, stuck, released = start(2), [build(config), build(config)], threading.Event(), threading.Event()
+    gradient = setups[1].task.gradient
+
+    def stuck_gradient(*args):
+        stuck.set()
+        assert released.wait(60)
+        return gradient(*args)
+
+    monkeypatch.setattr(setups[1].task, "gradient", stuck_gradient)
+    links = [run.join(0), run.join(1)]
+    with ThreadPoolExecutor(2) as pool:
+        workers = [pool.submit(live.work, config, setups[i], i, links[i], str(tmp_path / "store")) for i in range(2)]
+        try:
+            assert stuck.wait(60)
+            links[0].request_stop()
+            until((tmp_path / "live-0.pt").exists, 30)
+        finally:
+            released.set()
+    assert all(isinstance(each.exception(60), Preempted) for each in (*workers, run.result))
+    assert checkpoint.read(tmp_path / "live-1.pt")["steps"] == 1
+
+
 def test_a_checkpoint_that_cannot_be_written_fails_the_run(start, tmp_path):
-    (tmp_path / "live-0.pt.part").mkdir()
+    (tmp_path / "live-0.pt").mkdir()
     run = start(2)
     run.join(0).send_checkpoint({"version": checkpoint.VERSION})
     with pytest.raises(OSError, match="live-0.pt could not be written"):

@@ -106,6 +106,14 @@ def test_every_rank_tells_why_the_run_does_not_start(tmp_path, word, told):
         assert told in (tmp_path / f"{rank}.out").read_text()
 
 
+@pytest.mark.slow
+def test_a_run_that_diverges_is_recorded_as_on_one_host(tmp_path):
+    with on_loopback("srun", tmp_path, "optimizer.lr=1e20", "clock.pace=0.02", "hydra.run.dir=run") as ranks:
+        assert exit_codes(ranks) == [3, 0, 0], (tmp_path / "0.out").read_text()
+    record = records.read(tmp_path / "0/run")
+    assert (record.status["status"], record.rows[0]["round"]) == ("diverged", 0)
+
+
 @pytest.fixture
 def hosts():
     if (reason := netlab.unavailable()) is not None:

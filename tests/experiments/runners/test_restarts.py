@@ -30,14 +30,20 @@ def test_a_later_attempt_continues_in_the_folder_of_the_first(tmp_path, monkeypa
     (tmp_path / records.METRICS).write_text("cut")
     assert attempt(1, "resume=old") == [f"hydra.run.dir={tmp_path}", "resume=old"]
     assert (tmp_path / f"cut.{records.METRICS}").read_text() == "cut"
-    (tmp_path / "checkpoint.pt").touch()
+    monkeypatch.setenv("WORLD_SIZE", "2")
+    for worker, resumed in enumerate(["old", tmp_path]):  # a live run needs the files of all its workers
+        (tmp_path / f"live-{worker}.pt").touch()
+        assert f"resume={resumed}" in attempt(1, "resume=old")
+    (tmp_path / "live-0.pt").rename(tmp_path / "checkpoint.pt")
     assert attempt(2, "resume=old") == [f"hydra.run.dir={tmp_path}", f"resume={tmp_path}", "resume_average=false"]
     assert attempt(2, "seed=1") == ["seed=1"]  # another command of the same script
 
 
-@pytest.mark.parametrize("kind", ["overlap=true", "clock=asynchronous", "faults=kill", "launch=workers"])
+@pytest.mark.parametrize(
+    "kind", ["overlap=true", "clock=asynchronous", "faults=kill", "launch=workers", "launch=workers clock=live"]
+)
 def test_a_run_that_was_killed_after_its_final_checkpoint_only_ends_its_record(tmp_path, monkeypatch, kind):
-    options = (*OPTIONS, kind, "n=3", "rounds=4", "evaluate_every=2", "checkpoint_every=2", "track=off")
+    options = (*OPTIONS, *kind.split(), "n=3", "rounds=4", "evaluate_every=2", "checkpoint_every=2", "track=off")
     train.run(configs.config(*options), tmp_path)
     whole, again = records.read(tmp_path), configs.config(*options, f"resume={tmp_path}")
     with pytest.raises(ValueError, match="Nothing is left to do"):
