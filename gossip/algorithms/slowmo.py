@@ -81,6 +81,10 @@ class SlowMo(Algorithm):
         if self.buffers not in BUFFERS:
             raise ValueError(f"buffers={self.buffers!r} is none of the choices. Give one of {', '.join(BUFFERS)}.")
 
+    @property
+    def follows_rounds(self) -> bool:
+        return self.period > 1
+
     def check(self, schedule: Schedule) -> None:
         """W needs to be doubly stochastic where it is used; it need not connect the workers."""
         if self.period > 1:

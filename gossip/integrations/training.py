@@ -19,7 +19,7 @@ from gossip.network.transports.connecting import connect
 from gossip.state.buffers import mixable, written
 from gossip.wrapping.build import wrap
 from gossip.wrapping.live import LiveOptimizer
-from gossip.wrapping.rounds import GossipOptimizer, average_
+from gossip.wrapping.rounds import GossipOptimizer
 from graphs import Incompatible, Schedule, Topology
 
 Mixing = Schedule | Tensor | Topology
@@ -197,13 +197,14 @@ class Training:
             for buffer, average in zip(buffers, averages):
                 buffer.copy_(average)
         if isinstance(self.optimizer, GossipOptimizer):
-            average_(self.optimizer)
+            self.optimizer._start_at_average(keep_outer_momentum=True)  # the run may be continued
         self._finished_at = self.optimizer.steps
 
     def reopen(self) -> None:
         """After `finish`, prepare to continue from the model's present weights, which the framework may have loaded."""
         if self.finished and isinstance(self.optimizer, GossipOptimizer):
-            average_(self.optimizer)
+            loaded = self.optimizer.transport.gather(self.optimizer.row.written(), "look for loaded weights")
+            self.optimizer._start_at_average(keep_outer_momentum=not any(loaded))
         self._finished_at = None
 
 

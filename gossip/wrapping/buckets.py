@@ -10,7 +10,6 @@ import torch
 from torch import Tensor
 
 from gossip.algorithm import Algorithm, Gradient, State
-from gossip.clocks.rounds import Rounds
 from gossip.network.network import Network
 from gossip.network.payload import naming
 from gossip.state import tree
@@ -19,6 +18,7 @@ from gossip.wrapping.following import follow
 from gossip.wrapping.gradient import LoopGradient
 from gossip.wrapping.model_row import ModelRow
 from gossip.wrapping.part import Part
+from gossip.wrapping.resting import ModelRounds
 from gossip.wrapping.row_checks import is_torch_own, options_of
 from gossip.wrapping.writes import distance, sketch
 from graphs import Incompatible, static
@@ -126,7 +126,8 @@ class Buckets:
         if b < self._stepped:
             raise RuntimeError(
                 "There was a second backward pass before step(). With buckets, the first one has stepped already. Accumulate "
-                "gradients without buckets, or inside no_sync()."
+                "gradients without buckets, or inside no_sync(). If there was only one, a block that is applied twice under "
+                "activation checkpointing has made its own: call checkpoint(…, use_reentrant=False)."
             )
         self._complete[b].add(id(p))
         while self._stepped < len(self.parts) and len(self._complete[self._stepped]) == len(
@@ -199,7 +200,7 @@ class Buckets:
             complete.clear()
 
 
-class BucketRounds(Rounds):
+class BucketRounds(ModelRounds):
     """Rounds that step and exchange in buckets, the first of them during the backward pass.
 
     Args:
@@ -217,7 +218,7 @@ class BucketRounds(Rounds):
         integrity: bool,
         **options: Any,
     ) -> None:
-        super().__init__(algorithm, net, state, **options)
+        super().__init__(algorithm, net, state, row=row, **options)
         self.buckets = Buckets(algorithm, net, state, row, count, integrity)
         self.buckets.local_steps = self.local_steps
 

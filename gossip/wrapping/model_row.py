@@ -4,7 +4,7 @@ import contextlib
 import dataclasses
 import logging
 import re
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import cached_property, partial
 from typing import Any
 
@@ -60,6 +60,7 @@ class ModelRow(RowOptimizer):
         writes: watches the weights, if the algorithm's state must follow a write to them.
         saved_beside: frozen parameters that a framework's checkpoint holds. Their digests are empty.
         averaged: whether the optimizer steps along an average of gradients.
+        used_anywhere: while all workers step along one direction, it returns the indices of the parameters that any has used.
 
     >>> linear = torch.nn.Linear(3, 2)
     >>> row = ModelRow(torch.optim.SGD(linear.parameters(), lr=0.5))
@@ -81,6 +82,7 @@ class ModelRow(RowOptimizer):
         self._lay_out([p for p in self.every if p.requires_grad], {})
         self.aliases = Aliases(optimizer, self.params)
         self.averaged = self._remembers_model = self._stepping = self._in_step = False
+        self.used_anywhere: Callable[[], set[int]] | None = None
         self.saved_beside: set[Tensor] = set()
         self._warned: set[str] = set()
         self._borrowed: set[int] = set()  # addresses of parameters that stay in other memory, see `borrowed`

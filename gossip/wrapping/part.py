@@ -73,19 +73,29 @@ class Part:
     def _pieces(self, g: Tensor, skipped: bool) -> list[Tensor | None]:
         """A direction that the algorithm has made, by parameter: None where it is zero and this worker did not use the parameter.
 
-        So a parameter that no worker uses, or a frozen one, gets no weight decay and no momentum, as under DDP. A worker that has
-        `skipped` its gradient does not know what is used: it reads that from an average, and otherwise steps all parameters.
+        So a parameter that no worker uses, or a frozen one, gets no weight decay and no momentum, as under DDP. If the workers
+        have voted on what was used, that alone decides.
         """
         self.g.copy_(g)  # some optimizers write into gradients (foreach Nesterov), and g is the algorithm's
-        used = [not self.row.averaged if skipped else p.grad is not None for p in self.params]
+        if self.row.used_anywhere is not None:
+            voted = self.row.used_anywhere()
+            return [view if i in voted else None for i, view in enumerate(self.views_g)]
         pieces = [
             view if known or ((p.requires_grad or self.row.averaged) and view.any()) else None
-            for p, known, view in zip(self.params, used, self.views_g)
+            for p, known, view in zip(self.params, self._used_here(skipped), self.views_g)
         ]
         if self.row.averaged:
             first = self.g[0, self._starts]
             self.g[0, self._starts] = first.masked_fill(first.abs() <= 2 * self._mark, 0)
         return pieces
+
+    def _used_here(self, skipped: bool) -> list[bool]:
+        """Which parameters this worker has used. One that has `skipped` its gradient reads that from an average."""
+        if skipped and self.row.averaged:
+            return [False] * len(self.params)
+        if skipped and all(p.grad is None for p in self.params):  # its loop has ended
+            return [p.requires_grad for p in self.params]
+        return [p.grad is not None for p in self.params]
 
     def _mark_used(self) -> None:
         """Make the first number of each gradient non-zero, by an amount that vanishes beside any other gradient.

@@ -14,7 +14,6 @@ from gossip.algorithm import Algorithm
 from gossip.checkpoint.lazy import mapped
 from gossip.checkpoint.migrations import resend
 from gossip.checkpoint.state import WorkerState
-from gossip.clocks.rounds import Rounds
 from gossip.membership.group import View
 from gossip.membership.lockstep import LockstepMember
 from gossip.network.network import Network
@@ -28,9 +27,9 @@ from gossip.step_size.search import prepare
 from gossip.wrapping.base import RunFacts, WrappedOptimizer
 from gossip.wrapping.buckets import BucketRounds
 from gossip.wrapping.following import follow
-from gossip.wrapping.freezing import stop_momentum
 from gossip.wrapping.gradient import LoopGradient
 from gossip.wrapping.measured import report, traced
+from gossip.wrapping.resting import ModelRounds
 from gossip.wrapping.row_checks import local
 from gossip.wrapping.worker import WrappedWorker
 from gossip.wrapping.writes import Write
@@ -99,8 +98,10 @@ class GossipOptimizer(WrappedOptimizer):
             net = connect(View(0, self.members, schedule, transport))
             net.channel = transport.agreements - 1
         state = row.state_of(algorithm, net)
-        made = partial(BucketRounds, row=row, count=buckets, integrity=integrity) if buckets > 1 else Rounds
-        self.run: Rounds = made(algorithm, net, state, local_steps=local_steps, overlap=overlap, where=row.not_finite)
+        made = partial(BucketRounds, count=buckets, integrity=integrity) if buckets > 1 else ModelRounds
+        self.run: ModelRounds = made(
+            algorithm, net, state, row=row, local_steps=local_steps, overlap=overlap, where=row.not_finite
+        )
         row.show(self.run.models)
         row.refresh()
         self._buffers = MixedBuffers(model) if mix_buffers and model is not None and mixable(model) else None
@@ -186,7 +187,6 @@ class GossipOptimizer(WrappedOptimizer):
                 if self.steps == self.local_steps:
                     self._attempt(self._unite_anchors)
                 self._exchange_buffers()
-                stop_momentum(self.algorithm, self.run.state, self.row)
             self._last_exchange = time.perf_counter()
             self._send(after_step=True)
         self._note_flight()
@@ -399,6 +399,8 @@ class GossipOptimizer(WrappedOptimizer):
         if restart:
             x = state.leaves["x"].to(self.row.x.device)
             self._copy_leaves(run.algorithm.restart(run.state, x, torch.tensor([0]), self.net))
+        if restart or run.steps != state.steps:  # else one rank alone may have loaded what it has just saved
+            run.forget_agreement()
         run.steps, self.skipped = state.steps, state.skipped
         run.resumes_at = 0
         run.count_unmixed()
@@ -450,6 +452,7 @@ class GossipOptimizer(WrappedOptimizer):
         row.lay_out(params)
         run.algorithm = prepare(self._unprepared, self.net.schedule, row.layout.d, row.layout, named=row.named_layout)
         run.state = row.state_of(run.algorithm, self.net)
+        run.forget_agreement()
         row.show(run.models)
         row.refresh()
 
@@ -474,10 +477,13 @@ class GossipOptimizer(WrappedOptimizer):
         self._show()
 
     @torch.no_grad()
-    def _start_at_average(self) -> None:
+    def _start_at_average(self, keep_outer_momentum: bool = False) -> None:
         self._refuse_averaged("average_")
         self._refuse_joining("average_")
-        self._land()
+        # The message in flight is of the former weights. `_land` keeps it from loaded ones only where the row is watched.
+        loaded = self.run.in_flight and self.row.writes is None and self.row.written()
+        with self.row.borrowed() if loaded else contextlib.nullcontext():
+            self._land()
         if (write := self.row.accept_writes()) is not None:
             self._follow(self.run.state, write)  # without its warning, which advises this very call
 
@@ -486,7 +492,11 @@ class GossipOptimizer(WrappedOptimizer):
             self._copy_leaves(
                 self.run.algorithm.restart(self.run.state, x.div_(transport.size), torch.tensor([0]), self.net)
             )
+            if not keep_outer_momentum:
+                for optimizer in self._optimizers.values():
+                    optimizer.forget()
             self.run.unmixed = 0
+            self.run.forget_agreement()
 
         self._collectively(average)
 
@@ -504,9 +514,9 @@ def average_(optimizer: WrappedOptimizer) -> None:
 
     .. math:: x_i ← \\frac1n Σ_j x_j
 
-    A message in flight is applied first. The algorithm's memory of past mixing is reset. The optimizers' buffers and the model's
-    buffers (BatchNorm) stay as they are. Training can continue. To evaluate the average without changing the models, use
-    `optimizer.average_model()`.
+    A message in flight is applied first. The algorithm restarts: its memory of past mixing and its outer momentum are reset. The
+    buffers of your optimizer and of the model (BatchNorm) stay as they are. Training can continue. To evaluate the average
+    without changing the models, use `optimizer.average_model()`.
 
     Args:
         optimizer: the result of `wrap` under the lockstep clock. (Under the live clock, `finish` averages.)

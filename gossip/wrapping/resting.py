@@ -1,0 +1,270 @@
+"""Keeps parameters at rest that are frozen, or that no worker has used, whatever the algorithm does with its row.
+
+The optimizer skips a parameter without a gradient, but an algorithm sees only a row of numbers. Three things move such a
+parameter all the same:
+
+- The algorithm's own momentum or drift correction. Each worker clears it for the parameters that it has frozen.
+- The error of a compressor, whose blocks mix frozen and trained numbers. Where all workers have frozen a parameter and agree on
+  it, the exchange is undone.
+- A common direction that each worker gives to its optimizer, as in PowerSGD. All must skip the same parameters.
+
+The last two need a decision of all workers. They vote at points that do not depend on what a worker has frozen, so that ranks
+which freeze different parameters, or at different steps, never wait for each other in vain.
+"""
+
+import contextlib
+import itertools
+from collections.abc import Callable, Iterable, Iterator
+from functools import cache
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from gossip.algorithm import Algorithm, Gradient, State
+from gossip.checkpoint.schema import digest
+from gossip.clocks.rounds import Rounds
+from gossip.compress.compressor import lossless
+from gossip.devices import CPU
+from gossip.network.network import Network
+from gossip.network.transports.collectives import start_sum
+from gossip.state import tree
+from gossip.wrapping.following import follow
+from gossip.wrapping.model_row import ModelRow
+from gossip.wrapping.row_checks import local
+from gossip.wrapping.writes import Write
+
+Members = set[int]  # indices of parameters in the row
+
+
+class ModelRounds(Rounds):
+    """The rounds of a model's row, in which frozen and unused parameters rest.
+
+    Args:
+        row: the model's parameters and their optimizer.
+    """
+
+    def __init__(self, algorithm: Algorithm, net: Network, state: State, *, row: ModelRow, **options: Any) -> None:
+        super().__init__(algorithm, net, state, **options)
+        self.row = row
+        self.forget_agreement()
+
+    def forget_agreement(self) -> None:
+        """Call it at every worker when the state was replaced. The next exchange compares the frozen parameters again."""
+        self._agreed: Members | None = None  # frozen and equal at all workers; the same set at each of them
+        self._active: Members = set()  # used or trainable since the last exchange
+        self._cleared: Members = set()  # their momenta are zero
+
+    def restart(self, net: Network, x: Tensor, rows: Tensor) -> None:
+        super().restart(net, x, rows)
+        self.forget_agreement()
+
+    def compute(self, grad: Gradient | None, counts: bool = True) -> None:
+        if not self._shares_anchors:
+            self._clear_momenta(self._frozen())
+        super().compute(grad, counts)
+        params = enumerate(self.row.params)
+        if self._agreed:
+            self._active.update(i for i, p in params if p.requires_grad or p.grad is not None)
+        elif self._shares_direction and grad is not None:
+            self._active.update(i for i, p in params if _has_gradient(p))
+
+    def receive(self) -> None:
+        with self._resting():
+            super().receive()
+
+    def _meet(self, round: int) -> None:
+        with self._resting():
+            super()._meet(round)
+
+    @contextlib.contextmanager
+    def _resting(self) -> Iterator[None]:
+        """Around an exchange."""
+        if self._shares_direction:
+            with self._stepping_used():
+                yield
+        elif self._shares_anchors:
+            with self._holding_anchors():
+                yield
+        else:
+            self._clear_momenta(self._frozen())
+            with self._holding_agreed() if _compresses(self.algorithm) else contextlib.nullcontext():
+                yield
+        self._active, self._cleared = set(), set()
+
+    @property
+    def _shares_direction(self) -> bool:
+        """Whether all workers step along one direction. An exact average of gradients shows by itself what was used."""
+        algorithm = self.algorithm
+        return algorithm.averages_all and not algorithm.steps_locally and not algorithm.averages_gradients
+
+    @property
+    def _shares_anchors(self) -> bool:
+        """Whether all workers have the same anchors, and wait for each other in every exchange anyway."""
+        algorithm = self.algorithm
+        if not (algorithm.averages_all and algorithm.anchors) or algorithm.follows_rounds:
+            return False
+        rounds = getattr(algorithm, "message_dtype", None) is not None
+        return not self.overlap or rounds or _compresses(algorithm)
+
+    @contextlib.contextmanager
+    def _stepping_used(self) -> Iterator[None]:
+        """Inside, the optimizer steps the parameters for which any worker has a gradient, as under DDP."""
+        used = self._start_union(self._active)
+        self.row.used_anywhere = lambda: used()[0]
+        try:
+            yield
+        finally:
+            self.row.used_anywhere = None
+        used()
+
+    @contextlib.contextmanager
+    def _holding_anchors(self) -> Iterator[None]:
+        """Undo the exchange for frozen parameters that no worker has moved away from the common anchors."""
+        algorithm, everything, frozen = self.algorithm, self._everything(), self._frozen()
+        still = self._at_anchors(frozen)
+        votes = self._start_union(everything - frozen, everything - still)
+        saved = self._save(("x", *algorithm.anchors), still)
+        yield
+        trainable, moved = votes()
+        self._restore(saved, everything - moved)
+        self._cleared = set()
+        self._clear_momenta(everything - trainable)
+        if everything - moved and (unsent := algorithm.unsent(self.state)) is not None:
+            for columns in self._spans(everything - moved):
+                unsent[:, columns].zero_()
+
+    @contextlib.contextmanager
+    def _holding_agreed(self) -> Iterator[None]:
+        """Undo a gossip step for parameters that were frozen and equal at the first exchange, until any worker thaws them.
+
+        Without such parameters, only the first exchange has a collective.
+        """
+        if self._agreed is None:
+            self._agreed = self._compare_frozen()
+        if not self._agreed:
+            yield
+            return
+        votes = self._start_union(self._active | (self._everything() - self._frozen()))
+        # An algorithm with an overlapped form takes any change of x for local progress, and its message may have left already.
+        # Others may compute x from their public copies, which must then stay as well.
+        leaves = ("x", *self.algorithm.anchors) if self.algorithm.overlaps else self._row_leaves()
+        saved = self._save(leaves, self._agreed)
+        yield
+        self._agreed -= votes()[0]
+        self._restore(saved, self._agreed)
+
+    def _start_union(self, *sets: Members) -> Callable[[], list[Members]]:
+        """Start to unite each set over all workers; returns the function that waits for the unions.
+
+        The sum travels beside the algorithm's messages, and is not metered.
+        """
+        transport, by = self.net.transport, getattr(self.algorithm, "by", "ring")
+        if transport is None or self.net.n == 1:
+            return lambda: list(sets)
+        flags = [[i in members for i in range(len(self.row.params))] for members in sets]
+        counts = torch.tensor(flags, dtype=torch.int32, device=CPU)
+        if by == "ring" or self.in_flight:
+            wait = transport.sum_later(counts, "compare the frozen and unused parameters", self.net.round)
+        else:  # the user has chosen fewer steps than the ring takes, and these cannot run beside other messages
+            start_sum(transport, counts, by, self.net.round)()
+            wait = counts.clone
+        return cache(lambda: [{i for i, count in enumerate(each) if count} for each in wait().tolist()])
+
+    def _compare_frozen(self) -> Members:
+        """The parameters that are frozen and equal at all workers."""
+        frozen, transport = self._frozen(), self.net.transport
+        if transport is None or self.net.n == 1:
+            return frozen
+        pieces = self._pieces(self.models)
+        own = [digest(piece) if i in frozen else "" for i, piece in enumerate(pieces)]
+        digests = transport.gather(own, "compare the frozen parameters")
+        return {i for i in frozen if all(other[i] == own[i] for other in digests)}
+
+    def _at_anchors(self, members: Members) -> Members:
+        """Those of these parameters that equal the anchors."""
+        if not members:
+            return set()
+        order, models = sorted(members), self._pieces(self.models)
+        anchors = [self._pieces(getattr(self.state, name)) for name in self.algorithm.anchors]
+        differences = [[(anchor[i] != models[i].to(anchor[i].device)).any() for anchor in anchors] for i in order]
+        moved = torch.stack([torch.stack(each).any() for each in differences]).tolist()  # one wait for a device
+        return {i for i, differs in zip(order, moved) if not differs}
+
+    def _save(self, names: Iterable[str], members: Members) -> dict[str, dict[int, Tensor]]:
+        """Copies of some parameters in some leaves. Under the name "" are those of the model, if it is no leaf by itself."""
+        if not members:
+            return {}
+        leaves = self._row_leaves()
+        rows = {name: leaves[name] for name in names if name in leaves}
+        if self.row.derived:
+            rows[""] = self.models
+        pieces = {name: self._pieces(leaf) for name, leaf in rows.items()}
+        return {name: {i: each[i].clone() for i in members} for name, each in pieces.items()}
+
+    def _restore(self, saved: dict[str, dict[int, Tensor]], members: Members) -> None:
+        if not members:
+            return
+        leaves = self._row_leaves()
+        for name, copies in saved.items():
+            target = leaves[name] if name else self.models.clone()
+            pieces = self._pieces(target)
+            for i in members:
+                pieces[i].copy_(copies[i])
+            if not name:  # push-sum divides x by a weight, which has changed
+                follow(self.algorithm, self.state, Write(target))
+
+    @torch.no_grad()
+    def _clear_momenta(self, members: Members) -> None:
+        """Clear the algorithm's momenta of these parameters, and the buffers of its outer optimizers."""
+        members = members - self._cleared
+        if not members:
+            return
+        self._cleared |= members
+        rows = [(leaf, 0) for leaf in self._momenta()]
+        for optimizer in tree.optimizers(self.state).values():
+            if optimizer is not self.row:
+                part = optimizer.optimizer.param_groups[0]["params"][0]  # a view of some columns of an anchor
+                rows += [(b, part.storage_offset()) for b in optimizer.tensors.values() if b.shape == part.shape]
+        for columns in self._spans(members):
+            for leaf, first in rows:
+                leaf[:, max(0, columns.start - first) : max(0, columns.stop - first)].zero_()
+
+    def _momenta(self) -> list[Tensor]:
+        algorithm, leaves = self.algorithm, self._row_leaves()
+        if algorithm.momenta is not None:
+            return [leaves[name] for name in algorithm.momenta]
+        if not algorithm.anchors or self.row.derived:
+            return []
+        return [leaf for name, leaf in leaves.items() if name not in ("x", *algorithm.anchors, *algorithm.memory)]
+
+    def _row_leaves(self) -> dict[str, Tensor]:
+        """The leaves that have a column for each number of the model."""
+        nodes = tree.nodes(self.state).items()
+        return {name: node for name, node in nodes if isinstance(node, Tensor) and node.shape == self.row.x.shape}
+
+    def _everything(self) -> Members:
+        return set(range(len(self.row.params)))
+
+    def _frozen(self) -> Members:
+        return {i for i, p in enumerate(self.row.params) if not p.requires_grad}
+
+    def _pieces(self, rows: Tensor) -> tuple[Tensor, ...]:
+        return rows.split(self.row.layout.sizes, 1)
+
+    def _spans(self, members: Members) -> list[slice]:
+        """The columns of these parameters, with neighbours joined."""
+        starts = [0, *itertools.accumulate(self.row.layout.sizes)]
+        firsts = sorted(i for i in members if i - 1 not in members)
+        lasts = sorted(i for i in members if i + 1 not in members)
+        return [slice(starts[first], starts[last + 1]) for first, last in zip(firsts, lasts)]
+
+
+def _compresses(algorithm: Algorithm) -> bool:
+    compressor = getattr(algorithm, "compressor", None)
+    return compressor is not None and not lossless(compressor)
+
+
+def _has_gradient(p: Tensor) -> bool:
+    """The zeros that `zero_grad(set_to_none=False)` leaves at a frozen parameter are no gradient."""
+    return p.grad is not None and (p.requires_grad or bool(local(p.grad).any()))

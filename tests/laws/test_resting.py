@@ -1,0 +1,238 @@
+"""Three laws of frozen, unused and reloaded weights, which every algorithm obeys under `wrap`, with and without a compressor.
+
+1. Once the workers agree on a frozen parameter, it stays.
+2. Methods with one common model keep it equal, whichever worker overflows or leaves a parameter unused.
+3. After `average_`, a learning rate of 0 moves nothing.
+
+The algorithms are found in their package. The ranks are threads.
+"""
+
+import copy
+import dataclasses
+import math
+
+import pytest
+import torch
+from torch import nn
+
+import gossip
+import graphs
+from tests.support import slow_unless
+from tests.support.placed import needed
+from tests.support.variants import ALGORITHMS, accepts, fields, stood
+from tests.support.wrapped_threads import wrapped_in_threads
+
+ROUNDING = 1e-13  # of float64 weights
+BLOCKS = gossip.Sign(bucket=16)  # its blocks cross the borders of all parameters, and it cannot encode a zero
+OPTIONS = {
+    "compressor": [BLOCKS],
+    "message_dtype": ["bfloat16"],
+    "fragments": [3],
+    "topk": [4],
+    "period": [2],
+    "by": ["doubling"],
+    "lazy": [False],
+}
+
+
+def find_variants():
+    """Each algorithm with its defaults, and with each of the `OPTIONS` that it has."""
+    found = {}
+    for cls in ALGORITHMS:
+        few_workers = {"byzantine": 0} if "byzantine" in fields(cls) else {}
+        found[cls.__name__] = default = cls(**needed(cls), **few_workers)
+        for name in fields(cls) & OPTIONS.keys():
+            for value in OPTIONS[name]:
+                if name != "compressor" or stood(cls, value):
+                    found[f"{cls.__name__}({name})"] = dataclasses.replace(default, **{name: value})
+    return dict(sorted(found.items()))
+
+
+VARIANTS = find_variants()
+COMMON = [name for name, algorithm in VARIANTS.items() if algorithm.averages_all and not algorithm.follows_rounds]
+COMPRESSED = [name for name in VARIANTS if name.endswith("(compressor)")]
+# (ranks, overlap) → names. Three ranks are on a path, where gossip does not make them equal at once.
+SETTINGS = {
+    (2, False): list(VARIANTS),
+    (2, True): [name for name, algorithm in VARIANTS.items() if algorithm.overlaps],
+    (3, False): list(VARIANTS),
+}
+each_run = pytest.mark.parametrize(
+    ("size", "overlap", "name"),
+    [slow_unless(size == 2, size, overlap, name) for (size, overlap), names in SETTINGS.items() for name in names],
+)
+
+
+class Routed(nn.Module):
+    """h = first(x), or h + up(spare(h)). `up` starts at zero, so the first gradient of `spare` is zero, as in LoRA."""
+
+    def __init__(self):
+        super().__init__()
+        self.first, self.spare, self.up = nn.Linear(6, 5), nn.Linear(5, 5), nn.Linear(5, 5, bias=False)
+        generator = torch.Generator().manual_seed(0)  # threads share the global one
+        for p in self.parameters():
+            nn.init.uniform_(p, -0.4, 0.4, generator)
+        nn.init.zeros_(self.up.weight)
+        self.double()
+
+    def forward(self, x, branch):
+        h = self.first(x)
+        return h + self.up(self.spare(h)) if branch else h
+
+
+class Loop:
+    def __init__(self, name, transport, overlap=False, kind=torch.optim.SGD):
+        algorithm, n = VARIANTS[name], transport.size
+        lazy = 0.6 * torch.eye(n, dtype=torch.float64) + 0.4 / n
+        mixings = [graphs.path(n), graphs.complete(n), lazy, graphs.one_peer_ceca(n)]
+        mixing = next(each for each in mixings if accepts(algorithm, graphs.as_schedule(each)))
+        self.model, self.transport, self.local_steps = Routed(), transport, 2 if algorithm.steps_locally else 1
+        self.optimizer = gossip.wrap(
+            kind(self.model.parameters(), lr=0.02, weight_decay=0.1),
+            algorithm,
+            mixing,
+            model=self.model,
+            transport=transport,
+            local_steps=self.local_steps,
+            overlap=overlap,
+        )
+        self.data = torch.Generator().manual_seed(transport.rank)
+        self.scaler = torch.amp.GradScaler("cpu", init_scale=4.0)
+
+    def step(self, branch=True, overflow=False):
+        x = torch.randn(4, 6, dtype=torch.float64, generator=self.data)
+
+        def closure():
+            self.optimizer.zero_grad()
+            loss = (self.model(x, branch) - x[:, :5].flip(1)).square().mean()
+            (self.scaler.scale(loss * math.inf) if overflow else loss).backward()
+            return loss
+
+        if overflow:
+            closure()
+            self.scaler.step(self.optimizer)
+            self.scaler.update()
+        else:
+            self.optimizer.step(closure)
+
+    def weights(self, layer=""):
+        return nn.utils.parameters_to_vector(self.model.get_submodule(layer).parameters()).detach()
+
+    def train(self, rounds, layer="", **options):
+        """The weights (steps + 1, d) at the start and after each step."""
+        history = [self.weights(layer)]
+        for _ in range(rounds * self.local_steps):
+            self.step(**options)
+            history.append(self.weights(layer))
+        return torch.stack(history)
+
+
+def freeze_and_reload(loop):
+    model, optimizer, found = loop.model, loop.optimizer, {}
+    start = copy.deepcopy(model.state_dict())
+    for moment in ("after wrap", "after an exchange", "after average_"):
+        if moment == "after average_":
+            gossip.average_(optimizer)
+        model.first.requires_grad_(False)
+        overflow = loop.transport.rank == 1 and not optimizer.algorithm.reevaluates  # a closure excludes a GradScaler
+        found[moment] = torch.cat([loop.train(2, "first"), loop.train(1, "first", overflow=overflow)])
+        model.first.requires_grad_(True)
+        found["thawed " + moment] = loop.train(2, "first")
+    model.load_state_dict(start)
+    gossip.average_(optimizer)
+    optimizer.param_groups[0]["lr"] = 0.0
+    found["restarted"] = loop.train(2)
+    optimizer.finish()
+    return found
+
+
+def disagree(loop):
+    """The workers differ in what they use, and in when they overflow and freeze."""
+    rank, found, common = loop.transport.rank, {}, []
+
+    def train(layer="", **options):
+        history = loop.train(1, layer, **options)
+        anchors = [getattr(loop.optimizer.gossip, name).flatten() for name in loop.optimizer.algorithm.anchors]
+        common.append(torch.cat(anchors or [loop.weights()]))
+        return history
+
+    found["unused"] = torch.cat([train("spare", branch=False, overflow=k == rank == 1) for k in range(3)])
+    for k in range(3):
+        train(branch=k % 2 == rank)
+    found["all overflow"] = train(overflow=True)
+    loop.model.spare.requires_grad_(False)
+    found["frozen"] = torch.cat([train("spare", overflow=k == rank == 1) for k in range(3)])
+    loop.model.spare.requires_grad_(rank == 0)
+    for _ in range(3):
+        train()
+    return found | {"common": torch.stack(common)}
+
+
+def thaw_at_one_rank(loop):
+    loop.model.first.requires_grad_(False)
+    loop.train(2)
+    loop.model.first.requires_grad_(loop.transport.rank == 0)
+    return loop.train(3, "first")
+
+
+def resume_frozen(name, transport, overlap):
+    """The weights of a run with a frozen layer, and of one that was resumed from its middle."""
+    whole = Loop(name, transport, overlap)
+    whole.model.first.requires_grad_(False)
+    whole.train(2)
+    saved, data = whole.optimizer.state_dict(), whole.data.get_state()
+    expected = whole.train(2)
+    whole.optimizer.finish()
+    resumed = Loop(name, transport, overlap)
+    resumed.optimizer.load_state_dict(saved)
+    resumed.data.set_state(data)
+    resumed.model.first.requires_grad_(False)
+    found = resumed.train(2)
+    resumed.optimizer.finish()
+    return found, expected
+
+
+def run(scenario, size, name, overlap=False, **options):
+    """What the scenario returns at each rank."""
+    return wrapped_in_threads(size, lambda transport: scenario(Loop(name, transport, overlap, **options)))
+
+
+def movement(history):
+    return float((history - history[0]).abs().max())
+
+
+@each_run
+def test_agreed_frozen_parameters_stay_and_so_do_all_after_a_restart_with_a_learning_rate_of_0(size, overlap, name):
+    ranks = run(freeze_and_reload, size, name, overlap)
+    for moment in ("after wrap", "after an exchange", "after average_"):
+        histories = torch.stack([rank[moment] for rank in ranks])
+        agreed = movement(histories[:, 0]) <= ROUNDING
+        assert agreed or moment == "after an exchange"
+        if agreed:
+            assert movement(histories.flatten(0, 1)) <= ROUNDING, moment
+        assert max(movement(rank["thawed " + moment]) for rank in ranks) > 1e-4
+    start = nn.utils.parameters_to_vector(Routed().parameters()).detach()
+    assert all((rank["restarted"] - start).abs().max() <= ROUNDING for rank in ranks)
+
+
+@pytest.mark.parametrize("name", COMMON)
+@pytest.mark.parametrize("size", [2, slow_unless(False, 3)])
+def test_a_common_model_stays_equal(size, name):
+    first, *others = run(disagree, size, name, kind=torch.optim.AdamW)
+    assert all(torch.equal(other["common"], first["common"]) for other in others)
+    assert movement(first["frozen"]) == 0 or "message_dtype" in name or "fragments" in name
+    if not VARIANTS[name].steps_locally:
+        assert movement(first["unused"]) == movement(first["all overflow"]) == 0
+
+
+@pytest.mark.parametrize("name", COMPRESSED)
+def test_a_parameter_that_one_rank_thaws_reaches_the_others(name):
+    assert all(movement(history) > 1e-5 for history in run(thaw_at_one_rank, 2, name))
+
+
+@pytest.mark.parametrize(
+    ("name", "overlap"), [(n, o) for o in (False, True) for n in SETTINGS[2, o] if n in COMPRESSED]
+)
+def test_a_run_with_a_frozen_parameter_resumes_exactly(name, overlap):
+    ranks = wrapped_in_threads(2, lambda transport: resume_frozen(name, transport, overlap))
+    assert all(torch.equal(found, expected) for found, expected in ranks)
