@@ -39,6 +39,7 @@ from experiments.runners.uplink import HELLO, Address
 from gossip.checkpoint.storage import replacing
 from gossip.clocks.live.checks import edges_of
 from gossip.faults import remains
+from gossip.network.transports.addresses import listen_at
 
 log = logging.getLogger(__name__)
 SPOOL = "snapshots.tmp"  # in the run's folder
@@ -73,7 +74,7 @@ class Coordinator:
         self._config, self._setup, self._folder, self._children = config, setup, folder, set(children)
         self._timeout, self._recorded = config["launch"]["timeout"], recorded
         self._saved_steps = None if config["resume"] is None else live.saved_steps(config)
-        self._server = socket.create_server((host, 0), backlog=config["n"] + 16)
+        self._server = listen_at(host, config["n"] + 16)
         self._server.settimeout(TICK)
         self.address = Address(host, self._server.getsockname()[1], secrets.token_bytes(16))
         self._listener = threading.Thread(target=self._listen, name="gossip coordinator", daemon=True)

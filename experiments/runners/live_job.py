@@ -22,7 +22,8 @@ from experiments.runners.supervisor import Member
 from experiments.runners.trainer import Setup, agree_on_run, build
 from experiments.runners.uplink import Address, RunEnded, Uplink
 from gossip.membership.store import serve
-from gossip.network.transports.connecting import address, ready
+from gossip.network.transports.addresses import address
+from gossip.network.transports.connecting import ready
 from gossip.network.transports.lasting import LastingStore
 
 
@@ -59,7 +60,7 @@ def run(config: dict[str, Any], setup: Setup, folder: Path, threads: int, prepar
     with contextlib.ExitStack() as stack:
         try:
             record, host = prepare(), address()
-            store = serve(f"{host}:0")  # in which neighbours find each other
+            store = serve(f"[{host}]:0" if ":" in host else f"{host}:0")  # in which neighbours find each other
             coordinator = stack.enter_context(_coordinating(record, setup, folder, host, 1))
         except Exception as error:
             _share(transport, (f"rank 0 failed: {message(error)}", None, None))
