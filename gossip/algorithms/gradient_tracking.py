@@ -29,8 +29,8 @@ class GradientTracking(MultiGossip):
         y_i^k = Σ_j W_{ij} y_j^{k−1} + g_i^k − g_i^{k−1}, \\quad x_i^{k+1} = Σ_j W_{ij} (x_j^k − η y_j^k)
 
     with y = g = 0 before the first round. The mean of y is the mean of g at every step, so a constant η reaches the exact
-    optimum on heterogeneous data. With an even number of local steps it is stable for η h < 1 only; `KGT` allows 2. A message
-    is two models. It does not support overlap.
+    optimum on heterogeneous data. On quadratics of curvature h it is stable for η h < min(2, (1 − λ_n²) / |λ_n|). With an even
+    number of local steps it is stable for η h < 1 only; `KGT` allows 2. A message is two models. It does not support overlap.
 
     Args:
         optimizer: a factory of the local optimizer; it steps x along y.

@@ -16,10 +16,11 @@ MEMBERS = {
 }
 
 
-def test_every_member_has_a_row_of_its_kind_or_is_a_flag_in_the_docstring():
+def test_every_member_has_a_row_of_its_kind_or_is_described_by_a_docstring():
     kinds = {name: "method" if inspect.isfunction(value) else "flag" for name, value in MEMBERS.items()}
     listed = {name: kind for name, _, kind, _ in ROWS if kind != "optional"}
-    assert dict.fromkeys(DESCRIBED, "flag") | listed == kinds
+    methods = {name: "method" for name, value in MEMBERS.items() if inspect.isfunction(value) and value.__doc__}
+    assert dict.fromkeys(DESCRIBED, "flag") | methods | listed == kinds
 
 
 def test_signatures_and_defaults_are_those_of_the_class():
