@@ -23,6 +23,7 @@ ROOMS = (
     "devices",
     "rng",
     "cache_folder",
+    "native",
     "network",
     "state",
     "compress",

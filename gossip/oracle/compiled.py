@@ -3,9 +3,7 @@
 import hashlib
 import json
 import logging
-import os
 import platform
-import shutil
 import time
 from collections.abc import Callable
 from functools import partial
@@ -18,6 +16,7 @@ from torch import Tensor
 
 from gossip.cache_folder import cache_folder, keep
 from gossip.devices import copy_all
+from gossip.native import compiler
 from gossip.state.layout import Layout
 
 log = logging.getLogger(__name__)
@@ -107,11 +106,6 @@ def seconds(step: Callable[[], Tensor]) -> float:
         float(step().sum())  # waits for the device
         taken.append(time.perf_counter() - began)
     return min(taken[1:])
-
-
-def compiler() -> str | None:
-    """The C++ compiler that torch would use."""
-    return next(filter(None, map(shutil.which, (os.environ.get("CXX", "g++"), "g++", "clang++"))), None)
 
 
 def pays(steps: int, eager: float, cost: float, saved: float = SAVED) -> bool:

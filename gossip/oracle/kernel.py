@@ -1,14 +1,6 @@
 """Gradients of networks of linear layers in C++: `dense.cpp`, compiled for one network and one size of batches."""
 
 import ctypes
-import hashlib
-import logging
-import os
-import platform
-import shutil
-import subprocess
-import tempfile
-import time
 from collections.abc import Callable, Sequence
 from functools import cache
 from pathlib import Path
@@ -16,13 +8,9 @@ from pathlib import Path
 import torch
 from torch import Tensor
 
-from gossip.cache_folder import cache_folder, keep
-from gossip.oracle.compiled import compiler
-
-log = logging.getLogger(__name__)
+from gossip.native import load_library
 
 SOURCE = Path(__file__).with_name("dense.cpp")
-OPTIONS = "-O3", "-std=c++17", "-shared", "-fPIC", "-Wno-psabi"
 TYPES = {torch.float32: "float", torch.float64: "double"}
 
 
@@ -84,39 +72,7 @@ class Kernel:
 @cache
 def _library(*constants: str) -> Callable[..., int]:
     """The function of `dense.cpp` with these constants, from the cache or from the compiler."""
-    vectors = ("-mavx2", "-mfma") if torch.backends.cpu.get_cpu_capability().startswith("AVX") else ()
-    options = (*OPTIONS, *vectors, *constants)
-    name = hashlib.blake2b(
-        repr((platform.machine(), options)).encode() + SOURCE.read_bytes(), digest_size=8
-    ).hexdigest()
-    file = cache_folder() / "compiled" / f"{name}.so"
-    try:
-        if file.stat().st_uid == os.getuid():  # nobody else's code
-            return _loaded(file)
-    except (OSError, AttributeError):  # there is none, or a damaged one
-        pass
-    began = time.perf_counter()
-    with tempfile.TemporaryDirectory(prefix="gossip-") as folder:
-        made = Path(folder, file.name)
-        _compile(made, options)
-        function = _loaded(made)
-        keep(file, lambda part: shutil.copyfile(made, part))
-    log.info("compiled gradients of linear layers in %.1f s", time.perf_counter() - began)
-    return function
-
-
-def _compile(library: Path, options: Sequence[str]) -> None:
-    for threads in ("-fopenmp", "-Wno-unknown-pragmas"):  # clang may lack OpenMP; one thread is used then
-        command = [compiler() or "g++", threads, *options, str(SOURCE), "-o", str(library)]
-        done = subprocess.run(command, capture_output=True, text=True, timeout=300)
-        if done.returncode == 0:
-            return
-    said = next((line for line in done.stderr.splitlines() if "error" in line), done.stderr.strip())
-    raise RuntimeError(f"{command[0]} ended with exit code {done.returncode}: {said or 'it says nothing'}")
-
-
-def _loaded(library: Path) -> Callable[..., int]:
-    function = ctypes.CDLL(str(library)).gradients
+    function = load_library(SOURCE, constants).gradients
     number, pointer = ctypes.c_int64, ctypes.c_void_p
     function.argtypes = number, pointer, number, pointer, pointer, number, pointer, number, pointer, ctypes.c_int
     return function

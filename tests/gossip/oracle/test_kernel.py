@@ -10,7 +10,7 @@ import torch
 from torch import nn
 from torch.nn import functional as F
 
-from gossip import Layout, Oracle
+from gossip import Layout, Oracle, native
 from gossip.oracle import dense, kernel
 from gossip.oracle.compiled import compiler
 from gossip.oracle.dense import squared_error
@@ -154,10 +154,10 @@ def test_small_numbers_keep_their_digits():
 
 @needs_compiler
 def test_a_library_is_compiled_once(cache, caplog, monkeypatch):
-    caplog.set_level(logging.INFO, "gossip.oracle")
+    caplog.set_level(logging.INFO, "gossip.native")
     model, *batch = problem(widths=(4, 3))
-    compiles, again = [], kernel._compile
-    monkeypatch.setattr(kernel, "_compile", lambda *words: compiles.append(words) or again(*words))
+    compiles, again = [], native._compile
+    monkeypatch.setattr(native, "_compile", lambda *words: compiles.append(words) or again(*words))
 
     def gradients():
         kernel._library.cache_clear()  # as in another process
@@ -169,7 +169,7 @@ def test_a_library_is_compiled_once(cache, caplog, monkeypatch):
     assert torch.equal(gradients(), first)
     assert torch.equal(gradients(), first)
     assert len(compiles) == 2
-    assert "compiled gradients of linear layers in" in caplog.text
+    assert "compiled dense.cpp in" in caplog.text
     monkeypatch.setattr(os, "getuid", lambda: -1)  # the file belongs to another user
     assert torch.equal(gradients(), first)
     assert len(compiles) == 3
@@ -195,7 +195,7 @@ def test_what_has_no_compiled_form_is_told():
     ("program", "reason"), [("/nothing/g++", "No such file"), ("false", "false ended with exit code 1")]
 )
 def test_a_compiler_that_fails_is_told(program, reason, monkeypatch):
-    monkeypatch.setattr(kernel, "compiler", lambda: program)
+    monkeypatch.setattr(native, "compiler", lambda: program)
     model, x, *batch = problem(widths=(4, 2))
     with pytest.warns(UserWarning, match=f"compile=True compiles no gradients.*({reason})"):
         g, _ = Oracle(model, F.cross_entropy, compile=True)(x, *batch)
