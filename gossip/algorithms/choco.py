@@ -11,6 +11,7 @@ from gossip.compress import Compressor, Identity
 from gossip.compress.compressor import memory_of
 from gossip.compress.difference import compress_difference
 from gossip.network.network import Network
+from gossip.network.payload import Update
 from gossip.state.host import beside, placed
 from gossip.state.optimizer import LocalOptimizer, OptimizerFactory, sgd
 from gossip.step_size.lag import LagWatch
@@ -100,15 +101,18 @@ class Choco(Algorithm):
         return state
 
     def send(self, state: State, net: Network) -> None:
-        # if it raises, x̂ is unchanged
+        # x̂ changes in a pass of its own, while the message is on its way. So a row that is refused leaves it unchanged.
         q = compress_difference(self.compressor, state.x.to(state.hat.device), state.hat, net, state.own)
         net.send(q)
         q.add_to(state.hat)
 
     def receive(self, state: State, net: Network) -> State:
-        net.receive(state.lag)  # lag_i += Σ_j W_ij q_j − q_i
-        if self.lag_watch:
-            self.lag_watch.observe(self, state, net)
+        return self._receive(state, net)
+
+    def _receive(self, state: State, net: Network, *updates: Update) -> State:
+        """lag_i += Σ_j W_ij q_j − q_i; then x_i += γ lag_i and other updates by the new lag, all in one pass."""
         with beside(state.x, state.lag) as x:
-            x.add_(state.lag, alpha=self.step)
+            net.receive_and_update(state.lag, Update(x, self.step), *updates)
+        if self.lag_watch:
+            self.lag_watch.observe(self, state, net, moved=True)
         return state

@@ -11,6 +11,7 @@ from torch import Tensor
 from gossip.algorithm import Gradient
 from gossip.algorithms.choco import Choco
 from gossip.network.network import Network
+from gossip.network.payload import Update
 from gossip.step_size.correction import SHARE, default_correction
 from graphs.numbers import within
 
@@ -116,10 +117,8 @@ class CorrectedChoco(Choco):
         return state
 
     def receive(self, state: Any, net: Network) -> Any:
-        super().receive(state, net)
-        lag, (correction, share) = state.lag.to(state.x.device), state.strengths.split(1, 1)
-        state.e.addcmul_(lag, correction, value=self.step)
-        state.p.addcmul_(lag, share, value=self.step).mul_(self.beta)
+        correction, share = state.strengths.split(1, 1)
+        self._receive(state, net, Update(state.e, self.step, correction), Update(state.p, self.step, share, self.beta))
         state.due.fill_(1)
         return state
 

@@ -9,7 +9,7 @@ from torch import Tensor
 
 from gossip.algorithm import Algorithm, Gradient
 from gossip.compress import Compressor, Identity, rounding
-from gossip.compress.all_reduce import CompressedAverage
+from gossip.compress.all_reduce import CompressedAverage, make_average
 from gossip.compress.compressor import lossless, refuse_classes
 from gossip.compress.pieces import split_layers
 from gossip.compress.rounding import MessageDtype, dtype_of
@@ -167,15 +167,18 @@ class DiLoCo(Algorithm):
 
     def send(self, state: State, net: Network) -> None:
         x, phi, sent, _ = state.fragment(net.round)
-        sent.copy_(x)
-        if state.e is not None and net.n > 1:
+        # Under overlap `sent` keeps the model that was sent. With offload it also brings the model into host memory.
+        dtype, compressed = self._dtype(net), state.e is not None and net.n > 1
+        if x.device != sent.device or (dtype is None and not (compressed and net.at_once)):
+            x = sent.copy_(x)
+        if compressed:
             e, k = state.part(state.e, net.round), net.round % self.fragments
-            torch.add(phi, e, alpha=self.beta, out=e).sub_(sent)
+            torch.add(phi, e, alpha=self.beta, out=e).sub_(x)
             self._average(state, net, k).start(e, net, state.own[k])
-        elif (dtype := self._dtype(net)) is None:
+        elif dtype is None:
             net.start_average(sent, in_place=net.at_once, by=self.by)
         else:
-            rounding.start_average(_pieces(sent.sub_(phi), net)[0], net, dtype)
+            rounding.start_average(_pieces(torch.sub(x, phi, out=sent), net)[0], net, dtype)
 
     def receive(self, state: State, net: Network) -> State:
         models, phi, sent, outer = state.fragment(net.round)
@@ -211,7 +214,7 @@ class DiLoCo(Algorithm):
 
     def _average(self, state: State, net: Network, fragment: int) -> CompressedAverage:
         layers = split_layers(self.compressor, state.x.shape[1], self.fragments, fragment)
-        return CompressedAverage(layers, net.n, self.beta)
+        return make_average(layers, net.n, self.beta)
 
     def _dtype(self, net: Network) -> torch.dtype | None:
         return dtype_of(self.message_dtype, DTYPES) if net.n > 1 else None

@@ -10,11 +10,14 @@ from torch import Tensor
 from torch.nn import functional
 
 from gossip import rng
+from gossip.compress.coding import quantize
+from gossip.compress.coding.codes import Codes
 from gossip.compress.compressor import compress, memory_of
+from gossip.compress.difference import QUANTIZERS
 from gossip.compress.pieces import Layer, join, slice_layer
-from gossip.compress.rounding import everyone, places
+from gossip.compress.rounding import everyone, places, segment_rows, take
 from gossip.network.network import Network
-from gossip.network.payload import refuse_in
+from gossip.network.payload import NotFinite, Payload, refuse_in
 from gossip.state import tree
 
 
@@ -101,3 +104,96 @@ class CompressedAverage:
         """Undo `_split`."""
         for layer, slices in zip(out.split(self.sizes, 1), segments.split(self.widths, 2)):
             layer.copy_(slices.flatten(1)[:, : layer.shape[1]])
+
+
+class QuantizedAverage(CompressedAverage):
+    """The same for one layer and one of the `QUANTIZERS`, with the same messages and results.
+
+    Segments are compressed where they lie, and messages are decoded straight into their sums.
+    """
+
+    def start(self, x: Tensor, net: Network, memory: Memory) -> None:
+        net.follow(everyone(self.n))
+        others, own = segment_rows(net)
+        keys = self._keys(net, own)
+        whole, rest = self._cut(x)
+        padded = self._pad(rest, len(keys) - len(whole))
+        groups = [
+            (rows, some) for rows, some in ((whole, keys[: len(whole)]), (padded, keys[len(whole) :])) if len(rows)
+        ]
+        try:
+            payloads = [self.compressor(rows, some) for rows, some in groups]
+        except NotFinite:
+            refuse_in(x)  # names the worker instead of the segment
+            raise
+        parts = [torch.cat(part) if len(part) > 1 else part[0] for part in zip(*(q.parts() for q in payloads))]
+        outgoing, kept = (payloads[0].like(tuple(take(part, rows) for part in parts)) for rows in (others, own))
+        net.send_each(outgoing)
+        for (rows, _), q in zip(groups, payloads):
+            _add(q, rows, -1.0)
+        _add(kept, memory.unsent.mul_(self.beta), 1 / self.n)
+        self._unpad(padded, rest)
+
+    def finish(self, out: Tensor, net: Network, memory: Memory) -> None:
+        m, (others, own), received = len(out), segment_rows(net), net.receive_each_compressed()
+        slots = [part.unflatten(0, (m, -1)).unbind(1) for part in received.parts()]
+        for parts in zip(*slots):  # one by one, so that every placement adds in the same order
+            _add(received.like(parts), memory.unsent, 1 / self.n)
+        q = self.compressor(memory.unsent, net.keys())
+        net.send(q)
+        _add(q, memory.unsent, -1.0)
+        received = net.receive_each_compressed()
+        mine = q.parts() if isinstance(received, Codes) else (q.dense(),)  # an attack replaces decoded messages
+        order = torch.cat((own, others)).argsort()
+        parts = [take(torch.cat(both), order) for both in zip(mine, received.parts())]
+        whole, rest = self._cut(out)
+        if len(whole):
+            _write(received.like(tuple(part[: len(whole)] for part in parts)), whole)
+        if len(whole) < len(order):
+            self._unpad(received.like(tuple(part[len(whole) :] for part in parts)).dense(), rest)
+        net.follow(net.schedule(net.round))
+
+    def _keys(self, net: Network, own: Tensor) -> Tensor:
+        """(m · n,): a key for each segment."""
+        keys = net.keys()
+        each = rng.key(0, "segment", keys[:, None], torch.arange(self.n, device=keys.device)).flatten()
+        return each.index_copy_(0, own, keys)
+
+    def _cut(self, x: Tensor) -> tuple[Tensor, Tensor]:
+        """Views of rows (m, d): the first segments (k, width), as many as need no copy; and the other columns."""
+        (m, d), (width,) = x.shape, self.widths
+        adjacent = m == 1 or (d == self.n * width and x.is_contiguous())  # whether no gap lies between the segments
+        columns = d // width * width if adjacent else 0
+        return x[:, :columns].view(-1, width), x[:, columns:]
+
+    def _pad(self, rest: Tensor, count: int) -> Tensor:
+        """A copy of the other columns as so many segments, padded with zeros."""
+        (width,) = self.widths
+        return functional.pad(rest, (0, count // len(rest) * width - rest.shape[1])).reshape(count, width)
+
+    def _unpad(self, segments: Tensor, rest: Tensor) -> None:
+        """Undo `_pad`."""
+        if rest.numel():
+            rest.copy_(segments.reshape(len(rest), -1)[:, : rest.shape[1]])
+
+
+def make_average(layers: list[Layer], n: int, beta: float = 1.0) -> CompressedAverage:
+    """The fastest average for these layers."""
+    compressor, size = layers[0]
+    quantized = len(layers) == 1 and size > 0 and type(compressor) in QUANTIZERS
+    return (QuantizedAverage if quantized else CompressedAverage)(layers, n, beta)
+
+
+def _add(q: Payload, into: Tensor, weight: float) -> None:
+    """into += weight · q. On a CPU the decoded numbers are rounded first, as in `CompressedAverage`; `add_to` may not."""
+    if not into.is_cpu:
+        q.add_to(into, weight)
+    elif not (isinstance(q, Codes) and quantize.add(into, [(q, None, weight)])):
+        into.add_(q.dense(), alpha=weight)
+
+
+def _write(q: Payload, out: Tensor) -> None:
+    if isinstance(q, Codes):
+        q.write_to(out)
+    else:
+        out.copy_(q.dense())

@@ -45,9 +45,9 @@ class NearestRounding:
             )
         check_bucket(self.bucket)
 
-    def __call__(self, x: Tensor, key: Tensor | None = None) -> Blocks:
-        """Compress each row of (m, d)."""
-        return round_blocks(checked_rows(x), self.bucket, self.bits, _WIDTHS[self.bits])
+    def __call__(self, x: Tensor, key: Tensor | None = None, *, minus: Tensor | None = None) -> Blocks:
+        """Compress each row of x (m, d), or of x − minus."""
+        return round_blocks(checked_rows(x), self.bucket, self.bits, _WIDTHS[self.bits], minus)
 
     gamma = 1.0
 

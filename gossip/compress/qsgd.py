@@ -7,25 +7,39 @@ from functools import partial
 import torch
 from torch import Tensor
 
+from gossip.compress.coding import quantize
 from gossip.compress.coding.codes import Codes, Form, checked_key, random_codes
 from gossip.compress.coding.measure import in_range, norms, refuse_overflow, scaled_back, working_dtype
-from gossip.compress.coding.tiles import check_bucket
+from gossip.compress.coding.tiles import check_bucket, is_long
 from gossip.compress.compressor import checked_rows
 from gossip.compress.surrogate import Shortened, Surrogate, of_quantiser
 
 
-def quantised(x: Tensor, key: Tensor, levels: int, p: float, bucket: int | None = None, shrink: float = 1.0) -> Codes:
+def quantised(
+    x: Tensor,
+    key: Tensor,
+    levels: int,
+    p: float,
+    bucket: int | None = None,
+    shrink: float = 1.0,
+    minus: Tensor | None = None,
+) -> Codes:
     """‖x‖_p / s · sign(x) ⌊s |x| / ‖x‖_p + u⌋ as signed codes −s … s, divided by `shrink`.
 
     For a signed y, ⌊y + u⌋ has the same distribution as sign(y) ⌊|y| + u⌋, so no separate sign is sent.
     """
     d, levels = x.shape[1], int(levels)  # a NumPy number would change the dtype of the codes
     bucket = None if bucket is None or bucket >= d else bucket
-    x, norm, exponent = in_range(x, partial(norms, p=p, bucket=bucket))
-    dtype = working_dtype(x.dtype)
-    unit = (norm * ((1 + 4 * torch.finfo(dtype).eps) / levels)).to(dtype)  # rounding gives no |x| / unit above s
     # for s = 1, five codes fit in a byte, but buckets start at whole bytes
     form = Form(d, 2 * levels + 1 if levels > 1 or bucket is None else 4, levels, bucket=bucket, dtype=x.dtype)
+    dtype = working_dtype(x.dtype)
+    share = (1 + 4 * torch.finfo(dtype).eps) / levels  # rounding gives no |x| / unit above s
+    if p != 2 or not is_long(bucket or d):  # `norms` sums the squares of a long bucket more exactly
+        rule = quantize.Rule.TWO_NORM if p == 2 else quantize.Rule.MAX_NORM
+        if parts := quantize.encode(x, minus, form, rule, share, key):
+            return Codes(parts[0], parts[1].div_(shrink), None, form)
+    x, norm, exponent = in_range(x if minus is None else x - minus, partial(norms, p=p, bucket=bucket))
+    unit = (norm * share).to(dtype)
     packed = random_codes(x, key, form, unit)
     return refuse_overflow(Codes(packed, scaled_back(unit.div_(shrink), exponent), None, form), norm, exponent)
 
@@ -74,11 +88,11 @@ class QSGD:
             )
         check_bucket(self.bucket)
 
-    def __call__(self, x: Tensor, key: Tensor | None = None) -> Codes:
-        """Compress each row of (m, d); `key` (m,) is required."""
+    def __call__(self, x: Tensor, key: Tensor | None = None, *, minus: Tensor | None = None) -> Codes:
+        """Compress each row of x (m, d), or of x − minus; `key` (m,) is required."""
         x = checked_rows(x)
         key, shrink = checked_key(key, x, "QSGD"), 1 + self.omega(x.shape[1]) if self.rescaled else 1.0
-        return quantised(x, key, self.levels, 2 if self.norm == "l2" else math.inf, self.bucket, shrink)
+        return quantised(x, key, self.levels, 2 if self.norm == "l2" else math.inf, self.bucket, shrink, minus)
 
     @property
     def gamma(self) -> float:

@@ -6,8 +6,10 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
+from gossip.compress.coding import quantize
 from gossip.devices import upload
 from gossip.network.network import Network
+from gossip.network.slotted import place
 
 HALVES = ("bfloat16", "float16")
 BLOCK = 256  # numbers of an 8-bit message that share a scale
@@ -42,11 +44,12 @@ def start_average(x: Tensor, net: Network, dtype: torch.dtype) -> None:
     Sums are taken in the dtype of x, so a number is rounded twice, whatever n is. The rows become what was sent of them.
     """
     net.follow(everyone(net.n))
-    segments, (others, _) = _segments(x, net.n), places(net, x.device)
-    message = _encode(segments[others], dtype)
-    net.send_each(*message)
-    segments[others] = _decode(message, x.dtype)
-    x.copy_(segments.flatten(1)[:, : x.shape[1]])
+    segments, (others, own) = _segments(x, net.n), segment_rows(net)
+    message, unsent = _encode(segments, dtype), take(segments, own)
+    net.send_each(*(take(part, others).unflatten(0, (len(x), -1)) for part in message))
+    _decode(message, segments)
+    _put(segments, own, unsent)
+    _merge(segments, x)
 
 
 def finish_average(x: Tensor, net: Network, dtype: torch.dtype) -> Tensor:
@@ -62,19 +65,20 @@ def finish_average(x: Tensor, net: Network, dtype: torch.dtype) -> Tensor:
     >>> torch.allclose(mean, x.mean(0)), bool((mean - exact).abs().max() < 1 / 127)
     (True, True)
     """
-    segments, (others, own) = _segments(x, net.n), places(net, x.device)
-    received = functools.reduce(
-        torch.add, _decode(net.receive_each(), x.dtype).split(1, 1)
-    )  # in the order of the workers
-    message = _encode((segments[own] + received) / net.n, dtype)
-    net.send_each(*(part.expand(-1, net.n - 1, -1, -1).contiguous() for part in message))
-    mean = torch.empty_like(segments)
-    mean[own] = _decode(message, x.dtype)
-    mean[others] = _decode(net.receive_each(), x.dtype)
-    segments[own] = net.n * mean[own] - received
-    x.copy_(segments.flatten(1)[:, : x.shape[1]])
+    m, segments, (others, own) = len(x), _segments(x, net.n), segment_rows(net)
+    decoded = _decode(net.receive_each(), segments.new_empty(m, net.n - 1, *segments.shape[1:]))
+    received = functools.reduce(Tensor.add_, decoded.unbind(1))  # in the order of the workers
+    message = _encode(take(segments, own).add_(received).div_(net.n), dtype)
+    net.send_each(*(part[:, None].expand(-1, net.n - 1, -1, -1) for part in message))
+    means = tuple(part.new_empty(m * net.n, *part.shape[1:]) for part in message)
+    for whole, mine, theirs in zip(means, message, net.receive_each()):
+        _put(whole, own, mine)
+        _put(whole, others, theirs.flatten(0, 1))
+    mean = _decode(means, torch.empty_like(segments))
+    _put(segments, own, take(mean, own).mul_(net.n).sub_(received))
+    _merge(segments, x)
     net.follow(net.schedule(net.round))
-    return mean.flatten(1)[:, : x.shape[1]]
+    return mean.view(m, -1)[:, : x.shape[1]]
 
 
 @functools.lru_cache(maxsize=4)
@@ -84,10 +88,33 @@ def everyone(n: int) -> Tensor:
 
 
 def _segments(x: Tensor, n: int) -> Tensor:
-    """A copy of rows (m, d) as (m, n, blocks, numbers of a block), padded with zeros."""
+    """Rows (m, d) as (m · n, blocks, numbers of a block): a view if that is possible, else a copy, padded with zeros."""
     blocks = max(1, -(-x.shape[1] // (n * BLOCK)))
     size = max(1, -(-x.shape[1] // (n * blocks)))
-    return functional.pad(x, (0, n * blocks * size - x.shape[1])).view(len(x), n, blocks, size)
+    padding = n * blocks * size - x.shape[1]
+    return (functional.pad(x, (0, padding)) if padding else x.contiguous()).view(-1, blocks, size)
+
+
+def _merge(segments: Tensor, x: Tensor) -> None:
+    """Copy the segments back into the rows, unless they are a view."""
+    if segments.data_ptr() != x.data_ptr():
+        x.copy_(segments.view(len(x), -1)[:, : x.shape[1]])
+
+
+def segment_rows(net: Network) -> tuple[Tensor, Tensor]:
+    """Among the m · n segments of the hosted workers: those that others average (m · (n − 1),), and their own (m,)."""
+    first = net.n * torch.arange(len(net.workers), device=net.workers.device)
+    return (first[:, None] + net.neighbours).flatten(), first + net.workers
+
+
+def take(rows: Tensor, index: Tensor) -> Tensor:
+    """A copy of some rows; the index is in main memory."""
+    return rows.index_select(0, upload(index, rows.device))
+
+
+def _put(into: Tensor, index: Tensor, rows: Tensor) -> None:
+    """into[index] = rows."""
+    place(into[None], (index, None), rows)
 
 
 def places(net: Network, device: torch.device) -> list[tuple[Tensor, Tensor]]:
@@ -99,10 +126,21 @@ def places(net: Network, device: torch.device) -> list[tuple[Tensor, Tensor]]:
 def _encode(blocks: Tensor, dtype: torch.dtype) -> tuple[Tensor, ...]:
     if dtype.is_floating_point:
         return (blocks.to(dtype),)
-    scale = (blocks.abs().amax(-1, keepdim=True).float() / 127).clamp_(min=torch.finfo(torch.float32).tiny)
+    if message := quantize.encode_bytes(blocks):
+        return message
+    if blocks.is_cpu:
+        largest = blocks.abs().amax(-1, keepdim=True)
+    else:  # writes no magnitudes; on a CPU it is slower
+        largest = torch.linalg.vector_norm(blocks, torch.inf, dim=-1, keepdim=True)
+    scale = (largest.float() / 127).clamp_(min=torch.finfo(torch.float32).tiny)
     return (blocks / scale).round_().to(dtype), scale
 
 
-def _decode(message: tuple[Tensor, ...], dtype: torch.dtype) -> Tensor:
-    values = message[0].to(dtype)
-    return values if len(message) == 1 else values.mul_(message[1])
+def _decode(message: tuple[Tensor, ...], out: Tensor) -> Tensor:
+    """Write the numbers of a message into `out`, and return it."""
+    if len(message) == 1:
+        return out.copy_(message[0])
+    codes, scale = message
+    if quantize.decode_bytes(codes, scale, out):
+        return out
+    return out.copy_(codes).mul_(scale) if out.is_cpu else torch.mul(codes, scale, out=out)

@@ -5,6 +5,7 @@ from dataclasses import dataclass, field
 import torch
 from torch import Tensor
 
+from gossip.compress.coding import quantize
 from gossip.compress.coding.blocks import round_blocks
 from gossip.compress.coding.codes import Codes, Form, sign_bits
 from gossip.compress.coding.measure import in_range, scaled_back, working_dtype
@@ -46,21 +47,25 @@ class Sign:
         # checkpoints compare this text, and those of one scale hold "Sign()"
         return f"{type(self).__qualname__}({'' if self.bucket is None else f'bucket={self.bucket}'})"
 
-    def __call__(self, x: Tensor, key: Tensor | None = None) -> Codes:
-        """Compress each row of (m, d)."""
+    def __call__(self, x: Tensor, key: Tensor | None = None, *, minus: Tensor | None = None) -> Codes:
+        """Compress each row of x (m, d), or of x − minus."""
         x = checked_rows(x)
         if self.bucket is not None:
-            return round_blocks(x, self.bucket)
+            return round_blocks(x, self.bucket, minus=minus)
         d, packed = x.shape[1], []
+        form = Form(d, 2, 1, 2, dtype=x.dtype)
+        # `sign_bits` sums longer rows more exactly, and nearly as fast
+        if d <= quantize.STAGED and (parts := quantize.encode(x, minus, form, quantize.Rule.NEAREST, 2.0)):
+            return Codes(*parts, form)
 
         def measure(y: Tensor) -> Tensor:
             total = torch.zeros(len(y), 1, dtype=widest(y.device), device=y.device)
             packed[:] = [sign_bits(y, total=total)]
             return total
 
-        x, norm, exponent = in_range(x, measure)
+        x, norm, exponent = in_range(x if minus is None else x - minus, measure)
         scale = (norm / max(1, d)).to(working_dtype(x.dtype))
-        return Codes(packed[0], scaled_back(scale, exponent), None, Form(d, 2, 1, 2, dtype=x.dtype))
+        return Codes(packed[0], scaled_back(scale, exponent), None, form)
 
     def delta(self, d: int) -> float:
         """δ = 1/d, d at most the bucket; attained by a row with one non-zero number."""

@@ -6,6 +6,7 @@ from functools import partial
 import torch
 from torch import Tensor
 
+from gossip.compress.coding import quantize
 from gossip.compress.coding.codes import Codes, Form, checked_key, random_codes
 from gossip.compress.coding.measure import in_range, refuse_overflow, scaled_back, working_dtype
 from gossip.compress.coding.tiles import buckets, check_bucket, tiles
@@ -43,16 +44,18 @@ class StochasticRounding:
             )
         check_bucket(self.bucket)
 
-    def __call__(self, x: Tensor, key: Tensor | None = None) -> Codes:
-        """Compress each row of (m, d); `key` (m,) is required."""
+    def __call__(self, x: Tensor, key: Tensor | None = None, *, minus: Tensor | None = None) -> Codes:
+        """Compress each row of x (m, d), or of x − minus; `key` (m,) is required."""
         x = checked_rows(x)
         key, d = checked_key(key, x, "StochasticRounding"), x.shape[1]
         bucket = None if self.bucket is None or self.bucket >= d else self.bucket
-        x, size, exponent = in_range(x, partial(_extremes, bucket=bucket))
         dtype, count = working_dtype(x.dtype), 2 ** int(self.bits)
+        form, share = Form(d, count, 0, bucket=bucket, dtype=x.dtype), (1 + 4 * torch.finfo(dtype).eps) / (count - 1)
+        if parts := quantize.encode(x, minus, form, quantize.Rule.RANGE, share, key):
+            return Codes(*parts, form)
+        x, size, exponent = in_range(x if minus is None else x - minus, partial(_extremes, bucket=bucket))
         high, low = size[:, : buckets(d, bucket)], -size[:, buckets(d, bucket) :]
-        unit = ((high - low) * ((1 + 4 * torch.finfo(dtype).eps) / (count - 1))).to(dtype)
-        low, form = low.to(dtype), Form(d, count, 0, bucket=bucket, dtype=x.dtype)
+        unit, low = ((high - low) * share).to(dtype), low.to(dtype)
         packed = random_codes(x, key, form, unit, low)
         return refuse_overflow(
             Codes(packed, scaled_back(unit, exponent), scaled_back(low, exponent), form), size, exponent

@@ -106,19 +106,24 @@ class Block:
         return small and self._sparse and x.dtype == torch.float32 and x.device.type == "cpu" and x.is_contiguous()
 
     @cached_property
-    def _by_row(self) -> tuple[Tensor, Tensor, Tensor]:
+    def by_row(self) -> tuple[Tensor, Tensor, Tensor]:
         """The entries that are not 0 by rows: src, the number of each row's first entry, and the weights."""
         dst, src, weight = self.dst.numpy(), self.src.numpy(), self.weight.numpy()
         order = np.flatnonzero(weight)
         order = order[dst[order].argsort(kind="stable")]
         first = np.searchsorted(dst[order], np.arange(self.shape[0]))
-        return torch.from_numpy(src[order]), torch.from_numpy(first), torch.from_numpy(weight[order])
+        return torch.from_numpy(src[order]).long(), torch.from_numpy(first), torch.from_numpy(weight[order]).double()
+
+    @cached_property
+    def degree(self) -> int:
+        """The largest number of entries in a row."""
+        return int(np.bincount(self.dst.numpy(), minlength=1).max())
 
     def _sums(self, source: Tensor) -> Tensor:
         """Σ_j weight[i, j] · source[j], in new memory. A lookup of embeddings sums in half the time of a sparse product."""
         key = device, dtype = source.device, source.dtype
         if key not in self._uploaded:
-            src, first, weight = self._by_row
+            src, first, weight = self.by_row
             self._uploaded[key] = upload(src, device), upload(first, device), upload(weight, device, dtype)
         src, first, weight = self._uploaded[key]
         return functional.embedding_bag(src, source, first, mode="sum", per_sample_weights=weight)

@@ -17,7 +17,7 @@ from gossip.network.crossing import Crossing, Use
 from gossip.network.message import CHUNK, Message, row_bits, spec
 from gossip.network.meter import Meter, gather_edges, ring_edges, server_edges, sum_edges
 from gossip.network.parcel import Parcel, Sent, versions
-from gossip.network.payload import Payload, refuse_in
+from gossip.network.payload import Dense, Payload, Update, refuse_in
 from gossip.network.placement import Placement
 from gossip.network.refusals import refuse_count, refuse_parts, refuse_rows, refuse_second
 from gossip.network.routing import Addressed, Edges, Plan, Slots, in_degree
@@ -254,12 +254,7 @@ class Network:
                 "own part to subtract. Call net.receive_each, and sum the messages with net.weights."
             )
         if sent.parcel is not None:
-            refuse_count(len(sent.parcel.payloads), len(into))
-            for payload, buffer in zip(sent.parcel.payloads, into):
-                payload.add_into(buffer, self.plan.local, scale)
-            for q, message in self._crossing.arrive().items():
-                for payload, buffer in zip(sent.parcel.read(message, sent.device).payloads, into):
-                    payload.add_into(buffer, self.plan.remote[q], scale)
+            self._add_payloads(sent, into, scale)
             return
         route = cast("Route", sent.route)
         refuse_count(len(cast("Message", route.own).specs), len(into))
@@ -269,6 +264,45 @@ class Network:
         self._crossing.wait()
         for buffer, total in zip(into, self._sums):
             buffer.add_(total.view(buffer.shape), alpha=scale)
+
+    def receive_and_update(self, total: Tensor, *updates: Update) -> None:
+        """`receive(total)`, and then the updates by the new total. For quantized messages this is one pass over memory.
+
+        >>> import graphs
+        >>> net, x = Network(graphs.as_schedule(graphs.complete(2))), torch.tensor([[0.0], [4.0]])
+        >>> net.send(x)
+        >>> net.receive_and_update(torch.zeros(2, 1), Update(x, 0.5))
+        >>> x.tolist()
+        [[1.0], [3.0]]
+        """
+        sent = self._sent
+        # a subclass with its own `receive` reads or changes the messages
+        if type(self).receive is Network.receive and sent and sent.parcel and not sent.addressed:
+            self._add_payloads(self._take(), (total,), 1.0, updates)
+            return
+        self.receive(total)
+        for update in updates:
+            update.apply(total)
+
+    def _add_payloads(
+        self, sent: Sent, into: tuple[Tensor, ...], scale: float, updates: tuple[Update, ...] = ()
+    ) -> None:
+        """`receive` for a message with payloads. Only one of a single part can have updates."""
+        own = cast("Parcel", sent.parcel)
+        refuse_count(len(own.payloads), len(into))
+
+        def parcels() -> Iterator[tuple[Parcel, Block]]:
+            yield own, self.plan.local  # may be added while the others are on their way
+            for q, message in self._crossing.arrive().items():
+                yield own.read(message, sent.device), self.plan.remote[q]
+
+        if len(into) == 1:
+            messages = ((parcel.payloads[0], block) for parcel, block in parcels())
+            own.payloads[0].add_messages(into[0], messages, scale, updates)
+            return
+        for parcel, block in parcels():
+            for payload, buffer in zip(parcel.payloads, into):
+                payload.add_into(buffer, block, scale)
 
     def receive_each(self, *into: Tensor) -> tuple[Tensor, ...]:
         """The message of each neighbour, without weights: (m, K, …) for each part, 0 in empty slots.
@@ -305,6 +339,25 @@ class Network:
 
         self._crossing.cross(own, others)
         return buffers
+
+    def receive_each_compressed(self) -> Payload:
+        """`receive_each` for a message of one payload, which is not decoded: m · K rows, slot after slot of each worker.
+
+        The payload must be of a fixed length. Its parts are 0 in empty slots, and the next call overwrites them.
+        """
+        sent = self._sent
+        # a subclass with its own `receive_each` reads or changes the messages
+        if type(self).receive_each is not Network.receive_each or sent is None or sent.parcel is None:
+            return Dense(self.receive_each()[0].flatten(0, 1))
+        own, heard = sent.parcel, self._heard(self._take())
+        refuse_count(len(own.payloads), 1)
+        buffers = self._lent((), spec(own.tensors), self.neighbours, sent.device)
+        for buffer, part in zip(buffers, own.tensors):
+            place(buffer, heard.get(None), part)
+        for q, message in self._crossing.arrive().items():
+            for buffer, part in zip(buffers, own.read(message, sent.device).tensors):
+                place(buffer, heard.get(q), part)
+        return own.payloads[0].like(tuple(buffer.flatten(0, 1) for buffer in buffers))
 
     @property
     def in_flight(self) -> tuple[Tensor, ...]:

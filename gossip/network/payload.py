@@ -4,14 +4,34 @@ from __future__ import annotations
 
 import math
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Generator, Iterable, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from torch import Tensor
 
 from gossip.network.block import Block
 from gossip.network.message import row_bits, spec
+
+
+class Update(NamedTuple):
+    """target ← decay · (target + step · gain · total), for rows (m, d) and a running sum of messages; `gain` is (m, 1)."""
+
+    target: Tensor
+    step: float
+    gain: Tensor | None = None
+    decay: float = 1.0
+
+    def apply(self, total: Tensor) -> None:
+        """Update the target in place."""
+        total = total.to(self.target.device)
+        if self.gain is None:
+            self.target.add_(total, alpha=self.step)
+        else:
+            self.target.addcmul_(total, self.gain, value=self.step)
+        if self.decay != 1:
+            self.target.mul_(self.decay)
 
 
 class Payload(ABC):
@@ -56,6 +76,19 @@ class Payload(ABC):
     def add_to(self, into: Tensor, scale: float = 1.0) -> None:
         """into_i += scale · dense_i, in place."""
         into.add_(self.dense(), alpha=scale)
+
+    def add_messages(
+        self,
+        into: Tensor,
+        messages: Iterable[tuple[Payload, Block]],
+        scale: float = 1.0,
+        updates: Sequence[Update] = (),
+    ) -> None:
+        """`add_into` for each of some payloads like this one, and then the updates. A subclass may do all in one pass."""
+        for payload, block in messages:
+            payload.add_into(into, block, scale)
+        for update in updates:
+            update.apply(into)
 
 
 @dataclass(frozen=True)

@@ -52,8 +52,8 @@ class LagWatch:
         self.behind = torch.zeros(len(self.parts), dtype=torch.int64, device="cpu")  # at how many successive looks
         self.rest = torch.zeros(len(self.parts), dtype=torch.float64, device="cpu")  # ‖r‖ at the last one
 
-    def observe(self, algorithm: Any, state: Any, net: Network, lag: str = "lag") -> None:
-        """Count an exchange. Call it when the leaf `lag` holds the new l, and before x has moved by it."""
+    def observe(self, algorithm: Any, state: Any, net: Network, lag: str = "lag", *, moved: bool = False) -> None:
+        """Count an exchange. Call it when the leaf `lag` holds the new l; `moved`: whether x has moved by γ l already."""
         if self.done or net.n == 1 or 0 not in (workers := net.workers.tolist()):
             return
         self.exchanges += 1
@@ -61,10 +61,12 @@ class LagWatch:
             return
         sample, gamma = self._sample(state, workers.index(0)), algorithm.step
         pull = getattr(sample, lag)
+        if moved:
+            sample = sample._replace(x=sample.x - gamma * pull)
         rows = sample.x, gamma * pull, (1 - gamma) * pull - algorithm.unsent(sample)
-        size, moved, rest = (row.view(-1, SAMPLE).norm(dim=1) for row in rows)
+        size, pulled, rest = (row.view(-1, SAMPLE).norm(dim=1) for row in rows)
         grows, self.rest = rest > GROWTH * self.rest, rest
-        self.behind = (self.behind + 1) * ((rest > DISTANCE * size) & ((rest > PULLS * moved) | grows))
+        self.behind = (self.behind + 1) * ((rest > DISTANCE * size) & ((rest > PULLS * pulled) | grows))
         if self.behind.max() >= LOOKS:
             self.done = True
             worst = int(torch.where(self.behind >= LOOKS, rest / size, 0).argmax())

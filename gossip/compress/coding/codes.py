@@ -3,16 +3,18 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
-from dataclasses import dataclass
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass, replace
 from functools import cached_property
-from typing import NamedTuple
+from typing import cast
 
 import numpy as np
 import torch
 from torch import Tensor
 
 from gossip import rng
+from gossip.compress.coding import quantize
+from gossip.compress.coding.form import Form
 from gossip.compress.coding.index import pack_bits
 from gossip.compress.coding.measure import one_norms, safe_limit, working_dtype
 from gossip.compress.coding.pack import Packer, code_bytes
@@ -25,21 +27,11 @@ from gossip.compress.coding.tiles import (
     empty_rows,
     is_long,
     tile_shape,
+    tile_width,
     tiles,
 )
-from gossip.network.payload import Payload
-
-
-class Form(NamedTuple):
-    """The format on which sender and receiver agree: value = low + scale · (step · code − zero), codes below `base`."""
-
-    d: int
-    base: int
-    zero: int
-    step: int = 1
-    bucket: int | None = None
-    dtype: torch.dtype = torch.float32
-    cyclic: bool = False  # codes are taken modulo `base`, a power of two
+from gossip.network.block import Block
+from gossip.network.payload import Payload, Update
 
 
 @dataclass(frozen=True)
@@ -86,6 +78,83 @@ class Codes(Tiled, Payload):
     def single(self) -> float | None:
         """The scale, if there is only one and the host can read it without waiting for an accelerator."""
         return float(self.scale) if self.low is None and self.scale.numel() == 1 and self.scale.is_cpu else None
+
+    def dense(self) -> Tensor:
+        rows = torch.empty(self.rows, self.d, dtype=self.dtype, device=self.device)
+        self.write_to(rows)
+        return rows
+
+    def write_to(self, out: Tensor) -> None:
+        """Write the decompressed rows into `out` (m, d)."""
+        if quantize.add(out, [(self, None, 1.0)], overwrite=True):
+            return
+        for tile, levels in self._levels():
+            if self.low is None:
+                torch.mul(levels, tile.scales_of(self.scale), out=tile.part_of(out))
+            else:
+                torch.add(levels * tile.scales_of(self.scale), tile.scales_of(self.low), out=tile.part_of(out))
+
+    def add_to(self, into: Tensor, scale: float = 1.0) -> None:
+        if self._add_compiled(into, [(self, None, scale)]):
+            return
+        if not self._adds_levels():
+            super().add_to(into, scale)
+            return
+        for tile, levels in self._levels():
+            tile.part_of(into).addcmul_(levels, tile.scales_of(self.scale), value=scale)
+
+    def add_into(self, into: Tensor, block: Block, scale: float = 1.0) -> None:
+        if self._add_compiled(into, [(self, block, scale)]):
+            return
+        if self._adds_levels() and type(block) is Block and block.shape == (1, 1) and into.device == self.device:
+            for _, _, weight in block.entries:
+                self.add_to(into, scale * weight)
+        else:
+            super().add_into(into, block, scale)
+
+    def add_messages(
+        self,
+        into: Tensor,
+        messages: Iterable[tuple[Payload, Block]],
+        scale: float = 1.0,
+        updates: Sequence[Update] = (),
+    ) -> None:
+        if quantize.can_add(into, self):
+            messages = list(messages)  # waits for all of them
+            terms = [(cast("Codes", payload), block, scale) for payload, block in messages]
+            if self._add_compiled(into, terms, updates):
+                return
+        super().add_messages(into, messages, scale, updates)
+
+    def _add_compiled(self, into: Tensor, terms: Sequence[quantize.Term], updates: Sequence[Update] = ()) -> bool:
+        """`quantize.add`, rounded as the torch code rounds: that multiplies the weight by a `single` scale first."""
+        if not quantize.can_add(into, self):
+            return False
+        scaled = []
+        for message, block, factor in terms:
+            codes = cast("Codes", message)
+            if codes.single is not None:
+                codes, factor = replace(codes, scale=torch.ones_like(codes.scale)), factor * codes.single
+            scaled.append((codes, block, factor))
+        return quantize.add(into, scaled, updates)
+
+    def _adds_levels(self) -> bool:
+        """Whether the torch code scales and adds levels in one operation. On a CPU, `reader` keeps them in the cache."""
+        return self.low is None and not self.packed.is_cpu
+
+    def _levels(self) -> Iterator[tuple[Tile, Tensor]]:
+        """Each tile of all rows, and its step · code − zero in the shape of `part_of`. The next tile overwrites them.
+
+        On an accelerator they are bytes, which an operation converts as it reads them. A CPU would copy them first.
+        """
+        m, form, device = self.rows, self.form, self.device
+        columns, dtype = tile_width(m, form.d, True, device), self.scale.dtype if self.packed.is_cpu else None
+        packer = cached(Packer, m, columns, form.base, device, form.zero, form.step, dtype)
+        for tile in tiles(m, form.d, form.bucket, True, device):
+            levels, count = packer.read(self.packed, tile.start, tile.stop - tile.start, form.d), tile.last - tile.first
+            if dtype is not None and levels.dtype != dtype:
+                levels = cached(Buffers, m * columns, device, dtype)(*levels.shape)[0].copy_(levels)
+            yield tile, levels if count == 1 else levels.unflatten(1, (count, -1))
 
     def reader(self, columns: int) -> Callable[[Tile], tuple[Tensor, float]]:
         m, form, single = self.rows, self.form, self.single

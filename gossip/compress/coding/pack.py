@@ -2,7 +2,7 @@
 
 Codes below 2^b are sent in planes of 8, 4, 2 and 1 bits whose sum is b (5 = 4 + 1). Codes below 3 are packed five to a byte
 (3⁵ = 243), which takes 1.6 bits each; log₂ 3 is 1.585. Within a plane the order is that of the coordinates, lowest bits
-first. Whole bytes are packed to w-bit codes in log₂(8/w) steps ``v | v >> s``, on 2, 4 or 8 bytes at a time.
+first. Whole bytes are packed to w-bit codes by one multiplication, on 2, 4 or 8 bytes at a time.
 """
 
 from __future__ import annotations
@@ -25,12 +25,13 @@ def _mask(w: int, step: int) -> int:
 
 
 _MASKS = {w: [(step, _mask(w, step)) for step in reversed(range((8 // w).bit_length() - 1))] for w in (4, 2, 1)}
+_GATHER = {4: 0x0110, 2: 0x01041040, 1: 0x0102040810204080}  # move the codes of 8/w bytes into the highest byte
 
 
 class _Operations(NamedTuple):
     """The operations that packing needs, all with `out`. NumPy's have a smaller cost per call; torch's run on every device."""
 
-    shift_right: Callable
+    multiply: Callable
     shift_left: Callable
     bit_or: Callable
     bit_and: Callable
@@ -39,7 +40,7 @@ class _Operations(NamedTuple):
 
 
 _NUMPY = _Operations(
-    np.right_shift,
+    np.multiply,
     np.left_shift,
     np.bitwise_or,
     np.bitwise_and,
@@ -47,7 +48,7 @@ _NUMPY = _Operations(
     {4: np.int16, 2: np.int32, 1: np.int64},
 )
 _TORCH = _Operations(
-    torch.bitwise_right_shift,
+    torch.mul,
     torch.bitwise_left_shift,
     torch.bitwise_or,
     torch.bitwise_and,
@@ -207,15 +208,13 @@ class Packer:
         return self._views[rows, count]
 
     def _gather(self, plane: Any, w: int, into: Any, scratch: Any) -> None:
-        """Pack w-bit codes, one per byte (rows, n), into `into`; overwrites `plane`."""
+        """Pack w-bit codes, one per byte (rows, n), into `into`."""
         if w == 8:
             self._ops.copy(into, plane[:, : into.shape[1]])
             return
-        v, t = plane.view(self._ops.wide_types[w]), scratch.view(self._ops.wide_types[w])
-        self._ops.bit_or(v, self._ops.shift_right(v, 8 - w, out=t), out=t)
-        for step in range(1, (8 // w).bit_length() - 1):
-            self._ops.bit_or(t, self._ops.shift_right(t, (8 - w) << step, out=v), out=t)
-        self._ops.copy(into, t[:, : into.shape[1]])  # the lowest byte of each
+        wide = self._ops.wide_types[w]
+        self._ops.multiply(plane.view(wide), _GATHER[w], out=scratch.view(wide))
+        self._ops.copy(into, scratch[:, 8 // w - 1 :: 8 // w][:, : into.shape[1]])
 
     def _spread(self, part: Any, w: int, plane: Any, scratch: Any) -> None:
         """Unpack w-bit codes into `plane`, one per byte (rows, n)."""

@@ -1,0 +1,262 @@
+"""Calls `quantize.cpp`, which encodes float32 rows on a CPU, or sums messages, in one pass over memory.
+
+Every function checks its tensors first. If the kernel cannot take them, or is not compiled, nothing is written and the caller
+runs torch code. Both decode a message to the same bits.
+"""
+
+import ctypes
+from collections.abc import Sequence
+from ctypes import POINTER, c_double, c_float, c_int, c_int64, c_void_p
+from enum import IntEnum
+from functools import cache
+from pathlib import Path
+from typing import Protocol
+
+import torch
+from torch import Tensor
+from torch.autograd.graph import increment_version
+
+from gossip.compress.coding.form import Form
+from gossip.compress.coding.pack import code_bytes
+from gossip.compress.coding.tiles import buckets, empty_rows
+from gossip.native import is_addressable, optional_library
+from gossip.network.block import Block
+from gossip.network.payload import Update
+
+SOURCE = Path(__file__).with_name("quantize.cpp")
+STAGED = 1 << 13  # the largest bucket of a difference, which the kernel keeps on its stack
+REUSE = 16  # if a message is added to more rows than this, decoding it once for a matrix product is faster
+DEGREE = 1 << 12  # the most messages that are added to one row, which the kernel lists on its stack
+
+
+class Rule(IntEnum):
+    """How numbers are rounded: to the nearest level, or at random to levels that divide a norm or the range of a bucket."""
+
+    NEAREST = 0
+    TWO_NORM = 1
+    MAX_NORM = 2
+    RANGE = 3
+
+
+class Message(Protocol):
+    """What the kernel reads of a payload, see `Codes`."""
+
+    @property
+    def packed(self) -> Tensor: ...
+    @property
+    def scale(self) -> Tensor: ...
+    @property
+    def low(self) -> Tensor | None: ...
+    @property
+    def form(self) -> Form: ...
+
+
+Term = tuple[Message, Block | None, float]  # factor · block · message; None is the identity
+
+
+def can_subtract(x: Tensor, minus: Tensor, bucket: int | None) -> bool:
+    """Whether `encode` takes x − minus without a copy of the difference."""
+    if not (is_addressable(x) and is_addressable(minus) and x.shape == minus.shape):
+        return False
+    return min(x.shape[1], bucket or x.shape[1]) <= STAGED and _library() is not None
+
+
+def encode(
+    x: Tensor, minus: Tensor | None, form: Form, rule: Rule, constant: float, key: Tensor | None = None
+) -> tuple[Tensor, Tensor, Tensor | None] | None:
+    """The packed codes, scales and lows of rows x − minus (m, d).
+
+    None also if a row is not finite or outside the safe range, which `in_range` handles.
+
+    Args:
+        constant: the width of `round_blocks`, or for a random rule the distance of levels as a share of the norm or range.
+        key: (m,) int64, for a random rule.
+    """
+    if not (_is_supported(form) and is_addressable(x) and (minus is None or can_subtract(x, minus, form.bucket))):
+        return None
+    if (library := _library()) is None:
+        return None
+    m, d = x.shape
+    packed = empty_rows(m, code_bytes(form.base, d), torch.uint8, x.device)
+    scale = x.new_empty(m, buckets(d, form.bucket))
+    low = torch.empty_like(scale) if rule == Rule.RANGE else None
+    keys = None if key is None else key.cpu().contiguous()
+    in_range = library.encode(
+        _format(form),
+        m,
+        _rows(x),
+        _rows(minus),
+        rule,
+        constant,
+        None if keys is None else keys.data_ptr(),
+        _message(packed, scale, low),
+        (ctypes.c_int32 * m)(),
+        torch.get_num_threads(),
+    )
+    return (packed, scale, low) if in_range else None
+
+
+def can_add(into: Tensor, message: Message) -> bool:
+    """Whether `add` takes these rows and messages like this one."""
+    form = message.form
+    if not (_is_supported(form) and is_addressable(into) and into.shape[1] == form.d):
+        return False
+    return _library() is not None
+
+
+def add(
+    into: Tensor,
+    terms: Sequence[Term],
+    updates: Sequence[Update] = (),
+    *,
+    overwrite: bool = False,
+    weight_first: bool = False,
+) -> bool:
+    """Add the terms to rows (m, d) one after another, and apply the updates. Returns whether the kernel has done it.
+
+    Args:
+        overwrite: begin at 0 instead of the rows' numbers.
+        weight_first: round as `addcmul` does, (weight · level) · scale, instead of weight · (level · scale).
+    """
+    form = terms[0][0].form
+    if not can_add(into, terms[0][0]) or not all(_fits_update(into, update) for update in updates):
+        return False
+    if not all(message.form == form and _fits_term(into, message, block) for message, block, _ in terms):
+        return False
+    degree = sum(1 if block is None else block.degree for _, block, _ in terms)
+    library = _library()
+    if degree > DEGREE or library is None:
+        return False
+    library.add(
+        _format(form),
+        len(into),
+        _rows(into),
+        (_Term * len(terms))(*(_term(*term) for term in terms)),
+        len(terms),
+        degree,
+        overwrite,
+        weight_first,
+        (_Update * len(updates))(*(_Update(_rows(u.target), _rows(u.gain), u.step, u.decay) for u in updates)),
+        len(updates),
+        torch.get_num_threads(),
+    )
+    increment_version([into, *(update.target for update in updates)])
+    return True
+
+
+def encode_bytes(blocks: Tensor) -> tuple[Tensor, Tensor] | None:
+    """Contiguous blocks (…, size) rounded to int8, and their scales (…, 1)."""
+    if not _is_contiguous(blocks, torch.float32) or (library := _library()) is None:
+        return None
+    codes, scale = torch.empty_like(blocks, dtype=torch.int8), blocks.new_empty(*blocks.shape[:-1], 1)
+    addresses = blocks.data_ptr(), codes.data_ptr(), scale.data_ptr()
+    library.encode_bytes(scale.numel(), blocks.shape[-1], *addresses, torch.get_num_threads())
+    return codes, scale
+
+
+def decode_bytes(codes: Tensor, scale: Tensor, out: Tensor) -> bool:
+    """Write codes (…, size) times their scales (…, 1) into `out`. Returns whether the kernel has done it."""
+    if not (_is_contiguous(out, torch.float32) and _is_contiguous(codes, torch.int8)):
+        return False
+    if not _is_contiguous(scale, torch.float32) or out.shape != codes.shape or scale.shape != (*codes.shape[:-1], 1):
+        return False
+    if (library := _library()) is None:
+        return False
+    addresses = codes.data_ptr(), scale.data_ptr(), out.data_ptr()
+    library.decode_bytes(scale.numel(), codes.shape[-1], *addresses, torch.get_num_threads())
+    increment_version(out)
+    return True
+
+
+def _is_supported(form: Form) -> bool:
+    """Codes below 3 are packed five to a byte, which the kernel does not do."""
+    return form.dtype == torch.float32 and form.base != 3 and 2 <= form.base <= 256 and (form.bucket or 0) % 8 == 0
+
+
+def _is_contiguous(tensor: Tensor, dtype: torch.dtype) -> bool:
+    return tensor.is_contiguous() and is_addressable(tensor.view(1, tensor.numel()), dtype)
+
+
+def _fits_term(into: Tensor, message: Message, block: Block | None) -> bool:
+    form, rows = message.form, len(message.packed)
+    if block is None:
+        fits = rows == len(into)
+    else:  # a subclass may change the messages
+        fits = type(block) is Block and block.shape == (len(into), rows) and len(block.weight) <= REUSE * rows
+    if not (fits and is_addressable(message.packed, torch.uint8)):
+        return False
+    scales = (message.scale,) if message.low is None else (message.scale, message.low)
+    shape = rows, buckets(form.d, form.bucket)
+    whole = message.packed.shape[1] == code_bytes(form.base, form.d)
+    return whole and all(is_addressable(scale) and scale.shape == shape for scale in scales)
+
+
+def _fits_update(into: Tensor, update: Update) -> bool:
+    if update.gain is not None and not (is_addressable(update.gain) and update.gain.shape == (len(into), 1)):
+        return False
+    return is_addressable(update.target) and update.target.shape == into.shape
+
+
+# -- the structures of quantize.cpp -------------------------------------------------------------------------------------------
+
+
+class _Rows(ctypes.Structure):
+    _fields_ = ("data", c_void_p), ("stride", c_int64)
+
+
+class _Format(ctypes.Structure):
+    _fields_ = tuple((name, c_int64) for name in ("d", "bucket", "bits", "zero", "step"))
+
+
+class _Message(ctypes.Structure):
+    _fields_ = ("packed", c_void_p), ("stride", c_int64), ("scale", _Rows), ("low", _Rows)
+
+
+class _Term(ctypes.Structure):
+    _fields_ = (
+        ("message", _Message),
+        ("src", c_void_p),
+        ("first", c_void_p),
+        ("weight", c_void_p),
+        ("entries", c_int64),
+        ("factor", c_double),
+    )
+
+
+class _Update(ctypes.Structure):
+    _fields_ = ("target", _Rows), ("gain", _Rows), ("step", c_float), ("decay", c_float)
+
+
+def _rows(rows: Tensor | None) -> _Rows:
+    return _Rows() if rows is None else _Rows(rows.data_ptr(), rows.stride(0))
+
+
+def _format(form: Form) -> _Format:
+    return _Format(form.d, min(form.d, form.bucket or form.d), (form.base - 1).bit_length(), form.zero, form.step)
+
+
+def _message(packed: Tensor, scale: Tensor, low: Tensor | None) -> _Message:
+    return _Message(packed.data_ptr(), packed.stride(0), _rows(scale), _rows(low))
+
+
+def _term(message: Message, block: Block | None, factor: float) -> _Term:
+    parts = _message(message.packed, message.scale, message.low)
+    if block is None:
+        return _Term(parts, None, None, None, 0, factor)
+    src, first, weight = block.by_row
+    return _Term(parts, src.data_ptr(), first.data_ptr(), weight.data_ptr(), len(src), factor)
+
+
+def _library() -> ctypes.CDLL | None:
+    library = optional_library(SOURCE)
+    return None if library is None else _declare(library)
+
+
+@cache
+def _declare(library: ctypes.CDLL) -> ctypes.CDLL:
+    """Declare the arguments of the library's functions, and return it."""
+    form, rows, size, address = POINTER(_Format), POINTER(_Rows), c_int64, c_void_p
+    library.encode.argtypes = form, size, rows, rows, c_int, c_double, address, POINTER(_Message), address, c_int
+    library.add.argtypes = form, size, rows, POINTER(_Term), size, size, c_int, c_int, POINTER(_Update), size, c_int
+    library.encode_bytes.argtypes = library.decode_bytes.argtypes = size, size, address, address, address, c_int
+    return library

@@ -1,0 +1,238 @@
+"""The C++ kernels of compression give what the torch code gives."""
+
+import contextlib
+import logging
+import os
+from unittest import mock
+
+import pytest
+import torch
+
+import gossip
+import graphs
+from gossip import native, rng
+from gossip.compress.coding import quantize
+from gossip.compress.difference import compress_difference
+from gossip.network.payload import Update
+from tests.support import launch, values
+
+pytestmark = pytest.mark.skipif(native.compiler() is None, reason="no C++ compiler: neither g++ nor clang++")
+
+QUANTIZERS = [
+    *(gossip.Sign(bucket=bucket) for bucket in (None, 8, 256, 1000)),
+    *(gossip.NearestRounding(bits, bucket) for bits, bucket in ((2, 256), (3, 256), (4, 256), (3, 72), (4, 4096))),
+    *(gossip.LInf(bits, 128) for bits in (2, 3, 5, 8)),
+    *(gossip.StochasticRounding(bits, 264) for bits in (1, 4, 6, 7, 8)),
+    gossip.QSGD(20, bucket=512, rescaled=True),
+    gossip.QSGD(),
+]
+SHAPES = [(1, 1), (2, 5), (3, 263), (2, 1007), (1, 5000)]
+# On other processors torch sums in another order, and the two encode alike up to rounding.
+EXACT = torch.backends.cpu.get_cpu_capability().startswith("AVX")
+
+
+def without_kernels():
+    return mock.patch.dict(os.environ, GOSSIP_KERNELS="0")
+
+
+def both(function):
+    """The results with the kernels and without them."""
+    compiled = function()
+    with without_kernels():
+        return compiled, function()
+
+
+def rows(m, d, seed=0):
+    """Gaussian rows of many magnitudes, with zeros of both signs, as a view with gaps between the rows."""
+    x = torch.randn(m, d + 3, generator=torch.Generator().manual_seed(seed + d))[:, 1 : d + 1]
+    x *= torch.logspace(-3, 2, d)
+    x[:, d // 3 : d // 2] = 0
+    x[:, 1::17] = -0.0
+    return x
+
+
+def keys(m):
+    return rng.key(0, "test", torch.arange(m))
+
+
+def assert_same_bits(found, expected):
+    assert (found.dtype, found.shape) == (expected.dtype, expected.shape)
+    assert found.numpy().tobytes() == expected.numpy().tobytes()
+
+
+def assert_alike(found, expected):
+    if EXACT:
+        assert torch.equal(found, expected)
+    else:
+        assert (found.double() - expected).norm() <= 1e-2 * expected.double().norm()
+
+
+@contextlib.contextmanager
+def threads(count):
+    before = torch.get_num_threads()
+    torch.set_num_threads(count)
+    try:
+        yield
+    finally:
+        torch.set_num_threads(before)
+
+
+@pytest.mark.parametrize("compressor", QUANTIZERS, ids=repr)
+def test_both_encode_and_decode_alike(compressor):
+    for m, d in SHAPES:
+        x, start = rows(m, d), rows(m, d, seed=1)
+        compiled, plain = both(lambda: compressor(x, keys(m)))  # noqa: B023
+        for found, expected in zip(compiled.parts(), plain.parts(), strict=True):
+            assert_alike(found, expected)
+        assert_same_bits(*both(compiled.dense))
+        sums = start.clone(), start.clone()
+        compiled.add_to(sums[0], 0.3)
+        with without_kernels():
+            compiled.add_to(sums[1], 0.3)
+        assert_alike(*sums)
+
+
+def test_the_kernel_runs_unless_it_is_switched_off():
+    x = rows(2, 300)
+    form = gossip.Sign(bucket=8)(x).form
+    compiled, plain = both(lambda: quantize.encode(x, None, form, quantize.Rule.NEAREST, 2.0))
+    assert compiled is not None
+    assert plain is None
+
+
+def test_the_portable_code_gives_the_same_messages(monkeypatch):
+    x = rows(2, 1007)
+    expected = [compressor(x, keys(2)) for compressor in QUANTIZERS]
+    decoded = [q.dense() for q in expected]
+    portable = native.load_library(quantize.SOURCE, (*native.EXACT, "-O1", "-U__AVX2__"))
+    monkeypatch.setattr(native, "_try_library", lambda source: portable)
+    for compressor, q, dense in zip(QUANTIZERS, expected, decoded):
+        for found, part in zip(compressor(x, keys(2)).parts(), q.parts()):
+            assert_same_bits(found, part)
+        assert_same_bits(q.dense(), dense)
+
+
+@pytest.mark.parametrize("compressor", QUANTIZERS[2::3], ids=repr)
+@pytest.mark.parametrize("size", [0.0, 1e-42, 1e-25, 1e-11, 1e19, 1e34])
+def test_rows_of_any_magnitude(compressor, size):
+    x = rows(3, 700)
+    x[1] *= size
+    x[2, :300] *= min(size, 1)
+    compiled, plain = both(lambda: compressor(x, keys(3)).dense())
+    assert compiled.isfinite().all()
+    assert_alike(compiled, plain)
+
+
+@pytest.mark.parametrize("compressor", QUANTIZERS[2::3], ids=repr)
+@pytest.mark.parametrize("bad", [torch.nan, torch.inf, -torch.inf])
+@pytest.mark.parametrize("column", [0, 1002])
+def test_a_row_that_is_not_finite_is_refused_and_leaves_the_public_copies(compressor, bad, column):
+    net, algorithm = gossip.Network(graphs.as_schedule(graphs.ring(3))), gossip.Choco(compressor=compressor, gamma=0.1)
+    state = algorithm.init(rows(3, 1003).clone(), net)
+    state.x[1, column] = bad
+    before = state.hat.clone()
+    with pytest.raises(gossip.NotFinite, match="Row 1 holds"):
+        algorithm.send(state, net)
+    assert_same_bits(state.hat, before)
+
+
+@pytest.mark.parametrize("compressor", QUANTIZERS[::2], ids=repr)
+def test_a_difference_is_compressed_like_its_copy_by_any_number_of_threads(compressor):
+    x, hat = rows(3, 70_001), rows(3, 70_001, seed=1)
+    nets = [gossip.Network(graphs.as_schedule(graphs.ring(3))) for _ in range(2)]
+    with threads(3):
+        fused = compress_difference(compressor, x, hat, nets[0], None)
+        decoded = fused.dense()
+    with threads(1):
+        expected = compressor(x - hat, nets[1].keys())
+        assert_same_bits(decoded, expected.dense())
+    for found, part in zip(fused.parts(), expected.parts()):
+        assert_same_bits(found, part)
+
+
+def test_a_subclass_of_a_quantizer_gets_the_difference():
+    class Halved(gossip.Sign):
+        def __call__(self, x, key=None):
+            return super().__call__(x / 2, key)
+
+    x, net = rows(3, 64), gossip.Network(graphs.as_schedule(graphs.ring(3)))
+    assert torch.equal(
+        compress_difference(Halved(), 3 * x, x, net, None).dense(), gossip.Sign()((3 * x - x) / 2).dense()
+    )
+
+
+@pytest.mark.parametrize("compressor", QUANTIZERS[::3], ids=repr)
+@pytest.mark.parametrize("graph", [graphs.ring(5), graphs.star(4), graphs.complete(20)], ids=["ring", "star", "dense"])
+def test_messages_are_summed_and_applied_in_one_call(compressor, graph):
+    schedule = graphs.as_schedule(graph)
+    n, net = schedule.n, gossip.Network(schedule)
+    q = compressor(rows(n, 531), keys(n))
+    lag, x, p = (rows(n, 531, seed) for seed in (1, 2, 3))
+    gain = torch.linspace(0, 1, 2 * n).view(n, 2)[:, 1:]
+    total = lag + (schedule(0).to_dense() - torch.eye(n)) @ q.dense().double()
+    expected = total, x + 0.7 * total, 0.9 * (p + 0.7 * gain * total)
+    version = x._version
+    net.send(q)
+    net.receive_and_update(lag, Update(x, 0.7), Update(p, 0.7, gain, 0.9))
+    torch.testing.assert_close((lag, x, p), expected, check_dtype=False, rtol=1e-5, atol=2e-4)
+    assert x._version > version  # so autograd notices the write
+
+
+def test_parts_of_another_shape_never_reach_the_kernel():
+    q = gossip.NearestRounding(4)(rows(2, 600))
+    for parts in ((q.packed[:, :-1], q.scale), (q.packed, q.scale[:, :-1]), (q.packed[:1], q.scale[:1])):
+        assert not quantize.add(torch.zeros(2, 600), [(q.like(parts), None, 1.0)])
+    for into in (torch.zeros(2, 599), torch.zeros(600, 2).T, torch.zeros(600).expand(2, -1)):
+        assert not quantize.add(into, [(q, None, 1.0)])
+
+
+def test_without_a_compiler_the_torch_code_runs(monkeypatch, tmp_path, caplog):
+    caplog.set_level(logging.INFO, "gossip.native")
+    x = rows(2, 600)
+    expected = gossip.NearestRounding(3)(x).dense()
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
+    monkeypatch.setenv("PATH", str(tmp_path))
+    monkeypatch.delenv("CXX", raising=False)
+    monkeypatch.setattr(native, "_try_library", native._try_library.__wrapped__)
+    assert_alike(gossip.NearestRounding(3)(x).dense(), expected)
+    assert "quantize.cpp is not compiled, so slower torch code runs" in caplog.text
+
+
+METHODS = {
+    "signs": (gossip.Choco(compressor=gossip.Sign(bucket=256)), {}),
+    "signs, overlap": (gossip.Choco(compressor=gossip.Sign(bucket=256), gamma=0.5), {"overlap": True}),
+    "corrected": (gossip.CorrectedChoco(compressor=gossip.NearestRounding(3), correction=0.02, share=0.1), {}),
+    "DiLoCo, 4 bits": (gossip.DiLoCo(compressor=gossip.NearestRounding(4)), {}),
+    "DiLoCo, at random": (gossip.DiLoCo(compressor=gossip.LInf(5, 64), fragments=2), {"overlap": True}),
+    "DiLoCo, int8": (gossip.DiLoCo(message_dtype="int8"), {}),
+    "DiLoCo, int8, overlap": (gossip.DiLoCo(message_dtype="int8", fragments=2, alpha=0.5), {"overlap": True}),
+    "SparseLoCo": (gossip.SparseLoCo(compressor=gossip.TopK(1 / 32, chunk=512)), {}),
+}
+D, STEPS = 2003, 5
+
+
+def train(rank, size, store):
+    """The models of each method with kernels on all workers, on all but worker 1, and on none."""
+    transport, found = gossip.connect(rank, size, store), {}
+    for name, (algorithm, options) in METHODS.items():
+        for compiled in (True, rank != 1, False):
+            x = torch.nn.Parameter(torch.zeros(D))
+            optimizer = torch.optim.SGD([x], lr=0.1)
+            with contextlib.nullcontext() if compiled else without_kernels():
+                optimizer = gossip.wrap(optimizer, algorithm, graphs.complete(size), transport=transport, **options)
+                for _ in range(STEPS):
+                    x.grad = x.detach() - rows(size, D)[rank]
+                    optimizer.step()
+                found.setdefault(name, []).append(x.detach().clone())
+                optimizer.finish()
+    gossip.disconnect()
+    return found
+
+
+def test_workers_with_and_without_kernels_train_together(tmp_path):
+    workers = values(launch(train, 3, tmp_path, timeout=300))
+    for name in METHODS:
+        compiled, mixed, plain = (torch.stack(run) for run in zip(*(worker[name] for worker in workers)))
+        assert plain.abs().max() > 1, name
+        assert_alike(mixed, plain)
+        assert_alike(compiled, plain)
