@@ -7,6 +7,7 @@ from typing import Any, TypeVar
 from torch import Tensor
 
 from gossip.oracle.objective import Smoothing, checked_smoothing
+from gossip.privacy import clipped_batch
 from graphs.numbers import whole
 
 A = TypeVar("A")
@@ -35,7 +36,7 @@ def batches_per_step(task: Any) -> int:
 
 def scale_private_batch(algorithm: A, task: Any) -> A:
     """The algorithm whose noise is for all clipped examples of a step, if its `batch` counts those of one part."""
-    batch, parts = getattr(algorithm, "batch", 1), batches_per_step(task)
+    batch, parts = clipped_batch(algorithm), batches_per_step(task)
     # only a task that draws the whole batch itself can see that no example is in it twice
     if batch == 1 or parts == 1 or isinstance(task, Accumulated) or batch * parts != task.batch_size:
         return algorithm

@@ -119,6 +119,11 @@ def _secret_normal(like: Tensor) -> Tensor:
     return devices.upload(torch.special.ndtri(uniform).view(like.shape), like.device, like.dtype)
 
 
+def clipped_batch(algorithm: Any) -> int:
+    """The number of examples in a step that a private algorithm needs clipped one by one; 1 for any other algorithm."""
+    return getattr(algorithm, "batch", 1) if algorithm.adds_noise else 1
+
+
 def with_clipped_examples(task: Any, clip: float, batch: int) -> Any:
     """The task for noise that is scaled to the mean of `batch` examples, each clipped to `clip`. The given one is not changed.
 

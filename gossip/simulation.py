@@ -11,8 +11,8 @@ from typing import Any, NamedTuple, ParamSpec, Protocol, cast
 import torch
 from torch import Tensor
 
-from gossip.accumulation import batches_per_step, scale_private_batch, with_accumulation, with_label_smoothing
-from gossip.algorithm import Algorithm, check, refuse_local_steps, refuse_to_skip
+from gossip.accumulation import batches_per_step, with_accumulation
+from gossip.algorithm import Algorithm, check
 from gossip.algorithms import DPSGD, Choco
 from gossip.attacks import Attack
 from gossip.clocks.asynchronous.options import Asynchronous
@@ -21,12 +21,11 @@ from gossip.cost.model import Cost
 from gossip.devices import widest
 from gossip.faults import Fault, Faults
 from gossip.local_steps import LocalSteps
-from gossip.membership.schedules import drop_messages, links_of
 from gossip.multi_gossip import Momentum
 from gossip.network.network import Network
 from gossip.network.payload import naming
 from gossip.oracle.buffers import buffers_of
-from gossip.privacy import with_clipped_examples
+from gossip.preparation import check_run, prepare_run
 from gossip.runs import BITS, MESSAGES, LockstepRun, RunOptions
 from gossip.state.buffers import mixes
 from gossip.state.heap import keep_freed_memory
@@ -134,7 +133,7 @@ def simulate(
         cost: seconds of steps and messages, from which the records' `seconds` follow.
         clock: `gossip.Asynchronous(…)`: every worker has its own pace, and a round is n · local_steps gradients. None:
             rounds in lockstep. With a clock the task's `gradient` is called with a tensor of steps (m,).
-        attack: workers that send wrong messages, see `gossip.attacks`; records are of all workers.
+        attack: workers that send wrong messages or train on wrong labels, see `gossip.attacks`; records are of all workers.
         buffers: of a task with an `oracle`, such as BatchNorm's statistics: "local" or "mix", as for `gossip.wrap`. They start
             anew, and `task.oracle.buffers` holds those of the last record.
         faults: workers that die and return, cut links and lost messages, see `gossip.Faults`. A record's x has NaN in the rows
@@ -165,25 +164,23 @@ def simulate(
         "attack": None if attack is None else f"attack={attack!r}",
     }
     check_support("simulate", settings)
-    if faults is not None:
-        faults.check(links_of(lossless, faults), algorithm, real=False, rounds=rounds)
-        schedule = drop_messages(lossless, algorithm, faults.loss, seed)
-    if clock is None:
-        check(
-            algorithm, schedule, overlap=overlap, local_steps=2 if callable(local_steps) else local_steps, force=force
-        )
-    else:
-        clock.check(algorithm, schedule, force=force)
-        refuse_local_steps(algorithm, cast("int", local_steps))
-    refuse_to_skip(nonfinite, algorithm)
+    options = RunOptions(
+        local_steps=local_steps,
+        overlap=overlap,
+        seed=seed,
+        mix_buffers=mix,
+        nonfinite=nonfinite,
+        cost=cost,
+        attack=attack,
+        faults=faults,
+    )
+    schedule = check_run(algorithm, lossless, options, clock, rounds=rounds, force=force)
     n, x = schedule.n, _start(task, x0, schedule.n)
-    task = with_label_smoothing(with_accumulation(task, accumulate), label_smoothing)
-    if accumulate > 1:
-        algorithm, cost = scale_private_batch(algorithm, task), cost and cost.with_batches(batches_per_step(task))
-    if algorithm.adds_noise and (batch := getattr(algorithm, "batch", 1)) > 1:
-        task = with_clipped_examples(task, cast("Any", algorithm).clip, batch)
+    task = with_accumulation(task, accumulate)
+    task, algorithm = prepare_run(task, algorithm, schedule, x.shape[1], attack=attack, label_smoothing=label_smoothing)
+    if cost is not None and accumulate > 1:
+        cost = cost.with_batches(batches_per_step(task))
     function: Any = getattr(task, "gradient", task)
-    algorithm = prepare(algorithm, schedule, x.shape[1], getattr(task, "layout", None))
     kept = buffers_of(task)
     if mix and not (kept or hasattr(task, "oracle")):
         raise ValueError(
@@ -204,16 +201,7 @@ def simulate(
             yield Record(k, run.models.clone(), loss, distance, int(bits.sum()), int(messages.sum()), run.queue.time)
             kept.held = held
         return
-    options = RunOptions(
-        local_steps=local_steps,
-        overlap=overlap,
-        seed=seed,
-        mix_buffers=mix,
-        nonfinite=nonfinite,
-        cost=cost,
-        attack=attack,
-        faults=faults,
-    )
+    options = dataclasses.replace(options, cost=cost)
     yield from _in_lockstep(LockstepRun(task, algorithm, lossless, x, options), stops)
 
 

@@ -4,12 +4,14 @@ import copy
 import json
 import os
 import signal
+from dataclasses import dataclass, fields
 from functools import partial
 from itertools import pairwise
 from pathlib import Path
 
 import pytest
 import torch
+from hydra.utils import instantiate
 from torch.optim.lr_scheduler import CosineAnnealingLR
 
 import gossip
@@ -30,9 +32,15 @@ COMMAND += ("track=off", "progress=false", "launch.threads=1")
 REJOIN = ("faults=rejoin", f"faults.round={DEATH}", f"faults.back={BACK}")
 
 
+def config_of(*options):
+    """The config of `COMMAND` with more options, which may name another task."""
+    other_task = any(option.startswith("task=") for option in options)
+    return configs.config(*(word for word in COMMAND if not (other_task and word.startswith("task"))), *options)
+
+
 def commanded(folder, *options, faults=None):
     """The models (rounds, n, d) after each round of the command, and its record."""
-    config = configs.config(*COMMAND, *options)
+    config = config_of(*options)
     if faults is not None:
         events = [{"_target_": f"gossip.faults.{type(each).__name__}", **vars(each)} for each in faults]
         config["faults"] = {"_target_": "gossip.Faults", "_convert_": "all", "events": json.loads(json.dumps(events))}
@@ -181,6 +189,134 @@ def test_simulate_leaves_out_a_worker_that_is_not_finite_also_after_a_loss():
         list(simulate())
     last = list(simulate(nonfinite="skip"))[-1]
     assert last.x.isfinite().all(1).tolist() == [True, False, True, True, True]
+
+
+# -- attacks, private SGD, and the names of a user's options -------------------------------------------------------------
+
+DIGITS = ("task=digits", "task.model.hidden=[4]", "rounds=3", "batch=4", "scheduler=constant")
+ATTACKS = sorted({file.stem for file in (train.CONF / "attack").glob("*.yaml")} - {"none"})
+
+
+def simulate_config(*options):
+    """The models after each round of `simulate` on the parts of a config as a user makes them, and the task."""
+    config = config_of(*options)
+    task, algorithm, schedule = (instantiate(config[part]) for part in ("task", "algorithm", "schedule"))
+    more = {key: config[key] for key in ("seed", "accumulate", "label_smoothing")}
+    attack = instantiate(config["attack"]) if config["attack"] else None
+    run = partial(gossip.simulate, task, algorithm, schedule, config["rounds"], attack=attack, **more)
+    return lambda: torch.stack([record.x for record in run()]), task
+
+
+@pytest.mark.parametrize("attack", ATTACKS)
+def test_an_attack_is_the_same_in_simulate_and_the_command(attack, tmp_path):
+    options = (*DIGITS, f"attack={attack}", "attack.workers=[0,3]")
+    simulate, _ = simulate_config(*options)
+    models = simulate()
+    same(commanded(tmp_path, *options)[0], models)
+    assert (models - simulate_config(*DIGITS)[0]()).abs().max() > 1e-4
+    same(simulate(), models)  # the task is as it was
+
+
+def test_labels_that_the_caller_has_flipped_stay_flipped():
+    simulate, task = simulate_config(*DIGITS, "attack=label_flip", "attack.workers=[0,3]")
+    expected = simulate()
+    task.flip_labels([3])
+    same(simulate(), expected)
+
+
+class Signs:
+    """Each worker pulls its model to its label, 1 or −1."""
+
+    n = 3
+
+    def __init__(self):
+        self.labels = torch.ones(self.n, 1)
+
+    def initial(self):
+        return torch.zeros(1)
+
+    def gradient(self, x, workers, step):
+        return x - self.labels[workers]
+
+    def flip_labels(self, workers):
+        self.labels[list(workers)] *= -1
+
+
+@pytest.mark.parametrize("accumulate", [1, 2])
+def test_the_labels_of_a_task_of_one_s_own_are_flipped_in_a_copy(accumulate):
+    task, attack = Signs(), gossip.attacks.LabelFlip((1,))
+    (last,) = gossip.simulate(task, gossip.DPSGD(), graphs.complete(3), 1, attack=attack, accumulate=accumulate)
+    assert last.x.flatten().tolist() == pytest.approx([0.1 / 3] * 3)
+    assert task.labels.flatten().tolist() == [1, 1, 1]
+
+
+@pytest.mark.parametrize(
+    "more", [(), ("accumulate=2", "label_smoothing=0.1", "attack=label_flip")], ids=["plain", "all"]
+)
+def test_private_sgd_clips_the_same_examples_in_simulate_and_the_command(more, tmp_path):
+    options = (*DIGITS, "algorithm=private_sgd", "algorithm.clip=0.1", "algorithm.sigma=0.5", *more)
+    models = simulate_config(*options, "algorithm.batch=4")[0]()
+    same(commanded(tmp_path, *options, "algorithm.batch=4")[0], models)
+    assert (models - simulate_config(*options)[0]()).abs().max() > 1e-4
+
+
+@dataclass(frozen=True)
+class Namesakes(gossip.Algorithm):
+    """D-PSGD with unused options, which are named like those of the library's algorithms."""
+
+    optimizer: object = gossip.sgd
+    batch: int = 4
+    rank: int = 2
+    by: str = "neighbours"
+    clip: float = 1e-3
+    sigma: float = 1.0
+    secret: int = 7
+    chunk: int = 8
+    period: int = 2
+    alpha: float = 0.5
+    outer: float = 0.5
+    private: str = "*"
+    fragments: int = 2
+
+    mixes = ("x",)
+    overlaps = True
+
+    def init(self, x, net):
+        return gossip.ModelState(x, gossip.LocalOptimizer(self.optimizer, x))
+
+    def compute(self, state, grad):
+        assert (self.batch, self.outer) == (4, 0.5)
+        state.opt.step(state.x, grad(state.x))
+        return state
+
+
+@pytest.mark.parametrize("more", [("accumulate=2",), ("clock=asynchronous",)], ids=["lockstep", "asynchronous"])
+def test_the_names_of_a_user_s_options_mean_nothing(more, tmp_path):
+    options = (*DIGITS, *more, "launch=here")
+    own = {"_target_": f"{__name__}.Namesakes", **{f.name: f.default for f in fields(Namesakes)[1:]}}
+    config = config_of(*options)
+    config["algorithm"] = own | {"optimizer": config["optimizer"]}
+    models = train.run(config, tmp_path / "own", keep=True)[1:]
+    same(models, commanded(tmp_path / "dpsgd", *options)[0])
+    assert not [key for key in records.read(tmp_path / "own").rows[-1] if key.startswith("privacy")]
+    task, clock = instantiate(config["task"]), instantiate(config["clock"]) if "_target_" in config["clock"] else None
+    run = gossip.simulate(
+        task, Namesakes(SGD), graphs.complete(N), 3, seed=3, clock=clock, accumulate=config["accumulate"]
+    )
+    same(torch.stack([record.x for record in run]), models)
+
+
+def test_the_names_of_a_user_s_options_mean_nothing_to_wrap(tmp_path, recwarn):
+    x = torch.nn.Parameter(torch.zeros(2))
+    transport = gossip.connect(0, 1, (tmp_path / "store").as_uri())
+    try:
+        optimizer = gossip.wrap(SGD([x]), Namesakes(), graphs.complete(1), transport=transport)
+        x.grad = torch.ones(2)
+        optimizer.step()
+    finally:
+        gossip.disconnect()
+    assert x.tolist() == pytest.approx([-0.05, -0.05])
+    assert not recwarn.list
 
 
 # -- the live clock ----------------------------------------------------------------------------------------------------

@@ -3,7 +3,7 @@
 import dataclasses
 from collections.abc import Mapping
 from functools import partial
-from typing import Any, Literal
+from typing import Any, Literal, cast
 
 from hydra.utils import instantiate
 from omegaconf import OmegaConf
@@ -19,7 +19,6 @@ from experiments.data.protocols import (
     Task,
     WeighsWorkers,
     batch_and_size,
-    layout_of,
     supports,
 )
 from experiments.runners import live
@@ -28,16 +27,16 @@ from experiments.runners.launch import under_torchrun
 from experiments.runners.protocol import with_protocol
 from experiments.runners.setup import Setup
 from experiments.runners.support import refuse_conflicts
-from gossip.accumulation import batches_per_step, scale_private_batch, with_label_smoothing
-from gossip.algorithm import refuse_local_steps, refuse_to_skip
-from gossip.attacked import AttackedNetwork
+from gossip.accumulation import batches_per_step, scale_private_batch
 from gossip.attacks import Attack, LabelFlip
 from gossip.clocks.live.pair import PAIR
 from gossip.faults import Kill, Pause
-from gossip.membership.schedules import drop_messages, links_of
 from gossip.oracle.buffers import buffers_of
+from gossip.preparation import check_run, prepare_run
+from gossip.privacy import clipped_batch
+from gossip.runs import RunOptions
 from gossip.simulation import check_rows
-from graphs import Schedule, delimited
+from graphs import delimited
 
 
 def clock_of(config: Mapping[str, Any]) -> gossip.Asynchronous | Literal["live"] | None:
@@ -67,7 +66,8 @@ def build(config: Mapping[str, Any], objects: Mapping[str, Any] | None = None) -
     return setup._replace(read=tuple(dict.fromkeys(read)))
 
 
-def _build(config: Mapping[str, Any], objects: Mapping[str, Any] | None) -> Setup:
+def check_parts(config: Mapping[str, Any], objects: Mapping[str, Any] | None = None) -> Setup:
+    """Instantiate and check the parts that need no data. The result has no task, no cost and an unprepared algorithm."""
     nodes = OmegaConf.create(dict(config))
     part = partial(_part, nodes, objects or {})
     clock, topology, schedule, algorithm = clock_of(config), part("topology"), part("schedule"), part("algorithm")
@@ -78,35 +78,39 @@ def _build(config: Mapping[str, Any], objects: Mapping[str, Any] | None) -> Setu
     if faults is not None:
         faults = _timed(faults, config["rounds"])
     refuse_conflicts(config, clock, faults)
-    lossless = None
-    if faults is not None and faults.loss and clock != "live":
-        lossless, schedule = schedule, drop_messages(schedule, algorithm, faults.loss, config["seed"])
     if schedule.n != config["n"]:
         raise ValueError(
             f"n={config['n']}, but the schedule connects {schedule.n} workers. Both must be the same. Choose a topology "
             f"of {config['n']} workers, or n={schedule.n}."
         )
-    if isinstance(clock, gossip.Asynchronous):
-        clock.parted(config["n"])
-        clock.check(algorithm, schedule, config["force"])
-        refuse_local_steps(algorithm, config["local_steps"])
-    else:
-        gossip.check(
-            algorithm, schedule, overlap=config["overlap"], local_steps=config["local_steps"], force=config["force"]
-        )
-    refuse_to_skip(config["nonfinite"], algorithm)
-    if faults is not None:
-        links, real = links_of(lossless or schedule, faults, topology), config["launch"]["kind"] == "workers"
-        faults.check(links, algorithm, real, config["rounds"])
+    attack = instantiate(nodes.attack) if nodes.attack else None
+    shared = {key: config[key] for key in ("local_steps", "overlap", "seed", "nonfinite")}
+    options, real = RunOptions(**shared, attack=attack, faults=faults), config["launch"]["kind"] == "workers"
+    lossy = check_run(
+        algorithm,
+        schedule,
+        options,
+        clock,
+        rounds=config["rounds"],
+        force=config["force"],
+        topology=topology,
+        real=real,
+    )
+    lossless = None if lossy is schedule else schedule
+    return Setup(cast("Task", None), algorithm, lossy, topology, None, faults, attack, clock, lossless=lossless)
+
+
+def _build(config: Mapping[str, Any], objects: Mapping[str, Any] | None) -> Setup:
+    setup = check_parts(config, objects)
+    schedule, clock = setup.schedule, setup.clock
     task = task_of(config, (objects or {}).get("task"))
-    task = with_label_smoothing(task, config.get("label_smoothing", 0.0))
-    algorithm = scale_private_batch(with_protocol(algorithm, config, task), task)
-    start = task.initial()
+    algorithm, start = with_protocol(setup.algorithm, config, task), task.initial()
     if not (clock == "live" and under_torchrun()):  # there, no host holds all workers
         check_rows(schedule.n, start, 1 if under_torchrun() else 2)
-    algorithm = gossip.prepare(algorithm, schedule, len(start), layout_of(task))
-    if getattr(algorithm, "batch", 1) > 1:
-        task = _clip_examples(task, algorithm)
+    _require_labels(task, setup.attack)
+    _require_clipping(task, algorithm)
+    smoothing = config.get("label_smoothing", 0.0)
+    task, algorithm = prepare_run(task, algorithm, schedule, len(start), attack=setup.attack, label_smoothing=smoothing)
     _adapt(task, config)
     trial = PAIR if clock == "live" else schedule  # live exchanges are on networks of two
     try:
@@ -116,13 +120,11 @@ def _build(config: Mapping[str, Any], objects: Mapping[str, Any] | None) -> Setu
         raise ValueError(
             f"{type(algorithm).__name__} cannot start ({error}). Look at optimizer.* and scheduler.*."
         ) from error
-    cost = _build_cost(nodes.cost, topology).with_batches(batches_per_step(task)) if nodes.cost else None
-    if cost is not None:
+    cost = None
+    if config["cost"]:
+        cost = _build_cost(OmegaConf.create(dict(config)).cost, setup.topology).with_batches(batches_per_step(task))
         gossip.Timeline(cost, config["n"])  # refuses tables of fewer workers
-    attack = instantiate(nodes.attack) if nodes.attack else None
-    if attack is not None:
-        _check_attack(attack, task, schedule)
-    setup = Setup(task, algorithm, schedule, topology, cost, faults, attack, clock, lossless=lossless)
+    setup = setup._replace(task=task, algorithm=algorithm, cost=cost)
     if clock == "live":
         live.check(config, setup)
     return setup
@@ -146,18 +148,18 @@ def _adapt(task: Task, config: Mapping[str, Any]) -> None:
     _compile(task, config)
 
 
-def _clip_examples(task: Task, algorithm: Any) -> Task:
-    """The task that clips each example, as the algorithm's noise is for a batch of clipped examples."""
-    if supports(task, ClipsExamples):
-        return task.with_clipped_examples(algorithm.clip, algorithm.batch)
+def _require_clipping(task: Task, algorithm: Any) -> None:
+    """Refuse a task that cannot clip the examples of a private algorithm. `simulate` leaves that to its caller's gradients."""
+    batch = clipped_batch(scale_private_batch(algorithm, task))
+    if batch == 1 or supports(task, ClipsExamples):
+        return
     size, _ = batch_and_size(task)
-    if not supports(task, HasOracle) or size != algorithm.batch:
+    if not supports(task, HasOracle) or size != batch:
         raise ValueError(
-            f"algorithm.batch={algorithm.batch} with task={type(task).__name__} and batches of {size}. "
+            f"algorithm.batch={batch} with task={type(task).__name__} and batches of {size}. "
             "It is the number of examples whose gradients are clipped each. Set algorithm.batch=${batch}, or 1 to clip the batch."
         )
     task.oracle.clip = algorithm.clip
-    return task
 
 
 def _weigh(task: Task) -> None:
@@ -195,16 +197,13 @@ def _compile(task: Task, config: Mapping[str, Any]) -> None:
         )
 
 
-def _check_attack(attack: Attack, task: Task, schedule: Schedule) -> None:
-    """Refuse an attack that does not fit the run; flip the task's labels for `LabelFlip`."""
-    AttackedNetwork(schedule, attack)  # checks the attackers' numbers
-    if isinstance(attack, LabelFlip):
-        if not supports(task, FlipsLabels):
-            raise gossip.Incompatible(
-                f"attack=label_flip, and the task {type(task).__name__} has no labels. Its workers have no classes to swap. Take "
-                "another attack, or a task of classification."
-            )
-        task.flip_labels(attack.workers)
+def _require_labels(task: Task, attack: Attack | None) -> None:
+    """Refuse `LabelFlip` on a task without labels. `simulate` only warns, as its caller may have flipped them."""
+    if isinstance(attack, LabelFlip) and not supports(task, FlipsLabels):
+        raise gossip.Incompatible(
+            f"attack=label_flip, and the task {type(task).__name__} has no labels. Its workers have no classes to swap. Take "
+            "another attack, or a task of classification."
+        )
 
 
 def _timed(faults: gossip.Faults, rounds: int) -> gossip.Faults:

@@ -27,7 +27,7 @@ def with_protocol(algorithm: Any, config: Mapping[str, Any], task: Task) -> goss
         algorithm = dataclasses.replace(algorithm, optimizer=gossip.scheduled(algorithm.optimizer, scheduler))
     compressor = getattr(algorithm, "compressor", None)
     if config["per_layer"] and not isinstance(compressor, gossip.PerLayer | gossip.Identity | None):
-        if chunk := config["algorithm"].get("chunk"):
+        if isinstance(algorithm, gossip.DeMo) and (chunk := algorithm.chunk):
             raise gossip.Incompatible(
                 f"per_layer=true with algorithm.chunk={chunk}. This algorithm compresses chunks, not layers. Use per_layer=false."
             )

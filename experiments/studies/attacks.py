@@ -71,8 +71,6 @@ def accuracy(
         bad, ends = () if attack is None else attack.workers, []
         for seed in SEEDS:
             task = digits(topology.n, iid, partial(models.mlp, hidden=[32]), seed=seed)
-            if isinstance(attack, attacks.LabelFlip):
-                task.flip_labels(bad)
             run = gossip.simulate(task, algorithm, topology, ROUNDS, every=ROUNDS, seed=seed, attack=attack)
             try:
                 last = next(run)

@@ -94,7 +94,10 @@ class SignFlip(Attack):
 
 @dataclass(frozen=True)
 class LabelFlip(Attack):
-    """Sends honest messages, but trains on wrong labels: c becomes C − 1 − c. The task changes them (`flip_labels`)."""
+    """Sends honest messages, but trains on wrong labels: c becomes C − 1 − c.
+
+    The run flips them in a copy of the task, by the task's method `flip_labels(workers)`.
+    """
 
     omniscient = False
 

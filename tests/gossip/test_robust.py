@@ -304,7 +304,8 @@ def test_an_attack_that_would_do_nothing_is_refused(algorithm):
     run = partial(gossip.simulate, ZERO, algorithm, graphs.complete(4), 1, x0=torch.zeros(2))
     with pytest.raises(gossip.Incompatible, match="SignFlip on an algorithm that sends to all workers at once"):
         list(run(attack=attacks.SignFlip()))
-    list(run(attack=attacks.LabelFlip()))
+    with pytest.warns(UserWarning, match="LabelFlip does nothing here: function has no method flip_labels"):
+        assert len(list(run(attack=attacks.LabelFlip()))) == 1
 
 
 @dataclass(frozen=True)

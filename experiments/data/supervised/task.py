@@ -86,6 +86,7 @@ class Supervised:
     batches_per_step = 1  # `batch_size` is that of so many batches, see `with_accumulation`
     inputs, targets = _part("train", "inputs"), _part("train", "targets")
     test_inputs, test_targets = _part("test", "inputs"), _part("test", "targets")
+    _attackers: frozenset[int] = frozenset()  # the workers whose labels were flipped
 
     def __init__(
         self,
@@ -229,7 +230,16 @@ class Supervised:
             self.targets = self.targets.clone()  # it may be the user's own tensor
             self.targets[samples] = _flipped((None, self.targets[samples]), last)[1]
         else:
-            self._flipped = dict.fromkeys(workers, last)
+            self._flipped = self._flipped | dict.fromkeys(workers, last)
+        self._attackers = self._attackers | set(workers)
+
+    def with_flipped_labels(self, workers: Sequence[int]) -> "Supervised":
+        """The same task with wrong labels at these workers. Those that `flip_labels` has changed before stay wrong."""
+        task = self._copy()
+        task.train = copy.copy(self.train)
+        if honest := [worker for worker in workers if worker not in self._attackers]:
+            task.flip_labels(honest)
+        return task
 
     def _last_class(self) -> int:
         return max(intake.classes_of(self.train) - {getattr(self.loss, "ignore_index", BLANK)})

@@ -1,0 +1,91 @@
+"""Checks and prepares a run of simulated or hosted workers. `simulate` and the command both call `check_run`, then `prepare_run`.
+
+The two are apart because the command loads its data in between: what can be refused without a task is refused first.
+"""
+
+import copy
+import warnings
+from collections.abc import Sequence
+from typing import Any, Literal, cast
+
+from gossip.accumulation import scale_private_batch, with_label_smoothing
+from gossip.algorithm import Algorithm, check, refuse_local_steps, refuse_to_skip
+from gossip.byzantine.attacked import AttackedNetwork
+from gossip.byzantine.attacks import Attack, LabelFlip
+from gossip.clocks.asynchronous.options import Asynchronous
+from gossip.membership.schedules import drop_messages, links_of
+from gossip.privacy import clipped_batch, with_clipped_examples
+from gossip.runs import RunOptions
+from gossip.step_size.search import prepare
+from graphs import Schedule, Topology
+
+
+def check_run(
+    algorithm: Algorithm,
+    schedule: Schedule,
+    options: RunOptions,
+    clock: Asynchronous | Literal["live"] | None,
+    *,
+    rounds: int,
+    force: bool = False,
+    topology: Topology | None = None,
+    real: bool = False,
+) -> Schedule:
+    """Refuse an algorithm, a schedule, options and a clock that do not go together; returns the schedule with its lost messages.
+
+    Args:
+        force: warn instead if the algorithm refuses the schedule.
+        topology: has further links that a fault may cut.
+        real: whether the faults hit real processes.
+    """
+    faults, lossless = options.faults, schedule
+    if faults is not None:
+        faults.check(links_of(lossless, faults, topology), algorithm, real, rounds)
+        if clock != "live":  # which loses messages itself
+            schedule = drop_messages(lossless, algorithm, faults.loss, options.seed)
+    if isinstance(clock, Asynchronous):
+        clock.parted(schedule.n)
+        clock.check(algorithm, schedule, force)
+        refuse_local_steps(algorithm, cast("int", options.local_steps))
+    else:
+        local_steps = 2 if callable(options.local_steps) else options.local_steps  # a function may ask for several
+        check(algorithm, schedule, overlap=options.overlap, local_steps=local_steps, force=force)
+    refuse_to_skip(options.nonfinite, algorithm)
+    if options.attack is not None:
+        AttackedNetwork(schedule, options.attack)  # checks the attackers' numbers
+    return schedule
+
+
+def prepare_run(
+    task: Any, algorithm: Algorithm, schedule: Schedule, d: int, *, attack: Attack | None, label_smoothing: float
+) -> tuple[Any, Algorithm]:
+    """The task with the labels and the clipping of this run, and the algorithm for its models of d numbers.
+
+    Args:
+        task: with its accumulation of gradients. It is not changed.
+        schedule: from `check_run`.
+    """
+    if isinstance(attack, LabelFlip):
+        task = _flip_labels(task, attack.workers)
+    task = with_label_smoothing(task, label_smoothing)
+    algorithm = scale_private_batch(algorithm, task)
+    if (batch := clipped_batch(algorithm)) > 1:
+        task = with_clipped_examples(task, cast("Any", algorithm).clip, batch)
+    return task, prepare(algorithm, schedule, d, getattr(task, "layout", None))
+
+
+def _flip_labels(task: Any, workers: Sequence[int]) -> Any:
+    """A task in which these workers have wrong labels."""
+    if hasattr(type(task), "with_flipped_labels"):  # not that of an inner task, which would come back bare
+        return task.with_flipped_labels(workers)
+    if not hasattr(task, "flip_labels"):
+        warnings.warn(
+            f"LabelFlip does nothing here: {type(task).__name__} has no method flip_labels(workers), and the attackers send "
+            f"honest messages. Add that method, or give workers {list(workers)} wrong labels yourself.",
+            stacklevel=5,
+        )
+        return task
+    oracle = getattr(task, "oracle", None)
+    task = copy.deepcopy(task, {id(oracle): oracle})  # the caller reads the run's buffers from its oracle
+    task.flip_labels(workers)
+    return task
