@@ -78,10 +78,18 @@ def steps_of(epochs: float, per_epoch: float = 1) -> int:
 
 
 def lengths(config: Mapping[str, Any], task: Task) -> dict[str, int]:
-    """The values that a resolved config's options in epochs or tokens give to `local_steps`, `rounds` and `evaluate_every`."""
+    """The values that a resolved config's options in epochs or tokens give to `local_steps`, `rounds` and `evaluate_every`.
+
+    What a resumed run has done counts with the batches and workers that it had.
+    """
+    from experiments.data.progress import read_progress  # here, as it imports torch, which --help does not need
+
     asked = [name for name in REPLACES if config[name] is not None]
     found: dict[str, int] = {}
     for name in asked:
         unit = 1 if name == "local_epochs" else found.get("local_steps", config["local_steps"])
-        found[REPLACES[name]] = steps_of(steps_in(task, name, config[name]) / unit)
+        length = config[name]
+        if REPLACES[name] == "rounds" and (progress := read_progress({**config, **found}, task)):
+            length -= progress.surplus.get("epoch" if name == "epochs" else name, 0)
+        found[REPLACES[name]] = steps_of(steps_in(task, name, length) / unit)
     return found

@@ -119,15 +119,15 @@ class LazyBatches(Batches):
         parts, steps = self.partition.parts, torch.as_tensor(step).expand(len(workers))
         rows = np.empty((len(workers), self.batch), np.int64)
         for row, worker, t in zip(rows, workers.tolist(), steps.tolist()):
-            if self.partition.reshuffle:
-                row[:] = self._drawn(parts, 0, t * len(parts) + worker)
-            else:
-                row[:] = self._drawn([parts[worker]], worker, t)
+            stream, turn = (0, t * len(parts) + worker) if self.partition.reshuffle else (worker, t)
+            row[:] = self.samples_at(stream, turn * self.batch + np.arange(self.batch))
         return torch.from_numpy(rows)
 
-    def _drawn(self, parts: Sequence[Part], stream: int, step: int) -> np.ndarray:
+    def samples_at(self, stream: int, positions: np.ndarray) -> np.ndarray:
+        """The samples at these positions of a worker's endless order. A reshuffled partition has only the stream 0."""
+        parts = self.partition.parts if self.partition.reshuffle else [self.partition.parts[stream]]
         size = sum(map(len, parts))
-        epochs, places = np.divmod(step * self.batch + np.arange(self.batch), size)
+        epochs, places = np.divmod(positions, size)
         keys = rng.key(self.seed, "batch", stream, torch.from_numpy(epochs)).numpy()
         return numbers_at(parts, permute(places, size, keys))
 

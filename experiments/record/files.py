@@ -138,3 +138,13 @@ def replace(path: Path, write: Callable[[BinaryIO], object]) -> None:
         with contextlib.suppress(OSError):
             temporary.unlink()
         raise
+
+
+def located(path: str | Path) -> Path:
+    """The path itself, or what it stands for if it leads through a `latest` that could not be a link."""
+    path = Path(path)
+    for part in (path, *path.parents):
+        if part.name == "latest" and not part.exists():
+            with contextlib.suppress(OSError, ValueError):
+                return part.parent / os.fsdecode(contents(part.with_suffix(".txt"), 4096)) / path.relative_to(part)
+    return path

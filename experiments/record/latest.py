@@ -6,7 +6,8 @@ import sys
 from pathlib import Path
 
 from experiments.record.definition import DEFINITION
-from experiments.record.files import contents, replace
+from experiments.record.files import located as located
+from experiments.record.files import replace
 
 
 def link_latest(folder: Path) -> None:
@@ -34,13 +35,3 @@ def link_latest(folder: Path) -> None:
                     "and compare, watch and resume still accept runs/latest.",
                     file=sys.stderr,
                 )
-
-
-def located(path: str | Path) -> Path:
-    """The path itself, or what it stands for if it leads through a `latest` that could not be a link."""
-    path = Path(path)
-    for part in (path, *path.parents):
-        if part.name == "latest" and not part.exists():
-            with contextlib.suppress(OSError, ValueError):
-                return part.parent / os.fsdecode(contents(part.with_suffix(".txt"), 4096)) / path.relative_to(part)
-    return path

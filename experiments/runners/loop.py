@@ -14,6 +14,7 @@ import torch
 from torch import Tensor
 
 import gossip
+from experiments.data.progress import read_progress
 from experiments.record import metrics, privacy
 from experiments.record.divergence import Divergence
 from experiments.runners import preemption
@@ -156,6 +157,9 @@ class Loop:
             self._released, self._since = released, run.step_counts
         # what the resumed run has done more than its rounds say, as it had another batch, local_steps or n
         self._more = {key: value - self._work()[key] for key, value in worked.items()}
+        # Earlier releases have saved fewer axes, and a worker that was restarted has read no checkpoint.
+        if self._work().keys() - worked.keys() and (progress := read_progress(config, run.setup.task)):
+            self._more = progress.surplus | self._more
 
     @torch.no_grad()
     def __call__(self, begun: bool = False) -> None:

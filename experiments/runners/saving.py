@@ -5,6 +5,7 @@ from typing import Any
 
 from torch import Tensor
 
+from experiments.data.progress import saved_stages
 from experiments.data.protocols import Task, layout_of, model_of
 from experiments.record.settings import identity
 from experiments.runners.setup import Setup
@@ -37,7 +38,7 @@ def run_fields(config: Mapping[str, Any], setup: Setup) -> dict[str, Any]:
         "layout": _described(setup.task),
         "attackers": attackers,
         "personalized": setup.algorithm.personalizes,
-    }
+    } | saved_stages(setup.task)
 
 
 def _described(task: Task) -> dict[str, Any]:

@@ -75,6 +75,11 @@ class Batches:
             self._next, self._first, self._workers = self._stream.take(positions), step, rows.copy()
         return torch.from_numpy(self._next[step - self._first])
 
+    def permutation(self, worker: int, epoch: int) -> np.ndarray:
+        """The samples of a worker in their order of one epoch."""
+        size = int(self._size[worker])
+        return self._stream.take(self._positions(np.array([worker]), epoch * size, size)[0])
+
     def distinct(self, workers: Tensor, step: int | Tensor) -> Tensor:
         """(m, b) True for one copy of each sample in a batch. A batch that spans several epochs may repeat samples."""
         ordered, place = self(workers, step).sort(dim=1, stable=True)

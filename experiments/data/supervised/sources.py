@@ -12,7 +12,7 @@ import copy
 import itertools
 import multiprocessing
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property, partial
@@ -194,6 +194,19 @@ class _Cursor:
     held: tuple[tuple[Any, ...], ...] = ()
 
 
+@dataclass
+class _Place:
+    """The samples that are left in a pass over a stream, and whether the pass has given any."""
+
+    epoch: int
+    items: Iterator[Any]
+    is_begun: bool = False
+
+
+def _read_groups(groups: Iterator[tuple[Any, ...]], count: int, seed: int, step: int) -> tuple[tuple[Any, ...], ...]:
+    return seeded(int(rng.key(seed, "stream", torch.tensor([step]))), tuple, itertools.islice(groups, count))
+
+
 class Stream(Source):
     """An iterable of samples, or a function that returns one. Sample j goes to worker j mod n, and at its end it begins again.
 
@@ -203,6 +216,8 @@ class Stream(Source):
     >>> [inputs.tolist() for inputs, _ in stream.of_step(2, 2, 0, torch.arange(2), step=1)]
     [[4, 0], [5, 1]]
     """
+
+    _stages: Sequence[Any] = ()  # of a resumed run, see `continued`
 
     def __init__(self, stream: Any, collate_fn: Collate | None = None) -> None:
         self.stream, self._collate, self.size = stream, collate_fn or collated, None
@@ -236,6 +251,12 @@ class Stream(Source):
     def subset(self, index: Tensor) -> Source:
         raise ValueError("A part of a stream is asked for. Its samples have no numbers. Give a Dataset or a list.")
 
+    def continued(self, stages: Sequence[Any]) -> "Stream":
+        """The stream of the last of these `experiments.data.continued.Stage`s, without the samples of those before."""
+        stream = copy.copy(self)
+        stream._stages, stream._cursors = stages, []
+        return stream
+
     def of_step(self, n: int, batch: int, seed: int, workers: Tensor, step: int | Tensor) -> list[Batch]:
         """The batch of each worker's step. Workers at different steps have a reader each."""
         steps = torch.as_tensor(step).expand(len(workers)).tolist()
@@ -246,24 +267,36 @@ class Stream(Source):
     def _advanced(self, n: int, batch: int, seed: int, step: int) -> _Cursor:
         self._cursors.sort(key=lambda cursor: cursor.step)
         behind = sum(cursor.step <= step for cursor in self._cursors)
-        cursor = self._cursors.pop(behind - 1) if behind else _Cursor(self._groups(n))
-        while cursor.step < step:
+        cursor = self._cursors.pop(behind - 1) if behind else self._start(n, batch, seed)
+        while cursor.step < step or not cursor.held:
             cursor.step += 1
-            key = int(rng.key(seed, "stream", torch.tensor([cursor.step])))
-            cursor.held = seeded(key, tuple, itertools.islice(cursor.groups, batch))
+            cursor.held = _read_groups(cursor.groups, batch, seed, cursor.step)
         self._cursors = [cursor, *self._cursors[:n]]
         return cursor
 
-    def _groups(self, n: int) -> Iterator[tuple[Any, ...]]:
-        for epoch in itertools.count():
-            groups = zip(*[self._items(epoch)] * n)
-            if (first := next(groups, None)) is None:
+    def _start(self, n: int, batch: int, seed: int) -> _Cursor:
+        """A reader before the first step. That of a resumed run has read the samples of the former stages."""
+        place = _Place(0, self._items(0))
+        for stage in self._stages[:-1]:
+            groups = self._groups(stage.n, place)
+            for step in range(min(stage.begin), min(stage.end)):
+                _read_groups(groups, stage.batch, seed, step)
+        first = min(self._stages[-1].begin) * self._stages[-1].batch // batch if self._stages else 0
+        return _Cursor(self._groups(n, place), first - 1)
+
+    def _groups(self, n: int, place: _Place) -> Iterator[tuple[Any, ...]]:
+        while True:
+            if len(group := tuple(itertools.islice(place.items, n))) == n:
+                place.is_begun = True
+                yield group
+            elif place.is_begun:
+                place.epoch += 1
+                place.items, place.is_begun = self._items(place.epoch), False
+            else:
                 raise ValueError(
-                    f"Pass {epoch + 1} over the training stream has fewer than n={n} samples. Each pass needs one for every "
-                    "worker. Give a longer stream that begins anew whenever it is iterated."
+                    f"Pass {place.epoch + 1} over the training stream has fewer than n={n} samples. Each pass needs one for "
+                    "every worker. Give a longer stream that begins anew whenever it is iterated."
                 )
-            yield first
-            yield from groups
 
     def _items(self, epoch: int) -> Iterator[Any]:
         if hasattr(self.stream, "set_epoch"):  # Hugging Face's streams shuffle by it
