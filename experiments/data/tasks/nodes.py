@@ -39,7 +39,8 @@ class Nodes:
     Every step uses all training nodes. The test is on the whole graph.
 
     Args:
-        data: a PyG `Data` with x, y, edge_index and train_mask; without a test_mask all other nodes are test nodes.
+        data: a PyG `Data` with x, y, edge_index and train_mask; without a test_mask all other nodes are test nodes. A node
+            whose class is negative or NaN has no label, and is neither trained nor tested on.
         n: workers, and parts.
         model: (inputs, classes) -> a module that is called with (x, edge_index); or its name, see `maker`.
         halo: a worker also sees the nodes up to so many hops from its part, without their classes. 0 removes the edges between
@@ -90,8 +91,7 @@ class Nodes:
         ends = part[graph.edge_index]
         self.between = float((ends[0] != ends[1]).double().mean())  # share of edges between parts
         self.views = [self._view(data, graph, part == i, data.train_mask & (part == i)) for i in range(n)]
-        tested = data.test_mask if "test_mask" in data else ~data.train_mask
-        self.whole = self._view(data, graph, torch.ones_like(tested), tested)
+        self.whole = self._view(data, graph, torch.ones_like(data.test_mask), data.test_mask)
         self.size = int(data.train_mask.sum())
         self.batch_size = self.size / n
 
@@ -167,17 +167,27 @@ def _outputs(replica: Replica, params: dict[str, Tensor], view: View, buffers: B
 
 
 def _checked(data: Any) -> Any:
-    """The data with its classes as (N,); ValueError unless its masks are one split of the nodes."""
+    """The data with its classes as (N,) and both masks, of labelled nodes; ValueError unless they are one split."""
     for name in ("train_mask", "test_mask"):
         mask = getattr(data, name, None)
         if mask is None and name == "test_mask":
             continue
-        if mask is None or mask.shape != (data.num_nodes,) or not mask.any():
+        if mask is None or mask.shape != (data.num_nodes,) or not mask.any() or mask.max() > 1:
             found = "missing" if mask is None else f"of the shape {tuple(mask.shape)}, with {int(mask.sum())} nodes"
             raise ValueError(
                 f"data.{name} is {found}. It marks some of the {data.num_nodes} nodes. Of several splits take one, "
                 f"data.{name} = data.{name}[:, 0]."
             )
     data = copy.copy(data)
-    data.y = data.y.reshape(data.num_nodes)  # OGB has a column
+    data.y = data.y.reshape(data.num_nodes)  # OGB has a column, of floats if it marks missing labels by NaN
+    if data.y.is_floating_point() and not data.y.nan_to_num().frac().any():
+        data.y = data.y.nan_to_num(-1).long()
+    train = data.train_mask.bool()  # older data sets have bytes
+    test = ~train if getattr(data, "test_mask", None) is None else data.test_mask.bool()
+    data.train_mask, data.test_mask = train & (data.y >= 0), test & (data.y >= 0)
+    for name, mask in (("train", data.train_mask), ("test", data.test_mask)):
+        if not mask.any():
+            raise ValueError(
+                f"No {name} node has a label. Labels are whole numbers from 0 on. Give a data.{name}_mask with some."
+            )
     return data

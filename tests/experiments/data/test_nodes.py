@@ -119,3 +119,18 @@ def test_a_graph_of_the_user_is_cut_like_a_named_one(tmp_path):
     assert (own.task.digest, own.topology) == (named.task.digest, named.topology)
     with pytest.raises(Exception, match=r"take dataset\[0\]"):
         build(config("task=nodes", f"task.data='{tmp_path}/own.py:all'", "n=4"))
+
+
+@pytest.mark.parametrize("missing", [-1, -100, torch.nan])
+@pytest.mark.parametrize("mask", [torch.bool, torch.uint8])
+def test_nodes_without_a_label_are_neither_trained_nor_tested_on(missing, mask):
+    data, i = copy.copy(load("KarateClub")), torch.arange(34)
+    data.y, data.train_mask = torch.where((i >= 24) | (i == 0), missing, data.y), (i < 8).to(mask)
+    task = Nodes(data, n=2)
+    assert (task.size, task.whole.counted.tolist()) == (7, list(range(8, 24)))
+    assert task.gradient(task.initial().expand(2, -1), torch.arange(2), 0)[1].isfinite().all()
+    assert task.evaluate(task.initial()[None])["loss"].isfinite().all()
+    assert "7 training nodes, 16 test nodes" in task.report()
+    data.test_mask = i >= 24
+    with pytest.raises(ValueError, match="No test node has a label"):
+        Nodes(data, n=2)
