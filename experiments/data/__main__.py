@@ -20,6 +20,7 @@ from experiments.data.heterogeneity import heterogeneity
 from experiments.data.lazy_partition import LazyPartition
 from experiments.data.picture import draw
 from experiments.data.protocols import HasPartition, Task, report_of, supports
+from experiments.data.separators import find_prefix
 from experiments.data.split_file import save
 
 USAGE = """gossip-sgd data [any option of experiments.train] [out=split.png] [save=split.json]
@@ -35,12 +36,14 @@ gossip-sgd data text=PATH | dataset=NAME tokenizer=NAME out=FOLDER
 
 Writes train.bin, val.bin and tokens.json for task=tokens task.path=FOLDER. The input is read as a stream.
 
-text=books        a text file, or a folder of them; each is a document
+text=books        a text file, or a folder of them, also .gz, .bz2 or .xz; each is a document. Files named val, or else test,
+                  are held out
 dataset=NAME      a data set on the Hugging Face Hub, a folder, or a file such as texts.jsonl; each row is a document
 name=en           its configuration
 data_files=*.csv  its files, for a format such as dataset=csv
 column=text       its column
 tokenizer=NAME    a model on the Hub, or a folder; its end token follows each document
+begin_token=true  each document also begins as the tokenizer begins a text; always so if it has no end token
 train_tokens=1e9  at most so many (all)
 val_tokens=1e7    at most so many, of the data set's validation or test split, or else from the end of the training text
                   (1e7, and no more than a tenth of that text)
@@ -48,6 +51,7 @@ val_tokens=1e7    at most so many, of the data set's validation or test split, o
 DEFAULTS = {"out": "", "save": ""}
 OF_DATASET = ("name", "data_files", "column")
 TOKENISING = dict.fromkeys(("text", "dataset", "tokenizer", "out", "train_tokens", "val_tokens", *OF_DATASET), "")
+TOKENISING["begin_token"] = ""
 
 
 def main(arguments: Sequence[str]) -> int:
@@ -79,13 +83,23 @@ def _tokenise(own: Mapping[str, str], others: Sequence[str]) -> None:
     if own["text"] and of_dataset:
         raise ValueError(f"{next(iter(of_dataset))}=… with text=…. It is an option of dataset=…. Leave it out.")
     limits = {name: _count(name, own[name]) for name in ("train_tokens", "val_tokens") if own[name]}
+    if (begin_token := own["begin_token"].lower()) not in ("", "true", "false"):
+        raise ValueError(f"begin_token={own['begin_token']} is neither true nor false. Give one of them.")
     tokenising.refuse_occupied(own["out"])  # before the downloads
     documents = (
         tokenising.read_text(own["text"]) if own["text"] else tokenising.read_dataset(own["dataset"], **of_dataset)
     )
-    manifest = tokenising.write_tokens(documents, tokenising.load_tokenizer(own["tokenizer"]), own["out"], **limits)
+    tokenizer = tokenising.load_tokenizer(own["tokenizer"])
+    manifest = tokenising.write_tokens(documents, tokenizer, own["out"], begin_token=begin_token == "true", **limits)
     counts = ", ".join(f"{name} has {count} tokens" for name, count in manifest["files"].items())
     print(f"{own['out']}: {counts} ({manifest['dtype']}); a vocabulary of {manifest['vocabulary']}")
+    if documents.note:
+        print(documents.note)
+    has_end = (tokenizer.eos_token_id, tokenizer.sep_token_id) != (None, None)
+    if not begin_token and has_end and (prefix := find_prefix(tokenizer)):
+        print(
+            f"note: the tokenizer begins a text with {tokenizer.decode(prefix)}. For documents that do, add begin_token=true."
+        )
 
 
 def _count(name: str, text: str) -> int:

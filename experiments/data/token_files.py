@@ -5,6 +5,7 @@ import math
 import pickletools
 import re
 import struct
+import warnings
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -14,6 +15,9 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from experiments.data.paths import existing
+from experiments.data.text_files import list_names
+from experiments.data.token_width import are_halves as are_halves
+from experiments.data.token_width import judge_dtype
 
 MANIFEST = "tokens.json"  # beside the files that `gossip-sgd data` has written
 VERSION = 1  # of the manifest
@@ -23,6 +27,12 @@ HEADER_BYTES = 1024
 PROBED = 1 << 25  # tokens of all files that are checked before a run
 _SPLIT = re.compile(r"(?<![a-z])(?:(?P<train>train(?:ing)?)|(?P<val>val(?:id|idation)?)|(?P<test>test))(?![a-z])", re.I)
 _SHARD = re.compile(r"(?:[\W_]+(?:shard|part)?[\W_]*|^)\d+(?:[\W_]of[\W_]\d+)?$")
+# Words in the names of files that are kept beside tokens, but hold something else.
+_OTHER = re.compile(
+    r"(?<![a-z])(?:mask|label|target|offset|length|len|idx|index|indice|boundarie"
+    r"|(?:doc|document|type|position|segment)_?id)s?(?![a-z])",
+    re.I,
+)
 
 
 @dataclass(frozen=True)
@@ -77,7 +87,12 @@ def open_corpus(path: str, vocabulary: int | None = None, token_dtype: str | Non
     root = existing(path, "folder")
     train, val = _find(root)
     manifests = {folder: _read_manifest(folder) for folder in dict.fromkeys(file.parent for file in train | val)}
+    found = [*train, *val]
+    train, val = (_without_others(split, root, manifests) for split in (train, val))
     files, guessed = _open_all(train | val, manifests, token_dtype)
+    splits = [_without_masks_and_offsets(split) for split in (files[: len(train)], files[len(train) :])]
+    files = [*splits[0], *splits[1]]
+    _warn_of_mixed_types(splits[0])
     origin = "as given"
     if vocabulary is None:
         vocabulary, origin = _stated_vocabulary(manifests)
@@ -85,11 +100,24 @@ def open_corpus(path: str, vocabulary: int | None = None, token_dtype: str | Non
     if vocabulary is None:
         vocabulary = largest + 1 if whole else 64 * (largest // 64 + 1)
         origin = "by the largest token" if whole else "by the largest token of a sample; task.vocabulary sets it"
-    splits = files[: len(train)], files[len(train) :]
     counts = [f"{sum(f.count for f in part)} tokens in {len(part)} file{'s' * (len(part) > 1)}" for part in splits]
     types = ", ".join(sorted({file.dtype.name for file in files})) + ", judged by their content" * guessed
     about = f"{path}: {counts[0]} to train on, {counts[1]} to test ({types}); a vocabulary of {vocabulary} ({origin})"
-    return Corpus(*splits, vocabulary, about)
+    if left_out := sorted(set(found) - {file.path for file in files}):
+        about += f"; left out as no tokens: {list_names([file.relative_to(root) for file in left_out])}"
+        warnings.warn(
+            f"These files seem to hold masks, labels or offsets, and are left out: {list_names(left_out)}. Move them to "
+            "another folder, or rename them if they hold tokens.",
+            stacklevel=2,
+        )
+    return Corpus(splits[0], splits[1], vocabulary, about)
+
+
+def find_tokenizer(path: str) -> str | None:
+    """The name of the tokenizer that the manifests of a corpus state; None if they state none, or several."""
+    train, _ = _find(existing(path, "folder"))
+    names = {str(_read_manifest(folder).get("tokenizer") or "") for folder in {file.parent for file in train}}
+    return (names.pop() or None) if len(names) == 1 else None
 
 
 def list_files(folder: Path, pattern: str = "*") -> dict[str, dict[Path, str]]:
@@ -137,13 +165,50 @@ def _find(root: Path) -> tuple[dict[Path, str], dict[Path, str]]:
     return train, val
 
 
+def _without_others(files: dict[Path, str], root: Path, manifests: dict[Path, dict[str, Any]]) -> dict[Path, str]:
+    """The files of a split without those whose names say that they hold no tokens, unless all have such a name."""
+    listed = {folder / name for folder, manifest in manifests.items() for name in manifest.get("files", ())}
+    others = {file for file in files if _OTHER.search(file.relative_to(root).as_posix())} - listed
+    tokens = {file: source for file, source in files.items() if file not in others}
+    ids = {file: source for file, source in files.items() if re.search(r"(?<![a-z])idx(?![a-z])", file.name, re.I)}
+    return tokens or ids or files  # nanoGPT calls its tokens idx
+
+
+def _without_masks_and_offsets(files: list[TokenFile]) -> list[TokenFile]:
+    """The files of a split without those that hold only 0 and 1, or only rising numbers, unless all do."""
+
+    def holds_tokens(file: TokenFile) -> bool:
+        if file.count < 8:
+            return True
+        numbers = np.memmap(file.path, file.dtype, "r", file.offset, (file.count,))
+        sample = np.array(numbers[np.linspace(0, file.count - 1, min(file.count, 64)).astype(np.int64)])
+        head = np.array(numbers[:4096])
+        rises = all((each[1:] >= each[:-1]).all() for each in (head, sample))
+        return not rises and max(head.max(), sample.max()) > 1
+
+    return files if len(files) == 1 else list(filter(holds_tokens, files)) or files
+
+
+def _warn_of_mixed_types(files: list[TokenFile]) -> None:
+    examples = {file.dtype.name: file.path for file in reversed(files)}
+    if len(examples) > 1:
+        kinds = ", ".join(f"{path} holds {name}" for name, path in examples.items())
+        warnings.warn(f"The training files differ in type: {kinds}. Take away those that hold no tokens.", stacklevel=3)
+
+
 def _open_all(
     sources: dict[Path, str], manifests: dict[Path, dict[str, Any]], token_dtype: str | None
 ) -> tuple[list[TokenFile], bool]:
     """The files, and whether the type of some was judged by their content."""
     forms = {path: _stated_form(path, manifests[path.parent], token_dtype) for path in sources}
-    judged = {path: _judge_dtype(path) for path, form in forms.items() if form is None}
+    judged = {path: judge_dtype(path) for path, form in forms.items() if form is None}
     clear = set(judged.values()) - {None}
+    if "uint8" in clear and len(clear) > 1:
+        narrow, wide = (next(p for p, name in judged.items() if name and (name == "uint8") is b) for b in (True, False))
+        raise ValueError(
+            f"{narrow} seems to have tokens of one byte, and {wide} of {judged[wide]}. Take away a file that holds no tokens, "
+            f"or give task.token_dtype=uint8 or task.token_dtype={judged[wide]}."
+        )
     files = []
     for path, source in sources.items():
         if (form := forms[path]) is None:
@@ -151,7 +216,7 @@ def _open_all(
             if name is None:
                 raise ValueError(
                     f"{path} has no header, and its content does not tell the width of a token. Give task.token_dtype=uint16 "
-                    "or task.token_dtype=uint32."
+                    "or task.token_dtype=uint32, or uint8."
                 )
             form = np.dtype(DTYPES[name]), 0, None
         files.append(_complete_file(path, source, *form))
@@ -163,7 +228,8 @@ def _complete_file(path: Path, source: str, dtype: np.dtype, offset: int, count:
     size = path.stat().st_size - offset
     if count is None and size % dtype.itemsize:
         raise ValueError(
-            f"{path} is truncated: its {size} bytes are no whole number of tokens of {dtype.name}. Copy or write it again."
+            f"{path} is truncated: its {size} bytes are no whole number of tokens of {dtype.name}. Copy or write it again. "
+            "If a token is one byte, give task.token_dtype=uint8."
         )
     if count is not None and size != count * dtype.itemsize:
         state = "is truncated" if size < count * dtype.itemsize else "is too long"
@@ -200,7 +266,7 @@ def _stated_form(
     if is_text or head.startswith((b"PK\x03\x04", b"\x1f\x8b\x08")) or path.suffix.lower() == ".npy":
         raise ValueError(
             f"{path} begins with {head[:16]!r}, which is neither a header nor like tokens. Text and archives need "
-            "gossip-sgd data or unpacking. If these are tokens, give task.token_dtype, such as uint16."
+            "gossip-sgd data or unpacking. If these are tokens, give their type, such as task.token_dtype=uint8."
         )
     return None
 
@@ -219,42 +285,6 @@ def _npy_form(path: Path) -> tuple[np.dtype, int, int]:
                 "Save tokens.ravel().astype('uint32')."
             )
         return dtype, file.tell(), math.prod(shape)
-
-
-def _judge_dtype(path: Path) -> str | None:
-    """The type of the tokens in a file without a header, by 64 pieces of it; None if they leave doubt."""
-    size = path.stat().st_size
-    with path.open("rb") as file:
-        pieces = []
-        for start in range(0, size, 8 * max(512, size // 512)):
-            file.seek(start)
-            pieces.append(file.read(4096))
-    data = b"".join(pieces)
-    for name in ("uint16", "uint32"):
-        dtype = np.dtype(DTYPES[name])
-        halves = are_halves(np.frombuffer(data, dtype, len(data) // dtype.itemsize))
-        if not halves:
-            return None if halves is None else name
-    return "int64"
-
-
-def are_halves(numbers: np.ndarray) -> bool | None:
-    """Whether these numbers are the low and high halves of wider tokens, rather than tokens; None if that is unclear.
-
-    Tokens at even and odd places are alike, whereas high halves are far smaller than low ones, and often 0.
-
-    >>> tokens = np.arange(0, 100_000, 99)
-    >>> [are_halves(x.view("<u2")) for x in (tokens.astype("<u4"), (tokens // 2).astype("<u2")[1:], 0 * tokens)]
-    [True, False, None]
-    """
-    low, high = numbers[: len(numbers) // 2 * 2].reshape(-1, 2).T
-    if np.count_nonzero(low) < 32:
-        return None
-    median = np.median(low[low > 0])
-    ratio = np.count_nonzero(high >= median) / np.count_nonzero(low >= median)
-    if ratio >= 1 / 4:
-        return False
-    return True if ratio <= 1 / 100 and (high == 0).mean() >= 1 / 8 else None
 
 
 def _read_manifest(folder: Path) -> dict[str, Any]:

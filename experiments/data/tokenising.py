@@ -1,14 +1,17 @@
 """Writes the files of task=tokens from text or from a data set of Hugging Face, which are read as a stream."""
 
-import codecs
+import csv
+import glob
 import itertools
 import json
 import os
 import re
 import shutil
 import tempfile
+import warnings
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -16,14 +19,15 @@ import numpy as np
 from tqdm import tqdm
 
 from experiments.data import libraries
+from experiments.data.separators import find_separators
 from experiments.data.tasks.hf import EXTRA, load_splits
 from experiments.data.tasks.text import text_files
+from experiments.data.text_files import FORMATS, find_format, list_names, read_head, read_pieces, sort_into_splits
 from experiments.data.token_files import DTYPES, MANIFEST, VERSION, list_files
 
 PIECE = 1 << 16  # characters of a text file that are read at a time
 BATCH = 1 << 19  # characters that are tokenised together
 VAL_TOKENS = 10**7  # by default, at most
-FORMATS = {".jsonl": "json", ".json": "json", ".parquet": "parquet", ".arrow": "arrow", ".csv": "csv", ".txt": "text"}
 _LAST_GAP = re.compile(r".*\w(?= \w)|.*\S(?=\s)", re.DOTALL)
 
 
@@ -35,40 +39,41 @@ class Piece(NamedTuple):
 
 
 class Documents(NamedTuple):
-    """The texts of both splits. Without `val`, the end of `train` is held out."""
+    """The texts of both splits. Without `val`, the end of `train` is held out. `note` says which files are."""
 
     train: Iterable[Piece]
     val: Iterable[Piece] | None = None
+    note: str = ""
 
 
 def read_text(path: str) -> Documents:
-    """A text file, or those in a folder; each is one document."""
+    """A text file, or those in a folder; each is one document. Files named val or test are held out, see `sort_into_splits`."""
     files = text_files(path)
-    if table := next((file for file in files if _format(file) in ("json", "parquet", "arrow")), None):
+    formats = {file: find_format(file) for file in files}
+    tables = [file for file, kind in formats.items() if kind not in (None, "text")]
+    certain = (file for file in tables if file.suffix.lower() in FORMATS and formats[file] != "csv")
+    if table := tables[0] if tables == files else next(certain, None):
         raise ValueError(f"{table} is a data set. text= would tokenise its syntax, too. Give dataset={path} instead.")
-    return Documents(itertools.chain.from_iterable(map(_pieces, files)))
-
-
-def _format(file: Path) -> str | None:
-    return next((FORMATS[suffix] for suffix in map(str.lower, file.suffixes[:-3:-1]) if suffix in FORMATS), None)
+    if tables:
+        warnings.warn(f"These tables are tokenised as text, with their syntax: {list_names(tables)}.", stacklevel=2)
+    root = Path(path).expanduser()
+    splits = sort_into_splits(files, root) if root.is_dir() else {"train": files, "val": [], "test": []}
+    held = splits["val"] or splits["test"]
+    note = f"held out: {list_names(held)}" if held else ""
+    if splits["val"] and splits["test"]:
+        note += f"; not used: {list_names(splits['test'])}"
+    train, val = (itertools.chain.from_iterable(map(_pieces, part)) for part in (splits["train"], held))
+    return Documents(train, val if held else None, note)
 
 
 def _pieces(path: Path) -> Iterator[Piece]:
     """The text of a file, cut between words where possible, so that the cuts change no tokens."""
-    with path.open("rb") as raw:
-        is_wide = raw.read(2) in (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
-    with path.open(encoding="utf-16" if is_wide else "utf-8-sig") as file:
-        try:
-            text = file.read(PIECE)
-            while more := file.read(PIECE):
-                cut = gap.end() if (gap := _LAST_GAP.match(text)) else len(text)
-                yield Piece(_without_nul(text[:cut], path), ends=False)
-                text = text[cut:] + more
-        except UnicodeDecodeError as error:
-            raise ValueError(
-                f"{path} is no text in UTF-8 (it has the byte {error.object[error.start]:#x}). All files are read as such. "
-                "Convert or unpack it, or take it away."
-            ) from None
+    pieces = read_pieces(path, PIECE)
+    text = next(pieces, "")
+    for more in pieces:
+        cut = gap.end() if (gap := _LAST_GAP.match(text)) else len(text)
+        yield Piece(_without_nul(text[:cut], path), ends=False)
+        text = text[cut:] + more
     yield Piece(_without_nul(text, path))
 
 
@@ -81,16 +86,39 @@ def _without_nul(text: str, path: Path) -> str:
 def read_dataset(path: str, name: str | None = None, data_files: str | None = None, column: str = "text") -> Documents:
     """The column of a data set on the Hub, in a folder or in a file; each row is one document."""
     if (file := Path(path).expanduser()).is_file():
-        if (kind := _format(file)) is None:
+        if (kind := find_format(file)) is None:
             raise ValueError(f"dataset={path} has no known format. Its name must end in one of {', '.join(FORMATS)}.")
         path, data_files = kind, str(file)
-    splits = load_splits(path, name, data_files, option="dataset", streaming=True)
+    elif data_files is not None and path in FORMATS.values() and not Path(data_files).is_file():
+        _warn_of_test_files(data_files)
+    options = (
+        _csv_options(Path(data_files), column) if path == "csv" and data_files and Path(data_files).is_file() else {}
+    )
+    splits = load_splits(path, name, data_files, option="dataset", streaming=True, **options)
     if "train" not in splits:
         raise ValueError(
             f"dataset={path} has the splits {', '.join(splits)}, and no train. Choose files by data_files=…."
         )
     held = next((split for split in ("validation", "valid", "val", "test") if split in splits), None)
     return Documents(_rows(splits["train"], column), _rows(splits[held], column) if held else None)
+
+
+def _warn_of_test_files(pattern: str) -> None:
+    files = [Path(name).absolute() for name in sorted(glob.glob(pattern, recursive=True))]
+    if len(files) > 1:
+        splits = sort_into_splits(files, Path(os.path.commonpath(files)))
+        if held := splits["val"] + splits["test"]:
+            warnings.warn(
+                f"data_files={pattern} makes training text of {list_names(held)}, too. Give dataset=FOLDER to hold these out.",
+                stacklevel=3,
+            )
+
+
+def _csv_options(file: Path, column: str) -> dict[str, Any]:
+    """The separator with which the header has this column. A cell "NA" is text."""
+    header = read_head(file)[:1]
+    fitting = (mark for mark in ",\t;|" if column in next(csv.reader(header, delimiter=mark), ()))
+    return {"sep": next(fitting, "\t" if ".tsv" in file.suffixes else ","), "keep_default_na": False}
 
 
 def _rows(split: Any, column: str) -> Iterator[Piece]:
@@ -136,7 +164,12 @@ def refuse_occupied(out: str) -> None:
 
 
 def write_tokens(
-    documents: Documents, tokenizer: Any, out: str, train_tokens: int | None = None, val_tokens: int | None = None
+    documents: Documents,
+    tokenizer: Any,
+    out: str,
+    train_tokens: int | None = None,
+    val_tokens: int | None = None,
+    begin_token: bool = False,
 ) -> dict[str, Any]:
     """Write `train.bin` and `val.bin`, as nanoGPT reads them, and their manifest, which is returned.
 
@@ -145,6 +178,7 @@ def write_tokens(
     Args:
         train_tokens: at most so many; by default all.
         val_tokens: at most so many; by default 10 million, and no more than a tenth if they are taken from the training text.
+        begin_token: each document begins as the tokenizer begins a text, see `find_separators`.
     """
     refuse_occupied(out)
     folder = Path(out).expanduser()
@@ -152,7 +186,7 @@ def write_tokens(
     folder.mkdir(parents=True, exist_ok=True)
     try:
         with tempfile.TemporaryDirectory(prefix=".unfinished-", dir=folder) as unfinished:
-            manifest = _write_files(documents, tokenizer, Path(unfinished), train_tokens, val_tokens)
+            manifest = _write_files(documents, tokenizer, Path(unfinished), train_tokens, val_tokens, begin_token)
             refuse_occupied(out)  # another command may have finished meanwhile
             for name in (MANIFEST, "val.bin", "train.bin"):  # in this order, so that train.bin is never there alone
                 with Path(unfinished, name).open("ab") as file:
@@ -167,17 +201,23 @@ def write_tokens(
 
 
 def _write_files(
-    documents: Documents, tokenizer: Any, folder: Path, train_tokens: int | None, val_tokens: int | None
+    documents: Documents,
+    tokenizer: Any,
+    folder: Path,
+    train_tokens: int | None,
+    val_tokens: int | None,
+    begin_token: bool,
 ) -> dict[str, Any]:
     vocabulary = max(tokenizer.get_vocab().values()) + 1
     name = "uint16" if vocabulary <= 2**16 else "uint32"
     dtype, train, val = np.dtype(DTYPES[name]), folder / "train.bin", folder / "val.bin"
+    encode = partial(_encode, tokenizer, dtype, *find_separators(tokenizer, begin_token))
     if documents.val is not None:
-        held = _write(_encode(documents.val, tokenizer, dtype), val, val_tokens or VAL_TOKENS)
-        kept = _write(_encode(documents.train, tokenizer, dtype), train, train_tokens)
+        held = _write(encode(documents.val), val, val_tokens or VAL_TOKENS)
+        kept = _write(encode(documents.train), train, train_tokens)
     else:
         most = val_tokens or min(VAL_TOKENS, train_tokens // 9 if train_tokens else VAL_TOKENS)
-        total = _write(_encode(documents.train, tokenizer, dtype), train, train_tokens and train_tokens + most)
+        total = _write(encode(documents.train), train, train_tokens and train_tokens + most)
         held = min(most, total if val_tokens else total // 10)
         kept = total - held
         with train.open("r+b") as source, val.open("wb") as target:
@@ -190,19 +230,27 @@ def _write_files(
             f"The text gives {kept} tokens to train on and {held} to test. Each split needs two at least. Give more text, or "
             "other train_tokens and val_tokens."
         )
-    manifest = {"version": VERSION, "tokenizer": tokenizer.name_or_path, "vocabulary": vocabulary, "dtype": name}
+    origin = tokenizer.name_or_path  # for an export, which may be started in another folder
+    origin = os.path.abspath(origin) if os.path.isdir(origin) else origin
+    manifest = {"version": VERSION, "tokenizer": origin, "vocabulary": vocabulary, "dtype": name}
     manifest |= {"files": {train.name: kept, val.name: held}}
     (folder / MANIFEST).write_text(json.dumps(manifest, indent=2) + "\n", encoding="utf-8")
     return manifest
 
 
-def _encode(pieces: Iterable[Piece], tokenizer: Any, dtype: np.dtype) -> Iterator[np.ndarray]:
+def _encode(
+    tokenizer: Any, dtype: np.dtype, begin: list[int], end: list[int], pieces: Iterable[Piece]
+) -> Iterator[np.ndarray]:
     """The tokens of all pieces, a batch at a time. Empty documents are left out."""
-    end = [token for token in (tokenizer.eos_token_id, tokenizer.sep_token_id) if token is not None][:1]
+    begins = True
     for batch in _batches(piece for piece in pieces if piece.text):
         texts = [piece.text for piece in batch]
         encoded = tokenizer(texts, add_special_tokens=False, return_attention_mask=False, verbose=False)["input_ids"]
-        yield np.fromiter(itertools.chain(*(ids + end * piece.ends for ids, piece in zip(encoded, batch))), dtype)
+        tokens: list[int] = []
+        for ids, piece in zip(encoded, batch):
+            tokens += begin * begins + ids + end * piece.ends
+            begins = piece.ends
+        yield np.array(tokens, dtype)
 
 
 def _batches(pieces: Iterable[Piece]) -> Iterator[list[Piece]]:

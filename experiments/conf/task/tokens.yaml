@@ -6,7 +6,7 @@ _target_: experiments.data.tasks.tokens.Tokens
 path: ???          # a folder with train and val files, or with a subfolder for each source
 context: 256       # tokens of a sample
 vocabulary: null   # null: by tokens.json or meta.pkl, else by the largest token
-token_dtype: null  # of files without a header: uint16, uint32; null: by tokens.json, else by their content
+token_dtype: null  # of files without a header: uint8, uint16, uint32, int64; null: by tokens.json, else by their content
 test_samples: 256  # null: all
 n: ${n}
 partition: ${partition}

@@ -1,5 +1,6 @@
 """A data set of Hugging Face `datasets`, task=hf: images, numbers or texts with a target, or texts for a language model."""
 
+import glob
 from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
@@ -13,6 +14,7 @@ from experiments.data import libraries, models, samples
 from experiments.data.augment import preprocessing
 from experiments.data.own_model import maker
 from experiments.data.partition import iid
+from experiments.data.separators import find_separators
 from experiments.data.supervised.task import Supervised
 from experiments.data.tasks.images import pixels_of
 from experiments.data.tasks.wikitext import next_token
@@ -80,16 +82,18 @@ def hf(
 
 
 def load_splits(
-    path: str, name: str | None, data_files: Any, option: str = "task.path", streaming: bool = False
+    path: str, name: str | None, data_files: Any, option: str = "task.path", streaming: bool = False, **options: Any
 ) -> Any:
     """{name of a split: its samples}. Errors name the `option` that has given the path."""
     datasets, folder = libraries.imported("datasets", EXTRA), Path(path).expanduser()
     if any((folder / file).is_file() for file in ("dataset_dict.json", "state.json")):
         found = datasets.load_from_disk(str(folder))
         return found if isinstance(found, dict) else {"train": found}
+    if isinstance(data_files, str) and Path(data_files).is_file():  # else the brackets in a name would be a pattern
+        data_files = glob.escape(data_files)
     try:
         return datasets.load_dataset(
-            str(folder) if folder.is_dir() else path, name, data_files=data_files, streaming=streaming
+            str(folder) if folder.is_dir() else path, name, data_files=data_files, streaming=streaming, **options
         )
     except StopIteration:  # the reader of JSON has found no first row
         raise ValueError(f"{data_files or path} has no rows. It may be truncated. Copy or write it again.") from None
@@ -250,14 +254,14 @@ def _language(
     parts: Sequence[Any], inputs: Sequence[str], tokenizer: Any, columns: dict[str, Any], **run: Any
 ) -> Supervised:
     """Prediction of the next token of all texts in a row, with the tokenizer's end token after each."""
-    end = [] if tokenizer.eos_token_id is None else [tokenizer.eos_token_id]
+    begin, end = find_separators(tokenizer)
 
     def tokens(data: Any) -> list[Tensor]:
         blocks = ([text or "" for text in block[inputs[0]]] for block in data.select_columns(inputs).iter(1000))
         texts = (
             ids for block in blocks for ids in tokenizer(block, add_special_tokens=False, verbose=False)["input_ids"]
         )
-        return [torch.tensor(ids and ids + end, dtype=torch.int32) for ids in texts]
+        return [torch.tensor(ids and begin + ids + end, dtype=torch.int32) for ids in texts]
 
     train, test = map(tokens, parts)
     return next_token(train, test, len(tokenizer), columns, **run)

@@ -1,6 +1,7 @@
 """Prediction of the next character, task=text: of any text file in UTF-8, or of a folder of them."""
 
 import math
+import warnings
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -15,13 +16,22 @@ from experiments.data.partition import iid
 from experiments.data.paths import existing
 from experiments.data.supervised.losses import accuracy, same
 from experiments.data.supervised.task import Supervised
+from experiments.data.text_files import list_names, read_pieces, sort_into_splits
 from experiments.data.transformer import GPT
+from graphs.delimited.decoding import OPENERS
 
 
 def text(path: str, **run: Any) -> Supervised:
     """The task for a file, or for all files in a folder except hidden ones. The column `file` has their relative paths."""
     root, files = Path(path).expanduser(), text_files(path)
     names = [file.relative_to(root).as_posix() if file != root else file.name for file in files]
+    with warnings.catch_warnings(action="ignore"):  # its advice is for token files
+        splits = sort_into_splits(files, root) if root.is_dir() else {"val": [], "test": []}
+    if held := splits["val"] + splits["test"]:
+        warnings.warn(
+            f"task=text trains on {list_names(held)}, too, and tests on the end of each file. Take them out of the folder.",
+            stacklevel=2,
+        )
     return next_character([read(file) for file in files], {"file": names}, path, **run)
 
 
@@ -38,7 +48,9 @@ def text_files(path: str) -> list[Path]:
 
 
 def read(path: Path) -> str:
-    """The text of a file."""
+    """The text of a file, which may be compressed."""
+    if path.suffix.lower() in OPENERS:
+        return "".join(read_pieces(existing(path), 1 << 20))
     try:
         return existing(path).read_text("utf-8-sig")
     except UnicodeDecodeError as error:

@@ -1,5 +1,6 @@
 """Text and ratings: what is learnt, who holds whole roles and users, and what is refused with its remedy."""
 
+import gzip
 from functools import partial
 
 import numpy as np
@@ -162,3 +163,11 @@ def test_ratings_may_have_a_test_file_and_others_are_refused(ratings):
         other.write_text(content)
         with pytest.raises(ValueError, match=words):
             movielens.movielens(str(other), n=2)
+
+
+def test_a_folder_may_hold_compressed_texts_and_a_test_split_is_named(tmp_path):
+    (tmp_path / "train.txt.gz").write_bytes(gzip.compress(b"abc" * 99))
+    (tmp_path / "test.txt").write_text("abd" * 99)
+    with pytest.warns(UserWarning, match=r"trains on .*test\.txt"):
+        task = text.text(str(tmp_path), n=2, context=4)
+    assert "594 characters in 2 texts, 4 different ones" in task.about

@@ -8,6 +8,7 @@ import pytest
 
 from experiments.data import token_files
 from experiments.data.token_files import open_corpus
+from experiments.data.token_width import are_single_bytes
 
 
 def words(count=4000, vocabulary=50257, seed=0):
@@ -76,6 +77,57 @@ def test_each_file_has_its_own_width_and_a_short_one_that_of_the_others(tmp_path
     assert everything(open_corpus(str(tmp_path)).val) == words(10).tolist()
     save(tmp_path / "val.bin", words(), "<u2")
     assert everything(open_corpus(str(tmp_path)).val) == words().tolist()
+
+
+@pytest.mark.parametrize("count", [600, 4001])
+@pytest.mark.parametrize("kind", ["4", "65", "200", "zipf", "utf-8"])
+def test_tokens_of_one_byte_are_recognised(tmp_path, kind, count):
+    if kind == "utf-8":
+        tokens = np.frombuffer(("Étude: быть или не быть, 二 words.\n" * 99).encode()[:count], np.uint8)
+    else:
+        tokens = words(count, 256) if kind == "zipf" else np.random.default_rng(0).integers(int(kind), size=count)
+    if (kind, count) != ("200", 600):  # too few to tell from noise
+        assert everything(open_corpus(folder(tmp_path, tokens, "u1")).train) == tokens.tolist()
+
+
+@pytest.mark.parametrize("count", [100, 1000, 100_000])
+@pytest.mark.parametrize("vocabulary", [300, 4096, 32000, 50257])
+def test_wider_tokens_are_not_taken_for_bytes(vocabulary, count):
+    tokens = np.random.default_rng(count).integers(vocabulary, size=count)
+    padded = np.concatenate((tokens, np.zeros(4 * count, int)))
+    for each, form in ((tokens, "<u2"), (tokens, "<u4"), (padded, "<u2")):
+        assert not are_single_bytes(each.astype(form).view("u1"))
+
+
+def test_bytes_that_could_be_either_get_a_warning(tmp_path):
+    with pytest.warns(UserWarning, match="task.token_dtype=uint8"):
+        open_corpus(folder(tmp_path, np.random.default_rng(0).integers(256, size=4000), "u1"))
+
+
+@pytest.mark.parametrize(
+    ("name", "other"),
+    [
+        ("{}_attention_mask.npy", np.ones(4000, bool)),
+        ("{}_labels.npy", words().astype("<u2")),
+        ("masks/{}.npy", np.ones(4000, "u1")),
+        ("{}_lens.bin", np.full(40, 100, "<i4")),
+        ("{}_keep.npy", (np.arange(4000) % 7 > 0).astype("<u2")),
+        ("{}_starts.npy", np.arange(0, 10**6, 999)),
+    ],
+)
+def test_files_beside_the_tokens_are_left_out_and_named(tmp_path, name, other):
+    for split in ("train", "val"):
+        save(tmp_path / ("ids/{}.npy" if "/" in name else "{}_ids.npy").format(split), words(), "<u2")
+        save(tmp_path / name.format(split), other, other.dtype)
+    with pytest.warns(UserWarning, match=f"left out: .*{name.format('train')}"):
+        corpus = open_corpus(str(tmp_path))
+    assert (everything(corpus.train), everything(corpus.val), corpus.vocabulary) == (*[words().tolist()] * 2, 50257)
+
+
+def test_training_files_of_several_types_are_named(tmp_path):
+    save(tmp_path / "train_counts.npy", words(40, 500), "<i8")
+    with pytest.warns(UserWarning, match=r"train_counts\.npy holds int64"):
+        open_corpus(folder(tmp_path, words(), suffix=".npy"))
 
 
 def test_shards_sources_and_other_files(tmp_path):

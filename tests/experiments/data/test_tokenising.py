@@ -1,7 +1,10 @@
 """`gossip-sgd data` writes token files from text and data sets, as a stream and completely or not at all."""
 
+import bz2
 import gzip
 import json
+import lzma
+from contextlib import nullcontext
 
 import numpy as np
 import pytest
@@ -91,6 +94,86 @@ def test_data_sets_in_a_file_in_a_folder_and_saved(tmp_path, tokenizer, command,
         assert command(*words, "out=wrong") == 2
         assert message in capsys.readouterr().err
         assert not (tmp_path / "wrong").exists()
+
+
+@pytest.mark.parametrize(
+    "names",
+    [
+        ("train.txt", "valid.txt", "test.txt"),
+        ("wiki.train.raw", "wiki.test.raw"),
+        ("train/0.txt", "dev/0.txt"),
+        ("book.txt", "test.txt"),
+    ],
+)
+def test_files_named_val_or_test_are_held_out(tmp_path, tokenizer, command, capsys, names):
+    for name, text in zip(names, TEXTS):
+        (tmp_path / "corpus" / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / "corpus" / name).write_text(text, "utf-8")
+    assert command("text=corpus") == 0
+    assert written() == [encoded(tokenizer, [text]) for text in TEXTS[:2]]
+    assert f"held out: corpus/{names[1]}" in capsys.readouterr().out
+
+
+def test_a_title_with_the_word_test_is_trained_on_with_a_warning(tmp_path, tokenizer, command):
+    (tmp_path / "books").mkdir()
+    for name, text in zip(("a.txt", "the_acid_test.txt"), TEXTS):
+        (tmp_path / "books" / name).write_text(text, "utf-8")
+    with pytest.warns(UserWarning, match="the_acid_test.txt"):
+        assert command("text=books") == 0
+    assert sum(written(), []) == encoded(tokenizer, TEXTS[:2])
+
+
+@pytest.mark.parametrize(("suffix", "library"), [("gz", gzip), ("bz2", bz2), ("xz", lzma)])
+def test_compressed_texts(tmp_path, tokenizer, command, capsys, suffix, library):
+    packed = library.compress("".join(TEXTS).encode())
+    (tmp_path / f"a.txt.{suffix}").write_bytes(packed)
+    assert command(f"text=a.txt.{suffix}") == 0
+    assert sum(written(), []) == encoded(tokenizer, ["".join(TEXTS)])
+    (tmp_path / f"a.txt.{suffix}").write_bytes(packed[:-9])
+    assert command(f"text=a.txt.{suffix}", "out=cut") == 2
+    assert "may be truncated" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("name", ["a.ndjson", "a [2024].jsonl", "a.jl", "a.txt", "a.csv", "a.tsv", "semicolons.csv"])
+def test_tables_of_any_name_are_data_sets_and_no_text(tmp_path, tokenizer, command, datasets, capsys, name):
+    texts = ["to be", "NA", "or not to be, Étude"] * 4
+    lines = [json.dumps({"id": k, "text": text}) for k, text in enumerate(texts)]
+    if name.endswith("sv"):
+        mark = {"a.csv": ",", "a.tsv": "\t"}.get(name, ";")
+        lines = [f"id{mark}text", *(f'{k}{mark}"{text}"' for k, text in enumerate(texts))]
+    (tmp_path / name).write_text("\n".join(lines), "utf-8")
+    assert command(f"text={name}") == 2
+    assert f"Give dataset={name}" in capsys.readouterr().err
+    assert command(f"dataset={name}") == 0
+    assert sum(written(), []) == encoded(tokenizer, texts)
+
+
+@pytest.mark.parametrize(
+    ("special", "options", "document"),
+    [
+        ({"bos_token": "<s>", "eos_token": "</s>"}, [], [3, 4, 1]),
+        ({"bos_token": "<s>", "eos_token": "</s>"}, ["begin_token=true"], [0, 3, 4, 1]),
+        ({"bos_token": "<s>"}, [], [0, 3, 4]),
+        ({}, [], [3, 4]),
+    ],
+)
+def test_documents_begin_and_end_as_asked(tmp_path, command, monkeypatch, capsys, special, options, document):
+    import tokenizers
+    import transformers
+
+    monkeypatch.setattr(tokenising, "PIECE", 2)
+    words = tokenizers.Tokenizer(tokenizers.models.WordLevel({"<s>": 0, "</s>": 1, "?": 2, "a": 3, "b": 4}, "?"))
+    words.pre_tokenizer = tokenizers.pre_tokenizers.Whitespace()
+    if special:
+        words.post_processor = tokenizers.processors.TemplateProcessing("<s> $A", special_tokens=[("<s>", 0)])
+    transformers.PreTrainedTokenizerFast(tokenizer_object=words, **special).save_pretrained("words")
+    (tmp_path / "texts").mkdir()
+    for k in range(10):
+        (tmp_path / "texts" / f"{k}.txt").write_text("a b")
+    with nullcontext() if special else pytest.warns(UserWarning, match="nothing separates"):
+        assert command("text=texts", "tokenizer=words", *options) == 0
+    assert sum(written(), []) == document * 10
+    assert ("add begin_token=true" in capsys.readouterr().out) == (document == [3, 4, 1])
 
 
 def test_an_endless_stream_is_read_only_as_far_as_needed_and_a_large_vocabulary_gets_uint32(tmp_path):

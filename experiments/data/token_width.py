@@ -1,0 +1,86 @@
+"""Judges the width of the tokens in a file without a header, by its content."""
+
+import codecs
+import math
+import warnings
+from pathlib import Path
+
+import numpy as np
+
+
+def judge_dtype(path: Path) -> str | None:
+    """The type of the tokens, by 64 pieces of the file; None if they leave doubt."""
+    size = path.stat().st_size
+    with path.open("rb") as file:
+        pieces = []
+        for start in range(0, size, 8 * max(512, size // 512)):
+            file.seek(start)
+            pieces.append(file.read(4096))
+    data = b"".join(pieces)
+    single = _is_utf8(data[:4096]) or are_single_bytes(np.frombuffer(data, np.uint8))
+    if single or (single is None and size % 2):
+        return "uint8"
+    if single is None:
+        warnings.warn(
+            f"{path} is read as uint16, but its bytes are all alike, so each may be a token. Give task.token_dtype=uint8 or "
+            "task.token_dtype=uint16.",
+            stacklevel=2,
+        )
+    for name, dtype in (("uint16", np.dtype("<u2")), ("uint32", np.dtype("<u4"))):
+        halves = are_halves(np.frombuffer(data, dtype, len(data) // dtype.itemsize))
+        if not halves:
+            return None if halves is None else name
+    return "int64"
+
+
+def _is_utf8(head: bytes) -> bool:
+    """Whether a file begins like text, as wider tokens would only by a great chance."""
+    try:
+        codecs.getincrementaldecoder("utf-8")().decode(head)
+    except UnicodeDecodeError:
+        return False
+    return len(set(head)) > 8 and all(byte >= 32 or byte in b"\t\n\r\f" for byte in head)
+
+
+def are_single_bytes(data: np.ndarray) -> bool | None:
+    """Whether each of these bytes is a token; None if they are as even as noise, which tokens of any width could give.
+
+    The low and high bytes of wider tokens have different distributions. 0 and 255 do not count, as padding has them in both.
+
+    >>> tokens = np.random.default_rng(0).integers(65, size=2000)
+    >>> [are_single_bytes(tokens.astype(dtype).view("u1")) for dtype in ("u1", "<u2", "<u4")]
+    [True, False, False]
+    """
+    places = data[: len(data) // 8 * 8].reshape(-1, 8).T
+    counts = np.stack([np.bincount(place, minlength=256)[1:255] for place in places])  # (8, 254)
+    totals, total = counts.sum(1), int(counts.sum())
+    if total < 32 or totals.min() < totals.max() / 2:
+        return False
+    even, odd = (each.cumsum() / each.sum() for each in (counts[::2].sum(0), counts[1::2].sum(0)))
+    if np.abs(even - odd).max() > max(0.1, 3.5 / math.sqrt(total)):  # the distance of Kolmogorov and Smirnov
+        return False
+    # How much more often two bytes are equal than in noise, where this excess has the deviation √508 / total.
+    pooled = counts.sum(0).astype(float)
+    excess = 254 * (pooled * (pooled - 1)).sum() / (total * (total - 1)) - 1
+    if excess > max(0.15, 8 * math.sqrt(508) / total):
+        return True
+    return None if total >= 1000 else False
+
+
+def are_halves(numbers: np.ndarray) -> bool | None:
+    """Whether these numbers are the low and high halves of wider tokens, rather than tokens; None if that is unclear.
+
+    Tokens at even and odd places are alike, whereas high halves are far smaller than low ones, and often 0.
+
+    >>> tokens = np.arange(0, 100_000, 99)
+    >>> [are_halves(x.view("<u2")) for x in (tokens.astype("<u4"), (tokens // 2).astype("<u2")[1:], 0 * tokens)]
+    [True, False, None]
+    """
+    low, high = numbers[: len(numbers) // 2 * 2].reshape(-1, 2).T
+    if np.count_nonzero(low) < 32:
+        return None
+    median = np.median(low[low > 0])
+    ratio = np.count_nonzero(high >= median) / np.count_nonzero(low >= median)
+    if ratio >= 1 / 4:
+        return False
+    return True if ratio <= 1 / 100 and (high == 0).mean() >= 1 / 8 else None
