@@ -39,12 +39,14 @@ class Run:
         self.stack, self.timeout, self.emitted, self.recording = stack, timeout, [], threading.Event()
         self.coordinator = Coordinator(config, build(config), folder, "127.0.0.1", children=())
         self.recording.set()
+        self.evaluated = threading.Event()
         self.result = stack.enter_context(ThreadPoolExecutor(1)).submit(self.coordinator.run, self.emit)
         stack.callback(self.coordinator.close)
         stack.callback(self.coordinator.children_ended, RuntimeError("the test has ended"))
         stack.callback(self.recording.set)
 
     def emit(self, row):
+        self.evaluated.set()
         assert self.recording.wait(60)
         self.emitted.append(row)
 
@@ -86,6 +88,7 @@ def test_workers_save_and_finish_while_an_evaluation_takes_its_time(start, tmp_p
         send(fast, [round], round)
     send(slow, [0])
     send(slow, list(range(1, 10)), 1)  # all these passed during one of its steps
+    assert run.evaluated.wait(60)
     table = {"version": checkpoint.VERSION, "leaves": {"x": torch.arange(700_000.0)[None]}}  # of several blocks
     slow.send_checkpoint(normalised(table))
     slow.await_confirmation()
