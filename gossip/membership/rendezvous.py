@@ -14,12 +14,10 @@ import torch.distributed as dist
 
 from gossip.membership.detectors import Liveness
 from gossip.network.transports.connecting import abandon, as_store
-from gossip.network.transports.meeting import default_group_mode
+from gossip.network.transports.default_group import connect_all_pairs, has_files_for_all_pairs, lazy_groups
 from gossip.network.transports.store import CONNECT, PAUSE, Incidents, Watched
 from gossip.network.transports.transport import TIMEOUT, PeerError, Transport
 from gossip.network.waits import pause
-
-CONNECT_PER_PEER = 0.5  # seconds
 
 
 class Rendezvous:
@@ -140,12 +138,13 @@ class Rendezvous:
         self._meeting = store = Watched(self.scratch("meets"), failure, self.timeout)
         connecting = min(self.timeout, CONNECT)
         rank, size = workers.index(self.worker), len(workers)
-        # In the default group, a process may wait for another that is still connecting to all the rest.
-        bound = datetime.timedelta(seconds=min(self.timeout, max(CONNECT, size * CONNECT_PER_PEER)))
+        bound = datetime.timedelta(seconds=connecting)
         excepthook = sys.excepthook  # torch would wrap it once more at every meeting
         try:
-            with default_group_mode(store, rank, size):
+            with lazy_groups() as lazy:
                 dist.init_process_group("gloo", store=store, rank=rank, world_size=size, timeout=bound)
+            if lazy and has_files_for_all_pairs(store, rank, size):
+                connect_all_pairs(store, failure, self.timeout)
             return Transport(None, self.timeout, connecting)
         except RuntimeError as error:
             if not dist.is_initialized():

@@ -23,10 +23,17 @@ from gossip.devices import local_device, local_rank
 from gossip.network.transports.addresses import address as address  # its former place
 from gossip.network.transports.addresses import interface, listens_everywhere, open_to_other_hosts, use_interface_to
 from gossip.network.transports.bounded import BoundedStore, call_store, open_file_store, with_deadlines
+from gossip.network.transports.deadlines import Call
+from gossip.network.transports.default_group import (
+    abort_default_group,
+    connect_ring,
+    has_files_for_all_pairs,
+    lazy_groups,
+)
 from gossip.network.transports.elastic import ElasticTransport
 from gossip.network.transports.launchers import number_given, set_variables
-from gossip.network.transports.links import TimeOut, refuse_files
-from gossip.network.transports.meeting import Unreachable, check_addresses, default_group_mode
+from gossip.network.transports.links import refuse_files
+from gossip.network.transports.meeting import Unreachable, check_addresses
 from gossip.network.transports.nccl import Unavailable, agreed_backend, backend_of
 from gossip.network.transports.transport import OPEN, TIMEOUT, PeerError, Transport, over_gloo, refuse_timeout
 from gossip.network.waits import logger
@@ -34,7 +41,6 @@ from gossip.network.waits import logger
 BEFORE_DISCONNECT: dict[int, Callable[[], Any]] = {}  # called by `disconnect` on every rank, oldest first
 # Kept until `disconnect`: if only some ranks had garbage-collected a transport, they would end with different barriers.
 _connected: weakref.WeakKeyDictionary[Any, list[Transport]] = weakref.WeakKeyDictionary()  # by default group
-_rings: weakref.WeakKeyDictionary[Any, list[int]] = weakref.WeakKeyDictionary()  # lazy default group → its first peers
 _STORES: dict[tuple, tuple[tuple[dist.Store, Any, Any], int]] = {}  # address → (store, rank, size), former uses
 _timeout: float = TIMEOUT  # seconds, of the first `connect`
 _elastic: ElasticTransport | None = None  # from `connect(elastic=True)` until `disconnect`
@@ -212,16 +218,22 @@ def _initialise(
         raise
     if backend == backend_of(device):
         bound *= 2  # NCCL's own timeout ends the process, so the transport's must come first
-    with default_group_mode(shared, own, count) if backend == "gloo" else contextlib.nullcontext(False) as lazy:
+    few_files = backend == "gloo" and not has_files_for_all_pairs(shared, own, count)
+    with lazy_groups() if few_files else contextlib.nullcontext(False) as lazy:
         # The group gets torch's own store: the user's program and NCCL's threads use it, too.
         initialise = partial(dist.init_process_group, backend, store=names, rank=own, world_size=count, timeout=bound)
         if "gloo" in str(backend):  # it waits for the others' addresses, and then for their connections
-            call_store(initialise, 2 * timeout + MARGIN, name)
+            call, limit = Call(initialise), 2 * timeout + MARGIN
+            if not call.ends_within(limit):
+                raise RuntimeError(
+                    f"gloo has not connected them within {limit:g} s: a process or the store has stopped"
+                )
+            call.result()
         else:
             initialise()
     _STORES[place] = (base, own, count), times
     if lazy:
-        _connect_ring(own, count)
+        connect_ring(own, count)
 
 
 def _open_store(
@@ -232,18 +244,6 @@ def _open_store(
         return _file_store(store, rank, size), rank, size
     numbers = (-1 if number is None else number for number in (rank, size))
     return _own_store(store, rank, size, bound) or next(dist.rendezvous(store or "env://", *numbers, timeout=bound))
-
-
-def _connect_ring(rank: int, size: int) -> None:
-    """Connect each rank to the next in the lazy default group, in which a first `isend` blocks until the peer uses the pair too.
-
-    So the user's own sends around the ring do not wait for each other. Even ranks begin with the next rank, and odd ones with the
-    former. The wrap-around of an odd ring comes last at rank 0, so these waits form no circle.
-    """
-    steps = [(dist.send, (rank + 1) % size), (dist.recv, (rank - 1) % size)]
-    for post, peer in steps[:: -1 if rank % 2 else 1]:
-        post(torch.zeros(1, device="cpu"), peer)
-    _rings[dist.group.WORLD] = [peer for _, peer in steps]
 
 
 def _own_store(
@@ -378,6 +378,6 @@ def abandon(abort: bool = True) -> None:
         OPEN.pop().close(abort)
     _connected.clear()
     if dist.is_initialized():
-        if abort:  # the user's own messages may have failed, too
-            TimeOut()(dist.group.WORLD, _rings.get(dist.group.WORLD, ()))
+        if abort:
+            abort_default_group()
         dist.destroy_process_group()

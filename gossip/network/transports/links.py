@@ -84,15 +84,11 @@ class Channel:
     def _use_first(self, held: list[Any], peer: int, joined: Future) -> None:
         failure = ""
         try:
-            for tag in (_FIRST_USE - i for i in self._interfaces):
-                posts = (held[0].recv, held[0].send)
-                for work in [post([torch.zeros(1, device="cpu")], peer, tag) for post in posts]:
-                    work.wait()
+            use_pair_first(held[0], peer, len(self._interfaces))
             self.sockets.close_on_exec()
             self.connected.add(peer)
         except (AttributeError, RuntimeError) as error:  # the first, if the channel was closed before
             failure = str(error)
-        posts = work = None
         with self._lock:
             self._connecting -= 1
         if self._hung_up:
@@ -265,6 +261,13 @@ class Links:
                 raise ConnectionError("connection closed")
             data += more
         return data
+
+
+def use_pair_first(group: Any, peer: int, interfaces: int) -> None:
+    """Connect a pair of a lazy group, by a message each way. It blocks until the peer does the same."""
+    for tag in range(_FIRST_USE, _FIRST_USE - interfaces, -1):  # gloo chooses the interface by the tag
+        for work in [post([torch.zeros(1, device="cpu")], peer, tag) for post in (group.recv, group.send)]:
+            work.wait()
 
 
 def _answer_all(server: socket.socket, reference: weakref.ref[Links]) -> None:

@@ -1,19 +1,14 @@
-"""What the processes settle through their store before gloo connects them: their addresses, and whether all pairs connect."""
+"""Before gloo connects the processes: gathers values through their store, and checks that the hosts reach each other."""
 
 import contextlib
 import json
-import os
 import socket
 import time
-from collections.abc import Iterator
 from typing import Any
 
 from gossip.network.transports import addresses
-from gossip.network.transports.links import connects_lazily, lacks_files
 from gossip.network.transports.store import CONNECT
 
-LAZY = "TORCH_GLOO_LAZY_INIT"
-MESH = 8  # processes; no more always connect all pairs of the default group
 LINGER = 5.0  # seconds for which rank 0 keeps its store, so that the others can read why they cannot connect
 
 
@@ -89,25 +84,3 @@ def _await_readers(store: Any, rank: int, size: int) -> None:
         store.add("told", 1)
         while rank == 0 and store.add("told", 0) % size and time.monotonic() < deadline:
             time.sleep(0.01)
-
-
-@contextlib.contextmanager
-def default_group_mode(store: Any, rank: int, size: int) -> Iterator[bool]:
-    """Settle how a default group of gloo that is made inside connects. Yields whether this makes it lazy. Collective.
-
-    The toolkit sends nothing through that group, but the user's program may. In a lazy group, a first `isend` or `irecv` blocks
-    until the peer uses the pair too, so correct programs can deadlock. Therefore all pairs connect at the start, unless the user
-    sets torch's variable, or some rank's limit of open files is too low: below three for each process, which leaves room for the
-    store's and the transport's connections.
-    """
-    lazy = False
-    if size > MESH:
-        lacking = gather_in_store(store, "lack of files", rank, size, lacks_files(3 * size + 16))
-        lazy = any(lacking) and LAZY not in os.environ and connects_lazily()
-    if lazy:
-        os.environ[LAZY] = "1"  # `init_process_group` has no argument for it
-    try:
-        yield lazy
-    finally:
-        if lazy:
-            del os.environ[LAZY]

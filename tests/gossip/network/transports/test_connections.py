@@ -18,9 +18,10 @@ import torch.distributed as dist
 
 import gossip
 import graphs
+from gossip.membership import rendezvous
 from gossip.membership.detectors import Liveness
 from gossip.membership.rendezvous import PortRendezvous, Rendezvous, hang_up
-from gossip.network.transports import tree
+from gossip.network.transports import default_group, tree
 from gossip.network.transports.store import Watched
 from tests.support import launch, slow_unless, until, values
 
@@ -241,6 +242,30 @@ def test_a_receive_of_the_users_own_does_not_wait_for_its_sender(tmp_path):
     assert senders == [[(rank - 3) % 10, (rank - 3) % 9] for rank in range(9)]
 
 
+def dies_while_the_default_group_connects(rank, size, store, victim):
+    def die(*_):
+        time.sleep(0.5)  # the others get its address, and begin to connect
+        os.kill(os.getpid(), signal.SIGKILL)
+
+    optimizer = wrapped(gossip.connect(rank, size, store, timeout=TIMEOUT), graphs.complete(size), on_loss="continue")
+    if rank == victim:
+        default_group.use_pair_first = die
+    rendezvous.CONNECT = TIMEOUT  # so that the test fails if gloo's wait is not cut short
+    optimizer.transport.barrier()
+    if rank == size - 1:
+        os.kill(os.getpid(), signal.SIGKILL)
+    optimizer.step()
+    optimizer.transport.barrier()
+    members = list(optimizer.members)
+    gossip.disconnect()
+    return members
+
+
+def test_a_second_death_while_the_default_group_connects_is_noticed_before_the_timeout(tmp_path):
+    outcomes = launch(dies_while_the_default_group_connects, 5, tmp_path, 1)
+    assert values([outcomes[rank] for rank in (0, 2, 3)]) == [[0, 2, 3]] * 3
+
+
 def connects_as_on_windows(rank, size, store):
     del dist.HashStore
     optimizer = wrapped(gossip.connect(rank, size, store, timeout=TIMEOUT), graphs.path(size))
@@ -311,17 +336,17 @@ class Noting(Watched):
 def starts_and_recovers(rank, size, store):
     os.environ["TORCH_GLOO_LAZY_INIT"] = "1"
     noting = Noting(dist.FileStore(store.removeprefix("file://"), -1))
-    rendezvous = PortRendezvous(Liveness(noting, rank, "127.0.0.1", size), TIMEOUT)
-    transport = rendezvous.meet(tuple(rendezvous.agree(rank, range(size))))
+    meeting = PortRendezvous(Liveness(noting, rank, "127.0.0.1", size), TIMEOUT)
+    transport = meeting.meet(tuple(meeting.agree(rank, range(size))))
     if rank == size - 1:
         os.kill(os.getpid(), signal.SIGKILL)
     with pytest.raises(gossip.PeerError):
         transport.barrier()
     hang_up()
-    assert rendezvous.meet(tuple(rendezvous.agree(rank, range(size)))).gather(rank) == list(range(size - 1))
+    assert meeting.meet(tuple(meeting.agree(rank, range(size)))).gather(rank) == list(range(size - 1))
     return len(noting.requests)
 
 
 def test_the_store_requests_of_a_start_and_a_recovery_do_not_grow_with_the_workers(tmp_path):
-    few, many = (median(values(launch(starts_and_recovers, n, tmp_path, timeout=120)[:-1])) for n in (10, 18))
+    few, many = (median(values(launch(starts_and_recovers, n, tmp_path, timeout=120)[:-1])) for n in (4, 12))
     assert many < few + 8  # one request for each worker would add 8 to each of the two meetings

@@ -1,0 +1,111 @@
+"""How the default group of gloo connects. The toolkit sends nothing through it, but the user's program may.
+
+In a lazy group, a first `isend` or `irecv` blocks until the peer uses the pair too, so a correct program can deadlock. Therefore
+all pairs are connected before the program goes on, unless the user sets torch's variable or the limit of open files is too low.
+"""
+
+import contextlib
+import os
+import threading
+import time
+import weakref
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import torch
+import torch.distributed as dist
+
+from gossip.network.transports.addresses import interfaces
+from gossip.network.transports.deadlines import Call
+from gossip.network.transports.links import TimeOut, connects_lazily, lacks_files, use_pair_first
+from gossip.network.transports.meeting import gather_in_store
+from gossip.network.transports.store import PAUSE
+from gossip.network.waits import pause
+
+LAZY = "TORCH_GLOO_LAZY_INIT"
+MESH = 8  # processes; no more always connect all pairs
+
+_connected_peers: weakref.WeakKeyDictionary[Any, list[int]] = weakref.WeakKeyDictionary()  # by lazy default group
+
+
+def has_files_for_all_pairs(store: Any, rank: int, size: int) -> bool:
+    """Whether every rank may open three files for each process: for this group, the transport and the store. Collective."""
+    return size <= MESH or not any(gather_in_store(store, "lack of files", rank, size, lacks_files(3 * size + 16)))
+
+
+@contextlib.contextmanager
+def lazy_groups() -> Iterator[bool]:
+    """Let the groups that torch makes inside connect on first use, unless the user has chosen. Yields whether it did so."""
+    if LAZY in os.environ or not connects_lazily():
+        yield False
+        return
+    os.environ[LAZY] = "1"  # `init_process_group` has no argument for it
+    try:
+        yield True
+    finally:
+        del os.environ[LAZY]
+
+
+def connect_ring(rank: int, size: int) -> None:
+    """Connect each rank to the next in a lazy default group, so the user's own sends around the ring do not wait for each other.
+
+    Even ranks begin with the next rank, and odd ones with the former. The wrap-around of an odd ring comes last at rank 0, so
+    these waits form no circle.
+    """
+    steps = [(dist.send, (rank + 1) % size), (dist.recv, (rank - 1) % size)]
+    for post, peer in steps[:: -1 if rank % 2 else 1]:
+        post(torch.zeros(1, device="cpu"), peer)
+    _connected_peers[dist.group.WORLD] = [peer for _, peer in steps]
+
+
+def connect_all_pairs(store: Any, failure: Callable[[], str], timeout: float) -> None:
+    """Connect this rank to all others in a lazy default group. Collective.
+
+    gloo could do that when it makes the group. But if a process dies meanwhile, it waits for five timeouts, and nothing
+    interrupts it. Here another thread connects, which is left behind then.
+
+    Args:
+        store: of the group, which needs it for the addresses.
+        failure: returns the reason why some rank will not connect, or an empty string.
+        timeout: the longest wait for one peer, in seconds.
+
+    Raises:
+        RuntimeError: with that reason, or after the timeout.
+    """
+    rank, size = dist.get_rank(), dist.get_world_size()
+    # Both ranks of a pair give it the same turn, and no rank has two pairs in one turn. So the waits form no circle.
+    peers = sorted(set(range(size)) - {rank}, key=lambda peer: (rank + peer) % size)
+    connected: list[int] = []
+    given_up = threading.Event()
+
+    def connect(group: Any = dist.group.WORLD, kept: Any = store) -> None:
+        try:
+            for peer in peers:
+                if given_up.is_set():
+                    break
+                use_pair_first(group, peer, len(interfaces()))
+                connected.append(peer)
+        finally:
+            if len(connected) < len(peers):
+                TimeOut()(group, connected)
+
+    call, began, count = Call(connect), time.monotonic(), 0
+    progressed = began
+    try:
+        while not call.ended:
+            pause(began, PAUSE / 2)
+            if len(connected) > count:
+                count, progressed = len(connected), time.monotonic()
+            elif not call.ended and (reason := failure()):
+                raise RuntimeError(reason)
+            elif time.monotonic() > progressed + timeout and count < len(peers):
+                raise RuntimeError(f"rank {peers[count]} has not connected within {timeout:g} s")
+    finally:
+        given_up.set()
+    call.result()
+    _connected_peers[dist.group.WORLD] = peers
+
+
+def abort_default_group() -> None:
+    """End the connections that the toolkit has made in a lazy default group, as the user's own messages may have failed."""
+    TimeOut()(dist.group.WORLD, _connected_peers.get(dist.group.WORLD, ()))
