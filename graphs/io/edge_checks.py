@@ -53,6 +53,36 @@ def check_titles(sheet: Sheet, columns: dict[str, int], labels: list[str]) -> No
         )
 
 
+def check_no_node_table(sheet: Sheet, columns: dict[str, int], labels: list[str]) -> None:
+    """Refuse a list whose first lines give a name to each number, while the edges below them join numbers."""
+    count = next((row for row, label in enumerate(labels[1::2]) if parse_id(label) is not None), 0)
+    are_names = count > 1 and len(set(labels[: 2 * count])) == 2 * count
+    if are_names and all(parse_id(label) is not None for label in labels[::2] + labels[2 * count :]):
+        raise ValueError(
+            f"{sheet.where(0)} may name a worker or be an edge, as the lines from {sheet.lines[count]} on hold only numbers. "
+            f"Remove a table of workers. {_settle(sheet, columns)}."
+        )
+
+
+def check_not_all_pairs(sheet: Sheet, columns: dict[str, int], labels: list[str]) -> None:
+    """Refuse a matrix with a line for each entry, as R's melt and pandas' stack write it, whose zeros would become edges."""
+    others = sheet.remaining([columns[end] for end in ENDS])
+    n = len(set(labels))
+    if len(others) != 1 or n < 3 or len(sheet.lines) not in (n * n, n * (n - 1)):
+        return
+    k, pairs = others[0], list(zip(labels[::2], labels[1::2]))
+    if len(set(pairs)) < len(pairs) or (sheet.named and columns.get("length") == k):
+        return
+    is_zero = (re.fullmatch(r"(?i)0+([.,]0*)?(e\+0+)?|false", cell) for cell in sheet.column(k))
+    row = next((row for row, zero in enumerate(is_zero) if zero and pairs[row][0] != pairs[row][1]), None)
+    if row is None:
+        return
+    text = f"all pairs of workers have a line, and column {sheet.name(k)} is 0 in this one. Remove the lines that are no edges."
+    if columns.get("weight") != k:
+        raise ValueError(f"{sheet.where(row)}: {text} {_settle(sheet, columns)}.")
+    sheet.warn(f"line {sheet.lines[row]}", f"{text} They are read as edges of weight 0.")
+
+
 def check_undirected(sheet: Sheet, columns: dict[str, int], labels: list[str]) -> None:
     """Refuse a list whose title, as in Pajek's files, says that its edges have a direction."""
     for number, row in sheet.titles:
@@ -85,6 +115,12 @@ def check_labels(sheet: Sheet, columns: dict[str, int], labels: list[str]) -> No
             "holds several numbers",
             f"Write one edge in each line, or set separator. {_settle(sheet, columns)}",
         )
+    sources = set(labels[::2])
+    for label in names:
+        if label not in sources and _is_list_of(label, sources):
+            refuse(label, "lists other workers", f"Write one edge in each line. {_settle(sheet, columns)}")
+    if all("=" in label for label in distinct) and sources.isdisjoint(labels[1::2]):
+        refuse(labels[0], "includes the name of its column", f"Move that to a header. {_settle(sheet, columns)}")
     values = [label for label in names if _NOT_AN_ID.fullmatch(label)]
     are_dotted_names = all(re.fullmatch(r"\d+\.\d{1,2}", label) for label in distinct) and len(distinct) < len(labels)
     if values and not are_dotted_names and not _has_named_ends(sheet, columns):
@@ -118,8 +154,9 @@ def check_not_matrix(sheet: Sheet, columns: dict[str, int], labels: list[str]) -
 def check_not_neighbours(sheet: Sheet, columns: dict[str, int], labels: list[str]) -> None:
     """Refuse a table with a row for each worker, in which the other cells are its neighbours."""
     count = len(sheet.lines)
-    workers = len(set(labels))
-    if count < 4 or not workers <= count <= workers * sheet.width or _has_named_ends(sheet, columns):
+    if count < 4 or len(set(labels)) > count or _has_named_ends(sheet, columns):
+        return
+    if len({cell for k in sheet.remaining() for cell in sheet.column(k)}) < count - 1:  # more rows than workers
         return
     rows = [[_normalize(cell) for cell in row] for row in zip(*map(sheet.column, range(sheet.width)))]
     used = sheet.remaining()
@@ -132,7 +169,9 @@ def check_not_neighbours(sheet: Sheet, columns: dict[str, int], labels: list[str
         and all(len(set(row)) == 3 for row in rows)
         and all({row[k] for row in rows} == readings[-1].keys() for k in (1, 2))
     )
-    if any(len(table) == count and (is_directed or _are_mutual(table)) for table in readings):
+    below_counts = {str(k): row for k, row in enumerate(rows) if k}  # as in the files of METIS
+    is_metis = rows[0][0] == str(count - 1) and _are_mutual(below_counts)
+    if is_metis or any(len(table) == count and (is_directed or _are_mutual(table)) for table in readings):
         raise ValueError(
             f"{sheet.where(0)} may be an edge, or the neighbours of the first worker. For lists of neighbours, start each line "
             f"with its worker, and give the file the suffix .adjlist. {_settle(sheet, columns)}."
@@ -142,6 +181,8 @@ def check_not_neighbours(sheet: Sheet, columns: dict[str, int], labels: list[str
 def check_no_index(sheet: Sheet, columns: dict[str, int], labels: list[str]) -> None:
     """Refuse three columns without names if the first may number the rows, as pandas and R write them."""
     if sheet.names or sheet.width != 3 or len(sheet.lines) < 3:
+        return
+    if parse_id(sheet.cell(0, 2)) not in (2, 3):  # spares most long lists the rest
         return
     first, second, third = ([parse_id(cell) for cell in sheet.column(k)] for k in range(3))
     pairs, count = list(zip(labels[::2], labels[1::2])), len(first)
@@ -183,6 +224,16 @@ def _has_named_ends(sheet: Sheet, columns: dict[str, int]) -> bool:
 def _settle(sheet: Sheet, columns: dict[str, int]) -> str:
     roles = {k: role for role, k in columns.items()}
     return f"To read it as an edge list, set columns=[{','.join(roles.get(k, 'other') for k in range(sheet.width))}]"
+
+
+def _is_list_of(label: str, workers: set[str]) -> bool:
+    """Whether a label is a sequence of these workers, whose names may have up to four words."""
+    words = re.findall(r"""[^\s,;|()\[\]{}'"]+""", label)
+    ends = {0}  # the numbers of words after which a name ends
+    for end in range(1, len(words) + 1):
+        if any(start in ends and " ".join(words[start:end]) in workers for start in range(max(end - 4, 0), end)):
+            ends.add(end)
+    return len(words) > 1 and len(words) in ends
 
 
 def _has_gaps(ids: list[int | None]) -> bool:

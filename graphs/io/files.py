@@ -114,4 +114,5 @@ def _choose_checks(kind: str, directed: bool, matrix: bool | None, header: bool 
         checks.append(edge_checks.check_no_header)
     if not directed:
         checks.append(edge_checks.check_undirected)
-    return [*checks, edge_checks.check_no_index, edge_checks.check_titles]
+    checks += [edge_checks.check_no_index, edge_checks.check_not_all_pairs]
+    return [*checks, edge_checks.check_titles, edge_checks.check_no_node_table]

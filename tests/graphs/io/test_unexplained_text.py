@@ -44,6 +44,9 @@ def test_the_named_option_settles_the_doubt(file, text, words, options):
     ("text", "words"),
     [
         ("node,left,right\n0,4,1\n1,0,2\n2,1,3\n3,2,4\n4,3,0\n", "line 2 may be an edge, or the neighbours"),
+        ("6 6\n2 6\n1 3\n2 4\n3 5\n4 6\n1 5\n", "line 1 may be an edge, or the neighbours"),
+        ("1 a\n2 b\n3 c\n#\n1 2\n2 3\n", "line 1 may name a worker"),
+        ("src=0 dst=1\nsrc=1 dst=2\n", "line 1: 'src=0' is no worker"),
         ("hub,rack#1\nhub,rack#2\n", "line 1: '#1' may be a comment"),
         ("0 1\n{1, 2}\n2 3\n", r"line 2: '\{1, 2\}' is not understood"),
         ("0 1 {2, 3}\n", "line 1: .* is not understood"),
@@ -59,6 +62,12 @@ def test_the_named_option_settles_the_doubt(file, text, words, options):
 def test_unexplained_text_is_refused(file, text, words):
     with pytest.raises(ValueError, match=words):
         graphs.from_file(file(text))
+
+
+def test_all_pairs_with_weights_of_zero_are_warned_of(file):
+    lines = "".join(f"{i},{j},{(abs(i - j) == 1) / 4}\n" for i in range(3) for j in range(3))
+    with pytest.warns(UserWarning, match="line 4: all pairs.*edges of weight 0"):
+        graphs.from_file(file(f"source,target,weight\n{lines}"))
 
 
 def test_workers_with_the_names_of_columns_stay_workers(file):

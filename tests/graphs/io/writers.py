@@ -165,6 +165,8 @@ WRITERS = {
     "frame of edges": Writer(lambda g: nx.to_pandas_edgelist(g).to_csv()),
     "frame of edges without header": Writer(lambda g: pd.DataFrame(_edges(g)).to_csv(header=False)),
     "frame of edges without names": Writer(lambda g: pd.DataFrame(_edges(g)).to_csv()),
+    "stacked frame": Writer(lambda g: _frame(g).stack().to_csv(header=False)),
+    "series of names": Writer(lambda g: pd.Series({str(a): " ".join(map(str, g[a])) for a in g}).to_csv(header=False)),
     "series of edges": Writer(lambda g: pd.Series(_edges(g)).to_csv()),
     "series of neighbours": Writer(lambda g: pd.Series(_neighbours(g)).to_csv(header=False), False),
     "write.csv": Writer(lambda g: _r(_matrix(g).tolist()), False),
