@@ -5,10 +5,12 @@ memory: worker ids, neighbours, W, random keys, meters and message headers. The 
 learn what to do next. A kernel that needs such a tensor gets it through `upload`.
 """
 
+import logging
 import os
 import socket
-from collections.abc import Sequence
-from contextlib import AbstractContextManager
+import threading
+from collections.abc import Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import cache
 
 import torch
@@ -23,6 +25,12 @@ LOCAL_RANKS = (
     "MV2_COMM_WORLD_LOCAL_RANK",
     "SLURM_LOCALID",
 )
+TAKE_OWN_GPU = (
+    "A process keeps the GPU that it has used, and a question such as torch.cuda.is_bf16_supported() uses GPU 0. Call "
+    "gossip.connect() or gossip.local_device() first, or name the GPU by connect(device=…)."
+)
+_chosen: set[str] = set()  # the kinds of accelerators for which `local_device` has chosen
+_thread = threading.local()  # `default`: the user's default device, inside `host_as_default`
 
 
 @cache
@@ -85,6 +93,36 @@ def fork_rng(device: torch.device, enabled: bool = True) -> AbstractContextManag
     return torch.random.fork_rng([device], enabled, device_type=device.type)
 
 
+@contextmanager
+def host_as_default() -> Iterator[None]:
+    """A block, or a decorator, in which new tensors are in main memory despite `torch.set_default_device`.
+
+    >>> import torch
+    >>> from gossip.devices import host_as_default, users_default
+    >>> with torch.device("meta"), host_as_default():
+    ...     own = torch.zeros(1)
+    ...     with users_default():
+    ...         users = torch.zeros(1)
+    >>> own.device.type, users.device.type
+    ('cpu', 'meta')
+    """
+    default = torch.get_default_device()
+    if default.type == "cpu":
+        yield
+        return
+    outer, _thread.default = getattr(_thread, "default", None), default
+    try:
+        with CPU:
+            yield
+    finally:
+        _thread.default = outer
+
+
+def users_default() -> AbstractContextManager[object]:
+    """Inside `host_as_default`, a block for the user's code, such as a closure. It has the user's default device again."""
+    return getattr(_thread, "default", None) or nullcontext()
+
+
 def accelerator() -> torch.device | None:
     """The kind of accelerator that this process can use, if any. Asking does not initialise it."""
     return torch.accelerator.current_accelerator() if torch.accelerator.is_available() else None
@@ -121,7 +159,8 @@ def local_device(device: torch.device | str = "auto", rank: int | None = None) -
     """The device of this process. It becomes the current one, so that `model.to("cuda")` and NCCL use it.
 
     Process r of a host takes GPU r modulo the number of visible GPUs. A process that has set its device or used a GPU already
-    keeps the current one. `gossip.connect` calls this function.
+    keeps the current one. If that is GPU 0 in place of its own, it warns, since a mere question such as
+    `torch.cuda.is_bf16_supported()` counts as a use. `gossip.connect` calls this function.
 
     Args:
         device: "auto" for the accelerator if there is one, a kind such as "cuda" or "cpu", or one device such as "cuda:3".
@@ -139,10 +178,15 @@ def local_device(device: torch.device | str = "auto", rank: int | None = None) -
     count, index = torch.accelerator.device_count(), device.index
     if count == 1:
         return torch.device(device.type, 0)
+    own = (local_rank() if rank is None else rank) % count
     if index is None and torch.get_device_module(device).is_initialized():
         index = torch.accelerator.current_device_index()
+        if index == 0 and own != 0 and device.type not in _chosen:
+            text = "This process stays on %s:0 and leaves its own %s:%d idle. %s"
+            logging.getLogger("gossip").warning(text, device.type, device.type, own, TAKE_OWN_GPU)
     elif index is None:
-        index = (local_rank() if rank is None else rank) % count
+        index = own
+    _chosen.add(device.type)
     torch.accelerator.set_device_index(index)
     return torch.device(device.type, index)
 

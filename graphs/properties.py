@@ -89,7 +89,9 @@ def matrix(rows: Tensor, columns: Tensor, values: Tensor, n: int) -> Tensor:
     key = key[order]
     places, weights = torch.from_numpy(np.array((row[order], column[order]))), values.double().numpy()[order]
     unique = not (key[1:] == key[:-1]).any()
-    W = torch.sparse_coo_tensor(places, torch.from_numpy(weights), (n, n), check_invariants=False, is_coalesced=unique)
+    W = torch.sparse_coo_tensor(
+        places, torch.from_numpy(weights), (n, n), device="cpu", check_invariants=False, is_coalesced=unique
+    )
     return W.coalesce()
 
 

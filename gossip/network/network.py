@@ -564,7 +564,12 @@ class Network:
             self.meter.record(edges, 1, messages=self.n - 1 if by == "ring" else 1)
         if self.transport is None or self.placement.alone:
             self._gathered = payload, [parts]
-        elif by != "ring":
+            return
+        if not parts[0].is_cpu:
+            self.transport.note_staging(
+                "messages to all workers, as in SparseLoCo and DeMo, are gathered in main memory"
+            )
+        if by != "ring":
             rows = [len(block) for block in self.placement.blocks]
             self._gathered = payload, gather_rows(self.transport, parts, rows, by, self.round)
         else:

@@ -62,6 +62,9 @@ class ThreadTransport:
             if on_header is not None:
                 on_header(peer)
 
+    def note_staging(self, reason: str) -> None:
+        """There is nothing to say, as threads never use NCCL."""
+
     def wait(self, future: Any, round: int) -> None:
         future.result(timeout=TIMEOUT)
 

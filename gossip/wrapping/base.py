@@ -17,7 +17,7 @@ from gossip.algorithm import Algorithm
 from gossip.checkpoint.newcomer import load_optimizers
 from gossip.checkpoint.schema import CheckpointError, digest, seal
 from gossip.checkpoint.state import WorkerState
-from gossip.devices import as_double
+from gossip.devices import as_double, host_as_default
 from gossip.membership.transport import FaultTolerantTransport
 from gossip.network.meter import Meter
 from gossip.network.transports.elastic import ElasticTransport
@@ -114,10 +114,7 @@ class WrappedOptimizer(torch.optim.Optimizer):
         self._broadcast_differing(transport, self.row.rest)
         has_stepped = transport.gather(len(self.inner.state) > 0, "compare the optimizers' steps")
         if any(has_stepped):
-            first = self.inner.state_dict() if transport.rank == 0 else None
-            self.inner.load_state_dict(
-                transport.deal([first] * transport.size, "start all with the optimizer of rank 0")
-            )
+            self.inner.load_state_dict(row_state.broadcast_state(self.inner, transport, x.device))
             self._share()
 
     @staticmethod
@@ -137,13 +134,18 @@ class WrappedOptimizer(torch.optim.Optimizer):
                 self._told_of_ddp = True
                 log.warning(ALSO_AVERAGED)
 
-    def _begin_step(self, function: Callable[[], Any] | None) -> Closure | None:
-        """Evaluate the closure, if there is one, and check that the loop still trains the model of `wrap`."""
+    def _begin_step(self, function: Callable[[], Any] | None, is_local: bool = False) -> Closure | None:
+        """Evaluate the closure, if there is one, and check that the loop still trains the model of `wrap`.
+
+        Args:
+            is_local: whether no exchange follows, so that the step should not wait for an accelerator.
+        """
         self._preemption.before_step(self)
         closure = None if function is None else Closure(function, self.row)
         if self.param_groups is not self.inner.param_groups or self.state is not self.inner.state:
             self._share()
-        self._accept_writes()
+        if not (is_local and self.row.defer_writes()):
+            self._accept_writes()
         self.row.refuse_changes()
         if thawed := self.row.thawed():
             self._grow(thawed)
@@ -270,6 +272,7 @@ class WrappedOptimizer(torch.optim.Optimizer):
         """
         self._registered.register(objects, self.param_groups)
 
+    @host_as_default()
     def preempted(self) -> bool:
         """Whether to save now, because a worker has got SIGTERM. Every rank calls it after every step, and gets the same answer.
 
@@ -290,6 +293,7 @@ class WrappedOptimizer(torch.optim.Optimizer):
             return act(transport)
         return None if transport.alone else transport.repeat(act)
 
+    @host_as_default()
     def worker_state(self) -> WorkerState:
         """Everything that this worker needs to continue. It communicates nothing, and its tensors are views."""
         self._refuse_averaged("state_dict()")
@@ -302,6 +306,7 @@ class WrappedOptimizer(torch.optim.Optimizer):
             **row_state.capture(self.row),
         )
 
+    @host_as_default()
     def load_worker_state(self, state: WorkerState) -> None:
         """Continue from a `worker_state`; the model's parameters and buffers are restored too, matched by name.
 
@@ -319,6 +324,7 @@ class WrappedOptimizer(torch.optim.Optimizer):
         """
         return self._state_dict(copy=True)
 
+    @host_as_default()
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Continue from the `state_dict` of this rank, of any version; see `load_worker_state`.
 
@@ -332,6 +338,7 @@ class WrappedOptimizer(torch.optim.Optimizer):
         self._refuse_averaged("load_state_dict()")
         self.load_worker_state(self._read(state_dict))
 
+    @host_as_default()
     def misfit(self, state_dict: dict[str, Any]) -> str:
         """The reason why `load_state_dict` would refuse this one, or an empty string."""
         try:
@@ -342,6 +349,7 @@ class WrappedOptimizer(torch.optim.Optimizer):
             return getattr(error, "reason", str(error))
         return ""
 
+    @host_as_default()
     def _state_dict(self, copy: bool) -> dict[str, Any]:
         for hook in self._optimizer_state_dict_pre_hooks.values():
             hook(self)
@@ -491,6 +499,7 @@ class WrappedOptimizer(torch.optim.Optimizer):
         leaves: Any = tree.nodes(state)
         return {name: leaves[name] for name in self._leaves}
 
+    @host_as_default()
     def _on_row(self, method: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         self._accept_writes()
         with self.row.in_place():

@@ -10,6 +10,7 @@ import torch
 from torch import Tensor
 
 from gossip.algorithm import Algorithm, Gradient, State
+from gossip.devices import host_as_default
 from gossip.network.network import Network
 from gossip.network.payload import naming
 from gossip.state import tree
@@ -117,6 +118,7 @@ class Buckets:
         for net in self.nets:
             net.begin(round)
 
+    @host_as_default()
     @torch.no_grad()
     def _ready(self, p: Tensor) -> None:
         """Called when a parameter has its gradient: step and send the next buckets that are complete."""

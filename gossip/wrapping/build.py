@@ -11,6 +11,7 @@ from torch import Tensor, nn
 from torch.utils.weak import WeakIdKeyDictionary
 
 from gossip.algorithm import Algorithm
+from gossip.devices import host_as_default
 from gossip.network.transports.connecting import connect
 from gossip.network.transports.transport import Transport
 from gossip.privacy import with_clipped_examples
@@ -70,6 +71,7 @@ def wrap(  # pyrefly: ignore[inconsistent-overload]
     clock: str,
     **options: Unpack[WrapKeywords],
 ) -> GossipOptimizer | LiveOptimizer: ...
+@host_as_default()
 def wrap(
     optimizer: torch.optim.Optimizer,
     algorithm: Algorithm,
@@ -101,7 +103,11 @@ def wrap(
 
     A parameter without a gradient takes part in gossip, but neither weight decay nor momentum moves it. Algorithms that average
     or track gradients update it if another worker has a gradient for it. Simulations behave the same, except that Adam's bias
-    correction there also counts the skipped steps.
+    correction there also counts the skipped steps, and that PowerSGD and DeMo there go on to apply their compression errors.
+
+    In lockstep, a frozen parameter on which the workers agree stays, up to rounding. Compressed gossip learns of that agreement
+    only at the first exchange after `wrap`, `load` or `average_`. While such a parameter is frozen, each exchange includes a sum
+    of a few flags over all workers, as it always does under DiLoCo, SparseLoCo, PowerSGD and DeMo.
 
     Args:
         optimizer: any torch optimizer over this worker's parameters; its learning rates can still be changed.
@@ -218,7 +224,7 @@ def _warn_of_weak_noise(algorithm: Any, optimizer: torch.optim.Optimizer, seed: 
     parameters = [p for group in optimizer.param_groups for p in group["params"]]
     if any(_NOISE_SEEDS.get(p) == seed for p in parameters):
         warnings.warn(
-            f"This model was wrapped with seed={seed} before, and draws the same noise again. {remedy}", stacklevel=3
+            f"This model was wrapped with seed={seed} before, and draws the same noise again. {remedy}", stacklevel=4
         )
     for p in parameters:
         _NOISE_SEEDS[p] = seed

@@ -8,6 +8,7 @@ import torch
 from torch import Tensor
 
 from gossip.algorithm import Algorithm
+from gossip.devices import users_default
 from gossip.wrapping.model_row import ModelRow
 from gossip.wrapping.part import Part
 from graphs import Incompatible
@@ -23,14 +24,14 @@ class Closure:
     def __init__(self, function: Callable[[], Any], row: ModelRow) -> None:
         self.function, self.row = function, row
         self._random = _random_state(row.x.device)
-        with torch.enable_grad():
+        with torch.enable_grad(), users_default():
             self.loss = function()
 
     def at(self, x: Tensor) -> Any:
         """The loss at the row x (1, d). The parameters keep its gradient; weights and buffers are restored."""
         for p in self.row.params:
             p.grad = None
-        with self._replayed(), self.row.at(x), torch.enable_grad():
+        with self._replayed(), self.row.at(x), torch.enable_grad(), users_default():
             return self.function()
 
     @contextlib.contextmanager

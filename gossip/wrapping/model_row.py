@@ -12,6 +12,7 @@ import torch
 from torch import Tensor, nn
 
 from gossip.checkpoint.schema import seal
+from gossip.devices import copy_all
 from gossip.network.network import Network
 from gossip.state import tree
 from gossip.state.buffers import dense, written
@@ -33,6 +34,7 @@ from gossip.wrapping.row_checks import (
 from gossip.wrapping.writes import Write, Writes
 
 DIGESTED = 1 << 16  # numbers of a frozen parameter, so that a large pretrained model costs no time
+ALIGNMENT = 16  # bytes; torch.compile takes it for granted on a GPU, for a parameter at the start of its storage
 log = logging.getLogger("gossip")
 
 
@@ -40,9 +42,9 @@ class ModelRow(RowOptimizer):
     """A user's optimizer, its parameters, and the flat row that represents them, on which the optimizer steps.
 
     float32 and float64 parameters become views of the row, so mixing needs no copies. Parameters of lower precision and
-    sharded ones (DTensor) are copies: the row is the float32 master, from which they are refreshed. The optimizer always
-    sees its own parameter objects, with their attributes: during a step, their memory is the algorithm's row. The exceptions
-    are in `stand_ins`.
+    sharded ones (DTensor) are copies: the row is the float32 master, from which they are refreshed. On an accelerator, so
+    are parameters whose place in the row is not aligned. The optimizer always sees its own parameter objects, with their
+    attributes: during a step, their memory is the algorithm's row. The exceptions are in `stand_ins`.
 
     Args:
         optimizer: the user's, over this worker's parameters; those that are frozen (`requires_grad=False`) begin outside the row.
@@ -131,6 +133,7 @@ class ModelRow(RowOptimizer):
         self._master_of = dict(zip(params, self.masters))
         self.stand_ins = {p: self._master_of[p] for p in params if sharded(p) or p in self.stand_ins}
         self.copies: list[tuple[Tensor, Tensor]] = []  # (parameter's storage, its view of the row)
+        self._aligned: dict[Tensor, Tensor] = {}  # the same for exact copies, which are copied in one kernel
         self.writes: Writes | None = None
 
     def stand_in_for(self, params: Iterable[Tensor]) -> None:
@@ -170,12 +173,15 @@ class ModelRow(RowOptimizer):
                     k: local(v).to(self.x.dtype) if isinstance(v, Tensor) and v.shape == p.shape else v
                     for k, v in self.optimizer.state[p].items()
                 }
-        self.copies = []
+        self.copies, self._aligned = [], {}
         for p, view in zip(self.params, self.layout.views(z[0]).values()):
-            if p.dtype == view.dtype and not sharded(p):
-                p.data = with_own_storage(view)
-            else:
+            if p.dtype != view.dtype or sharded(p):
                 self.copies.append((local(p).detach(), view))
+            elif view.is_cpu or view.data_ptr() % ALIGNMENT == 0:
+                p.data = with_own_storage(view)
+            else:  # a storage that begins before the parameter would do for the compiler, but safetensors refuses it
+                p.data = view.clone()
+                self._aligned[p.data] = view
         self.shown = z
         self.changes.settle()
         watched = self.derived or self._remembers_model
@@ -204,6 +210,8 @@ class ModelRow(RowOptimizer):
                 p.data = home
         for p, view in self.copies:
             p.copy_(view)
+        if self._aligned:
+            copy_all(list(self._aligned), list(self._aligned.values()))
 
     @torch.no_grad()
     def _absorb(self, moved: bool = True) -> None:
@@ -214,6 +222,8 @@ class ModelRow(RowOptimizer):
         """
         for p, home in self.changes.moved() if moved else ():
             p.data = home.copy_(p)
+        if self._aligned:
+            copy_all(list(self._aligned.values()), list(self._aligned))
         for p, view in self.copies:
             rounded = view.to(p.dtype)
             if not (p.is_cpu and torch.equal(p, rounded)):  # on a device, the comparison would make the host wait
@@ -246,14 +256,31 @@ class ModelRow(RowOptimizer):
         self._absorb()
         if self.writes is None or (write := self.writes.find(self.shown)) is None:
             return None
-        self.writes.note(stepped=False)
+        self.writes.accept(write)
         return write
+
+    def defer_writes(self) -> bool:
+        """In place of `accept_writes` before a local step, so that the host need not wait for an accelerator.
+
+        Returns:
+            False if that is not possible, or if the host knows of a write. Then nothing was done.
+        """
+        if self.writes is None or self.shown.is_cpu or self.derived or self.writes.found_late:
+            return False
+        if self._changed_in_place() or self.changes.moved():
+            return False
+        self._absorb()
+        self.writes.defer()
+        return True
 
     def written(self) -> bool:
         """Whether the loop has written to the weights since `refresh`. The shown row then has them."""
         self._absorb()
-        loaded = any(p._version != version for p, version in zip(self.params, self._versions))
-        return loaded or (self.writes is not None and self.writes.find(self.shown) is not None)
+        return self._changed_in_place() or (self.writes is not None and self.writes.find(self.shown) is not None)
+
+    def _changed_in_place(self) -> bool:
+        """Whether torch has counted a write since `refresh`. It does not count those through `p.data`."""
+        return any(p._version != version for p, version in zip(self.params, self._versions))
 
     def warn_once(self, text: str) -> None:
         """Log a warning, unless it is empty or was given before."""

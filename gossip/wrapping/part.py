@@ -7,6 +7,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from gossip.devices import users_default
 from gossip.wrapping.row_checks import local
 
 
@@ -66,7 +67,7 @@ class Part:
         if x.data_ptr() != self.masters[0].data_ptr():
             for master, view in zip(self.masters, self._layout.pieces(x[0])):
                 master.data = view
-        with self.row.aliases.watched(x), self.row.in_place(dict(zip(self.params, grads))):
+        with self.row.aliases.watched(x), self.row.in_place(dict(zip(self.params, grads))), users_default():
             self.row.optimizer.step()
         self.steps += 1
 

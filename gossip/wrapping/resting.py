@@ -42,11 +42,15 @@ class ModelRounds(Rounds):
 
     Args:
         row: the model's parameters and their optimizer.
+
+    Attributes:
+        moved_anchors: set it if this worker's anchors may have become other ones than those of the others.
+        anchors_may_differ: whether any worker had set that before the last exchange; the same at all of them.
     """
 
     def __init__(self, algorithm: Algorithm, net: Network, state: State, *, row: ModelRow, **options: Any) -> None:
         super().__init__(algorithm, net, state, **options)
-        self.row = row
+        self.row, self.moved_anchors, self.anchors_may_differ = row, False, False
         self.forget_agreement()
 
     def forget_agreement(self) -> None:
@@ -123,10 +127,11 @@ class ModelRounds(Rounds):
         """Undo the exchange for frozen parameters that no worker has moved away from the common anchors."""
         algorithm, everything, frozen = self.algorithm, self._everything(), self._frozen()
         still = self._at_anchors(frozen)
-        votes = self._start_union(everything - frozen, everything - still)
+        votes = self._start_union(everything - frozen, everything - still, everything if self.moved_anchors else set())
         saved = self._save(("x", *algorithm.anchors), still)
         yield
-        trainable, moved = votes()
+        trainable, moved, differing = votes()
+        self.moved_anchors, self.anchors_may_differ = False, bool(differing)
         self._restore(saved, everything - moved)
         self._cleared = set()
         self._clear_momenta(everything - trainable)

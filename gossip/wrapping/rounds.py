@@ -14,6 +14,7 @@ from gossip.algorithm import Algorithm
 from gossip.checkpoint.lazy import mapped
 from gossip.checkpoint.migrations import resend
 from gossip.checkpoint.state import WorkerState
+from gossip.devices import host_as_default
 from gossip.membership.group import View
 from gossip.membership.lockstep import LockstepMember
 from gossip.network.network import Network
@@ -146,6 +147,7 @@ class GossipOptimizer(WrappedOptimizer):
         """The number of exchanges so far."""
         return self.run.rounds
 
+    @host_as_default()
     @torch.no_grad()
     def step(self, closure: Callable[[], Any] | None = None) -> Any:  # type: ignore[override]
         """A local step; after `local_steps` of them, or when the `interval` is over, also an exchange.
@@ -157,10 +159,14 @@ class GossipOptimizer(WrappedOptimizer):
         self._refuse_averaged("step()")
         if not self._counts:
             self._refuse_local_step()
-        evaluated = self._begin_step(closure)
+        ends_round = self._counts and (self.steps + 1) % self.local_steps == 0
+        is_due = ends_round and time.perf_counter() - self._last_exchange >= self._interval
+        evaluated = self._begin_step(closure, is_local=self.steps > 0 and not is_due)
         if self._member is not None:
             self._member.before_step()
         counts = self._counts and time.perf_counter() - self._last_exchange >= self._interval
+        if ends_round and counts and not is_due:  # the interval has ended during the closure
+            self._accept_writes()
         if self._joining and counts:
             self._any_active(1)
         self._refuse_others()
@@ -184,7 +190,7 @@ class GossipOptimizer(WrappedOptimizer):
         """Exchange if it is due; with overlap, send the next message as soon as it is complete."""
         if counts:
             if self.steps % self.local_steps == 0 and self._attempt(self.run.exchange):
-                if self.steps == self.local_steps:
+                if self.steps == self.local_steps or self.run.anchors_may_differ:
                     self._attempt(self._unite_anchors)
                 self._exchange_buffers()
             self._last_exchange = time.perf_counter()
@@ -197,6 +203,7 @@ class GossipOptimizer(WrappedOptimizer):
 
         Weights that are written before the first step become the start. `Embedding(max_norm=…)` writes other ones at each
         worker, and an average of changes would keep that difference for good. Only an exchange is sure to have all workers.
+        The same holds for later exchanges after a write that was found late.
         """
         # Rounding and error feedback apply to changes. An average of whole models removes the difference by itself.
         rounds = getattr(self.algorithm, "message_dtype", None) is not None
@@ -282,8 +289,8 @@ class GossipOptimizer(WrappedOptimizer):
             yield
         finally:
             self._joining = False
-        self._accept_writes()
-        with torch.no_grad():
+        with torch.no_grad(), host_as_default():
+            self._accept_writes()
             while True:
                 if self._member is not None:
                     self._member.before_step()
@@ -319,6 +326,7 @@ class GossipOptimizer(WrappedOptimizer):
         finally:
             self.run.apart = apart
 
+    @host_as_default()
     def consensus_distance(self) -> float:
         """(1/n) Σ_i ‖x_i − x̄‖² over all workers; every rank must call it. Of a sharded model, it is that of this shard."""
         self._refuse_averaged("consensus_distance()")
@@ -326,6 +334,7 @@ class GossipOptimizer(WrappedOptimizer):
         self._start_at_model()
         return self._distance(self.row.weights())
 
+    @host_as_default()
     def report(self) -> dict[str, float]:
         """Measurements of this worker's exchanges, see `gossip.wrapping.measured.report`."""
         counts = {"rounds": self.rounds, "steps not mixed": self.run.unmixed, "workers": self.net.n}
@@ -341,6 +350,7 @@ class GossipOptimizer(WrappedOptimizer):
         self._refuse_joining("trace()")
         return traced(cast("Transport", self.net.transport), path)
 
+    @host_as_default()
     def finish(self) -> None:
         """Apply the exchange in flight (`overlap`), and exchange after local steps that were not mixed yet (`local_steps`).
 
@@ -361,6 +371,7 @@ class GossipOptimizer(WrappedOptimizer):
             self._note_flight()
             self._show()
 
+    @host_as_default()
     def _land(self) -> None:
         """Apply the exchange in flight."""
         if self.run.in_flight:
@@ -403,6 +414,9 @@ class GossipOptimizer(WrappedOptimizer):
             run.forget_agreement()
         run.steps, self.skipped = state.steps, state.skipped
         run.resumes_at = 0
+        run.moved_anchors = (
+            not self.row.x.is_cpu
+        )  # the state may have been saved just after a write that was found late
         run.count_unmixed()
         run.unmixed = run.unmixed if state.unmixed is None else state.unmixed
         if isinstance(run, BucketRounds):
@@ -427,6 +441,7 @@ class GossipOptimizer(WrappedOptimizer):
     def _buckets_started(self) -> bool:
         return isinstance(self.run, BucketRounds) and self.run.buckets.started
 
+    @host_as_default()
     @torch.no_grad()
     def _start_at_model(self) -> bool:
         if self.run.steps or self.run.unmixed or self._buckets_started:
@@ -436,6 +451,7 @@ class GossipOptimizer(WrappedOptimizer):
         return True
 
     def _follow(self, state: Any, write: Write) -> str:
+        self.run.moved_anchors |= write.late
         return follow(self.algorithm, state, write, self.run.in_flight)
 
     def _fixed_row(self) -> str:
@@ -476,6 +492,7 @@ class GossipOptimizer(WrappedOptimizer):
             leaf.copy_(cast("Tensor", fresh[name]))
         self._show()
 
+    @host_as_default()
     @torch.no_grad()
     def _start_at_average(self, keep_outer_momentum: bool = False) -> None:
         self._refuse_averaged("average_")

@@ -7,6 +7,7 @@ from torch import Tensor
 
 from gossip.checkpoint.description import describe
 from gossip.checkpoint.state import WorkerState
+from gossip.network.transports.transport import Transport
 from gossip.state.buffers import dense, written
 from gossip.wrapping.model_row import ModelRow
 
@@ -52,6 +53,36 @@ def restore(row: ModelRow, state: WorkerState) -> None:
         row.writes.resume(state.last_step if state.steps else 0.0)
     if state.layout is not None:
         load_buffers(row, dict(zip(state.layout["buffers"], state.buffers or ())))
+
+
+def broadcast_state(optimizer: torch.optim.Optimizer, transport: Transport, device: torch.device) -> dict[str, Any]:
+    """The state dict of rank 0's optimizer. Every rank must call it, and then load the result.
+
+    The moments are sent one by one, and into the memory of a rank's own moments where they fit, so no copy of all is needed.
+    """
+    what = "start all with the optimizer of rank 0"
+    saved = optimizer.state_dict() if transport.rank == 0 or len(optimizer.state) else {}
+    own = {
+        (key, name): value
+        for key, entries in saved.get("state", {}).items()
+        if isinstance(entries, dict)
+        for name, value in entries.items()
+        if type(value) is Tensor and value.layout == torch.strided and value.ndim
+    }
+    outline = None
+    if transport.rank == 0:
+        rest = dict(saved.get("state", {}))
+        for key, name in own:
+            rest[key] = rest[key] | {name: None}
+        kinds = [[key, name, list(t.shape), t.new_empty(0, device="cpu")] for (key, name), t in own.items()]
+        outline = [saved | {"state": rest} if own else saved, kinds]
+    state, kinds = transport.deal([outline] * transport.size, what)
+    for key, name, shape, like in kinds:
+        moment = own.get((key, name))
+        if moment is None or (list(moment.shape), moment.dtype) != (list(shape), like.dtype):
+            moment = like.new_empty(shape, device=device)
+        state["state"][key][name] = transport.broadcast_(moment, what=what)
+    return state
 
 
 def copied_buffers(row: ModelRow) -> dict[str, Tensor]:

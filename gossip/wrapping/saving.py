@@ -16,6 +16,7 @@ from gossip.checkpoint.schema import CheckpointError, readable, refuse_malformed
 from gossip.checkpoint.state import worker_of
 from gossip.checkpoint.store_group import StoreGroup
 from gossip.checkpoint.transfer import attempt, raise_together, send
+from gossip.devices import host_as_default
 from gossip.network.transports.transport import Transport
 from gossip.state import tree
 from gossip.wrapping.base import WrappedOptimizer
@@ -47,6 +48,7 @@ class _Extras(dict[str, Any]):
         return OrderedDict, (), None, None, iter(self.items())  # which torch's safe mode loads
 
 
+@host_as_default()
 def save(
     path: str | Path,
     optimizer: WrappedOptimizer,
@@ -124,6 +126,7 @@ def save(
     return BackgroundSave(None) if background and pending is None else pending
 
 
+@host_as_default()
 def load(
     path: str | Path, optimizer: WrappedOptimizer, *, optional: bool = False, average: bool = False
 ) -> dict[str, Any] | None:

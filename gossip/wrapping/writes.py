@@ -8,6 +8,7 @@ from torch import Tensor
 
 EXACT = 4096  # a tensor of up to this many numbers is its own sketch
 BLOCK = 1024  # the most numbers for one entry of a sketch
+LARGE = 2  # steps; a longer write is large. It is more than 1, as a sketch only estimates lengths
 
 
 def sketch(tensor: Tensor) -> Tensor:
@@ -72,6 +73,7 @@ class Write(NamedTuple):
         large: whether the algorithm remembers earlier weights, and the write is more than twice as long as the last step.
         replaces: whether it is large, and no projection that only shrinks weights, as clipping, a mask and `max_norm` do.
         before: the row (1, d) before the write, if a copy was kept.
+        late: whether local steps have followed it, see `Writes.defer`. It then stands for all changes since the last exchange.
     """
 
     weights: Tensor
@@ -79,6 +81,7 @@ class Write(NamedTuple):
     large: bool = False
     replaces: bool = False
     before: Tensor | None = None
+    late: bool = False
 
 
 class Writes:
@@ -92,6 +95,7 @@ class Writes:
 
     Attributes:
         before: the row before any write, after `keep_copies`.
+        found_late: whether a write was ever accepted late. Such a loop is checked before each step from then on.
 
     >>> row = torch.tensor([[1.0, -2.0, 3.0]])
     >>> writes = Writes(row, (3,), derived=False, remembers=True)
@@ -103,6 +107,8 @@ class Writes:
         self.shown, self.sizes, self.derived, self.remembers = shown, sizes, derived, remembers
         self.last_step = shown.new_zeros(())
         self.before: Tensor | None = None
+        self.found_late = False
+        self._deferred = shown.new_zeros(())  # above 0 after a large write that `find` has yet to report
         self.note(stepped=False)
 
     def begin_step(self) -> None:
@@ -112,6 +118,7 @@ class Writes:
     def resume(self, last_step: float) -> None:
         """Compare writes with the step before a state was saved."""
         self.last_step = torch.full_like(self.last_step, last_step)
+        self._deferred.zero_()
 
     def keep_copies(self) -> None:
         """From now on, keep the row `before` a write. That takes a model's memory, so it is only for loops that write."""
@@ -129,13 +136,29 @@ class Writes:
         if self.before is not None:
             self.before.copy_(self.shown)
 
+    def accept(self, write: Write) -> None:
+        """Accept the present values, after the state has followed this write."""
+        if write.late:
+            self.found_late = True
+            self._deferred.zero_()
+        self.note(stepped=False)
+
+    def defer(self) -> None:
+        """Accept the present values without a wait for the device. If they hold a large write, the next `find` reports it."""
+        new = sketch(self.shown)
+        excess = _differences(new, self._sketch).norm().sub_(self.last_step, alpha=LARGE)
+        self._sketch, self._deferred = new, torch.maximum(self._deferred, excess)
+
     def find(self, weights: Tensor) -> Write | None:
         """The write that has made these weights (1, d) of the noted ones, if there was one."""
         differences = _differences(sketch(weights), self._sketch)
-        length, last_step = torch.stack([differences.norm(), self.last_step]).tolist()  # one wait for a device
+        measured = torch.stack([differences.norm(), self.last_step, self._deferred])
+        length, last_step, deferred = measured.tolist()  # one wait for a device
+        if deferred > 0:
+            return Write(weights, torch.ones_like(weights, dtype=torch.bool), large=True, replaces=True, late=True)
         if not length:
             return None
-        large = self.remembers and length > 2 * last_step  # twice, as a sketch only estimates lengths
+        large = self.remembers and length > LARGE * last_step
         if not (large or self.derived):
             return Write(weights)
         width, changed = _width(weights.numel()), differences > 0

@@ -44,14 +44,16 @@ def ceca(n: int) -> list[Tensor]:
     (3, [2.5, 2.5, 2.5, 2.5, 2.5, 2.5])
     """
     n = worker_count(n)
-    i, rounds = torch.arange(n), []
+    i, rounds = torch.arange(n, device="cpu"), []
     for digit, e in stages(n):
         sent = (i - e - 1) % n if digit else n + (i - e) % n  # the row of the stack that arrives at i
         new, old = (e + 1) / (2 * e + 1), e / (2 * e + 1)
         x_own, x_sent, hat_own, hat_sent = (0.5, 0.5, old, new) if digit else (new, old, 0.5, 0.5)
         rows = torch.cat([i, i, n + i, n + i])
         columns = torch.cat([i, sent, n + i, sent])
-        weights = torch.tensor([x_own, x_sent, hat_own, hat_sent], dtype=torch.float64).repeat_interleave(n)
+        weights = torch.tensor([x_own, x_sent, hat_own, hat_sent], dtype=torch.float64, device="cpu").repeat_interleave(
+            n
+        )
         rounds.append(matrix(rows, columns, weights, 2 * n))
     return rounds
 
@@ -67,9 +69,9 @@ def one_peer_ceca(n: int) -> Schedule:
     (3, True, [0.5, 0.0, 0.0, 0.5, 0.0, 0.0])
     """
     n = worker_count(n)
-    i, rounds = torch.arange(n), []
+    i, rounds = torch.arange(n, device="cpu"), []
     for digit, e in stages(n):
         weight = 0.5 if digit else e / (2 * e + 1)
-        weights = torch.tensor([1 - weight, weight], dtype=torch.float64).repeat_interleave(n)
+        weights = torch.tensor([1 - weight, weight], dtype=torch.float64, device="cpu").repeat_interleave(n)
         rounds.append(matrix(torch.cat([i, i]), torch.cat([i, (i - (e + digit)) % n]), weights, n))
-    return cycle(rounds or [torch.eye(1, dtype=torch.float64)])
+    return cycle(rounds or [torch.eye(1, dtype=torch.float64, device="cpu")])

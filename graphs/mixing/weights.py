@@ -30,15 +30,15 @@ def with_self_weights(topology: Topology, weights: Tensor, symmetric: bool = Tru
     If both directions of an edge weigh the same (`symmetric`), edges keep their order, by source, which saves a sort.
     """
     receiver, sender = topology.edge_index if symmetric else topology.edge_index.flip(0)
-    self_weights = 1 - torch.zeros(topology.n, dtype=torch.float64).index_add_(0, receiver, weights)
-    i = torch.arange(topology.n)
+    self_weights = 1 - torch.zeros(topology.n, dtype=torch.float64, device="cpu").index_add_(0, receiver, weights)
+    i = torch.arange(topology.n, device="cpu")
     rows, columns = torch.cat([receiver, i]), torch.cat([sender, i])
     return matrix(rows, columns, torch.cat([weights, self_weights]), topology.n)
 
 
 def _coordinates(topology: Topology) -> tuple[Tensor, Tensor]:
     """Rows and columns of the messages, and of the diagonal."""
-    i = torch.arange(topology.n)
+    i = torch.arange(topology.n, device="cpu")
     return torch.cat([topology.target, i]), torch.cat([topology.source, i])
 
 
@@ -92,7 +92,7 @@ def max_degree(topology: Topology) -> Tensor:
     """
     undirected(topology, "max_degree")
     share = 1 / (float(topology.degree.max()) + 1)
-    return with_self_weights(topology, torch.full((topology.messages,), share, dtype=torch.float64))
+    return with_self_weights(topology, torch.full((topology.messages,), share, dtype=torch.float64, device="cpu"))
 
 
 def best_constant(topology: Topology) -> Tensor:
@@ -116,14 +116,14 @@ def best_constant(topology: Topology) -> Tensor:
     if topology.n == 1:
         return metropolis(topology)
     alpha = 2 / sum(laplacian_ends(topology))
-    return with_self_weights(topology, torch.full((topology.messages,), alpha, dtype=torch.float64))
+    return with_self_weights(topology, torch.full((topology.messages,), alpha, dtype=torch.float64, device="cpu"))
 
 
 def _blend(W: Tensor, omega: float) -> Tensor:
     """(1 − ω)I + ωW."""
-    n, i = W.shape[0], torch.arange(W.shape[0])
+    n, i = W.shape[0], torch.arange(W.shape[0], device="cpu")
     rows, columns, values = entries(W)
-    diagonal = torch.full((n,), 1 - omega, dtype=torch.float64)
+    diagonal = torch.full((n,), 1 - omega, dtype=torch.float64, device="cpu")
     return matrix(torch.cat([rows, i]), torch.cat([columns, i]), torch.cat([omega * values, diagonal]), n)
 
 
@@ -179,15 +179,17 @@ def push(topology: Topology, shares: Any = None) -> Tensor:
     [0.25, 0.25, 0.5]
     """
     checked_topology(topology, "push")
-    s = torch.ones(topology.messages) if shares is None else torch.as_tensor(shares)
+    s = torch.ones(topology.messages, device="cpu") if shares is None else torch.as_tensor(shares, device="cpu")
     if s.shape != (topology.messages,) or not bool(((s > 0) & s.isfinite()).all()):
         raise ValueError(
             f"shares are {reprlib.repr(s.tolist())} of shape {tuple(s.shape)}. They are positive weights per destination. Give "
             f"one for each of the {topology.messages} messages."
         )
-    s = torch.cat([s.double(), torch.ones(topology.n, dtype=torch.float64)])  # the last n are what senders keep
+    s = torch.cat(
+        [s.double(), torch.ones(topology.n, dtype=torch.float64, device="cpu")]
+    )  # the last n are what senders keep
     rows, columns = _coordinates(topology)
-    mass = torch.zeros(topology.n, dtype=torch.float64).index_add_(0, columns, s)
+    mass = torch.zeros(topology.n, dtype=torch.float64, device="cpu").index_add_(0, columns, s)
     return matrix(rows, columns, s / mass[columns], topology.n)
 
 
@@ -217,7 +219,7 @@ def by_samples(topology: Topology, counts: Any) -> Tensor:
     [0.1, 0.2, 0.7]
     """
     undirected(topology, "by_samples")
-    m = torch.as_tensor(counts, dtype=torch.float64)
+    m = torch.as_tensor(counts, dtype=torch.float64, device="cpu")
     if m.shape != (topology.n,) or not bool(((m >= 0) & m.isfinite()).all()) or not bool(m.any()):
         raise ValueError(
             f"counts are {reprlib.repr(m.tolist())} of shape {tuple(m.shape)}. Each of the {topology.n} workers needs one, and "
@@ -249,9 +251,9 @@ def sinkhorn(topology: Topology) -> Tensor:
         )
     n = topology.n
     rows, columns = _coordinates(topology)
-    A = matrix(rows, columns, torch.ones(len(rows)), n)
+    A = matrix(rows, columns, torch.ones(len(rows), device="cpu"), n)
     At = A.t().coalesce()
-    r = c = torch.ones(n, dtype=torch.float64)
+    r = c = torch.ones(n, dtype=torch.float64, device="cpu")
     for _ in range(100_000):
         r = 1 / (A @ c)
         c = 1 / (At @ r)

@@ -24,6 +24,9 @@ class WrapTransport(ThreadTransport):
     def broadcast_(self, x, source=0, what=""):
         return x.copy_(self.gather(x)[source])
 
+    def deal(self, items, what=""):
+        return self.gather(items)[0][self.rank]
+
 
 def wrapped_in_threads(size, function):
     """What `function(transport)` returns at each of `size` ranks, at least two."""

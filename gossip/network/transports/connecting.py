@@ -19,7 +19,7 @@ from urllib.parse import unquote, urlparse
 import torch
 import torch.distributed as dist
 
-from gossip.devices import local_device, local_rank
+from gossip.devices import host_as_default, local_device, local_rank
 from gossip.network.transports.addresses import address as address  # its former place
 from gossip.network.transports.addresses import interface, listens_everywhere, open_to_other_hosts, use_interface_to
 from gossip.network.transports.bounded import BoundedStore, call_store, open_file_store, with_deadlines
@@ -48,6 +48,7 @@ START_AFTER = 10.0  # seconds
 MARGIN = 5.0  # seconds beyond the timeout, in which torch reports a failure in its own words
 
 
+@host_as_default()
 def connect(
     rank: int | None = None,
     size: int | None = None,
@@ -337,6 +338,7 @@ def as_store(store: Any, timeout: float = TIMEOUT) -> Any:
     return open_file_store(os.fspath(store), timeout)
 
 
+@host_as_default()
 def disconnect() -> None:
     """Leave the process group, after a barrier, so that no rank ends while another one waits for its message.
 

@@ -7,6 +7,8 @@ in step, and the host sees a call completed before any kernel depends on it.
 
 from __future__ import annotations
 
+import logging
+import socket
 import time
 from collections import Counter
 from collections.abc import Sequence
@@ -16,7 +18,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from gossip.devices import identity
+from gossip.devices import TAKE_OWN_GPU, identity
 
 _SPIN, _PAUSE = 0.002, 0.0001  # seconds: of polling without pauses, and of each pause afterwards
 
@@ -114,10 +116,20 @@ def agreed_backend(wanted: str, device: torch.device, store: dist.Store, rank: i
     if wanted not in ("auto", "nccl"):
         return wanted
     store.set(f"device of {rank}", f"={claim(device)}")  # not every store holds empty values
-    reason = obstacle([each.decode()[1:] for each in store.multi_get([f"device of {other}" for other in range(size)])])
+    claims = [each.decode()[1:] for each in store.multi_get([f"device of {other}" for other in range(size)])]
+    reason = obstacle(claims)
+    if rank == 0 and claims[0] and (users := claims.count(claims[0])) > 1 and _has_idle_gpus(claims):
+        text = "%d ranks share the GPU %s while others of this host are idle, so NCCL cannot be used. %s"
+        logging.getLogger("gossip").warning(text, users, device, TAKE_OWN_GPU)
     if reason and wanted == "nccl":
         raise Unavailable(
             f"backend=nccl, but {reason}. NCCL needs one GPU for each process. Start at most as many processes as there are "
             "GPUs, or use backend=auto or gloo."
         )
     return "gloo" if reason else str(backend_of(device))
+
+
+def _has_idle_gpus(claims: list[str]) -> bool:
+    """Whether the ranks on this host have claimed fewer GPUs than this process sees."""
+    here = {each for each in claims if each.startswith(f"{socket.gethostname()} ")}
+    return len(here) < torch.accelerator.device_count()

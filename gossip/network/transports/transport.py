@@ -30,7 +30,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from gossip.devices import CPU, accelerator, download, identity, local_device
+from gossip.devices import CPU, accelerator, download, host_as_default, identity, local_device
 from gossip.network.plain import decode, encode
 from gossip.network.transports.bounded import BRIEF, BoundedStore, has_deadlines, without_prefixes
 from gossip.network.transports.errors import PeerError
@@ -639,7 +639,8 @@ class Transport:
         begun, operation = time.perf_counter(), Operation(what)
         self._waiting[1] = Waiting(begun, self._round, operation)
         try:
-            yield operation
+            with host_as_default():
+                yield operation
         except OutOfStep:
             raise
         except (RuntimeError, ValueError) as error:
