@@ -42,7 +42,7 @@ FEATURES = {
     "buffers": Feature("`buffers=mix`", 'buffers="local"', 'buffers="local"', "buffers=local"),
     "nonfinite": Feature("`nonfinite=skip`", 'nonfinite="stop"', 'nonfinite="stop"', "nonfinite=stop"),
     "integrity": Feature("`integrity`", None, "integrity=False"),
-    "reweight": Feature("`reweight`", None, "reweight=False", "clock.reweight=false"),
+    "reweight": Feature("`reweight`", "gossip.Asynchronous(reweight=False)", "reweight=False", "clock.reweight=false"),
     "on_loss": Feature("`on_loss=continue`", None, 'on_loss="stop"'),
     "process_group": Feature("`process_group`", None, "process_group=None"),
     "faults": Feature("`faults`", "faults=None", None, "faults=none"),
@@ -77,7 +77,6 @@ CONFLICTS = (
     Conflict("asynchronous", "nonfinite", "a gradient that was computed ahead would spoil the repaired model again"),
     Conflict("asynchronous", "faults", "a fault changes the graph between two rounds, and this clock has none"),
     Conflict("asynchronous", "timed_death", "its seconds are virtual"),
-    Conflict("asynchronous", "reweight", "that is an option of the live clock"),
     Conflict("asynchronous", "attack", "attackers know all messages of a round, and this clock has none"),
     Conflict(
         "asynchronous", "resume_average", "the saved gradients in flight belong to the saved workers", "", ValueError

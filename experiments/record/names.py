@@ -47,7 +47,11 @@ def group(config: Mapping[str, Any]) -> str:
     """
     used = effective(config)
     lr = flat(used).get("optimizer.lr")
-    digits = hashlib.blake2b(dump(_without_newer_keys(setting(used))).encode(), digest_size=4).hexdigest()
+    counted = _without_newer_keys(setting(used))
+    clock = counted.get("clock")
+    if isinstance(clock, dict) and "_target_" in clock and clock.get("reweight") is False:
+        del clock["reweight"]  # a newer key, too, except under the live clock
+    digits = hashlib.blake2b(dump(counted).encode(), digest_size=4).hexdigest()
     return _joined([*_parts(used), *([f"lr{lr:g}"] if isinstance(lr, int | float) else [])], digits)
 
 

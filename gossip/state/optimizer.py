@@ -10,7 +10,7 @@ from typing import Any
 
 import torch
 from torch import Tensor
-from torch.optim.lr_scheduler import CosineAnnealingLR, OneCycleLR, SequentialLR
+from torch.optim.lr_scheduler import ChainedScheduler, CosineAnnealingLR, OneCycleLR, SequentialLR
 
 from gossip.state import unwrapped
 from gossip.state.layout import Layout
@@ -49,9 +49,28 @@ def end_of(scheduler: Any) -> float:
     """
     if isinstance(scheduler, SequentialLR):
         return max(scheduler._milestones, default=0) + end_of(scheduler._schedulers[-1])
+    if isinstance(scheduler, ChainedScheduler):
+        return min(map(end_of, scheduler._schedulers))
     if isinstance(scheduler, OneCycleLR):
         return scheduler.total_steps - 1
     return scheduler.T_max if isinstance(scheduler, CosineAnnealingLR) else getattr(scheduler, "final_step", math.inf)
+
+
+def steps_of(scheduler: Any) -> int:
+    """The number of steps that a scheduler has made."""
+    if isinstance(scheduler, ChainedScheduler):
+        return steps_of(scheduler._schedulers[0])
+    return getattr(scheduler, "last_epoch", 0)
+
+
+def advance_scheduler(scheduler: Any, steps: int) -> None:
+    """Step a scheduler until it has made so many steps."""
+    missing = steps - steps_of(scheduler)
+    if missing > 0:
+        with warnings.catch_warnings():
+            warnings.simplefilter("ignore")  # torch expects a step of the optimizer before each
+            for _ in range(missing):
+                scheduler.step()
 
 
 def clipped(optimizer: OptimizerFactory, norm: float) -> OptimizerFactory:
@@ -250,16 +269,12 @@ class LocalOptimizer(RowOptimizer):
     @property
     def ticks(self) -> int:
         """Steps of the scheduler so far."""
-        return getattr(self.scheduler, "last_epoch", 0)
+        return steps_of(self.scheduler)
 
     def catch_up(self, ticks: int) -> None:
         """Step the scheduler until it has made this many steps, like those of other workers."""
-        if self.scheduler is None or ticks <= self.ticks:
-            return
-        with warnings.catch_warnings():
-            warnings.simplefilter("ignore")  # torch expects a step of the optimizer before each
-            for _ in range(ticks - self.ticks):
-                self.scheduler.step()
+        if self.scheduler is not None:
+            advance_scheduler(self.scheduler, ticks)
 
     @property
     def tensors(self) -> dict[str, Tensor]:

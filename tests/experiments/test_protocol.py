@@ -13,7 +13,6 @@ from torch.optim import lr_scheduler as schedulers
 
 import experiments
 import gossip
-import graphs
 from experiments import train, tune
 from experiments.config import epochs
 from experiments.config.options import config
@@ -23,7 +22,7 @@ from experiments.record import metrics, records
 from experiments.runners import trainer
 from experiments.runners.building import build
 from experiments.schedulers import Warmup, cosine
-from gossip.clocks.asynchronous.subset_state import RowOptimizers
+from gossip.clocks.asynchronous.row_optimizers import RowOptimizers
 from gossip.state.decay import WithoutDecay, exempt
 from gossip.state.optimizer import clipped
 
@@ -108,32 +107,13 @@ def linear_then_cosine(optimizer):
         linear_then_cosine,
     ],
 )
-def test_a_fast_worker_stays_at_the_final_rate(scheduler):
-    factory = gossip.scheduled(partial(torch.optim.SGD, lr=0.1), scheduler)
-    rows, resumed = (RowOptimizers(factory, torch.zeros(2, 1)) for _ in range(2))
-    fast, rates = rows.at(torch.tensor([0])), []
-    for _ in range(20):
-        fast.step(torch.zeros(1, 1), torch.ones(1, 1))
-        rates.append(fast.lr)
+def test_without_rounds_a_schedule_stays_at_its_final_rate(scheduler):
+    rows, rates = RowOptimizers(gossip.scheduled(partial(torch.optim.SGD, lr=0.1), scheduler), torch.zeros(1, 1)), []
+    for step in range(1, 21):
+        rows.set_progress([0], [step])
+        rates.append(rows.lr)
     assert rates[7:] == pytest.approx([0.01] * 13)
     assert rates[4] > 0.02
-    resumed.load(rows.tensors, rows.plain)
-    assert torch.equal(resumed.lr, rows.lr)
-
-
-def test_no_worker_moves_after_the_end_of_its_cosine():
-    algorithm = build(config(["n=2", "rounds=6", "scheduler=cosine", "warmup_steps=2"])).algorithm
-    cost, steps = gossip.Cost(gossip.work.Constant([0.01, 1.0])), []
-
-    def gradient(x, workers, step):
-        steps.extend(step.tolist())
-        return (step >= 6).to(x)[:, None]
-
-    run = gossip.simulate(
-        gradient, algorithm, graphs.complete(2), 6, x0=torch.zeros(1), cost=cost, clock=gossip.Asynchronous()
-    )
-    assert list(run)[-1].x.abs().max() < 1e-9
-    assert max(steps) > 9
 
 
 @pytest.mark.parametrize("options", ["scheduler=cosine cosine_floor=0.1", "scheduler=multistep algorithm=adpsgd"])

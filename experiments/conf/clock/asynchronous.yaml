@@ -10,4 +10,5 @@ groups: null          # synchronous inside: how many groups, or lists of workers
 phases: []            # [[0, synchronous], [100, asynchronous]]: modes by round
 waiting: null         # [low, high]: asynchronous above the share `high` of time that a barrier would waste, back below low
 weigh: true           # of sgp: multiply steps by the push-sum weight w; without, small w need a small lr
+reweight: false       # scale steps by mean steps / own steps, so that the data of fast workers do not count more
 every_seconds: null   # evaluate on a grid of virtual seconds, rather than of rounds

@@ -8,7 +8,7 @@ class Event(NamedTuple):
 
     A gradient is taken where its worker's model was at `begins`; it is applied before the mixing if `first`, else after.
     `link` names the W, and the memory of what passed along it: ("pair", i, j), ("push", i, j), ("group", number),
-    ("all", round) or ("server", i).
+    ("all", round) or ("server", i). `updates` counts the gradients that all workers have applied before this event.
     """
 
     number: int
@@ -18,3 +18,4 @@ class Event(NamedTuple):
     steps: tuple[int, ...] = ()
     begins: tuple[int, ...] = ()
     first: bool = False
+    updates: int = 0

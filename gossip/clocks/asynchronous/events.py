@@ -293,5 +293,7 @@ class EventQueue:
         first: bool = False,
     ) -> None:
         if rows or steps or begins:
-            self._out.append(Event(self._number, self.time, rows, link, steps, begins, first))
+            self._out.append(
+                Event(self._number, self.time, rows, link, steps, begins, first, self.updates - len(steps))
+            )
             self._number += 1

@@ -44,6 +44,8 @@ class Asynchronous:
     E‖x − x̄‖² shrinks at least by the factor 1 − λ₂(L)/2m. With one worker s times slower, and messages that take no time, a run
     makes s (n − 1 + 1/s)/n times the gradients of a synchronous one.
 
+    A learning-rate schedule follows the run: every worker takes its rate at the mean number of steps of all workers.
+
     Args:
         geometric: draw the number of local steps geometrically, with mean `local_steps`, rather than make as many (SwarmSGD).
         interval: exchange after as many local steps as end within so many virtual seconds, and at least one, rather than after
@@ -61,6 +63,9 @@ class Asynchronous:
             w has become. Without it η h must stay below about 2 min w, and pushing halves can make w a thousandth; with it
             workers count by their mean w, which is 1 on regular graphs only.
         every_seconds: evaluate on a grid of virtual seconds, rather than of rounds.
+        reweight: multiply a worker's steps by mean steps / own steps, within [1/8, 8]. Without it, the data of each worker count
+            by its share of all steps. It has no effect where they do not: under gradient tracking and its exact relatives, and
+            under push-sum with `weigh`, in which a slow worker gathers the weight that makes up for its speed.
 
     >>> Asynchronous(bound=-1)
     Traceback (most recent call last):
@@ -77,6 +82,7 @@ class Asynchronous:
     waiting: Sequence[float] | None = None
     weigh: bool = True
     every_seconds: float | None = None
+    reweight: bool = False
 
     def __post_init__(self) -> None:
         if self.bound is not None and self.bound < 0:
@@ -164,7 +170,10 @@ class Asynchronous:
         )
         width = in_degree(schedule) if self._mixes_many else 1
         net = SubsetNetwork(schedule, placement, transport, seed, width=width)
-        return AsynchronousRun(algorithm, gradient, queue, net, x, weigh=self.weigh and meet == "push")
+        weigh = self.weigh and meet == "push"
+        balanced = weigh or (algorithm.exact and meet != "server")  # reweighting these would favour slow workers
+        reweight = self.reweight and not balanced
+        return AsynchronousRun(algorithm, gradient, queue, net, x, weigh=weigh, reweight=reweight)
 
     def mode(self, round: int, waiting: float, mode: str) -> str:
         """Which mode follows in a round, when a barrier would waste the share `waiting` of time; "" before the first."""

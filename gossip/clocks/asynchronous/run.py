@@ -12,10 +12,10 @@ from gossip.algorithm import Algorithm
 from gossip.checkpoint.schema import readable
 from gossip.clocks.asynchronous.event import Event
 from gossip.clocks.asynchronous.events import EventQueue
+from gossip.clocks.asynchronous.row_optimizers import RowOptimizers
 from gossip.clocks.asynchronous.server import Server, fetch, push_gradient
 from gossip.clocks.asynchronous.subset_state import (
     RowBuffers,
-    RowOptimizers,
     changed,
     gather,
     head,
@@ -25,7 +25,9 @@ from gossip.clocks.asynchronous.subset_state import (
 )
 from gossip.clocks.asynchronous.waves import Waves
 from gossip.clocks.gradient import StaleGradient
+from gossip.clocks.reweighting import step_scale
 from gossip.clocks.rounds import checked_gradient
+from gossip.devices import upload
 from gossip.network.payload import NotFinite, naming, refuse_in
 from gossip.network.subset import HALF, PUSH, SubsetNetwork
 from gossip.state import tree
@@ -54,12 +56,15 @@ class AsynchronousRun:
     begun. Events of different workers commute, so they are carried out together (`Waves` says which): the result is the same as
     one by one in the order of their times.
 
+    Schedules follow the run's progress. A gradient is applied at the learning rate of the workers' mean number of steps.
+
     Args:
         gradient: (x (k, d), workers (k,), steps (k,)) → gradients (k, d), or (gradients, losses).
         queue: who meets whom, and when.
         net: the network, which is restricted to the workers that take part in an exchange.
         x: the hosted workers' start (m, d); taken over.
         weigh: multiply a worker's steps by its push-sum weight.
+        reweight: multiply a worker's steps by mean steps / own steps.
 
     Attributes:
         queue: its `time`, `updates`, `steps`, `idle`, `staleness`.
@@ -75,9 +80,11 @@ class AsynchronousRun:
         net: SubsetNetwork,
         x: Tensor,
         weigh: bool = False,
+        reweight: bool = False,
     ) -> None:
         self.algorithm, self.gradient, self.queue, self.net = algorithm, gradient, queue, net
         self.graph, self.meet, self._weigh = queue.graph, queue.meet, weigh
+        self._reweight = reweight
         self.workers = self.net.placement.rows
         self._at = [-1] * self.graph.n  # a worker's row here
         for row, w in enumerate(self.workers.tolist()):
@@ -90,6 +97,7 @@ class AsynchronousRun:
             state: Any = Server(x, x.clone(), RowOptimizers(factory, x))
         else:
             state = spread(algorithm.init(x, net), self._slots, self._memory)
+        self._scheduled = self._find_scheduled(state)
         unknown = torch.full((m,), math.nan, dtype=torch.float64)
         self.progress = Progress(state, torch.zeros_like(x), unknown, unknown.clone())
         self._counts = [0] * m  # local steps made
@@ -108,6 +116,29 @@ class AsynchronousRun:
 
     def _models(self, state: Any) -> Tensor:
         return state.x if self.meet == "server" else self.algorithm.params(state)
+
+    def _find_scheduled(self, state: Any) -> list[tuple[RowOptimizers, int]]:
+        """Each optimizer with a scheduler, and how many gradients of all workers make one step of it.
+
+        One that is made from another option than `optimizer` is an outer optimizer, which steps once a round.
+        """
+        local = getattr(self.algorithm, "optimizer", None)
+        found = []
+        for optimizer in tree.optimizers(state).values():
+            if isinstance(optimizer, RowOptimizers) and optimizer.scheduler is not None:
+                is_option = any(optimizer.factory is option for option in vars(self.algorithm).values())
+                is_outer = is_option and optimizer.factory is not local
+                found.append((optimizer, self.graph.n * (self.queue.local_steps if is_outer else 1)))
+        return found
+
+    def set_progress(self, rows: list[int], updates: list[int]) -> None:
+        """Give each row the learning rates of the moment at which all workers together had applied so many gradients."""
+        for optimizer, period in self._scheduled:
+            optimizer.set_progress(rows, [count // period for count in updates])
+
+    def scale_of(self, row: int, updates: int) -> float:
+        """The factor of a row's next step, when all workers together have applied so many gradients."""
+        return step_scale(self._counts[row], updates / self.graph.n) if self._reweight else 1.0
 
     def advance(self, updates: float = math.inf, seconds: float = math.inf) -> None:
         """Go on until all workers together have applied so many gradients, or until a virtual time."""
@@ -192,15 +223,16 @@ class AsynchronousRun:
             self._begin(index, self._buffers.select("(models)", self.models, index))
             return
         slots = self._places(wave, here) if mixes and self._memory else None
+        scales = self._follow_progress(wave, here, stepping) if self._scheduled or self._reweight else None
         part = gather(p.state, index, self._buffers, self._memory, slots)
         if stepping and (first or not mixes):
-            self._compute(part, index[:stepping])
+            self._compute(part, index[:stepping], scales)
         if mixes:
             self.net.enter(self._meetings, workers, *self._links(wave, workers, pairs), pairs)
             with naming(self.net.workers):
                 part = self.algorithm.communicate(part, self.net)
         if stepping and mixes and not first:
-            self._compute(part, index[:stepping])
+            self._compute(part, index[:stepping], scales)
         put(p.state, index, part, self._memory, slots)
         if begins:
             models = self.algorithm.params(part)
@@ -209,6 +241,16 @@ class AsynchronousRun:
             else:
                 some = torch.tensor(begins)
                 self._begin(index[some], models[some])
+
+    def _follow_progress(self, wave: list[Event], here: list[int], stepping: int) -> Tensor | None:
+        """Set the learning rates of the workers here. With `reweight`, return the factors (stepping, 1) of their steps."""
+        of_worker = {w: event.updates for event in wave for w in (*event.steps, *event.rows, *event.begins)}
+        rows, updates = [self._at[w] for w in here], [of_worker[w] for w in here]
+        self.set_progress(rows, updates)
+        if not self._reweight:
+            return None
+        scales, like = list(map(self.scale_of, rows[:stepping], updates)), self.progress.gradients
+        return upload(torch.tensor(scales, dtype=like.dtype, device="cpu")[:, None], like.device)
 
     def _links(self, wave: list[Event], workers: list[int], pairs: Tensor | None) -> tuple[list, list[int]]:
         """Each link's W and the places of its workers; and the number of each worker's event."""
@@ -226,13 +268,13 @@ class AsynchronousRun:
         self._where[q : q + len(rows)] = models
         self._begun.update(dict.fromkeys(rows.tolist()))
 
-    def _compute(self, part: Any, rows: Tensor) -> None:
+    def _compute(self, part: Any, rows: Tensor, scales: Tensor | None) -> None:
         """The algorithm's local work on the first rows of a gathered state, with the gradients that they began."""
         g = self._gradients(rows)
         some = head(part, len(rows))
-        optimizers: Any = tree.optimizers(some).values() if self._weigh else ()
-        for optimizer in optimizers:
-            optimizer.factor = some.w  # of the step: tracked gradients must add up to those of all workers
+        optimizers: Any = tree.optimizers(some).values() if self._weigh or self._reweight else ()
+        for optimizer in optimizers:  # they change the step, as tracked gradients must add up to those of all workers
+            optimizer.factor, optimizer.scale = some.w if self._weigh else None, scales
         grad = StaleGradient(g, self.algorithm.params(some), self.algorithm)
         changed(some, self.algorithm.compute(some, grad))
 

@@ -28,7 +28,10 @@ def push_gradient(run: Any, event: Event) -> None:
     if at < 0 and beside < 0:
         return
     p = run.progress
-    g = run._gradients(torch.tensor([at])) if at >= 0 else None
+    g = None
+    if at >= 0:
+        scale = run.scale_of(at, event.updates)  # of the gradient, as the server's momentum holds those of all workers
+        g = run._gradients(torch.tensor([at])).mul_(scale)
     if i:
         run.net.enter(run._meetings, (i, 0), [(TO_SERVER, (0, 1))], [event.number] * 2)
         message = p.gradients.new_zeros(len(run.net.workers), p.gradients.shape[1])
@@ -39,6 +42,7 @@ def push_gradient(run: Any, event: Event) -> None:
         run.net.receive(into)
         g = into[-1:]
     if beside >= 0 and g is not None:
+        run.set_progress([beside], [event.updates])
         p.state.opt.at(torch.tensor([beside])).step(p.state.s[beside : beside + 1], g / run.graph.n)
 
 

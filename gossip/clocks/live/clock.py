@@ -23,6 +23,7 @@ from gossip.clocks.live.handover import encode_handover, receive_handover
 from gossip.clocks.live.last_rounds import mix, rounds_needed
 from gossip.clocks.live.pair import PairNetwork, SkippingPairNetwork, kept_until_receive, refuse_unless_pairwise
 from gossip.clocks.live.protocol import ANSWER, COPY, END, MODEL, NOTE, REQUEST, Progress
+from gossip.clocks.reweighting import step_scale
 from gossip.network.meter import Meter
 from gossip.network.payload import naming
 from gossip.network.transports.connecting import as_store
@@ -255,10 +256,13 @@ class Live:
         with self.hold() as x, torch.no_grad():
             if self.nonfinite == "skip" and snapshot is not None and not finite(snapshot):
                 grad = None  # taken before an exchange has repaired the model, which it would spoil again
+            x = getattr(
+                self.state, "x", x
+            )  # under push-sum the model is computed from it, so scaling that would not last
             before = x.clone() if scale != 1 else x
             self.state = self.algorithm.skip(self.state) if grad is None else self.algorithm.compute(self.state, grad)
             if scale != 1:
-                self.x.sub_(before).mul_(scale).add_(before)
+                getattr(self.state, "x", self.x).sub_(before).mul_(scale).add_(before)
             self.stepped(snapshot)
 
     def stepped(self, snapshot: Tensor | None = None) -> None:
@@ -319,8 +323,7 @@ class Live:
 
     def scale(self, limit: float = 8.0) -> float:
         """mean steps / own steps, in [1/limit, limit]: a factor for local steps that gives all workers' data the same weight."""
-        own = int(self.step_counts[self.rank])
-        return min(limit, max(1 / limit, self.total / len(self.step_counts) / own)) if own else 1.0
+        return step_scale(int(self.step_counts[self.rank]), self.total / len(self.step_counts), limit)
 
     # -- the end ---------------------------------------------------------------------------------------------------
 
