@@ -1,22 +1,26 @@
 """Gossip in Accelerate: `prepare` in place of `accelerator.prepare`."""
 
 import contextlib
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
 import torch
 from torch import nn
+from torch.optim.lr_scheduler import LRScheduler
 
 from gossip.algorithm import Algorithm
-from gossip.integrations.training import Graph, Training, extra, metrics_of
+from gossip.integrations.training import Graph, Training, extra, metrics_of, own_metrics
+from gossip.wrapping.live import LiveOptimizer
 from gossip.wrapping.saving import load, save
 from graphs import Incompatible
 from graphs.numbers import whole
 
 with extra("accelerate"):
     from accelerate import Accelerator
+    from accelerate.data_loader import DataLoaderDispatcher, DataLoaderShard
     from accelerate.optimizer import AcceleratedOptimizer
+    from accelerate.utils import synchronize_rng_states
 
 
 def prepare(
@@ -98,6 +102,7 @@ class PreparedOptimizer(AcceleratedOptimizer):
         super().__init__(self.training.optimizer, device_placement=False, scaler=accelerator.scaler)
         accelerator.prepare_optimizer(self)
         self._accelerator, self._log_every = accelerator, log_every
+        self._uneven = False  # inside `until`, where workers take different numbers of steps
         self.saving = False  # during save_state, which would store rank 0's state for all
 
     def step(self, closure: Callable[[], Any] | None = None) -> None:  # type: ignore[override]
@@ -106,8 +111,44 @@ class PreparedOptimizer(AcceleratedOptimizer):
         super().step(closure)
         wrapped, accelerator = self.training.optimizer, self._accelerator
         due = self._log_every and accelerator.sync_gradients and wrapped.steps % self._log_every == 0
-        if due and any(wrapped.transport.gather(bool(accelerator.trackers), "ask for trackers")):
+        if due and self._uneven:
+            accelerator.log(own_metrics(wrapped), step=wrapped.steps)
+        elif due and any(wrapped.transport.gather(bool(accelerator.trackers), "ask for trackers")):
             accelerator.log(self.metrics(), step=wrapped.steps)
+
+    def until(self, steps: int, batches: Iterable[Any]) -> Iterator[Any]:
+        """Under the live clock: batches until the run ends, see `gossip.LiveOptimizer.until`.
+
+        Nobody waits inside, so the trackers get the bytes and seconds of the main process, and no consensus distance.
+        """
+        if isinstance(batches, DataLoaderDispatcher):
+            raise Incompatible(
+                "until() got a loader that dispatches the batches of the main process. All workers would wait for each one. Use "
+                "DataLoaderConfiguration(dispatch_batches=False)."
+            )
+        live, shard = self._live("until"), batches if isinstance(batches, DataLoaderShard) else None
+        rng_types = None if shard is None else shard.rng_types
+        if shard is not None and rng_types is not None:  # once, as the loader would wait for all workers in every epoch
+            synchronize_rng_states(rng_types, shard.synchronized_generator)
+            shard.rng_types = None
+        self._uneven = True
+        try:
+            yield from live.until(steps, batches)
+        finally:
+            self._uneven = False
+            if shard is not None:
+                shard.rng_types = rng_types
+
+    def follow(self, scheduler: LRScheduler, every: int = 1) -> LRScheduler:
+        """Under the live clock: a scheduler that follows the run, see `gossip.LiveOptimizer.follow`. It needs no `prepare`."""
+        return self._live("follow").follow(scheduler, every)
+
+    def _live(self, method: str) -> LiveOptimizer:
+        if (live := self.training.live) is None:
+            raise Incompatible(
+                f'{method}() needs clock="live". In lockstep all workers take the same steps. Use the ordinary loop.'
+            )
+        return live
 
     def average_model(self) -> contextlib.AbstractContextManager[None]:
         """Inside, the model is the average of all workers: evaluate or export it there."""

@@ -17,8 +17,10 @@ from gossip.algorithm import Algorithm
 from gossip.integrations import derived
 from gossip.network.transports.connecting import connect
 from gossip.state.buffers import mixable, written
+from gossip.state.optimizer import steps_of
 from gossip.wrapping.build import wrap
 from gossip.wrapping.live import LiveOptimizer
+from gossip.wrapping.progress import FollowingScheduler, can_follow
 from gossip.wrapping.rounds import GossipOptimizer
 from graphs import Incompatible, Schedule, Topology
 
@@ -46,12 +48,18 @@ def at_average(optimizer: Wrapped) -> contextlib.AbstractContextManager[None]:
     return optimizer._at_average(None)
 
 
+def own_metrics(optimizer: Wrapped) -> dict[str, float]:
+    """Bytes sent and seconds waited so far by this worker. It communicates nothing."""
+    report = optimizer.report()
+    return {"gossip/bytes": report["bits"] / 8, "gossip/seconds_waited": report["seconds waited"]}
+
+
 def metrics_of(optimizer: Wrapped) -> dict[str, float]:
     """Bytes sent and seconds waited so far, as means over the workers, and the consensus distance. Every rank must call it."""
-    report, distance = optimizer.report(), optimizer.consensus_distance()  # before the gather: it refuses join()
-    counts = optimizer.transport.gather((report["bits"] / 8, report["seconds waited"]), "gather the metrics")
-    sent, waited = (sum(column) / len(counts) for column in zip(*counts))
-    return {"gossip/bytes": sent, "gossip/seconds_waited": waited, "gossip/consensus_distance": distance}
+    own, distance = own_metrics(optimizer), optimizer.consensus_distance()  # before the gather: it refuses join()
+    workers = optimizer.transport.gather(own, "gather the metrics")
+    means = {name: sum(worker[name] for worker in workers) / len(workers) for name in own}
+    return means | {"gossip/consensus_distance": distance}
 
 
 class Training:
@@ -105,6 +113,22 @@ class Training:
     def finished(self) -> bool:
         """Whether no step has followed `finish`, so that all workers have the same model."""
         return self._finished_at == self.optimizer.steps
+
+    @property
+    def live(self) -> LiveOptimizer | None:
+        """The optimizer, if it is under the live clock."""
+        return self.optimizer if isinstance(self.optimizer, LiveOptimizer) else None
+
+    def follow_fastest(self, scheduler: Any, every: int = 1) -> Any:
+        """The scheduler for a framework that gives all workers equally many batches, so that the fastest ends a live run.
+
+        It follows that worker's steps, of which `every` make one of its own. In lockstep, and if it needs a metric, it stays.
+        """
+        live = self.live
+        if live is None or not can_follow(scheduler) or isinstance(scheduler, FollowingScheduler):
+            return scheduler
+        ahead = (steps_of(scheduler) - live.steps // every) * every  # it may have begun before this optimizer
+        return FollowingScheduler(scheduler, lambda: live.most_steps + ahead, every)
 
     def _parameters(self) -> dict[str, Tensor]:
         """The model's parameters, except those of other optimizers."""

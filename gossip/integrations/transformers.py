@@ -56,6 +56,14 @@ class GossipTrainer(Trainer):
             self.optimizer, self.model_wrapped = prepared, prepared.model
         return self.optimizer
 
+    def create_scheduler(self, num_training_steps: int, optimizer: Any = None) -> Any:
+        """The Trainer's scheduler. Under the live clock, it follows the fastest worker, whose last step ends the training."""
+        scheduler = super().create_scheduler(num_training_steps, optimizer)
+        if isinstance(self.optimizer, PreparedOptimizer) and (live := self.optimizer.training.live) is not None:
+            live.end_with_fastest(num_training_steps)
+            self.lr_scheduler = scheduler = self.optimizer.training.follow_fastest(scheduler)
+        return scheduler
+
     def train(self, *args: Any, **kwargs: Any) -> Any:
         """Train, and end with the averaged model."""
         result = super().train(*args, **kwargs)

@@ -1,13 +1,16 @@
 """The result of `wrap(…, clock="live")`: a torch optimizer whose model neighbours average with theirs at any time."""
 
 import contextlib
+import logging
+import math
 import os
 import time
 from collections.abc import Callable, Iterable, Iterator
-from typing import Any
+from typing import Any, overload
 
 import torch
 from torch import Tensor, nn
+from torch.optim.lr_scheduler import LRScheduler
 
 from gossip.algorithm import Algorithm
 from gossip.checkpoint.lazy import mapped
@@ -24,9 +27,13 @@ from gossip.step_size.search import prepare
 from gossip.wrapping.base import RunFacts, WrappedOptimizer
 from gossip.wrapping.following import follow
 from gossip.wrapping.gradient import LoopGradient
+from gossip.wrapping.progress import Batch, FollowingScheduler, LateSteps, repeat_batches
 from gossip.wrapping.worker import WrappedWorker
 from gossip.wrapping.writes import Write
 from graphs import Schedule, complete
+from graphs.numbers import whole
+
+log = logging.getLogger("gossip")
 
 
 class LiveOptimizer(WrappedOptimizer):
@@ -37,9 +44,12 @@ class LiveOptimizer(WrappedOptimizer):
 
     .. math:: x_i ← x_i − η g_i(z_i), \\quad z_i ← x_i
 
-    Workers may take different numbers of steps; `total` is their sum. Call `finish` on every rank at the end: it answers the
-    others until all have finished, and then all have the same model. Otherwise `gossip.disconnect` calls it. If a process ends
-    before that, for example by an exception, its neighbours continue without it.
+    Workers take different numbers of steps, so the run's progress is their mean, `mean_steps`. Loop over `until`, and pass a
+    scheduler through `follow`. With a fixed number of steps each, the slowest worker would train on alone and decide the model.
+
+    Call `finish` on every rank at the end: it answers the others until all have finished, and then all have the same model.
+    Otherwise `gossip.disconnect` calls it. If a process ends before that, for example by an exception, its neighbours continue
+    without it.
 
     Args:
         optimizer: the user's; its learning rates can still be changed.
@@ -65,11 +75,13 @@ class LiveOptimizer(WrappedOptimizer):
     >>> model = nn.Linear(2, 1)
     >>> optimizer, mixing = torch.optim.SGD(model.parameters(), lr=0.1), graphs.complete(1)
     >>> optimizer = gossip.wrap(optimizer, gossip.DPSGD(), mixing, clock="live", transport=transport)
-    >>> while optimizer.total < 50:                     # steps of all workers together
+    >>> scheduler = optimizer.follow(torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, 50))
+    >>> for _ in optimizer.until(50):                   # the mean of all workers' steps
     ...     optimizer.zero_grad()
     ...     loss = nn.functional.mse_loss(model(torch.ones(4, 2)), torch.zeros(4, 1))
     ...     loss.backward()
     ...     optimizer.step()
+    ...     scheduler.step()
     >>> optimizer.finish()["steps"], bool(loss < 1e-6)
     (50, True)
     >>> gossip.disconnect()
@@ -121,6 +133,8 @@ class LiveOptimizer(WrappedOptimizer):
             nonfinite=nonfinite,
             integrity=integrity,
         )
+        self._late = LateSteps(self.live.step_counts)
+        self._last_step = math.inf  # see end_with_fastest
         with self.live.hold() as x:
             self.z = x.clone()
         row.show(self.z)
@@ -141,6 +155,45 @@ class LiveOptimizer(WrappedOptimizer):
         """Local steps of this worker."""
         return int(self.live.step_counts[self.live.rank])
 
+    @property
+    def mean_steps(self) -> int:
+        """The run's progress, `total` // n. If workers are absent, the others make up for them."""
+        return self.total // self._schedule.n
+
+    @property
+    def most_steps(self) -> int:
+        """Local steps of the fastest worker, as far as this one knows."""
+        return int(self.live.step_counts.max())
+
+    @overload
+    def until(self, steps: int) -> Iterator[int]: ...
+    @overload
+    def until(self, steps: int, batches: Iterable[Batch]) -> Iterator[Batch]: ...
+    def until(self, steps: int, batches: Iterable[Any] | None = None) -> Iterator[Any]:
+        """Iterate until `mean_steps` reaches `steps`, so that the loops of all workers end together.
+
+        Args:
+            steps: the length of the run, which counts from its start, also after a resume.
+            batches: a loader, whose batches are yielded epoch after epoch. Without it, `mean_steps` is yielded.
+        """
+        steps = whole("steps", steps, 0)
+        stream = None if batches is None else repeat_batches(batches)
+        while (done := self.mean_steps) < steps:
+            yield done if stream is None else next(stream)
+
+    def follow(self, scheduler: LRScheduler, every: int = 1) -> LRScheduler:
+        """A scheduler to use in place of this one. Its `step` sets the rate that the schedule has at `mean_steps`.
+
+        Args:
+            scheduler: one of `torch.optim.lr_scheduler` that begins with the run.
+            every: local steps in one step of the scheduler; `len(loader)` for one that counts epochs.
+        """
+        return FollowingScheduler(scheduler, lambda: self.mean_steps, every)
+
+    def end_with_fastest(self, steps: float) -> None:
+        """For a framework whose loop cannot use `until`: once any worker has so many steps, `step` applies no more gradients."""
+        self._last_step = steps
+
     @torch.no_grad()
     def step(self, closure: Callable[[], Any] | None = None) -> Any:  # type: ignore[override]
         """Step the row along the snapshot's gradient. Then begin an exchange, if one is due and a neighbour is free."""
@@ -154,7 +207,11 @@ class LiveOptimizer(WrappedOptimizer):
             self._member.before_step()
         with self.live.hold() as x:
             grad = LoopGradient(self.row.whole, self.live.algorithm, evaluated, getattr(self, "grad_scale", None), x)
-            self.live.step(None if self._overflow else grad, self.z, self.live.scale() if self.reweight else 1.0)
+            ended = self.most_steps >= self._last_step
+            scale = self.live.scale() if self.reweight else 1.0
+            self.live.step(None if self._overflow or ended else grad, self.z, scale)
+            if not ended:
+                self._late.note_step(self.live.step_counts)
         self.row.refresh()
         self.row.end_step()
         self._renew_buffers()
@@ -196,8 +253,21 @@ class LiveOptimizer(WrappedOptimizer):
         self.z.copy_(self.live.x)
         self.row.refresh()
         self._renew_buffers()
+        if not self._finished:
+            self._warn_if_late()
         self._finished = True
         return report
+
+    def _warn_if_late(self) -> None:
+        """Of the workers that went on long after another had ended, the first to get here warns."""
+        live = self.live
+        if warning := self._late.warning(self.worker, live.step_counts, live.progress.finished):
+            try:
+                first = live.store.add("late workers", 1) == 1
+            except (RuntimeError, OSError):  # the store has ended with its host, so each late worker warns
+                first = True
+            if first:
+                log.warning(warning)
 
     @contextlib.contextmanager
     def average_model(self, batches: Iterable[Any] | None = None) -> Iterator[None]:
@@ -276,6 +346,7 @@ class _LiveWorker(WrappedWorker[LiveOptimizer]):
 
     def use_clock(self, live: Live) -> None:
         self.optimizer.live = live
+        self.optimizer._late = LateSteps(live.step_counts)
 
     def abandon(self) -> None:
         BEFORE_DISCONNECT.pop(id(self.optimizer), None)

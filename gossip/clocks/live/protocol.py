@@ -101,9 +101,14 @@ class Progress:
         self.changed = True
 
     @property
+    def finished(self) -> Tensor:
+        """(n,) whether each worker has finished."""
+        return (self.states % STATUSES) == FINISHED
+
+    @property
     def all_finished(self) -> bool:
         """Whether all workers have finished."""
-        return bool(((self.states % STATUSES) == FINISHED).all())
+        return bool(self.finished.all())
 
     def unfinished(self, open: set[int]) -> list[int]:
         """The workers that have not finished, as far as is known, and that can be reached through the neighbours `open`."""

@@ -6,11 +6,16 @@ import torch
 import gossip
 import graphs
 from gossip.integrations.training import Training, extra
-from tests.gossip.integrations import callbacks
+from tests.gossip.integrations import callbacks, straggler
 from tests.gossip.integrations import reference as ref
 from tests.releases.checkpoints import frameworks
 
-NAMES = ["released", "accelerate/UpdatesTeacher/", *ref.CASES]  # the last ones set a precision for the process
+NAMES = [
+    "released",
+    "straggler",
+    "accelerate/UpdatesTeacher/",
+    *ref.CASES,
+]  # the last ones set a precision for the process
 
 
 def trained(case, folder, resume):
@@ -73,6 +78,8 @@ def trained(case, folder, resume):
 def check(name, folder):
     if name == "released":
         frameworks.check("accelerate", folder)
+    elif name == "straggler":
+        straggler.check(straggler.in_accelerate, folder)
     elif name in callbacks.NAMES:
         callbacks.check(name, folder)
     else:

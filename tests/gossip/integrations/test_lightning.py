@@ -5,12 +5,13 @@ import torch
 
 import gossip
 import graphs
-from tests.gossip.integrations import callbacks
+from tests.gossip.integrations import callbacks, straggler
 from tests.gossip.integrations import reference as ref
 from tests.releases.checkpoints import frameworks
 
 NAMES = [
     "released",
+    "straggler",
     "lightning/CopiesAverage/",
     "lightning//EMAWeightAveraging",
     "lightning//BackboneFinetuning",
@@ -85,6 +86,8 @@ def fitted(case, folder, resume=None, two=False):
 def check(name, folder):
     if name == "released":
         frameworks.check("lightning", folder)
+    elif name == "straggler":
+        straggler.check(straggler.in_lightning, folder)
     elif name in callbacks.NAMES:
         callbacks.check(name, folder)
     else:

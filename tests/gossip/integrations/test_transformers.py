@@ -4,11 +4,11 @@ import pytest
 import torch
 
 import graphs
-from tests.gossip.integrations import callbacks
+from tests.gossip.integrations import callbacks, straggler
 from tests.gossip.integrations import reference as ref
 from tests.releases.checkpoints import frameworks
 
-NAMES = ["released", "trainer/CopiesAverage/", "dpsgd", "choco, overlap", "diloco", "lora", "bf16"]
+NAMES = ["released", "straggler", "trainer/CopiesAverage/", "dpsgd", "choco, overlap", "diloco", "lora", "bf16"]
 # The first label is never predicted, but the Trainer would count it.
 SAMPLES = [{"input_ids": t, "labels": torch.cat([torch.tensor([-100]), t[1:]])} for t in ref.TOKENS]
 
@@ -71,6 +71,8 @@ def trained(case, model, folder, resume=None, defaults=False, **more):
 def check(name, folder):
     if name == "released":
         frameworks.check("trainer", folder)
+    elif name == "straggler":
+        straggler.check(straggler.in_trainer, folder)
     elif name in callbacks.NAMES:
         callbacks.check(name, folder)
     else:

@@ -1,0 +1,202 @@
+"""A slow worker must not decide the model: a law for every algorithm under every clock without rounds.
+
+Four workers have f_i(x) = (x − b_i)²/2 with b = 4, 0, 0, 0, and worker 0 is four times slower. As the rate decays, the mean
+ends at Σ p_i b_i. The p_i are the workers' shares of all steps, or equal if the method corrects for that. A straggler that
+trains on alone takes the mean above 2.
+"""
+
+import dataclasses
+import logging
+import logging.handlers
+import math
+import time
+from functools import partial
+
+import pytest
+import torch
+from torch.optim.lr_scheduler import ChainedScheduler, CosineAnnealingLR, ExponentialLR, LambdaLR, ReduceLROnPlateau
+
+import gossip
+import graphs
+from experiments.runners.building import build
+from experiments.runners.trainer import train
+from gossip.wrapping.progress import FollowingScheduler, repeat_batches
+from tests.docs.tables_algorithms import ALGORITHMS, asynchronous, live, made
+from tests.support import launch, values
+from tests.support.configs import config
+from tests.support.variants import adaptive
+
+B, SECONDS = torch.tensor([4.0, 0.0, 0.0, 0.0]).double(), [4.0, 1.0, 1.0, 1.0]
+BY_SHARE, OPTIMUM = 4 / 13, 1.0
+STEPS, COST = 80, gossip.Cost(gossip.work.Constant(SECONDS))
+
+
+def decaying(lr):
+    return gossip.scheduled(partial(torch.optim.SGD, lr=lr), partial(CosineAnnealingLR, T_max=STEPS))
+
+
+def final_mean(algorithm, local_steps=1, **options):
+    algorithm, rounds = dataclasses.replace(algorithm, optimizer=decaying(0.15)), STEPS // local_steps
+    *_, last = gossip.simulate(
+        lambda x, workers, steps: x - B[workers, None],
+        algorithm,
+        graphs.ring(4),
+        rounds,
+        every=rounds,
+        local_steps=local_steps,
+        x0=torch.zeros(16).double(),
+        cost=COST,
+        clock=gossip.Asynchronous(**options),
+    )
+    return float(last.x.mean())
+
+
+@pytest.mark.parametrize("reweight", [False, True])
+@pytest.mark.parametrize("cls", [cls for cls in ALGORITHMS if asynchronous(made(cls))], ids=lambda cls: cls.__name__)
+def test_in_virtual_time_the_mean_ends_where_the_theory_says(cls, reweight):
+    algorithm = made(cls)
+    mean = final_mean(algorithm, reweight=reweight)
+    pushes = "column_stochastic" in algorithm.requires  # a worker that pushes rarely gathers weight in proportion
+    if reweight and not adaptive(algorithm) or pushes or (algorithm.exact and not algorithm.averages_gradients):
+        assert mean == pytest.approx(OPTIMUM, abs=0.2)
+    elif (
+        adaptive(algorithm) or cls is gossip.AdaGossip
+    ):  # normalised steps lead from the mean of the b_i towards their median
+        assert -0.05 < mean < OPTIMUM + 0.05
+    else:
+        assert mean == pytest.approx(BY_SHARE, abs=0.08)
+
+
+CLOCKS = {
+    "adapt first": {"adapt_first": True},
+    "no wait": {"wait": False},
+    "swarm": {"geometric": True, "wait": False, "local_steps": 2},
+    "paced": {"interval": 4.0, "phases": [[0, "synchronous"]]},
+    "adaptive": {"waiting": (0.2, 0.5)},
+    "hybrid": {"groups": [[0], [1, 2, 3]]},
+}
+
+
+@pytest.mark.parametrize("name", CLOCKS)
+def test_so_it_does_under_every_variant_of_the_clock(name):
+    assert final_mean(gossip.DPSGD(), **CLOCKS[name]) == pytest.approx(BY_SHARE, abs=0.08)
+    assert final_mean(gossip.DPSGD(), reweight=True, **CLOCKS[name]) == pytest.approx(OPTIMUM, abs=0.2)
+
+
+@pytest.mark.parametrize("cls", [gossip.DPSGD, gossip.AllReduce])
+def test_gradient_number_k_has_the_rate_of_step_k_over_n(cls):
+    """With gradients of 1, the mean moves by Σ_t η_t, whoever has computed them."""
+    factory = gossip.scheduled(partial(torch.optim.SGD, lr=1.0), partial(LambdaLR, lr_lambda=lambda t: 0.9**t))
+    clock, x = gossip.Asynchronous(), torch.zeros(4, 1).double()
+    run = clock.start(cls(factory), lambda x, *_: torch.ones_like(x), graphs.as_schedule(graphs.ring(4)), x, cost=COST)
+    run.advance(updates=40)
+    model = run.progress.state.s[0] if cls is gossip.AllReduce else run.models.mean()
+    assert float(model) == pytest.approx(-sum(0.9**t for t in range(10)), abs=1e-12)
+
+
+def test_the_scheduler_of_an_outer_optimizer_follows_the_rounds():
+    outer = gossip.scheduled(partial(torch.optim.SGD, lr=1.0), partial(ExponentialLR, gamma=0.5))
+    algorithm, schedule = gossip.NoLoCo(decaying(0.1), outer=outer), graphs.as_schedule(graphs.ring(4))
+    run = gossip.Asynchronous().start(algorithm, lambda x, *_: x, schedule, torch.ones(4, 1), local_steps=5)
+    run.advance(updates=3 * 4 * 5)
+    assert run.progress.state.outer[0].lr == 0.25
+    assert run.progress.state.opt.lr == pytest.approx(0.05 * (1 + math.cos(math.pi * 14 / STEPS)))
+
+
+def last_row(chosen):
+    rows = []
+    train(chosen, build(chosen), rows.append)
+    return rows[-1]
+
+
+def test_the_command_follows_the_run_and_reweights():
+    words = ["task=random_quadratic", "n=4", "algorithm=adpsgd", "cost=stragglers", "cost.work.factor=4", "rounds=200"]
+    words += ["scheduler=cosine", "optimizer.lr=0.05", "evaluate_every=200", "track=off"]
+    plain, reweighted = (
+        last_row(config(*words, f"clock.reweight={value}"))["eval/average/suboptimality"] for value in ("false", "true")
+    )
+    assert reweighted < plain / 10
+
+
+# -- in real time --------------------------------------------------------------------------------------------------------
+
+LIVE = [cls for cls in ALGORITHMS if live(made(cls))]
+
+
+def live_run(transport, due, algorithm, reweight=False, ordinary=False):
+    """One worker's loop. It is paced by the shared times `due` (n,), so that the load of the machine does not matter."""
+    rank, x = transport.rank, torch.nn.Parameter(torch.zeros(16).double())
+    optimizer = torch.optim.SGD([x], lr=0.15)
+    optimizer = gossip.wrap(optimizer, algorithm, graphs.ring(4), transport=transport, clock="live", reweight=reweight)
+    scheduler = CosineAnnealingLR(optimizer, STEPS)
+    scheduler = scheduler if ordinary else optimizer.follow(scheduler)
+    for _ in range(STEPS) if ordinary else optimizer.until(STEPS):
+        deadline = time.monotonic() + 60
+        while due[rank] > due.min() and time.monotonic() < deadline:
+            time.sleep(0.001)
+        x.grad = x.detach() - B[rank]
+        optimizer.step()
+        scheduler.step()
+        if optimizer.steps > 1 and due.min() > 4:  # all have stepped, and so they answer
+            with optimizer.live.lock:
+                assert optimizer.live.lock.wait_for(
+                    lambda: not any(e.pending for e in optimizer.live.edges.values()), 60
+                )
+        due[rank] += SECONDS[rank]
+    due[rank] = math.inf
+    optimizer.finish()
+    return float(x.detach().mean())
+
+
+def live_runs(rank, size, store, due):
+    transport, found = gossip.connect(rank, size, store), {}
+    logging.getLogger("gossip").addHandler(said := logging.handlers.BufferingHandler(1000))
+    cases = [(cls.__name__, made(cls), reweight, False) for cls in LIVE for reweight in (False, True)]
+    for times, (name, *case) in zip(due, [*cases, ("ordinary", gossip.DPSGD(), False, True)]):
+        mean = live_run(transport, times, *case)
+        found[name, case[1]] = mean, [r.getMessage() for r in said.buffer if "had ended its loop" in r.getMessage()]
+        said.flush()
+    gossip.disconnect()
+    return found
+
+
+def test_in_real_time_the_mean_ends_where_the_theory_says_or_the_loop_is_warned(tmp_path):
+    due = torch.tensor(SECONDS).repeat(2 * len(LIVE) + 1, 1).share_memory_()
+    workers = values(launch(live_runs, 4, tmp_path, due, timeout=400))
+    for cls in LIVE:
+        (plain, _), (reweighted, _) = (workers[0][cls.__name__, reweight] for reweight in (False, True))
+        if adaptive(made(cls)):
+            assert -0.05 < plain < reweighted < OPTIMUM + 0.05, cls
+        else:
+            assert plain == pytest.approx(BY_SHARE, abs=0.08), cls
+            assert reweighted == pytest.approx(OPTIMUM, abs=0.2), cls
+    warned = [(case, message) for found in workers for case, (_, said) in found.items() for message in said]
+    assert [case for case, _ in warned] == [("ordinary", False)]
+    assert warned[0][1].startswith("Worker 0 took")
+    assert "optimizer.until(steps, loader)" in warned[0][1]
+    assert workers[0]["ordinary", False][0] > 2  # which is why
+
+
+@pytest.mark.parametrize("chained", [False, True])
+def test_a_scheduler_that_follows_is_at_the_progress_however_often_it_steps(chained):
+    optimizer, progress = torch.optim.SGD([torch.zeros(1)], lr=1.0), [0]
+    cosine = CosineAnnealingLR(optimizer, 4)
+    scheduler = FollowingScheduler(ChainedScheduler([cosine]) if chained else cosine, lambda: progress[0], every=10)
+    rates = []
+    for progress[0] in (0, 9, 20, 20, 29, 40, 70):
+        scheduler.step()
+        rates += scheduler.get_last_lr()
+    assert rates == pytest.approx([1, 1, 0.5, 0.5, 0.5, 0, 0])
+    assert scheduler.optimizer is optimizer
+    with pytest.raises(TypeError, match="mean_steps"):
+        FollowingScheduler(ReduceLROnPlateau(optimizer), lambda: 0)
+
+
+def test_a_fast_worker_passes_over_its_loader_again_in_a_new_order():
+    sampler = torch.utils.data.DistributedSampler(range(20), 1, 0)
+    stream = repeat_batches(torch.utils.data.DataLoader(range(20), 20, sampler=sampler))
+    first, second = next(stream).tolist(), next(stream).tolist()
+    assert first != second
+    assert sorted(first) == sorted(second)
+    with pytest.raises(ValueError, match="no batch from its list_iterator in pass 2"):
+        list(repeat_batches(iter([1])))
