@@ -134,7 +134,8 @@ class Live:
         refuse(topology, rank, drop)
         self.algorithm, self.topology, self.rank, self.timeout = algorithm, topology, rank, timeout
         self.seed, self.drop, self.cut, self.restarts, self.returning = seed, drop, cut, restarts, returning
-        self.store, self.incidents, self._start = as_store(store), incidents, x.clone() if common_start else None
+        self.store, self.incidents = as_store(store, timeout), incidents
+        self._start = x.clone() if common_start else None
         self.progress, self.meter = Progress(topology, rank, restarts, returning), Meter(topology.n)
         self.step_counts = self.progress.steps
         self.lost: dict[int, str] = {}
