@@ -77,9 +77,11 @@ def by_formula(run: AsynchronousRun, updates: int, make=PLAIN, problem=PROBLEM) 
     def step(w):
         x[w].grad = problem.gradient(begun[w][None], torch.tensor([w]), steps[w])[0]
         optimizer, scheduler = optimizers[w]
-        optimizer.step()
         if scheduler is not None:
-            scheduler.step()
+            optimizer.param_groups[0]["lr"] = scheduler.base_lrs[0] * scheduler.gamma ** (
+                sum(steps) // N // scheduler.step_size
+            )
+        optimizer.step()
         steps[w] += 1
 
     for event in events_of(run, updates):
@@ -113,7 +115,7 @@ def test_a_run_is_its_formula_event_by_event(options, local_steps):
 ADAM = partial(torch.optim.Adam, lr=0.01)
 DECAYED = gossip.scheduled(
     sgd(momentum=0.5), partial(torch.optim.lr_scheduler.StepLR, step_size=5, gamma=0.5)
-)  # by each worker's own steps
+)  # by the workers' mean number of steps
 
 
 @pytest.mark.parametrize("make", [sgd(momentum=0.9, nesterov=True, weight_decay=0.01), ADAM, DECAYED])
