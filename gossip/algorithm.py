@@ -95,6 +95,8 @@ class Algorithm(ABC):
             clock then runs a parameter server.
         adapts_gamma: whether it scales `gamma` during the run, so that there is no stability limit to probe.
         adds_noise: whether it is a method of differential privacy, with the fields `clip` and `sigma` of `PrivateSGD`.
+        compression_is_optional: whether its `compressor` is an addition to a method that has none. Where the algorithm or the
+            clock refuses the run's compressor, the command then runs without it.
         personalizes: whether it keeps some parameters out of its messages, with the field `private` of `PrivateHeads`.
         exact: whether a constant learning rate reaches the exact optimum even if the workers' data differ.
         errors_vanish: whether compression errors vanish near a fixed point, because differences are compressed, not models.
@@ -128,6 +130,7 @@ class Algorithm(ABC):
     averages_gradients: ClassVar[bool] = False
     adapts_gamma: ClassVar[bool] = False
     adds_noise: ClassVar[bool] = False
+    compression_is_optional: ClassVar[bool] = False
     personalizes: ClassVar[bool] = False
     exact: ClassVar[bool] = False
     errors_vanish: ClassVar[bool] = True

@@ -125,6 +125,7 @@ class DiLoCo(Algorithm):
     beta: float = field(default=0.9, kw_only=True)
 
     requires = frozenset()
+    compression_is_optional = True
     lends = True
     averages_all = True
     exact = True

@@ -78,6 +78,7 @@ class NoLoCo(Algorithm):
     compressor: Compressor = field(default=Identity(), kw_only=True)
     gamma: float | str | None = field(default=None, kw_only=True)
 
+    compression_is_optional = True
     lends = True
     reads_gradient = False
     conserves_without_rounds = False
