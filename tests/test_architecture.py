@@ -50,6 +50,7 @@ ROOMS += (
     "membership",
     "support",
     "runs",
+    "preparation",
     "simulation",
     "wrapping",
     "planning",

@@ -27,7 +27,8 @@ def with_protocol(algorithm: Any, config: Mapping[str, Any], task: Task) -> goss
         algorithm = dataclasses.replace(algorithm, optimizer=gossip.scheduled(algorithm.optimizer, scheduler))
     compressor = getattr(algorithm, "compressor", None)
     if config["per_layer"] and not isinstance(compressor, gossip.PerLayer | gossip.Identity | None):
-        if isinstance(algorithm, gossip.DeMo) and (chunk := algorithm.chunk):
+        is_built_in = type(algorithm).__module__.startswith("gossip.")  # the names of a user's options mean nothing
+        if is_built_in and (chunk := config["algorithm"].get("chunk")):
             raise gossip.Incompatible(
                 f"per_layer=true with algorithm.chunk={chunk}. This algorithm compresses chunks, not layers. Use per_layer=false."
             )
