@@ -51,9 +51,9 @@ def read_progress(config: Mapping[str, Any], task: Task) -> Progress | None:
 
     # Earlier releases and the live clock have saved fewer of these counts.
     drawn = [float(stage.steps.mean()) * (stage.batch or (size or 0) / stage.n) for stage in ended]
-    samples = worked.get("samples", sum(drawn))
-    total = worked["epoch"] * size if "epoch" in worked and size else samples * n
     steps = float(np.mean(begin))
+    samples = worked.get("samples", sum(drawn) if len(stages) > 1 else steps * batch)
+    total = worked["epoch"] * size if "epoch" in worked and size else samples * n
     surplus = {"samples": samples - steps * batch}
     if size:
         surplus["epoch"] = (total - steps * batch * task.n) / size
@@ -95,7 +95,10 @@ def _find_former_batch(former: Mapping[str, Any], config: Mapping[str, Any], tas
     """The samples of a worker's step in the saved run; 0 for a full batch."""
     if (batch := _batch_option(former)) is None:
         return 0
-    own = int(batch_and_size(task)[0] or 0) // config.get("accumulate", 1)
+    present = int(batch_and_size(task)[0] or 0)
+    if (batch, former.get("accumulate", 1)) == (_batch_option(config), config.get("accumulate", 1)):
+        return present
+    own = present // config.get("accumulate", 1)
     follows_option = _batch_option(config) in (own, None)  # a user's task may have a batch size of its own
     return (batch if follows_option else own) * former.get("accumulate", 1)
 
@@ -106,7 +109,7 @@ def with_progress(task: Task, config: Mapping[str, Any]) -> Task:
     if progress is None or len(progress.stages) == 1:
         return task
     changed: Any = copy.copy(task)
-    changed.resumed_stages = progress.stages
+    changed.resumed_progress = progress
     if isinstance(getattr(task, "train", None), Stream):
         changed.train = changed.train.continued(progress.stages)
     elif supports(task, HasBatches) and isinstance(task.batches, Batches) and supports(task, HasPartition):
@@ -120,5 +123,11 @@ def with_progress(task: Task, config: Mapping[str, Any]) -> Task:
 
 def saved_stages(task: Task) -> dict[str, list[list[Any]]]:
     """What a checkpoint must hold of a task's stages; nothing if it has only one."""
-    stages = getattr(task, "resumed_stages", None)
-    return {"stages": [list(stage) for stage in stages]} if stages else {}
+    progress = getattr(task, "resumed_progress", None)
+    return {} if progress is None else {"stages": [list(stage) for stage in progress.stages]}
+
+
+def add_surplus(task: Task, work: Mapping[str, float]) -> dict[str, float]:
+    """Correct the axes that a task's steps would give at their present size, by what its former stages have done."""
+    progress = getattr(task, "resumed_progress", None)
+    return {axis: value + (0 if progress is None else progress.surplus.get(axis, 0)) for axis, value in work.items()}

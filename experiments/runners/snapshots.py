@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
+from experiments.data.progress import add_surplus
 from experiments.record import metrics
 from experiments.record.workers import Evaluation
 from experiments.runners.rows import Moment, evaluate_row_in_turn
@@ -144,7 +145,7 @@ def evaluate_snapshots(config: Mapping[str, Any], setup: Setup, round: int, snap
         bits=bits / count,
         seconds=sum(each.seconds for each in measures) / count,
         simulated=None,
-        worked={"steps": steps} | metrics.work(setup.task, steps, config["n"]),
+        worked={"steps": steps} | add_surplus(setup.task, metrics.work(setup.task, steps, config["n"])),
         traffic=(sum(each.messages for each in measures), bits),
         last=round >= config["rounds"],
     )

@@ -212,7 +212,7 @@ class Denominators(TorchFunctionMode):
     def _inherit(self, args: Any) -> _Denominator | None:
         """The denominator of the highest rank among the tensors in these arguments."""
         known = [self._noted[t] for t in tensors(args) if t in self._noted]
-        return max(known, key=lambda found: found.rank, default=None)
+        return max(known, key=lambda found: found.rank) if known else None
 
     def _unclamp(self, divisor: Any) -> Any:
         return abs(self._unclamped.get(divisor, divisor) if isinstance(divisor, Tensor) else divisor)

@@ -31,7 +31,7 @@ def hidden_matrices(model: nn.Module) -> frozenset[str]:
 
 
 def _find_output_layers(model: nn.Module, embeddings: list[nn.Embedding | nn.EmbeddingBag]) -> list[nn.Module]:
-    if hasattr(model, "get_output_embeddings") and (stated := model.get_output_embeddings()) is not None:
+    if (stated := getattr(model, "get_output_embeddings", lambda: None)()) is not None:
         return [stated]
     layers = {name: module for name, module in model.named_modules() if _is_layer(module)}
     tables = {id(p) for embedding in embeddings for p in embedding.parameters()}

@@ -94,6 +94,13 @@ def test_workers_of_the_asynchronous_clock_go_on_in_their_own_orders(run, drawn)
     assert len(set(drawn)) >= before + 32 - 2 * 2  # a gradient that was in flight is computed again
 
 
+@pytest.mark.slow
+def test_real_workers_under_the_live_clock_end_at_the_asked_tokens(run):
+    live = "clock=live launch=workers clock.pace=0.02"
+    run(f"{live} batch=2 tokens=128")
+    assert 512 <= run(f"{live} batch=8 tokens=512")["tokens"] < 512 + 64  # the tokens of one round
+
+
 @pytest.mark.parametrize("missing", [(), ("tokens",), ("worked", "run")])
 def test_the_checkpoints_of_releases_need_no_further_fields(run, drawn, tmp_path, missing):
     run("tokens=256")
