@@ -1,7 +1,7 @@
 """Finds out how the losses of the parts of a batch add up to that of the whole, without running the model on the whole.
 
 Each `Rule` predicts the gradient of two neighbouring pieces of a batch from their own. A check compares that with the gradient of
-both together, which are no more samples than a part has (but at least two).
+both together, for which the model never sees more samples than a part has (or two).
 
 - If the loss is a function of outputs and targets, only the loss is differentiated, at the outputs of one forward pass. So
   dropout and BatchNorm play no role. If no rule fits, the loss gets the joined outputs of all parts, which is exact for any loss.
