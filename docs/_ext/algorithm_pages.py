@@ -1,13 +1,13 @@
-"""A page for each algorithm: its docstring, its paper, and what it accepts, which is found by trying."""
+"""A page for each algorithm: its docstring, its paper, how to use it, and what it accepts, which is found by trying."""
 
 import re
+import textwrap
 from collections.abc import Iterator
 
-from omegaconf import OmegaConf
+import algorithm_usage as usage
 
 import gossip
 import graphs
-from experiments.train import CONF
 from tests.docs import tables_algorithms as facts
 
 N = facts.N
@@ -36,10 +36,9 @@ def pages() -> Iterator[tuple[str, str]]:
 def _page(cls: type[gossip.Algorithm]) -> str:
     name, does, paper = facts.words_of(cls)
     algorithm = facts.made(cls)
-    usage = {
+    summary = {
         "Paper": re.sub(r"\d{4}\.\d{5}", r"`\g<0> <https://arxiv.org/abs/\g<0>>`__", paper.strip("–")),
-        "Python": f"``gossip.{cls.__name__}``",
-        "Command": ", ".join(f"``{choice}``" for choice in _choices(cls)),
+        "Recipes": ", ".join(f"``recipe={recipe}``" for recipe in usage.find_recipes(cls)),
     }
     features = {
         "the synchronous (lockstep) clock": True,
@@ -56,7 +55,7 @@ def _page(cls: type[gossip.Algorithm]) -> str:
         "the same with the ``Natural`` compressor": compressed,
         "model-sized vectors besides the model and the optimizer state": facts.kept(algorithm),
     }
-    fields = "\n".join(f":{key}: {value}" for key, value in usage.items() if value)
+    fields = "\n".join(f":{key}: {value}" for key, value in summary.items() if value)
     return f"""{name}
 {"=" * len(name)}
 
@@ -64,6 +63,21 @@ def _page(cls: type[gossip.Algorithm]) -> str:
 
 {fields}
 
+Train with it
+-------------
+
+With the command:
+
+.. code-block:: bash
+
+   {usage.write_command(cls)}
+
+In your own loop, which you save as ``train.py`` and start with torchrun:
+
+.. code-block:: python
+   :emphasize-lines: 7, 8, 10
+
+{textwrap.indent(usage.write_script(cls), "   ")}
 Update rule and options
 -----------------------
 
@@ -99,18 +113,6 @@ def _graphs(algorithm: gossip.Algorithm) -> str:
         return "It runs only on its own schedule, which is named above."
     rule = "" if needs == "–" else f"The mixing matrix must be {needs}. "
     return f"{rule}The graph must be connected.\n\n{_table('It accepts', accepted)}"
-
-
-def _choices(cls: type) -> list[str]:
-    """The choices of the command that select the class."""
-    files = sorted((CONF / "algorithm").glob("*.yaml"))
-    names = [f.stem for f in files if OmegaConf.load(f).get("_target_", "").rpartition(".")[2] == cls.__name__]
-    recipes = [
-        file.stem
-        for file in sorted((CONF / "recipe").glob("*.yaml"))
-        if any({"override /algorithm": name} in OmegaConf.load(file).get("defaults", []) for name in names)
-    ]
-    return [f"algorithm={name}" for name in names] + [f"recipe={name}" for name in recipes]
 
 
 def _table(head: str, rows: dict) -> str:

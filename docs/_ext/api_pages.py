@@ -106,9 +106,7 @@ def pages() -> Iterator[tuple[str, str]]:
             yield f"api/{tree[-1]}", "\n".join([_heading(topic.title, "="), table, *map(_entry, names)])
         summary += [_heading(topic.title, "-"), table]
     hidden = ".. toctree::\n   :hidden:\n\n" + "".join(f"   {name}\n" for name in tree)
-    start = (
-        "`gossip` has the optimizers and the simulator, `graphs` the graphs, and `experiments` the tools for studies.\n"
-    )
+    start = "`gossip` has the optimizers and the simulator, `graphs` the graphs, and `experiments` the tools for experiments.\n"
     yield "api/index", "\n".join([_heading("Python API", "="), start, *summary, hidden])
 
 

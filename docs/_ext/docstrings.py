@@ -2,6 +2,7 @@
 
 import re
 
+import pasted_doctests
 from docutils import nodes
 from sphinx.application import Sphinx
 
@@ -49,7 +50,8 @@ def typeset_indices(app: Sphinx, tree: nodes.document) -> None:
 
 
 def setup(app: Sphinx) -> None:
-    """Run before Napoleon, which adds markup of its own."""
+    """Adapt the markup before Napoleon adds its own, and replace the doctests after that."""
     app.connect("autodoc-process-docstring", adapt, priority=400)
+    app.connect("autodoc-process-docstring", pasted_doctests.replace_doctests, priority=600)
     app.connect("doctree-read", typeset_indices)
     app.connect("autodoc-process-signature", shorten)

@@ -39,13 +39,15 @@ def test_the_api_has_every_exported_name_and_starts_with_the_entry_points():
 
 
 @pytest.mark.slow
-def test_every_algorithm_has_a_page_that_says_what_it_accepts():
+def test_every_algorithm_has_a_page_that_says_what_it_accepts(monkeypatch):
+    monkeypatch.syspath_prepend(DOCS / "_ext")
     pages = dict(runpy.run_path(DOCS / "_ext" / "algorithm_pages.py")["pages"]())
     assert len(pages) == len(gossip.algorithms.__all__)
     choco, sgp = pages["algorithms/choco"], pages["algorithms/sgp"]
     assert choco.startswith("CHOCO-SGD\n")
     assert "https://arxiv.org/abs/1902.00340" in choco
-    assert "``algorithm=choco``" in choco
+    assert "gossip-sgd train algorithm=choco compressor=block_sign" in choco
+    assert "gossip.Choco(compressor=gossip.Sign(bucket=256))" in choco
     assert "(one-peer exponential)\n     - no" in choco
     assert "(one-peer exponential)\n     - yes" in sgp
 

@@ -1,0 +1,106 @@
+"""What a user types to train with an algorithm: a script with `wrap`, and the command."""
+
+from typing import NamedTuple
+
+from omegaconf import OmegaConf
+
+import gossip
+from experiments.train import CONF
+
+PROCESSES = 4
+STEP = """
+    optimizer.zero_grad()
+    (model(inputs) - inputs[:, :1]).square().mean().backward()
+    optimizer.step()"""
+STEP_WITH_CLOSURE = """
+    def closure():  # the algorithm calls it again at other weights
+        optimizer.zero_grad()
+        loss = (model(inputs) - inputs[:, :1]).square().mean()
+        loss.backward()
+        return loss
+    optimizer.step(closure)"""
+
+
+class Setup(NamedTuple):
+    """What an algorithm needs besides its name.
+
+    Attributes:
+        arguments: of its class.
+        overrides: the same for the command, with the graph if that is not a ring.
+        graph: an expression in the number of workers, n.
+        local_steps: for methods that are meant for several.
+    """
+
+    arguments: str = ""
+    overrides: str = ""
+    graph: str = "graphs.ring(n)"
+    local_steps: int = 1
+
+
+SIGNS = Setup("compressor=gossip.Sign(bucket=256)", "compressor=block_sign")
+UNBIASED = Setup("compressor=gossip.Natural()", "compressor=natural")
+NOISE = Setup("clip=1.0, sigma=0.1", "algorithm.clip=1.0 algorithm.sigma=0.1")
+TREE = Setup(overrides="topology=relay_tree", graph="graphs.relay_tree(n)")
+LOCAL = Setup(local_steps=5)
+HYPERCUBE = "graphs.hypercube(n.bit_length() - 1)"
+SETUPS = {
+    **dict.fromkeys(("AdaGossip", "BEER", "CompressedPushSum", "DeepSqueeze", "EFDPSGD"), SIGNS),
+    **dict.fromkeys(("ECDPSGD", "LEAD"), UNBIASED),
+    **dict.fromkeys(("RelayGrad", "RelaySGD"), TREE),
+    **dict.fromkeys(("DiLoCo", "GASLoC", "KGT", "NoLoCo", "SlowMo", "SparseLoCo"), LOCAL),
+    "CECA": Setup(overrides="schedule=one_peer_ceca", graph="graphs.one_peer_ceca(n)"),
+    "Choco": Setup(SIGNS.arguments, f"{SIGNS.overrides} topology=hypercube", HYPERCUBE),
+    "CorrectedChoco": Setup(
+        "compressor=gossip.NearestRounding(bits=3)",
+        "compressor=nearest compressor.bits=3 topology=hypercube",
+        HYPERCUBE,
+    ),
+    "Decor": NOISE,
+    "MoniquaSGD": Setup("theta=2.0", "algorithm.theta=2.0"),
+    "PrivateSGD": Setup(f"{NOISE.arguments}, secret=True", f"{NOISE.overrides} algorithm.secret=true"),
+    "RobustGossip": Setup(overrides="topology=complete", graph="graphs.complete(n)"),
+}
+
+
+def write_script(cls: type[gossip.Algorithm]) -> str:
+    """A training script for `torchrun`."""
+    setup = SETUPS.get(cls.__name__, Setup())
+    local_steps = f", local_steps={setup.local_steps}" if setup.local_steps > 1 else ""
+    step = STEP_WITH_CLOSURE if cls.reevaluates else STEP
+    return f"""# torchrun --nproc-per-node {PROCESSES} train.py
+import torch, gossip, graphs
+
+transport = gossip.connect()
+n = transport.size
+model = torch.nn.Sequential(torch.nn.Linear(8, 8), torch.nn.Linear(8, 1))
+algorithm = gossip.{cls.__name__}({setup.arguments})
+graph = {setup.graph}
+sgd = torch.optim.SGD(model.parameters(), lr=0.02)
+optimizer = gossip.wrap(sgd, algorithm, graph{local_steps}, model=model, transport=transport)
+
+torch.manual_seed(transport.rank)
+for inputs in torch.randn(10, 32, 8):{step}
+
+gossip.disconnect()
+"""
+
+
+def write_command(cls: type[gossip.Algorithm]) -> str:
+    """The command that trains with the algorithm on the default task."""
+    setup = SETUPS.get(cls.__name__, Setup())
+    local_steps = f"local_steps={setup.local_steps}" if setup.local_steps > 1 else ""
+    words = ("gossip-sgd train", f"algorithm={find_configs(cls)[0]}", setup.overrides, local_steps)
+    return " ".join(filter(None, words))
+
+
+def find_configs(cls: type[gossip.Algorithm]) -> list[str]:
+    """The choices of `algorithm=` that select the class, the shortest first."""
+    files = sorted((CONF / "algorithm").glob("*.yaml"), key=lambda file: (len(file.stem), file.stem))
+    return [file.stem for file in files if OmegaConf.load(file).get("_target_", "").endswith(f".{cls.__name__}")]
+
+
+def find_recipes(cls: type[gossip.Algorithm]) -> list[str]:
+    """The choices of `recipe=` that select the class."""
+    choices = [{"override /algorithm": name} for name in find_configs(cls)]
+    files = sorted((CONF / "recipe").glob("*.yaml"))
+    return [file.stem for file in files if any(item in choices for item in OmegaConf.load(file).get("defaults", []))]
