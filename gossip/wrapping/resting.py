@@ -126,17 +126,20 @@ class ModelRounds(Rounds):
     def _holding_anchors(self) -> Iterator[None]:
         """Undo the exchange for frozen parameters that no worker has moved away from the common anchors."""
         algorithm, everything, frozen = self.algorithm, self._everything(), self._frozen()
-        still = self._at_anchors(frozen)
-        votes = self._start_union(everything - frozen, everything - still, everything if self.moved_anchors else set())
-        saved = self._save(("x", *algorithm.anchors), still)
+        own_moved = everything - self._at_anchors(frozen)
+        votes = self._start_union(everything - frozen, own_moved, everything if self.moved_anchors else set())
+        # A worker without frozen parameters knows the result for them, and lets the votes travel beside its messages.
+        frozen_everywhere = everything - votes()[0] if frozen else set()
+        held = everything - votes()[1] if frozen else set()
+        self._clear_momenta(frozen_everywhere)
+        saved = self._save(("x", *algorithm.anchors), held)
         yield
-        trainable, moved, differing = votes()
-        self.moved_anchors, self.anchors_may_differ = False, bool(differing)
-        self._restore(saved, everything - moved)
+        self.moved_anchors, self.anchors_may_differ = False, bool(votes()[2])
+        self._restore(saved, held)
         self._cleared = set()
-        self._clear_momenta(everything - trainable)
-        if everything - moved and (unsent := algorithm.unsent(self.state)) is not None:
-            for columns in self._spans(everything - moved):
+        self._clear_momenta(frozen_everywhere)
+        if held and (unsent := algorithm.unsent(self.state)) is not None:
+            for columns in self._spans(held):
                 unsent[:, columns].zero_()
 
     @contextlib.contextmanager
@@ -169,7 +172,7 @@ class ModelRounds(Rounds):
             return lambda: list(sets)
         flags = [[i in members for i in range(len(self.row.params))] for members in sets]
         counts = torch.tensor(flags, dtype=torch.int32, device=CPU)
-        if by == "ring" or self.in_flight:
+        if by not in ("doubling", "direct") or self.in_flight:
             wait = transport.sum_later(counts, "compare the frozen and unused parameters", self.net.round)
         else:  # the user has chosen fewer steps than the ring takes, and these cannot run beside other messages
             start_sum(transport, counts, by, self.net.round)()

@@ -220,7 +220,9 @@ def test_agreed_frozen_parameters_stay_and_so_do_all_after_a_restart_with_a_lear
 def test_a_common_model_stays_equal(size, name):
     first, *others = run(disagree, size, name, kind=torch.optim.AdamW)
     assert all(torch.equal(other["common"], first["common"]) for other in others)
-    assert movement(first["frozen"]) == 0 or "message_dtype" in name or "fragments" in name
+    if "fragments" not in name:  # else the workers never agree on all of it
+        # What a rounded message has left out of the last round is still to come.
+        assert movement(first["frozen"]) <= (1e-3 if "message_dtype" in name else 0)
     if not VARIANTS[name].steps_locally:
         assert movement(first["unused"]) == movement(first["all overflow"]) == 0
 
@@ -236,3 +238,17 @@ def test_a_parameter_that_one_rank_thaws_reaches_the_others(name):
 def test_a_run_with_a_frozen_parameter_resumes_exactly(name, overlap):
     ranks = wrapped_in_threads(2, lambda transport: resume_frozen(name, transport, overlap))
     assert all(torch.equal(found, expected) for found, expected in ranks)
+
+
+@pytest.mark.parametrize("name", [name for name, algorithm in VARIANTS.items() if "outer" in fields(algorithm)])
+def test_a_state_from_just_after_a_restart_resumes_exactly(name):
+    def resume(loop):
+        loop.train(3)
+        gossip.average_(loop.optimizer)
+        saved, data = loop.optimizer.state_dict(), loop.data.get_state()
+        expected = loop.train(2)
+        loop.optimizer.load_state_dict(saved)
+        loop.data.set_state(data)
+        return loop.train(2), expected
+
+    assert all(torch.equal(found, expected) for found, expected in run(resume, 2, name))
