@@ -20,6 +20,31 @@ METHODS = {"D-PSGD": gossip.DPSGD()} | {
     f"CHOCO, {name}": gossip.Choco(compressor=compressor, gamma=0.1) for name, compressor in COMPRESSORS.items()
 }
 
+# name → (algorithm, local steps); the second step of each is counted
+AVERAGES = {
+    "AllReduce": (gossip.AllReduce(), 1),
+    "AllReduce by doubling": (gossip.AllReduce(by="doubling"), 1),
+    "PowerSGD": (gossip.PowerSGD(), 1),
+    "2-bit DiLoCo": (gossip.DiLoCo(compressor=gossip.NearestRounding()), 1),
+    "DiLoCo, local step": (gossip.DiLoCo(), 500),
+}
+
+
+def count_waits(rank: int, size: int, store: str, kind: str) -> dict[str, int]:
+    """How often the host waits in a step of each method that averages over all workers."""
+    transport, found = gossip.connect(rank, size, store, "nccl"), {}
+    for name, (algorithm, local_steps) in AVERAGES.items():
+        x = torch.nn.Parameter(torch.zeros(512, 512, device=kind))
+        sgd = torch.optim.SGD([x], lr=0.1)
+        optimizer = gossip.wrap(sgd, algorithm, graphs.complete(size), transport=transport, local_steps=local_steps)
+        x.grad = torch.randn(x.shape, generator=torch.Generator().manual_seed(rank)).to(kind)
+        optimizer.step()
+        with emulator.counting() as counts:
+            optimizer.step()
+        found[name] = counts["waits"] + counts["transfers"]
+    gossip.disconnect()
+    return found
+
 
 def count_steps(rank: int, size: int, store: str, kind: str, backend: str, d: int) -> dict[str, dict[str, int]]:
     """The emulator's counts for the second step of each method, and the bytes of the payloads that it has `received`."""
@@ -54,3 +79,7 @@ def rows() -> Iterator[Row]:
         detail = f"{counts['uploaded'] / 1e6:.2f} MB, {counts['kernels']} kernels, {counts['waits']} host waits"
         ratio = counts["uploaded"] / counts["received"]
         yield at_most(f"{name}, 11 M parameters, gloo: uploads", "received payloads", ratio, 1.1, detail)
+    with tempfile.TemporaryDirectory() as folder:
+        waits = values(launch_on_accelerator(count_waits, 8, Path(folder), devices=8))[0]
+    detail = ", ".join(f"{name}: {count}" for name, count in waits.items())
+    yield at_most("DiLoCo, 8 ranks, NCCL: host waits", "a local step", waits["DiLoCo, local step"], 0, detail)
