@@ -30,6 +30,7 @@ def main() -> None:
     model = torch.nn.Sequential(torch.nn.Linear(64, 128), torch.nn.ReLU(), torch.nn.Linear(128, 10))
     sgd = torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9)
 
+    os.environ.setdefault("TORCH_GLOO_LAZY_INIT", "1")  # fewer sockets, as this loop sends no messages of its own
     gossip.connect(worker, args.workers, args.store, elastic=True)
     try:
         optimizer = gossip.wrap(

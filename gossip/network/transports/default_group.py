@@ -17,7 +17,8 @@ import torch.distributed as dist
 
 from gossip.network.transports.addresses import interfaces
 from gossip.network.transports.deadlines import Call
-from gossip.network.transports.links import TimeOut, connects_lazily, lacks_files, use_pair_first
+from gossip.network.transports.gloo import TimeOut, connects_lazily, use_pair_first
+from gossip.network.transports.links import lacks_files
 from gossip.network.transports.meeting import gather_in_store
 from gossip.network.transports.store import PAUSE
 from gossip.network.waits import pause

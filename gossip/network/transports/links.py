@@ -4,6 +4,8 @@ gloo can connect a pair on its first use. But that use blocks until the peer mak
 died, and it needs the store. So each process has a *door*: a port at which a thread answers. To connect, a process tells the
 peer's door its gloo address and gets the peer's. Then a thread at each end makes the first use. Neither depends on what the
 peer's program is doing, so no order of first contacts can deadlock. A dead peer's door refuses at once.
+
+What this assumes about gloo is listed in `gloo.py`.
 """
 
 from __future__ import annotations
@@ -27,13 +29,20 @@ import torch
 import torch.distributed as dist
 
 from gossip.network.transports.addresses import interfaces
+from gossip.network.transports.gloo import (
+    UNUSED_TAG,
+    TimeOut,
+    address_keys,
+    connects_lazily,
+    make_group,
+    published_addresses,
+    use_pair_first,
+)
 from gossip.network.transports.sockets import Sockets, descriptors, packed
 from gossip.network.transports.waiter import each_completed
 
 EXCHANGES, COLLECTIVES = range(2)  # the channels: one gloo group each
 DOOR_BYTES = 96  # of a door's description
-_FIRST_USE = (1 << 31) - 1  # this tag and the few below it belong to no message
-_UNUSED = _FIRST_USE - 64
 _GREETING = struct.Struct("!16sBI")  # the name of the transport, the channel, the sender's rank
 _LENGTH = struct.Struct("!H")
 _SLICE = 0.2  # seconds after which a wait at a door looks whether the links were closed
@@ -61,10 +70,11 @@ class Channel:
         self._collectives: list[Any] = []  # of gloo, which may be running
         self._time_out = TimeOut()
         ranks = [rank] if lazy else range(size)
-        self.records = self._store.multi_get([f"{i}/{q}" for q in ranks for i in self._interfaces])
+        self.records = published_addresses(self._store, ranks)
         for record in self.records:
             self.sockets.add(record)
         self.sockets.close_on_exec()
+        self._sees_sockets = lazy or self.sockets.listens()
 
     def join(self, peer: int, records: list[bytes]) -> Future:
         """Connect to a peer that has these gloo addresses, and is about to do the same. A second call joins the first."""
@@ -73,9 +83,9 @@ class Channel:
                 if self._hung_up:
                     raise ConnectionError("connection closed")
                 self._connecting += 1
-                for i, record in enumerate(records):
-                    self.sockets.add(record)
-                    self._store.set(f"{i}/{peer}", record)  # type: ignore[arg-type]
+                for key, record in zip(address_keys([peer]), records):
+                    self.sockets.add(record)  # before the connection exists, so that no fork can miss it
+                    self._store.set(key, record)  # type: ignore[arg-type]
                 self._joins[peer] = Future()
                 # not in the caller's thread, which must notice if the peer dies now
                 _start(self._use_first, "gossip connects", [self.group], peer, self._joins[peer])
@@ -89,6 +99,8 @@ class Channel:
             self.connected.add(peer)
         except (AttributeError, RuntimeError) as error:  # the first, if the channel was closed before
             failure = str(error)
+        # Count down first and look at `_hung_up` then. `_end` sets that flag and reads the count under the same lock, so at
+        # least one of the two lets the group time out, and neither does while a pair still connects.
         with self._lock:
             self._connecting -= 1
         if self._hung_up:
@@ -98,9 +110,9 @@ class Channel:
 
     @property
     def broken(self) -> bool:
-        """Whether a connection has ended. gloo closes its socket then."""
+        """Whether a connection has ended. gloo closes its socket then. False if the sockets cannot be recognised."""
         expected = len(self.connected) * len(self._interfaces)
-        return bool(descriptors()) and self.sockets.connections() < expected
+        return self._sees_sockets and self.sockets.connections() < expected
 
     def each_completed(self, works: Sequence[Any], peers: Sequence[Collection[int]], timeout: float) -> Iterator[None]:
         """Yield once for each operation when it is complete, or raise a RuntimeError. `peers`: those that each one needs."""
@@ -123,7 +135,7 @@ class Channel:
             return "connection closed"
         try:
             for peer in peers if self.broken else ():  # gloo refuses any operation on a pair that it has closed
-                group.recv([torch.empty(1, device="cpu")], peer, _UNUSED)
+                group.recv([torch.empty(1, device="cpu")], peer, UNUSED_TAG)
         except RuntimeError as error:
             return str(error)
         return ""
@@ -207,6 +219,7 @@ class Links:
         deadline = time.monotonic() + self.timeout
         try:
             with socket.create_connection(self._door_of(peer), self.connecting) as line:
+                # The peer sends its addresses before it joins, as its first use blocks until this side has them and joins too.
                 line.sendall(_GREETING.pack(self._name, channel, self.rank) + _framed(own.records))
                 joined = own.join(peer, self._read_records(line, len(own.records), deadline))
                 self._read(line, 1, deadline)  # which the peer sends once it is connected
@@ -263,13 +276,6 @@ class Links:
         return data
 
 
-def use_pair_first(group: Any, peer: int, interfaces: int) -> None:
-    """Connect a pair of a lazy group, by a message each way. It blocks until the peer does the same."""
-    for tag in range(_FIRST_USE, _FIRST_USE - interfaces, -1):  # gloo chooses the interface by the tag
-        for work in [post([torch.zeros(1, device="cpu")], peer, tag) for post in (group.recv, group.send)]:
-            work.wait()
-
-
 def _answer_all(server: socket.socket, reference: weakref.ref[Links]) -> None:
     """The thread of a door. It holds no group, and answers each caller in another thread, as one may be stopped."""
     with server:
@@ -298,49 +304,6 @@ def _framed(records: list[bytes]) -> bytes:
 
 def _start(target: Callable[..., None], name: str, *args: Any) -> None:
     threading.Thread(target=target, args=args, name=name, daemon=True).start()
-
-
-def make_group(store: Any, rank: int, size: int, timeout: float, lazy: bool) -> Any:
-    """A gloo group that torch does not register, so the names and numbers of the user's groups stay as they are."""
-    gloo: Any = dist.ProcessGroupGloo
-    options = gloo._Options()
-    options._devices = [
-        gloo.create_device(interface=name, lazy_init=lazy) if name else gloo.create_default_device(lazy_init=lazy)
-        for name in interfaces()
-    ]
-    options._timeout, options._threads = datetime.timedelta(seconds=timeout), 2 * len(options._devices)
-    return gloo(store, rank, size, options)
-
-
-@functools.cache
-def connects_lazily() -> bool:
-    """Whether gloo can connect pairs on their first use. On macOS and Windows, and with TLS, it connects all at the start."""
-    if not hasattr(dist, "HashStore"):  # torch has none on Windows
-        return False
-    try:
-        trial = Channel(None, 0, 1, 1.0, lazy=True)
-        trial.sockets.listener()
-    except RuntimeError:
-        return False
-    return True
-
-
-class TimeOut:
-    """Lets a wait time out, after which gloo closes a group's connections. A pair that still connects would end the process.
-
-    To end the sockets is not enough. gloo leaves a message unread if its handle was dropped, as after a failed exchange, and a
-    lazy group with unread data blocks for ever when it is freed.
-    """
-
-    def __init__(self) -> None:  # it keeps all that it needs, for a call while the interpreter ends
-        self._buffer, self._tag = torch.empty(1, device="cpu"), _UNUSED
-        self._moment = datetime.timedelta(milliseconds=1)
-        self._owner, self._getpid, self._suppress = os.getpid(), os.getpid, contextlib.suppress(RuntimeError)
-
-    def __call__(self, group: Any, peers: Collection[int]) -> None:
-        for peer in peers if self._getpid() == self._owner else ():
-            with self._suppress:
-                group.recv([self._buffer], peer, self._tag).wait(self._moment)
 
 
 def lacks_files(more: int) -> bool:

@@ -52,6 +52,10 @@ class Sockets:
                 return each.family, each.getsockname()
         raise RuntimeError("gloo listens at no TCP port.")
 
+    def listens(self) -> bool:
+        """Whether one of the sockets listens."""
+        return any(_listens(each) and each in self for _, each in _tcp_sockets())
+
     def connections(self) -> int:
         """The number of open connections."""
         return sum(not _listens(each) and each in self for _, each in _tcp_sockets())

@@ -1,0 +1,107 @@
+"""All that the transports assume about gloo beyond torch's documented interface. `test_gloo.py` tests each assumption.
+
+`connects_lazily` tries the first three in each process. If one fails, all pairs connect at the start, as is torch's default.
+
+1. `ProcessGroupGloo._Options` takes devices with `lazy_init`, and such a group is made without its peers.
+2. A group sets its address for interface i under the key "i/rank" of its store, and reads those of its peers there.
+3. That value contains the `sockaddr` at which the group listens, by which `Sockets` recognises its connections.
+
+The others hold for both kinds of group, so connecting at the start would be no remedy:
+
+4. A pair has one connection for each interface, and consecutive tags use different ones.
+5. When a connection ends, gloo closes its socket and refuses further operations on the pair.
+6. A wait that times out closes all connections of its group at the interface of its tag.
+"""
+
+import contextlib
+import datetime
+import functools
+import os
+from collections.abc import Collection, Iterable
+from typing import Any
+
+import torch
+import torch.distributed as dist
+
+from gossip.network.transports.addresses import interfaces
+from gossip.network.transports.sockets import Sockets
+
+_FIRST_USE = (1 << 31) - 1  # this tag and the few below it belong to no message
+UNUSED_TAG = _FIRST_USE - 64
+
+
+def make_group(store: Any, rank: int, size: int, timeout: float, lazy: bool) -> Any:
+    """A gloo group that torch does not register, so the names and numbers of the user's groups stay as they are."""
+    gloo: Any = dist.ProcessGroupGloo
+    bound = datetime.timedelta(seconds=timeout)
+    try:
+        # Only devices of its own keep a group from following TORCH_GLOO_LAZY_INIT.
+        options = gloo._Options()
+        options._devices = [
+            gloo.create_device(interface=name, lazy_init=lazy) if name else gloo.create_default_device(lazy_init=lazy)
+            for name in interfaces()
+        ]
+        options._timeout, options._threads = bound, 2 * len(options._devices)
+    except (AttributeError, TypeError) as error:
+        if lazy:
+            raise RuntimeError(f"This torch has no options for a lazy gloo group: {error}") from error
+        return gloo(store, rank, size, bound)
+    return gloo(store, rank, size, options)
+
+
+def address_keys(ranks: Iterable[int]) -> list[str]:
+    """The keys under which these ranks of a group publish their addresses."""
+    return [f"{interface}/{rank}" for rank in ranks for interface in range(len(interfaces()))]
+
+
+def published_addresses(store: Any, ranks: Iterable[int]) -> list[bytes]:
+    """What these ranks of a group have set in its store; nothing if gloo has used other keys."""
+    keys = address_keys(ranks)
+    return store.multi_get(keys) if store.check(keys) else []
+
+
+@functools.cache
+def connects_lazily() -> bool:
+    """Whether gloo can connect pairs on their first use. On macOS and Windows, and with TLS, it connects all at the start.
+
+    The answer must be the same in all processes, so nothing here depends on time or on the network.
+    """
+    if not hasattr(dist, "HashStore"):  # torch has none on Windows
+        return False
+    store, sockets = dist.HashStore(), Sockets()
+    try:
+        group = make_group(store, 0, 2, 0.1, lazy=True)  # one that is not lazy would wait for rank 1 in vain
+        for record in published_addresses(store, [0]):
+            sockets.add(record)
+        sockets.listener()
+        del group  # which has listened until here
+    except RuntimeError:
+        return False
+    return True
+
+
+def use_pair_first(group: Any, peer: int, interfaces: int) -> None:
+    """Connect a pair of a lazy group, by a message each way. It blocks until the peer does the same."""
+    for tag in range(_FIRST_USE, _FIRST_USE - interfaces, -1):  # gloo chooses the interface by the tag
+        for work in [post([torch.zeros(1, device="cpu")], peer, tag) for post in (group.recv, group.send)]:
+            work.wait()
+
+
+class TimeOut:
+    """Lets a wait time out, after which gloo closes a group's connections. A pair that still connects would end the process.
+
+    To end the sockets is not enough. gloo leaves a message unread if its handle was dropped, as after a failed exchange, and a
+    lazy group with unread data blocks for ever when it is freed.
+    """
+
+    def __init__(self) -> None:  # it keeps all that it needs, for a call while the interpreter ends
+        self._buffer = torch.empty(1, device="cpu")
+        self._tags = [UNUSED_TAG - interface for interface in range(len(interfaces()))]
+        self._moment = datetime.timedelta(milliseconds=1)
+        self._owner, self._getpid, self._suppress = os.getpid(), os.getpid, contextlib.suppress(RuntimeError)
+
+    def __call__(self, group: Any, peers: Collection[int]) -> None:
+        for peer in peers if self._getpid() == self._owner else ():
+            for tag in self._tags:
+                with self._suppress:
+                    group.recv([self._buffer], peer, tag).wait(self._moment)

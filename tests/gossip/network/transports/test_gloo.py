@@ -1,0 +1,96 @@
+"""The assumptions that `gossip.network.transports.gloo` lists, in their order, with both ranks of a group in this process."""
+
+import sys
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+import torch
+import torch.distributed as dist
+
+import gossip
+import graphs
+from gossip.network.transports import gloo, sockets
+from gossip.network.transports.sockets import Sockets
+from tests.support import launch, until, values
+
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="gloo connects lazily on Linux only")
+
+
+@pytest.fixture(autouse=True)
+def two_interfaces(monkeypatch):
+    monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo,lo")
+
+
+def sockets_of(store, ranks):
+    found = Sockets()
+    for record in gloo.published_addresses(store, ranks):
+        found.add(record)
+    return found
+
+
+def connected_pair(lazy):
+    store = dist.HashStore()
+
+    def connect(rank):
+        group = gloo.make_group(store, rank, 2, 60, lazy)
+        gloo.use_pair_first(group, 1 - rank, 2)
+        return group
+
+    with ThreadPoolExecutor(2) as pool:
+        return list(pool.map(connect, (0, 1))), sockets_of(store, (0, 1))
+
+
+def test_a_lazy_group_is_made_alone_and_publishes_where_it_listens():
+    store = dist.HashStore()
+    group = gloo.make_group(store, 1, 3, 60, lazy=True)
+    assert sorted(store.list_keys()) == gloo.address_keys([1]) == ["0/1", "1/1"]
+    found = sockets_of(store, [1])
+    assert (found.listener()[1][0], found.connections(), group.size()) == ("127.0.0.1", 0, 3)
+    assert gloo.connects_lazily.__wrapped__()
+
+
+@pytest.mark.parametrize("lazy", [False, True])
+def test_a_pair_has_one_connection_for_each_interface_which_gloo_closes_when_it_ends(lazy):
+    groups, found = connected_pair(lazy)
+    assert found.connections() == 4  # both ends of two
+    found.shut_down()
+    until(lambda: found.connections() == 0)
+    with pytest.raises(RuntimeError, match="closed|reset"):
+        groups[0].recv([torch.empty(1)], 1, gloo.UNUSED_TAG)
+
+
+@pytest.mark.parametrize("lazy", [False, True])
+def test_a_wait_that_times_out_closes_the_connections(lazy):
+    groups, found = connected_pair(lazy)
+    gloo.TimeOut()(groups[0], [1])
+    until(lambda: found.connections() == 0)
+
+
+class WithoutOptions:
+    """torch's class without its private parts."""
+
+    def __new__(cls, *arguments, real=dist.ProcessGroupGloo):
+        return real(*arguments)
+
+
+def trains_with_another_gloo(rank, size, store, change):
+    if change == "keys":
+        gloo.address_keys = lambda ranks: [f"elsewhere/{other}" for other in ranks]
+    elif change == "format":
+        sockets.packed = lambda address: b"another format"
+    else:
+        dist.ProcessGroupGloo = WithoutOptions
+    transport = gossip.connect(rank, size, store, timeout=60)
+    x = torch.nn.Parameter(torch.zeros(1))
+    optimizer = gossip.wrap(torch.optim.SGD([x], lr=1.0), gossip.AllReduce(), graphs.complete(size))
+    x.grad = torch.full_like(x, 2.0 * rank)
+    optimizer.step()
+    result = gloo.connects_lazily(), transport.lost(), x.item()
+    transport.barrier()
+    gossip.disconnect()
+    return result
+
+
+@pytest.mark.parametrize("change", ["options", "keys", "format"])
+def test_if_an_assumption_fails_all_pairs_connect_at_the_start(change, tmp_path):
+    assert values(launch(trains_with_another_gloo, 2, tmp_path, change)) == [(False, False, -1.0)] * 2
