@@ -227,7 +227,8 @@ class Liveness:
                 try:
                     self._probe(self._watched)
                 except RuntimeError:  # the store is gone; whoever needs it reports that
-                    self._watched = []
+                    if not self.patient:  # an elastic run's store may come back
+                        self._watched = []
                 for rank in [r for r in self._connections if time.monotonic() - self._asked[r] > UNUSED]:
                     self._connections.pop(rank).close()
 

@@ -1,5 +1,6 @@
 """An elastic run under the live clock: workers meet only when the members change, each at its own next step."""
 
+import time
 from typing import Any, Protocol, cast
 
 from torch import Tensor
@@ -12,7 +13,7 @@ from gossip.membership.changes import Changes
 from gossip.membership.group import Status, View
 from gossip.membership.member import Member, Worker
 from gossip.membership.rendezvous import Incidents, hang_up
-from gossip.network.transports.transport import Transport
+from gossip.network.transports.transport import PeerError, Transport
 from gossip.state import tree
 from graphs import Schedule
 
@@ -55,10 +56,23 @@ class LiveMember(Member):
     def before_step(self) -> None:
         """Carry out a change, once all members have answered its request."""
         self.begin_step()
+        self._refuse_isolation()
         if (change := cast("Changes", self.changes).decided()) is not None:
             self.await_background_save()
             hang_up()  # releases members that wait in a collective
             self.apply(change, "paused")
+
+    def _refuse_isolation(self) -> None:
+        """Raise if this worker has lost all its neighbours and the store. Nothing else would stop it from training alone."""
+        presence, live = cast("Changes", self.changes).presence, self.live
+        silence = time.monotonic() - presence.last_answer
+        is_alone = bool(live.edges) and len(live.lost) == len(live.edges)
+        if is_alone and silence > presence.connection.timeout and not presence.connected:
+            self.close()
+            raise PeerError(
+                f"Worker {self.id} has lost all its neighbours, and the store has not answered for {silence:.0f} s. Its host "
+                "seems cut off. Check its network, and start this worker again."
+            )
 
     def finish(self, average: bool) -> None:
         """Answer the others and take part in changes until all have finished; then average the models exactly."""

@@ -36,6 +36,7 @@ class Presence:
         on_poll: called by the thread at this interval.
         attempt: of which this process is a member. The thread announces it again after a restart of the store.
         given_up: whether another attempt has replaced that.
+        last_answer: the `time.monotonic()` at which the store last took a heartbeat.
     """
 
     def __init__(self, connection: ElasticTransport) -> None:
@@ -46,6 +47,7 @@ class Presence:
         )  # a counter would begin again with the store
         self.attempt: Attempt | None = None
         self.given_up = False
+        self.last_answer = time.monotonic()
         self.interval = max(0.05, connection.size / POLLS_PER_SECOND)
         self.on_poll: Callable[[], None] = lambda: None
         self.ports = Liveness(self.store, self.ticket, address(), connection.size, patient=True)
@@ -108,6 +110,7 @@ class Presence:
                 if now - beaten >= min(BEAT, period) or not reached:
                     beaten = now
                     self.heartbeats.beat()
+                    self.last_answer = time.monotonic()
                     self.announce()
                     self._warn_of_refusal()
                 if now - sampled >= period:

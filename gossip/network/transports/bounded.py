@@ -23,7 +23,7 @@ class RequestQueue:
     """Makes the requests of one connection in turn, so a silent store holds up one thread and gets no backlog of requests."""
 
     def __init__(self) -> None:
-        self._lock = threading.Lock()
+        self._lock = threading.RLock()  # a signal handler may make a request, too
         self._latest: Call | None = None
 
     def make(self, request: Callable[[], T], limit: float) -> T:
@@ -188,7 +188,7 @@ def describe_store(store: Any) -> str:
     store = without_prefixes(store)
     if isinstance(store, dist.TCPStore):
         return f"The store at {store.host}:{store.port}"
-    return f"The store in {store.path}" if isinstance(store, dist.FileStore) else "The store"
+    return f"The store in {store.path}" if hasattr(store, "path") else "The store"
 
 
 def silence_error(name: str, limit: float) -> PeerError:

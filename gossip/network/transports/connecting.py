@@ -223,7 +223,9 @@ def _initialise(
     with lazy_groups() if few_files else contextlib.nullcontext(False) as lazy:
         # The group gets torch's own store: the user's program and NCCL's threads use it, too.
         initialise = partial(dist.init_process_group, backend, store=names, rank=own, world_size=count, timeout=bound)
-        if "gloo" in str(backend):  # it waits for the others' addresses, and then for their connections
+        if (
+            backend is None or "gloo" in backend.lower()
+        ):  # it waits for the others' addresses, and then for their connections
             call, limit = Call(initialise), 2 * timeout + MARGIN
             if not call.ends_within(limit):
                 raise RuntimeError(

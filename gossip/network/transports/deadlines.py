@@ -40,7 +40,14 @@ class Call(Generic[T]):
             inbox = _idle.pop()
         except IndexError:
             inbox = queue.SimpleQueue()
-            threading.Thread(target=_serve, args=(inbox,), name="gossip requests", daemon=True).start()
+            try:
+                threading.Thread(target=_serve, args=(inbox,), name="gossip requests", daemon=True).start()
+            except (
+                RuntimeError
+            ):  # Python 3.12 starts no thread after the main one has ended, as for a last background save
+                self._run()
+                self._ended.set()
+                return
         _running.add(self)
         inbox.put(self)
 

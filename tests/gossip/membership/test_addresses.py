@@ -94,6 +94,18 @@ def test_founders_that_reach_only_the_store_do_not_train_alone(hosts, tmp_path):
             assert founder["entered"] is None
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("method", ["ring", "live"])
+def test_a_worker_whose_host_is_cut_off_fails_and_the_others_go_on(method, hosts, tmp_path):
+    with Cluster(tmp_path, 3, hosts=hosts, method=method, timeout=8) as cluster:
+        cluster.found(0, 1, 2)
+        hosts.plug(2, False)
+        cut_off = cluster.workers.pop(2)
+        assert cut_off.wait() == 1
+        assert "PeerError" in cut_off["error"].splitlines()[-1]
+        cluster.finish()
+
+
 def examines(rank, size, store, hosts, interfaces):
     """As under a launcher whose master is host 0, which knows itself by loopback, and has two ranks."""
     hosts.enter(max(0, rank - 1), interfaces[rank])

@@ -79,6 +79,16 @@ def _saves(rank, n, folder, note, **connect):
         time.sleep(0.2)
 
 
+def test_saving_goes_on_while_the_store_is_frozen(tmp_path):
+    with Cluster(tmp_path, 2, _saves, timeout=12) as cluster:
+        cluster.found(0, 1)
+        cluster.server.signal(signal.SIGSTOP)
+        step = cluster.workers[0]["steps"] + 3
+        cluster.until(lambda: cluster.workers[0]["steps"] > step)
+        assert gossip.checkpoint.read(tmp_path / "run.pt")["workers"][0]["extra"]["step"] > step
+        assert "no answer" not in cluster.workers[1].log
+
+
 def test_a_checkpoint_is_loaded_only_when_all_workers_were_lost(tmp_path):
     with Cluster(tmp_path, 3, _saves, store=str(tmp_path / "store")) as cluster:
         cluster.found(0, 1)
@@ -122,10 +132,7 @@ def test_training_outlives_its_store(method, number, tmp_path):
 
 @pytest.mark.parametrize(
     "event",
-    [
-        slow_unless(event in (chaos_wrap.donor_dies, chaos_wrap.frozen_store), event)
-        for event in (*chaos_wrap.EVENTS, *chaos_wrap.LONG_EVENTS)
-    ],
+    [slow_unless(event is chaos_wrap.donor_dies, event) for event in (*chaos_wrap.EVENTS, *chaos_wrap.LONG_EVENTS)],
 )
 def test_a_fault_of_the_chaos_schedules(event):
     assert chaos_wrap.tried(chaos_wrap.Schedule("0 0", "overlap", 4, [0, 1, 3], [event])) == []

@@ -97,6 +97,9 @@ host = os.fork()
 rank = int(host != 0)
 if rank == 0:
     os.closerange(3, 1024)  # the pipe at whose end the test sees that rank 1 has exited
+else:
+    with open(sys.argv[2], "w") as file:
+        file.write(str(host))
 try:
     gossip.connect(rank, 2, store, timeout=4)
     x = torch.nn.Parameter(torch.zeros(3))
@@ -110,8 +113,6 @@ finally:
     if rank == 0:
         os._exit(1)
     print("timeouts", (time.monotonic() - began) / 4, flush=True)
-    with open(sys.argv[2], "w") as file:
-        file.write(str(host))
     gossip.disconnect()
 """
 
