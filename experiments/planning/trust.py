@@ -1,5 +1,6 @@
 """The options of a stored plan that may run code. A folder may come from anybody, so `check` takes them from its user only."""
 
+import ast
 import hashlib
 import json
 import re
@@ -11,7 +12,7 @@ from typing import Any
 from hydra.core.override_parser.overrides_parser import OverridesParser
 from hydra.errors import HydraException
 
-from experiments.config import schema
+from experiments.config import own_files, schema
 from experiments.planning.sources import NETWORKS
 from experiments.train import CONF
 from gossip.cache_folder import cache_folder, keep
@@ -71,19 +72,84 @@ def remember(options: Iterable[str]) -> None:
 
 
 def refuse_code(folder: Path, options: Sequence[str], confirmed: Sequence[str]) -> None:
-    """Raise ValueError if a plan's options may run code, unless the user has planned with them here, or repeats them."""
+    """Raise ValueError if a plan's options may run code, unless the user has planned with them here, or repeats them.
+
+    Plans from before 0.3.0 were not noted. So a plan also runs if all its code is in the user's own files, see `_is_own_file`.
+    """
     if strange := [word for word in confirmed if word not in options]:
         raise ValueError(
             f"{strange[0]} is no option of the plan in {folder}. check runs a plan as it stands, and options after the folder "
             "only confirm its own. Leave it out, or plan again with it."
         )
     words = with_code(options)
-    if not set(words) <= set(confirmed) and not _note(words).exists():
+    if not (set(words) <= set(confirmed) or _note(words).exists() or _names_own_files_only(words, folder)):
         raise ValueError(
             f"The plan in {folder} has options that may run code, and there is no record that you made it in this folder. "
             "Such options are taken from the command line only. "
             f"If you trust them, run: gossip-sgd plan check {shlex.join([str(folder), *words])}"
         )
+
+
+def _names_own_files_only(words: Sequence[str], folder: Path) -> bool:
+    """Whether all options that run code name something that a file of the user defines."""
+    for word in words:
+        if word == "task=python":
+            paths = [each for each in words if each.lstrip("+").startswith("task.path=")]
+            if not paths or not all(_defines(_value(each), {"train", "test"}, folder) for each in paths):
+                return False
+        elif _kind(word) == "code" and not _names_own_code(word, words, folder):
+            return False
+    return True
+
+
+def _names_own_code(word: str, words: Sequence[str], folder: Path) -> bool:
+    key = word.partition("=")[0]
+    if key == "task.path":
+        return "task=python" in words  # with which it is checked
+    file, _, name = _value(word).rpartition(":")
+    return key in (*own_files.LINKED, "task.model") and _defines(file, {name}, folder, assigned=False)
+
+
+def _value(word: str) -> str:
+    """The text that an option sets; empty if it is none, or has an interpolation."""
+    try:
+        value = OverridesParser.create().parse_override(word).value() if OPTION.fullmatch(word) else ""
+    except (HydraException, RecursionError):
+        return ""
+    return value if isinstance(value, str) else ""
+
+
+def _defines(path: str, names: set[str], folder: Path, assigned: bool = True) -> bool:
+    """Whether an own file defines these names, and does not only import them. It is not run.
+
+    Args:
+        assigned: whether an assignment counts, or only a class or a function.
+    """
+    try:
+        if not _is_own_file(Path(path), folder):
+            return False
+        body = ast.parse(Path(path).read_bytes()).body
+    except (OSError, SyntaxError, ValueError):
+        return False
+    found = {node.name for node in body if isinstance(node, ast.FunctionDef | ast.ClassDef)}
+    if assigned:
+        nodes = (node for statement in body for node in ast.walk(statement))
+        found |= {node.id for node in nodes if isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store)}
+    return names <= found
+
+
+def _is_own_file(path: Path, folder: Path) -> bool:
+    """Whether a Python file is in the working directory, and neither an installed one nor one that came with the plan.
+
+    What came with it is anything in its folder, or in the same entry of the working directory, as in an unpacked archive.
+    """
+    here, file, plan = Path.cwd().resolve(), path.resolve(), folder.resolve()
+    if path.suffix != ".py" or not file.is_file() or not file.is_relative_to(here) or file.is_relative_to(plan):
+        return False
+    parts = file.relative_to(here).parts
+    if any(part.startswith((".", "~")) or part == "site-packages" for part in parts):
+        return False
+    return not any(place.is_relative_to(here / parts[0]) for place in (plan, folder.absolute()))
 
 
 def _note(words: Sequence[str]) -> Path:

@@ -119,3 +119,38 @@ def test_ones_own_plan_is_checked_in_the_folder_where_it_was_made(runs, tmp_path
     received(tmp_path, "task.model=m.py:Other")
     assert command.main(["check", "."]) == 2
     assert len(runs) == 1
+
+
+OWN = MARKER + "train, test = None, None\ndef model(): ...\nclass Mine(X): ...\n"
+
+
+@pytest.mark.parametrize(
+    ("options", "taken"),
+    [
+        ("task=python task.path=mine.py", True),
+        ("task=python task.path='code/mine.py' task.model=mine.py:model algorithm=mine.py:Mine dtype=float64", True),
+        ("task=python task.path=download/plan/mine.py", False),
+        ("task=python task.path=download/mine.py", False),
+        ("task=python task.path=link.py", False),
+        ("task=python task.path=.venv/mine.py", False),
+        ("task=python task.path=../mine.py", False),
+        ("task=python task.path=mine.py ++task.path=download/plan/mine.py", False),
+        ("task=python task.path=script.py", False),
+        ("task=python task.path=mine.py task.model=os.abort", False),
+        ("task=python task.path=mine.py algorithm._target_=mine.Mine", False),
+        ("task.model=mine.py:Net", False),  # which it only imports
+        ("task.model=download/plan/mine.py:model", False),
+    ],
+)
+def test_a_plan_of_an_earlier_release_runs_the_user_s_own_files(options, taken, runs, tmp_path, monkeypatch):
+    work = tmp_path / "work"
+    for folder in ("..", ".", "code", ".venv", "download", "download/plan"):
+        (work / folder).resolve().mkdir(parents=True, exist_ok=True)
+        (work / folder / "mine.py").resolve().write_text(OWN)
+    (work / "script.py").write_text(MARKER)
+    (work / "link.py").symlink_to(work / "download/plan/mine.py")
+    monkeypatch.chdir(work)
+    received(work / "download/plan", *options.split())
+    assert command.main(["check", "download/plan"]) == (0 if taken else 2)
+    assert len(runs) == (2 if taken else 0)
+    assert taken or not (work / "ran").exists()
