@@ -8,7 +8,7 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-from experiments.config import command_line
+from experiments.config import command_line, former_defaults
 from experiments.config.options import config, replace_config_dir, separated
 
 USAGE = """gossip-sgd export CHECKPOINT... [out=model.pt] [task options]
@@ -18,7 +18,7 @@ Writes the average of the workers' models, for model.load_state_dict(torch.load(
 CHECKPOINT    the folder of a run with checkpoint_every, or a file of gossip.save; under FSDP2, the file of each group
 out=model.pt  the file to write
 task=...      the task options of the run. Its model supplies frozen parameters, and names for older checkpoints, and
-              BatchNorm's statistics are estimated on its training data (unless batchnorm=pool)
+              BatchNorm's statistics are estimated on its training data (unless the run pooled them)
 """
 
 
@@ -50,13 +50,19 @@ def _export(paths: list[str], out: str, options: Sequence[str]) -> None:
     from experiments.runners.saving import with_estimated_statistics
     from gossip.checkpoint.draft import replacing
     from gossip.checkpoint.exporting import find_files
+    from gossip.checkpoint.storage import read_shards
 
     composed = config(options) if options else None
     task = task_of(composed) if composed else None
-    weights = gossip.export(find_files(paths, out), model=None if task is None else model_of(task))
+    files = find_files(paths, out)
+    weights = gossip.export(files, model=None if task is None else model_of(task))
     has_batchnorm = any(key.endswith("running_var") for key in weights)
-    if has_batchnorm and composed and task is not None and composed["batchnorm"] == "estimate":
-        weights = with_estimated_statistics(task, weights)
+    if has_batchnorm and composed and task is not None:
+        as_run = former_defaults.restore(
+            composed, former_defaults.of_run(read_shards(files[0])[0].get("run", {})), options
+        )
+        if as_run["batchnorm"] == "estimate":
+            weights = with_estimated_statistics(task, weights)
     with replacing(Path(out)) as file:
         torch.save(weights, file)
     print(f"{out}: the averaged model, {len(weights)} tensors")

@@ -19,7 +19,7 @@ from hydra.utils import instantiate
 
 import gossip
 import graphs
-from experiments.config import epochs, resuming, schema
+from experiments.config import epochs, own_code, resuming, schema
 from experiments.config.command_line import cause_of
 from experiments.config.described import described, digest
 from experiments.config.options import composed, kept
@@ -115,7 +115,7 @@ def run(
     rate = {} if lr is None else {"optimizer.lr": lr}
     recipe = {key: value for key, value in options.items() if key == "recipe"}  # first, as later options count
     asked = {**recipe, "n": n, "rounds": rounds, "track": "off", **choices, **rate, **options}
-    config = _composed(asked | dict.fromkeys(epochs.REPLACES))  # without the task, an epoch has no length
+    config = _composed(asked | dict.fromkeys(epochs.REPLACES), given)  # without the task, an epoch has no length
     if given and config["schedule"]["_target_"] != "graphs.as_schedule":
         raise ValueError(
             "The recipe has a schedule of its own, which a graph that is given as an object would replace. Give the graph by its "
@@ -140,6 +140,8 @@ def run(
     if epochs.REPLACES.keys() & options.keys():
         converted = _composed(asked, given)
         config |= {key: converted[key] for key in (*epochs.REPLACES, *epochs.REPLACES.values(), "scheduler", "faults")}
+    config["code"] = options.get("code") or own_code.version(config)  # now with the objects that were described
+    config = resuming.keep_former_defaults(config, [*options, *["compressor"] * ("algorithm" in given)])
     return _recorded(config, given, folder, choices)
 
 

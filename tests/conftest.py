@@ -9,6 +9,7 @@ import pytest
 from hypothesis import settings
 
 from tests.support import cached_hydra, seed_generators
+from tests.support.command import here  # noqa: F401  (a fixture)
 from tests.support.preloaded import PRELOADED
 from tests.support.wandb_settings import confine
 

@@ -128,7 +128,7 @@ def test_no_modules_import_each_other():
     imported = {name: modules_imported(path, set(modules)) for name, path in modules.items()}
     assert cycles(imported) == []
     imported["gossip.runs"].add("gossip.simulation")
-    assert cycles(imported) == [["gossip.runs", "gossip.simulation"]]
+    assert cycles(imported) == [["gossip.preparation", "gossip.runs", "gossip.simulation"]]
 
 
 def test_only_the_transport_knows_torch_distributed():

@@ -48,7 +48,7 @@ def described(value: Any) -> Any:
     if isinstance(value, FunctionType) and "<" in value.__qualname__:  # one without a name that tells it from others
         inner = [*(value.__defaults__ or ()), *(cell.cell_contents for cell in value.__closure__ or ())]
         made = [described(v) for v in inner if not callable(v)]
-        return {"kind": _path(value), "digest": _digest([_code(value.__code__), repr(made).encode()])}
+        return {"kind": _path(value), "digest": _digest([bytecode_of(value.__code__), repr(made).encode()])}
     return {"kind": _path(value if callable(value) and hasattr(value, "__qualname__") else type(value))}
 
 
@@ -75,9 +75,9 @@ def _contents(values: Any) -> bytes:
     return repr(values.tolist()).encode() if values.dtype == object else np.ascontiguousarray(values).tobytes()
 
 
-def _code(code: CodeType) -> bytes:
+def bytecode_of(code: CodeType) -> bytes:
     """What a function does, without the place where it is written."""
-    constants = [_code(c) if isinstance(c, CodeType) else repr(c).encode() for c in code.co_consts]
+    constants = [bytecode_of(c) if isinstance(c, CodeType) else repr(c).encode() for c in code.co_consts]
     return b"".join([code.co_code, repr(code.co_names).encode(), *constants])
 
 

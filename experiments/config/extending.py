@@ -6,6 +6,7 @@ import os
 import random
 import time
 from collections.abc import Iterator, Sequence
+from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -17,7 +18,8 @@ from experiments.record import records
 from experiments.record.files import contents, json_object
 
 MOVED = "moved."  # prefix of folders between their old and their new number
-FORMER_DEFAULTS = {"schedule.seed=0", "compressor=identity"}  # the latter of algorithm=demo and sparseloco
+# Versions 0.2.0 and 0.3.0 asked for these to continue an earlier sweep, which now continues with or without them.
+FORMER_DEFAULTS = {"schedule.seed=0", "compressor=identity"}
 
 
 @contextlib.contextmanager
@@ -31,13 +33,18 @@ def fixed_shuffle() -> Iterator[None]:
         random.setstate(state)
 
 
-@fixed_shuffle()
 def jobs(overrides: Sequence[str], loader: Any = None) -> list[frozenset[str]]:
-    """The overrides of each job, in the order of their numbers; an empty list if Hydra's sweeper does not determine them.
+    """What identifies each job, in the order of their numbers; an empty list if Hydra's sweeper does not determine them.
 
     >>> [sorted(words) for words in jobs(["n=4", "seed=0,1"])]
     [['n=4', 'seed=0'], ['n=4', 'seed=1']]
     """
+    return [_job(words) for words in overrides_of_jobs(overrides, loader)]
+
+
+@fixed_shuffle()
+def overrides_of_jobs(overrides: Sequence[str], loader: Any = None) -> list[tuple[str, ...]]:
+    """The overrides that the sweeper gives each job."""
     alternatives: dict[str, list[str]] = {}
     try:
         for word in OverridesParser.create(loader).parse_overrides(list(overrides)):
@@ -45,14 +52,11 @@ def jobs(overrides: Sequence[str], loader: Any = None) -> list[frozenset[str]]:
             alternatives[word.get_key_element()] = [f"{word.get_key_element()}={value}" for value in values]
     except HydraException:
         return []
-    return [_job(words) for words in itertools.product(*alternatives.values())]
+    return list(itertools.product(*alternatives.values()))
 
 
 def _job(words: Sequence[str]) -> frozenset[str]:
-    """What identifies a job. An option may gain `++` when the sweep gets more choices.
-
-    A sweep of an earlier release continues if that release's defaults are added. Each job's config is checked anyway.
-    """
+    """What identifies a job. An option may gain `++` when the sweep gets more choices. Each job's config is checked anyway."""
     return frozenset(str(word).removeprefix("++") for word in words) - FORMER_DEFAULTS
 
 
@@ -66,18 +70,57 @@ def extends(overrides: Sequence[str], former: Sequence[str], loader: Any = None)
     return bool(before) and before <= set(jobs(overrides, loader))
 
 
+def added_options(overrides: Sequence[str], former: Sequence[str], loader: Any = None) -> list[str]:
+    """The options with one value that a sweep has and a former one lacks.
+
+    >>> added_options(["n=4", "rounds=9", "batch=8,16", "seed=0,1"], ["n=4", "seed=0"])
+    ['rounds=9']
+    """
+    known = set(map(_key, former))
+    new = [word for word in overrides if _key(word) not in known and word not in FORMER_DEFAULTS]
+    return [word for word in new if len(jobs([word], loader)) == 1]
+
+
+def _key(word: str) -> str:
+    return word.lstrip("+~").partition("=")[0]
+
+
+def find_jobs(folder: Path, overrides: Sequence[str], loader: Any = None) -> dict[Path, int]:
+    """The numbers that the jobs in a folder have in this sweep, which may have gained options since they ran."""
+    all_jobs = jobs(overrides, loader)
+    if len(set(all_jobs)) < len(all_jobs):  # the same job twice: their folders cannot be told apart
+        return {}
+
+    @cache
+    def numbers_by(keys: frozenset[str]) -> dict[frozenset[str], int | None]:
+        """The words of each job with these keys → its number; None if several have the same."""
+        numbers: dict[frozenset[str], int | None] = {}
+        for number, words in enumerate(all_jobs):
+            part = frozenset(word for word in words if _key(word) in keys)
+            numbers[part] = None if part in numbers else number
+        return numbers
+
+    exact, found = {words: number for number, words in enumerate(all_jobs)}, {}
+    for path in folder.iterdir():
+        if (
+            path.name.removeprefix(MOVED).isdecimal()
+            and not path.is_symlink()
+            and (words := _overrides(path)) is not None
+        ):
+            number = exact[words] if words in exact else numbers_by(frozenset(map(_key, words))).get(words)
+            if number is not None:
+                found[path] = number
+    return found
+
+
 def renumber(folder: Path, overrides: Sequence[str], loader: Any = None) -> None:
     """Rename the folders of jobs, whose names are numbers, to the numbers that the jobs have now.
 
     If this is killed, the next call completes it, as each record has the overrides of its job.
     """
-    all_jobs = jobs(overrides, loader)
-    numbers = {words: str(number) for number, words in enumerate(all_jobs)}
-    if len(numbers) < len(all_jobs):  # the same job twice: their folders cannot be told apart
-        return
-    paths = [path for path in folder.iterdir() if path.name.removeprefix(MOVED).isdecimal() and not path.is_symlink()]
-    moves = {path: numbers[words] for path in paths if (words := _overrides(path)) is not None and words in numbers}
-    moves = {path: number for path, number in moves.items() if path.name != number}
+    moves = {
+        path: str(number) for path, number in find_jobs(folder, overrides, loader).items() if path.name != str(number)
+    }
     unused = itertools.count(time.time_ns())  # so that no former call has left such a name
     temporary = {p: p if p.name.startswith(MOVED) else p.with_name(f"{MOVED}{next(unused)}") for p in moves}
     for path, new in temporary.items():

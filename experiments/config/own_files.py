@@ -6,6 +6,7 @@ the file, so that runs of different versions are neither averaged nor resumed as
 
 import hashlib
 import inspect
+import pkgutil
 import re
 import tokenize
 from collections.abc import Iterator, Mapping, Sequence
@@ -62,6 +63,15 @@ def make_optimizer(_file_: str, _digest_: str, **options: Any) -> partial[Any]:
 def target_of(node: Any) -> Any:
     """The class or function of a config's node if it is such a choice, else the name in its `_target_`."""
     return _version(node["_file_"], node["_digest_"])[0] if "_file_" in node else node.get("_target_")
+
+
+def find_target(node: Any) -> Any:
+    """The class or function of a config's node; None if there is none, which is reported when the node is instantiated."""
+    try:
+        target = target_of(node)
+        return target if callable(target) else pkgutil.resolve_name(target)
+    except Exception:
+        return None
 
 
 def sources(config: Mapping[str, Any]) -> dict[str, str]:

@@ -1,21 +1,24 @@
 """Resumes a former run: finds its folder and its recorded rows, and refuses options that must not change."""
 
+import contextlib
 import logging
 import os
 import shlex
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 from typing import Any
 
 from omegaconf import DictConfig, OmegaConf
 
-from experiments.config import restarts
+from experiments.config import former_defaults, restarts
 from experiments.record import records
 from experiments.record.files import printable
 from experiments.record.latest import located
 from experiments.record.settings import FREE, differences, option_for, word
 from experiments.runners.loop import CHECKPOINT
 from experiments.runners.trainer import Setup, resumable
+from gossip import CheckpointError
+from gossip.checkpoint import read as read_checkpoint
 
 log = logging.getLogger(__name__)
 OF_OPTIMIZER = {
@@ -43,6 +46,23 @@ def source(config: Mapping[str, Any]) -> Path | None:
             "former one over that, and resume."
         )
     return path.parent if path.suffix == ".pt" else path
+
+
+def keep_former_defaults(config: dict[str, Any], overrides: Iterable[str]) -> dict[str, Any]:
+    """The config with the defaults that the run to resume had, where these have changed since and no override sets them."""
+    if (folder := source(config)) is None:
+        return config
+    return former_defaults.restore(config, former_defaults.of_run(_stored_config(folder)), overrides)
+
+
+def _stored_config(folder: Path) -> Mapping[str, Any]:
+    """The config of a run as its record or else its checkpoint has it; empty if neither can be read, which a resume reports."""
+    with contextlib.suppress(OSError, ValueError):
+        return records.read(folder).header.get("config", {})
+    for file in (folder / CHECKPOINT, *folder.glob("live-*.pt")):  # a host may have these without the record
+        with contextlib.suppress(OSError, CheckpointError):
+            return read_checkpoint(file, lazy=True).get("run") or {}
+    return {}
 
 
 def advice(folder: Path) -> str:
@@ -105,7 +125,7 @@ def _refuse_other_options(record: records.Run, config: dict[str, Any], say: Call
         say(warning)
 
 
-def continued(config: dict[str, Any], folder: Path) -> dict[str, Any] | None:
+def continued(config: dict[str, Any], folder: Path, overrides: Iterable[str] = ()) -> dict[str, Any] | None:
     """The config with which a job of a repeated sweep goes on, from its checkpoint or anew; None if it has its result.
 
     Raises SystemExit if the folder holds the run of another config. This ends the sweep, which would leave jobs without a record.
@@ -114,20 +134,31 @@ def continued(config: dict[str, Any], folder: Path) -> dict[str, Any] | None:
     if not record.header:  # killed before its first line was complete
         os.replace(folder / records.METRICS, folder / f"cut.{records.METRICS}")
         return config
-    wanted = config
-    if config["algorithm"].get("gamma") == "auto":
-        gamma = record.config.get("algorithm", {}).get("gamma")
-        wanted = config | {"algorithm": config["algorithm"] | {"gamma": gamma}}
-    if changed := differences(record.config, wanted):
-        key, (former, current) = next(iter(changed.items()))
-        raise SystemExit(
-            printable(f"error: {folder} holds a run with {key}={former}, and this job has {key}={current}. ")
-            + "A folder holds one run. Give the sweep a folder of its own (hydra.sweep.dir), and each of its jobs one in there "
-            "(hydra.sweep.subdir). " + printable(f"To continue that run, give {option_for(key, former)}")
-        )
+    config = match_job(config, record, overrides)
     if record.status["status"] in records.RESULTS:
         return None
     if (folder / CHECKPOINT).exists() or (any(folder.glob("live-*.pt")) and record.status["done"] < config["rounds"]):
         return config | {"resume": str(folder), "resume_average": False}  # it began at the average
     os.replace(folder / records.METRICS, folder / f"cut.{records.METRICS}")
     return config
+
+
+def match_job(config: dict[str, Any], record: records.Run, overrides: Iterable[str]) -> dict[str, Any]:
+    """A job's config with the former defaults that its record had; SystemExit if that is the record of another config."""
+    config = former_defaults.restore(config, former_defaults.of_run(record.header.get("config", {})), overrides)
+    stored, wanted = record.config, config
+    if config["algorithm"].get("gamma") == "auto":
+        wanted = config | {"algorithm": config["algorithm"] | {"gamma": stored.get("algorithm", {}).get("gamma")}}
+    changed = differences(stored, wanted)
+    if record.status["status"] not in records.RESULTS and not any(record.folder.glob("*.pt")):
+        changed.pop("code", None)  # it starts anew, perhaps because its mistake has been mended
+    if not changed:
+        return config
+    key = next((key for key in changed if key != "code"), "code")  # another choice of one's own also is other code
+    former, current = changed[key]
+    cause = "Your code has changed since. " if key == "code" else ""
+    raise SystemExit(
+        printable(f"error: {record.folder} holds a run with {key}={former}, and this job has {key}={current}. ")
+        + f"{cause}A folder holds one run. Give the sweep a folder of its own (hydra.sweep.dir), and each of its jobs one in "
+        "there (hydra.sweep.subdir). " + printable(f"To continue that run, give {option_for(key, former)}")
+    )

@@ -15,7 +15,7 @@ from typing import Any, cast
 from hydra.core.config_store import ConfigStore
 from omegaconf import DictConfig, OmegaConf, flag_override
 
-from experiments.config import epochs, own_files
+from experiments.config import epochs, optional_compressor, own_code, own_files
 from experiments.config.file_workers import count_workers
 from experiments.config.secret import mask
 from experiments.record import keys
@@ -88,6 +88,7 @@ class Schema:
     tokens: float | None = None
     warmup_tokens: float | None = None
     evaluate_every_tokens: float | None = None
+    code: str | None = None
 
 
 def _clock(default: str, algorithm: str, launch: str) -> str:
@@ -143,7 +144,7 @@ def resolved(config: DictConfig, given: Sequence[str] = (), objects: dict[str, A
     overruled = {name: None for name in epochs.overruled(given) if name in config}
     plain: dict[str, Any] = cast("dict[str, Any]", OmegaConf.to_container(config, resolve=True)) | overruled
     if all(plain.get(name) is None for name in epochs.REPLACES):
-        return _drop_unusable_compressor(plain)
+        return _complete(plain, objects)
     from experiments.data.building import task_of  # here, as it imports torch, which --help does not need
 
     check(plain)
@@ -156,18 +157,14 @@ def resolved(config: DictConfig, given: Sequence[str] = (), objects: dict[str, A
     converted = cast("dict[str, Any]", OmegaConf.to_container(config, resolve=True))
     if objects is not None and converted["task"] == plain["task"]:
         objects["task"] = task
-    return _drop_unusable_compressor(converted)
+    return _complete(converted, objects)
 
 
-def _drop_unusable_compressor(config: dict[str, Any]) -> dict[str, Any]:
-    """DiLoCo and NoLoCo leave the run's compressor unused where they cannot take one, as in a sweep beside CHOCO-SGD."""
-    algorithm = config.get("algorithm")
-    if isinstance(algorithm, dict) and algorithm.get("_target_") in ("gossip.DiLoCo", "gossip.NoLoCo"):
-        changes = (config.get("schedule") or {}).get("_target_") != "graphs.as_schedule"
-        asymmetric = changes or (config.get("topology") or {}).get("directed") is True
-        if algorithm.get("message_dtype") is not None or (asymmetric and algorithm["_target_"] == "gossip.NoLoCo"):
-            algorithm["compressor"] = {"_target_": "gossip.Identity"}
-    return config
+def _complete(config: dict[str, Any], objects: Mapping[str, Any] | None) -> dict[str, Any]:
+    """Fill in the version of the user's code, and leave out an optional compressor that the run cannot take."""
+    if "code" in config and config["code"] is None:
+        config["code"] = own_code.version(config)
+    return optional_compressor.drop_if_refused(config, objects)
 
 
 def check(config: dict[str, Any]) -> None:

@@ -12,10 +12,10 @@ from hydra.core.global_hydra import GlobalHydra
 from hydra.core.override_parser.overrides_parser import OverridesParser
 from hydra.errors import HydraException
 from hydra.experimental.callback import Callback
-from omegaconf import DictConfig, OmegaConf
+from omegaconf import DictConfig, OmegaConf, flag_override
 from tqdm import tqdm
 
-from experiments.config import extending, secret
+from experiments.config import extending, former_defaults, schema, secret
 from experiments.record import lock, progress, records, writing
 from experiments.record.columns import Columns
 from experiments.record.definition import DEFINITION, definition
@@ -76,18 +76,13 @@ class Sweep(Callback):
         begun = definition(folder)
         former = begun.get("overrides") and [secret.masked(word) for word in begun["overrides"]]
         order = [f"{k}={v}" for k, v in params.items()] + task  # the order in which the sweeper numbers jobs
-        extended = is_grid and former is not None and extending.extends(order, former, loader)
-        if former is not None and former != overrides and not extended:
-            raise ValueError(
-                f"{folder} holds another sweep, {printable(' '.join(former))}. A folder holds one. Give this one a folder of "
-                "its own (hydra.sweep.dir), or repeat that command, which goes on where it ended, also with more values."
-            )
-        if extended and plain(config.hydra.sweep)["subdir"] == "${hydra.job.num}":
-            extending.renumber(folder, order, loader)
+        if former is not None:
+            _continue_sweep(config, loader, former, order, repeated=former == overrides, is_grid=is_grid)
         with extending.fixed_shuffle():
             total = _jobs(overrides, loader)
         link_latest(folder)
         values = {"overrides": overrides, "jobs": total, "versions": writing.versions(), "git": writing.git()}
+        values["former_defaults"] = _former_defaults(folder, begun)
         if former is not None and begun.get("git") != values["git"]:
             warnings.warn(
                 "The code has changed since this sweep began. Its jobs may not be comparable. Each record names its commit.",
@@ -110,12 +105,14 @@ class Sweep(Callback):
             self.bar.set_postfix_str(printable(progress.summary(self.ended)))
 
     def _report_files(self, run: records.Run) -> None:
-        """Print how a job has read its files, unless another has read them alike."""
+        """Print how a job has read its files, and its note, unless another job had the same."""
         lines = run.header.get("read")
         text = "\n".join(printable(line, 2000) for line in lines) if isinstance(lines, list) else ""
-        if text and text not in self.reported:
-            self.reported.add(text)
-            tqdm.write(text)
+        note = printable(f"note: {run.header['note']}", 2000) if "note" in run.header else ""
+        for each in (text, note):
+            if each and each not in self.reported:
+                self.reported.add(each)
+                tqdm.write(each)
 
     def on_multirun_end(self, config: DictConfig, **kwargs: Any) -> None:
         """Close the bar, print a line for each job that is not done, and the counts; exit with 1 if any failed."""
@@ -131,6 +128,69 @@ class Sweep(Callback):
         ended = [run.status["status"] in records.RESULTS for run in runs]
         if not all(ended) or len(ended) < (definition(folder).get("jobs") or 0):
             sys.exit(1)
+
+
+def _continue_sweep(
+    config: DictConfig, loader: Any, former: list[str], overrides: list[str], repeated: bool, is_grid: bool
+) -> None:
+    """Refuse a sweep that does not continue the former one in its folder, and only then renumber the folders of its jobs.
+
+    It may have more values. It may also have more options, if these are what the recorded jobs ran with.
+    """
+    folder, numbered = Path(config.hydra.sweep.dir), plain(config.hydra.sweep)["subdir"] == "${hydra.job.num}"
+    added = extending.added_options(overrides, former, loader) if is_grid else []
+    extended = is_grid and extending.extends([word for word in overrides if word not in added], former, loader)
+    refusal = (
+        f"{folder} holds another sweep, {printable(' '.join(former))}. A folder holds one. Give this one a folder of "
+        "its own (hydra.sweep.dir), or repeat that command, which goes on where it ended, also with more values."
+    )
+    if not repeated:
+        try:
+            checked = _check_jobs(config, loader, overrides) if extended and numbered else 0
+        except SystemExit:
+            if added:
+                raise ValueError(refusal) from None
+            raise
+        if not extended or (added and not checked):
+            raise ValueError(refusal)
+    if extended and numbered:
+        extending.renumber(folder, overrides, loader)
+
+
+def _check_jobs(config: DictConfig, loader: Any, overrides: list[str]) -> int:
+    """Raise SystemExit if a recorded job would now have another config; returns how many settings were compared."""
+    from experiments.config import resuming  # here, as it imports torch, which a summary does not need
+
+    each_job, checked = extending.overrides_of_jobs(overrides, loader), set()
+    for path, number in extending.find_jobs(Path(config.hydra.sweep.dir), overrides, loader).items():
+        record = _read(path)
+        if not record.header or record.setting in checked:
+            continue
+        try:
+            job = loader.load_sweep_config(config, list(each_job[number]))
+            with flag_override(job, ["struct", "readonly"], [False, False]):
+                del job["hydra"]
+            schema.trim(job, schema.CONF)
+            resolved = schema.resolved(job, each_job[number])
+        except Exception:  # such as a reference to Hydra's settings, which only the job has; it reports its own errors
+            continue
+        named = {group: record.config.get(group) for group in ("recipe", "study") if resolved.get(group) is None}
+        resuming.match_job(resolved | named, record, each_job[number])
+        checked.add(record.setting)
+    return len(checked)
+
+
+def _former_defaults(folder: Path, begun: dict[str, Any]) -> list[str]:
+    """The names of the former defaults that the jobs of a sweep keep; for a sweep of an earlier release, by its records."""
+    if isinstance(names := begun.get("former_defaults"), list):
+        return [name for name in former_defaults.FORMER_DEFAULTS if name in names]
+    runs = jobs(folder) if begun else []
+    return former_defaults.of_sweep([run.header["config"] for run in runs if run.header.get("config")])
+
+
+def keep_former_defaults(config: dict[str, Any], folder: Path, overrides: list[str]) -> dict[str, Any]:
+    """The config of a new job in the sweep of this folder, with the defaults of the release that began the sweep."""
+    return former_defaults.restore(config, _former_defaults(folder, definition(folder)), overrides)
 
 
 def _sweep_loader(loader: Any) -> Any:

@@ -4,12 +4,12 @@ import re
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
+from experiments.config import optional_compressor, own_files
 from gossip.network.transports.launchers import launched
 
 # an option, and the part that uses it: the part has a copy of its value, or a key of its name
 USERS = {"topology": "schedule", "weights": "schedule", "partition": "task", "batch": "task"}
 _UNBIASED = {"LEAD": "linf compressor.bucket=512", "ECDPSGD": "stochastic"}  # these refuse signs
-_UNCOMPRESSED = ("DiLoCo", "NoLoCo")  # their papers use no compressor
 
 
 def notes(config: Mapping[str, Any], overrides: Sequence[str]) -> Iterator[str]:
@@ -23,6 +23,8 @@ def notes(config: Mapping[str, Any], overrides: Sequence[str]) -> Iterator[str]:
     """
     if note := _of_compressor(config):
         yield note
+    if _asks_for_clipping_without_flag(config["algorithm"]):
+        yield "algorithm.batch does not make the task clip each example. Only a class with adds_noise = True gets that"
     if others := launched():
         yield f"{others['WORLD_SIZE']} processes were started, and each does a run of its own. launch=workers makes it one run"
     if config["resume_average"] and config["resume"] is None:
@@ -36,6 +38,13 @@ def notes(config: Mapping[str, Any], overrides: Sequence[str]) -> Iterator[str]:
             yield f"{name}=… has no effect, as {node.get('_target_', part)} takes none"
 
 
+def _asks_for_clipping_without_flag(algorithm: Mapping[str, Any]) -> bool:
+    """Before 0.4.0, the options `batch` and `clip` were enough for that, and nobody should lose their privacy unnoticed."""
+    if algorithm.get("batch") in (None, 1) or not algorithm.get("clip"):
+        return False
+    return getattr(own_files.find_target(algorithm), "adds_noise", True) is False
+
+
 def _values(node: Any) -> list[Any]:
     """All values in a config's node, at any depth."""
     inner = list(node.values()) if isinstance(node, Mapping) else node if isinstance(node, list) else []
@@ -44,15 +53,14 @@ def _values(node: Any) -> list[Any]:
 
 def _of_compressor(config: Mapping[str, Any]) -> str:
     """The algorithm does not use its compressor, or sends whole models without one."""
+    if optional_compressor.applies_to(config):
+        return optional_compressor.describe(config)
     name = config["algorithm"].get("_file_") or config["algorithm"]["_target_"].rpartition(".")[2]
     compressor = config.get("compressor") or {}
     chosen = compressor.get("_file_") or compressor.get("_target_", "gossip.Identity")
     if "compressor" not in config["algorithm"]:
         return f"{name} takes no compressor, so {chosen} is not used" if chosen != "gossip.Identity" else ""
     if (config["algorithm"]["compressor"] or {}).get("_target_") == "gossip.Identity":
-        if name in _UNCOMPRESSED:
-            where = "with a message_dtype" + " or on a changing or directed graph" * (name == "NoLoCo")
-            return f"{name} takes no compressor {where}, so {chosen} is not used" if chosen != "gossip.Identity" else ""
         advice = _UNBIASED.get(name, "block_sign")
         return f"{name} can compress its messages, but has no compressor here, so it sends whole models. Try compressor={advice}"
     return ""

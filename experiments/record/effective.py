@@ -21,7 +21,7 @@ def effective(config: Mapping[str, Any]) -> dict[str, Any]:
     >>> effective(config)["topology"], effective(config | {"algorithm": {"_target_": "gossip.AllReduce"}})["topology"]
     ({'_target_': 'graphs.one_peer_exponential'}, None)
     """
-    used = dict(config)
+    used = without_refused_compressor(config)
     algorithm, schedule = config.get("algorithm"), config.get("schedule")
     if not isinstance(algorithm, Mapping) or not isinstance(schedule, Mapping):  # not a config of the command
         return used
@@ -40,6 +40,14 @@ def effective(config: Mapping[str, Any]) -> dict[str, Any]:
             "topology": config.get("topology"),
         }
     return used
+
+
+def without_refused_compressor(config: Mapping[str, Any]) -> dict[str, Any]:
+    """A copy of a config that names no compressor if its algorithm has the identity in place of the named one."""
+    algorithm = config.get("algorithm")
+    if "compressor" in config and isinstance(algorithm, Mapping) and algorithm.get("compressor") == IDENTITY:
+        return {**config, "compressor": IDENTITY}
+    return dict(config)
 
 
 def uses_graph(config: Mapping[str, Any]) -> bool:

@@ -14,7 +14,7 @@ from tqdm import tqdm
 
 import gossip
 import graphs
-from experiments.config import own_files
+from experiments.config import optional_compressor, own_code, own_files
 from experiments.data import picture
 from experiments.data.partition import Partition
 from experiments.data.protocols import HasPartition, report_of, supports
@@ -65,8 +65,10 @@ def recorded(
     mixing = mixing_fields(config, setup.algorithm, setup.schedule)
     header = writing.header(config, setup.topology, choices=choices or {}, split=split, **mixing)
     header["read"] = list(setup.read)
-    if sources := own_files.sources(config):
+    if sources := own_files.sources(config) | own_code.sources(config):
         header["sources"] = sources
+    if note := optional_compressor.describe(config):  # a sweep prints it from here
+        header["note"] = note
     planned, resumed = config["rounds"], config["resume"]
     in_place = resumed is not None and Path(resumed).resolve() == folder.resolve()
     quiet = not config["progress"] or (bool(progress) and not sys.stderr.isatty())  # a sweep's log needs no inner bars

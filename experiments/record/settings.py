@@ -6,6 +6,7 @@ import re
 from collections.abc import Mapping
 from typing import Any
 
+from experiments.record.effective import without_refused_compressor
 from experiments.record.upgrade import upgraded
 
 _SPECIAL = {"NaN": math.nan, "Infinity": math.inf, "-Infinity": -math.inf}
@@ -85,6 +86,10 @@ def setting(config: Any, seeds: bool = False) -> Any:
     """
     left_out = _OUTPUT if seeds else _OUTPUT | {"seed"}
     if isinstance(config, Mapping):
+        if (
+            config.get("code", "") is None
+        ):  # a run without code of the user keeps the setting that it had before this key
+            left_out = left_out | {"code"}
         return {k: setting(v, seeds) for k, v in config.items() if k not in left_out}
     return [setting(v, seeds) for v in config] if isinstance(config, (list, tuple)) else config
 
@@ -98,7 +103,8 @@ def differences(one: Mapping[str, Any], other: Mapping[str, Any]) -> dict[str, t
     >>> differences({"n": 4, "seed": 0, "task": {"n": 4}}, {"n": 8, "seed": 0, "task": {"n": 8, "d": 3}, "track": "off"})
     {'n': (4, 8), 'task.d': (None, 3)}
     """
-    options = [flat(decode(encode(setting(upgraded(config), seeds=True)))) for config in (one, other)]
+    configs = [without_refused_compressor(upgraded(config)) for config in (one, other)]
+    options = [flat(decode(encode(setting(config, seeds=True)))) for config in configs]
     pairs: dict[str, tuple[Any, Any]] = {}
     for key in sorted(options[0].keys() | options[1].keys(), key=lambda key: (key.count("."), key)):
         pair = options[0].get(key), options[1].get(key)

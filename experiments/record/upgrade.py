@@ -1,7 +1,8 @@
 """Brings a stored config up to date: former `_target_`s get their present names, and newer keys their defaults.
 
 The defaults are read from `experiments/conf`, so a new key needs no entry here. Its default must be the behaviour from before
-the key existed. Nothing that a config names is imported, and no stored file is changed.
+the key existed; `batchnorm` and an algorithm's `compressor` are the exceptions. Nothing that a config names is imported,
+and no stored file is changed.
 """
 
 import copy
@@ -12,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from experiments import deprecated
+from experiments.record.effective import IDENTITY
 
 CONF = Path(__file__).parent.parent / "conf"
 
@@ -31,17 +33,47 @@ def upgraded(config: Mapping[str, Any], choices: Mapping[str, str] | None = None
         return root
     if isinstance(root["algorithm"], dict) and root["algorithm"].get("secret"):
         root["algorithm"]["secret"] = True  # the number itself was once recorded
-    algorithm = root["algorithm"] if isinstance(root["algorithm"], dict) else {}
-    if _kind(algorithm) in ("gossip.DiLoCo", "gossip.NoLoCo") and "compressor" not in algorithm:
-        root["compressor"] = {"_target_": "gossip.Identity"}  # they once used none, whichever was named
+    if pooled_batchnorm(root) and may_have_batchnorm(root):
+        root["batchnorm"] = "pool"
     _share_copies(root, {key: node for key, node in root.items() if isinstance(node, dict) and _kind(node)})
     added: list[tuple[dict[str, Any], str]] = []
     _complete(root, _file("", "train"), "", choices or {}, added)
     for node, key in added:
         node[key] = _resolved(node[key], root)
-        if node is root and type(node[key]) is int and _is_float(key):
-            node[key] = float(node[key])
+        if node is root["algorithm"] and key == "compressor":  # it used none before it had this option
+            node[key] = dict(IDENTITY)
     return _renamed(root)  # a copy in which no two keys share a node
+
+
+def pooled_batchnorm(stored: Mapping[str, Any]) -> bool:
+    """Whether a stored config is of 0.2.0, which always pooled BatchNorm's statistics. Earlier releases refused them."""
+    return "buffers" in stored and "batchnorm" not in stored
+
+
+def may_have_batchnorm(config: Mapping[str, Any]) -> bool:
+    """False if a config shows that its model has no running statistics. Of other people's models, it mostly does not.
+
+    >>> mlp, resnet = {"_target_": "experiments.data.models.mlp"}, {"_target_": "experiments.data.models.resnet", "norm": "batch"}
+    >>> [may_have_batchnorm({"task": {"model": model}}) for model in (mlp, resnet, "mine.py:Net")]
+    [False, True, True]
+    """
+    task = config.get("task")
+    if not isinstance(task, Mapping):
+        return False
+    model = task.get("model")
+    if model is None:  # the task has none, or its own
+        kind = str(_kind(task))
+        return kind.endswith(".own.python") or not kind.startswith("experiments.data.tasks.")
+    if isinstance(model, str):  # a name in place of a choice
+        return model not in _names("task/model") or may_have_batchnorm({"task": {"model": _file("task/model", model)}})
+    if not isinstance(model, Mapping):
+        return True
+    if isinstance(layers := model.get("layers"), str):  # the text of a module, which may have been cut
+        return "BatchNorm" in layers or len(layers) >= 2000
+    if "norm" in model:
+        return model["norm"] == "batch"
+    kind = str(_kind(model))
+    return kind.startswith("experiments.data.libraries.") or not kind.startswith("experiments.data.")
 
 
 def _renamed(node: Any, key: str = "") -> Any:
@@ -131,13 +163,6 @@ def default_choice(entry: str | None) -> str | None:
     ('ring', 'lockstep')
     """
     return entry and re.sub(r"\$\{\w+:(\w+),.*", r"\1", entry)
-
-
-def _is_float(key: str) -> bool:
-    """Whether the schema converts a key's 0 into 0.0."""
-    from experiments.config.schema import Schema  # here, as it imports Hydra
-
-    return Schema.__annotations__.get(key) in (float, float | None)
 
 
 def _resolved(value: Any, root: Mapping[str, Any]) -> Any:

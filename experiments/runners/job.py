@@ -64,7 +64,9 @@ def run(
     threads = launch.threads(config, processes)
     log.info("%d process(es), %d thread(s) each", processes, threads)
     torch.set_num_threads(threads)
-    setup = build(config, objects) if setup is None else setup
+    if setup is None:
+        config = resuming.keep_former_defaults(config, options.get("overrides", ()))
+        setup = build(config, objects)
     for note in unused.notes(config, options.get("overrides", ())):
         say(f"note: {note}")
     config = _with_gamma(config, setup, say)
@@ -283,9 +285,11 @@ def _job(cfg: DictConfig, conf: Path, folder: Path, swept: bool, rank: int) -> i
     for group in ("recipe", "study"):  # a user's own file need not repeat its name
         config[group] = config.get(group) or choices.get(group)
     if swept and (folder / records.METRICS).exists():
-        config = resuming.continued(config, folder)
+        config = resuming.continued(config, folder, overrides)
         if config is None:
             return 0
+    elif swept:
+        config = sweep.keep_former_defaults(config, Path(hydra_config.sweep.dir), overrides)
     if rank == 0 and "hydra.output_subdir=null" not in hydra_config.overrides.hydra:
         sweep.write_hydra_files(cfg, hydra_config, folder)
     if trimmed:

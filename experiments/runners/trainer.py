@@ -131,7 +131,8 @@ def train(
 
 def agree_on_run(transport: gossip.Transport, config: Mapping[str, Any], setup: Setup) -> None:
     """Refuse to start unless all processes have the same options and training data."""
-    transport.agree({**flat(config), "data": setup.task.digest if supports(setup.task, HasDigest) else ""})
+    options = flat(config) | {"code": None}  # a user's file may differ between hosts, as in the path of its data
+    transport.agree({**options, "data": setup.task.digest if supports(setup.task, HasDigest) else ""})
 
 
 def hosted(

@@ -2,7 +2,6 @@
 
 import io
 import json
-import logging
 import os
 import random
 import re
@@ -59,30 +58,6 @@ def config(*overrides):
 
 
 # -- one run --------------------------------------------------------------------------------------------------------
-
-
-@pytest.fixture
-def here(monkeypatch, tmp_path):
-    """The command in this process and in a folder of its own, which saves the 5 s of an interpreter that imports torch; it sets
-    up logging and signals as if it were alone."""
-    root, kept = logging.getLogger(), {k: signal.getsignal(k) for k in (signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1)}
-    for number in kept:
-        signal.signal(number, signal.SIG_DFL)  # the tests may run under nohup
-    handlers, level = root.handlers[:], root.level
-    monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(sweep.Sweep, "folder", None)
-
-    def call(*overrides):
-        monkeypatch.setattr(sys, "argv", ["train", *overrides])
-        train.cli()
-
-    yield call
-    for handler in set(root.handlers) - set(handlers):
-        handler.close()
-    root.handlers[:] = handlers
-    root.setLevel(level)
-    for number, handler in kept.items():
-        signal.signal(number, handler)
 
 
 def test_a_run_leaves_its_record_and_one_offline_run_of_wandb(here, tmp_path, capfd):
@@ -273,7 +248,7 @@ def test_a_sweep_with_more_values_runs_only_what_is_missing(here, tmp_path, monk
     assert "sweep: 4 done" in capsys.readouterr().out
 
 
-def test_a_sweep_from_before_demo_compressed_continues_as_the_errors_say(here, tmp_path, capsys):
+def test_a_sweep_from_before_demo_compressed_continues_with_or_without_naming_it(here, tmp_path, capsys):
     swept = ("-m", *SMALL, "progress=false", "hydra.sweep.dir=s", "algorithm=demo", "checkpoint_every=2")
     here(*swept, "compressor=identity", "seed=0")
     for file in (tmp_path / "s" / sweep.DEFINITION, tmp_path / "s" / "0" / records.RUN):
@@ -285,10 +260,11 @@ def test_a_sweep_from_before_demo_compressed_continues_as_the_errors_say(here, t
     here(*swept, "compressor=identity", "seed=1,0")
     assert "sweep: 2 done" in capsys.readouterr().out
     assert records.read(tmp_path / "s" / "1").rows[-1] == before
+    words = ["algorithm=demo", "compressor=topk", "rounds=6", "resume=s/1"]
     with pytest.raises(ValueError, match="Resume with compressor=identity"):
-        run(config("algorithm=demo", "rounds=6", "resume=s/1"), tmp_path / "longer")
-    with pytest.raises(SystemExit, match="To continue that run, give compressor=identity"):
-        here(*swept, "seed=1,0")
+        run(config(*words), tmp_path / "longer", overrides=words)
+    here(*swept, "seed=1,0")
+    assert "sweep: 2 done" in capsys.readouterr().out
 
 
 def test_the_checkpoint_of_a_training_loop_is_named_as_such(tmp_path):

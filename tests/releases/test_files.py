@@ -16,7 +16,7 @@ from experiments.compare import compare
 from experiments.config import extending, options
 from experiments.data.token_files import open_corpus
 from experiments.record import records, upgrade
-from experiments.record.settings import differences, encode, identity
+from experiments.record.settings import differences, dump, encode, identity
 from tests.releases.snapshot import SNAPSHOTS, SWEEP, TUNE, resolved
 from tests.support import script
 
@@ -32,6 +32,7 @@ def test_a_stored_config_is_what_its_command_composes_today(release):
     for command, stored in json.loads((release / "configs.json").read_text()).items():
         today = resolved(command)
         assert upgrade.upgraded(stored) == today == upgrade.upgraded(today), command
+        assert dump(upgrade.upgraded(stored)) == dump(today), "train.yaml writes a float as 0.0, not as 0"
         assert differences(identity(stored), today) == {}
         assert differences(stored, today | {"objective": "samples"}) == {"objective": ("workers", "samples")}
 

@@ -93,7 +93,7 @@ def _chosen(option: str, text: str, known: Any) -> list[str]:
 def _rivals(benchmark: Benchmark, entry: Entry, splits: Sequence[str]) -> list[scores.Score]:
     """The stored scores, unless the entry changes the protocol, so that they would be no fair comparison."""
     protocol, own = (config(measuring.options_of(e, splits[0], ())) for e in (benchmark.entries["allreduce"], entry))
-    free = {*FREE, *benchmark.free, measuring.RATE}
+    free = {*FREE, *benchmark.free, measuring.RATE, "code"}
     changed = [
         key
         for key in differences(protocol, own)

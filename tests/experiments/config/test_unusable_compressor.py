@@ -15,6 +15,10 @@ from experiments.runners.building import build
         ("algorithm=diloco", True),
         ("algorithm=noloco topology=exponential", False),
         ("algorithm=noloco", True),
+        ("algorithm=noloco faults=drop", False),
+        ("algorithm=noloco faults=kill", True),
+        ("algorithm=noloco schedule=matchings force=true", False),
+        ("algorithm=noloco clock=asynchronous", True),
     ],
 )
 def test_it_is_used_or_noted(options, used):
@@ -22,3 +26,40 @@ def test_it_is_used_or_noted(options, used):
     chosen = config(words)
     assert type(build(chosen).algorithm.compressor).__name__ == ("Sign" if used else "Identity")
     assert any("gossip.Sign is not used" in note for note in unused.notes(chosen, words)) != used
+    assert any("compresses its messages by gossip.Sign" in note for note in unused.notes(chosen, words)) == used
+
+
+def test_the_note_says_why():
+    chosen = config(["task=quadratic", "n=4", "algorithm=noloco", "compressor=warmup", "clock=asynchronous"])
+    (note,) = unused.notes(chosen, [])
+    assert "so gossip.WarmUp is not used. With one: WarmUp" in note
+
+
+@pytest.mark.parametrize(
+    ("options", "error"),
+    [
+        ("compressor.ratio=5", "ratio"),
+        ("algorithm.pull=50 algorithm.gamma=1.0", "pull=50"),
+        ("algorithm.pull=50 schedule=matchings", "pull=50"),
+    ],
+)
+def test_other_mistakes_are_still_refused(options, error):
+    with pytest.raises(Exception, match=error):
+        build(config(["task=quadratic", "n=4", "algorithm=noloco", "compressor=topk", *options.split()]))
+
+
+def test_a_sweep_says_it_once_for_each_algorithm(here, capsys):
+    small = (
+        "task=quadratic",
+        "n=4",
+        "rounds=1",
+        "track=off",
+        "progress=false",
+        "compressor=sign",
+        "schedule=matchings",
+    )
+    here("-m", *small, "algorithm=diloco,noloco", "seed=0,1", "hydra.sweep.dir=s")
+    output = capsys.readouterr().out
+    assert output.count("note: DiLoCo compresses its messages by gossip.Sign") == 1
+    assert output.count("note: NoLoCo takes no compressor here, so gossip.Sign is not used") == 1
+    assert "sweep: 4 done" in output

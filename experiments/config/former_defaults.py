@@ -1,0 +1,120 @@
+"""Defaults that have changed between releases. A resumed run and a continued sweep keep those with which they began.
+
+So the same command continues them, and the seeds that are added to a sweep repeat its setting. An option on the command line
+overrules a former default. `experiments.record.upgrade` reads stored configs accordingly.
+"""
+
+import contextlib
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Any, NamedTuple
+
+from experiments.config import optional_compressor
+from experiments.record.effective import IDENTITY, class_of
+from experiments.record.upgrade import may_have_batchnorm, pooled_batchnorm
+
+Config = Mapping[str, Any]
+
+
+class FormerDefault(NamedTuple):
+    """What a command did before a default changed.
+
+    Attributes:
+        options: any of these on the command line overrules it.
+        predates: whether a config, as it was stored, is from a release with this default.
+        shown_by: whether a stored run had it, be it from such a release or resumed from one.
+        restore: today's config with this default.
+    """
+
+    options: tuple[str, ...]
+    predates: Callable[[Config], bool]
+    shown_by: Callable[[Config], bool]
+    restore: Callable[[Config], Config]
+
+
+def _seed_schedule_by_0(config: Config) -> Config:
+    schedule = config["schedule"]
+    follows_seed = schedule.get("seed") == config["seed"] and "_file_" not in schedule
+    return {**config, "schedule": schedule | {"seed": 0}} if follows_seed else config
+
+
+def _drop_paper_compressor(config: Config) -> Config:
+    if config["algorithm"].get("_target_") not in ("gossip.DeMo", "gossip.SparseLoCo"):
+        return config
+    return optional_compressor.with_compressor(config, IDENTITY) | {"compressor": dict(IDENTITY)}
+
+
+def _drop_optional_compressor(config: Config) -> Config:
+    return optional_compressor.with_compressor(config, IDENTITY) if optional_compressor.applies_to(config) else config
+
+
+def _ignored_its_compressor(stored: Config) -> bool:
+    used = stored["algorithm"].get("compressor", IDENTITY)
+    return class_of(used) == class_of(IDENTITY) != class_of(stored["compressor"])
+
+
+def _pool_batchnorm(config: Config) -> Config:
+    return {**config, "batchnorm": "pool"} if may_have_batchnorm(config) else config
+
+
+# A stored config does not name its release, but lacks the keys of later ones. Sweeps store these names.
+FORMER_DEFAULTS = {
+    "schedule_seed_0": FormerDefault(  # the first release
+        options=("schedule.seed",),
+        predates=lambda stored: "objective" not in stored,
+        shown_by=lambda stored: stored["schedule"].get("seed") == 0,
+        restore=_seed_schedule_by_0,
+    ),
+    "no_paper_compressor": FormerDefault(  # before 0.2.0
+        options=("compressor", "recipe", "study"),
+        predates=lambda stored: "buffers" not in stored,
+        shown_by=lambda stored: class_of(stored["compressor"]) == class_of(IDENTITY),
+        restore=_drop_paper_compressor,
+    ),
+    "no_optional_compressor": FormerDefault(  # before 0.3.0
+        options=(),
+        predates=lambda stored: "batchnorm" not in stored,
+        shown_by=_ignored_its_compressor,
+        restore=_drop_optional_compressor,
+    ),
+    "pooled_batchnorm": FormerDefault(  # 0.2.0
+        options=("batchnorm",),
+        predates=pooled_batchnorm,
+        shown_by=lambda stored: pooled_batchnorm(stored) or stored.get("batchnorm") == "pool",
+        restore=_pool_batchnorm,
+    ),
+    "no_code_version": FormerDefault(  # before 0.4.0
+        options=("code",),
+        predates=lambda stored: "code" not in stored,
+        shown_by=lambda stored: stored.get("code") is None,
+        restore=lambda config: {**config, "code": None},
+    ),
+}
+
+
+def of_run(stored: Config) -> list[str]:
+    """The names of the former defaults that a run had, by its config as it was stored."""
+    names = []
+    for name, default in FORMER_DEFAULTS.items():
+        with contextlib.suppress(KeyError, AttributeError):  # no config of the command, which a resume refuses
+            names += [name] if default.shown_by(stored) else []
+    return names
+
+
+def of_sweep(stored: Sequence[Config]) -> list[str]:
+    """The names of the defaults of the release that began a sweep, by the configs of its jobs as they were stored."""
+    return [name for name, default in FORMER_DEFAULTS.items() if any(map(default.predates, stored))]
+
+
+def restore(config: Config, names: Iterable[str], overrides: Iterable[str]) -> dict[str, Any]:
+    """Today's config with those of these former defaults that the overrides, or their keys, do not overrule.
+
+    >>> config = {"seed": 3, "schedule": {"_target_": "graphs.matchings", "seed": 3}}
+    >>> [restore(config, ["schedule_seed_0"], words)["schedule"]["seed"] for words in ([], ["schedule.seed=3"])]
+    [0, 3]
+    """
+    given = {word.lstrip("+~").partition("=")[0] for word in overrides}
+    given |= {key.partition(".")[0] for key in given}
+    for name in names:
+        if given.isdisjoint(FORMER_DEFAULTS[name].options):
+            config = FORMER_DEFAULTS[name].restore(config)
+    return dict(config)

@@ -1,0 +1,167 @@
+"""The version of a user's code, which a config holds as `code`, so that runs of different versions are never averaged.
+
+It covers the files that a config names, by a dotted name or by a path, and the user's files that these import. Installed
+packages do not count. The file of a choice `FILE.py:NAME` has its digest in its own node, see `own_files`.
+"""
+
+import ast
+import hashlib
+import importlib.util
+import inspect
+import re
+import site
+import sys
+import sysconfig
+import tokenize
+from collections.abc import Iterator, Mapping, Sequence
+from functools import cache, lru_cache
+from importlib.machinery import PathFinder
+from pathlib import Path
+from typing import Any, NamedTuple
+
+LIBRARIES = {"graphs", "gossip", "experiments", "torch"}  # never the user's, wherever they are
+MOST_FILES = 500  # that one name leads to
+LONGEST_RECORDED = 1 << 20  # letters of all sources in a record
+_DOTTED = re.compile(r"\w+([.:]\w+)+")
+_PATH = re.compile(r"(.+\.py)(:\w+)?")
+_loaded: dict[Path, tuple[Any, str]] = {}  # file → the spec of its module, if that was imported, and its text
+
+
+class _Module(NamedTuple):
+    """A file, its dotted name, and the folder in which that name begins."""
+
+    file: Path
+    name: str
+    root: Path
+
+
+def version(config: Mapping[str, Any]) -> str | None:
+    """A digest of the user's code that a config names; None if there is none. It does not depend on where the files are."""
+    parts = sorted(text.encode() for text in _texts(config).values())
+    parts += [_bytecode(name) for name in sorted(set(_names(config))) if name.startswith("__main__.")]
+    if not any(parts):
+        return None
+    return "v" + hashlib.blake2b(b"\0".join(parts), digest_size=6).hexdigest()  # the letter keeps it text for Hydra
+
+
+def sources(config: Mapping[str, Any]) -> dict[str, str]:
+    """Path → text of these files for a record, as many as fit into it."""
+    kept, room = {}, LONGEST_RECORDED
+    for file, text in _texts(config).items():
+        if len(text) <= room:
+            kept[str(file.relative_to(Path.cwd()) if file.is_relative_to(Path.cwd()) else file)] = text
+            room -= len(text)
+    return kept
+
+
+def _names(node: Any, key: str = "") -> Iterator[str]:
+    """The texts in a config that may name code."""
+    if isinstance(node, Mapping):
+        for inner, value in node.items():
+            yield from _names(value, str(inner))
+    elif isinstance(node, list):
+        for value in node:
+            yield from _names(value, key)
+    elif isinstance(node, str) and (_PATH.fullmatch(node) or key in ("_target_", "kind", "model")):
+        yield node
+
+
+def _texts(config: Mapping[str, Any]) -> dict[Path, str]:
+    texts: dict[Path, str] = {}
+    for name in dict.fromkeys(_names(config)):
+        pending, limit = _named_modules(name), len(texts) + MOST_FILES
+        while pending and len(texts) < limit:
+            module = pending.pop(0)
+            if module.file not in texts:
+                texts[module.file] = _read(module)
+                pending += _imported_modules(module, texts[module.file])
+    for node in config.values():
+        if isinstance(node, Mapping) and "_file_" in node:
+            texts.pop(Path(node["_file_"].rpartition(":")[0]).resolve(), None)
+    return texts
+
+
+def _named_modules(name: str) -> list[_Module]:
+    if path := _PATH.fullmatch(name):
+        file = Path(path[1]).expanduser().resolve()
+        return [_Module(file, "", file.parent)] if file.is_file() else []
+    parts = re.split("[.:]", name)
+    if not _DOTTED.fullmatch(name) or parts[0] in {*LIBRARIES, "__main__"}:
+        return []
+    try:
+        spec = importlib.util.find_spec(parts[0])  # which imports nothing
+    except (ImportError, ValueError):
+        return []
+    places = [] if spec is None else spec.submodule_search_locations or [spec.origin] * spec.has_location
+    roots = [Path(place).parent.resolve() for place in places if place]
+    return [module for root in roots if not _is_installed(root) for module in _find(parts, root)]
+
+
+def _find(parts: Sequence[str], root: Path) -> list[_Module]:
+    """The files under a folder that Python runs to reach a dotted name."""
+    modules, folders = [], [str(root)]
+    for count, part in enumerate(parts, 1):
+        if parts[0] in LIBRARIES or (spec := PathFinder.find_spec(part, folders)) is None:
+            break
+        if spec.origin is not None and spec.origin.endswith(".py"):
+            modules.append(_Module(Path(spec.origin).resolve(), ".".join(parts[:count]), root))
+        folders = [folder for parent in folders if Path(folder := f"{parent}/{part}").is_dir()]
+    return modules
+
+
+def _imported_modules(module: _Module, text: str) -> list[_Module]:
+    """The files that a module imports from its own folder or from the working directory."""
+    package = module.name.split(".")[: None if module.file.stem == "__init__" else -1]
+    roots = [root for root in dict.fromkeys((module.root, Path.cwd())) if not _is_installed(root)]
+    found = []
+    for level, name in _imports(text):
+        parts = [*(package[: len(package) - level + 1] if level else ()), *name.split(".")]
+        found += next(filter(None, (_find(parts, root) for root in roots)), [])
+    return found
+
+
+@lru_cache(1024)
+def _imports(text: str) -> list[tuple[int, str]]:
+    """The number of leading dots and the dotted name of all that a source imports."""
+    try:
+        nodes = list(ast.walk(ast.parse(text)))
+    except (SyntaxError, ValueError):  # reported when the file is run
+        return []
+    found = []
+    for node in nodes:
+        if isinstance(node, ast.Import):
+            found += [(0, alias.name) for alias in node.names]
+        elif isinstance(node, ast.ImportFrom):
+            found += [(node.level, f"{node.module or ''}.{alias.name}".lstrip(".")) for alias in node.names]
+    return found
+
+
+def _read(module: _Module) -> str:
+    """The text that this process runs. Once a module is imported, an edit of its file changes nothing until it is reloaded."""
+    spec = getattr(sys.modules.get(module.name), "__spec__", None)
+    known_spec, text = _loaded.get(module.file, (None, None))
+    if text is None or spec is None or (known_spec is not None and known_spec is not spec):
+        try:
+            with tokenize.open(module.file) as file:
+                text = file.read()
+        except (OSError, SyntaxError, UnicodeError):  # reported when the file is run
+            text = ""
+    _loaded[module.file] = spec, text
+    return text
+
+
+@cache
+def _is_installed(folder: Path) -> bool:
+    libraries = [sysconfig.get_path("stdlib"), *site.getsitepackages(), site.getusersitepackages()]
+    return "site-packages" in folder.parts or any(folder.is_relative_to(Path(each).resolve()) for each in libraries)
+
+
+def _bytecode(name: str) -> bytes:
+    """What a class or function of a notebook or script does. Its file would also change with a seed that is set there."""
+    from experiments.config.described import bytecode_of  # here, as it imports torch, which --help does not need
+
+    thing = getattr(sys.modules["__main__"], name.partition(".")[2], None)
+    own = [cls for cls in thing.__mro__ if cls.__module__ == "__main__"] if inspect.isclass(thing) else []
+    members = [thing, *(member for cls in own for member in vars(cls).values())]
+    functions = [inspect.unwrap(getattr(member, "fget", member)) for member in members]
+    return b"".join(bytecode_of(function.__code__) for function in functions if inspect.isfunction(function))

@@ -1,0 +1,116 @@
+"""Runs of different versions of a user's code are never averaged, however that code was named."""
+
+import sys
+from pathlib import Path
+
+import pytest
+
+import experiments
+import gossip
+from experiments.compare import compare
+from experiments.config.options import config
+from experiments.data.tasks.quadratic import random_quadratic
+from experiments.record import records
+
+SMALL = ("task=quadratic", "n=4", "rounds=2", "track=off", "progress=false")
+LEAKY = """import dataclasses, gossip
+from rates import LEAK
+
+@dataclasses.dataclass(frozen=True)
+class Leaky(gossip.DPSGD):
+    def compute(self, state, grad):
+        state.x.mul_(1 - LEAK)
+        return super().compute(state, grad)
+"""
+FILES = {
+    "leaky.py": LEAKY,
+    "rates.py": "LEAK = 0.1\n",
+    "unused.py": "",
+    "nets/__init__.py": "",
+    "nets/small.py": "from .parts import width\ndef net(inputs, classes): ...\n",
+    "nets/parts.py": "width = 3\n",
+    "data.py": "import json, numpy\ndef load():\n    import rates\n",
+    "conf/algorithm/leaky.yaml": "_target_: leaky.Leaky\noptimizer: ${optimizer}\n",
+}
+
+
+def forget():
+    """As if the next command ran in a new process."""
+    for name in ("leaky", "rates", "nets", "nets.small", "nets.parts"):
+        sys.modules.pop(name, None)
+
+
+def edit(file):
+    Path(file).write_text(Path(file).read_text() + "LEAK = 0.25\n")
+    forget()
+
+
+@pytest.fixture(autouse=True)
+def files(tmp_path, monkeypatch):
+    for name, text in FILES.items():
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(text)
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.syspath_prepend(tmp_path)
+    yield
+    forget()
+
+
+@pytest.mark.parametrize(
+    ("options", "file"),
+    [
+        ("algorithm._target_=leaky.Leaky", "leaky.py"),
+        ("algorithm._target_=leaky.Leaky", "rates.py"),
+        ("algorithm=leaky.py:Leaky", "rates.py"),
+        ("task.model=nets.small.net", "nets/small.py"),
+        ("task.model=nets.small:net", "nets/parts.py"),
+        ("task.model=nets/small.py:net", "nets/small.py"),
+        ("task=python task.path=data.py", "data.py"),
+        ("task=python task.path=data.py", "rates.py"),
+    ],
+)
+def test_the_version_follows_the_files_that_a_run_uses(options, file):
+    before = config(options.split())["code"]
+    edit("unused.py")
+    assert config(options.split())["code"] == before
+    edit(file)
+    assert config(options.split())["code"] not in (before, None)
+
+
+def test_libraries_have_no_version_and_a_loaded_module_keeps_its_own():
+    assert config(["task.model=torch.nn.Linear", "scheduler=cosine", "recipe=choco_topk"])["code"] is None
+    assert config(["task.model=sklearn.svm.SVC"])["code"] is None
+    before = config(["algorithm._target_=leaky.Leaky"])["code"]
+    Path("rates.py").write_text("LEAK = 0.5\n")
+    assert config(["algorithm._target_=leaky.Leaky"])["code"] == before
+
+
+def test_a_sweep_is_not_continued_with_other_code_unless_its_version_is_given(here, tmp_path):
+    def sweep(folder, *words):
+        here("-m", "--config-dir", "conf", *SMALL, "algorithm=leaky", f"hydra.sweep.dir={folder}", *words)
+
+    sweep("s", "seed=0,1")
+    first = records.read("s/0")
+    assert first.header["sources"] == {name: FILES[name] for name in ("leaky.py", "rates.py")}
+    edit("leaky.py")
+    for seeds in ("0,1", "2,3,0,1"):
+        with pytest.raises(SystemExit, match=f"Your code has changed since.*give code={first.config['code']}"):
+            sweep("s", f"seed={seeds}")
+    assert len(records.find(tmp_path / "s")) == 2
+    sweep("other", "seed=2,3")
+    both = compare([tmp_path / "s", tmp_path / "other"])
+    assert [len(runs) for runs in both.members.values()] == [2, 2]
+    sweep("s", "seed=0,1,2", f"code={first.config['code']}")
+    assert [len(runs) for runs in compare(tmp_path / "s").members.values()] == [3]
+
+
+def test_a_class_of_a_notebook_has_the_version_of_its_methods(monkeypatch):
+    def version(leak, rest=""):
+        cell = {"__name__": "__main__", "gossip": gossip}
+        source = LEAKY.replace("from rates import LEAK", rest).replace("LEAK", str(leak))
+        exec(source, cell)
+        monkeypatch.setattr(sys.modules["__main__"], "Leaky", cell["Leaky"], raising=False)
+        task = random_quadratic(n=4, d=2)
+        return experiments.run(task, algorithm=cell["Leaky"](), rounds=1, progress=False).config["code"]
+
+    assert version(0.1) == version(0.1, "\nseed = 3") != version(0.2)

@@ -1,0 +1,129 @@
+"""A run or sweep that relied on a former default is read, compared, resumed and extended as what it was."""
+
+import json
+import shutil
+
+import pytest
+import torch
+
+import gossip
+from experiments import export
+from experiments.compare import compare
+from experiments.config.options import config
+from experiments.record import records, upgrade
+from experiments.runners.job import run
+from tests.releases import former_runs
+from tests.releases.checkpoints.archive import extract
+
+CASES = pytest.mark.parametrize("name", former_runs.CASES)
+
+
+def unpack(name, folder):
+    """Put the stored sweep into `folder`; returns the results of its release."""
+    extract(former_runs.FOLDER / f"{name}.tar.xz", folder)
+    return json.loads((folder / "expected.json").read_text())
+
+
+def assert_as_expected(folder, expected):
+    found = former_runs.results(folder)
+    assert len(found) >= 2
+    for key, metrics in found.items():
+        assert metrics == pytest.approx(expected[key], rel=1e-8, abs=1e-12), key
+
+
+@CASES
+@pytest.mark.filterwarnings("ignore:The code has changed since this sweep began")
+def test_a_sweep_is_extended_by_its_own_command_and_repeats_its_setting(name, here, tmp_path):
+    expected = unpack(name, tmp_path)
+    stored = {file.read_bytes() for file in tmp_path.glob(f"sweep/*/{records.METRICS}")}
+    for seeds in ("1", "2,1"):
+        here(*former_runs.sweep(name, "sweep", seeds))
+    assert stored < {file.read_bytes() for file in tmp_path.glob(f"sweep/*/{records.METRICS}")}
+    for folder in records.find(tmp_path / "sweep"):
+        assert_as_expected(folder, expected)
+    assert [len(runs) for runs in compare(tmp_path / "sweep").members.values()] == [2] * len(stored)
+
+
+@CASES
+def test_a_run_is_resumed_by_its_own_options_and_once_more(name, here, tmp_path, capsys):
+    expected = unpack(name, tmp_path)
+    for number, algorithm in enumerate(former_runs.CASES[name][2].split(",")):
+        words = [*former_runs.options(name), f"algorithm={algorithm}", "seed=1"]
+        here(*words, "rounds=3", f"resume=sweep/{number}", f"hydra.run.dir=first{number}")
+        here(*words, "rounds=4", f"resume=first{number}", f"hydra.run.dir=second{number}")
+        results = former_runs.results(tmp_path / f"second{number}")
+        (last,) = (key for key in results if key.endswith(" 4"))
+        assert results[last] == pytest.approx(expected[last], rel=1e-8, abs=1e-12)
+    assert "other settings" not in capsys.readouterr().out
+
+
+def test_a_checkpoint_without_its_record_is_resumed_alike(tmp_path):
+    expected = unpack("optional_compressor", tmp_path)
+    (tmp_path / "alone").mkdir()
+    shutil.copy(tmp_path / "sweep" / "1" / "checkpoint.pt", tmp_path / "alone")
+    words = [*former_runs.options("optional_compressor"), "algorithm=diloco", "seed=1", "rounds=4"]
+    for folder, more in {"named": [], "as advised by 0.3.0": ["compressor=identity"]}.items():
+        run(config([*words, *more], resume=str(tmp_path / "alone")), tmp_path / folder)
+        last = former_runs.results(tmp_path / folder)["gossip.DiLoCo 1 4"]
+        assert last == pytest.approx(expected["gossip.DiLoCo 1 4"], rel=1e-8)
+
+
+def test_a_run_without_a_compressor_is_not_resumed_with_one(tmp_path):
+    words = ["task=quadratic", "n=4", "algorithm=diloco", "track=off", "progress=false"]
+    run(config([*words, "rounds=1", "checkpoint_every=1"]), tmp_path / "first")
+    with pytest.raises(gossip.CheckpointError, match="Resume with compressor=identity"):
+        run(config([*words, "rounds=2", "compressor=sign"], resume=str(tmp_path / "first")), tmp_path / "second")
+
+
+def test_pooled_statistics_are_read_and_exported_as_such_unless_an_option_overrules_them(here, tmp_path, capsys):
+    unpack("batchnorm", tmp_path)
+    assert records.read(tmp_path / "sweep" / "0").config["batchnorm"] == "pool"
+    words = [*former_runs.options("batchnorm"), "seed=1"]
+    for out, more in {"pooled.pt": [], "estimated.pt": ["batchnorm=estimate"]}.items():
+        assert export.main(["sweep/0", f"out={out}", *words, *more]) == 0
+    pooled, estimated = (torch.load(tmp_path / name) for name in ("pooled.pt", "estimated.pt"))
+    torch.testing.assert_close(pooled, gossip.export(tmp_path / "sweep" / "0"))
+    assert not all(torch.equal(pooled[key], estimated[key]) for key in pooled)
+    here(*words, "rounds=3", "resume=sweep/0", "batchnorm=estimate", "hydra.run.dir=resumed")
+    assert "batchnorm=pool there and estimate here" in capsys.readouterr().out
+
+
+@pytest.mark.parametrize(
+    ("options", "read_as"),
+    [
+        ("task=quadratic", "estimate"),
+        ("task=digits", "estimate"),
+        ("task=digits task.model=cnn", "estimate"),
+        ("task=cifar10", "estimate"),
+        ("task=cifar10 task/model=resnet20", "pool"),
+        ("task=cifar10 task.model=resnet20", "pool"),
+        ("task=cifar10 task/model=timm task.model.name=resnet18", "pool"),
+        ("task=digits task.model=mine.Net", "pool"),
+        ("task=python task.path=mine.py", "pool"),
+    ],
+)
+def test_only_a_model_that_may_have_batchnorm_is_read_as_pooled(options, read_as):
+    stored = config(options.split())
+    del stored["batchnorm"]
+    assert upgrade.upgraded(stored)["batchnorm"] == read_as
+
+
+def test_a_refused_extension_changes_nothing_and_the_option_that_an_error_asks_for_is_taken(here, tmp_path):
+    """As for a study whose file has changed since."""
+
+    def sweep(*words):
+        small = ("task=quadratic", "n=4", "track=off", "progress=false", "recipe=mine")
+        here("-m", "--config-dir", "conf", "hydra.sweep.dir=s", *small, *words)
+
+    (recipe := tmp_path / "conf" / "recipe" / "mine.yaml").parent.mkdir(parents=True)
+    recipe.write_text("# @package _global_\nrounds: 2\n")
+    sweep("seed=1")
+    before = {file: file.read_bytes() for file in (tmp_path / "s").rglob("*.json*")}
+    recipe.write_text("# @package _global_\nrounds: 1\n")
+    with pytest.raises(SystemExit, match="To continue that run, give rounds=2"):
+        sweep("seed=0,1")
+    assert {file: file.read_bytes() for file in (tmp_path / "s").rglob("*.json*")} == before
+    for seeds in ("0,1", "2,1,0"):
+        sweep(f"seed={seeds}", "rounds=2")
+    assert (tmp_path / "s" / "1" / records.METRICS).read_bytes() == before[tmp_path / "s" / "0" / records.METRICS]
+    assert [len(runs) for runs in compare(tmp_path / "s").members.values()] == [3]
