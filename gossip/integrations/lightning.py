@@ -4,10 +4,14 @@ import contextlib
 import math
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
+from pathlib import Path
 from typing import Any
+
+import torch
 
 from gossip.algorithm import Algorithm
 from gossip.checkpoint import random_state, set_random_state
+from gossip.checkpoint.draft import replacing
 from gossip.checkpoint.schema import CheckpointError
 from gossip.integrations import derived
 from gossip.integrations.training import Graph, Training, extra, metrics_of
@@ -16,6 +20,7 @@ from graphs import Incompatible
 
 with extra("lightning"):
     from lightning.pytorch.callbacks import Callback
+    from lightning.pytorch.plugins import TorchCheckpointIO
     from lightning.pytorch.strategies import DDPStrategy
 
 OWN = "gossip_derived_weights"  # in a checkpoint: for each worker, its own values of the tensors that are stored as averages
@@ -194,7 +199,16 @@ class GossipStrategy(DDPStrategy):
                 checkpoint = derived.with_tensors(checkpoint, {k: derived.mean(transport, t) for k, t in own.items()})
             if own and "optimizer_states" in checkpoint:
                 checkpoint[OWN] = transport.collect(own, "collect the derived weights")
-        super().save_checkpoint(checkpoint, *args, **kwargs)
+        self._write_checkpoint(checkpoint, *args, **kwargs)
+
+    def _write_checkpoint(self, checkpoint: dict[str, Any], filepath: str | Path, storage_options: Any = None) -> None:
+        """Write a local file whole. Lightning moves it here from the temporary folder, which is a copy across disks."""
+        is_default = type(self.checkpoint_io) is TorchCheckpointIO and storage_options is None
+        if not is_default or "://" in str(filepath):
+            super().save_checkpoint(checkpoint, filepath, storage_options)
+        elif self.is_global_zero:
+            with replacing(Path(filepath).expanduser()) as file:
+                torch.save(checkpoint, file)
 
     def load_checkpoint(self, *args: Any, **kwargs: Any) -> dict[str, Any]:
         """To resume, give each worker its own weights in place of their averages."""

@@ -106,6 +106,24 @@ def test_an_export_in_the_middle_of_another(tmp_path, monkeypatch):
     assert (torch.load(tmp_path / "model.pt")["weight"] == 1).all()
 
 
+def test_lightning_replaces_its_file_at_once_also_from_another_disk_than_the_temporary_one(tmp_path, monkeypatch):
+    pytest.importorskip("lightning")
+    from gossip.integrations.lightning import GossipStrategy
+
+    def save_as(number):
+        GossipStrategy(gossip.DPSGD(), graphs.ring).save_checkpoint({"number": number}, tmp_path / "last.ckpt")
+
+    def across_disks(source, target):
+        raise OSError(errno.EXDEV, "cross-device link")
+
+    monkeypatch.setattr(os, "rename", across_disks)
+    save_as(1)
+    with (tmp_path / "last.ckpt").open("rb") as former:
+        save_as(2)
+        assert torch.load(former) == {"number": 1}, "it was overwritten in place"
+    assert torch.load(tmp_path / "last.ckpt") == {"number": 2}
+
+
 def test_the_unfinished_file_of_an_earlier_release_is_removed(tmp_path):
     (tmp_path / "run.pt.part").write_bytes(b"PK")
     save(tmp_path / "run.pt", 1)
