@@ -1,4 +1,4 @@
-"""Exports the averaged model of a checkpoint as an ordinary state dict.
+"""Exports the averaged model of a checkpoint as an ordinary state dict, or as a folder for transformers.
 
 gossip-sgd export runs/latest out=model.pt
 """
@@ -11,15 +11,20 @@ from pathlib import Path
 from experiments.config import command_line, former_defaults
 from experiments.config.options import config, replace_config_dir, separated
 
-USAGE = """gossip-sgd export CHECKPOINT... [out=model.pt] [task options]
+USAGE = """gossip-sgd export CHECKPOINT... [out=model.pt] [format=transformers] [task options]
 
 Writes the average of the workers' models, for model.load_state_dict(torch.load("model.pt")).
 
 CHECKPOINT    the folder of a run with checkpoint_every, or a file of gossip.save; under FSDP2, the file of each group
 out=model.pt  the file to write
+format=transformers
+              write a folder (out=model) with weights, config and tokenizer, for AutoModelForCausalLM.from_pretrained. For
+              task.model=gpt, llama and transformers; the run's task options are those in its checkpoint
+tokenizer=... for that folder; by default the one that has made the run's tokens
 task=...      the task options of the run. Its model supplies frozen parameters, and names for older checkpoints, and
               BatchNorm's statistics are estimated on its training data (unless the run pooled them)
 """
+DEFAULTS = {"out": "", "format": "torch", "tokenizer": ""}
 
 
 def main(arguments: Sequence[str]) -> int:
@@ -35,8 +40,19 @@ def main(arguments: Sequence[str]) -> int:
             raise ValueError(
                 "No checkpoint was given. Name a run or a file: gossip-sgd export runs/latest out=model.pt"
             )
-        own, options = separated([word for word in words if word not in paths], {"out": "model.pt"})
-        _export(paths, own["out"], options)
+        own, options = separated([word for word in words if word not in paths], DEFAULTS)
+        if own["format"] not in ("torch", "transformers"):
+            raise ValueError(
+                f"format={own['format']} is unknown. Give torch for a state dict, or transformers for a folder."
+            )
+        if own["format"] == "transformers":
+            _export_folder(paths, own["out"] or "model", own["tokenizer"], options)
+        elif own["tokenizer"]:
+            raise ValueError(
+                "tokenizer=… without format=transformers. A state dict holds no tokenizer. Add the format."
+            )
+        else:
+            _export(paths, own["out"] or "model.pt", options)
 
     return command_line.exit_status(act)
 
@@ -68,6 +84,37 @@ def _export(paths: list[str], out: str, options: Sequence[str]) -> None:
     print(f"{out}: the averaged model, {len(weights)} tensors")
     if has_batchnorm and task is None:
         print("note: BatchNorm's statistics are pooled. To estimate them as the run did, add the run's task options.")
+
+
+def _export_folder(paths: list[str], out: str, tokenizer: str, options: Sequence[str]) -> None:
+    import gossip
+    from experiments.data import pretrained
+    from experiments.data.building import task_of
+    from experiments.data.protocols import model_of
+    from experiments.record.upgrade import upgraded
+    from gossip.checkpoint.exporting import find_files
+    from gossip.checkpoint.storage import read_shards
+
+    if Path(out).expanduser().is_file():
+        raise ValueError(f"out={out} is a file. format=transformers writes a folder. Give another name.")
+    files = find_files(paths, out)
+    if options:
+        composed = config(options)
+        node, task = composed["task"], task_of(composed)
+    else:
+        node = upgraded(read_shards(files[0])[0].get("run") or {}).get("task") or {}
+        task = pretrained.rebuild_task(node)
+    if task is None or (model := model_of(task)) is None:
+        raise ValueError(
+            f"{files[0]} names no built-in language model. format=transformers needs the model. Add the task options of the "
+            "run, such as task=tokens task.path=FOLDER task.model=llama."
+        )
+    model.load_state_dict(gossip.export(files, model=model))
+    name = tokenizer or pretrained.name_tokenizer(node)
+    kind = pretrained.write_folder(model, name, out)
+    print(f"{out}: the averaged model as a {kind}" + (f", with the tokenizer {name}" if name else ""))
+    if name is None:
+        print("note: the folder has no tokenizer, as the run names none. Add tokenizer=NAME.")
 
 
 if __name__ == "__main__":
