@@ -61,7 +61,8 @@ def main(words: list[str]) -> None:
             "only=… with algorithm=…. Your method is run alone, beside stored results. Leave one of them out."
         )
     if method is None:
-        entries = {key: benchmark.entries[key] for key in _chosen("only", own["only"], benchmark.entries)}
+        known = {**benchmark.entries, **benchmark.further} if own["only"] else benchmark.entries
+        entries = {key: known[key] for key in _chosen("only", own["only"], known)}
         common, stored = options, []
     else:
         entry = Entry(

@@ -1,5 +1,6 @@
 """The entries, data splits and networks of the two benchmarks. The rest of their protocols is in conf/study."""
 
+from collections.abc import Mapping
 from typing import NamedTuple
 
 
@@ -24,6 +25,7 @@ class Benchmark(NamedTuple):
         trials: of each entry on each split.
         splits, networks: the options of each. Methods are tuned on the first network, that of the protocol.
         free: the options of the optimizer that an entry may choose, besides the learning rate.
+        further: entries without stored results, which run only if `only=` names them.
     """
 
     study: str
@@ -33,6 +35,7 @@ class Benchmark(NamedTuple):
     splits: dict[str, tuple[str, ...]]
     networks: dict[str, tuple[str, ...]]
     free: tuple[str, ...]
+    further: Mapping[str, Entry] = {}
 
     @property
     def sign(self) -> int:
@@ -67,6 +70,8 @@ _ON_IMAGES = {
     ),
 }
 _MUON = "optimizer=muon optimizer.lr=1.0 optimizer.others.lr=0.016"
+# Muon for the hidden matrices only. These entries start from the values that tuning found for those with _MUON.
+_HIDDEN = "optimizer=muon_hidden optimizer.others.lr=0.016"
 _ON_LANGUAGE = {
     "allreduce": _entry("all-reduce", "algorithm=allreduce"),
     "allreduce_muon": _entry("all-reduce with Muon", f"algorithm=allreduce {_MUON}"),
@@ -98,6 +103,21 @@ _ON_LANGUAGE = {
         f"algorithm=choco {_MUON} compressor=block_sign algorithm.gamma=1.0 topology=ring local_steps=2",
         "algorithm.gamma",
     ),
+    "allreduce_muon_hidden": _entry(
+        "all-reduce with Muon for hidden matrices", f"algorithm=allreduce {_HIDDEN} optimizer.lr=2.0"
+    ),
+}
+_FURTHER_ON_LANGUAGE = {
+    "muloco_hidden": _entry(
+        "MuLoCo for hidden matrices, 4 steps, 2 bits",
+        f"algorithm=diloco {_HIDDEN} optimizer.lr=2.0 local_steps=4 compressor=nearest algorithm.outer.momentum=0.6",
+        "algorithm.outer.lr",
+    ),
+    "choco_muon_hidden": _entry(
+        "CHOCO-SGD with Muon for hidden matrices, 2 steps, block signs, ring",
+        f"algorithm=choco {_HIDDEN} optimizer.lr=4.0 compressor=block_sign algorithm.gamma=1.0 topology=ring local_steps=2",
+        "algorithm.gamma",
+    ),
 }
 _NETWORKS: dict[str, tuple[str, ...]] = {"WAN": (), "LAN": ("cost=lan",), "straggler": ("cost=lan", "cost/work=slow")}
 BENCHMARKS = {
@@ -118,6 +138,7 @@ BENCHMARKS = {
         splits={"roles": ()},
         networks={name: _NETWORKS[name] for name in ("WAN", "straggler")},
         free=("optimizer",),  # MuLoCo's is Muon
+        further=_FURTHER_ON_LANGUAGE,
     ),
 }
 

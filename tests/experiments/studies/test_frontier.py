@@ -97,9 +97,9 @@ def test_the_stored_results_are_complete(benchmark):
     assert all(len(s.runs[network]) == len(SEEDS) for s in stored for network in benchmark.networks)
 
 
-@pytest.mark.parametrize("key", LANGUAGE.entries)
+@pytest.mark.parametrize("key", LANGUAGE.entries | LANGUAGE.further)
 def test_every_entry_of_the_language_model_has_the_same_means(key):
-    config = composed(measuring.options_of(LANGUAGE.entries[key], "roles", ()))
+    config = composed(measuring.options_of((LANGUAGE.entries | LANGUAGE.further)[key], "roles", ()))
     assert (config.tokens, config.warmup_steps, config.clip) == (640 * config.n * config.batch * 32, 32, 1)
     assert 640 % config.local_steps == 0
     assert config.optimizer.get("others", config.optimizer)._target_.endswith("AdamW")
