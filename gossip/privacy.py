@@ -65,7 +65,7 @@ def pairwise_loss(mixing: Schedule | Tensor | Topology, rounds: int, sigma: floa
     All values have sensitivity 1. They get noise N(0, σ²) once, and are then mixed T times (Cyffers et al. 2022, arXiv
     2206.05091). P_v projects on the span of all that v sees: its own value, and the rows (W^t)_w of its neighbours w for t < T.
     The loss is exact, and α / (2 σ²) means that v can solve for the noisy value of u. A sum of the losses of single messages is
-    no upper bound, because messages share their noise.
+    no upper bound, because messages share their noise. On a ring, v can solve for every value within T hops.
 
     Args:
         mixing: a topology, a mixing matrix or a schedule.

@@ -2,7 +2,8 @@
 
 `tracker` returns an object with `log` and `finish`; with track=off these do nothing. The run's own record
 (`experiments.record.records`) does not need it. W&B's variables (WANDB_MODE, WANDB_PROJECT, WANDB_ENTITY, WANDB_DIR, WANDB_NAME,
-WANDB_RUN_GROUP, …) work as usual.
+WANDB_RUN_GROUP, …) work as usual. WANDB_FINISH_TIMEOUT limits the last upload. W&B's system monitor is always off. If an offline
+run is resumed in its own folder, `wandb sync` joins the parts into one run.
 """
 
 import io

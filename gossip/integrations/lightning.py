@@ -35,6 +35,9 @@ class GossipStrategy(DDPStrategy):
     `fit(ckpt_path=…)` continues. The loggers get `gossip/bytes`, `gossip/seconds_waited` and `gossip/consensus_distance` every
     `log_every_n_steps`.
 
+    After a resume within an epoch, Lightning repeats the first batches, as it does under DDP. With `ModelPruning`, each worker
+    prunes by its own weights.
+
     Args:
         algorithm: for example `gossip.DPSGD()`.
         graph: a topology, matrix or schedule, or a function that makes it from the number of processes.

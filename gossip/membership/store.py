@@ -1,6 +1,9 @@
 """`gossip-sgd store HOST:PORT` runs the key-value store of an elastic run apart from its workers, until it is interrupted.
 
 It holds addresses and decisions, never models. It has no authentication, so give it an address in a private network.
+
+If it is restarted at the same address, the members announce themselves again, and other workers wait 3 s for them before they
+start a run. If all workers were lost, the next ones start anew, with a warning; any that wake up get a `PeerError`.
 """
 
 import argparse

@@ -1,5 +1,7 @@
 """The warning that compression leaves a part of a model behind.
 
+The check needs at least 80 exchanges, and can miss a loss of a few points of accuracy.
+
 To silence it, call `logging.getLogger("gossip.step_size.lag").setLevel(logging.ERROR)`.
 """
 
