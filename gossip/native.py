@@ -11,7 +11,7 @@ import subprocess
 import tempfile
 import time
 from collections.abc import Generator, Sequence
-from functools import cache
+from functools import cached_property
 from pathlib import Path
 
 import torch
@@ -49,11 +49,39 @@ def load_library(source: Path, options: Sequence[str] = ()) -> ctypes.CDLL:
         return _load_cached(file) or _build(source, options, file)
 
 
-def optional_library(source: Path) -> ctypes.CDLL | None:
-    """The library of a file whose work torch can do too. None if it cannot be compiled, or with GOSSIP_KERNELS=0."""
-    if os.environ.get("GOSSIP_KERNELS") == "0":
-        return None
-    return _try_library(source)
+class OptionalLibrary:
+    """A C++ file whose work torch code can do too, with the ctypes of the arguments of each of its functions."""
+
+    def __init__(self, source: Path, **functions: Sequence[type]) -> None:
+        self.source, self._functions = source, functions
+
+    def load(self) -> ctypes.CDLL | None:
+        """The library. None if it cannot be compiled, or with GOSSIP_KERNELS=0 in the environment."""
+        return None if os.environ.get("GOSSIP_KERNELS") == "0" else self._library
+
+    @cached_property
+    def _library(self) -> ctypes.CDLL | None:
+        try:
+            library = load_library(self.source, EXACT)
+        except (OSError, RuntimeError, subprocess.SubprocessError) as reason:
+            log.info(
+                "%s is not compiled, so slower torch code runs. It needs g++ or clang++: %s", self.source.name, reason
+            )
+            return None
+        for name, arguments in self._functions.items():
+            getattr(library, name).argtypes = arguments
+        return library
+
+
+class Rows(ctypes.Structure):
+    """Rows as the C++ files take them: the address of the first, and the numbers from one to the next."""
+
+    _fields_ = ("data", ctypes.c_void_p), ("stride", ctypes.c_int64)
+
+    @classmethod
+    def of(cls, rows: Tensor | None) -> "Rows":
+        """The place of rows for which `is_addressable` holds; a null pointer for None."""
+        return cls() if rows is None else cls(rows.data_ptr(), rows.stride(0))
 
 
 def is_addressable(rows: Tensor, dtype: torch.dtype = torch.float32) -> bool:
@@ -64,15 +92,6 @@ def is_addressable(rows: Tensor, dtype: torch.dtype = torch.float32) -> bool:
         return False
     m, d = rows.shape
     return (d == 1 or rows.stride(1) == 1) and (m == 1 or rows.stride(0) >= d)
-
-
-@cache
-def _try_library(source: Path) -> ctypes.CDLL | None:
-    try:
-        return load_library(source, EXACT)
-    except (OSError, RuntimeError, subprocess.SubprocessError) as reason:
-        log.info("%s is not compiled, so slower torch code runs. It needs g++ or clang++: %s", source.name, reason)
-        return None
 
 
 def _load_cached(file: Path) -> ctypes.CDLL | None:

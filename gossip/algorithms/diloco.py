@@ -17,6 +17,7 @@ from gossip.network.collectives import refuse_way
 from gossip.network.network import Network
 from gossip.state.host import beside, placed
 from gossip.state.optimizer import LocalOptimizer, OptimizerFactory, sgd
+from gossip.state.outer_step import add_change, step_outer
 from graphs.numbers import whole, within
 
 DTYPES = (*rounding.HALVES, "int8")
@@ -174,7 +175,7 @@ class DiLoCo(Algorithm):
             x = sent.copy_(x)
         if compressed:
             e, k = state.part(state.e, net.round), net.round % self.fragments
-            torch.add(phi, e, alpha=self.beta, out=e).sub_(x)
+            add_change(e, phi, x, self.beta)
             self._average(state, net, k).start(e, net, state.own[k])
         elif dtype is None:
             net.start_average(sent, in_place=net.at_once, by=self.by)
@@ -194,13 +195,11 @@ class DiLoCo(Algorithm):
                 self._finish_average(state, net)
             else:
                 _finish_rounded(x.sub_(phi) if keeps else None, sent, net, dtype)
-            _outer_step(outer, phi, sent)
-            if self.alpha is not None:
-                x.lerp_(phi, 1 - self.alpha)
-            elif keeps:
-                x.add_(phi)
+            if self.alpha is None:
+                step_outer(outer, phi, sent, x, keeps)
             else:
-                x.copy_(phi)
+                step_outer(outer, phi, sent, None)
+                x.lerp_(phi, 1 - self.alpha)
         return state
 
     def _finish_average(self, state: State, net: Network) -> None:
@@ -238,21 +237,9 @@ def _pieces(rows: Tensor, net: Network) -> tuple[Tensor, ...]:
 
 def _finish_rounded(unsent: Tensor | None, changes: Tensor, net: Network, dtype: torch.dtype) -> None:
     """Turn the changes, whose first piece is in flight, into D, and subtract from `unsent` what was sent of them."""
-    for i, piece in enumerate(_pieces(changes, net)):
+    pieces = _pieces(changes, net)
+    rests = [None] * len(pieces) if unsent is None else _pieces(unsent, net)
+    for i, (piece, rest) in enumerate(zip(pieces, rests)):
         if i:
             rounding.start_average(piece, net, dtype)
-        mean = rounding.finish_average(piece, net, dtype)
-        if unsent is not None:
-            _pieces(unsent, net)[i].sub_(piece)
-        torch.neg(mean, out=piece)
-
-
-def _outer_step(outer: Any, phi: Tensor, D: Tensor) -> None:
-    """Step φ along D, which is used up: with `foreach`, Nesterov's SGD computes in it instead of in one more model."""
-    group = outer.optimizer.param_groups[0]
-    if type(outer.optimizer) is not torch.optim.SGD or not group["nesterov"] or group["fused"]:
-        outer.step(phi, D)
-        return
-    group["foreach"] = True
-    outer.step(phi, D)
-    group["foreach"] = False
+        rounding.finish_change(piece, rest, net, dtype)

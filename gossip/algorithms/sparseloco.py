@@ -3,13 +3,14 @@
 import itertools
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 import torch
 from torch import Tensor
 
 from gossip.algorithm import Algorithm, Gradient
 from gossip.compress import Compressor, TopK
+from gossip.compress.coding import sparse_kernel
 from gossip.compress.coding.sparse import Sparse
 from gossip.compress.compressor import Indexed, compress, memory_of
 from gossip.network.block import at_a_time
@@ -18,6 +19,7 @@ from gossip.network.network import Network
 from gossip.network.payload import Payload
 from gossip.state.host import beside, placed
 from gossip.state.optimizer import LocalOptimizer, OptimizerFactory, sgd
+from gossip.state.outer_step import add_change, step_outer
 
 
 class State(NamedTuple):
@@ -114,7 +116,8 @@ class SparseLoCo(Algorithm):
         return state
 
     def send(self, state: State, net: Network) -> None:
-        e = torch.add(state.phi, state.e, alpha=self.beta, out=state.e).sub_(state.x.to(state.e.device))
+        e = state.e
+        add_change(e, state.phi, state.x.to(e.device), self.beta)
         q = compress(self.compressor, e, net.keys(), state.own)
         net.send_to_all(q, by=self.by)
         if isinstance(sent := _decoded(q), Sparse):
@@ -125,8 +128,7 @@ class SparseLoCo(Algorithm):
     def receive(self, state: State, net: Network) -> State:
         with beside(state.x, state.phi) as x:
             x[1:] = mean_over_senders(net, self.over_senders, out=x[:1])
-            state.outer.step(state.phi, x)
-            x.copy_(state.phi)
+            step_outer(state.outer, state.phi, x, x)
         return state
 
 
@@ -136,22 +138,32 @@ def mean_over_senders(net: Network, senders_only: bool = True, out: Tensor | Non
     first, _ = head = next(messages)
     if out is None:
         out = first.values.new_empty(1, first.d) if isinstance(first, Sparse) else torch.empty_like(first[:1])
+    rows = (_row(payload, i) for payload, i in itertools.chain([head], messages))
+    if isinstance(first, Sparse) and 4 * net.n * first.values.shape[1] <= first.d:  # so all indices fit half a model
+        rows = list(rows)
+        if sparse_kernel.average_messages(out, cast("list[sparse_kernel.Row]", rows), senders_only):
+            return out
     total = out.zero_()[0]
     senders = torch.zeros_like(total, dtype=torch.uint8 if net.n < 256 else torch.int32)
-    for rows, i in itertools.chain([head], messages):
-        if isinstance(rows, Sparse):
-            index, values = rows.index[i].long(), rows.values[i]
+    for row in rows:
+        if isinstance(row, Tensor):
+            total.add_(row)
+            senders.add_(row != 0)
+        elif not sparse_kernel.add_messages(out, [row], senders=senders[None]):
+            (index,), (values,) = row
             total.scatter_add_(0, index, values)
             senders.scatter_add_(0, index, (values != 0).to(senders.dtype))
-        else:
-            total.add_(rows[i])
-            senders.add_(rows[i] != 0)
     if not senders_only:
         return out.div_(net.n)
     size = max(1, min(len(total), at_a_time(total.device)))  # in parts, as the counts are converted first
     for part, counts in zip(total.split(size), senders.clamp_(min=1).split(size)):
         part.div_(counts)
     return out
+
+
+def _row(rows: Sparse | Tensor, i: int) -> sparse_kernel.Row | Tensor:
+    """The message of one worker: its indices and values (1, k), or its numbers (d,)."""
+    return (rows.index[i : i + 1].long(), rows.values[i : i + 1]) if isinstance(rows, Sparse) else rows[i]
 
 
 def _decoded(payload: Payload) -> Sparse | Tensor:

@@ -33,9 +33,10 @@ def compress_difference(compressor: Any, x: Tensor, hat: Tensor, net: Network, m
     if type(compressor) in QUANTIZERS and quantize.can_subtract(x, hat, compressor.bucket):
         return compressor(x, net.keys(), minus=hat)
     blocks, payloads, start = list(cached(x, hat, net.keys())), [], 0
-    room = net.room(blocks[0][0])  # of the largest block
+    # Memory for the largest block. An accelerator's allocator is fast, and lends the memory to the next backward pass.
+    room = net.room(blocks[0][0]) if x.is_cpu else None
     for some, copies, keys in blocks:
-        difference = torch.sub(some, copies, out=room[: len(some)])
+        difference = some - copies if room is None else torch.sub(some, copies, out=room[: len(some)])
         try:
             payloads.append(compress(compressor, difference, keys, _part(memory, slice(start, start + len(some)))))
         except NotFinite as error:

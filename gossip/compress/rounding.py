@@ -6,13 +6,13 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
-from gossip.compress.coding import quantize
+from gossip.compress.int8_kernel import BLOCK as BLOCK
+from gossip.compress.int8_kernel import Int8Segments, segment_shape
 from gossip.devices import upload
 from gossip.network.network import Network
 from gossip.network.slotted import place
 
 HALVES = ("bfloat16", "float16")
-BLOCK = 256  # numbers of an 8-bit message that share a scale
 MessageDtype = torch.dtype | str | None
 
 
@@ -44,6 +44,9 @@ def start_average(x: Tensor, net: Network, dtype: torch.dtype) -> None:
     Sums are taken in the dtype of x, so a number is rounded twice, whatever n is. The rows become what was sent of them.
     """
     net.follow(everyone(net.n))
+    if compiled := _compiled(x, net, dtype):
+        net.send_each(*compiled.round())
+        return
     segments, (others, own) = _segments(x, net.n), segment_rows(net)
     message, unsent = _encode(segments, dtype), take(segments, own)
     net.send_each(*(take(part, others).unflatten(0, (len(x), -1)) for part in message))
@@ -81,6 +84,24 @@ def finish_average(x: Tensor, net: Network, dtype: torch.dtype) -> Tensor:
     return mean.view(m, -1)[:, : x.shape[1]]
 
 
+def finish_change(x: Tensor, unsent: Tensor | None, net: Network, dtype: torch.dtype) -> None:
+    """`finish_average`; then subtract the shares x from `unsent`, and overwrite them with minus the mean."""
+    if compiled := _compiled(x, net, dtype):
+        message = compiled.average(net.receive_each())
+        net.send_each(*(part.expand(-1, net.n - 1, -1, -1) for part in message))
+        compiled.join(message, net.receive_each(), unsent)
+        net.follow(net.schedule(net.round))
+        return
+    mean = finish_average(x, net, dtype)
+    if unsent is not None:
+        unsent.sub_(x)
+    torch.neg(mean, out=x)
+
+
+def _compiled(x: Tensor, net: Network, dtype: torch.dtype) -> Int8Segments | None:
+    return Int8Segments.of(x, net.workers, net.n) if dtype == torch.int8 else None
+
+
 @functools.lru_cache(maxsize=4)
 def everyone(n: int) -> Tensor:
     """W = 11ᵀ/n, the same object at every call, so that the network compiles it once."""
@@ -89,8 +110,7 @@ def everyone(n: int) -> Tensor:
 
 def _segments(x: Tensor, n: int) -> Tensor:
     """Rows (m, d) as (m · n, blocks, numbers of a block): a view if that is possible, else a copy, padded with zeros."""
-    blocks = max(1, -(-x.shape[1] // (n * BLOCK)))
-    size = max(1, -(-x.shape[1] // (n * blocks)))
+    blocks, size = segment_shape(x.shape[1], n)
     padding = n * blocks * size - x.shape[1]
     return (functional.pad(x, (0, padding)) if padding else x.contiguous()).view(-1, blocks, size)
 
@@ -126,8 +146,6 @@ def places(net: Network, device: torch.device) -> list[tuple[Tensor, Tensor]]:
 def _encode(blocks: Tensor, dtype: torch.dtype) -> tuple[Tensor, ...]:
     if dtype.is_floating_point:
         return (blocks.to(dtype),)
-    if message := quantize.encode_bytes(blocks):
-        return message
     if blocks.is_cpu:
         largest = blocks.abs().amax(-1, keepdim=True)
     else:  # writes no magnitudes; on a CPU it is slower
@@ -141,6 +159,4 @@ def _decode(message: tuple[Tensor, ...], out: Tensor) -> Tensor:
     if len(message) == 1:
         return out.copy_(message[0])
     codes, scale = message
-    if quantize.decode_bytes(codes, scale, out):
-        return out
     return out.copy_(codes).mul_(scale) if out.is_cpu else torch.mul(codes, scale, out=out)

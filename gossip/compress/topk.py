@@ -8,6 +8,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from gossip.compress.coding import sparse_kernel
 from gossip.compress.coding.index import columns_of_ones, running_count
 from gossip.compress.coding.sparse import check_indices, sparse
 from gossip.compress.compressor import check_ratio, checked_rows, kept
@@ -64,7 +65,12 @@ class TopK:
             part = x[:, start : start + count * size].reshape(len(x) * count, size)
             index, values = largest(part, k := kept(self.ratio, size))
             offsets = start + size * torch.arange(count, device=x.device)[:, None]
-            chunks.append(((index.view(len(x), count, k) + offsets).flatten(1), values.view(len(x), count * k)))
+            chunks.append(
+                (
+                    (index.reshape(len(x), count, k).contiguous().add_(offsets)).flatten(1),
+                    values.view(len(x), count * k),
+                )
+            )
             start += count * size
         index, values = chunks[0] if len(chunks) == 1 else (torch.cat(pieces, 1) for pieces in zip(*chunks))
         refuse_in(values)
@@ -109,6 +115,8 @@ def largest(x: Tensor, k: int) -> tuple[Tensor, Tensor]:
         for i, row in enumerate(bits):
             index[i], kept_bits[i] = _of_long_row(row, k)
         return torch.from_numpy(index), _numbers(kept_bits, x.dtype)
+    if k < d and (found := sparse_kernel.select_largest(x, k)):
+        return found
     if k == d:
         index = torch.arange(d, device=x.device).expand(len(x), d)
     elif x.device.type == "cpu":

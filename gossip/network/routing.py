@@ -78,7 +78,6 @@ class Plan:
         self.W = W  # while it exists, no other matrix has its id, which is the plan's key
         self.routes: dict[tuple, Any] = {}
         self._slots: dict[int, Slots] = {}
-        self._addressed: dict[int, Addressed] = {}
         self._n, self._owner, self._rank = n, owner, rank
         # NumPy, as torch takes three times as long for operations on few numbers
         receiver, sender, weight, own = _entries(W, n)
@@ -153,6 +152,10 @@ class Plan:
         if K not in self._addressed:
             self._addressed[K] = self._address(K)
         return self._addressed[K]
+
+    @cached_property
+    def _addressed(self) -> dict[int, Addressed]:
+        return {}
 
     def _address(self, K: int) -> Addressed:
         neighbours, owner = self.slots(K).neighbours, self._owner

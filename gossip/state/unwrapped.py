@@ -34,10 +34,15 @@ def _innermost(step: Callable[..., Any]) -> Callable[..., Any]:
 
 def only_subtracts(optimizer: Optimizer) -> bool:
     """Whether a step is x − η g and nothing else."""
+    return is_plain_sgd(optimizer) and not optimizer.param_groups[0]["momentum"]
+
+
+def is_plain_sgd(optimizer: Optimizer) -> bool:
+    """Whether a step is one of SGD, perhaps with momentum, and nothing else."""
     if type(optimizer) is not torch.optim.SGD or not _is_plain(optimizer):
         return False
     (group,) = optimizer.param_groups
-    return isinstance(group["lr"], float) and not (group["momentum"] or group["weight_decay"] or group["maximize"])
+    return isinstance(group["lr"], float) and not (group["weight_decay"] or group["maximize"])
 
 
 def _is_plain(optimizer: Any) -> bool:

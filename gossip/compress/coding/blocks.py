@@ -95,7 +95,8 @@ def _round(part: Tensor, base: int, width: float, span: Tensor, codes: Tensor) -
         return
     ratio = torch.linalg.vector_norm(part, dim=-1, keepdim=True).div_(span.clamp(min=tiny))
     span.mul_(ratio.square_().mul_(width * size).clamp_(width, 2))  # squares may have underflowed
-    torch.addcdiv(part.new_full((size,), base // 2), part, span.clamp(min=tiny), value=size, out=y).clamp_(0, base - 1)
+    middle = torch.full((size,), base // 2, dtype=part.dtype, device=part.device)
+    torch.addcdiv(middle, part, span.clamp(min=tiny), value=size, out=y).clamp_(0, base - 1)
     if part.is_cpu:
         np.copyto(codes.numpy(), y.numpy(), casting="unsafe")
     else:

@@ -6,6 +6,8 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from gossip.compress.coding import sparse_kernel
+
 
 def low_bits(d: int, k: int) -> int:
     """The number l of low bits that are sent unchanged; 0 stands for a plain bitmap of d bits."""
@@ -34,6 +36,9 @@ def pack(index: Tensor, d: int) -> Tensor:
     l = low_bits(d, k)
     if l == 0:
         return pack_bits(_bitmap(index, d))
+    split = -(-_high_bits(d, k, l) // 8)
+    if (packed := sparse_kernel.pack_index(index, d, l, split, _bytes(d, k, l))) is not None:
+        return packed
     high = _bitmap((index >> l) + torch.arange(k, device=index.device), _high_bits(d, k, l))
     small = index.to(torch.int32) if l < 31 else index  # only the low bits are needed
     planes = (small[:, None] & (1 << torch.arange(l, dtype=small.dtype, device=index.device))[:, None]).bool()
@@ -51,6 +56,8 @@ def unpack(packed: Tensor, d: int, k: int) -> Tensor:
         return columns_of_ones(unpack_bits(packed, d), k)
     size = _high_bits(d, k, l)
     split = -(-size // 8)
+    if (index := sparse_kernel.unpack_index(packed, k, l, split)) is not None:
+        return index
     index = columns_of_ones(unpack_bits(packed[:, :split], size), k)
     index -= torch.arange(k, device=index.device)
     index <<= l

@@ -32,26 +32,17 @@ class _Operations(NamedTuple):
     """The operations that packing needs, all with `out`. NumPy's have a smaller cost per call; torch's run on every device."""
 
     multiply: Callable
-    shift_left: Callable
-    bit_or: Callable
-    bit_and: Callable
     copy: Callable[[Any, Any], Any]
     wide_types: dict[int, Any]  # w: the integer type of 8/w bytes, which become one byte of w-bit codes
 
 
 _NUMPY = _Operations(
     np.multiply,
-    np.left_shift,
-    np.bitwise_or,
-    np.bitwise_and,
     lambda out, v: np.copyto(out, v, casting="unsafe"),
     {4: np.int16, 2: np.int32, 1: np.int64},
 )
 _TORCH = _Operations(
     torch.mul,
-    torch.bitwise_left_shift,
-    torch.bitwise_or,
-    torch.bitwise_and,
     lambda out, v: out.copy_(v),
     {4: torch.int16, 2: torch.int32, 1: torch.int64},
 )
@@ -123,8 +114,8 @@ class Packer:
         if base <= 4:
             table_dtype = dtype or (torch.int8 if zero else torch.uint8)
             self._table = _table(base, zero, step, table_dtype, torch.device(device))
-            self._table_output = Buffers(size, device, table_dtype)
             if self._cpu:  # a row of the table is one item
+                self._table_output = Buffers(size, device, table_dtype)
                 self._item = np.dtype(f"V{self._table.shape[1] * table_dtype.itemsize}")
                 self._items = self._table.numpy().view(self._item)[:, 0]
                 self._output_items = self._table_output(size - size % self.unit)[0].numpy().view(self._item)
@@ -182,11 +173,11 @@ class Packer:
     def _look_up(self, packed: Tensor | np.ndarray, start: int, count: int) -> Tensor:
         per_byte = self._table.shape[1]
         part = _array(packed)[:, start // per_byte : -(-(start + count) // per_byte)]
-        (out,) = self._table_output(len(part), part.shape[1] * per_byte)
         if self._cpu:
+            (out,) = self._table_output(len(part), part.shape[1] * per_byte)
             self._items.take(part, out=self._output_items[: part.size].reshape(part.shape), mode="clip")
         else:
-            torch.index_select(self._table, 0, part.flatten().int(), out=out.view(-1, per_byte))
+            out = self._table.index_select(0, part.flatten().int()).view(len(part), part.shape[1] * per_byte)
         return out if out.shape[1] == count else out[:, :count]
 
     def _cut(self, data: Any, start: int, count: int, d: int) -> list[tuple[int, Any]]:
@@ -225,13 +216,17 @@ class Packer:
         if w == 1 and self._cpu:
             plane[:, : 8 * n] = np.unpackbits(part, axis=1, bitorder="little")
             return
+        if not self._cpu:  # a third of the memory traffic of the shifts
+            table = _table(1 << w, 0, 1, torch.uint8, part.device)
+            plane[:, : n * 8 // w] = table.index_select(0, part.flatten().int()).view(len(part), n * 8 // w)
+            return
         t, s = plane.view(self._ops.wide_types[w]), scratch.view(self._ops.wide_types[w])
         if n < t.shape[1]:
             t[:, n:] = 0
-        self._ops.copy(t[:, :n], part)
+        t[:, :n] = part
         for step, mask in _MASKS[w]:
-            self._ops.bit_or(t, self._ops.shift_left(t, (8 - w) << step, out=s), out=t)
-            self._ops.bit_and(t, mask, out=t)
+            t |= np.left_shift(t, (8 - w) << step, out=s)
+            t &= mask
 
 
 def _array(packed: Tensor | np.ndarray) -> Any:
@@ -240,7 +235,7 @@ def _array(packed: Tensor | np.ndarray) -> Any:
 
 @lru_cache(maxsize=32)
 def _table(base: int, zero: int, step: int, dtype: torch.dtype, device: torch.device) -> Tensor:
-    """The numbers that each byte holds: (256, 8) for base 2, (243, 5) for base 3, (256, 4) for base 4."""
-    unit = {2: 8, 3: 5, 4: 4}[base]
+    """The numbers that each byte holds: (256, 8) for base 2, (243, 5) for base 3, (256, 4) for 4, (256, 2) for 16."""
+    unit = {2: 8, 3: 5, 4: 4, 16: 2}[base]
     digits = torch.arange(base**unit)[:, None] // base ** torch.arange(unit) % base
     return upload(digits * step - zero, device, dtype)

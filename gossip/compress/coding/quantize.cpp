@@ -56,6 +56,7 @@ typedef int32_t Ints __attribute__((vector_size(32)));
 constexpr int64_t TASK = 1 << 15;     // numbers that a thread takes at a time
 constexpr int64_t STAGED = 1 << 13;   // the largest bucket of a difference, as in quantize.py
 constexpr int64_t BATCH = 256;        // codes that are packed together
+constexpr int64_t TOGETHER = 4;       // buckets that are measured before any is rounded, which hides the latency of a measure
 constexpr int64_t AHEAD = 512;        // how many numbers ahead memory is prefetched
 constexpr float LIMIT = 0x1p60f, SMALL = 0x1p-30f;  // the safe range of a row's largest measure, see measure.py
 
@@ -214,7 +215,17 @@ INLINE void write_codes(const Bucket& bucket, const Format& format, int64_t firs
     }
 }
 
-// This and the next two return the measure that must be in the safe range. It is 0 only if all numbers are.
+#ifdef __AVX2__
+// The 32 integers of `vector(0)`, `vector(8)`, ... as signed bytes, with saturation.
+template <class Vector>
+INLINE __m256i narrow(Vector vector) {
+    __m256i bytes = _mm256_packs_epi16(_mm256_packs_epi32(vector(0), vector(8)), _mm256_packs_epi32(vector(16), vector(24)));
+    return _mm256_permutevar8x32_epi32(bytes, _mm256_setr_epi32(0, 4, 1, 5, 2, 6, 3, 7));
+}
+#endif
+
+// The functions of a bucket that return a float return the measure that must be in the safe range. It is 0 only for zeros.
+
 float round_signs(const Bucket& bucket, const Format& format) {
     const float* x = bucket.x;
     float norm = sum_magnitudes(x, bucket.size);
@@ -222,13 +233,8 @@ float round_signs(const Bucket& bucket, const Format& format) {
     int64_t done = 0;
 #ifdef __AVX2__
     uint8_t* out = bucket.packed + bucket.start / 8;
-    for (int64_t size = bucket.size; done + 32 <= size; done += 32) {
-        __m256i positive[4];
-        for (int k = 0; k < 4; k++) positive[k] = (__m256i)(load<Floats>(x + done + 8 * k) >= 0);
-        __m256i bytes = _mm256_packs_epi16(_mm256_packs_epi32(positive[0], positive[1]), _mm256_packs_epi32(positive[2], positive[3]));
-        bytes = _mm256_permutevar8x32_epi32(bytes, _mm256_setr_epi32(0, 4, 1, 5, 2, 6, 3, 7));
-        store(out + done / 8, _mm256_movemask_epi8(bytes));
-    }
+    for (int64_t size = bucket.size; done + 32 <= size; done += 32)
+        store(out + done / 8, _mm256_movemask_epi8(narrow([=](int k) { return (__m256i)(load<Floats>(x + done + k) >= 0); })));
 #endif
     write_codes(bucket, format, done, [=](int64_t first, int64_t count, uint8_t* __restrict codes) {
         for (int64_t i = 0; i < count; i++) codes[i] = x[first + i] >= 0;
@@ -236,22 +242,33 @@ float round_signs(const Bucket& bucket, const Format& format) {
     return norm;
 }
 
-float round_nearest(const Bucket& bucket, const Format& format, double width) {
-    const float *x = bucket.x, size = bucket.size, norm = sum_magnitudes(x, bucket.size);
-    float ratio = two_norm(x, bucket.size) / (norm > FLT_MIN ? norm : FLT_MIN);
-    float spread = ratio * ratio * float(width * bucket.size);
-    spread = spread < float(width) ? float(width) : spread > 2 ? 2 : spread;
-    const float span = norm * spread, divisor = span > FLT_MIN ? span : FLT_MIN;
+// Leaves the distance of levels times the size in the place of the scale, for `round_nearest`.
+float measure_span(const Bucket& bucket, double width) {
+    const float norm = sum_magnitudes(bucket.x, bucket.size);
+    const float ratio = two_norm(bucket.x, bucket.size) / (norm > FLT_MIN ? norm : FLT_MIN);
+    const float spread = ratio * ratio * float(width * bucket.size);
+    const float span = *bucket.scale = norm * (spread < float(width) ? float(width) : spread > 2 ? 2 : spread);
+    return span == 0 ? norm : span;
+}
+
+void round_nearest(const Bucket& bucket, const Format& format) {
+    const float *x = bucket.x, size = bucket.size, span = *bucket.scale, divisor = span > FLT_MIN ? span : FLT_MIN;
     const int32_t top = (1 << format.bits) - 1;
     const float middle = 1 << (format.bits - 1);
     *bucket.scale = span / (2 * size);
     write_codes(bucket, format, 0, [=](int64_t first, int64_t count, uint8_t* __restrict codes) {
-        for (int64_t i = 0; i < count; i++) {
+        int64_t i = 0;
+#ifdef __AVX2__
+        for (; i + 32 <= count; i += 32) {
+            __m256i bytes = narrow([=](int k) { return _mm256_cvttps_epi32(middle + size * load<Floats>(x + first + i + k) / divisor); });
+            store(codes + i, _mm256_min_epi8(_mm256_max_epi8(bytes, _mm256_setzero_si256()), _mm256_set1_epi8(top)));
+        }
+#endif
+        for (; i < count; i++) {
             int32_t code = middle + size * x[first + i] / divisor;
             codes[i] = code < 0 ? 0 : code > top ? top : code;
         }
     });
-    return span == 0 ? norm : span;
 }
 
 // MurmurHash3's finalizer, as in rng.py
@@ -288,8 +305,8 @@ float round_randomly(const Bucket& bucket, const Format& format, Rule rule, doub
 INLINE void subtract(const float* __restrict x, const float* __restrict minus, int64_t n, float* __restrict out) {
     int64_t i = 0;
     for (; i + 16 <= n; i += 16) {
-        __builtin_prefetch(x + i + AHEAD);
-        __builtin_prefetch(minus + i + AHEAD);
+        __builtin_prefetch(x + i + AHEAD, 0, 2);
+        __builtin_prefetch(minus + i + AHEAD, 0, 2);
         for (int k = 0; k < 16; k += 8) store(out + i + k, load<Floats>(x + i + k) - load<Floats>(minus + i + k));
     }
     for (; i < n; i++) out[i] = x[i] - minus[i];
@@ -472,21 +489,29 @@ extern "C" int encode(const Format* format, int64_t rows, const Rows* x, const R
 #pragma omp parallel for num_threads(threads) if (rows * format->d > 2 * TASK)
     for (int64_t task = 0; task < rows * tasks; task++) {
         const int64_t row = task / tasks, first = task % tasks * batch;
-        alignas(64) float difference[STAGED];
+        const int64_t last = least(buckets, first + batch), together = format->bucket * TOGETHER <= STAGED ? TOGETHER : 1;
+        alignas(64) float differences[STAGED];
         int32_t most = 0;  // the bits of a measure
-        for (int64_t b = first; b < least(buckets, first + batch); b++) {
-            const int64_t start = b * format->bucket, size = least(format->bucket, format->d - start);
-            float* low = message->low.data ? message->low.row(row) + b : nullptr;
-            Bucket bucket = {x->row(row) + start, size, start, message->packed + row * message->stride, message->scale.row(row) + b, low};
-            if (minus->data) {
-                subtract(bucket.x, minus->row(row) + start, size, difference);
-                bucket.x = difference;
+        for (int64_t b = first; b < last; b += together) {
+            const int64_t count = least(together, last - b);
+            Bucket some[TOGETHER];
+            for (int64_t j = 0; j < count; j++) {
+                const int64_t start = (b + j) * format->bucket, size = least(format->bucket, format->d - start);
+                float* low = message->low.data ? message->low.row(row) + b + j : nullptr;
+                Bucket& bucket = some[j];
+                bucket = {x->row(row) + start, size, start, message->packed + row * message->stride, message->scale.row(row) + b + j, low};
+                if (minus->data) {
+                    subtract(bucket.x, minus->row(row) + start, size, differences + j * format->bucket);
+                    bucket.x = differences + j * format->bucket;
+                }
+                const float measure = rule != NEAREST     ? round_randomly(bucket, *format, rule, constant, keys[row])
+                                      : format->bits == 1 ? round_signs(bucket, *format)
+                                                          : measure_span(bucket, constant);
+                const int32_t bits = load<int32_t>(&measure) & INT32_MAX;
+                most = bits > most ? bits : most;
             }
-            float measure = rule != NEAREST     ? round_randomly(bucket, *format, rule, constant, keys[row])
-                            : format->bits == 1 ? round_signs(bucket, *format)
-                                                : round_nearest(bucket, *format, constant);
-            const int32_t bits = load<int32_t>(&measure) & INT32_MAX;
-            most = bits > most ? bits : most;
+            if (rule == NEAREST && format->bits > 1)
+                for (int64_t j = 0; j < count; j++) round_nearest(some[j], *format);
         }
 #pragma omp critical
         largest[row] = most > largest[row] ? most : largest[row];
@@ -511,26 +536,5 @@ extern "C" void add(const Format* format, int64_t rows, const Rows* into, const 
         const int64_t listed = list_sources(terms, count, rows, row, sources);
         const Sum sum = {*format, sources, listed, bool(overwrite), bool(weight_first), into->row(row), updates, update_count, row};
         by_bits[format->bits - 1](sum, start, least(format->d, start + TASK));
-    }
-}
-
-// Rounds contiguous blocks of `size` numbers to int8, with a scale for each. The scale of a block shows if it is not finite.
-extern "C" void encode_bytes(int64_t blocks, int64_t size, const float* x, int8_t* codes, float* scales, int threads) {
-#pragma omp parallel for num_threads(threads) if (blocks * size > 2 * TASK)
-    for (int64_t b = 0; b < blocks; b++) {
-        const float* __restrict block = x + b * size;
-        int8_t* __restrict out = codes + b * size;
-        const float unit = largest_magnitude(block, size) / 127, scale = scales[b] = unit < FLT_MIN ? FLT_MIN : unit;
-        for (int64_t i = 0, n = size; i < n; i++) out[i] = int32_t(__builtin_rintf(block[i] / scale));
-    }
-}
-
-extern "C" void decode_bytes(int64_t blocks, int64_t size, const int8_t* codes, const float* scales, float* x, int threads) {
-#pragma omp parallel for num_threads(threads) if (blocks * size > 2 * TASK)
-    for (int64_t b = 0; b < blocks; b++) {
-        const int8_t* __restrict block = codes + b * size;
-        float* __restrict out = x + b * size;
-        const float scale = scales[b];
-        for (int64_t i = 0, n = size; i < n; i++) out[i] = block[i] * scale;
     }
 }

@@ -8,7 +8,6 @@ import ctypes
 from collections.abc import Sequence
 from ctypes import POINTER, c_double, c_float, c_int, c_int64, c_void_p
 from enum import IntEnum
-from functools import cache
 from pathlib import Path
 from typing import Protocol
 
@@ -19,11 +18,10 @@ from torch.autograd.graph import increment_version
 from gossip.compress.coding.form import Form
 from gossip.compress.coding.pack import code_bytes
 from gossip.compress.coding.tiles import buckets, empty_rows
-from gossip.native import is_addressable, optional_library
+from gossip.native import OptionalLibrary, Rows, is_addressable
 from gossip.network.block import Block
 from gossip.network.payload import Update
 
-SOURCE = Path(__file__).with_name("quantize.cpp")
 STAGED = 1 << 13  # the largest bucket of a difference, which the kernel keeps on its stack
 REUSE = 16  # if a message is added to more rows than this, decoding it once for a matrix product is faster
 DEGREE = 1 << 12  # the most messages that are added to one row, which the kernel lists on its stack
@@ -58,7 +56,7 @@ def can_subtract(x: Tensor, minus: Tensor, bucket: int | None) -> bool:
     """Whether `encode` takes x − minus without a copy of the difference."""
     if not (is_addressable(x) and is_addressable(minus) and x.shape == minus.shape):
         return False
-    return min(x.shape[1], bucket or x.shape[1]) <= STAGED and _library() is not None
+    return min(x.shape[1], bucket or x.shape[1]) <= STAGED and LIBRARY.load() is not None
 
 
 def encode(
@@ -74,7 +72,7 @@ def encode(
     """
     if not (_is_supported(form) and is_addressable(x) and (minus is None or can_subtract(x, minus, form.bucket))):
         return None
-    if (library := _library()) is None:
+    if (library := LIBRARY.load()) is None:
         return None
     m, d = x.shape
     packed = empty_rows(m, code_bytes(form.base, d), torch.uint8, x.device)
@@ -84,8 +82,8 @@ def encode(
     in_range = library.encode(
         _format(form),
         m,
-        _rows(x),
-        _rows(minus),
+        Rows.of(x),
+        Rows.of(minus),
         rule,
         constant,
         None if keys is None else keys.data_ptr(),
@@ -101,7 +99,7 @@ def can_add(into: Tensor, message: Message) -> bool:
     form = message.form
     if not (_is_supported(form) and is_addressable(into) and into.shape[1] == form.d):
         return False
-    return _library() is not None
+    return LIBRARY.load() is not None
 
 
 def add(
@@ -124,19 +122,19 @@ def add(
     if not all(message.form == form and _fits_term(into, message, block) for message, block, _ in terms):
         return False
     degree = sum(1 if block is None else block.degree for _, block, _ in terms)
-    library = _library()
+    library = LIBRARY.load()
     if degree > DEGREE or library is None:
         return False
     library.add(
         _format(form),
         len(into),
-        _rows(into),
+        Rows.of(into),
         (_Term * len(terms))(*(_term(*term) for term in terms)),
         len(terms),
         degree,
         overwrite,
         weight_first,
-        (_Update * len(updates))(*(_Update(_rows(u.target), _rows(u.gain), u.step, u.decay) for u in updates)),
+        (_Update * len(updates))(*(_Update(Rows.of(u.target), Rows.of(u.gain), u.step, u.decay) for u in updates)),
         len(updates),
         torch.get_num_threads(),
     )
@@ -144,37 +142,9 @@ def add(
     return True
 
 
-def encode_bytes(blocks: Tensor) -> tuple[Tensor, Tensor] | None:
-    """Contiguous blocks (…, size) rounded to int8, and their scales (…, 1)."""
-    if not _is_contiguous(blocks, torch.float32) or (library := _library()) is None:
-        return None
-    codes, scale = torch.empty_like(blocks, dtype=torch.int8), blocks.new_empty(*blocks.shape[:-1], 1)
-    addresses = blocks.data_ptr(), codes.data_ptr(), scale.data_ptr()
-    library.encode_bytes(scale.numel(), blocks.shape[-1], *addresses, torch.get_num_threads())
-    return codes, scale
-
-
-def decode_bytes(codes: Tensor, scale: Tensor, out: Tensor) -> bool:
-    """Write codes (…, size) times their scales (…, 1) into `out`. Returns whether the kernel has done it."""
-    if not (_is_contiguous(out, torch.float32) and _is_contiguous(codes, torch.int8)):
-        return False
-    if not _is_contiguous(scale, torch.float32) or out.shape != codes.shape or scale.shape != (*codes.shape[:-1], 1):
-        return False
-    if (library := _library()) is None:
-        return False
-    addresses = codes.data_ptr(), scale.data_ptr(), out.data_ptr()
-    library.decode_bytes(scale.numel(), codes.shape[-1], *addresses, torch.get_num_threads())
-    increment_version(out)
-    return True
-
-
 def _is_supported(form: Form) -> bool:
     """Codes below 3 are packed five to a byte, which the kernel does not do."""
     return form.dtype == torch.float32 and form.base != 3 and 2 <= form.base <= 256 and (form.bucket or 0) % 8 == 0
-
-
-def _is_contiguous(tensor: Tensor, dtype: torch.dtype) -> bool:
-    return tensor.is_contiguous() and is_addressable(tensor.view(1, tensor.numel()), dtype)
 
 
 def _fits_term(into: Tensor, message: Message, block: Block | None) -> bool:
@@ -200,16 +170,12 @@ def _fits_update(into: Tensor, update: Update) -> bool:
 # -- the structures of quantize.cpp -------------------------------------------------------------------------------------------
 
 
-class _Rows(ctypes.Structure):
-    _fields_ = ("data", c_void_p), ("stride", c_int64)
-
-
 class _Format(ctypes.Structure):
     _fields_ = tuple((name, c_int64) for name in ("d", "bucket", "bits", "zero", "step"))
 
 
 class _Message(ctypes.Structure):
-    _fields_ = ("packed", c_void_p), ("stride", c_int64), ("scale", _Rows), ("low", _Rows)
+    _fields_ = ("packed", c_void_p), ("stride", c_int64), ("scale", Rows), ("low", Rows)
 
 
 class _Term(ctypes.Structure):
@@ -224,11 +190,37 @@ class _Term(ctypes.Structure):
 
 
 class _Update(ctypes.Structure):
-    _fields_ = ("target", _Rows), ("gain", _Rows), ("step", c_float), ("decay", c_float)
+    _fields_ = ("target", Rows), ("gain", Rows), ("step", c_float), ("decay", c_float)
 
 
-def _rows(rows: Tensor | None) -> _Rows:
-    return _Rows() if rows is None else _Rows(rows.data_ptr(), rows.stride(0))
+LIBRARY = OptionalLibrary(
+    Path(__file__).with_suffix(".cpp"),
+    encode=(
+        POINTER(_Format),
+        c_int64,
+        POINTER(Rows),
+        POINTER(Rows),
+        c_int,
+        c_double,
+        c_void_p,
+        POINTER(_Message),
+        c_void_p,
+        c_int,
+    ),
+    add=(
+        POINTER(_Format),
+        c_int64,
+        POINTER(Rows),
+        POINTER(_Term),
+        c_int64,
+        c_int64,
+        c_int,
+        c_int,
+        POINTER(_Update),
+        c_int64,
+        c_int,
+    ),
+)
 
 
 def _format(form: Form) -> _Format:
@@ -236,7 +228,7 @@ def _format(form: Form) -> _Format:
 
 
 def _message(packed: Tensor, scale: Tensor, low: Tensor | None) -> _Message:
-    return _Message(packed.data_ptr(), packed.stride(0), _rows(scale), _rows(low))
+    return _Message(packed.data_ptr(), packed.stride(0), Rows.of(scale), Rows.of(low))
 
 
 def _term(message: Message, block: Block | None, factor: float) -> _Term:
@@ -245,18 +237,3 @@ def _term(message: Message, block: Block | None, factor: float) -> _Term:
         return _Term(parts, None, None, None, 0, factor)
     src, first, weight = block.by_row
     return _Term(parts, src.data_ptr(), first.data_ptr(), weight.data_ptr(), len(src), factor)
-
-
-def _library() -> ctypes.CDLL | None:
-    library = optional_library(SOURCE)
-    return None if library is None else _declare(library)
-
-
-@cache
-def _declare(library: ctypes.CDLL) -> ctypes.CDLL:
-    """Declare the arguments of the library's functions, and return it."""
-    form, rows, size, address = POINTER(_Format), POINTER(_Rows), c_int64, c_void_p
-    library.encode.argtypes = form, size, rows, rows, c_int, c_double, address, POINTER(_Message), address, c_int
-    library.add.argtypes = form, size, rows, POINTER(_Term), size, size, c_int, c_int, POINTER(_Update), size, c_int
-    library.encode_bytes.argtypes = library.decode_bytes.argtypes = size, size, address, address, address, c_int
-    return library

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
+from gossip.compress.coding import sparse_kernel
 from gossip.compress.coding.index import pack, packed_bytes, unpack
 from gossip.compress.compressor import Indexed
 from gossip.devices import upload
@@ -64,7 +65,9 @@ class Sparse(Payload):
         flat.index_add_(0, positions.view(-1), (self.values[src] * weight).view(-1))
 
     def add_to(self, into: Tensor, scale: float = 1.0) -> None:
-        into.scatter_add_(1, self.index.long(), self.values if scale == 1 else self.values * scale)
+        index = self.index.long()
+        if not sparse_kernel.add_messages(into, [(index, self.values)], scale):
+            into.scatter_add_(1, index, self.values if scale == 1 else self.values * scale)
 
 
 @dataclass(frozen=True)

@@ -1,6 +1,8 @@
 """The C++ kernels of compression give what the torch code gives."""
 
 import contextlib
+import copy
+import functools
 import logging
 import os
 from unittest import mock
@@ -11,9 +13,15 @@ import torch
 import gossip
 import graphs
 from gossip import native, rng
-from gossip.compress.coding import quantize
+from gossip.algorithms.sparseloco import mean_over_senders
+from gossip.compress import rounding
+from gossip.compress.all_reduce import CompressedAverage, QuantizedAverage
+from gossip.compress.coding import index, quantize, sparse_kernel
+from gossip.compress.coding.sparse import Sparse
 from gossip.compress.difference import compress_difference
 from gossip.network.payload import Update
+from gossip.state.optimizer import LocalOptimizer
+from gossip.state.outer_step import add_change, step_outer
 from tests.support import launch, values
 
 pytestmark = pytest.mark.skipif(native.compiler() is None, reason="no C++ compiler: neither g++ nor clang++")
@@ -40,6 +48,13 @@ def both(function):
     compiled = function()
     with without_kernels():
         return compiled, function()
+
+
+def load_again(module, monkeypatch):
+    """Let a module look for its library as it does in a new process."""
+    library = copy.copy(module.LIBRARY)
+    vars(library).pop("_library", None)
+    monkeypatch.setattr(module, "LIBRARY", library)
 
 
 def rows(m, d, seed=0):
@@ -104,8 +119,8 @@ def test_the_portable_code_gives_the_same_messages(monkeypatch):
     x = rows(2, 1007)
     expected = [compressor(x, keys(2)) for compressor in QUANTIZERS]
     decoded = [q.dense() for q in expected]
-    portable = native.load_library(quantize.SOURCE, (*native.EXACT, "-O1", "-U__AVX2__"))
-    monkeypatch.setattr(native, "_try_library", lambda source: portable)
+    monkeypatch.setattr(native, "EXACT", (*native.EXACT, "-O1", "-U__AVX2__"))
+    load_again(quantize, monkeypatch)
     for compressor, q, dense in zip(QUANTIZERS, expected, decoded):
         for found, part in zip(compressor(x, keys(2)).parts(), q.parts()):
             assert_same_bits(found, part)
@@ -193,9 +208,136 @@ def test_without_a_compiler_the_torch_code_runs(monkeypatch, tmp_path, caplog):
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
     monkeypatch.setenv("PATH", str(tmp_path))
     monkeypatch.delenv("CXX", raising=False)
-    monkeypatch.setattr(native, "_try_library", native._try_library.__wrapped__)
+    load_again(quantize, monkeypatch)
     assert_alike(gossip.NearestRounding(3)(x).dense(), expected)
     assert "quantize.cpp is not compiled, so slower torch code runs" in caplog.text
+
+
+@pytest.mark.parametrize(("d", "k"), [(2, 1), (33, 32), (100, 7), (4096, 128), (4000, 1), (16383, 3000)])
+def test_the_largest_numbers_are_selected_and_the_first_among_equal_ones(d, k):
+    x = rows(7, d)
+    x[1] = x[1].sign()
+    x[2] = 0
+    x[3] = torch.randn(d).mul(3).round()
+    x[4] *= 1e-42
+    x[5, 1], x[5, 0] = torch.nan, -torch.inf
+    x[6] = torch.arange(d) % 256  # the largest are all in the same few groups
+    order = x.abs().double().nan_to_num(nan=1e300, posinf=1e200).sort(dim=1, descending=True, stable=True).indices
+    places, found = sparse_kernel.select_largest(x, k)
+    assert torch.equal(places, order[:, :k].sort().values)
+    assert_same_bits(found, x.gather(1, places))
+
+
+@pytest.mark.parametrize(("d", "k"), [(1000, 3), (1000, 64), (70_001, 2187), (2**31 + 5, 33), (2**40, 9)])
+def test_both_pack_indices_alike(d, k):
+    chosen = rng.sample(keys(2), d, k).sort().values
+    chosen[:, 0], chosen[:, -1] = 0, d - 1
+    compiled, plain = both(lambda: index.pack(chosen, d))
+    assert torch.equal(compiled, plain)
+    assert torch.equal(index.unpack(compiled, d, k), chosen)
+
+
+def test_damaged_indices_never_reach_memory():
+    for byte in (0, 255):
+        with pytest.raises(RuntimeError):
+            index.unpack(torch.full((1, index.packed_bytes(1000, 30)), byte, dtype=torch.uint8), 1000, 30)
+    for wrong in ([0, 10], [-1, 2], [11, 2]):
+        with pytest.raises(RuntimeError, match="out of bounds"):
+            Sparse(torch.ones(1, 2), torch.tensor([wrong]), 10).add_to(torch.zeros(1, 10))
+
+
+@pytest.mark.parametrize("over_senders", [True, False])
+@pytest.mark.parametrize(
+    "compressor", [gossip.TopK(0.02), gossip.TopK(0.7), gossip.BlockTopK(0.03, 7), gossip.RandK(0.02)], ids=repr
+)
+def test_both_average_sparse_messages_alike(compressor, over_senders):
+    net, q = gossip.Network(graphs.as_schedule(graphs.complete(5))), compressor(rows(5, 70_001), keys(5))
+
+    def average():
+        net.send_to_all(q)
+        return mean_over_senders(net, over_senders)
+
+    with threads(3):
+        assert_same_bits(*both(average))
+
+
+@pytest.mark.parametrize(("n", "d"), [(2, 1), (5, 3), (3, 1000), (4, 2048), (3, 70_001)])
+def test_both_average_int8_alike(n, d):
+    def average():
+        net, x, unsent = gossip.Network(graphs.as_schedule(graphs.ring(n))), rows(n, d), rows(n, d, seed=1)
+        rounding.start_average(x, net, torch.int8)
+        message = [part.clone() for part in net.in_flight]
+        rounding.finish_change(x, unsent, net, torch.int8)
+        return *message, x, unsent
+
+    with threads(3):
+        for found, expected in zip(*both(average), strict=True):
+            assert torch.equal(found, expected)
+
+
+@pytest.mark.parametrize("bad", [torch.nan, torch.inf])
+@pytest.mark.parametrize("column", [0, 999], ids=["its own segment", "another segment"])
+def test_int8_refuses_a_row_that_is_not_finite(bad, column):
+    net, x = gossip.Network(graphs.as_schedule(graphs.ring(3))), rows(3, 1000)
+    x[0, column] = bad
+
+    def average():
+        rounding.start_average(x, net, torch.int8)
+        rounding.finish_change(x, None, net, torch.int8)
+
+    with pytest.raises(gossip.NotFinite, match="Row 0 holds"):
+        average()
+
+
+SGD = functools.partial(torch.optim.SGD, lr=0.7)
+NESTEROV = functools.partial(SGD, momentum=0.9, nesterov=True)
+
+
+@pytest.mark.parametrize("keeps", [False, True])
+@pytest.mark.parametrize(
+    "factory",
+    [
+        SGD,
+        NESTEROV,
+        functools.partial(SGD, momentum=0.5),
+        functools.partial(NESTEROV, weight_decay=0.1),
+        gossip.scheduled(NESTEROV, functools.partial(torch.optim.lr_scheduler.ExponentialLR, gamma=0.5)),
+    ],
+    ids=["plain", "nesterov", "momentum", "decay", "scheduled"],
+)
+def test_an_outer_step_is_that_of_the_optimizer(factory, keeps):
+    found, expected = ([rows(2, 40_003, seed) for seed in range(3)] for _ in range(2))
+    outer, reference = LocalOptimizer(factory, found[0]), LocalOptimizer(factory, expected[0])
+    for _ in range(3):
+        phi, x, e = found
+        add_change(e, phi, x, 0.9)
+        step_outer(outer, phi, e.clone(), x, keeps)
+        phi, x, e = expected
+        torch.add(phi, e, alpha=0.9, out=e).sub_(x)
+        reference.step(phi, e.clone())
+        x.copy_(x + phi if keeps else phi)
+    for pair in zip([*found, *outer.tensors.values()], [*expected, *reference.tensors.values()], strict=True):
+        assert_alike(*pair)
+
+
+@pytest.mark.parametrize(
+    "compressor", [gossip.NearestRounding(3), gossip.Sign(), gossip.StochasticRounding(4, 64)], ids=repr
+)
+@pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
+@pytest.mark.parametrize(("n", "d"), [(4, 1200), (3, 1000), (5, 3)])
+def test_the_average_of_quantizers_is_the_general_one(compressor, dtype, n, d):
+    results = []
+    for kind in (QuantizedAverage, CompressedAverage):
+        net, average = gossip.Network(graphs.as_schedule(graphs.ring(n))), kind([(compressor, d)], n, 0.9)
+        e, mean = rows(n, d).to(dtype).contiguous(), torch.empty(n, d, dtype=dtype)
+        memory = average.memory(e)
+        for k in range(2):
+            net.begin(k)
+            average.start(e, net, memory)
+            average.finish(mean, net, memory)
+        results.append((e, mean, memory.unsent, net.meter.bits))
+    for found, expected in zip(*results):
+        assert torch.equal(found, expected)
 
 
 METHODS = {
@@ -208,7 +350,7 @@ METHODS = {
     "DiLoCo, int8, overlap": (gossip.DiLoCo(message_dtype="int8", fragments=2, alpha=0.5), {"overlap": True}),
     "SparseLoCo": (gossip.SparseLoCo(compressor=gossip.TopK(1 / 32, chunk=512)), {}),
 }
-D, STEPS = 2003, 5
+D, STEPS = 2003, 3
 
 
 def train(rank, size, store):

@@ -1,0 +1,110 @@
+"""Calls `sparse_kernel.cpp`, which selects the largest numbers, packs their indices and sums sparse messages on a CPU.
+
+If the kernel cannot take the tensors, or is not compiled, a function returns None or False, and the caller runs torch code.
+"""
+
+import ctypes
+from collections.abc import Sequence
+from ctypes import POINTER, c_float, c_int, c_int64, c_void_p
+from pathlib import Path
+
+import torch
+from torch import Tensor
+from torch.autograd.graph import increment_version
+
+from gossip.native import OptionalLibrary, is_addressable
+
+LONGEST = 1 << 14  # of a row in which the largest numbers are selected; the kernel keeps it on its stack
+Row = tuple[Tensor, Tensor]  # a message of one worker: indices (1, k) int64, and values (1, k)
+
+
+class _Message(ctypes.Structure):
+    _fields_ = ("index", c_void_p), ("values", c_void_p), ("count", c_int64)
+
+
+LIBRARY = OptionalLibrary(
+    Path(__file__).with_suffix(".cpp"),
+    select_largest=(c_void_p, c_int64, c_int64, c_int64, c_int64, c_void_p, c_void_p, c_int),
+    is_ascending=(c_void_p, c_int64, c_int64),
+    pack_index=(c_void_p, c_int64, c_int64, c_int64, c_void_p),
+    unpack_index=(c_void_p, c_int64, c_int64, c_int64, c_int64, c_void_p),
+    add_messages=(POINTER(_Message), c_int64, c_float, c_void_p, c_void_p, c_int64, c_int),
+    average_messages=(POINTER(_Message), c_int64, c_int, c_void_p, c_int64, c_int),
+)
+
+
+def select_largest(x: Tensor, k: int) -> tuple[Tensor, Tensor] | None:
+    """The ascending indices (m, k) of the k largest magnitudes of rows (m, d), the first among equal ones; and the values."""
+    if not (is_addressable(x) and 0 < k <= x.shape[1] <= LONGEST and (library := LIBRARY.load())):
+        return None
+    index, values = x.new_empty(len(x), k, dtype=torch.int64), x.new_empty(len(x), k)
+    outputs = index.data_ptr(), values.data_ptr()
+    library.select_largest(x.data_ptr(), *x.shape, x.stride(0), k, *outputs, torch.get_num_threads())
+    return index, values
+
+
+def pack_index(index: Tensor, d: int, low: int, split: int, size: int) -> Tensor | None:
+    """Indices (m, k) below d in rows of `size` bytes: a bitmap of `split` bytes, and `low` planes; see `index.pack`."""
+    if not (is_addressable(index, torch.int64) and _is_worthwhile(index) and 0 < low < 32):
+        return None
+    if not (library := LIBRARY.load()):
+        return None
+    packed, k = index.new_zeros(len(index), size, dtype=torch.uint8), index.shape[1]
+    for row, out in zip(index, packed):
+        if not library.is_ascending(row.data_ptr(), k, d):
+            return None
+        library.pack_index(row.data_ptr(), k, low, split, out.data_ptr())
+    return packed
+
+
+def unpack_index(packed: Tensor, k: int, low: int, split: int) -> Tensor | None:
+    """The inverse of `pack_index`."""
+    if not (is_addressable(packed, torch.uint8) and _is_worthwhile(packed) and 0 < low < 32):
+        return None
+    if 8 * (packed.shape[1] - split) < low * k or not (library := LIBRARY.load()):
+        return None
+    index = packed.new_empty(len(packed), k, dtype=torch.int64)
+    for row, out in zip(packed, index):
+        if not library.unpack_index(row.data_ptr(), len(row), k, low, split, out.data_ptr()):
+            return None
+    return index
+
+
+def add_messages(into: Tensor, messages: Sequence[Row], scale: float = 1.0, senders: Tensor | None = None) -> bool:
+    """Add scale · messages to a row (1, d) one after another, and count in `senders` (1, d) the values that are not 0."""
+    if senders is not None and not (is_addressable(senders, torch.uint8) and senders.shape == into.shape):
+        return False
+    if not ((listed := _list_messages(into, messages)) and (library := LIBRARY.load())):
+        return False
+    addresses = into.data_ptr(), None if senders is None else senders.data_ptr()
+    library.add_messages(listed, len(listed), scale, *addresses, into.shape[1], torch.get_num_threads())
+    increment_version(into)
+    return True
+
+
+def average_messages(out: Tensor, messages: Sequence[Row], over_senders: bool) -> bool:
+    """Write the mean of the messages into a row (1, d): for each column over those whose value is not 0, or over all."""
+    if not ((listed := _list_messages(out, messages)) and (library := LIBRARY.load())):
+        return False
+    library.average_messages(listed, len(listed), over_senders, out.data_ptr(), out.shape[1], torch.get_num_threads())
+    increment_version(out)
+    return True
+
+
+def _is_worthwhile(rows: Tensor) -> bool:
+    """Each row takes a call, so torch is faster for many short ones."""
+    return len(rows) <= 8 or rows.shape[1] >= 1024
+
+
+def _list_messages(row: Tensor, messages: Sequence[Row]) -> ctypes.Array[_Message] | None:
+    """The messages as the kernel takes them; None unless their indices ascend within the row (1, d)."""
+    if not (is_addressable(row) and len(row) == 1 and (library := LIBRARY.load())):
+        return None
+    listed = []
+    for index, values in messages:
+        if not (is_addressable(index, torch.int64) and is_addressable(values) and index.shape == values.shape):
+            return None
+        if len(index) != 1 or not library.is_ascending(index.data_ptr(), index.shape[1], row.shape[1]):
+            return None
+        listed.append(_Message(index.data_ptr(), values.data_ptr(), index.shape[1]))
+    return (_Message * len(listed))(*listed)
