@@ -1,7 +1,6 @@
 """Gossip in Lightning: `Trainer(strategy=GossipStrategy(algorithm, graph))`."""
 
 import contextlib
-import math
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
@@ -15,7 +14,6 @@ from gossip.checkpoint.draft import replacing
 from gossip.checkpoint.schema import CheckpointError
 from gossip.integrations import derived
 from gossip.integrations.training import Graph, Training, extra, metrics_of
-from gossip.wrapping.progress import FollowingScheduler
 from graphs import Incompatible
 
 with extra("lightning"):
@@ -59,7 +57,6 @@ class GossipStrategy(DDPStrategy):
         self._validation: contextlib.ExitStack | None = None  # the averaged model, around the hooks of a validation
         self._batches: contextlib.ExitStack | None = None  # the average of what these hooks swap in, around its batches
         self._log_every = 0
-        self._following: list[FollowingScheduler] = []
 
     def configure_ddp(self) -> None:
         """Leave the model without DistributedDataParallel."""
@@ -82,23 +79,6 @@ class GossipStrategy(DDPStrategy):
             training.optimizer._step_supports_amp_scaling = False  # Lightning clips only what it unscales itself
         self._log_every = self.broadcast(trainer.log_every_n_steps if trainer.loggers else 0)
 
-    def on_train_start(self) -> None:
-        """Under the live clock, let the schedulers follow the fastest worker, whose last step ends the training."""
-        assert self.lightning_module is not None
-        trainer, self._following = self.lightning_module.trainer, []
-        if not self.lightning_module.automatic_optimization or (live := self._trainings[0].live) is None:
-            return
-        if (last := trainer.estimated_stepping_batches) > 0:
-            live.end_with_fastest(last - trainer.global_step + live.steps)
-        for config in trainer.lr_scheduler_configs:
-            steps = 1 if config.interval == "step" else trainer.num_training_batches / trainer.accumulate_grad_batches
-            if math.isfinite(steps):
-                config.scheduler = self._trainings[0].follow_fastest(
-                    config.scheduler, math.ceil(steps) * config.frequency
-                )
-            if isinstance(config.scheduler, FollowingScheduler):
-                self._following.append(config.scheduler)
-
     def optimizer_step(self, optimizer: Any, closure: Callable[[], Any], model: Any = None, **kwargs: Any) -> Any:
         """Step, exchange, and log."""
         assert self.lightning_module is not None
@@ -106,8 +86,6 @@ class GossipStrategy(DDPStrategy):
         closure = closure if trainer.accumulate_grad_batches == 1 else self._once(closure)
         with contextlib.nullcontext() if self._scaler is None else _exchanging_after_overflow(optimizer):
             result = super().optimizer_step(optimizer, closure, model, **kwargs)
-        for scheduler in self._following:  # at a slow worker, the end of its own epoch would come too late
-            scheduler.step()
         steps = optimizer.steps
         if self._log_every and optimizer is self.optimizers[-1] and steps % self._log_every == 0:
             metrics: Any = Counter()

@@ -119,16 +119,16 @@ class Training:
         """The optimizer, if it is under the live clock."""
         return self.optimizer if isinstance(self.optimizer, LiveOptimizer) else None
 
-    def follow_fastest(self, scheduler: Any, every: int = 1) -> Any:
+    def follow_fastest(self, scheduler: Any) -> Any:
         """The scheduler for a framework that gives all workers equally many batches, so that the fastest ends a live run.
 
-        It follows that worker's steps, of which `every` make one of its own. In lockstep, and if it needs a metric, it stays.
+        It follows that worker's steps. In lockstep, and if it needs a metric, it stays as it is.
         """
         live = self.live
         if live is None or not can_follow(scheduler) or isinstance(scheduler, FollowingScheduler):
             return scheduler
-        ahead = (steps_of(scheduler) - live.steps // every) * every  # it may have begun before this optimizer
-        return FollowingScheduler(scheduler, lambda: live.most_steps + ahead, every)
+        ahead = steps_of(scheduler) - live.steps  # it may have begun before this optimizer
+        return FollowingScheduler(scheduler, lambda: live.most_steps + ahead)
 
     def _parameters(self) -> dict[str, Tensor]:
         """The model's parameters, except those of other optimizers."""

@@ -18,8 +18,9 @@ SAMPLES = [{"batch": torch.zeros(1)}] * (STEPS * ref.SIZE)
 
 
 class Model(nn.Module):
-    def __init__(self, folder):
+    def __init__(self, folder, stalls):
         super().__init__()
+        self.stalls, self.lead = stalls, 0
         self.x, self.folder, self.rates, self.wrapped = nn.Parameter(torch.zeros(1)), folder, [], None
         self.sgd = torch.optim.SGD(self.parameters(), lr=0.1)
         self.decay = torch.optim.lr_scheduler.LinearLR(self.sgd, 1.0, 0.5, STEPS)
@@ -32,10 +33,11 @@ class Model(nn.Module):
         self.rates.append(self.sgd.param_groups[0]["lr"])
         if ref.rank() and len(self.rates) == STEPS:
             (self.folder / f"ended-{ref.rank()}").touch()
-        if not ref.rank() and len(self.rates) == 2:
+        self.lead = max(self.lead, int(live.step_counts.max() - live.step_counts[live.rank]))
+        if self.stalls and not ref.rank() and len(self.rates) == 2:
             until(lambda: len(list(self.folder.glob("ended-*"))) == ref.SIZE - 1)
         until(lambda: not any(edge.pending for edge in live.edges.values()))
-        time.sleep(0.001)
+        time.sleep(0.001 if self.stalls or ref.rank() else 0.02)
         return {"loss": (self.x - (0 if ref.rank() else 4)).square().sum() / 2}
 
 
@@ -91,9 +93,13 @@ def in_accelerate(model):
 
 
 def check(train, folder):
-    train(model := Model(folder))
+    train(model := Model(folder, stalls=train is not in_lightning))
     steps, rates = len(model.rates), model.rates
-    if train is in_accelerate:  # the others make up for it, and it takes part again as soon as it can
+    if (
+        train is in_lightning
+    ):  # it broadcasts before every batch, so that nobody gets ahead, and nothing needs to follow the run
+        assert model.lead <= 2
+    elif train is in_accelerate:  # the others make up for it, and it takes part again as soon as it can
         assert steps < STEPS if ref.rank() == 0 else steps >= STEPS
         assert ref.rank() or rates[2] < 0.08
     else:
