@@ -19,6 +19,7 @@ from gossip.clocks.finite import finite
 from gossip.clocks.live.checks import edges_of
 from gossip.clocks.live.clock import Live
 from gossip.clocks.live.pair import refuse_unless_pairwise
+from gossip.devices import host_as_default
 from gossip.membership.live import LiveMember
 from gossip.network.transports.connecting import BEFORE_DISCONNECT
 from gossip.network.transports.transport import Transport
@@ -194,6 +195,7 @@ class LiveOptimizer(WrappedOptimizer):
         """For a framework whose loop cannot use `until`: once any worker has so many steps, `step` applies no more gradients."""
         self._last_step = steps
 
+    @host_as_default()
     @torch.no_grad()
     def step(self, closure: Callable[[], Any] | None = None) -> Any:  # type: ignore[override]
         """Step the row along the snapshot's gradient. Then begin an exchange, if one is due and a neighbour is free."""
@@ -226,12 +228,14 @@ class LiveOptimizer(WrappedOptimizer):
             self._repairs = repairs
             renew(self._model)
 
+    @host_as_default()
     def consensus_distance(self) -> float:
         """(1/n) Σ_i ‖x_i − x̄‖² over all workers, now; every rank must call it."""
         with self.live.hold() as x:
             now = x.clone()
         return self._distance(now)
 
+    @host_as_default()
     @torch.no_grad()
     def finish(self, rounds: int | None = None) -> dict[str, Any]:
         """End together (see `Live.finish`): every model becomes the exact average of all. If a worker was lost, the others
