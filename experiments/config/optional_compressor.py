@@ -36,7 +36,7 @@ def drop_if_refused(config: dict[str, Any], objects: Mapping[str, Any] | None = 
 
 def describe(config: Mapping[str, Any]) -> str:
     """A sentence on whether an optional compressor is used; empty if the run names none."""
-    named = config.get("compressor")
+    named: Any = config.get("compressor")
     if _is_identity(named) or not applies_to(config):
         return ""
     name, compressor = class_of(config["algorithm"]), named.get("_file_") or named.get("_target_")

@@ -45,10 +45,11 @@ def version(config: Mapping[str, Any]) -> str | None:
 
 
 def sources(config: Mapping[str, Any]) -> dict[str, str]:
-    """Path → text of these files for a record, as many as fit into it."""
+    """Path → text of the named files, as many as fit into a record. Those that they import stay out: one may hold a password."""
+    named = {module.file for name in _names(config) for module in _named_modules(name)}
     kept, room = {}, LONGEST_RECORDED
     for file, text in _texts(config).items():
-        if len(text) <= room:
+        if file in named and len(text) <= room:
             kept[str(file.relative_to(Path.cwd()) if file.is_relative_to(Path.cwd()) else file)] = text
             room -= len(text)
     return kept

@@ -9,12 +9,13 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from hydra.errors import InstantiationException
+from hydra.errors import HydraException, InstantiationException
+from omegaconf import OmegaConf
 
 import gossip
-from experiments.config import own_files
+from experiments.config import own_code, own_files
 from experiments.config.command_line import message
-from experiments.config.options import config
+from experiments.config.options import config, kept
 from experiments.record.keys import higher_is_better, value
 from experiments.record.settings import word
 from experiments.runners.building import build
@@ -115,7 +116,7 @@ class Tuner:
     def values(self, method: Sequence[str], points: Sequence[Mapping[str, Any]], rounds: int) -> list[float]:
         """The metric of each point after so many rounds, from the file where it is known."""
         jobs = [((*method, *words(point)), rounds, self.seeds, self.metric) for point in points]
-        digests = own_files.register(method)  # trials of another version of a file do not count
+        digests = own_files.register(method) + _code_version(method)  # trials of other code do not count
         names = [json.dumps(job + digests) for job in jobs]
         missing = {name: job for name, job in zip(names, jobs) if name not in self.known}
         results = self.run(list(missing.values()))
@@ -124,6 +125,16 @@ class Tuner:
             with self.memory.open("a", encoding="utf-8") as file:
                 file.write(json.dumps([name, result]) + "\n")
         return [self.known[name] for name in names]
+
+
+def _code_version(method: Sequence[str]) -> tuple[str, ...]:
+    """The version of the user's code that these options name, if they name any."""
+    try:
+        unresolved: Any = OmegaConf.to_container(kept(tuple(method)))
+    except (ValueError, HydraException):  # the first trial reports it
+        return ()
+    version = unresolved["code"] or own_code.version(unresolved)
+    return (version,) if version else ()
 
 
 def words(point: Mapping[str, Any]) -> list[str]:

@@ -11,6 +11,7 @@ from experiments.compare import compare
 from experiments.config.options import config
 from experiments.data.tasks.quadratic import random_quadratic
 from experiments.record import records
+from experiments.tuning.halving import Tuner
 
 SMALL = ("task=quadratic", "n=4", "rounds=2", "track=off", "progress=false")
 LEAKY = """import dataclasses, gossip
@@ -91,7 +92,7 @@ def test_a_sweep_is_not_continued_with_other_code_unless_its_version_is_given(he
 
     sweep("s", "seed=0,1")
     first = records.read("s/0")
-    assert first.header["sources"] == {name: FILES[name] for name in ("leaky.py", "rates.py")}
+    assert first.header["sources"] == {"leaky.py": LEAKY}
     edit("leaky.py")
     for seeds in ("0,1", "2,3,0,1"):
         with pytest.raises(SystemExit, match=f"Your code has changed since.*give code={first.config['code']}"):
@@ -102,6 +103,16 @@ def test_a_sweep_is_not_continued_with_other_code_unless_its_version_is_given(he
     assert [len(runs) for runs in both.members.values()] == [2, 2]
     sweep("s", "seed=0,1,2", f"code={first.config['code']}")
     assert [len(runs) for runs in compare(tmp_path / "s").members.values()] == [3]
+
+
+def test_a_search_repeats_its_trials_after_an_edit():
+    def search(result):
+        tuner = Tuner(Path("trials.jsonl"), run=lambda jobs: [result] * len(jobs))
+        return tuner.values(["algorithm._target_=leaky.Leaky"], [{"optimizer.lr": 0.1}], 1)
+
+    assert search(1.0) == search(2.0) == [1.0]
+    edit("rates.py")
+    assert search(3.0) == [3.0]
 
 
 def test_a_class_of_a_notebook_has_the_version_of_its_methods(monkeypatch):
