@@ -148,18 +148,23 @@ class ModelRounds(Rounds):
 
         Without such parameters, only the first exchange has a collective.
         """
-        if self._agreed is None:
-            self._agreed = self._compare_frozen()
-        if not self._agreed:
+        algorithm = self.algorithm
+        if self._agreed == set():
             yield
             return
-        votes = self._start_union(self._active | (self._everything() - self._frozen()))
         # An algorithm with an overlapped form takes any change of x for local progress, and its message may have left already.
         # Others may compute x from their public copies, which must then stay as well.
-        leaves = ("x", *self.algorithm.anchors) if self.algorithm.overlaps else self._row_leaves()
-        saved = self._save(leaves, self._agreed)
-        yield
-        self._agreed -= votes()[0]
+        leaves = ("x", *algorithm.anchors) if algorithm.overlaps else self._row_leaves()
+        if self._agreed is None:
+            frozen, pieces = self._frozen(), self._pieces(self.models)
+            digests, saved = {i: digest(pieces[i]) for i in frozen}, self._save(leaves, frozen)
+            yield  # first, so that a row that is not finite is named without a wait for all workers
+            self._agreed = self._compare_digests(digests)
+        else:
+            votes = self._start_union(self._active | (self._everything() - self._frozen()))
+            saved = self._save(leaves, self._agreed)
+            yield
+            self._agreed -= votes()[0]
         self._restore(saved, self._agreed)
 
     def _start_union(self, *sets: Members) -> Callable[[], list[Members]]:
@@ -179,15 +184,13 @@ class ModelRounds(Rounds):
             wait = counts.clone
         return cache(lambda: [{i for i, count in enumerate(each) if count} for each in wait().tolist()])
 
-    def _compare_frozen(self) -> Members:
-        """The parameters that are frozen and equal at all workers."""
-        frozen, transport = self._frozen(), self.net.transport
+    def _compare_digests(self, own: dict[int, str]) -> Members:
+        """The parameters for which all workers have the same digest."""
+        transport = self.net.transport
         if transport is None or self.net.n == 1:
-            return frozen
-        pieces = self._pieces(self.models)
-        own = [digest(piece) if i in frozen else "" for i, piece in enumerate(pieces)]
-        digests = transport.gather(own, "compare the frozen parameters")
-        return {i for i in frozen if all(other[i] == own[i] for other in digests)}
+            return set(own)
+        others = transport.gather(own, "compare the frozen parameters")
+        return {i for i in own if all(other.get(i) == own[i] for other in others)}
 
     def _at_anchors(self, members: Members) -> Members:
         """Those of these parameters that equal the anchors."""
