@@ -66,7 +66,7 @@ def _page(cls: type[gossip.Algorithm]) -> str:
 Train with it
 -------------
 
-With the command:
+With the command, at the default learning rate, which you should :doc:`tune </how-to/sweeps>`:
 
 .. code-block:: bash
 
