@@ -77,7 +77,19 @@ class Algorithm(ABC):
 
     If the exchange of an algorithm is x ← W x for some leaves of the state, it names them in `mixes` and defines neither `send`
     nor `receive`. An algorithm with compression has the fields `compressor` and `gamma`, the consensus step size. The probe
-    of γ uses these names. With a field `message_dtype`, the first leaf of `mixes` is sent in that dtype.
+    of γ uses these names. The library also uses these attributes if a class has them:
+
+    - `outer`: the factory of an outer optimizer, which is given the parameter shapes.
+    - `message_dtype`: the 16-bit dtype in which the first leaf of `mixes` is sent.
+    - `bind(layout)`: returns the algorithm specialized to the names and shapes of the parameters.
+    - `safe_gamma(schedule)`: an upper limit for the default of `gamma`.
+    - `alpha`: the step size of the public copies, which a warning about instability may suggest lowering.
+    - `lag_watch`: gets an object that warns when compression leaves a tensor behind, as in `Choco`.
+    - `gossip_steps`: the exchanges per round. A subclass of `gossip.MultiGossip` has it, and `accelerated`.
+    - `batch`: if it is above 1 and the flag `adds_noise` is set, the task clips the gradient of each example.
+    - `secret`: true if privacy noise comes from the operating system. Otherwise `wrap` warns that the noise is public.
+    - `rank`: the rank of PowerSGD's factors, from which the planner takes the size of a message.
+    - `by`: how all workers are reached, as in `AllReduce`. The asynchronous clock refuses "neighbours".
 
     Attributes:
         requires: properties that the schedule must have (see `graphs.Schedule`).

@@ -9,6 +9,7 @@ from tests.support.guides import ROOT, page
 TABLE = page("reference/algorithm-interface.md").partition("## Attributes and methods")[2].partition("\n## ")[0]
 ROWS = re.findall(r"^\| `(\w+)(?:\((.*?)\))?` \| (.*?) \|(.*?)\|", TABLE, re.MULTILINE)
 DESCRIBED = re.findall(r"^    (\w+): ", inspect.getdoc(Algorithm), re.MULTILINE)
+OPTIONAL = re.findall(r"^- `(\w+)", inspect.getdoc(Algorithm), re.MULTILINE)
 MEMBERS = {
     name: value
     for name, value in vars(Algorithm).items()
@@ -36,4 +37,4 @@ def test_every_name_that_an_engine_looks_up_is_documented():
     source = "".join(page(path) for package in ("gossip", "experiments") for path in (ROOT / package).rglob("*.py"))
     looked_up = set(re.findall(r'(?:get|has)attr\([\w.]*algorithm, "([a-z]\w*)"', source))
     assert "compressor" in looked_up
-    assert looked_up <= {*DESCRIBED, *(name for name, *_ in ROWS)}
+    assert looked_up <= {*DESCRIBED, *OPTIONAL, *(name for name, *_ in ROWS)}
