@@ -17,6 +17,7 @@ from gossip.compress.difference import compress_difference
 from gossip.compress.pieces import restrict
 from gossip.compress.rounding import MessageDtype, dtype_of, rounded
 from gossip.network.network import Network
+from gossip.network.payload import Update
 from gossip.state.host import placed
 from gossip.state.optimizer import OptimizerFactory, sgd
 from gossip.step_size.limits import check_gamma, step_size
@@ -196,9 +197,7 @@ class NoLoCo(Algorithm):
         if state.hat is None:
             net.receive(sent, scale=self.step)  # s_i + γ (Σ_j W_ij s_j − s_i), of which G is made in place
         else:
-            lag = state.part(state.lag, net.round)
-            net.receive(lag)
-            sent.add_(lag, alpha=self.step)
+            net.receive_and_update(state.part(state.lag, net.round), Update(sent, self.step))
         outer.step(phi, sent.sub_(phi, alpha=self.pull).neg_())
         x.copy_(phi)
         return state

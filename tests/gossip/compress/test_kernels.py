@@ -340,6 +340,28 @@ def test_the_average_of_quantizers_is_the_general_one(compressor, dtype, n, d):
         assert torch.equal(found, expected)
 
 
+def test_a_network_that_changes_messages_still_gets_them():
+    class Muting(gossip.Network):
+        def receive(self, *into, scale=1.0):
+            super().receive(*into, scale=0.0)
+
+        def receive_each(self, *into):
+            return tuple(part.zero_() for part in super().receive_each(*into))
+
+    net, start = Muting(graphs.as_schedule(graphs.ring(3))), rows(3, 600).clone()
+    choco = gossip.Choco(compressor=gossip.Sign(bucket=256))
+    assert torch.equal(choco.communicate(choco.init(start.clone(), net), net).x, start)
+    means = []
+    for kind in (QuantizedAverage, CompressedAverage):
+        average, mean = kind([(gossip.NearestRounding(), 600)], 3), torch.empty_like(start)
+        memory = average.memory(start)
+        average.start(start.clone(), net, memory)
+        average.finish(mean, net, memory)
+        means.append(mean)
+    assert torch.equal(*means)
+    assert not mean[0, 200:].any()
+
+
 METHODS = {
     "signs": (gossip.Choco(compressor=gossip.Sign(bucket=256)), {}),
     "signs, overlap": (gossip.Choco(compressor=gossip.Sign(bucket=256), gamma=0.5), {"overlap": True}),
