@@ -8,6 +8,9 @@ import os
 import pytest
 from hypothesis import settings
 
+from gossip.compress import int8_kernel
+from gossip.compress.coding import quantize, sparse_kernel
+from gossip.state import outer_step
 from tests.support import cached_hydra, seed_generators
 from tests.support.command import here  # noqa: F401  (a fixture)
 from tests.support.preloaded import PRELOADED
@@ -31,6 +34,12 @@ gc.disable()  # during collection, in which nearly all objects stay alive
 def pytest_runtest_protocol():
     """Each test and doctest draws the same numbers, whichever tests its process has run before."""
     seed_generators()
+
+
+def pytest_sessionstart():
+    """With an empty cache, compile the kernels now. In a test, a worker that compiles could look like a lost one."""
+    for module in (quantize, sparse_kernel, int8_kernel, outer_step):
+        module.LIBRARY.load()
 
 
 def pytest_collection_finish():

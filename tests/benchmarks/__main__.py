@@ -36,6 +36,7 @@ GROUPS = (
     "scale",
     "spectra",
     "startup",
+    "traffic",
     "training",
     "wire",
 )

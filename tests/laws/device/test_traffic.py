@@ -1,0 +1,11 @@
+"""A compressed exchange on an accelerator makes few passes over memory."""
+
+from tests.benchmarks.traffic import counted
+from tests.support.accelerator import emulated_only
+
+
+@emulated_only
+def test_an_exchange_reads_and_writes_few_model_sizes():
+    sizes = counted()
+    assert 7 < sizes["CHOCO, signs in blocks"] < 22
+    assert 7 < sizes["DiLoCo, 2 bits"] < 44
