@@ -116,5 +116,5 @@ class Choco(Algorithm):
         with beside(state.x, state.lag) as x:
             net.receive_and_update(state.lag, Update(x, self.step), *updates)
         if self.lag_watch:
-            self.lag_watch.observe(self, state, net, moved=True)
+            self.lag_watch.observe(self, state, net, "lag", self.step)
         return state

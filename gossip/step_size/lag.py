@@ -54,8 +54,8 @@ class LagWatch:
         self.behind = torch.zeros(len(self.parts), dtype=torch.int64, device="cpu")  # at how many successive looks
         self.rest = torch.zeros(len(self.parts), dtype=torch.float64, device="cpu")  # ‖r‖ at the last one
 
-    def observe(self, algorithm: Any, state: Any, net: Network, lag: str = "lag", *, moved: bool = False) -> None:
-        """Count an exchange. Call it when the leaf `lag` holds the new l; `moved`: whether x has moved by γ l already."""
+    def observe(self, algorithm: Any, state: Any, net: Network, lag: str = "lag", moved: float = 0.0) -> None:
+        """Count an exchange. Call it when the leaf `lag` holds the new l; x has moved by `moved` · l so far."""
         if self.done or net.n == 1 or 0 not in (workers := net.workers.tolist()):
             return
         self.exchanges += 1
@@ -64,7 +64,7 @@ class LagWatch:
         sample, gamma = self._sample(state, workers.index(0)), algorithm.step
         pull = getattr(sample, lag)
         if moved:
-            sample = sample._replace(x=sample.x - gamma * pull)
+            sample = sample._replace(x=sample.x - moved * pull)
         rows = sample.x, gamma * pull, (1 - gamma) * pull - algorithm.unsent(sample)
         size, pulled, rest = (row.view(-1, SAMPLE).norm(dim=1) for row in rows)
         grows, self.rest = rest > GROWTH * self.rest, rest
