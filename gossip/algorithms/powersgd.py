@@ -1,6 +1,6 @@
 """PowerSGD: all-reduce of low-rank factors of the gradient, with error feedback (Vogels et al. 2019, arXiv 1905.13727)."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple
 
@@ -9,7 +9,8 @@ from torch import Tensor
 
 from gossip import rng
 from gossip.algorithm import Algorithm, Gradient
-from gossip.compress.lowrank import directions
+from gossip.compress.factors import FactorPlan, orthonormalize_, plan_factors
+from gossip.network.block import at_a_time
 from gossip.network.collectives import refuse_way
 from gossip.network.network import Network
 from gossip.state.layout import Layout, matrices
@@ -83,8 +84,8 @@ class PowerSGD(Algorithm):
         return (state.x,)
 
     def init(self, x: Tensor, net: Network) -> State:
-        _, *sides = zip(*self._sizes(x.shape[1]))
-        p, q = (x.new_zeros(len(x), sum(sizes)) for sizes in sides)
+        plan = self._plan(x)
+        p, q = x.new_zeros(len(x), plan.p_size), x.new_zeros(len(x), plan.q_size)
         return State(x, torch.zeros_like(x), p, q, LocalOptimizer(self.optimizer, x))
 
     def compute(self, state: State, grad: Gradient) -> State:
@@ -92,48 +93,34 @@ class PowerSGD(Algorithm):
         return state
 
     def send(self, state: State, net: Network) -> None:
+        plan, e, p, q = self._plan(state.x), state.e, state.p, state.q
         # random directions replace those that are zero, as at the start, or that depend on others
-        longest = max(max(sizes[1:]) if sizes[2] else 0 for sizes in self._sizes(state.x.shape[1]))
-        spare = rng.normal(net.keys(shared=True)[:1], longest, state.x.dtype).to(state.x.device)[0]
-        for E, P, Q in self._factors(state.e, state):
-            P.copy_(E if Q is None else E @ _orthonormal(Q, spare))
-        net.average(state.p, by=self.by)
-        for E, P, Q in self._factors(state.e, state):
-            if Q is None:
-                E.zero_()
-            else:
-                P.copy_(basis := _orthonormal(P, spare))
-                Q.copy_((basis.mT @ E).mT)
-                E.baddbmm_(P, Q.mT, alpha=-1)
-        if state.q.numel():
-            net.average(state.q, by=self.by)
+        spare = rng.normal(net.keys(shared=True)[:1], plan.longest * self.rank, e.dtype).to(e.device)
+        spare = spare.view(plan.longest, self.rank)
+
+        orthonormalize_(q, plan.q_batches, spare)
+        for E, P, Q in plan.batches(e, p, q):
+            P.copy_(E @ Q)
+        plan.move_uncompressed(e, p)
+        net.average(p, by=self.by)
+
+        orthonormalize_(p, plan.p_batches, spare)
+        for E, P, Q in plan.batches(e, p, q):
+            Q.copy_((P.mT @ E).mT)
+            E.baddbmm_(P, Q.mT, alpha=-1)
+        if q.numel():
+            net.average(q, by=self.by)
 
     def receive(self, state: State, net: Network) -> State:
-        g = net.room(state.x)
-        for G, P, Q in self._factors(g, state):
-            G.copy_(P if Q is None else P[0] @ Q[0].mT)
+        plan, g = self._plan(state.x), net.room(state.x)
+        # The product is computed for one worker and copied, so that all have the same bits.
+        for G, P, Q in plan.batches(g[:1], state.p[:1], state.q[:1]):
+            G.baddbmm_(P, Q.mT, beta=0)
+        plan.restore_uncompressed(g[:1], state.p[:1])
+        g[1:] = g[:1]
         state.opt.step(state.x, g)
         return state
 
-    def _sizes(self, d: int) -> list[tuple[int, int, int]]:
-        """How many numbers each parameter has in a row, in p and in q."""
-        r = self.rank
-        return [
-            (a * b, a * r, b * r) if r * (a + b) < a * b else (a * (b or 1), a * (b or 1), 0)
-            for a, b in matrices(self.layout, d)
-        ]
-
-    def _factors(self, rows: Tensor, state: State) -> Iterator[tuple[Tensor, Tensor, Tensor | None]]:
-        """Views of each matrix (m, a, b) of the rows, its P (m, a, r) and its Q (m, b, r); flat and without Q if sent whole."""
-        sizes = zip(*self._sizes(rows.shape[1]))
-        for M, p, q in zip(*(part.split(each, 1) for part, each in zip((rows, state.p, state.q), sizes))):
-            if q.numel():
-                P, Q = (side.unflatten(1, (-1, self.rank)) for side in (p, q))
-                yield M.unflatten(1, (P.shape[1], -1)), P, Q
-            else:
-                yield M, p, None
-
-
-def _orthonormal(factor: Tensor, spare: Tensor) -> Tensor:
-    """Orthonormal columns (k, r) with the span of a factor (m, k, r), which is the same for all m workers."""
-    return directions(factor[0], spare[: factor[0].numel()].view_as(factor[0]))
+    def _plan(self, x: Tensor) -> FactorPlan:
+        largest_batch = at_a_time(x.device) // x.element_size()
+        return plan_factors(tuple(matrices(self.layout, x.shape[1])), self.rank, largest_batch, x.device)

@@ -134,7 +134,8 @@ def orthonormal(P: Tensor) -> Tensor:
 def directions(p: Tensor, spare: Tensor) -> Tensor:
     """Orthonormal columns of the span of p (…, b, r). A column that nearly depends on earlier ones is replaced by a spare one.
 
-    Both ends of an edge compute this, and normalised rounding errors would differ between them.
+    Both ends of an edge compute this, and normalised rounding errors would differ between them. `spare` has the shape of p,
+    or is one matrix (b, r) for all.
 
     >>> directions(torch.tensor([[3.0, 6.0], [0.0, 0.0]]), torch.ones(2, 2)).tolist()
     [[1.0, 0.0], [0.0, 1.0]]
@@ -144,7 +145,7 @@ def directions(p: Tensor, spare: Tensor) -> Tensor:
         column = p[..., i : i + 1]
         remainder = column - basis @ (basis.mT @ column)
         dependent = remainder.norm(dim=-2, keepdim=True) <= 1e-3 * column.norm(dim=-2, keepdim=True)
-        remainder = torch.where(dependent, spare[:, i : i + 1], remainder)
+        remainder = torch.where(dependent, spare[..., i : i + 1], remainder)
         remainder = remainder - basis @ (basis.mT @ remainder)
         basis[..., i : i + 1] = remainder / remainder.norm(dim=-2, keepdim=True)
     return basis

@@ -49,15 +49,24 @@ class Part:
                 grad.div_(scale)  # in the parameter's own gradient too, as `GradScaler.unscale_` does
         if not read:
             return self.own
-        for i, (grad, view) in enumerate(zip(self._grads, self.views_g)):
+        self._gather()
+        self._grads = [None if grad is None else view for grad, view in zip(self._grads, self.views_g)]
+        if self.row.averaged:
+            self._mark_used()
+        return self.g
+
+    def _gather(self) -> None:
+        """Copy the gradients into `g`, with zeros for missing ones. On an accelerator, the usual case takes one call."""
+        dense = [grad for grad in self._grads if grad is not None and grad.layout == torch.strided]
+        in_order = len(dense) == len(self._grads) and all(view.is_contiguous() for view in self.views_g)
+        if in_order and not self.g.is_cpu:
+            torch.cat([grad.reshape(-1) for grad in dense], out=self.g[0])
+            return
+        for grad, view in zip(self._grads, self.views_g):
             if grad is None:
                 view.zero_()
             else:
                 view.copy_(grad.to_dense())  # embeddings may have sparse ones
-                self._grads[i] = view
-        if self.row.averaged:
-            self._mark_used()
-        return self.g
 
     def step(self, x: Tensor, g: Tensor) -> None:
         """The user's optimizer steps x (1, columns) along g, in place; see `ModelRow.step`."""

@@ -12,6 +12,7 @@ from tests.support import emulator, values
 from tests.support.accelerator import launch_on_accelerator
 
 from .harness import Row, at_most
+from .transformer import block_shapes
 
 PARAMETERS = 11_000_000  # a ResNet-18
 COMPRESSORS = {"sign": gossip.Sign(), "top-k": gossip.TopK(0.01), "QSGD": gossip.QSGD(), "cast": gossip.Cast()}
@@ -62,6 +63,31 @@ def count_steps(rank: int, size: int, store: str, kind: str, backend: str, d: in
     return found
 
 
+def count_powersgd(rank: int, size: int, store: str, kind: str, width: int) -> int:
+    """The kernels that PowerSGD adds to a step on the 148 tensors of GPT-2, whose sides are scaled from 768 to `width`."""
+    transport = gossip.connect(rank, size, store, "nccl")
+    embeddings = [(50257 * width // 768, width), (1024 * width // 768, width)]
+    shapes = [*embeddings, *block_shapes(width) * 12, (width,), (width,)]
+    parameters = [torch.nn.Parameter(torch.zeros(shape, device=kind)) for shape in shapes]
+    for p in parameters:
+        p.grad = torch.randn(p.shape).to(kind)
+    sgd = torch.optim.SGD(parameters, lr=0.1)
+    with emulator.counting() as plain:
+        sgd.step()
+    optimizer = gossip.wrap(sgd, gossip.PowerSGD(rank=4), graphs.complete(size), transport=transport)
+    optimizer.step()
+    with emulator.counting() as counts:
+        optimizer.step()
+    gossip.disconnect()
+    return counts["kernels"] - plain["kernels"]
+
+
+def counted_powersgd(width: int = 24) -> int:
+    """The count of rank 0 among two. It does not depend on the width."""
+    with tempfile.TemporaryDirectory() as folder:
+        return values(launch_on_accelerator(count_powersgd, 2, Path(folder), width, devices=2))[0]
+
+
 def counted(backend: str, d: int = PARAMETERS) -> dict[str, dict[str, int]]:
     """The counts of rank 0."""
     with tempfile.TemporaryDirectory() as folder:
@@ -79,6 +105,7 @@ def rows() -> Iterator[Row]:
         detail = f"{counts['uploaded'] / 1e6:.2f} MB, {counts['kernels']} kernels, {counts['waits']} host waits"
         ratio = counts["uploaded"] / counts["received"]
         yield at_most(f"{name}, 11 M parameters, gloo: uploads", "received payloads", ratio, 1.1, detail)
+    yield at_most("PowerSGD, GPT-2's 148 tensors, NCCL: added kernels", "a step", counted_powersgd(), 300)
     with tempfile.TemporaryDirectory() as folder:
         waits = values(launch_on_accelerator(count_waits, 8, Path(folder), devices=8))[0]
     detail = ", ".join(f"{name}: {count}" for name, count in waits.items())

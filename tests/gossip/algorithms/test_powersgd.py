@@ -1,5 +1,7 @@
 """PowerSGD against torch's communication hook, and under the laws with matrices that it compresses."""
 
+import math
+
 import pytest
 import torch
 import torch.distributed as dist
@@ -9,6 +11,7 @@ from torch.distributed.algorithms.ddp_comm_hooks import powerSGD_hook
 import gossip
 import graphs
 from gossip import PowerSGD
+from gossip.compress.factors import MAX_INDEXED
 from gossip.testing import check_algorithm
 from tests.support import launch, values
 from tests.support.placed import sgd
@@ -105,3 +108,38 @@ def test_a_gradient_of_lower_rank_is_applied_whole(scale):
 def test_a_rank_is_a_positive_whole_number(rank):
     with pytest.raises(ValueError, match="rank is"):
         PowerSGD(rank=rank)
+
+
+# Equal shapes at equal and at unequal distances, lengths that share a padded batch and that do not, and small matrices.
+BLOCK = [(12, 12), (12,), (12, 12), (30, 12), (3, 2), (12, 2, 15), (0,)]
+SHAPES = [(200, 12), *BLOCK * 3, (5,), (30, 12), (MAX_INDEXED + 1,)]
+
+
+@pytest.mark.parametrize("n", [1, 2, 5])
+def test_batched_factors_give_the_steps_of_a_loop_over_matrices(n):
+    rank, sizes = 2, [math.prod(shape) for shape in SHAPES]
+    generator = torch.Generator().manual_seed(0)
+    gradients = torch.randn(3, n, sum(sizes), generator=generator, dtype=torch.float64)
+    algorithm, net = PowerSGD(sgd(1.0), rank, SHAPES), gossip.Network(graphs.as_schedule(graphs.complete(n)))
+    state = algorithm.init(torch.zeros_like(gradients[0]), net)
+    state.q.copy_(torch.randn(state.q.shape[1], generator=generator))
+
+    expected, first_q = [], state.q[0].clone()
+    for shape, parts in zip(SHAPES, gradients.split(sizes, 2)):
+        a, b = shape[0], math.prod(shape[1:])
+        if rank * (a + b) >= a * b:
+            expected.append(-parts.mean(1).sum(0))
+            continue
+        Q, first_q, E, X = first_q[: b * rank].view(b, rank), first_q[b * rank :], 0, 0
+        for G in parts.unflatten(2, (a, b)):
+            E = E + G
+            P = torch.linalg.qr(E.mean(0) @ Q).Q
+            Q, E = E.mean(0).T @ P, E - P @ P.T @ E
+            X = X - P @ Q.T
+        expected.append(X.flatten())
+
+    for round, gradient in enumerate(gradients):
+        net.begin(round)
+        state = algorithm.communicate(algorithm.compute(state, lambda x, gradient=gradient: gradient), net)
+    torch.testing.assert_close(state.x[0], torch.cat(expected), rtol=0, atol=1e-10)
+    assert torch.equal(state.x, state.x[:1].expand(n, -1))

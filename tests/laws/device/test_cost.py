@@ -1,7 +1,7 @@
 """A wrapped step launches few kernels, reads one number back, and copies no more than its messages."""
 
 from gossip.compress.coding.tiles import TILE
-from tests.benchmarks.device import counted
+from tests.benchmarks.device import counted, counted_powersgd
 from tests.support.accelerator import emulated_only
 
 pytestmark = emulated_only
@@ -19,3 +19,7 @@ def test_over_gloo_only_payloads_are_copied_and_through_pinned_memory():
         assert counts["received"] <= counts["uploaded"] <= 1.1 * counts["received"], name
         assert counts["downloaded"] <= 1.1 * counts["received"] / 2, name  # one copy for both neighbours
         assert counts["pageable"] == 0, name
+
+
+def test_powersgd_batches_the_factors_of_gpt2():
+    assert counted_powersgd() <= 300
