@@ -102,10 +102,15 @@ class AllReduce(Algorithm):
     def send(self, state: State, net: Network) -> None:
         if self.by == "neighbours":
             net.send(state.g)
-        elif self.by == "server":
-            net.average(state.g, served=True)
-        else:
-            net.average(state.g, by=self.by)
+            return
+        served = self.by == "server"
+        by = "ring" if served else self.by
+        if type(net).average is Network.average:
+            # The sum needs no copy: if it fails halfway, the gradient is dropped in any case.
+            net.start_average(state.g, served, in_place=True, by=by)
+            net.finish_average(state.g)
+        else:  # this network leaves out some rows, or refuses
+            net.average(state.g, served, by=by)
 
     def receive(self, state: State, net: Network) -> State:
         if self.by == "neighbours":

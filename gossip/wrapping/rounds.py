@@ -11,6 +11,7 @@ import torch
 from torch import Tensor, nn
 
 from gossip.algorithm import Algorithm
+from gossip.algorithms.allreduce import AllReduce
 from gossip.checkpoint.lazy import mapped
 from gossip.checkpoint.migrations import resend
 from gossip.checkpoint.state import WorkerState
@@ -99,6 +100,10 @@ class GossipOptimizer(WrappedOptimizer):
             net = connect(View(0, self.members, schedule, transport))
             net.channel = transport.agreements - 1
         state = row.state_of(algorithm, net)
+        if type(algorithm) is AllReduce and on_loss == "stop":
+            # It averages in the buffer into which the gradients are gathered, which saves two copies in each step. A run
+            # that outlives a failed all-reduce cannot, as that may still write to its buffer.
+            state = state._replace(g=row.g)
         made = partial(BucketRounds, count=buckets, integrity=integrity) if buckets > 1 else ModelRounds
         self.run: ModelRounds = made(
             algorithm, net, state, row=row, local_steps=local_steps, overlap=overlap, where=row.not_finite
