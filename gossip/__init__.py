@@ -55,6 +55,7 @@ from gossip.network.transports.transport import PeerError, Transport
 from gossip.oracle import Oracle
 from gossip.oracle.calls import sequence_cross_entropy
 from gossip.planning import Planned, plan
+from gossip.planning.processing import measure_processing
 from gossip.simulation import Record, Task, consensus, consensus_distance, simulate
 from gossip.state.by_role import ByRole
 from gossip.state.layout import Layout
@@ -162,6 +163,7 @@ __all__ = [
     "load",
     "local_device",
     "lockstep",
+    "measure_processing",
     "plan",
     "prepare",
     "probe",

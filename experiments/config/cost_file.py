@@ -4,6 +4,7 @@ import os
 import shlex
 import time
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -38,8 +39,10 @@ def document(steps: Sequence[Sequence[float]], links: gossip.Links, config: Mapp
     return "".join(f"# {line}\n" for line in head) + yaml.safe_dump(node, sort_keys=False)
 
 
-def read(path: str) -> gossip.Cost:
+def read(path: str, processing: float = 0.0) -> gossip.Cost:
     """The cost in a file written by `experiments.calibrate`. It is read as plain data, and no code in it is run.
+
+    `processing` is that of `gossip.Cost`. The file's steps include the compression of the algorithm that was calibrated.
 
     Raises ValueError if there is no such file, or if it has other keys than a cost file, or values that are no numbers.
     """
@@ -65,13 +68,14 @@ def read(path: str) -> gossip.Cost:
             if not _numbers(key, value)
         ]:
             raise ValueError(f"{wrong[0]} is no number")
-        return gossip.Cost(Constant(work["seconds"]), gossip.Links(**links), average)
+        cost = gossip.Cost(Constant(work["seconds"]), gossip.Links(**links), average)
     except (yaml.YAMLError, ValueError, LookupError, TypeError, AttributeError, RecursionError) as error:
         reason = " ".join(str(error).split())[:200]
         raise ValueError(
             f"cost.path={path} is no cost file ({reason}). It holds the seconds of a step and the figures of the links. "
             "Write one by gossip-sgd calibrate out=cost.yaml."
         ) from None
+    return replace(cost, processing=processing)
 
 
 def exchange_seconds(path: str) -> dict[str, float]:

@@ -20,6 +20,7 @@ NEWER_KEYS: dict[str, Any] = {
     "accumulate": 1,
     "decay_also": None,
     "label_smoothing": 0.0,
+    "cost.processing": 0.0,
 }
 
 

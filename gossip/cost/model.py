@@ -11,6 +11,7 @@ from torch import Tensor
 from gossip.cost.compute import Constant, Summed, Work
 from gossip.cost.links import Links
 from gossip.network.collectives import WAYS
+from graphs.numbers import NUMBER
 
 AVERAGES = (*WAYS, "fastest", "server")
 
@@ -25,6 +26,8 @@ class Cost:
         average: how the exact averages and all-gathers of algorithms with `by="ring"`, their default, are timed: as "ring",
             "doubling" or "direct" (see `gossip.AllReduce`); as the "fastest" of these for each message; or by a parameter
             "server" on a separate host, which every worker reaches by a link like the worst one. The bits stay the same.
+        processing: seconds that a worker computes for each exchange, chiefly to compress and decode; no overlap hides them.
+            They depend on the model and on the algorithm, and `gossip.measure_processing` measures them.
 
     >>> import torch, gossip
     >>> cost = Cost(gossip.work.Slow(gossip.work.Constant(0.1), factor=10, workers=(0,)), Links(1e-3, 12.5e6))
@@ -35,8 +38,15 @@ class Cost:
     work: Work = Constant()
     links: Links = Links()
     average: str = "ring"
+    processing: float = 0.0
 
     def __post_init__(self) -> None:
+        is_number = isinstance(self.processing, NUMBER) and not isinstance(self.processing, bool)
+        if not (is_number and 0 <= self.processing < math.inf):
+            raise ValueError(
+                f"processing={self.processing!r} is not a finite number of at least 0. It is the processor time of an "
+                "exchange in seconds. Give 0, or the result of gossip.measure_processing."
+            )
         if not callable(self.work) or not isinstance(self.links, Links):
             raise ValueError(
                 f"work is {self.work!r} and links {reprlib.repr(self.links)}. They are models of times. Give "

@@ -55,6 +55,7 @@ class Timeline:
     the order of their arrival. Those that arrive together share the card and end together. Each message that a worker sends or
     receives adds o seconds of its CPU. A ring all-reduce has 2 (n − 1) such steps along 0 → 1 → … → 0, with o for the first
     step only; `gossip.AllReduce` describes the steps of the other ways. If it uses a server, all workers wait for the server.
+    A round with messages ends `cost.processing` seconds after t′. These do not count as idle.
 
     Args:
         cost: the models of compute times and links.
@@ -129,6 +130,8 @@ class Timeline:
                 time = self._collectives.advance(time, self._busy, by, size, message.steps, message.gathers)
         end = np.maximum(computed, time)
         self.idle += torch.from_numpy(end - computed) * self._present
+        if messages:
+            end += self.cost.processing
         self.clock = torch.where(self._present, torch.from_numpy(end), self.clock)
 
     def report(self) -> str:

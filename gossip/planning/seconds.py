@@ -93,6 +93,7 @@ def message_sizes(algorithm: Any, n: int, bytes: float, profile: Profile) -> lis
 
 def time_round(algorithm: Any, mixing: Schedule | Topology, cost: Cost, sizes: Sequence[float], busy: float) -> Timing:
     """The `Timing` of an algorithm with these `message_sizes`; `busy`: see `Profile`."""
+    processing, cost = cost.processing, replace(cost, processing=0.0)  # once in a round, and not for each message
     schedule, idle = as_schedule(mixing), replace(cost, work=Constant(0.0))
     by = algorithm.by if averages_whole(algorithm) else False
     flights = {size: seconds_per_round(idle, schedule, size, ROUNDS, by) for size in set(sizes)}
@@ -103,5 +104,5 @@ def time_round(algorithm: Any, mixing: Schedule | Topology, cost: Cost, sizes: S
         step=float(cost.first_steps(schedule.n).max()),
         first=seconds_per_round(cost, schedule, sizes[0], ROUNDS, by),
         flight=flights[sizes[0]],
-        rest=sum(flights[size] for size in sizes[1:]) + busy,
+        rest=sum(flights[size] for size in sizes[1:]) + busy + processing,
     )

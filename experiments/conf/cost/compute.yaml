@@ -3,3 +3,4 @@ defaults:
   - work: constant
   - _self_
 _target_: gossip.Cost
+processing: 0.0  # processor seconds of an exchange, such as compression; see gossip.measure_processing

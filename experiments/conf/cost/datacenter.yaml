@@ -12,3 +12,4 @@ links:
   inside: 5e10  # bytes per second inside a host
   nic: 3.125e9
 average: ring
+processing: 0.0  # processor seconds of an exchange, such as compression; see gossip.measure_processing

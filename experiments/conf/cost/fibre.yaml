@@ -11,3 +11,4 @@ links:
   nic: .inf          # bytes per second of each host's card, if it has one for all its lines
   speed: 2.0e5       # km/s
 average: ring
+processing: 0.0  # processor seconds of an exchange, such as compression; see gossip.measure_processing

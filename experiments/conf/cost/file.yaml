@@ -1,3 +1,4 @@
 # What `gossip-sgd calibrate` has measured.
 _target_: experiments.calibrate.read
 path: ???
+processing: 0.0  # processor seconds of an exchange, such as compression; see gossip.measure_processing

@@ -14,3 +14,4 @@ links:
   nic: 1.25e9              # bytes per second of each host's access line
   speed: 1.1764706e5       # km/s: 8.5 ms for 1,000 km
 average: ring
+processing: 0.0  # processor seconds of an exchange, such as compression; see gossip.measure_processing

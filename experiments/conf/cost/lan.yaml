@@ -15,3 +15,4 @@ links:
   per_message: 0.0  # seconds of CPU at either end
   handshake: false  # true: gloo, which waits for word that the receiver is ready
 average: ring       # or doubling, direct, fastest, server: how exact averages are timed if the algorithm has by=ring
+processing: 0.0  # processor seconds of an exchange, such as compression; see gossip.measure_processing

@@ -17,3 +17,4 @@ links:
   columns: null    # names for the columns, such as [source,target,latency_ms,bandwidth_Mbps]
   encoding: null   # or a name such as cp1251
 average: ring
+processing: 0.0  # processor seconds of an exchange, such as compression; see gossip.measure_processing

@@ -25,7 +25,8 @@ class EventQueue:
     A worker computes a gradient for `cost.compute` seconds. At the last of its local steps it asks a neighbour, drawn
     uniformly: the two average when its message has arrived (or it pushes half of its mass), and it goes on when the answer
     is back. In a group of several, all wait for the last, then mix by W among themselves, and one of them averages with a
-    worker outside, over an edge drawn uniformly from those that leave the group.
+    worker outside, over an edge drawn uniformly from those that leave the group. After each exchange that it has begun, a
+    worker spends `cost.processing` seconds before its next gradient.
 
     Args:
         graph: who may meet whom.
@@ -251,9 +252,11 @@ class EventQueue:
     def _start(self, w: int) -> None:
         fetch = self._message(0, w) if self.meet == "server" and self.steps[w] else 0.0
         self.idle[w] += self.time - self._done[w] + fetch
+        has_exchanged = self.steps[w] > 0 and self._since[w] == math.inf
+        processing = self.cost.processing if has_exchanged else 0.0
         self._since[w] = min(self._since[w], self.time)
         self._read[w], self._busy[w] = self.updates, self._timing.step(w, self.steps[w])[0]
-        self._push(fetch + self._busy[w], DUE, (w,), None)
+        self._push(fetch + processing + self._busy[w], DUE, (w,), None)
 
     def _arrange(self, mode: str) -> None:
         """Who waits for whom from now on."""

@@ -1,0 +1,74 @@
+"""Measures the processor time of an exchange, for `Cost.processing`."""
+
+import time
+from itertools import pairwise
+from statistics import median
+
+import torch
+from torch import Tensor, nn
+
+from gossip.algorithm import Algorithm
+from gossip.cost.measured import settle
+from gossip.simulation import simulate
+from gossip.state.layout import Layout
+from gossip.state.optimizer import LocalOptimizer, sgd
+from graphs import Schedule, Topology, as_schedule
+from graphs.numbers import whole
+
+WARMUP = 2  # rounds in which buffers are allocated
+
+
+class _TimedTask:
+    """A task whose gradients are fixed random rows. It notes when the first gradient of each step is asked for."""
+
+    def __init__(self, layout: Layout, n: int) -> None:
+        self.layout = layout
+        noise = torch.randn(n, layout.d, generator=torch.Generator().manual_seed(0), device="cpu")
+        self.noise = noise.to(layout.device, torch.promote_types(layout.dtype, torch.float32))
+        self.began: dict[int, float] = {}
+
+    def gradient(self, x: Tensor, workers: Tensor, step: int) -> tuple[Tensor, Tensor]:
+        settle(x)
+        self.began.setdefault(step, time.perf_counter())
+        return self.noise, x.new_ones(len(x))
+
+    def seconds_per_step(self) -> float:
+        """The median time from one step to the next, after the warm-up."""
+        times = list(self.began.values())[WARMUP:]
+        return median(later - earlier for earlier, later in pairwise(times))
+
+
+def measure_processing(
+    algorithm: Algorithm, mixing: Schedule | Tensor | Topology, model: nn.Module | Layout, rounds: int = 3
+) -> float:
+    """The seconds that a worker computes for one exchange on this machine: to compress, decode and add up messages.
+
+    It simulates some rounds with random gradients on the model's device, with torch's present number of threads, and subtracts
+    the steps of the local optimizer. The operating system's work for sockets is not included. The model is not changed.
+
+    Args:
+        algorithm: with its compressor.
+        mixing: the graph. All its workers are simulated, so for a large model give a small graph of the same degree.
+        model: a module or its `gossip.Layout`, for the shapes of the parameters.
+        rounds: the number of rounds that are timed.
+
+    >>> import torch, gossip, graphs
+    >>> choco = gossip.Choco(compressor=gossip.Sign(bucket=256), gamma=0.5)
+    >>> seconds = gossip.measure_processing(choco, graphs.ring(4), torch.nn.Linear(64, 64))
+    >>> cost = gossip.Cost(gossip.work.Constant(0.01), processing=seconds)
+    """
+    if not isinstance(model, nn.Module | Layout):
+        raise ValueError(f"model is a {type(model).__name__}. Its shapes are needed. Give a module or a gossip.Layout.")
+    layout = model if isinstance(model, Layout) else Layout.of(model)
+    steps, n = WARMUP + whole("rounds", rounds, 1) + 1, as_schedule(mixing).n
+    task = _TimedTask(layout, n)
+    for _ in simulate(task, algorithm, mixing, steps, x0=torch.zeros_like(task.noise[0]), every=steps):
+        pass
+    with_exchange = task.seconds_per_step()
+
+    task.began.clear()
+    x = torch.zeros_like(task.noise)
+    optimizer = LocalOptimizer(getattr(algorithm, "optimizer", sgd), x)
+    for step in range(steps):
+        optimizer.step(x, task.gradient(x, torch.arange(n), step)[0])
+    return max(0.0, with_exchange - task.seconds_per_step()) / n
