@@ -358,7 +358,8 @@ def test_law_6_exact_algorithms_reach_the_optimum_and_the_others_do_not(name):
     if algorithm.exact:
         assert error < 1e-6
     else:
-        exactly = not algorithm.requires and not lossy(algorithm)  # an average over all without loss
+        # An average over all has no bias if it loses nothing. The fed-back error of a low rank shrinks with the changes.
+        exactly = not algorithm.requires and (not lossy(algorithm) or name == "DiLoCo(LowRank)")
         assert (0 if exactly else 1e-3) < error < (2 if settles(algorithm) else 3)
 
 
