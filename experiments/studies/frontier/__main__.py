@@ -1,6 +1,6 @@
 """Quality against bits, and against seconds on a LAN, a WAN and with a straggler.
 
-python -m experiments.studies.frontier                       an MLP on even and skewed Fashion-MNIST, in about half an hour
+python -m experiments.studies.frontier                       an MLP on even and skewed Fashion-MNIST, in under an hour
 python -m experiments.studies.frontier benchmark=language    a transformer on Shakespeare by role, in about two hours
 python -m experiments.studies.frontier only=choco,diloco     some of the entries
 python -m experiments.studies.frontier algorithm=mine.py:Mine topology=hypercube tune=algorithm.beta
@@ -73,12 +73,17 @@ def main(words: list[str]) -> None:
         measuring.start_of(entry, first := measuring.options_of(entry, splits[0], common))
         build(config(first))
     folder = Path(own["out"])
-    todo = [(key, entry, split, common, folder) for split in splits for key, entry in entries.items()]
+    todo = [
+        (key, entry, split, common, folder)
+        for split in splits
+        for key, entry in entries.items()
+        if own["only"] or entry.runs_on(split)
+    ]
     run: Any = map if jobs == 1 else lambda *arguments: parallel_map(*arguments, unit="entry", processes=jobs)
     found = [*stored, *run(measuring.score, *zip(*todo))]
     for split in splits:
         print(f"\n{own['benchmark']}, {split}\n{scores.table(found, split)}")
-    print("\n± is the standard error over three seeds. Bold: no other entry is both as cheap and better.")
+    print("\n± is the standard error over the seeds. Bold: no other entry is both as cheap and better.")
     scores.save(found, folder / scores.file_of(benchmark))
     scores.figure(found).savefig(picture := folder / f"{benchmark.study}.png", dpi=130)
     print(f"figure: {picture}")

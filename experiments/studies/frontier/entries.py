@@ -3,17 +3,29 @@
 from collections.abc import Mapping
 from typing import NamedTuple
 
+from experiments.studies import SEEDS
+
+SKEWED_SEEDS = tuple(range(20, 30))  # skewed splits differ by more than a point, so that three seeds mislead
+
 
 class Entry(NamedTuple):
     """A method with its options of `gossip-sgd train`.
 
     Attributes:
         tuned: the options that are tuned besides the learning rate.
+        splits: the splits on which it runs unless `only=` names it; all if empty.
+        fixed: it runs with its options as they are, without tuning.
     """
 
     name: str
     options: tuple[str, ...]
     tuned: tuple[str, ...] = ()
+    splits: tuple[str, ...] = ()
+    fixed: bool = False
+
+    def runs_on(self, split: str) -> bool:
+        """Whether the benchmark has this entry on a split."""
+        return not self.splits or split in self.splits
 
 
 class Benchmark(NamedTuple):
@@ -43,6 +55,11 @@ class Benchmark(NamedTuple):
         return 1 if self.metric == "accuracy" else -1
 
 
+def seeds_of(split: str) -> tuple[int, ...]:
+    """The seeds of the reported runs."""
+    return SKEWED_SEEDS if split == "skewed" else SEEDS
+
+
 def _entry(name: str, options: str, tuned: str = "") -> Entry:
     return Entry(name, tuple(options.split()), tuple(tuned.split()))
 
@@ -69,6 +86,29 @@ _ON_IMAGES = {
         "QG-DSGDm, one peer", f"algorithm=qg_dsgdm {_ONE_PEER} optimizer.momentum=0.0 optimizer.lr=0.08"
     ),
 }
+_ON_SKEWED_IMAGES = {
+    # All its momentum is in the outer step.
+    "diloco_4bit": _entry(
+        "DiLoCo, 6 steps, 4 bits, overlap",
+        "algorithm=diloco local_steps=6 compressor=nearest compressor.bits=4 overlap=1 optimizer.momentum=0.0 "
+        "optimizer.lr=0.15 algorithm.outer.lr=1.5 algorithm.outer.momentum=0.85",
+        "algorithm.outer.lr",
+    ),
+    # What an all-reduce reaches in less time. Tuning on one seed doubles their learning rate, which diverges on other seeds.
+    "allreduce_2_epochs": _entry(
+        "all-reduce, 2 epochs, double batch", "algorithm=allreduce epochs=2 accumulate=2 optimizer.lr=0.16"
+    )._replace(fixed=True),
+    "allreduce_1_epoch": _entry(
+        "all-reduce, 1 epoch, double batch", "algorithm=allreduce epochs=1 accumulate=2 optimizer.lr=0.16"
+    )._replace(fixed=True),
+    "corrected_choco": _entry(
+        "corrected CHOCO, 3 bits",
+        "algorithm=corrected_choco compressor=nearest compressor.bits=3 algorithm.gamma=1.0 topology=hypercube "
+        "optimizer.lr=0.08",
+        "algorithm.gamma",
+    ),
+}
+_ON_IMAGES |= {key: entry._replace(splits=("skewed",)) for key, entry in _ON_SKEWED_IMAGES.items()}
 _MUON = "optimizer=muon optimizer.lr=1.0 optimizer.others.lr=0.016"
 # Muon for the hidden matrices only. These entries start from the values that tuning found for those with _MUON.
 _HIDDEN = "optimizer=muon_hidden optimizer.others.lr=0.016"

@@ -21,8 +21,8 @@ from experiments.record.settings import dump, flat, setting
 from experiments.runners import job
 from experiments.runners.building import Setup, build, clock_of, task_of
 from experiments.runners.trainer import train
-from experiments.studies import SEEDS, remembered, run_once, search_best_first
-from experiments.studies.frontier.entries import Benchmark, Entry, benchmark_of
+from experiments.studies import remembered, run_once, search_best_first
+from experiments.studies.frontier.entries import SKEWED_SEEDS, Benchmark, Entry, benchmark_of, seeds_of
 from experiments.studies.frontier.scores import Run, Score
 from experiments.tuning.halving import words
 
@@ -59,7 +59,9 @@ def score(key: str, entry: Entry, split: str, common: Sequence[str], folder: Pat
     digest = hashlib.blake2b(dump([setting(resolved), own_files.register(options)]).encode(), digest_size=4).hexdigest()
 
     memory = folder / "trials" / f"{key}-{split}-{digest}.jsonl"
-    point = _tune(benchmark, options, start_of(entry, options), lengths, memory)
+    point = start_of(entry, options)
+    if not entry.fixed:
+        point = _tune(benchmark, options, point, lengths, memory)
     tuned, runs = [*options, *words(point)], {}
     for network, cost in benchmark.networks.items():
         place = folder / split / network / "-".join([key, digest, *(f"{value:g}" for value in point.values())])
@@ -67,7 +69,7 @@ def score(key: str, entry: Entry, split: str, common: Sequence[str], folder: Pat
         timed = bool(runs) and clock_of(resolved) is None
         runs[network] = [
             _run(benchmark, [*tuned, *cost], place / str(seed), seed=seed, **lengths)
-            for seed in SEEDS[: 1 if timed else None]
+            for seed in seeds_of(split)[: 1 if timed else None]
         ]
         if timed:
             seconds = runs[network][0].seconds
@@ -117,7 +119,7 @@ def _build(chosen: dict[str, Any]) -> Setup:
     return build(chosen, {"task": _task(dump({key: chosen[key] for key in keys}))})
 
 
-@lru_cache(1 + len(SEEDS))
+@lru_cache(1 + len(SKEWED_SEEDS))
 def _task(text: str) -> Any:
     """Runs with one seed share their task, since reading the data would take a quarter of their time."""
     return task_of(json.loads(text))
@@ -130,8 +132,8 @@ def _run(benchmark: Benchmark, options: list[str], folder: Path, **changes: int)
     record = records.read(folder)
     if record.status["status"] != "done":
         return Run(math.nan, math.nan, math.nan, math.nan)
-    last, steps = record.rows[-1], chosen["rounds"] * chosen["local_steps"]
-    bits = last["bits"] / steps / len(setup.task.initial())
+    last, batches = record.rows[-1], chosen["rounds"] * chosen["local_steps"] * chosen["accumulate"]
+    bits = last["bits"] / batches / len(setup.task.initial())
     unit = 100 if benchmark.metric == "accuracy" else 1
     average, workers = (unit * last[f"eval/{of}/{benchmark.metric}"] for of in ("average", "mean"))
     return Run(average, workers, bits, last["simulated"])

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
 _AXES = {
-    "bits": "bits sent per parameter and step",
+    "bits": "bits sent per parameter and batch",
     "LAN": "seconds on a LAN",
     "WAN": "seconds on a WAN",
     "straggler": "seconds with a straggler",
@@ -39,7 +39,7 @@ class Run(NamedTuple):
 
     Attributes:
         average, workers: the benchmark's metric on the test set, for the averaged model and as the mean of the workers.
-        bits: sent by a worker, per parameter and step.
+        bits: sent by a worker to all its neighbours, per parameter and batch.
         seconds: simulated.
     """
 
@@ -141,7 +141,7 @@ def figure(scores: Sequence[Score]) -> "Figure":
     splits, names = (list(dict.fromkeys(getattr(score, key) for score in scores)) for key in ("split", "name"))
     benchmark, costs = benchmark_of(splits[0]), _costs(splits[0])
     _, label, behind = _METRICS[benchmark.metric]
-    styles, markers = assign_styles(names), "osD^vP*Xph<>"
+    styles, markers = assign_styles(names), "osD^vP*Xph<>dH8"
     drawn = Figure(figsize=(12, 1.2 + 3 * len(splits)), layout="constrained")
     FigureCanvasAgg(drawn)
     panels: Any = drawn.subplots(len(splits), len(costs), sharex="col", sharey="row", squeeze=False)
@@ -167,5 +167,6 @@ def figure(scores: Sequence[Score]) -> "Figure":
             panel.grid(color="0.92")
             panel.label_outer()
         row[0].set_ylabel(f"{split} data\n{label}" if len(benchmark.splits) > 1 else label)
-    drawn.legend(*panels[0][0].get_legend_handles_labels(), loc="outside lower center", ncols=4, frameon=False)
+    handles = {name: handle for row in panels for handle, name in zip(*row[0].get_legend_handles_labels())}
+    drawn.legend(handles.values(), handles, loc="outside lower center", ncols=4, frameon=False)
     return drawn

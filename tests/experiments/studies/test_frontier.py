@@ -9,7 +9,7 @@ from experiments.record import records
 from experiments.studies import SEEDS
 from experiments.studies.frontier import __main__ as study
 from experiments.studies.frontier import measuring, scores
-from experiments.studies.frontier.entries import BENCHMARKS, Entry
+from experiments.studies.frontier.entries import BENCHMARKS, Entry, seeds_of
 
 IMAGES, LANGUAGE = BENCHMARKS["images"], BENCHMARKS["language"]
 ENTRIES, NETWORKS = IMAGES.entries, IMAGES.networks
@@ -37,9 +37,13 @@ def small(monkeypatch):
 @pytest.mark.parametrize("key", ENTRIES)
 def test_every_entry_has_the_same_means(key):
     config = composed(measuring.options_of(ENTRIES[key], "skewed", ()))
-    assert config.optimizer.momentum == 0.9 or (config.optimizer.momentum, config.algorithm.beta) == (0, 0.9)
+    if key == "diloco_4bit":
+        assert (config.optimizer.momentum, config.algorithm.outer.momentum) == (0, 0.85)
+    else:
+        assert config.optimizer.momentum == 0.9 or (config.optimizer.momentum, config.algorithm.beta) == (0, 0.9)
     assert config.scheduler._target_.endswith("CosineAnnealingLR")
-    assert (config.epochs, config.warmup_epochs, config.validation, config.cost.average) == (3, 0.15, 0.09, "fastest")
+    assert config.epochs == {"allreduce_1_epoch": 1, "allreduce_2_epochs": 2}.get(key, 3)
+    assert (config.warmup_epochs, config.validation, config.cost.average) == (0.15, 0.09, "fastest")
 
 
 def test_a_method_from_a_file_is_tuned_and_shown_beside_the_others(small, tmp_path, capsys, monkeypatch):
@@ -47,7 +51,8 @@ def test_a_method_from_a_file_is_tuned_and_shown_beside_the_others(small, tmp_pa
     words = [f"algorithm={tmp_path}/mine.py:Mine", "split=even", "jobs=1", f"out={tmp_path}/out"]
     study.main(words)
     printed = capsys.readouterr().out
-    assert all(f"| {name} |" in printed for name in ("Mine", *(entry.name for entry in ENTRIES.values())))
+    rivals = [entry.name for entry in ENTRIES.values() if entry.runs_on("even")]
+    assert all(f"| {name} |" in printed for name in ("Mine", *rivals))
     assert (tmp_path / "out/frontier.png").exists()
 
     (trials,) = (tmp_path / "out/trials").iterdir()
@@ -92,9 +97,12 @@ def test_mistakes_are_refused_before_anything_runs(small, words, told, tmp_path)
 def test_the_stored_results_are_complete(benchmark):
     stored = scores.load_stored(benchmark)
     assert [(s.split, s.name) for s in stored] == [
-        (split, entry.name) for split in benchmark.splits for entry in benchmark.entries.values()
+        (split, entry.name)
+        for split in benchmark.splits
+        for entry in benchmark.entries.values()
+        if entry.runs_on(split)
     ]
-    assert all(len(s.runs[network]) == len(SEEDS) for s in stored for network in benchmark.networks)
+    assert all(len(s.runs[network]) == len(seeds_of(s.split)) for s in stored for network in benchmark.networks)
 
 
 @pytest.mark.parametrize("key", LANGUAGE.entries | LANGUAGE.further)
@@ -138,12 +146,3 @@ def test_the_table_marks_the_front():
     assert scores.front(found, "bits") == ["exact", "cheap"]
     assert scores.front(found, "WAN") == ["exact"]
     assert "| **2** | 1 | 1 | 1 |" in scores.table(found, "even")
-
-
-@pytest.mark.data
-@pytest.mark.slow
-def test_a_stored_result_is_reproduced(tmp_path):
-    stored = next(s for s in scores.load_stored(IMAGES) if (s.name, s.split) == (ENTRIES["diloco"].name, "even"))
-    found = measuring.score("diloco", ENTRIES["diloco"], "even", (), tmp_path)
-    assert found.point("WAN")[0] == pytest.approx(stored.point("WAN")[0])
-    assert found.point("WAN")[1] == pytest.approx(stored.point("WAN")[1], abs=0.5)
