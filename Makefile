@@ -9,7 +9,7 @@ unexport PYTHONDONTWRITEBYTECODE
 # One more than the two cores that the suite is measured on: some tests wait. Neighbours in a file share what they have started.
 AT_ONCE := -n 3 --dist worksteal --max-worker-restart 0
 
-.PHONY: demo test test-gpu test-data test-all test-oldest lint bench docs data clean
+.PHONY: demo test test-gpu test-data test-all test-oldest verify lint bench docs data clean
 
 $(VENV)/.installed: pyproject.toml constraints.txt
 	$(PYTHON) -m venv $(VENV)
@@ -31,6 +31,10 @@ test: lint
 # The tests that need data sets from outside: those of `make data`, and those in $GOSSIP_DATA.
 test-data: $(VENV)/.installed
 	$(RUN) -m pytest -m "data and not slow" -rs $$(grep -rl --include='test_*.py' mark.data tests)
+
+# Computes every simulated table of the manual again. `make test` does so for a row of each. Rows without their data set skip.
+verify: $(VENV)/.installed
+	$(RUN) -m pytest tests/results -rfEs $(AT_ONCE)
 
 # The laws of devices on this machine's GPUs, and with NCCL if there are enough of them. `make test` runs them on an emulator.
 test-gpu: $(VENV)/.installed

@@ -1,0 +1,305 @@
+"""The simulated results of the README and the manual, each with the code that computes it anew.
+
+`make test` reruns the quick rows, and `make verify` all. A row that needs a data set skips without it.
+"""
+
+import re
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+from statistics import fmean
+from typing import NamedTuple
+
+import pytest
+import torch
+
+import gossip
+from experiments.config.options import config
+from experiments.record import records
+from experiments.runners import job
+from experiments.studies import (
+    SEEDS,
+    all_algorithms,
+    attacks,
+    compression_choice,
+    planning_slowdown,
+    ranking,
+    topologies,
+    where_gossip_wins,
+    worker_killed,
+)
+from experiments.studies.frontier import measuring, scores
+from experiments.studies.frontier.entries import BENCHMARKS, seeds_of
+from experiments.tuning.halving import words
+from tests.results.tables import printed_row
+from tests.results.training import last_row
+
+AVERAGE, MEAN, WORST = (f"eval/{of}/accuracy" for of in ("average", "mean", "worst"))
+# Another processor adds in another order, and training in float32 amplifies that. A time to a target moves by whole evaluations.
+TIME_TO_TARGET, EXACT = {"rel": 0.12}, {"rel": 0.01}
+
+
+class Row(NamedTuple):
+    """A row of a table. `compute` returns {column: (value, keywords of pytest.approx)}.
+
+    The expected values are those that the page prints, or `stored()` if its table is generated from stored scores.
+    """
+
+    page: str
+    section: str
+    label: str
+    compute: Callable[[], dict[str, tuple[float, dict]]]
+    quick: bool = False
+    data: str = ""
+    stored: Callable[[], dict[str, float]] | None = None
+
+    def expected(self):
+        return self.stored() if self.stored else printed_row(self.page, self.section, self.label)
+
+
+def mean_of(key, rows):
+    return fmean(row[key] for row in rows)
+
+
+def ends(command, seeds=SEEDS):
+    return [last_row(f"{command} seed={seed}") for seed in seeds]
+
+
+def at_target(command, key=AVERAGE):
+    rows = [last_row(f"{command} seed={seed}", until=lambda row: row[key] >= 0.9) for seed in SEEDS]
+    assert all(row[key] >= 0.9 for row in rows), f"{command} no longer reaches 90 %"
+    return rows
+
+
+# -- networks.md and demo.md ---------------------------------------------------------------------------------------------
+
+
+def on_links(name, recipe):
+    rows = at_target(f"study=where_gossip_wins recipe={recipe}")
+    rounds, size = mean_of("round", rows), rows[0]["bits"] / 8 / rows[0]["round"]
+    found = {"rounds": (rounds, TIME_TO_TARGET), "kB per round": (size / 1e3, {"abs": 0.06})}
+    for place in ("LAN", "WAN", "radio"):
+        seconds = where_gossip_wins.time_round(name, size, 16, *where_gossip_wins.PLACES[place])
+        found[place] = float(rounds * seconds), TIME_TO_TARGET
+    return found
+
+
+def with_straggler(options, factors=(2, 10, 100)):
+    commands = {str(factor): f"study=stragglers {options} cost.work.factor={factor}" for factor in factors}
+    return {column: (mean_of("simulated", at_target(command)), TIME_TO_TARGET) for column, command in commands.items()}
+
+
+def on_real_networks(recipe):
+    commands = {"ARPANET": f"study=arpanet_1969 recipe={recipe}", "GÉANT": f"study=geant_2012 recipe={recipe}"}
+    return {
+        name: (mean_of("simulated", at_target(command, MEAN)), TIME_TO_TARGET) for name, command in commands.items()
+    }
+
+
+def in_demo(options):
+    """A rounding error can flip a sign of CHOCO. That has moved its rounds to the target from 70 to 90."""
+    rows, reached = ends(f"study=demo {options}"), at_target(f"study=demo {options}")
+    return {
+        "averaged model": (mean_of(AVERAGE, rows), {"abs": 0.006}),
+        "mean of the workers": (mean_of(MEAN, rows), {"abs": 0.01}),
+        "worst worker": (mean_of(WORST, rows), {"abs": 0.03}),
+        "MB sent": (mean_of("bits", rows) / 8e6, EXACT),
+        "rounds to": (mean_of("round", reached), {"rel": 0.35} if "choco" in options else TIME_TO_TARGET),
+    }
+
+
+ON_LINKS = {
+    "all-reduce": "allreduce",
+    "PowerSGD": "powersgd",
+    "D-PSGD, ring": "dpsgd",
+    "D-PSGD, one-peer": "gossipgrad",
+    "CHOCO, ring": "choco_block_sign",
+}
+WITH_STRAGGLER = {
+    "all-reduce": "recipe=allreduce",
+    "D-PSGD, ring": "recipe=dpsgd",
+    "AD-PSGD, ring": "recipe=dpsgd clock=asynchronous",
+    "asynchronous parameter server": "recipe=allreduce clock=asynchronous",
+}
+ON_REAL_NETWORKS = {"all-reduce": "allreduce", "PowerSGD": "powersgd", "D-PSGD": "dpsgd", "CHOCO": "choco_block_sign"}
+IN_DEMO = {
+    "D-PSGD, ring": "recipe=dpsgd topology=ring",
+    "D-PSGD, torus": "recipe=dpsgd topology=torus",
+    "CHOCO, signs in blocks, ring": "recipe=choco_block_sign topology=ring",
+    "CHOCO, signs in blocks, torus": "recipe=choco_block_sign topology=torus",
+    "CHOCO, top-k 5 %, torus": "recipe=choco_topk topology=torus",
+    "all-reduce (no graph)": "recipe=allreduce",
+}
+
+
+def of_networks():
+    for name, recipe in ON_LINKS.items():
+        yield Row(
+            "networks", "Bandwidth and latency", name, partial(on_links, name, recipe), name == "D-PSGD, one-peer"
+        )
+    for name, options in WITH_STRAGGLER.items():
+        yield Row("networks", "One straggler", name, partial(with_straggler, options), name == "AD-PSGD, ring")
+    for name, recipe in ON_REAL_NETWORKS.items():
+        yield Row("networks", "Real networks", name, partial(on_real_networks, recipe), name == "all-reduce")
+    for name, options in IN_DEMO.items():
+        yield Row("demo", "The demo", name, partial(in_demo, options), name == "D-PSGD, ring")
+
+
+# -- robustness.md -------------------------------------------------------------------------------------------------------
+
+
+def under_attack(graph, rule, names):
+    topology, attackers = (attacks.RING, attacks.FEW) if graph == "ring" else (attacks.REGULAR, attacks.MANY)
+    algorithm = attacks.methods(attacks.most(topology, attackers))[rule]
+    if (graph, rule) == ("ring", "mean"):
+        algorithm = gossip.DPSGD(attacks.SGD)
+    found = {}
+    for name in names:
+        attack = attacks.ATTACKS[name] and attacks.ATTACKS[name](attackers)
+        value = attacks.accuracy(f"{graph}, {rule}, {name}", algorithm, topology, attack)
+        found[name.replace("nobody", "no attack")] = value, {"abs": 1.0 if value > 85 else 5.0, "nan_ok": True}
+    return found
+
+
+def after_a_kill(way):
+    found = {}
+    for data, split in worker_killed.DATA.items():
+        command = " ".join(["study=worker_killed", *split, *worker_killed.runs(200)[way]])
+        if "clock=live" not in command:
+            found[data] = 100 * mean_of(MEAN, ends(command, worker_killed.SEEDS)), {"abs": 0.5}
+        elif data == "IID data":  # in real time, the result on skewed data depends on the machine's load
+            job.run(config(command.split()), Path("live"))
+            found[data] = 100 * records.read(Path("live")).rows[-1][MEAN], {"abs": 3.0}
+    return found
+
+
+def of_robustness():
+    rules = [("ring", "mean"), ("ring", "ClippedGossip")]
+    rules += [("regular", rule) for rule in ("mean", "gts", "trimmed mean", "krum", "nearest", "ClippedGossip")]
+    for graph, rule in rules:
+        compute = partial(under_attack, graph, rule, attacks.ATTACKS)
+        yield Row("robustness", "Attacks", f"{graph}, {rule}", compute, (graph, rule) == ("ring", "mean"))
+    for way in ("no failure", "killed", "killed, restarted later", "killed, live clock"):
+        yield Row(
+            "robustness", "A killed worker", way, partial(after_a_kill, way), way in ("killed", "killed, live clock")
+        )
+
+
+# -- compressors.md, topologies.md and planner.md ------------------------------------------------------------------------
+
+
+def with_compressors(case, names):
+    study = compression_choice
+    gammas = printed_row("compressors", "Which compressor trains best", "γ")
+    lr = printed_row("compressors", "Which compressor trains best", ", ".join(case[:2]))["η"]
+
+    def accuracy(setting):
+        return fmean(study.train(case, setting, lr, seed)["accuracy"] for seed in SEEDS)
+
+    exact = accuracy(study.EXACT)
+    found = {"D-PSGD": (exact, {"abs": 2.0})}
+    for name in names:
+        difference = accuracy(study.METHODS[name][0]._replace(gamma=gammas[name])) - exact
+        found[name] = (
+            max(difference, -15),
+            {"abs": 2.0, "rel": 0.6},
+        )  # the more a run loses, the closer it is to divergence
+    return found
+
+
+def on_graph(graph):
+    lr = printed_row("topologies", "Denser graphs", graph)["η"]
+    rows = [topologies.trained(graph, lr, seed, None) for seed in SEEDS]
+    return {
+        "mean accuracy": (mean_of(MEAN, rows), {"abs": 0.015}),
+        "accuracy of the averaged model": (mean_of(AVERAGE, rows), {"abs": 0.01}),
+    }
+
+
+def on_cora(n):
+    command = (
+        f"task=cora n={n} rounds=200 algorithm=aug_dgm optimizer=adam optimizer.lr=0.01 +optimizer.weight_decay=5e-4"
+    )
+    return {"accuracy": (100 * mean_of(AVERAGE, ends(f"{command} evaluate_every=200")), {"abs": 1.0})}
+
+
+def slowdown(setting, run):
+    return {
+        "measured": (planning_slowdown.measured(setting, run), {"rel": 0.25}),
+        "predicted": (planning_slowdown.predicted(setting, run), {"abs": 0.1}),
+    }
+
+
+def of_fashion_and_cora():
+    compressed = [name for name in compression_choice.METHODS if name != "D-PSGD"]
+    for model in compression_choice.MODELS:
+        for optimizer in compression_choice.OPTIMIZERS:
+            case = compression_choice.Case(model, optimizer)
+            row = partial(Row, "compressors", "Which compressor trains best", f"{model}, {optimizer}", data="fashion")
+            yield row(partial(with_compressors, case, compressed))
+            if case[:2] == ("MLP", "momentum"):
+                yield row(partial(with_compressors, case, ["signs in blocks"]), quick=True)
+    for graph in topologies.GRAPHS:
+        yield Row("topologies", "Denser graphs", graph, partial(on_graph, graph), graph == "ring", "fashion")
+    for label, n in {"a ring of 8": 8, "one, with the whole graph": 1}.items():
+        yield Row("topologies", "A partitioned graph as data", label, partial(on_cora, n), n == 8, "cora")
+    study = planning_slowdown
+    cases = {
+        "D-PSGD, ring of 8": (study.FITTED[0], study.Run("D-PSGD", "ring")),
+        "DiLoCo, 4 workers, 16 local steps, overlap": (study.OTHER_SIZES[1], study.Run("DiLoCo, 8 bits", "", 16, True)),
+    }
+    for label, case in cases.items():
+        yield Row("planner", "Accuracy of the planner", label, partial(slowdown, *case), "DiLoCo" in label, "fashion")
+
+
+# -- tables that are generated from stored scores --------------------------------------------------------------------------
+
+
+def in_ranking(score):
+    torch.set_num_threads(1)
+    method = all_algorithms.Method(score.algorithm, score.graph, "digits")
+    found = method.score(score.budget, score.options)
+    # A method that has not converged is on a steep part of its curve.
+    tolerance = {"abs": 1.0 if score.mean() > 90 else 4.0, "nan_ok": True}
+    return {"workers": (found.mean(), tolerance), "gradients": (found.mean("gradients"), EXACT | {"nan_ok": True})}
+
+
+def in_benchmark(benchmark, entry, score, network):
+    """The first seed of an entry."""
+    options = [*measuring.options_of(entry, score.split, ()), *words(score.tuned), *benchmark.networks[network]]
+    row = last_row(" ".join([*options, f"seed={seeds_of(score.split)[0]}"]))
+    quality = row[f"eval/average/{benchmark.metric}"]
+    average = (100 * quality, {"abs": 1.5}) if benchmark.metric == "accuracy" else (quality, {"abs": 0.03})
+    return {"average": average, "seconds": (row["simulated"], EXACT)}
+
+
+def of_stored_scores():
+    for score in ranking.load("digits"):
+        stored = partial(dict, workers=score.mean(), gradients=score.mean("gradients"))
+        label = f"{score.algorithm}, {score.graph}, {score.budget}"
+        quick = label in ("Choco, ring, bytes", "DiLoCo, none, gradients")
+        yield Row("algorithms", "ranking_digits", label, partial(in_ranking, score), quick, stored=stored)
+    quick = {("skewed", "adpsgd"), ("skewed", "choco"), ("even", "diloco"), ("roles", "diloco")}
+    for benchmark in BENCHMARKS.values():
+        for score in scores.load_stored(benchmark):
+            key, entry = next((key, entry) for key, entry in benchmark.entries.items() if entry.name == score.name)
+            network = "straggler" if key == "adpsgd" else "WAN"
+            compute, stored = partial(in_benchmark, benchmark, entry, score, network), score.runs[network][0]._asdict
+            data = "fashion" if benchmark.metric == "accuracy" else "shakespeare"
+            yield Row(
+                "frontier", f"frontier_{score.split}", score.name, compute, (score.split, key) in quick, data, stored
+            )
+
+
+ROWS = [*of_networks(), *of_robustness(), *of_fashion_and_cora(), *of_stored_scores()]
+
+
+def differences(row):
+    """What today's code gives otherwise than the manual says, in words."""
+    expected, wrong = row.expected(), []
+    for column, (value, tolerance) in row.compute().items():
+        names = [column] if column in expected else [name for name in expected if re.match(re.escape(column), name)]
+        assert len(names) == 1, f"{column} is not one of the columns {list(expected)}"
+        if value != pytest.approx(expected[names[0]], **tolerance):
+            wrong.append(f"{column}: the manual has {expected[names[0]]:.4g}, and the code gives {value:.4g}")
+    return wrong

@@ -1,0 +1,28 @@
+"""Reads the numbers that the tables of docs/results print."""
+
+import math
+import re
+
+from tests.support.guides import ROOT
+
+FOLDER = ROOT / "docs" / "results"
+
+
+def tables(page):
+    """{section: rows of cells, the head first}. The section of a generated table is its name."""
+    found, section = {}, ""
+    for line in (FOLDER / f"{page}.md").read_text(encoding="utf-8").splitlines():
+        if heading := re.match(r"#+ (.*)|<!-- table: (\w+)", line):
+            section = heading[1] or heading[2]
+        elif line.startswith("|") and "---" not in line:
+            plain = re.sub(r"\[([^]]*)\]\([^)]*\)", r"\1", line).replace("**", "")
+            found.setdefault(section, []).append([cell.strip() for cell in plain.strip("|").split("|")])
+    return found
+
+
+def printed_row(page, section, label):
+    """{column: the first number in its cell}; NaN where there is none, as for a run that diverged."""
+    head, *rows = tables(page)[section]
+    (cells,) = (cells for cells in rows if cells[0] == label)
+    numbers = (re.search(r"-?\d+\.?\d*", cell.replace("−", "-")) for cell in cells[1:])
+    return {column: float(number[0]) if number else math.nan for column, number in zip(head[1:], numbers)}

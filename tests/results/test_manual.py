@@ -1,0 +1,40 @@
+"""Today's code gives the results that the manual prints."""
+
+import pytest
+
+from tests.results import manual, tables
+from tests.support.outside import require
+
+# Real seconds and memory, which `make bench` measures, and tables without results.
+NOT_SIMULATED = {"race", "large-models", "fine-tuning", "published"}
+NOT_RESULTS = {("frontier", "Protocol")}
+HEADS = {"bits a parameter", "γ"}  # rows of settings
+
+
+def marked(row):
+    marks = [pytest.mark.data] * bool(row.data) + [pytest.mark.slow] * (not row.quick)
+    return pytest.param(row, marks=marks, id=f"{row.page}: {row.section}: {row.label}")
+
+
+@pytest.mark.parametrize("row", [marked(row) for row in manual.ROWS])
+def test_a_row_is_what_the_code_gives(row, tmp_path, monkeypatch):
+    if row.data:
+        require(row.data)
+    monkeypatch.chdir(tmp_path)  # where the scripts remember their runs
+    assert not manual.differences(row)
+
+
+@pytest.mark.parametrize("page", sorted({file.stem for file in tables.FOLDER.glob("*.md")} - NOT_SIMULATED))
+def test_every_row_is_checked_and_every_table_by_make_test(page):
+    for section, (_, *printed) in tables.tables(page).items():
+        if (page, section) not in NOT_RESULTS:
+            rows = [row for row in manual.ROWS if (row.page, row.section) == (page, section)]
+            assert any(row.quick for row in rows), section
+            assert rows[0].stored or {cells[0] for cells in printed} - HEADS == {row.label for row in rows}
+
+
+def test_a_stale_number_is_found():
+    row = next(row for row in manual.ROWS if (row.section, row.label) == ("One straggler", "AD-PSGD, ring"))
+    seconds = row.expected()["10"]
+    assert not manual.differences(row._replace(compute=lambda: {"10": (1.05 * seconds, manual.TIME_TO_TARGET)}))
+    assert manual.differences(row._replace(compute=lambda: {"10": (0.85 * seconds, manual.TIME_TO_TARGET)}))
