@@ -22,10 +22,13 @@ class _TimedTask:
     """A task whose gradients are fixed random rows. It notes when the first gradient of each step is asked for."""
 
     def __init__(self, layout: Layout, n: int) -> None:
-        self.layout = layout
+        self.layout, self.n = layout, n
         noise = torch.randn(n, layout.d, generator=torch.Generator().manual_seed(0), device="cpu")
         self.noise = noise.to(layout.device, torch.promote_types(layout.dtype, torch.float32))
         self.began: dict[int, float] = {}
+
+    def initial(self) -> Tensor:
+        return torch.zeros_like(self.noise[0])
 
     def gradient(self, x: Tensor, workers: Tensor, step: int) -> tuple[Tensor, Tensor]:
         settle(x)
@@ -62,7 +65,7 @@ def measure_processing(
     layout = model if isinstance(model, Layout) else Layout.of(model)
     steps, n = WARMUP + whole("rounds", rounds, 1) + 1, as_schedule(mixing).n
     task = _TimedTask(layout, n)
-    for _ in simulate(task, algorithm, mixing, steps, x0=torch.zeros_like(task.noise[0]), every=steps):
+    for _ in simulate(task, algorithm, mixing, steps, every=steps):
         pass
     with_exchange = task.seconds_per_step()
 
