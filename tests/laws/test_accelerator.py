@@ -1,5 +1,6 @@
 """A round of a simulation on an accelerator never makes the host wait: kernels are queued ahead of it."""
 
+import os
 from functools import partial
 from types import SimpleNamespace
 
@@ -115,6 +116,7 @@ NEEDED = (
 
 def reads_of_a_step(rank, size, store):
     """How many numbers the host reads in the step of a wrapped optimizer, by algorithm."""
+    os.environ["GOSSIP_KERNELS"] = "0"  # an accelerator runs the torch code
     transport, made = gossip.connect(rank, size, store, timeout=20), [0] * len(NEEDED)
     for number, (algorithm, options, _) in enumerate(NEEDED):
         model = mlp(6, 3)
