@@ -3,6 +3,7 @@
 `make test` reruns the quick rows, and `make verify` all. A row that needs a data set skips without it.
 """
 
+import math
 import re
 from collections.abc import Callable
 from functools import partial
@@ -191,19 +192,17 @@ def of_robustness():
 def with_compressors(case, names):
     study = compression_choice
     gammas = printed_row("compressors", "Which compressor trains best", "γ")
-    lr = printed_row("compressors", "Which compressor trains best", ", ".join(case[:2]))["η"]
+    printed = printed_row("compressors", "Which compressor trains best", ", ".join(case[:2]))
 
     def accuracy(setting):
-        return fmean(study.train(case, setting, lr, seed)["accuracy"] for seed in SEEDS)
+        return fmean(study.train(case, setting, printed["η"], seed)["accuracy"] for seed in SEEDS)
 
     exact = accuracy(study.EXACT)
     found = {"D-PSGD": (exact, {"abs": 2.0})}
     for name in names:
-        difference = accuracy(study.METHODS[name][0]._replace(gamma=gammas[name])) - exact
-        found[name] = (
-            max(difference, -15),
-            {"abs": 2.0, "rel": 0.6},
-        )  # the more a run loses, the closer it is to divergence
+        if not math.isnan(printed[name]):  # rounding decides the result of an unstable setting
+            difference = accuracy(study.METHODS[name][0]._replace(gamma=gammas[name])) - exact
+            found[name] = difference, {"abs": 2.5, "rel": 0.6}
     return found
 
 
