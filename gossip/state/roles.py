@@ -31,7 +31,8 @@ def hidden_matrices(model: nn.Module) -> frozenset[str]:
 
 
 def _find_output_layers(model: nn.Module, embeddings: list[nn.Embedding | nn.EmbeddingBag]) -> list[nn.Module]:
-    if (stated := getattr(model, "get_output_embeddings", lambda: None)()) is not None:
+    get_output_layer = getattr(model, "get_output_embeddings", None)
+    if callable(get_output_layer) and isinstance(stated := get_output_layer(), nn.Module):
         return [stated]
     layers = {name: module for name, module in model.named_modules() if _is_layer(module)}
     tables = {id(p) for embedding in embeddings for p in embedding.parameters()}
