@@ -36,6 +36,16 @@ def pytest_runtest_protocol():
     seed_generators()
 
 
+@pytest.hookimpl(trylast=True)
+def pytest_runtest_teardown():
+    """A command that ran in this process leaves its log file open, and a later test would be blamed when that is freed."""
+    root = logging.getLogger()
+    for handler in root.handlers[:]:
+        if type(handler) is logging.FileHandler:  # pytest's own is a subclass
+            root.removeHandler(handler)
+            handler.close()
+
+
 def pytest_sessionstart():
     """With an empty cache, compile the kernels now. In a test, a worker that compiles could look like a lost one."""
     for module in (quantize, sparse_kernel, int8_kernel, outer_step):
