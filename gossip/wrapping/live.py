@@ -240,8 +240,12 @@ class LiveOptimizer(WrappedOptimizer):
     def finish(self, rounds: int | None = None) -> dict[str, Any]:
         """End together (see `Live.finish`): every model becomes the exact average of all. If a worker was lost, the others
         approach their average by some rounds of gossip; in an elastic run, they average exactly."""
+        may_warn = not self._finished
 
         def average(x: Tensor) -> Tensor:
+            nonlocal may_warn
+            late = self.transport.gather(bool(self._lateness()), "find the late workers")
+            may_warn = not any(late[: self.transport.rank])  # one warning for the run, where all workers meet anyway
             return self.transport.sum_(x.clone(), "average").div_(self.transport.size)
 
         BEFORE_DISCONNECT.pop(id(self), None)
@@ -257,21 +261,14 @@ class LiveOptimizer(WrappedOptimizer):
         self.z.copy_(self.live.x)
         self.row.refresh()
         self._renew_buffers()
-        if not self._finished:
-            self._warn_if_late()
+        if may_warn and (warning := self._lateness()):
+            log.warning(warning)
         self._finished = True
         return report
 
-    def _warn_if_late(self) -> None:
-        """Of the workers that went on long after another had ended, the first to get here warns."""
-        live = self.live
-        if warning := self._late.warning(self.worker, live.step_counts, live.progress.finished):
-            try:
-                first = live.store.add("late workers", 1) == 1
-            except (RuntimeError, OSError):  # the store has ended with its host, so each late worker warns
-                first = True
-            if first:
-                log.warning(warning)
+    def _lateness(self) -> str:
+        """The warning for this worker if it went on long after another had ended; valid once all have finished."""
+        return self._late.warning(self.worker, self.live.step_counts, self.live.progress.finished)
 
     @contextlib.contextmanager
     def average_model(self, batches: Iterable[Any] | None = None) -> Iterator[None]:

@@ -14,7 +14,7 @@ import pytest
 from experiments.compare import compare
 from experiments.config import sweep
 from experiments.record import records, workers
-from tests.experiments.test_cli import ENV, ROOT, here  # noqa: F401
+from tests.experiments.test_cli import ENV, ROOT
 from tests.support import until
 
 SWEEP = ("-m", "n=4", "task=quadratic", "task.sigma=0.1", "track=off", "progress=false", "hydra.sweep.dir=s")

@@ -13,7 +13,7 @@ import pytest
 
 from experiments.record import lock, records, writing
 from experiments.runners import job
-from tests.experiments.test_cli import ENV, ROOT, SMALL, here  # noqa: F401  here is a fixture
+from tests.experiments.test_cli import ENV, ROOT, SMALL
 
 HOLDER = "import sys, time; from pathlib import Path; from experiments.record import lock\n"
 HOLDER += "with lock.hold(Path(sys.argv[1])): print('held', flush=True); time.sleep(60)"

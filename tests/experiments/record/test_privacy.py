@@ -15,7 +15,6 @@ from experiments.data.supervised.batches import Batches, Reshuffled
 from experiments.data.supervised.task import Supervised
 from experiments.record import privacy, records
 from gossip.privacy import epsilon
-from tests.experiments.test_cli import here  # noqa: F401
 from tests.support import script
 from tests.support.configs import config
 
