@@ -40,7 +40,7 @@ def commanded(folder, *words):
         "algorithm=private_sgd algorithm.clip=0.5 algorithm.sigma=0 algorithm.batch=${batch}",
         "task=logistic clock=asynchronous",
         slow("algorithm=gt_hsgd objective=samples"),
-        slow("algorithm=private_sgd algorithm.clip=0.5 algorithm.sigma=1 algorithm.secret=1 algorithm.batch=${batch}"),
+        slow("algorithm=private_sgd algorithm.clip=0.5 algorithm.sigma=1 algorithm.batch=${batch}"),
         slow("task.model=cnn launch=blocks"),
         slow("launch=workers"),
     ],
