@@ -487,25 +487,21 @@ def test_the_map_of_where_gossip_wins(tmp_path, monkeypatch):
         (("recipe=dpsgd",), ("recipe=dpsgd", "schedule=one_peer_exponential"), ("recipe=allreduce",))
     ):
         run(configs.config("study=where_gossip_wins", *few, *more), tmp_path / str(k))
-    rounds, n, bytes = where_gossip_wins.needed(tmp_path)
-    assert (n, bytes) == (4, 4 * (64 * 8 + 8 + 80 + 10))
-    assert all(0 <= r <= 4 for r in rounds.values())
-    per_round = where_gossip_wins.seconds(n, bytes)
-    for name, graph, average in (
-        ("ring", graphs.ring(4), False),
-        ("one-peer", graphs.one_peer_exponential(4), False),
-        ("all-reduce", graphs.ring(4), True),
-    ):
-        latency, rate = where_gossip_wins.LATENCIES[30], where_gossip_wins.RATES[40]
-        cost = Cost(work.Constant(where_gossip_wins.WORK), Links(latency, nic=rate))
-        simulated = gossip.seconds_per_round(cost, graph, bytes, all_reduce=average)
-        assert per_round[name][30, 40] == pytest.approx(simulated, rel=1e-9)
-    rounds = {name: max(r, 1.0) for name, r in rounds.items()}
-    assert len(where_gossip_wins.figure(per_round, rounds, n, bytes).axes) == 5  # four maps and their scale
-    assert "WAN" in where_gossip_wins.table(per_round, rounds)
+    needs, n = where_gossip_wins.read_needs(tmp_path)
+    bytes = 4 * (64 * 8 + 8 + 80 + 10)
+    assert (n, needs["D-PSGD, one-peer"].bytes) == (4, bytes)
+    assert all(0 <= need.rounds <= 4 for need in needs.values())
+    latency, rate = where_gossip_wins.LATENCIES[30], where_gossip_wins.RATES[40]
+    cost = Cost(work.Constant(where_gossip_wins.WORK), Links(latency, nic=rate))
+    for name, graph in (("D-PSGD, ring", graphs.ring(4)), ("D-PSGD, one-peer", graphs.one_peer_exponential(4))):
+        seconds = where_gossip_wins.time_round(name, needs[name].bytes, n, latency, rate)
+        assert seconds == pytest.approx(gossip.seconds_per_round(cost, graph, bytes), rel=1e-9)
+    needs = {name: need._replace(rounds=max(need.rounds, 1.0)) for name, need in needs.items()}
+    assert len(where_gossip_wins.figure(needs, n).axes) == 5  # four maps and their scale
+    assert "WAN" in where_gossip_wins.table(needs, n)
     monkeypatch.setattr(where_gossip_wins, "TARGET", 1.1)
     with pytest.raises(ValueError, match="Give it more rounds"):
-        where_gossip_wins.needed(tmp_path)
+        where_gossip_wins.read_needs(tmp_path)
 
 
 @pytest.mark.parametrize("clock", [None, gossip.Asynchronous()], ids=["lockstep", "asynchronous"])
