@@ -14,6 +14,7 @@ import torch
 import gossip
 import graphs
 from gossip import consensus, consensus_distance, simulate
+from gossip.faults import Kill
 from tests.support import slow_unless
 
 RING = graphs.ring(16)
@@ -196,6 +197,13 @@ def test_records_say_what_happened():
     assert task.asked == [(k, list(range(6))) for k in range(5)]
     (only,) = simulate(task, gossip.DPSGD(), graphs.ring(6), 1)
     assert only.loss == pytest.approx(float(task.b.square().sum(1).mean()) / 2)  # at the common start
+
+
+def test_records_keep_counting_what_a_dead_worker_has_sent():
+    faults = gossip.Faults(Kill(2, round=2, back=4))
+    records = list(simulate(Task(), gossip.DPSGD(), graphs.ring(6), 5, every=1, faults=faults))
+    assert [record.messages for record in records] == [12, 24, 32, 40, 52]  # a ring, then a path of five, and a ring
+    assert [record.bits for record in records] == [record.messages * 3 * 64 for record in records]
 
 
 def test_numbers_of_numpy_and_a_loss_that_is_a_number():

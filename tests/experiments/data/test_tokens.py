@@ -107,6 +107,15 @@ def test_held_out_samples_are_never_trained_on(tmp_path):
     assert (task.size, task.held_out) == (40, None)
 
 
+def test_the_test_samples_are_a_random_choice_that_is_the_same_for_every_seed(tmp_path):
+    path = numbered(tmp_path, a=50)
+    tasks = [Tokens(path, 2, iid, bigram, context=2, batch=2, test_samples=5, seed=seed) for seed in (0, 1)]
+    first, second = (task.test.first(99)[0][:, 0].tolist() for task in tasks)
+    assert first == second
+    assert len(set(first)) == 5
+    assert sorted(first) != [0, 2, 4, 6, 8]
+
+
 def test_the_loss_is_that_of_all_test_tokens_and_attackers_flip_their_targets(tmp_path):
     task = Tokens(numbered(tmp_path, a=50), 2, iid, bigram, context=4, batch=2, test_samples=None, dtype="float64")
     loss = nn.functional.cross_entropy(model_of(task)(torch.arange(40)), torch.arange(1, 41)).item()

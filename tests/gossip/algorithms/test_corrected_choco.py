@@ -39,6 +39,32 @@ def test_it_is_the_rule_with_the_share_inside_the_momentum():
     torch.testing.assert_close(found, x, rtol=0, atol=1e-5)  # a sign's scale is sent in 32 bits
 
 
+def test_only_the_first_local_step_of_a_round_is_corrected():
+    x, e, p = (torch.zeros_like(B) for _ in range(3))
+    for _ in range(5):
+        x = x - 0.1 * (x - B) + e + p
+        for _ in range(2):
+            x = x - 0.1 * (x - B)
+        update = 0.5 * (W @ x - x)
+        x, e, p = x + update, e + 0.05 * update, 0.7 * (p + 0.2 * update)
+    optimizer = partial(torch.optim.SGD, lr=0.1)
+    algorithm = gossip.CorrectedChoco(optimizer, gossip.Identity(), 0.5, correction=0.05, share=0.2, beta=0.7)
+    torch.testing.assert_close(end(algorithm, 5, local_steps=3), x)
+
+
+def test_a_skipped_step_adds_the_correction_once():
+    algorithm = gossip.CorrectedChoco(compressor=gossip.Identity(), gamma=0.5, correction=0.05, share=0.2, beta=0.7)
+    net = gossip.Network(graphs.as_schedule(RING))
+    state = algorithm.init(torch.zeros_like(B), net)
+    state.x.copy_(B)
+    net.begin(0)
+    state = algorithm.communicate(state, net)
+    expected = B + (1 + 0.05 + 0.7 * 0.2) * 0.5 * (W @ B - B)
+    for _ in range(2):
+        state = algorithm.skip(state)
+        torch.testing.assert_close(state.x, expected)
+
+
 @pytest.mark.parametrize("overlap", [False, True])
 def test_it_reaches_the_optimum_where_choco_does_not(overlap):
     bits = gossip.NearestRounding(bits=3)

@@ -126,6 +126,35 @@ def test_loaded_weights_stay_and_only_a_guess_gets_a_warning(alone, how, caplog)
         )
 
 
+def test_a_write_to_one_weight_in_mid_round_keeps_the_local_progress_of_the_others(alone, caplog):
+    ends = []
+    for writes in (False, True):
+        x = nn.Parameter(torch.zeros(3, dtype=torch.float64))
+        optimizer = gossip.wrap(SGD([x], lr=0.1), gossip.DiLoCo(), ONE, transport=alone, local_steps=4)
+        for step in range(12):
+            if writes and step == 6:
+                x.data[0] = 50
+            x.grad = torch.ones_like(x)
+            optimizer.step()
+        ends.append(x.detach().clone())
+    assert "takes them for loaded weights" in caplog.text
+    assert 45 < ends[1][0] < 50
+    assert torch.equal(ends[1][1:], ends[0][1:])
+
+
+def write_under_push_sum(transport):
+    """The weights after a write and a step without an exchange. The push-sum weights are then 3/4 and 5/4."""
+    x = nn.Parameter(torch.ones(2, dtype=torch.float64))
+    mixing = torch.tensor([[0.5, 0.25], [0.5, 0.75]], dtype=torch.float64)
+    optimizer = gossip.wrap(SGD([x], lr=0), gossip.SGP(), mixing, transport=transport, local_steps=2)
+    for step in range(3):
+        if step == 2:
+            x.data[0] = 5
+        x.grad = torch.zeros_like(x)
+        optimizer.step()
+    return x.tolist()
+
+
 def best_saved(name, transport, folder, **options):
     """The best weights, the export after they were restored, and the ends of the run that goes on and of a resumed one."""
     model, file = embedding(), folder / f"{name}-{len(options)}.pt"
@@ -184,6 +213,7 @@ def _all(rank, size, store, folder):
         note((name, "best in flight"), best_saved(name, transport, folder, overlap=True))
     for name in ("SGP", "DiLoCo"):
         note((name, "swapped"), [swapped(name, by_pointer, transport, folder) for by_pointer in (None, False, True)])
+    note(("SGP", "push-sum"), write_under_push_sum(transport))
     return found
 
 
@@ -200,6 +230,10 @@ def test_a_projection_is_local_progress(ranks, name, projection):
     torch.testing.assert_close(torch.stack(found), simulated(name, projection), rtol=0, atol=1e-10)
     if projection != "max_norm":  # whose writes may be no longer than the steps
         assert ["takes that for a projection" in text for text in warnings[0]] == [True]
+
+
+def test_a_write_under_sgp_is_scaled_by_the_push_sum_weight(ranks):
+    assert [rank["SGP", "push-sum"] for rank in ranks] == [(pytest.approx([5, 1]), [])] * N
 
 
 def test_the_best_weights_are_saved_and_the_run_resumes_from_them(ranks):
