@@ -204,6 +204,9 @@ class Algorithm(ABC):
         first, *others = self._mixed(state)
         net.send(rounded(first, getattr(self, "message_dtype", None)), *others)
 
+    def start_relay(self, state: State, net: Network) -> None:  # noqa: B027
+        """Follows `send` with overlap. An exchange of several hops continues here in the background, see `net.start_relay`."""
+
     def receive(self, state: State, net: Network) -> State:
         """Apply the messages that arrived."""
         net.receive(*self._mixed(state))

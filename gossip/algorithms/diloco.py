@@ -87,9 +87,11 @@ class DiLoCo(Algorithm):
         e_i ← β e_i + φ − θ_i, \\quad q_i = C(e_i), \\quad e_i ← e_i − q_i, \\quad D = C\\left(\\frac1n Σ_i q_i\\right)
 
     Worker j averages and compresses the j-th of n segments, so a worker sends 2 (n − 1) / n compressed models per round.
-    `overlap` hides only the first half of them. The second compression has error feedback too, where MuLoCo's code drops its
-    error; that code also applies λ twice, in e and in the outer step. A sparsifier keeps only its ratio of the mean;
-    `SparseLoCo` sends every q_i to all instead.
+    The second compression has error feedback too, where MuLoCo's code drops its error; that code also applies λ twice, in e and
+    in the outer step. A sparsifier keeps only its ratio of the mean; `SparseLoCo` sends every q_i to all instead.
+
+    `overlap` hides both hops of a compressed or rounded average: a thread sends the means as soon as the segments have
+    arrived. NCCL allows no such thread, so there it hides the first hop only.
 
     Args:
         optimizer: a factory of the inner optimizer (the paper: AdamW).
@@ -98,7 +100,7 @@ class DiLoCo(Algorithm):
         alpha: α of Streaming DiLoCo, θ_i ← α θ_i + (1 − α) φ; with 0 the steps meanwhile are lost. None to keep them.
         message_dtype: "bfloat16", "float16" or "int8" (with a scale for every 256 numbers) to send the changes θ_i − φ rounded,
             in a reduce-scatter and an all-gather. Without `alpha`, what is rounded off stays in θ_i and is sent with the next
-            change, so the mean of the models loses nothing. `overlap` then hides the reduce-scatter only.
+            change, so the mean of the models loses nothing.
         offload: keep φ, the message and the outer optimizer in host memory.
         by: how the average is taken: ring, doubling or direct; see `AllReduce`. With a `message_dtype` or a compressor it
             is always direct.
@@ -181,6 +183,13 @@ class DiLoCo(Algorithm):
             net.start_average(sent, in_place=net.at_once, by=self.by)
         else:
             rounding.start_average(_pieces(torch.sub(x, phi, out=sent), net)[0], net, dtype)
+
+    def start_relay(self, state: State, net: Network) -> None:
+        dtype, k = self._dtype(net), net.round % self.fragments
+        if state.e is not None and net.n > 1:
+            self._average(state, net, k).start_relay(net, state.own[k])
+        elif dtype is not None:
+            rounding.start_relay(state.part(state.sent, net.round), net, dtype)
 
     def receive(self, state: State, net: Network) -> State:
         models, phi, sent, outer = state.fragment(net.round)

@@ -53,7 +53,12 @@ class SparseLoCo(Algorithm):
     locally. With C = `OneBit()` it is 1-bit SGD with error feedback (Seide et al. 2014).
 
     All workers receive all messages (an all-gather), so it needs no graph, and their φ stay equal to the last bit; over a
-    graph use `Choco` or `DeepSqueeze` with the same compressor and local steps. It does not support overlap.
+    graph use `Choco` or `DeepSqueeze` with the same compressor and local steps.
+
+    With `overlap` e_i ← β e_i + φ − θ_i′ and θ_i ← φ + θ_i − θ_i′, θ′ the model when the message left, so the steps made
+    meanwhile are kept and sent in the next round. θ′ takes the memory of one more model, and a thread passes the messages on.
+    Without compression, the roots of (z − 1) (z + a) + λ a tell its stability on a curvature h, a = 1 − (1 − η h)^H: all λ ≤ 1
+    are stable if a ≤ 1. Error feedback delays the changes further, so a small share of sent numbers needs a smaller λ.
 
     Args:
         optimizer: a factory of the inner optimizer (the paper: AdamW).
@@ -83,7 +88,9 @@ class SparseLoCo(Algorithm):
     by: str = field(default="ring", kw_only=True)
 
     requires = frozenset()
+    lends = True
     averages_all = True
+    overlaps = True
     reads_gradient = False
     anchors = ("phi",)
     momenta = ()
@@ -117,9 +124,14 @@ class SparseLoCo(Algorithm):
 
     def send(self, state: State, net: Network) -> None:
         e = state.e
-        add_change(e, state.phi, state.x.to(e.device), self.beta)
+        x = state.x.to(e.device, copy=not net.at_once)
+        add_change(e, state.phi, x, self.beta)
         q = compress(self.compressor, e, net.keys(), state.own)
-        net.send_to_all(q, by=self.by)
+        if net.at_once:
+            net.send_to_all(q, by=self.by)
+        else:
+            net.attach(x)  # θ′ is no leaf of the state, so that a run without overlap needs no memory for it
+            net.send_to_all(q, by=self.by, overlap=True)
         if isinstance(sent := _decoded(q), Sparse):
             sent.add_to(e, -1.0)
         else:
@@ -127,8 +139,13 @@ class SparseLoCo(Algorithm):
 
     def receive(self, state: State, net: Network) -> State:
         with beside(state.x, state.phi) as x:
-            x[1:] = mean_over_senders(net, self.over_senders, out=x[:1])
-            step_outer(state.outer, state.phi, x, x)
+            if net.at_once:
+                mean = x
+            else:
+                mean = net.detach()  # θ′, whose memory is then free
+                x.sub_(mean)
+            mean[1:] = mean_over_senders(net, self.over_senders, out=mean[:1])
+            step_outer(state.outer, state.phi, mean, x, keeps=not net.at_once)
         return state
 
 

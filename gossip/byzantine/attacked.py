@@ -68,9 +68,9 @@ class AttackedNetwork(Network):
         self._refuse_all()
         super().start_average(x, served, in_place=in_place, by=by)
 
-    def send_to_all(self, payload: Payload, *, by: str = "ring") -> None:
+    def send_to_all(self, payload: Payload, *, by: str = "ring", overlap: bool = False) -> None:
         self._refuse_all()
-        super().send_to_all(payload, by=by)
+        super().send_to_all(payload, by=by, overlap=overlap)
 
     def _refuse_all(self) -> None:
         if type(self.attack).__call__ is not Attack.__call__:

@@ -175,6 +175,7 @@ class Rounds:
         self.net.begin(self.rounds)
         with naming(self.worker_ids, self._place):
             self.algorithm.send(self.state, self.net)
+            self.algorithm.start_relay(self.state, self.net)
         self.in_flight, self.unmixed = True, 0
 
     def receive(self) -> None:
@@ -188,6 +189,7 @@ class Rounds:
         self.net.begin(self.rounds)
         self.net.replay(parts)
         self.algorithm.send(tree.copied(self.state), self.net)
+        self.algorithm.start_relay(self.state, self.net)
         self.in_flight = True
 
     def restart(self, net: Network, x: Tensor, rows: Tensor) -> None:

@@ -3,6 +3,7 @@
 It is the scheme of MuLoCo (Thérien et al. 2025, arXiv 2505.23725), with error feedback in the second step, too.
 """
 
+from functools import partial
 from typing import Any, NamedTuple
 
 import torch
@@ -17,7 +18,7 @@ from gossip.compress.difference import QUANTIZERS
 from gossip.compress.pieces import Layer, join, slice_layer
 from gossip.compress.rounding import everyone, places, segment_rows, take
 from gossip.network.network import Network
-from gossip.network.payload import NotFinite, Payload, refuse_in
+from gossip.network.payload import Dense, NotFinite, Payload, refuse_in
 from gossip.state import tree
 
 
@@ -29,6 +30,16 @@ class Memory(NamedTuple):
     others: Any
     own: Any
     mean: Any
+
+
+class Means(NamedTuple):
+    """The result of the all-gather. own: the compressed mean of each hosted worker's segment (m rows); others: those that they
+    received (m · (n − 1) rows); unsent, memory: the next `Memory.unsent` and `Memory.mean`."""
+
+    own: Payload
+    others: Payload
+    unsent: Tensor
+    memory: Any
 
 
 class CompressedAverage:
@@ -79,18 +90,34 @@ class CompressedAverage:
         memory.unsent.mul_(self.beta).add_(kept, alpha=1 / self.n)
         self._merge(segments, x)
 
+    def start_relay(self, net: Network, memory: Memory) -> None:
+        """After `start`, let the all-gather follow in the background; otherwise `finish` does it."""
+        net.start_relay(partial(self._exchange_means, net, memory))
+
     def finish(self, out: Tensor, net: Network, memory: Memory) -> None:
         """Write the compressed mean, equal at all workers, into `out` (m, d)."""
-        for received in net.receive_each()[0].unbind(1):  # one by one, so that every placement adds in the same order
-            memory.unsent.add_(received, alpha=1 / self.n)
-        q = compress(self.compressor, memory.unsent, net.keys(), memory.mean)
-        net.send(q)
-        mean, (others, own) = q.dense(), places(net, out.device)
-        memory.unsent.sub_(mean)
-        segments = mean.new_empty(len(out), self.n, mean.shape[1])
-        segments[own], segments[others] = mean[:, None], net.receive_each()[0]
-        self._merge(segments, out)
+        means = net.finish_relay(partial(self._exchange_means, net, memory))
+        memory.unsent.copy_(means.unsent)
+        tree.mapped(lambda _, leaf, new: leaf.copy_(new), memory.mean, means.memory)
+        self._write_means(means, out, net)
         net.follow(net.schedule(net.round))
+
+    def _exchange_means(self, net: Network, memory: Memory) -> Means:
+        """Average the received segments, and exchange the compressed means. As a relay, it leaves the memory unchanged."""
+        unsent, remembered = memory.unsent.clone(), tree.copied(memory.mean)
+        for received in net.receive_each()[0].unbind(1):  # one by one, so that every placement adds in the same order
+            unsent.add_(received, alpha=1 / self.n)
+        q = compress(self.compressor, unsent, net.keys(), remembered)
+        net.send(q)
+        mean = q.dense()
+        unsent.sub_(mean)
+        return Means(Dense(mean), Dense(net.receive_each()[0].flatten(0, 1)), unsent, remembered)
+
+    def _write_means(self, means: Means, out: Tensor, net: Network) -> None:
+        mean, (others, own) = means.own.dense(), places(net, out.device)
+        segments = mean.new_empty(len(out), self.n, mean.shape[1])
+        segments[own], segments[others] = mean[:, None], means.others.dense().unflatten(0, (len(out), -1))
+        self._merge(segments, out)
 
     def _split(self, x: Tensor) -> Tensor:
         """A copy of rows (m, d) as segments (m, n, width), padded with zeros."""
@@ -134,15 +161,18 @@ class QuantizedAverage(CompressedAverage):
         _add(kept, memory.unsent.mul_(self.beta), 1 / self.n)
         self._unpad(padded, rest)
 
-    def finish(self, out: Tensor, net: Network, memory: Memory) -> None:
-        m, (others, own), received = len(out), segment_rows(net), net.receive_each_compressed()
-        slots = [part.unflatten(0, (m, -1)).unbind(1) for part in received.parts()]
+    def _exchange_means(self, net: Network, memory: Memory) -> Means:
+        unsent, received = memory.unsent.clone(), net.receive_each_compressed()
+        slots = [part.unflatten(0, (len(unsent), -1)).unbind(1) for part in received.parts()]
         for parts in zip(*slots):  # one by one, so that every placement adds in the same order
-            _add(received.like(parts), memory.unsent, 1 / self.n)
-        q = self.compressor(memory.unsent, net.keys())
+            _add(received.like(parts), unsent, 1 / self.n)
+        q = self.compressor(unsent, net.keys())
         net.send(q)
-        _add(q, memory.unsent, -1.0)
-        received = net.receive_each_compressed()
+        _add(q, unsent, -1.0)
+        return Means(q, net.receive_each_compressed(), unsent, memory.mean)
+
+    def _write_means(self, means: Means, out: Tensor, net: Network) -> None:
+        q, received, (others, own) = means.own, means.others, segment_rows(net)
         mine = q.parts() if isinstance(received, Codes) else (q.dense(),)  # an attack replaces decoded messages
         order = torch.cat((own, others)).argsort()
         parts = [take(torch.cat(both), order) for both in zip(mine, received.parts())]
@@ -151,7 +181,6 @@ class QuantizedAverage(CompressedAverage):
             _write(received.like(tuple(part[: len(whole)] for part in parts)), whole)
         if len(whole) < len(order):
             self._unpad(received.like(tuple(part[len(whole) :] for part in parts)).dense(), rest)
-        net.follow(net.schedule(net.round))
 
     def _keys(self, net: Network, own: Tensor) -> Tensor:
         """(m · n,): a key for each segment."""

@@ -72,15 +72,16 @@ extern "C" void round_segments(const Segments* segments, const Message* out, int
             }
 }
 
-// Encodes the mean of the own segment and the received ones. The own one becomes the worker's share in the rounded mean.
-extern "C" void average_segment(const Segments* segments, const Message* received, const Message* out, int threads) {
+// Encodes the mean of the own segment and the received ones. Writes the worker's share in the rounded mean to `shares`,
+// which has whole blocks.
+extern "C" void average_segment(const Segments* segments, const Message* received, const Message* out, float* shares, int threads) {
     const Segments s = *segments;
 #pragma omp parallel for collapse(2) num_threads(threads) if (s.rows * s.d > PARALLEL)
     for (int64_t row = 0; row < s.rows; row++)
         for (int64_t b = 0; b < s.blocks; b++) {
             const Block block(s, s.workers[row], b);
             float sum[LARGEST], mean[LARGEST], n = s.n;
-            float* __restrict x = s.x + row * s.stride + block.start;
+            const float* __restrict x = s.x + row * s.stride + block.start;
             for (int64_t i = 0; i < block.count; i++) sum[i] = 0;
             for (int64_t slot = 0; slot < s.n - 1; slot++) {
                 const int64_t number = slot_block(s, row, slot, b);
@@ -91,12 +92,15 @@ extern "C" void average_segment(const Segments* segments, const Message* receive
             for (int64_t i = 0; i < block.count; i++) mean[i] = (x[i] + sum[i]) / n;
             int8_t* __restrict codes = out->codes + (row * s.blocks + b) * s.size;
             const float scale = out->scales[row * s.blocks + b] = encode(mean, block.count, s.size, codes);
-            for (int64_t i = 0; i < block.count; i++) x[i] = codes[i] * scale * n - sum[i];
+            float* __restrict share = shares + (row * s.blocks + b) * s.size;
+            for (int64_t i = 0; i < block.count; i++) share[i] = codes[i] * scale * n - sum[i];
         }
 }
 
-// Subtracts the rows from `unsent`, which may be null, and overwrites them with minus the means of all segments.
-extern "C" void join_means(const Segments* segments, const Message* own, const Message* received, float* unsent, int64_t stride, int threads) {
+// Subtracts the rows from `unsent`, which may be null, with `shares` in place of the own segments. Overwrites the rows with minus
+// the means of all segments.
+extern "C" void join_means(const Segments* segments, const Message* own, const Message* received, const float* shares,
+                           float* unsent, int64_t stride, int threads) {
     const Segments s = *segments;
 #pragma omp parallel for collapse(3) num_threads(threads) if (s.rows * s.d > PARALLEL)
     for (int64_t row = 0; row < s.rows; row++)
@@ -111,7 +115,8 @@ extern "C" void join_means(const Segments* segments, const Message* own, const M
                 float* __restrict x = s.x + row * s.stride + block.start;
                 if (unsent) {
                     float* __restrict rest = unsent + row * stride + block.start;
-                    for (int64_t i = 0; i < block.count; i++) rest[i] -= x[i];
+                    const float* sent = segment == worker ? shares + number * s.size : x;
+                    for (int64_t i = 0; i < block.count; i++) rest[i] -= sent[i];
                 }
                 for (int64_t i = 0; i < block.count; i++) x[i] = -(codes[i] * scale);
             }

@@ -29,8 +29,8 @@ class _Message(ctypes.Structure):
 LIBRARY = OptionalLibrary(
     Path(__file__).with_suffix(".cpp"),
     round_segments=(POINTER(_Segments), POINTER(_Message), c_int),
-    average_segment=(POINTER(_Segments), POINTER(_Message), POINTER(_Message), c_int),
-    join_means=(POINTER(_Segments), POINTER(_Message), POINTER(_Message), c_void_p, c_int64, c_int),
+    average_segment=(POINTER(_Segments), POINTER(_Message), POINTER(_Message), c_void_p, c_int),
+    join_means=(POINTER(_Segments), POINTER(_Message), POINTER(_Message), c_void_p, c_void_p, c_int64, c_int),
 )
 
 
@@ -45,7 +45,7 @@ def segment_shape(d: int, n: int) -> tuple[int, int]:
 
 
 class Int8Segments:
-    """The rows x (m, d) of the `workers` (m,) as n segments each, which the methods change in place."""
+    """The rows x (m, d) of the `workers` (m,) as n segments each, which `round` and `join` change in place."""
 
     def __init__(self, library: ctypes.CDLL, x: Tensor, workers: Tensor, n: int) -> None:
         self._library, self._x, self._workers, self._n = library, x, workers.contiguous(), n
@@ -66,22 +66,23 @@ class Int8Segments:
         increment_version(self._x)
         return message
 
-    def average(self, received: Message) -> Message:
-        """The message of the mean of the own segment and the received ones. The own one becomes its share in that."""
-        message = self._allocate(1)
+    def average(self, received: Message) -> tuple[Message, Tensor]:
+        """The message of the mean of the own segment and the received ones, and the own share (m, blocks, size) in it."""
+        message, shares = self._allocate(1), self._x.new_empty(len(self._x), *self._shape)
         pointers = self._point(received, self._n - 1), self._point(message, 1)
-        self._library.average_segment(self._segments, *pointers, torch.get_num_threads())
-        increment_version(self._x)
-        return message
+        self._library.average_segment(self._segments, *pointers, shares.data_ptr(), torch.get_num_threads())
+        return message, shares
 
-    def join(self, own: Message, received: Message, unsent: Tensor | None) -> None:
-        """Subtract the rows from `unsent` (m, d), and overwrite them with minus the means of all segments."""
+    def join(self, own: Message, received: Message, shares: Tensor, unsent: Tensor | None) -> None:
+        """Subtract the rows from `unsent` (m, d), with the shares as own segments; overwrite them with minus all means."""
         if unsent is not None and not (is_addressable(unsent) and unsent.shape == self._x.shape):
-            unsent.sub_(self._x)
-            unsent = None
+            addressable = self._x.new_empty(self._x.shape).copy_(unsent)
+            self.join(own, received, shares, addressable)
+            unsent.copy_(addressable)
+            return
         rest = (None, 0) if unsent is None else (unsent.data_ptr(), unsent.stride(0))
         pointers = self._point(own, 1), self._point(received, self._n - 1)
-        self._library.join_means(self._segments, *pointers, *rest, torch.get_num_threads())
+        self._library.join_means(self._segments, *pointers, shares.data_ptr(), *rest, torch.get_num_threads())
         increment_version([self._x] if unsent is None else [self._x, unsent])
 
     def _allocate(self, segments: int) -> Message:

@@ -1,19 +1,29 @@
 """Messages of 16 or 8 bits a number, for algorithms with the option `message_dtype`. What is rounded off stays at the sender."""
 
 import functools
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
 from torch.nn import functional
 
 from gossip.compress.int8_kernel import BLOCK as BLOCK
-from gossip.compress.int8_kernel import Int8Segments, segment_shape
+from gossip.compress.int8_kernel import Int8Segments, Message, segment_shape
 from gossip.devices import upload
 from gossip.network.network import Network
 from gossip.network.slotted import place
 
 HALVES = ("bfloat16", "float16")
 MessageDtype = torch.dtype | str | None
+
+
+class Means(NamedTuple):
+    """The result of the all-gather. own: the rounded mean of each hosted worker's segment; others: those that they received;
+    shares: of each worker in its own rounded mean, which is n times that mean less what the others sent."""
+
+    own: Message
+    others: Message
+    shares: Tensor
 
 
 def dtype_of(message_dtype: MessageDtype, allowed: tuple[str, ...] = HALVES) -> torch.dtype | None:
@@ -55,8 +65,13 @@ def start_average(x: Tensor, net: Network, dtype: torch.dtype) -> None:
     _merge(segments, x)
 
 
+def start_relay(x: Tensor, net: Network, dtype: torch.dtype) -> None:
+    """After `start_average`, let the all-gather follow in the background; otherwise it begins when the average is finished."""
+    net.start_relay(functools.partial(_exchange_means, x, net, dtype))
+
+
 def finish_average(x: Tensor, net: Network, dtype: torch.dtype) -> Tensor:
-    """Average the own segment and send it to all. Returns the rounded mean (m, d), equal at all workers.
+    """The rounded mean (m, d), equal at all workers.
 
     The rows of `start_average` become each worker's share in it: their exact mean is the rounded mean.
 
@@ -68,17 +83,14 @@ def finish_average(x: Tensor, net: Network, dtype: torch.dtype) -> Tensor:
     >>> torch.allclose(mean, x.mean(0)), bool((mean - exact).abs().max() < 1 / 127)
     (True, True)
     """
+    means = net.finish_relay(functools.partial(_exchange_means, x, net, dtype))
     m, segments, (others, own) = len(x), _segments(x, net.n), segment_rows(net)
-    decoded = _decode(net.receive_each(), segments.new_empty(m, net.n - 1, *segments.shape[1:]))
-    received = functools.reduce(Tensor.add_, decoded.unbind(1))  # in the order of the workers
-    message = _encode(take(segments, own).add_(received).div_(net.n), dtype)
-    net.send_each(*(part[:, None].expand(-1, net.n - 1, -1, -1) for part in message))
-    means = tuple(part.new_empty(m * net.n, *part.shape[1:]) for part in message)
-    for whole, mine, theirs in zip(means, message, net.receive_each()):
-        _put(whole, own, mine)
+    message = tuple(part.new_empty(m * net.n, *part.shape[2:]) for part in means.own)
+    for whole, mine, theirs in zip(message, means.own, means.others):
+        _put(whole, own, mine.flatten(0, 1))
         _put(whole, others, theirs.flatten(0, 1))
-    mean = _decode(means, torch.empty_like(segments))
-    _put(segments, own, take(mean, own).mul_(net.n).sub_(received))
+    mean = _decode(message, torch.empty_like(segments))
+    _put(segments, own, means.shares)
     _merge(segments, x)
     net.follow(net.schedule(net.round))
     return mean.view(m, -1)[:, : x.shape[1]]
@@ -87,15 +99,39 @@ def finish_average(x: Tensor, net: Network, dtype: torch.dtype) -> Tensor:
 def finish_change(x: Tensor, unsent: Tensor | None, net: Network, dtype: torch.dtype) -> None:
     """`finish_average`; then subtract the shares x from `unsent`, and overwrite them with minus the mean."""
     if compiled := _compiled(x, net, dtype):
-        message = compiled.average(net.receive_each())
-        net.send_each(*(part.expand(-1, net.n - 1, -1, -1) for part in message))
-        compiled.join(message, net.receive_each(), unsent)
+        compiled.join(*net.finish_relay(functools.partial(_exchange_means, x, net, dtype)), unsent)
         net.follow(net.schedule(net.round))
         return
     mean = finish_average(x, net, dtype)
     if unsent is not None:
         unsent.sub_(x)
     torch.neg(mean, out=x)
+
+
+def _exchange_means(x: Tensor, net: Network, dtype: torch.dtype) -> Means:
+    """Average the own segment, and exchange the rounded means. As a relay, it leaves the rows unchanged."""
+    if compiled := _compiled(x, net, dtype):
+        message, shares = compiled.average(net.receive_each())
+    else:
+        mine = _own_segments(x, net)
+        decoded = _decode(net.receive_each(), mine.new_empty(len(x), net.n - 1, *mine.shape[1:]))
+        received = functools.reduce(Tensor.add_, decoded.unbind(1))  # in the order of the workers
+        mean = _encode(mine.add_(received).div_(net.n), dtype)
+        shares = _decode(mean, torch.empty_like(mine)).mul_(net.n).sub_(received)
+        message = tuple(part[:, None] for part in mean)
+    net.send_each(*(part.expand(-1, net.n - 1, -1, -1) for part in message))
+    return Means(message, net.receive_each(), shares)
+
+
+def _own_segments(x: Tensor, net: Network) -> Tensor:
+    """A copy (m, blocks, numbers of a block) of the segment that each hosted worker averages, padded with zeros."""
+    blocks, size = segment_shape(x.shape[1], net.n)
+    width = blocks * size
+    segments = x.new_zeros(len(x), width)
+    for segment, row, worker in zip(segments, x, net.workers.tolist()):
+        columns = row[worker * width : (worker + 1) * width]
+        segment[: len(columns)] = columns
+    return segments.view(-1, blocks, size)
 
 
 def _compiled(x: Tensor, net: Network, dtype: torch.dtype) -> Int8Segments | None:

@@ -29,6 +29,7 @@ class Sent(NamedTuple):
         by: for an all-reduce, "doubling", "direct" or "fastest" to take their steps in place of the ring's.
         gathers: whether it is an all-gather of these bytes.
         W: the matrix along which it is sent, if that is not the one of the round.
+        relayed: whether it leaves as soon as the message before it has arrived, also during local steps (`Network.start_relay`).
     """
 
     bytes: Any
@@ -36,6 +37,7 @@ class Sent(NamedTuple):
     by: str = "ring"
     gathers: bool = False
     W: Tensor | None = None
+    relayed: bool = False
 
 
 class Timeline:
@@ -61,7 +63,8 @@ class Timeline:
         cost: the models of compute times and links.
         n: number of workers.
         local_steps: number of local steps per round.
-        overlap: whether a round's first message is in flight during the local steps, or during how many of the last steps.
+        overlap: whether a round's first message, and those relayed after it, are in flight during the local steps, or during
+            how many of the last steps.
 
     Attributes:
         clock: (n,) float64 seconds at which each worker ended its last round.
@@ -115,7 +118,7 @@ class Timeline:
         steps_before = len(steps) - (len(steps) if self.overlap is True else self.overlap)
         time = start + seconds[:steps_before].sum(0).numpy()
         for number, message in enumerate(messages):
-            if number == 1:  # the others leave when the first is received, so they overlap with no step
+            if number > 0 and not message.relayed:  # it is sent by `receive`, which follows the last step
                 time = np.maximum(time, computed)
             size = np.broadcast_to(np.asarray(message.bytes, dtype=np.float64), (self.n,))
             by = self.cost.average if message.by == "ring" else message.by

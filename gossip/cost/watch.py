@@ -55,7 +55,7 @@ class Watch:
         total = torch.zeros(n, dtype=torch.float64).index_add_(0, edges.src, (edges.size * bits).double())
         sent = total / (8 * hops * torch.bincount(edges.src, minlength=n).clamp(min=1))  # the mean, if lengths vary
         own = None if edges.W is None or edges.W is self.net.plan.W else self._among_all(edges.W)  # after `net.follow`
-        return Sent(sent[hosted], 0 if edges.served else hops, W=own)
+        return Sent(sent[hosted], 0 if edges.served else hops, W=own, relayed=edges.relayed)
 
     @property
     def timeline(self) -> Timeline:

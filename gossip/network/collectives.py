@@ -95,9 +95,12 @@ def plan_gather(by: str, n: int) -> tuple[Transfers, ...]:
 
     With "doubling" a worker passes on all that it has, at distance 1, 2, 4, … (Bruck et al. 1997).
 
-    >>> [[int((s.stop - s.start)[s.source == 0].sum()) for s in plan_gather(by, 6)] for by in ("doubling", "direct")]
-    [[1, 2, 2], [5]]
+    >>> [[int((s.stop - s.start)[s.source == 0].sum()) for s in plan_gather(by, 6)] for by in WAYS]
+    [[1, 1, 1, 1, 1], [1, 2, 2], [5]]
     """
+    if by == "ring":
+        i = np.arange(n)
+        return tuple(Transfers(i, (i + 1) % n, (i - k) % n, (i - k) % n + 1, False) for k in range(n - 1))
     if by == "direct" and n > 1:
         source, target = _pairs(n)
         return (Transfers(source, target, source, source + 1, False),)

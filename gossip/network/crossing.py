@@ -4,7 +4,7 @@ import math
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from functools import cached_property
-from typing import Any, cast
+from typing import Any, TypeVar, cast
 
 import torch
 from torch import Tensor
@@ -17,6 +17,7 @@ from gossip.network.payload import refuse_in
 from gossip.network.staging import WINDOW, Route, Step
 from gossip.network.transports.transport import Transport
 
+T = TypeVar("T")
 Use = Callable[[Step], Any]  # processes the columns of a step
 
 
@@ -38,6 +39,7 @@ class Crossing:
         self.round = self.sequence = 0
         self.tolerant = False  # whether rows that are not finite may be sent; then all rows arrive before any is used
         self.route: Route | None = None
+        self.relays = False  # whether the thread sends and receives all messages, so that their waits block no caller
         self._background: Future | None = None
         self.late = Late()
 
@@ -84,14 +86,20 @@ class Crossing:
 
     def cross_in_background(self, own: Use, others: Use, device: torch.device = CPU) -> None:
         """Do the same in a thread, whose kernels join the caller's stream on the device; `wait` waits for it."""
-        stream = None if device.type == "cpu" else torch.accelerator.current_stream(device)
+        self._background = self.submit(lambda: self.cross(own, others, background=True), device)
 
-        def cross() -> None:
+    def submit(self, work: Callable[[], T], device: torch.device) -> Future[T]:
+        """Call `work` in the thread, in the caller's inference mode, and on the caller's stream on the device."""
+        stream = None if device.type == "cpu" else torch.accelerator.current_stream(device)
+        inference = torch.is_inference_mode_enabled()
+
+        def call() -> T:
             if stream is not None:
                 torch.accelerator.set_stream(stream)
-            self.cross(own, others, background=True)
+            with torch.inference_mode(inference), torch.no_grad():
+                return work()
 
-        self._background = self.pool.submit(cross)
+        return self.pool.submit(call)
 
     @property
     def in_background(self) -> bool:
@@ -136,7 +144,7 @@ class Crossing:
         route = cast("Route", self.route)
         if route.steps[number].batch is None:
             return
-        cast("Transport", self.transport).finish(background, None if number else self._check_header)
+        cast("Transport", self.transport).finish(background or self.relays, None if number else self._check_header)
         if route.checked:
             self._refuse_changed(route, number)
 

@@ -4,8 +4,10 @@ import hashlib
 import math
 from collections import OrderedDict
 from collections.abc import Callable, Iterator
+from concurrent.futures import Future
+from dataclasses import replace
 from functools import cached_property
-from typing import Any, cast
+from typing import Any, TypeVar, cast
 
 import torch
 from torch import Tensor
@@ -23,10 +25,11 @@ from gossip.network.refusals import refuse_count, refuse_parts, refuse_rows, ref
 from gossip.network.routing import Addressed, Edges, Plan, Slots, in_degree
 from gossip.network.slotted import Places, Slotted, place
 from gossip.network.staging import WINDOW, Route, Staging, Step, addressed_rows
-from gossip.network.transports.collectives import gather_rows, start_sum
+from gossip.network.transports.collectives import start_gather, start_sum
 from gossip.network.transports.transport import Transport
 from graphs import Schedule
 
+T = TypeVar("T")
 _PLANS = 64  # compiled rounds in memory: more than the period of usual schedules
 
 
@@ -77,7 +80,12 @@ class Network:
     round: int
     channel, healed, at_once = 0, False, False
     _averaged: tuple[Tensor, Callable[[], Tensor]] | None = None  # rows in flight, and a wait for their sum
-    _gathered: tuple[Payload, list[tuple[Tensor, ...]]] | None = None  # the own payload, and the parts of all processes
+    # the own payload, and a wait for the parts of all processes
+    _gathered: tuple[Payload, Callable[[], list[tuple[Tensor, ...]]]] | None = None
+    _relay: Future | None = None  # the result of the relay that a thread runs
+    _departed: tuple[Tensor, ...] = ()  # the message in flight during such a relay, or an overlapped all-gather
+    _uncounted: list[tuple[Edges, int]] | None = None  # during a relay: its messages, for the meter
+    _attached: tuple[Tensor, ...] = ()  # see `attach`
     goes_on = False  # whether this network replaces one that has lost workers or links, see `common`
 
     def __init__(
@@ -236,7 +244,7 @@ class Network:
             route = self._staging.narrowed(route)
         self._sent = Sent(None if plain else parcel, route, addressed, device)
         self._crossing.depart(route)
-        if self.background and plain and not addressed and len(route.steps) > WINDOW:
+        if self.background and self._uncounted is None and plain and not addressed and len(route.steps) > WINDOW:
             self._sums = self._staging.sums(specs, tensors)
             self._crossing.cross_in_background(*self._summing(self._sums, 1.0), device)
 
@@ -361,7 +369,12 @@ class Network:
 
     @property
     def in_flight(self) -> tuple[Tensor, ...]:
-        """The tensors of the message between `send` and `receive`; none if there is no such message."""
+        """The tensors of the message between `send` and `receive`, then those of `attach`; none without such a message."""
+        return (*self._message_tensors(), *self._attached)
+
+    def _message_tensors(self) -> tuple[Tensor, ...]:
+        if self._departed:
+            return self._departed
         sent = self._sent
         if sent is None:
             return () if self._averaged is None else self._averaged[:1]
@@ -375,6 +388,63 @@ class Network:
     def replay(self, parts: tuple[Tensor, ...]) -> None:
         """Replace the tensors of the next message by these, which were `in_flight` in a former run."""
         self._replayed = parts
+
+    def attach(self, rows: Tensor) -> None:
+        """Keep rows until `detach`, with the message that is sent next. They are not sent, but saved and replayed with it."""
+        if self._replayed is not None:
+            rows, self._replayed = self._replayed[-1].to(rows.device), self._replayed[:-1]
+        self._attached = (rows,)
+
+    def detach(self) -> Tensor:
+        """The rows of `attach`, which the network then forgets."""
+        if not self._attached:
+            raise RuntimeError(f"No rows were attached in round {self.round}. Call net.attach before net.detach.")
+        (rows,), self._attached = self._attached, ()
+        return rows
+
+    def start_relay(self, relay: Callable[[], object]) -> None:
+        """Let a thread receive the message in flight and exchange the further ones that depend on it, while the caller computes.
+
+        `relay` does this by the methods of this network, which the caller leaves alone until `finish_relay`. It must not write
+        to an algorithm's state, but return what is to change. A checkpoint in the meantime then holds the first message, and
+        the state and the meter as they were when that left. So a resumed run can repeat the whole relay.
+
+        No thread starts without `background`, without other processes, or if NCCL carries the message.
+        """
+        if not self.background or self.transport is None or self.placement.alone or self._sent is None:
+            return
+        device = self._sent.device
+        if device.type != "cpu" and not self.transport.staged:  # all ranks must call NCCL in one order
+            return
+        self._departed = self._message_tensors()  # before the thread takes it, and reuses its buffers
+        self._uncounted, self._crossing.relays = [], True
+        self._relay = self._crossing.submit(relay, device)
+
+    def finish_relay(self, relay: Callable[[], T]) -> T:
+        """The result of the relay that a thread has run. If none was started, `relay` is called now.
+
+        >>> import graphs
+        >>> net, x = Network(graphs.as_schedule(graphs.complete(2))), torch.tensor([[0.0], [4.0]])
+        >>> def return_doubled():
+        ...     net.send(2 * net.receive_each()[0][:, 0])
+        ...     return net.receive_each()[0][:, 0]
+        >>> net.send(x)
+        >>> net.start_relay(return_doubled)
+        >>> net.finish_relay(return_doubled).tolist()
+        [[0.0], [8.0]]
+        """
+        if self._relay is None:
+            self._uncounted = []
+        try:
+            if self._relay is None:
+                return relay()
+            cast("Transport", self.transport).wait(self._relay, self.round)
+            return self._relay.result()
+        finally:
+            for edges, bits in self._uncounted or ():
+                self.meter.record(edges, bits)
+            self._relay, self._uncounted, self._departed = None, None, ()
+            self._crossing.relays = False
 
     def mix(self, *rows: Tensor) -> None:
         """One exchange: each tensor x becomes W x in place. Several tensors are one message.
@@ -458,9 +528,9 @@ class Network:
 
     def _record(self, specs: Any, used: Tensor | None, places: Addressed | None) -> None:
         """Count one message on each edge from a hosted worker."""
-        edges = self.plan.edges
+        edges = self.plan.edges if self._uncounted is None else self.plan.relayed_edges
         if used is None:
-            self.meter.record(edges, row_bits(specs))
+            self._count(edges, row_bits(specs))
             return
         if places is None:
             row = torch.full((self.n,), -1)  # a subset has different rows each time
@@ -468,7 +538,13 @@ class Network:
             used = used[row[edges.src]]
         else:
             used = used[places.leaves]
-        self.meter.record(Edges(edges.src, edges.dst, row_bits(specs[:-1]) + 8 * used, W=edges.W), 1)
+        self._count(replace(edges, size=row_bits(specs[:-1]) + 8 * used), 1)
+
+    def _count(self, edges: Edges, bits: int) -> None:
+        if self._uncounted is None:
+            self.meter.record(edges, bits)
+        else:
+            self._uncounted.append((edges, bits))
 
     def _take(self) -> Sent:
         sent, self._sent = self._sent, None
@@ -550,30 +626,38 @@ class Network:
         (_, wait), self._averaged = self._averaged, None
         into.copy_(wait().div_(self.n).expand_as(into))
 
-    def send_to_all(self, payload: Payload, *, by: str = "ring") -> None:
+    def send_to_all(self, payload: Payload, *, by: str = "ring", overlap: bool = False) -> None:
         """Send a compressed message to all workers, independent of the graph.
 
         This all-gather takes n − 1 steps `by` "ring", ⌈log₂ n⌉ by "doubling" and one by "direct", with the same bits.
+        With `overlap` it is the round's message `in_flight`, and with `background` too, a thread takes these steps.
         """
         refuse_second(self._gathered, self.round)
         refuse_way(by)
+        if overlap and self._replayed is not None:
+            device = payload.parts()[0].device
+            payload, self._replayed = payload.like(tuple(part.to(device) for part in self._replayed)), None
         parts, used = payload.parts(), payload.used
+        if overlap:
+            self._departed = parts
         if self.n > 1:
             bits = row_bits(spec(parts if used is None else parts[:-1])) + (0 if used is None else 8 * used.cpu())
             edges = gather_edges(self.workers, self.n, torch.as_tensor(bits).expand(len(self.workers)), by)
             self.meter.record(edges, 1, messages=self.n - 1 if by == "ring" else 1)
         if self.transport is None or self.placement.alone:
-            self._gathered = payload, [parts]
+            self._gathered = payload, lambda: [parts]
             return
         if not parts[0].is_cpu:
             self.transport.note_staging(
                 "messages to all workers, as in SparseLoCo and DeMo, are gathered in main memory"
             )
-        if by != "ring":
+        thread = self._crossing.pool if overlap and self.background else None
+        if by != "ring" or thread is not None:
             rows = [len(block) for block in self.placement.blocks]
-            self._gathered = payload, gather_rows(self.transport, parts, rows, by, self.round)
+            self._gathered = payload, start_gather(self.transport, parts, rows, by, self.round, thread)
         else:
-            self._gathered = payload, self.transport.gather(parts, "send to all")
+            processes = self.transport.gather(parts, "send to all")
+            self._gathered = payload, lambda: processes
 
     def receive_from_all(self) -> Iterator[Tensor]:
         """The decompressed message (1, d) of each worker in order, the same in every process."""
@@ -585,7 +669,8 @@ class Network:
             raise RuntimeError(
                 f"Nothing was sent to all in round {self.round}, so nothing can be received. Call net.send_to_all first."
             )
-        (payload, processes), self._gathered = self._gathered, None
+        (payload, wait), self._gathered = self._gathered, None
+        self._departed, processes = (), wait()
         place = {worker: (q, i) for q, block in enumerate(self.placement.blocks) for i, worker in enumerate(block)}
         device, read, rows = payload.parts()[0].device, -1, torch.empty(0)
         for worker in range(self.n):

@@ -1,6 +1,6 @@
 """The W of a round, compiled for a placement: the rows to send to each process, and the blocks of W that mix the rows."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Any, NamedTuple
 
@@ -26,7 +26,7 @@ class Edges:
     """Directed edges for the meter: edge e has `size[e]` units of a message.
 
     The other fields tell a timeline what all workers do. served: they send to worker 0, and it sends back. W: they send along
-    this matrix. collective: they take its steps.
+    this matrix. collective: they take its steps. relayed: they send as soon as the message before has arrived.
     """
 
     src: Tensor
@@ -35,6 +35,7 @@ class Edges:
     served: bool = False
     W: Tensor | None = None
     collective: Collective | None = None
+    relayed: bool = False
 
 
 class Slots(NamedTuple):
@@ -112,6 +113,11 @@ class Plan:
         leaving = self.out_edges, _ = _ordered(sender, receiver, weight, from_here)
         self.in_edges, self._in_weights = leaving if placement.alone else _ordered(sender, receiver, weight, to_here)
         self.edges = Edges(self.out_edges[0], self.out_edges[1], torch.ones_like(self.out_edges[0]), W=W)
+
+    @cached_property
+    def relayed_edges(self) -> Edges:
+        """`edges` for the messages of a relay."""
+        return replace(self.edges, relayed=True)
 
     @cached_property
     def degree(self) -> int:

@@ -198,7 +198,8 @@ class Staging:
     def nbytes(self) -> int:
         """Bytes of all buffers."""
         sums = sum(total.nbytes for totals in self._sums.values() for total in totals)
-        return sums + sum(message.nbytes for message in self._messages.values())
+        messages = list(self._messages.values())  # a relay may add one meanwhile
+        return sums + sum(message.nbytes for message in messages)
 
     def _incoming(self, plan: Plan, specs: tuple[Spec, ...], wire: Memory, limit: float) -> dict[int, Message]:
         return {

@@ -110,9 +110,9 @@ class Weighing(Network):
         with self._among_all():
             super().start_average(*arguments, **options)
 
-    def send_to_all(self, payload: Payload, *, by: str = "ring") -> None:
+    def send_to_all(self, payload: Payload, *, by: str = "ring", overlap: bool = False) -> None:
         with self._among_all():
-            super().send_to_all(payload, by=by)
+            super().send_to_all(payload, by=by, overlap=overlap)
 
     def mean(self, x: Tensor, checked: bool = True) -> Tensor:
         self.unmetered = "net.mean"

@@ -65,21 +65,43 @@ def _start_step(transport: Transport, flat: Tensor, step: Transfers, round: int)
     return finish
 
 
-def gather_rows(
-    transport: Transport, parts: tuple[Tensor, ...], rows: Sequence[int], by: str, round: int
-) -> list[tuple[Tensor, ...]]:
-    """The parts of every process, in main memory. Process q has `rows[q]` rows in each part, with the same shapes as these."""
+def start_gather(
+    transport: Transport,
+    parts: tuple[Tensor, ...],
+    rows: Sequence[int],
+    by: str,
+    round: int,
+    thread: Executor | None = None,
+) -> Callable[[], list[tuple[Tensor, ...]]]:
+    """Start an all-gather. The returned function waits for the parts of every process, in main memory.
+
+    Process q has `rows[q]` rows in each part, with the same shapes as these. Without a `thread`, all steps are taken at once.
+    """
     packets = [Packet(spec(parts), count, CPU) for count in rows]
-    for room, part in zip(packets[transport.rank].parts, parts):
-        room.copy_(part)
-    for step in plan_gather(by, len(rows)):
-        outgoing, incoming = (
-            {q: [packets[i % len(rows)].buffer for i in range(a, b)] for q, a, b in side}
-            for side in _sides(step, transport.rank)
-        )
-        transport.start(transport.prepare(outgoing, incoming, False), round)
-        transport.finish()
-    return [packet.parts for packet in packets]
+    for own, part in zip(packets[transport.rank].parts, parts):
+        own.copy_(part)
+
+    def take_steps(background: bool) -> None:
+        for step in plan_gather(by, len(rows)):
+            outgoing, incoming = (
+                {q: [packets[i % len(rows)].buffer for i in range(a, b)] for q, a, b in side}
+                for side in _sides(step, transport.rank)
+            )
+            transport.start(transport.prepare(outgoing, incoming, False), round)
+            transport.finish(background)
+
+    future = None
+    if thread is None:
+        take_steps(False)
+    else:
+        future = thread.submit(take_steps, True)
+
+    def wait() -> list[tuple[Tensor, ...]]:
+        if future is not None:
+            transport.wait(future, round)
+        return [packet.parts for packet in packets]
+
+    return wait
 
 
 def _sides(step: Transfers, rank: int) -> list[list[tuple[int, int, int]]]:

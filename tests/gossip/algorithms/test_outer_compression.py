@@ -59,10 +59,10 @@ def test_a_compressor_that_keeps_all_is_plain_diloco(alpha, options):
     assert (models(plain, local_steps=2, **options) - models(kept, local_steps=2, **options)).abs().max() < 1e-12
 
 
-def test_compressed_diloco_sends_two_messages_and_overlap_hides_the_first():
+def test_compressed_diloco_sends_two_messages_and_overlap_hides_both():
     cost = gossip.Cost(gossip.work.Constant(10.0), gossip.Links(latency=1.0))
     algorithm, x0 = DiLoCo(compressor=NearestRounding(2)), torch.zeros(256 * N)
-    for overlap, seconds in ((False, 12), (True, 11)):
+    for overlap, seconds in ((False, 12), (True, 10)):
         (last,) = gossip.simulate(lambda x, *_: x + 1, algorithm, RING, 1, x0=x0, cost=cost, overlap=overlap)
         assert (last.bits, last.seconds) == (N * 2 * (N - 1) * (2 * 256 + 32), pytest.approx(seconds))
 

@@ -92,7 +92,7 @@ def loops(release):
             "sparseloco": (gossip.SparseLoCo(compressor=gossip.TopK(0.3)), {}),
         }
     for name, (algorithm, _) in list(runs.items()):
-        if algorithm.overlaps:
+        if algorithm.overlaps and not (name == "sparseloco" and release <= 4):  # it had no overlap then
             runs[f"{name}-overlap"] = algorithm, {"overlap": True}
     for name in ("ef_dpsgd", "exact_diffusion"):
         runs[f"{name}-local"] = runs[name][0], {"local_steps": 2}
