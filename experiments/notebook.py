@@ -115,7 +115,8 @@ def run(
     rate = {} if lr is None else {"optimizer.lr": lr}
     recipe = {key: value for key, value in options.items() if key == "recipe"}  # first, as later options count
     asked = {**recipe, "n": n, "rounds": rounds, "track": "off", **choices, **rate, **options}
-    config = _composed(asked | dict.fromkeys(epochs.REPLACES), given)  # without the task, an epoch has no length
+    needs_task = (*epochs.REPLACES, "budget")  # without it, an epoch has no length and a round no cost
+    config = _composed(asked | dict.fromkeys(needs_task), given)
     if given and config["schedule"]["_target_"] != "graphs.as_schedule":
         raise ValueError(
             "The recipe has a schedule of its own, which a graph that is given as an object would replace. Give the graph by its "
@@ -137,9 +138,10 @@ def run(
         given["task"], config["task"] = model, described(model)
     else:
         given["task"] = _task(config, model, train, test, partition, data or {})
-    if epochs.REPLACES.keys() & options.keys():
+    if options.keys() & needs_task:
         converted = _composed(asked, given)
-        config |= {key: converted[key] for key in (*epochs.REPLACES, *epochs.REPLACES.values(), "scheduler", "faults")}
+        derived = (*epochs.REPLACES.values(), "warmup_steps", "warmup_tokens", "scheduler", "faults", "fitted")
+        config |= {key: converted[key] for key in (*needs_task, *derived)}
     config["code"] = options.get("code") or own_code.version(config)  # now with the objects that were described
     config = resuming.keep_former_defaults(config, [*options, *["compressor"] * ("algorithm" in given)])
     return _recorded(config, given, folder, choices)

@@ -8,6 +8,7 @@ import gossip.loading  # noqa: F401  must come first
 from gossip import algorithms, compress, deprecated, links, rng, work
 from gossip.algorithm import Algorithm, Gradient, GradientWithLoss, ModelState, State, check
 from gossip.algorithms import *  # noqa: F403  one name per file
+from gossip.budget import Budget
 from gossip.checkpoint import CheckpointError, export
 from gossip.clocks.asynchronous.options import Asynchronous
 from gossip.clocks.live.clock import Live
@@ -94,6 +95,7 @@ __all__ = [
     "Algorithm",
     "Asynchronous",
     "BlockTopK",
+    "Budget",
     "ByRole",
     "Cast",
     "CheckpointError",

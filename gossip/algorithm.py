@@ -172,6 +172,11 @@ class Algorithm(ABC):
         """Whether an exchange depends on the number of its round. The asynchronous clock, which has no rounds, refuses that."""
         return False
 
+    @property
+    def traffic_period(self) -> int | None:
+        """After how many rounds the sizes of its messages repeat; None if they may never. A budget rehearses two periods."""
+        return None if self.follows_rounds else 1
+
     @abstractmethod
     def init(self, x: Tensor, net: Network) -> State:
         """The state of hosted workers that start at x (m, d). The state owns x from now on; `net` knows the neighbours."""

@@ -50,6 +50,8 @@ ROOMS += (
     "membership",
     "support",
     "runs",
+    "rehearsal",
+    "budget",
     "preparation",
     "simulation",
     "wrapping",

@@ -27,6 +27,8 @@ n: 16                 # workers
 rounds: 300
 epochs: null          # passes over the data; sets rounds
 tokens: null          # of all workers together, for a language model; sets rounds
+budget: null          # simulated:7.5 (seconds) or megabytes:10 (per worker); sets rounds, and stretches warm-up and decay
+fitted: null          # written by a budget: the keys that follow from it
 seed: 0               # of the data split, the initial model and all sampling; random graphs have their own, topology.seed
 batch: 32             # samples per worker and local step
 accumulate: 1         # batches per local step, one after the other: the step of a batch that is so many times as large
@@ -93,6 +95,7 @@ hydra:
       rounds            each is local_steps gradient steps per worker, then one exchange
       epochs            passes over the data, instead of rounds; likewise local_epochs and evaluate_every_epochs
       tokens            of all workers together, instead of rounds; likewise warmup_tokens and evaluate_every_tokens
+      budget            simulated:7.5 or megabytes:10: as many rounds as cost at most this, with warm-up and decay fitted to them
       warmup_epochs     the learning rate rises linearly for so long, from warmup_from; scheduler=multistep or cosine lowers it
       warmup_steps      the same in local steps
       cosine_floor      the share of the peak learning rate at which scheduler=cosine ends

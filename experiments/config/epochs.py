@@ -22,12 +22,13 @@ def overruled(given: Sequence[str]) -> list[str]:
     """The options that do not count, because another one for the same length is given later.
 
     >>> overruled(["study=choco_cifar10", "rounds=2"]), overruled(["rounds=2", "epochs=1", "tokens=null"])
-    (['tokens', 'epochs'], ['tokens'])
-    >>> overruled(["warmup_steps=100", "warmup_epochs=1"])
+    (['tokens', 'epochs', 'budget'], ['tokens', 'budget'])
+    >>> overruled(["warmup_steps=100", "warmup_epochs=1", "budget=simulated:5"])
     ['warmup_tokens', 'warmup_steps']
     """
     place = {word.lstrip("+-").partition("=")[0]: k for k, word in enumerate(given) if not word.endswith("=null")}
     last = {name: max(place.get(rival, -1) for rival in rivals) for rivals in RIVALS for name in rivals[:-1]}
+    last["budget"] = last["epochs"]  # it overrules none of the other lengths, which say what share the warm-up has
     return [name for name in last if last[name] > place.get(name, -1)]
 
 
@@ -75,6 +76,14 @@ def steps_of(epochs: float, per_epoch: float = 1) -> int:
     (14649, 110)
     """
     return max(1, math.ceil(round(epochs * per_epoch, 6)))
+
+
+def count_warmup_steps(config: Mapping[str, Any], task: Task) -> float:
+    """The local steps of the warm-up, not rounded."""
+    name = next((name for name in ("warmup_tokens", "warmup_steps") if config.get(name) is not None), "warmup_epochs")
+    if name == "warmup_steps" or not config[name]:
+        return config[name]
+    return steps_in(task, name, config[name])
 
 
 def lengths(config: Mapping[str, Any], task: Task) -> dict[str, int]:

@@ -89,6 +89,8 @@ class Schema:
     warmup_tokens: float | None = None
     evaluate_every_tokens: float | None = None
     code: str | None = None
+    budget: str | None = None
+    fitted: dict[str, str] | None = None
 
 
 def _clock(default: str, algorithm: str, launch: str) -> str:
@@ -130,10 +132,10 @@ MINIMUM = {
 
 
 def resolved(config: DictConfig, given: Sequence[str] = (), objects: dict[str, Any] | None = None) -> dict[str, Any]:
-    """A composed config as plain data, with every interpolation resolved and lengths in epochs or tokens converted into rounds.
+    """A composed config as plain data, with every interpolation resolved and its length converted into rounds.
 
     Args:
-        given: the overrides, or their keys. Of `tokens`, `epochs` and `rounds` the last one counts.
+        given: the overrides, or their keys. Of `budget`, `tokens`, `epochs` and `rounds` the last one counts.
         objects: parts that exist already, as for `build`. A task that is loaded to count its samples is added to them.
     """
     mask(config)
@@ -143,7 +145,7 @@ def resolved(config: DictConfig, given: Sequence[str] = (), objects: dict[str, A
     given = [word for word in given if word not in KEYS or config.get(word) is not None]  # null overrules nothing
     overruled = {name: None for name in epochs.overruled(given) if name in config}
     plain: dict[str, Any] = cast("dict[str, Any]", OmegaConf.to_container(config, resolve=True)) | overruled
-    if all(plain.get(name) is None for name in epochs.REPLACES):
+    if all(plain.get(name) is None for name in (*epochs.REPLACES, "budget")):
         return _complete(plain, objects)
     from experiments.data.building import task_of  # here, as it imports torch, which --help does not need
 
@@ -154,7 +156,12 @@ def resolved(config: DictConfig, given: Sequence[str] = (), objects: dict[str, A
     config = copy.deepcopy(config)
     with flag_override(config, "readonly", False):
         config.update(overruled | epochs.lengths(plain, task))
-    converted = cast("dict[str, Any]", OmegaConf.to_container(config, resolve=True))
+    if plain["budget"] is None:
+        converted = cast("dict[str, Any]", OmegaConf.to_container(config, resolve=True))
+    else:
+        from experiments.config.budget import fit_to_budget
+
+        converted = fit_to_budget(config, task, objects or {})
     if objects is not None and converted["task"] == plain["task"]:
         objects["task"] = task
     return _complete(converted, objects)
@@ -208,8 +215,11 @@ def check(config: dict[str, Any]) -> None:
         if config[name] not in choices:
             raise ValueError(f"{name}={config[name]!r} is not one of {', '.join(str(c).lower() for c in choices)}")
     keys.check_installed(config["track"])
-    from gossip.devices import checked_device  # here, as --help does not need torch
+    from gossip.budget import Budget  # here, as --help does not need torch
+    from gossip.devices import checked_device
 
+    if config["budget"] is not None:
+        Budget.parse(config["budget"])
     kind = checked_device(config["device"])
     if config["device"] == "auto":
         raise ValueError(f"device=auto names no device. A record says where it was computed. Give device={kind}.")

@@ -14,13 +14,14 @@ def effective(config: Mapping[str, Any]) -> dict[str, Any]:
     """A config without the parts that its run does not use.
 
     Topology, weights and schedule are None for a method without a graph. A schedule that has its own graphs takes the place of
-    the topology, and an unused compressor becomes the identity.
+    the topology, and an unused compressor becomes the identity. Keys that follow from a budget have their formulas.
 
     >>> ring, one_peer = {"_target_": "graphs.ring"}, {"_target_": "graphs.one_peer_exponential"}
     >>> config = {"algorithm": {"_target_": "gossip.DPSGD"}, "topology": ring, "weights": ring, "schedule": one_peer}
     >>> effective(config)["topology"], effective(config | {"algorithm": {"_target_": "gossip.AllReduce"}})["topology"]
     ({'_target_': 'graphs.one_peer_exponential'}, None)
     """
+    config = with_formulas(config)
     used = without_refused_compressor(config)
     algorithm, schedule = config.get("algorithm"), config.get("schedule")
     if not isinstance(algorithm, Mapping) or not isinstance(schedule, Mapping):  # not a config of the command
@@ -40,6 +41,28 @@ def effective(config: Mapping[str, Any]) -> dict[str, Any]:
             "topology": config.get("topology"),
         }
     return used
+
+
+def with_formulas(config: Mapping[str, Any]) -> Mapping[str, Any]:
+    """A config whose keys that follow from its budget have their formulas. Their values may differ from seed to seed.
+
+    >>> with_formulas({"rounds": 57, "budget": "simulated:5", "fitted": {"rounds": "by the budget"}})
+    {'rounds': 'by the budget', 'budget': 'simulated:5', 'fitted': None}
+    """
+    formulas = config.get("fitted")
+    if not config.get("budget") or not isinstance(formulas, Mapping):
+        return config
+    for key, formula in formulas.items():
+        config = _with_value(config, key, formula)
+    return {**config, "fitted": None}
+
+
+def _with_value(node: Any, key: str, value: Any) -> Any:
+    """A copy of a node in which a dotted key has this value, if the node has that key."""
+    name, _, rest = key.partition(".")
+    if not isinstance(node, Mapping) or name not in node:
+        return node
+    return {**node, name: _with_value(node[name], rest, value) if rest else value}
 
 
 def without_refused_compressor(config: Mapping[str, Any]) -> dict[str, Any]:

@@ -21,6 +21,8 @@ NEWER_KEYS: dict[str, Any] = {
     "decay_also": None,
     "label_smoothing": 0.0,
     "cost.processing": 0.0,
+    "budget": None,
+    "fitted": None,
 }
 
 

@@ -19,6 +19,8 @@ FREE = {
     "rounds",
     "epochs",
     "tokens",
+    "budget",
+    "fitted",
     "evaluate_every",
     "evaluate_every_epochs",
     "evaluate_every_tokens",

@@ -10,7 +10,7 @@ from hydra.utils import instantiate
 from torch.optim.lr_scheduler import CosineAnnealingLR
 
 import gossip
-from experiments.config.epochs import steps_in, steps_of, steps_per_epoch
+from experiments.config.epochs import count_warmup_steps, steps_of, steps_per_epoch
 from experiments.data.protocols import Task, layout_of, model_of
 from experiments.schedulers import Warmup, cosine, multistep
 from gossip.state.decay import WithoutDecay, exempt
@@ -59,18 +59,12 @@ def _scheduler(config: Mapping[str, Any], task: Task) -> Callable[..., Any] | No
                 f"cosine_floor={floor:g} with scheduler.eta_min. Both set the last learning rate. Leave out one of the two."
             )
         scheduler = partial(cosine, T_max=scheduler.keywords["T_max"], floor=floor)
-    if not (steps := _warmup_steps(config, task)):
+    if not (warmup := count_warmup_steps(config, task)):
         return scheduler
+    steps = steps_of(warmup)
     if is_cosine:  # it starts at its peak after the warm-up, and still ends with the run
         scheduler = partial(scheduler, T_max=max(1, scheduler.keywords["T_max"] - steps))
     return partial(Warmup, steps=steps, start=config["warmup_from"], scheduler=scheduler, delay=is_cosine)
-
-
-def _warmup_steps(config: Mapping[str, Any], task: Task) -> int:
-    name = next((name for name in ("warmup_tokens", "warmup_steps") if config.get(name) is not None), "warmup_epochs")
-    if name == "warmup_steps" or not config[name]:
-        return int(config[name])
-    return steps_of(steps_in(task, name, config[name]))
 
 
 def adpsgd(optimizer: Any, message_dtype: str | None = None) -> gossip.Algorithm:

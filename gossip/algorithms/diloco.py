@@ -149,6 +149,10 @@ class DiLoCo(Algorithm):
         if not lossless(self.compressor):
             vars(self).update(exact=False, errors_vanish=False)
 
+    @property
+    def traffic_period(self) -> int:
+        return self.fragments
+
     def rate(self, W: Tensor) -> None:
         """None: models that are equal at the start stay equal, and others never become equal."""
 

@@ -77,6 +77,10 @@ class PowerGossip(Algorithm):
     def invariant(self, state: State) -> tuple[Tensor, ...]:
         return (state.x,)
 
+    @property
+    def traffic_period(self) -> int:
+        return 2  # p and q in turn
+
     def init(self, x: Tensor, net: Network) -> State:
         places = net.neighbours.shape
         p, q = (x.new_zeros(*places, sum(sizes)) for sizes in zip(*self._sizes(x.shape[1])))

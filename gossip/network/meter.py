@@ -19,6 +19,7 @@ class Meter:
 
     Attributes:
         log: None, or a list to which `record` appends its arguments.
+        varies: whether a message of variable length has been sent, whose size depends on the numbers in it.
         ids: the worker id of each of the n rows; they differ from 0…n − 1 once workers are absent.
     """
 
@@ -26,6 +27,7 @@ class Meter:
         self.n = n
         self.ids: Sequence[int] = range(n)
         self.wire_bytes = 0
+        self.varies = False
         self.log: list[tuple[Edges, int, int]] | None = None
         self._pending: dict[int, list] = {}  # id of Edges → [Edges, messages, bits]: O(1) per round
         self._codes = torch.empty(0, dtype=torch.int64)  # source · n + target, sorted

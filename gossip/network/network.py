@@ -532,6 +532,7 @@ class Network:
         if used is None:
             self._count(edges, row_bits(specs))
             return
+        self.meter.varies = True
         if places is None:
             row = torch.full((self.n,), -1)  # a subset has different rows each time
             row[self.workers] = torch.arange(len(self.workers))
@@ -641,6 +642,7 @@ class Network:
         if overlap:
             self._departed = parts
         if self.n > 1:
+            self.meter.varies |= used is not None
             bits = row_bits(spec(parts if used is None else parts[:-1])) + (0 if used is None else 8 * used.cpu())
             edges = gather_edges(self.workers, self.n, torch.as_tensor(bits).expand(len(self.workers)), by)
             self.meter.record(edges, 1, messages=self.n - 1 if by == "ring" else 1)

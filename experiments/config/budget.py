@@ -1,0 +1,173 @@
+"""Fits a config to its budget: the rounds that it buys, and a learning-rate schedule that keeps its shape."""
+
+import copy
+import json
+from collections.abc import Mapping
+from functools import partial
+from typing import Any, cast
+
+from omegaconf import DictConfig, OmegaConf, flag_override
+
+import gossip
+from experiments.config import epochs, optional_compressor, resuming
+from experiments.data.protocols import Task
+from experiments.record import records
+from experiments.record.effective import class_of
+from experiments.record.metrics import all_reduce_bits
+from experiments.record.settings import FREE, differences, flat
+from experiments.runners import trainer
+from experiments.runners.asynchronous import EventRun
+from experiments.runners.building import build
+from gossip.budget import AnyRun, Budget, find_rounds
+
+# Keys that follow the length of a run, and do not change what a round without gradients costs.
+_OF_LEARNING_RATE = {"rounds", "warmup_steps", "scheduler", "optimizer", "outer", "evaluate_every", "checkpoint_every"}
+
+
+def fit_to_budget(config: DictConfig, task: Task, objects: Mapping[str, Any]) -> dict[str, Any]:
+    """The resolved config with the most rounds that its budget pays for.
+
+    Its key `fitted` has a formula for each key that follows from these rounds.
+
+    Args:
+        config: with `epochs` or `tokens` converted into rounds. This length only says which share of the run the warm-up has.
+        objects: parts that exist already, as for `build`.
+    """
+    lengths = _Lengths(config, task)
+    budget = Budget.parse(config.budget)
+    _refuse_real_time(lengths.nominal, budget)
+    formulas = lengths.find_formulas()
+    rounds = _find_former_rounds(lengths)
+    if rounds is None:
+        follows_length = any(_OF_LEARNING_RATE.isdisjoint(key.split(".")) for key in formulas)
+        averages = lengths.nominal["final_average"]
+        rounds = find_rounds(
+            budget,
+            lambda rounds: _start_run(lengths.resolve(rounds), {**objects, "task": task}),
+            depends_on_length=follows_length or bool(lengths.nominal["faults"]),
+            guess=lengths.nominal["rounds"],
+            final_bits=partial(all_reduce_bits, task.initial()[None]) if averages else lambda workers: 0.0,
+        )
+    return lengths.resolve(rounds) | {"budget": str(budget), "fitted": formulas}
+
+
+class _Lengths:
+    """A config at any length.
+
+    Attributes:
+        nominal: resolved, at the length that it has without a budget.
+        shares: the keys that are stretched with the run, and their shares of its local steps.
+    """
+
+    def __init__(self, config: DictConfig, task: Task) -> None:
+        self._config = copy.deepcopy(config)
+        self.nominal = cast("dict[str, Any]", OmegaConf.to_container(config, resolve=True))
+        self._unresolved = flat(cast("dict[str, Any]", OmegaConf.to_container(config)))
+        self.shares: dict[str, float | list[float]] = {}
+        short, long = flat(self.resolve(1000)), flat(self.resolve(4000))
+        self._interpolated = [key for key in long if repr(long[key]) != repr(short.get(key))]
+        self.shares = self._find_shares(task)
+
+    def _find_shares(self, task: Task) -> dict[str, float | list[float]]:
+        config, scheduler = self.nominal, self.nominal["scheduler"] or {}
+        total = config["rounds"] * config["local_steps"]
+        for name in ("epochs", "tokens"):
+            if config[name] is not None:
+                total = epochs.steps_in(task, name, config[name])  # not rounded up to whole rounds
+
+        steps: dict[str, float | list[float]] = {}
+        if warmup := epochs.count_warmup_steps(config, task):
+            steps["warmup_steps"] = warmup
+        steps |= {f"scheduler.{name}": scheduler[name] for name in ("T_max", "step_size") if name in scheduler}
+        if any(milestone >= 1 for milestone in scheduler.get("milestones", ())):  # else they are shares already
+            in_epochs = class_of(scheduler) == "multistep" and scheduler.get("unit", "epochs") == "epochs"
+            unit = epochs.steps_per_epoch(task, "scheduler.milestones") if in_epochs else 1
+            steps["scheduler.milestones"] = [milestone * unit for milestone in scheduler["milestones"]]
+
+        # What the config derives from ${rounds} follows by itself.
+        derived = set(self._interpolated)
+        if config["warmup_tokens"] is not None:  # it takes the place of warmup_steps
+            derived.discard("warmup_steps")
+        steps = {key: value for key, value in steps.items() if key not in derived}
+        if steps and not total:
+            raise ValueError(
+                f"rounds=0 with budget={config['budget']}. The warm-up and the stages of the scheduler keep their shares of "
+                "these rounds. Give rounds=300, say."
+            )
+        return {
+            key: [each / total for each in value] if isinstance(value, list) else value / total
+            for key, value in steps.items()
+        }
+
+    def resolve(self, rounds: int) -> dict[str, Any]:
+        """The resolved config of a run of so many rounds."""
+        config, steps = self._config, rounds * self.nominal["local_steps"]
+        with flag_override(config, ["readonly", "struct"], [False, False]):
+            config.update(rounds=rounds, epochs=None, tokens=None)
+            for key, share in self.shares.items():
+                if isinstance(share, list):
+                    OmegaConf.update(config, key, [epochs.steps_of(each, steps) for each in share])
+                else:
+                    OmegaConf.update(config, key, epochs.steps_of(share, steps))
+            if "warmup_steps" in self.shares:
+                config.warmup_tokens = None
+            if "scheduler.milestones" in self.shares and class_of(self.nominal["scheduler"]) == "multistep":
+                config.scheduler.unit = "steps"
+        return cast("dict[str, Any]", OmegaConf.to_container(config, resolve=True))
+
+    def find_formulas(self) -> dict[str, str]:
+        """For each key that changes with the length, a text that does not. Records are compared by these texts."""
+        formulas = {}
+        for key in self._interpolated:  # without the "$" of an interpolation, so that it stays text
+            formulas[key] = json.dumps(self._unresolved.get(key, "a copy")).strip('"').replace("$", "")
+        for key, share in self.shares.items():
+            shares = share if isinstance(share, list) else [share]
+            formulas[key] = f"{', '.join(f'{each:.6g}' for each in shares)} of the run"
+        return formulas | {"rounds": "by the budget"}
+
+
+def _refuse_real_time(config: Mapping[str, Any], budget: Budget) -> None:
+    """Refuse runs whose cost depends on how fast their processes are."""
+    if (config["clock"] or {}).get("kind") == "live":
+        raise gossip.Incompatible(
+            f"budget={budget} with clock=live. Its workers go at their real pace, so no cost is known in advance. Give rounds or "
+            "epochs, or clock=asynchronous for virtual time."
+        )
+    faults = config["faults"] or []
+    events = faults.get("events", [faults]) if isinstance(faults, Mapping) else faults
+    if any(class_of(event) == "Kill" and event.get("seconds") is not None for event in events):
+        raise gossip.Incompatible(
+            f"budget={budget} with a worker that is killed at seconds of real time. The cost of the run depends on the round in "
+            "which it dies. Give the fault a round."
+        )
+
+
+def _find_former_rounds(lengths: _Lengths) -> int | None:
+    """The rounds of the run that is resumed, if it had the same budget and settings. It then ends as it would have."""
+    folder = resuming.source(lengths.nominal)
+    if folder is None or lengths.nominal["resume_average"] or not (folder / records.METRICS).exists():
+        return None
+    former = records.read(folder).config
+    if not former.get("budget") or Budget.parse(former["budget"]) != Budget.parse(lengths.nominal["budget"]):
+        return None
+    config = lengths.resolve(former["rounds"])
+    changed = {key for key in differences(former, config) if FREE.isdisjoint(key.split("."))} - {"code"}
+    if config["algorithm"].get("gamma") == "auto":
+        changed.discard("algorithm.gamma")
+    return None if changed else former["rounds"]
+
+
+def _start_run(config: dict[str, Any], objects: Mapping[str, Any]) -> AnyRun:
+    """The run of a config with all its workers in this process, at its start or at the checkpoint that it resumes."""
+    config = optional_compressor.drop_if_refused(config | {"device": "cpu", "compile": False}, objects)
+    config = resuming.keep_former_defaults(config, ())
+    setup = build(config, objects)
+    table = None
+    if (folder := resuming.source(config)) is not None:
+        if config["algorithm"].get("gamma") == "auto":  # the checkpoint has the number
+            config["algorithm"] = config["algorithm"] | {"gamma": cast("Any", setup.algorithm).gamma}
+        table = trainer.saved(config | {"resume": str(folder)}, setup.algorithm, setup.schedule)
+    run = trainer.started(config, setup, resumed=table)
+    if table is not None:
+        run.restore(table)
+    return run.events if isinstance(run, EventRun) else run

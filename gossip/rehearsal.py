@@ -1,0 +1,134 @@
+"""Turns a run into a rehearsal: it has the messages, faults and simulated times of the run, but computes no gradient."""
+
+from typing import Any, NamedTuple, cast
+
+import torch
+from torch import Tensor
+
+from gossip.algorithm import Algorithm, Gradient, State
+from gossip.clocks.asynchronous.run import AsynchronousRun
+from gossip.clocks.gradient import BatchGradient
+from gossip.compress.compressor import counting
+from gossip.network.network import Network
+from gossip.network.routing import Edges, Plan
+from gossip.runs import LockstepRun
+
+
+def remove_gradients(run: LockstepRun | AsynchronousRun) -> None:
+    """Let a run go on without its task. Its models mean nothing from now on."""
+    if isinstance(run, AsynchronousRun):
+        run.gradient = lambda x, workers, steps: torch.zeros_like(x)
+    else:
+        run.engine.algorithm = cast("Algorithm", _Replay(run.engine.algorithm, drifts=run.options.faults is not None))
+
+
+def has_own_exchange(algorithm: Algorithm) -> bool:
+    """Whether a user has written the exchange of an algorithm. Then whether it sends at all may depend on the data."""
+    methods = (algorithm.send, algorithm.receive, algorithm.communicate)
+    return not all(getattr(method, "__module__", "").startswith("gossip.") for method in methods)
+
+
+class _Message(NamedTuple):
+    """The arguments of `Meter.record`. edges: None for those of the round's W."""
+
+    edges: Edges | None
+    bits: int
+    count: int
+
+    def describe(self) -> tuple[object, ...]:
+        """Values that are equal for equal messages."""
+        if self.edges is None:
+            return self.bits, self.count
+        return self.bits, self.count, self.edges.src.tolist(), self.edges.dst.tolist(), self.edges.size.tolist()
+
+
+class _Replay:
+    """An algorithm whose local steps are left out, and whose exchanges are only metered once they are known.
+
+    An exchange is known when it has had the same messages twice at its place in the algorithm's `traffic_period`.
+
+    Args:
+        drifts: let the models drift apart by noise. After a fault, some algorithms average them only if they differ.
+    """
+
+    def __init__(self, algorithm: Algorithm, drifts: bool) -> None:
+        self._algorithm, self._drifts = algorithm, drifts
+        self._generator = torch.Generator().manual_seed(0)
+        has_stages = counting(getattr(algorithm, "compressor", None)) is not None
+        self._period = None if has_stages else algorithm.traffic_period
+        self._seen: dict[int, list[tuple[object, ...]]] = {}  # by the place in the period
+        self._known: dict[int, list[_Message]] = {}
+        self._observed: tuple[Plan, int] | None = None  # of a real exchange: its plan, and where its log begins
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._algorithm, name)
+
+    def compute(self, state: State, grad: Gradient) -> State:
+        return state
+
+    def skip(self, state: State) -> State:
+        return state
+
+    def restart(self, state: State, x: Tensor, rows: Tensor, net: Network) -> State:
+        self._seen.clear()
+        self._known.clear()
+        return self._algorithm.restart(state, x, rows, net)
+
+    def communicate(self, state: State, net: Network) -> State:
+        if self._replay(net):
+            return state
+        self._begin_observing(net)
+        state = self._algorithm.communicate(self._step(state), net)
+        self._end_observing(net)
+        return state
+
+    def send(self, state: State, net: Network) -> None:
+        if not self._replay(net):
+            self._begin_observing(net)
+            self._algorithm.send(state, net)
+
+    def start_relay(self, state: State, net: Network) -> None:
+        """Nothing: within one process, `receive` runs the relay."""
+
+    def receive(self, state: State, net: Network) -> State:
+        if self._observed is None:
+            return state
+        state = self._algorithm.receive(self._step(state), net)
+        self._end_observing(net)
+        return state
+
+    def _step(self, state: State) -> State:
+        """One local step for each real exchange, which may send the buffers that a step makes."""
+        return self._algorithm.compute(state, BatchGradient(self._make_gradient))
+
+    def _make_gradient(self, x: Tensor) -> tuple[Tensor, Tensor]:
+        gradient = torch.zeros_like(x)
+        if self._drifts:
+            gradient += 0.01 * torch.randn(len(x), 1, generator=self._generator).to(x)
+        return gradient, x.new_zeros(len(x))
+
+    def _replay(self, net: Network) -> bool:
+        """Meter the messages of this round if they are known; returns whether they are."""
+        messages = None if self._period is None else self._known.get(net.round % self._period)
+        for edges, bits, count in messages or ():
+            net.meter.record(net.plan.edges if edges is None else edges, bits, count)
+        return messages is not None
+
+    def _begin_observing(self, net: Network) -> None:
+        if net.meter.log is None:
+            net.meter.log = []
+        self._observed = net.plan, len(net.meter.log)
+
+    def _end_observing(self, net: Network) -> None:
+        plan, first = cast("tuple[Plan, int]", self._observed)
+        self._observed = None
+        if net.plan is not plan:  # the algorithm chooses its own routes, as a random walk does
+            self._period = None
+        if self._period is None:
+            return
+        entries = (net.meter.log or [])[first:]
+        messages = [_Message(None if edges is plan.edges else edges, bits, count) for edges, bits, count in entries]
+        place, description = net.round % self._period, [message.describe() for message in messages]
+        if self._seen.get(place) == description:
+            self._known[place] = messages
+        self._seen[place] = description
