@@ -13,6 +13,7 @@ from gossip.algorithm import Algorithm, check, refuse_local_steps, refuse_to_ski
 from gossip.byzantine.attacked import AttackedNetwork
 from gossip.byzantine.attacks import Attack, LabelFlip
 from gossip.clocks.asynchronous.options import Asynchronous
+from gossip.clocks.interval import check_interval
 from gossip.membership.schedules import drop_messages, links_of
 from gossip.privacy import clipped_batch, with_clipped_examples
 from gossip.runs import RunOptions
@@ -30,6 +31,7 @@ def check_run(
     force: bool = False,
     topology: Topology | None = None,
     real: bool = False,
+    has_cost: bool = False,
 ) -> Schedule:
     """Refuse an algorithm, a schedule, options and a clock that do not go together; returns the schedule with its lost messages.
 
@@ -37,6 +39,7 @@ def check_run(
         force: warn instead if the algorithm refuses the schedule.
         topology: has further links that a fault may cut.
         real: whether the faults hit real processes.
+        has_cost: whether the run will have a cost model, although `options` has none yet.
     """
     faults, lossless = options.faults, schedule
     if faults is not None:
@@ -50,6 +53,9 @@ def check_run(
     else:
         local_steps = 2 if callable(options.local_steps) else options.local_steps  # a function may ask for several
         check(algorithm, schedule, overlap=options.overlap, local_steps=local_steps, force=force)
+    if options.interval:
+        has_seconds = has_cost or options.cost is not None or clock == "live"
+        check_interval(options.interval, algorithm, has_seconds)
     refuse_to_skip(options.nonfinite, algorithm)
     if options.attack is not None:
         AttackedNetwork(schedule, options.attack)  # checks the attackers' numbers

@@ -4,17 +4,19 @@ import contextlib
 import logging
 import math
 from collections.abc import Callable, Collection, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 import torch
 from torch import Tensor
 
-from gossip.algorithm import Algorithm
+from gossip.algorithm import Algorithm, State
 from gossip.byzantine.attacked import AttackedNetwork
 from gossip.byzantine.attacks import Attack
 from gossip.clocks.gradient import BatchGradient
+from gossip.clocks.interval import compute_interval, with_row_optimizers
 from gossip.clocks.rounds import Rounds, checked_gradient
+from gossip.cost.intervals import Intervals
 from gossip.cost.model import Cost
 from gossip.cost.timeline import Timeline
 from gossip.cost.watch import Watch
@@ -43,6 +45,7 @@ class RunOptions:
     """The options of a run in rounds, which `gossip.simulate` documents. The entry points have checked them."""
 
     local_steps: LocalSteps = 1
+    interval: float | None = None
     overlap: bool | int = False
     seed: int = 0
     mix_buffers: bool = False
@@ -71,6 +74,7 @@ class LockstepRun:
         alive: their ids, in the order of its rows.
         workers: (m,) the ids of those that are hosted here.
         losses: (m,) of their last batches.
+        intervals: with an `interval`, the steps of each worker in each round; else None.
         retired: (n, 3) the `counts` of each worker from before its last death, which are in no meter.
 
     >>> import gossip, graphs
@@ -99,9 +103,14 @@ class LockstepRun:
         # If a function chooses the local steps, only the last one of a round counts for the engine.
         self.local_steps = 1 if callable(options.local_steps) else options.local_steps
         self._uncounted_steps = 0
+        self.intervals: Intervals | None = None
         self.timeline = None
-        if options.cost is not None:
-            self.timeline = Timeline(options.cost, schedule.n, self.local_steps, options.overlap)
+        if (cost := options.cost) is not None:
+            if options.interval:  # all steps of a round count as one, for the timeline as for the engine
+                cost.check(schedule.n)
+                self.intervals = Intervals(cost.work, schedule.n, options.interval)
+                cost = replace(cost, work=self.intervals)
+            self.timeline = Timeline(cost, schedule.n, self.local_steps, options.overlap)
         self.watch: Watch | None = None
         self.alive = tuple(range(schedule.n))
         self.retired = torch.zeros(schedule.n, 3, dtype=torch.int64)
@@ -125,11 +134,16 @@ class LockstepRun:
         return Rounds(
             self.algorithm,
             net,
-            self.algorithm.init(x, net),
+            self.make_state(x, net),
             local_steps=self.local_steps,
             overlap=self.options.overlap,
             where=layout.not_finite if isinstance(layout, Layout) else lambda rows: "",
         )
+
+    def make_state(self, x: Tensor, net: Network) -> State:
+        """The algorithm's state for workers that start at x."""
+        state = self.algorithm.init(x, net)
+        return state if self.intervals is None else with_row_optimizers(self.algorithm, state)
 
     def connect(self, workers: tuple[int, ...], schedule: Schedule, placement: Placement | None = None) -> Network:
         """Replace the network by one of these workers. With a transport and no placement, each has a process."""
@@ -157,8 +171,22 @@ class LockstepRun:
 
     @property
     def steps(self) -> int:
-        """Local steps of a worker."""
+        """Local steps of a worker. With an `interval`, all those of a round count as one, as under `gossip.wrap`."""
         return self.engine.steps + self._uncounted_steps
+
+    @property
+    def mean_steps(self) -> float:
+        """The mean of `step_counts`."""
+        if self.intervals is not None:
+            return float(self.intervals.count_steps(self.round).mean())
+        return self.steps
+
+    @property
+    def step_counts(self) -> list[int]:
+        """Local steps of each of the n workers. Those that an absent worker has missed count too."""
+        if self.intervals is not None:
+            return self.intervals.count_steps(self.round).tolist()
+        return [self.steps] * self.schedule.n
 
     @property
     def models(self) -> Tensor:
@@ -205,7 +233,10 @@ class LockstepRun:
             self.watch.round(round, range(first, first + count))
 
     def compute(self, counts: bool = True) -> None:
-        """One local step."""
+        """One local step; with an `interval`, all local steps of a round."""
+        if self.intervals is not None:
+            compute_interval(self.engine, self.intervals, self.workers, self._make_gradient)
+            return
         step = self.steps
         self.engine.compute(BatchGradient(lambda x: checked_gradient(self._evaluate, x, step), self._aside), counts)
         self._uncounted_steps += not counts
@@ -221,6 +252,19 @@ class LockstepRun:
         if isinstance(result, tuple):
             self.losses = result[1]
         return result
+
+    def _make_gradient(self, rows: slice, steps: Tensor) -> BatchGradient:
+        """The `grad` of some of the hosted rows, each at its own local step."""
+
+        def evaluate(x: Tensor) -> Any:
+            result = checked_gradient(self.gradient, x, self.workers[rows], steps)
+            if isinstance(result, tuple):
+                losses = torch.as_tensor(result[1]).detach()
+                self.losses = self.losses.to(losses)
+                self.losses[rows] = losses
+            return result
+
+        return BatchGradient(evaluate, self._aside)
 
     @contextlib.contextmanager
     def _aside(self) -> Iterator[None]:

@@ -119,6 +119,7 @@ def simulate(
     nonfinite: str = "stop",
     accumulate: int = 1,
     label_smoothing: float = 0.0,
+    interval: float | None = None,
 ) -> Iterator[Record]:
     """Run an algorithm with all workers in this process and yield a `Record` every `every` rounds, and at the end.
 
@@ -142,6 +143,9 @@ def simulate(
         accumulate: a local step takes so many of the task's batches, one after the other, and as many times the `cost` of one;
             see `gossip.accumulation`.
         label_smoothing: ε; every cross-entropy over C classes gets the targets (1 − ε) y + ε / C.
+        interval: the simulated seconds of a round's local steps, in the place of `local_steps`, as for `gossip.wrap`: each
+            worker steps, at its pace in `cost`, until one of its steps ends no earlier. The task's `gradient` is called for some
+            of the workers, with a tensor of their steps (m,). A scheduler follows the workers' mean number of steps.
 
     >>> import graphs
     >>> b = torch.arange(8.0)[:, None]                                 # f_i(x) = (x − b_i)² / 2
@@ -156,6 +160,8 @@ def simulate(
     mix = mixes(buffers)
     settings = {
         "asynchronous": None if clock is None else "clock=gossip.Asynchronous(…)",
+        "interval": f"interval={interval}" if interval else None,
+        "local_steps": f"local_steps={local_steps}" if local_steps != 1 and not callable(local_steps) else None,
         "step_function": "a function for local_steps" if callable(local_steps) else None,
         "overlap": f"overlap={overlap}" if overlap else None,
         "buffers": 'buffers="mix"' if mix else None,
@@ -166,6 +172,7 @@ def simulate(
     check_support("simulate", settings)
     options = RunOptions(
         local_steps=local_steps,
+        interval=interval,
         overlap=overlap,
         seed=seed,
         mix_buffers=mix,

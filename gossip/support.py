@@ -36,7 +36,7 @@ FEATURES = {
     "live": Feature("the live clock", None, 'clock="lockstep"', "clock=lockstep"),
     "local_steps": Feature("`local_steps`", "local_steps=1", "local_steps=1", "local_steps=1"),
     "step_function": Feature("`local_steps` as a function", "local_steps=1"),
-    "interval": Feature("`interval`", None, "interval=0"),
+    "interval": Feature("`interval`", "interval=None", "interval=0", "interval=null"),
     "overlap": Feature("`overlap`", "overlap=False", "overlap=False", "overlap=false"),
     "buckets": Feature("`buckets`", None, "buckets=1"),
     "buffers": Feature("`buffers=mix`", 'buffers="local"', 'buffers="local"', "buffers=local"),
@@ -73,6 +73,12 @@ CONFLICTS = (
         "Give a number, or gossip.Asynchronous(interval=…).",
         ValueError,
     ),
+    Conflict(
+        "asynchronous",
+        "interval",
+        "it gives the length of a round, and this clock has none",
+        "Leave it out, and give the clock its own option interval.",
+    ),
     Conflict("asynchronous", "buffers", "gradients are computed ahead of their events, and with them the buffers"),
     Conflict("asynchronous", "nonfinite", "a gradient that was computed ahead would spoil the repaired model again"),
     Conflict("asynchronous", "faults", "a fault changes the graph between two rounds, and this clock has none"),
@@ -92,8 +98,9 @@ CONFLICTS = (
     Conflict("live", "attack", "attackers know all messages of a round, and this clock has none"),
     Conflict("live", "cost", "its seconds are real"),
     Conflict("live", "resume_average", "each worker continues from a checkpoint of its own", "", ValueError),
-    # rounds under wrap
+    # rounds
     Conflict("interval", "local_steps", "both define when to exchange"),
+    Conflict("interval", "step_function", "both define when to exchange"),
     Conflict(
         "interval", "buckets", "buckets leave in the backward pass, before step() finds whether the interval is over"
     ),

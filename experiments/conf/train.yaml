@@ -37,6 +37,7 @@ objective: workers    # the mean loss over workers, or over samples: workers the
 clip: null            # largest 2-norm of a worker's gradient; null: any
 local_steps: 1        # local steps per round
 local_epochs: null    # sets local_steps
+interval: null        # in the place of local_steps: each worker steps for so many simulated seconds per round; needs a cost
 warmup_epochs: 0.0    # in which the learning rate rises linearly
 warmup_steps: null    # the same in local steps, in the place of warmup_epochs
 warmup_tokens: null   # the same in tokens of all workers
@@ -93,6 +94,7 @@ hydra:
 
       n                 the number of workers
       rounds            each is local_steps gradient steps per worker, then one exchange
+      interval          in the place of local_steps: each worker steps for so many simulated seconds, at its pace in cost
       epochs            passes over the data, instead of rounds; likewise local_epochs and evaluate_every_epochs
       tokens            of all workers together, instead of rounds; likewise warmup_tokens and evaluate_every_tokens
       budget            simulated:7.5 or megabytes:10: as many rounds as cost at most this, with warm-up and decay fitted to them

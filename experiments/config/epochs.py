@@ -4,6 +4,7 @@ import math
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from experiments.config.interval import has_simulated_interval, plan_intervals
 from experiments.data.protocols import Task, batch_and_size, tokens_per_step
 
 # an option in epochs or tokens, and the option that it sets; of two that set the same, the second counts
@@ -92,6 +93,7 @@ def lengths(config: Mapping[str, Any], task: Task) -> dict[str, int]:
     What a resumed run has done counts with the batches and workers that it had.
     """
     from experiments.data.progress import read_progress  # here, as it imports torch, which --help does not need
+    from gossip.accumulation import batches_per_step
 
     asked = [name for name in REPLACES if config[name] is not None]
     found: dict[str, int] = {}
@@ -100,5 +102,9 @@ def lengths(config: Mapping[str, Any], task: Task) -> dict[str, int]:
         length = config[name]
         if REPLACES[name] == "rounds" and (progress := read_progress({**config, **found}, task)):
             length -= progress.surplus.get("epoch" if name == "epochs" else name, 0)
-        found[REPLACES[name]] = steps_of(steps_in(task, name, length) / unit)
+        steps = steps_in(task, name, length)
+        if name != "local_epochs" and has_simulated_interval(config):
+            found[REPLACES[name]] = plan_intervals(config, batches_per_step(task), nominal=True).count_rounds(steps)
+        else:
+            found[REPLACES[name]] = steps_of(steps / unit)
     return found

@@ -17,6 +17,7 @@ from omegaconf import DictConfig, OmegaConf, flag_override
 
 from experiments.config import epochs, optional_compressor, own_code, own_files
 from experiments.config.file_workers import count_workers
+from experiments.config.interval import resolve_steps
 from experiments.config.secret import mask
 from experiments.record import keys
 
@@ -91,6 +92,7 @@ class Schema:
     code: str | None = None
     budget: str | None = None
     fitted: dict[str, str] | None = None
+    interval: float | None = None
 
 
 def _clock(default: str, algorithm: str, launch: str) -> str:
@@ -109,6 +111,7 @@ OmegaConf.register_new_resolver("clock", _clock, replace=True)
 OmegaConf.register_new_resolver("partition", _partition, replace=True)
 ConfigStore.instance().store(name="schema", node=Schema)
 OmegaConf.register_new_resolver("mul", lambda a, b: a * b, replace=True)
+OmegaConf.register_new_resolver("steps", resolve_steps, replace=True)
 OmegaConf.register_new_resolver("share", lambda part, whole: int(part * whole), replace=True)
 KEYS = tuple(field.name for field in fields(Schema))
 GROUPS = tuple(field.name for field in fields(Schema) if field.type is Any)

@@ -8,12 +8,14 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from experiments.config.interval import has_simulated_interval, plan_intervals
 from experiments.data.continued import ContinuedBatches, Stage
 from experiments.data.protocols import HasBatches, HasPartition, Task, batch_and_size, supports, tokens_per_step
 from experiments.data.supervised.batches import Batches
 from experiments.data.supervised.sources import Stream
 from experiments.record.files import located
 from gossip import checkpoint
+from gossip.accumulation import batches_per_step
 
 
 class Progress(NamedTuple):
@@ -37,7 +39,7 @@ def read_progress(config: Mapping[str, Any], task: Task) -> Progress | None:
         folder = located(config["resume"])
         table, former = _read_checkpoint(folder.parent if folder.suffix == ".pt" else folder, config)
         n, worked = int(table["n"]), dict(table.get("worked") or {})
-        end, begin = _count_steps(table, former, config)
+        end, begin = _count_steps(table, former, config, batches_per_step(task))
     except (OSError, ValueError, KeyError, TypeError):
         return None
     if n != task.n and not config["resume_average"]:
@@ -78,12 +80,14 @@ def _read_checkpoint(folder: Path, config: Mapping[str, Any]) -> tuple[dict[str,
 
 
 def _count_steps(
-    table: Mapping[str, Any], former: Mapping[str, Any], config: Mapping[str, Any]
+    table: Mapping[str, Any], former: Mapping[str, Any], config: Mapping[str, Any], batches: int
 ) -> tuple[list[int], list[int]]:
     """The numbers of the workers' next steps, as the saved run would count them and as this one does."""
     if "trace" in table:
         steps = [int(count) for count in table["trace"]["steps"]]
         return steps, steps if len(steps) == config["n"] else [round(np.mean(steps))]
+    if "worker_steps" in table and has_simulated_interval(config):
+        return table["worker_steps"], plan_intervals(config, batches).count_steps(table["round"]).tolist()
     return [table["round"] * former["local_steps"]], [table["round"] * config["local_steps"]]
 
 

@@ -18,6 +18,7 @@ NEWER_KEYS: dict[str, Any] = {
     "evaluate_every_tokens": None,
     "cosine_floor": 0.0,
     "accumulate": 1,
+    "interval": None,
     "decay_also": None,
     "label_smoothing": 0.0,
     "cost.processing": 0.0,

@@ -60,7 +60,7 @@ class EventRun:
         return updates // self.work if self.grid is None else updates / self.work
 
     @property
-    def steps(self) -> float:
+    def mean_steps(self) -> float:
         """Local steps, mean over workers."""
         return self.queue.updates / self.net.n
 

@@ -10,6 +10,7 @@ from omegaconf import OmegaConf
 
 import gossip
 import graphs
+from experiments.config.interval import count_steps
 from experiments.data.building import task_of
 from experiments.data.protocols import (
     ClipsExamples,
@@ -85,6 +86,7 @@ def check_parts(config: Mapping[str, Any], objects: Mapping[str, Any] | None = N
         )
     attack = instantiate(nodes.attack) if nodes.attack else None
     shared = {key: config[key] for key in ("local_steps", "overlap", "seed", "nonfinite")}
+    shared["interval"] = config.get("interval")
     options, real = RunOptions(**shared, attack=attack, faults=faults), config["launch"]["kind"] == "workers"
     lossy = check_run(
         algorithm,
@@ -95,6 +97,7 @@ def check_parts(config: Mapping[str, Any], objects: Mapping[str, Any] | None = N
         force=config["force"],
         topology=topology,
         real=real,
+        has_cost=bool(config["cost"]),
     )
     lossless = None if lossy is schedule else schedule
     return Setup(cast("Task", None), algorithm, lossy, topology, None, faults, attack, clock, lossless=lossless)
@@ -189,7 +192,7 @@ def _set_precision(task: Task, precision: str) -> None:
 def _compile(task: Task, config: Mapping[str, Any]) -> None:
     """Let the task compile its gradients if the config asks for it; "auto" passes over tasks without a model."""
     if config["compile"] and supports(task, HasOracle):
-        task.oracle.compile(config["compile"], config["rounds"] * config["local_steps"] * task.oracle.accumulate)
+        task.oracle.compile(config["compile"], count_steps(config) * task.oracle.accumulate)
     elif config["compile"] is True:
         raise ValueError(
             f"compile=true with task={type(task).__name__}, which has no model. Only gradients of a model are "

@@ -60,7 +60,7 @@ class FaultyRun(SynchronousRun):
         """Load the state of the workers here, on the network on which it was saved."""
         net = self.connect(saved.workers, saved.schedule)
         self.engine.net = net
-        self.engine.state = self.algorithm.init(self.task.initial().expand(len(net.workers), -1).clone(), net)
+        self.engine.state = self.make_state(self.task.initial().expand(len(net.workers), -1).clone(), net)
         super().restore(table)
 
     def _network_of_earlier_releases(

@@ -171,6 +171,7 @@ class Worker:
             self.uplink.send_return(int(self.done), min(self.snapshots * config["evaluate_every"], config["rounds"]))
         with row.hold() as x:
             z = x.clone()
+        interval, last_exchange = config.get("interval") or 0.0, time.perf_counter()
         while self.done < config["rounds"]:
             self.uplink.check()
             self._send_due_snapshots()
@@ -188,8 +189,9 @@ class Worker:
             if (repairs := row.left_out) > self.repairs and finite(z):
                 self.repairs = repairs
                 self.buffers.renew(rows)
-            if int(row.step_counts[worker]) % steps == 0:
-                row.exchange()
+            is_due = int(row.step_counts[worker]) % steps == 0 and time.perf_counter() - last_exchange >= interval
+            if is_due and row.exchange():
+                last_exchange = time.perf_counter()
             self._save()
         self._send_due_snapshots()  # of the rounds that have passed during the last step
         report = row.finish(rounds=config["clock"].get("consensus"))

@@ -47,7 +47,7 @@ class Run(Protocol):
         ...
 
     @property
-    def steps(self) -> float:
+    def mean_steps(self) -> float:
         """Local steps, mean over workers."""
         ...
 
@@ -262,7 +262,7 @@ class Loop:
         return self._diverged(row) is None
 
     def _work(self) -> dict[str, float]:
-        steps = self.run.steps
+        steps = self.run.mean_steps
         return {"steps": steps} | metrics.work(self.run.setup.task, steps, self.config["n"])
 
     def _worked(self) -> dict[str, float]:

@@ -130,6 +130,8 @@ class MemberRun(FaultyRun):
 
     def _local_optimizers(self) -> dict[str, LocalOptimizer]:
         """The optimizers that the config's scheduler belongs to, without outer ones."""
+        if self.intervals is not None:  # their learning rates are set before each step
+            return {}
         factory, found = getattr(self.algorithm, "optimizer", None), tree.optimizers(self.engine.state)
         return {name: own for name, own in found.items() if isinstance(own, LocalOptimizer) and own.factory is factory}
 
@@ -207,7 +209,7 @@ class MemberRun(FaultyRun):
             super().load_rows(table, saved)
             return
         net, row = gossip.Network(saved.schedule), torch.tensor([saved.workers.index(self.process.worker)])
-        state = self.algorithm.init(self.task.initial().expand(net.n, -1).clone(), net)
+        state = self.make_state(self.task.initial().expand(net.n, -1).clone(), net)
         self.engine.steps = gossip.checkpoint.restore(table, state, net) * self.local_steps
         self.engine.state = state
         restore_buffers(self.buffers, table, row, self.workers)

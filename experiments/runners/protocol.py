@@ -11,8 +11,10 @@ from torch.optim.lr_scheduler import CosineAnnealingLR
 
 import gossip
 from experiments.config.epochs import count_warmup_steps, steps_of, steps_per_epoch
+from experiments.config.interval import count_steps, has_simulated_interval
 from experiments.data.protocols import Task, layout_of, model_of
 from experiments.schedulers import Warmup, cosine, multistep
+from gossip.accumulation import batches_per_step
 from gossip.state.decay import WithoutDecay, exempt
 from gossip.state.optimizer import clipped
 
@@ -50,6 +52,8 @@ def _exempt(config: Mapping[str, Any], task: Task) -> frozenset[str]:
 def _scheduler(config: Mapping[str, Any], task: Task) -> Callable[..., Any] | None:
     scheduler: Any = instantiate(config["scheduler"])
     kind = getattr(scheduler, "func", None)
+    if kind is not None and has_simulated_interval(config):
+        scheduler = _fit_to_interval(scheduler, config, task)
     if kind is multistep:
         scheduler = partial(scheduler, per_epoch=partial(steps_per_epoch, task, "scheduler.milestones"))
     is_cosine = kind is CosineAnnealingLR
@@ -65,6 +69,13 @@ def _scheduler(config: Mapping[str, Any], task: Task) -> Callable[..., Any] | No
     if is_cosine:  # it starts at its peak after the warm-up, and still ends with the run
         scheduler = partial(scheduler, T_max=max(1, scheduler.keywords["T_max"] - steps))
     return partial(Warmup, steps=steps, start=config["warmup_from"], scheduler=scheduler, delay=is_cosine)
+
+
+def _fit_to_interval(scheduler: partial, config: Mapping[str, Any], task: Task) -> partial:
+    """A scheduler whose length is the run's nominal one gets the steps that the step times of this seed give."""
+    nominal, actual = count_steps(config), count_steps(config, batches_per_step(task), nominal=False)
+    lengths = [key for key in ("T_max", "steps", "total_steps") if scheduler.keywords.get(key) == nominal]
+    return partial(scheduler, **dict.fromkeys(lengths, actual))
 
 
 def adpsgd(optimizer: Any, message_dtype: str | None = None) -> gossip.Algorithm:

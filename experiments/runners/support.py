@@ -19,6 +19,8 @@ def refuse_conflicts(
         clock_name: f"clock={clock_name}",
         launch: f"launch={launch}",
         "torchrun": "torchrun" if under_torchrun() else None,
+        "interval": f"interval={config['interval']}" if config.get("interval") else None,
+        "local_steps": f"local_steps={config['local_steps']}" if config["local_steps"] != 1 else None,
         "overlap": f"overlap={config['overlap']}".lower() if config["overlap"] else None,
         "buffers": "buffers=mix" if config.get("buffers") == "mix" else None,
         "nonfinite": "nonfinite=skip" if config["nonfinite"] == "skip" else None,

@@ -39,6 +39,7 @@ class SynchronousRun(LockstepRun):
         self.config, self.setup, self.restored_schedule = config, setup, setup.schedule
         options = RunOptions(
             **{name: config[name] for name in ("local_steps", "overlap", "seed", "nonfinite")},
+            interval=config.get("interval"),
             mix_buffers=config.get("buffers") == "mix",
             cost=setup.cost,
             attack=setup.attack,
@@ -57,11 +58,6 @@ class SynchronousRun(LockstepRun):
     def over(self) -> bool:
         """Whether all rounds are done."""
         return self.round >= self.config["rounds"]
-
-    @property
-    def step_counts(self) -> list[int]:
-        """Local steps of each worker."""
-        return [self.steps] * self.schedule.n
 
     @cached_property
     def poll(self) -> Poll:
@@ -94,6 +90,8 @@ class SynchronousRun(LockstepRun):
         table = checkpoint.part(self.engine.state, self.net, self.round)
         table["models"] = models_leaf(self.algorithm, self.engine.state)
         table |= saved_buffers(self.buffers, self.net, self.workers)
+        if self.intervals is not None:
+            table["worker_steps"] = self.step_counts
         return table if self.watch is None else table | {"timeline": self.watch.timeline.state_dict()}
 
     def restore(self, table: dict[str, Any]) -> int:

@@ -84,6 +84,12 @@ def saved(config: Mapping[str, Any], algorithm: gossip.Algorithm, schedule: Sche
     table = checkpoint.read(Path(config["resume"]) / CHECKPOINT, lazy=True)
     table.setdefault("local_steps", config["local_steps"])
     refuse_another_run(table, config)
+    if ("worker_steps" in table) != bool(config.get("interval")) and "trace" not in table:
+        raise ValueError(
+            f"interval={config.get('interval')}, but the checkpoint in {config['resume']} is of a run "
+            f"{'with' if 'worker_steps' in table else 'without'} an interval. With one, each worker's optimizer counts its "
+            "own steps. Resume it as it was begun."
+        )
     if config["resume_average"]:
         table = {key: value for key, value in table.items() if key not in ("alive", "sent")}  # all workers start again
         return checkpoint.reshard(checkpoint.stacked(table), algorithm, schedule)

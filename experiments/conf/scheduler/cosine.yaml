@@ -1,3 +1,3 @@
 _target_: torch.optim.lr_scheduler.CosineAnnealingLR
 _partial_: true
-T_max: ${mul:${rounds},${local_steps}}
+T_max: ${steps:}

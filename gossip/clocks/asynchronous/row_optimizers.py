@@ -6,7 +6,14 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from gossip.algorithm import Algorithm
 from gossip.state.optimizer import LocalOptimizer, OptimizerFactory, RowOptimizer, advance_scheduler, end_of, steps_of
+
+
+def is_outer_optimizer(optimizer: RowOptimizer, algorithm: Algorithm) -> bool:
+    """Whether an optimizer is made from another option of the algorithm than `optimizer`. It then steps once a round."""
+    is_option = any(optimizer.factory is option for option in vars(algorithm).values())
+    return is_option and optimizer.factory is not getattr(algorithm, "optimizer", None)
 
 
 class ScheduleTable:
@@ -53,7 +60,7 @@ class RowOptimizers(LocalOptimizer):
 
     def __init__(self, factory: OptimizerFactory, like: Tensor) -> None:
         super().__init__(factory, like[:1].clone(), probe=False)
-        self.m = len(like)
+        self.m, self._like = len(like), self._param.data
         tried = LocalOptimizer(factory, like[:1].clone(), probe=False)
         tried.step(torch.zeros_like(like[:1]), torch.zeros_like(like[:1]))
         self._blank = {name: torch.zeros_like(value) for name, value in tried.tensors.items()}
@@ -88,13 +95,23 @@ class RowOptimizers(LocalOptimizer):
 
     def take(self, rows: Tensor) -> "RowOptimizers":
         """Those of some rows, with copies of their buffers."""
-        new = RowOptimizers(self.factory, self._param.data.expand(len(rows), -1))
+        new = RowOptimizers(self.factory, self._like.expand(len(rows), -1))
         new.load({name: value[rows] for name, value in self.tensors.items()}, self.plain)
         return new
 
     def step(self, x: Tensor, g: Tensor) -> None:
         """All rows step."""
         self.at(torch.arange(self.m)).step(x, g)
+
+    def heal(self) -> None:
+        for one in self.each:
+            one.heal()
+
+    def forget(self, rows: list[int] | slice | None = None) -> None:
+        forgotten = torch.arange(self.m)[slice(None) if rows is None else rows]
+        self.made[forgotten] = 0
+        for row in forgotten.tolist() if self.each else ():
+            self.each[row].forget()
 
     @property
     def tensors(self) -> dict[str, Tensor]:
@@ -106,7 +123,9 @@ class RowOptimizers(LocalOptimizer):
         return buffers
 
     def load(self, tensors: dict[str, Tensor], plain: dict[str, Any]) -> None:
-        """Take over buffers and step counts. Options that a scheduler sets stay as `set_progress` has left them."""
+        """Take over some or all buffers and step counts. Options that a scheduler sets stay as `set_progress` has left them."""
+        if tensors.keys() != {"made", *self._blank}:
+            tensors = self.tensors | tensors
         self.made = tensors["made"].cpu().clone()
         options = plain | {"scheduler": None}
         for i, one in enumerate(self.each):

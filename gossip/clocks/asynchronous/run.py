@@ -12,7 +12,7 @@ from gossip.algorithm import Algorithm
 from gossip.checkpoint.schema import readable
 from gossip.clocks.asynchronous.event import Event
 from gossip.clocks.asynchronous.events import EventQueue
-from gossip.clocks.asynchronous.row_optimizers import RowOptimizers
+from gossip.clocks.asynchronous.row_optimizers import RowOptimizers, is_outer_optimizer
 from gossip.clocks.asynchronous.server import Server, fetch, push_gradient
 from gossip.clocks.asynchronous.subset_state import (
     RowBuffers,
@@ -118,16 +118,11 @@ class AsynchronousRun:
         return state.x if self.meet == "server" else self.algorithm.params(state)
 
     def _find_scheduled(self, state: Any) -> list[tuple[RowOptimizers, int]]:
-        """Each optimizer with a scheduler, and how many gradients of all workers make one step of it.
-
-        One that is made from another option than `optimizer` is an outer optimizer, which steps once a round.
-        """
-        local = getattr(self.algorithm, "optimizer", None)
+        """Each optimizer with a scheduler, and how many gradients of all workers make one step of it."""
         found = []
         for optimizer in tree.optimizers(state).values():
             if isinstance(optimizer, RowOptimizers) and optimizer.scheduler is not None:
-                is_option = any(optimizer.factory is option for option in vars(self.algorithm).values())
-                is_outer = is_option and optimizer.factory is not local
+                is_outer = is_outer_optimizer(optimizer, self.algorithm)
                 found.append((optimizer, self.graph.n * (self.queue.local_steps if is_outer else 1)))
         return found
 

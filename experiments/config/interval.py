@@ -1,0 +1,73 @@
+"""The local steps of a config's run. With an `interval` they follow from the cost model, and differ between workers."""
+
+import json
+import math
+from collections.abc import Mapping
+from functools import lru_cache
+from typing import TYPE_CHECKING, Any
+
+from hydra.errors import InstantiationException
+from hydra.utils import instantiate
+from omegaconf import DictConfig, OmegaConf
+
+if TYPE_CHECKING:
+    from gossip.cost.intervals import Intervals
+
+
+def has_simulated_interval(config: Mapping[str, Any]) -> bool:
+    """Whether a config has a valid `interval`, and the cost that gives its steps their seconds."""
+    return 0 < (config.get("interval") or 0) < math.inf and bool(config.get("cost"))
+
+
+def plan_intervals(config: Mapping[str, Any], batches: int | None = None, nominal: bool = False) -> "Intervals":
+    """The steps in the rounds of a config for which `has_simulated_interval` holds.
+
+    Args:
+        batches: in a local step; by default what `accumulate` gives for most tasks.
+        nominal: draw random step times with the seed 0. Lengths that are written into a config use these, as the runs of one
+            setting may differ in their seeds only.
+    """
+    cost = config["cost"]
+    if isinstance(cost, DictConfig):
+        cost = OmegaConf.to_container(cost, resolve=True)
+    if "work" in cost:  # without the links, which may need the topology
+        cost = {"_target_": "gossip.Cost", "work": cost["work"]}
+    if batches is None:
+        batches = 1 if config["batch"] is None else config["accumulate"]
+    return _plan_intervals(
+        json.dumps(_with_seed_0(cost) if nominal else cost), batches, config["n"], config["interval"]
+    )
+
+
+@lru_cache(maxsize=8)
+def _plan_intervals(cost: str, batches: int, n: int, interval: float) -> "Intervals":
+    from gossip.cost.intervals import Intervals  # here, as it imports torch, which --help does not need
+
+    return Intervals(instantiate(json.loads(cost)).with_batches(batches).work, n, interval)
+
+
+def _with_seed_0(node: Any) -> Any:
+    if not isinstance(node, dict):
+        return node
+    return {key: 0 if key == "seed" else _with_seed_0(value) for key, value in node.items()}
+
+
+def count_steps(config: Mapping[str, Any], batches: int | None = None, nominal: bool = True) -> int:
+    """The local steps of a whole run; with an `interval`, their mean over the workers, rounded down. See `plan_intervals`.
+
+    >>> from experiments.config.interval import count_steps
+    >>> cost = {"work": {"_target_": "gossip.work.Constant", "seconds": [1.0, 3.0]}}
+    >>> count_steps({"rounds": 10, "local_steps": 1, "n": 2, "interval": 6.0, "cost": cost}, batches=1)
+    40
+    """
+    if not has_simulated_interval(config):
+        return config["rounds"] * config["local_steps"]
+    return int(plan_intervals(config, batches, nominal).count_steps(max(0, config["rounds"])).sum()) // config["n"]
+
+
+def resolve_steps(*, _root_: Any) -> int:
+    """`count_steps` as the interpolation `${steps:}`."""
+    try:
+        return count_steps(_root_)
+    except (InstantiationException, ValueError):  # a wrong cost; its error is clearer when the run is built
+        return _root_["rounds"]

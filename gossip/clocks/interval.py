@@ -1,0 +1,111 @@
+"""The local steps of simulated rounds with an `interval`, in which workers take different numbers of steps."""
+
+import math
+from collections.abc import Callable, Iterator
+from itertools import groupby
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from gossip.algorithm import Algorithm, Gradient, State
+from gossip.clocks.asynchronous.row_optimizers import RowOptimizers, is_outer_optimizer
+from gossip.clocks.asynchronous.subset_state import changed
+from gossip.clocks.rounds import Rounds
+from gossip.cost.intervals import Intervals
+from gossip.state import tree
+from gossip.state.optimizer import LocalOptimizer, RowOptimizer
+from graphs import Incompatible
+from graphs.numbers import NUMBER
+
+# Some of the hosted rows, and the numbers (k,) of their local steps → the `grad` of these steps.
+MakeGradient = Callable[[slice, Tensor], Gradient]
+
+
+def check_interval(interval: float, algorithm: Algorithm, has_seconds: bool) -> None:
+    """Raise `ValueError` unless this algorithm can run with this interval, on steps that have simulated or real seconds."""
+    if isinstance(interval, bool) or not (isinstance(interval, NUMBER) and 0 < interval < math.inf):
+        raise ValueError(f"interval={interval!r} is no positive number of seconds. Give one, or leave it out.")
+    if not algorithm.steps_locally:
+        raise Incompatible(
+            f"interval={interval}, but {type(algorithm).__name__} {algorithm.one_step}. It has no local steps. Leave out "
+            "interval, or use DPSGD."
+        )
+    if not has_seconds:
+        raise ValueError(
+            f"interval={interval} without a cost. It is in simulated seconds, which the cost model gives to each local step. "
+            "Add one, such as cost=stragglers of the command, or cost=gossip.Cost(gossip.work.Constant(0.01)) of simulate."
+        )
+
+
+def with_row_optimizers(algorithm: Algorithm, state: State) -> State:
+    """The state in which every row has a local optimizer of its own, with its own step count."""
+    separate: dict[str, RowOptimizer] = {}
+    for name, optimizer in tree.optimizers(state).items():
+        if isinstance(optimizer, LocalOptimizer) and not is_outer_optimizer(optimizer, algorithm):
+            (like,) = optimizer.optimizer.param_groups[0]["params"]
+            separate[name] = RowOptimizers(optimizer.factory, like.detach())
+    return tree.replaced(state, separate)
+
+
+def compute_interval(engine: Rounds, intervals: Intervals, workers: Tensor, make_gradient: MakeGradient) -> None:
+    """Take all local steps of the next round, which count as one step of the engine, as they do under `gossip.wrap`.
+
+    The workers take their first steps together, then those that have a second one take that, and so on. The others' rows,
+    optimizers and batches are not touched. Each step has the learning rate of the mean number of steps of all workers so far.
+
+    Args:
+        engine: with one local step per round, and a state from `with_row_optimizers`.
+        intervals: says how many steps each worker takes.
+        workers: (m,) the ids of the hosted workers.
+    """
+    before = intervals.count_steps(engine.rounds)
+    counts = intervals.count_steps(engine.rounds + 1) - before
+    first_steps, hosted_counts = torch.from_numpy(before)[workers], counts[workers.numpy()]
+    optimizers = [each for each in tree.optimizers(engine.state).values() if isinstance(each, RowOptimizers)]
+    for step in range(counts.max()):
+        mean_steps = int((before + np.minimum(counts, step)).sum()) // intervals.n
+        for optimizer in optimizers:
+            optimizer.set_progress(range(len(workers)), [mean_steps] * len(workers))
+        if step == 0:  # every worker takes one; with overlap, the engine sends its message before it
+            engine.compute(make_gradient(slice(None), first_steps))
+        else:
+            ranges = list(_find_ranges(hosted_counts > step))
+            _compute_rows(engine, [(rows, make_gradient(rows, first_steps[rows] + step)) for rows in ranges])
+
+
+def _find_ranges(mask: np.ndarray) -> Iterator[slice]:
+    """The ranges in which a mask is true. The state of a range of rows is a view, so nothing has to be copied."""
+    start = 0
+    for is_set, group in groupby(mask.tolist()):
+        stop = start + len(list(group))
+        if is_set:
+            yield slice(start, stop)
+        start = stop
+
+
+def _compute_rows(engine: Rounds, ranges: list[tuple[slice, Gradient]]) -> None:
+    """One local step of each range of rows, along its gradient.
+
+    A tensor without axes, such as the count of steps in exact diffusion, belongs to all workers. It must change once for each
+    step of the fastest worker, wherever that is hosted. So all ranges but the last get a copy of it, and a process in which no
+    worker steps takes the step on no rows.
+    """
+    if not ranges and any(isinstance(node, Tensor) and not node.ndim for node in tree.nodes(engine.state).values()):
+        ranges = [(slice(0, 0), torch.zeros_like)]
+    for number, (rows, grad) in enumerate(ranges, 1):
+        part = _view_rows(engine.state, rows, copy_scalars=number < len(ranges))
+        changed(part, engine.algorithm.compute(part, grad))
+
+
+def _view_rows(state: State, rows: slice, copy_scalars: bool) -> State:
+    def view(name: str, node: Tensor | RowOptimizer) -> Tensor | RowOptimizer:
+        if isinstance(node, RowOptimizers):
+            return node.at(torch.arange(rows.start, rows.stop))
+        if not isinstance(node, Tensor):  # an outer optimizer, which steps in the exchange
+            return node
+        if node.ndim:
+            return node[rows]
+        return node.clone() if copy_scalars else node
+
+    return tree.mapped(view, state)

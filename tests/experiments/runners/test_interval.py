@@ -1,0 +1,127 @@
+"""`interval` in the command: its lengths, its record, its checkpoints and its processes."""
+
+from functools import partial
+
+import pytest
+import torch
+from torch.optim.lr_scheduler import CosineAnnealingLR
+
+import gossip
+from experiments import train
+from experiments.record import records
+from experiments.record.settings import setting
+from experiments.runners.building import build
+from tests.support import configs
+
+SMALL = (
+    "n=4",
+    "dtype=float64",
+    "task/model=logreg",
+    "partition=iid",
+    "track=off",
+    "progress=false",
+    "launch.threads=1",
+)
+SMALL += ("algorithm=diloco", "optimizer=adam", "scheduler=cosine", "cost=wan", "interval=0.03", "evaluate_every=1")
+SLOW, RANDOM = ("cost/work=slow", "rounds=6"), ("cost/work=lognormal", "cost.work.seconds=0.01", "rounds=6", "seed=3")
+
+
+def config(*options):
+    return configs.config(*SMALL, *options)
+
+
+def run(folder, *options):
+    """The last models and the rows of the record."""
+    return train.run(config(*options), folder, keep=True)[-1], records.read(folder).rows
+
+
+def assert_same(one, other):
+    torch.testing.assert_close(one, other, rtol=0, atol=1e-10, equal_nan=True)
+
+
+def test_the_command_gives_the_run_of_simulate_and_records_its_true_cost(tmp_path):
+    models, rows = run(tmp_path, *SLOW)
+    setup, cosine = build(config(*SLOW)), partial(CosineAnnealingLR, T_max=15)  # 6 rounds of (1 + 3 + 3 + 3) / 4 steps
+    algorithm = gossip.DiLoCo(gossip.scheduled(partial(torch.optim.Adam, lr=config()["optimizer"]["lr"]), cosine))
+    *_, last = gossip.simulate(setup.task, algorithm, setup.schedule, 6, cost=setup.cost, interval=0.03)
+    assert_same(models, last.x)
+    assert rows[-1]["simulated"] == last.seconds > 6 * 0.1
+    assert [row["samples"] for row in rows] == [32 * 2.5 * k for k in range(7)]
+    assert rows[-2]["train/lr"] > rows[-1]["train/lr"] == pytest.approx(0)
+
+
+@pytest.mark.parametrize(("accumulate", "steps_per_round"), [(1, 2.5), (2, 1.75)])
+def test_epochs_count_the_samples_of_all_workers(accumulate, steps_per_round):
+    chosen = config("cost/work=slow", f"accumulate={accumulate}", "epochs=3")
+    per_round = steps_per_round * 4 * 32 * accumulate / build(chosen).task.size
+    assert (chosen["rounds"] - 1) * per_round < 3 <= chosen["rounds"] * per_round
+    assert chosen["scheduler"]["T_max"] == int(chosen["rounds"] * steps_per_round)
+
+
+def test_seeds_with_random_step_times_share_a_setting_and_each_schedule_ends_with_its_run(tmp_path):
+    options = [(*RANDOM, "epochs=2", f"seed={seed}") for seed in (1, 2)]
+    assert setting(config(*options[0])) == setting(config(*options[1]))
+    one, other = (run(tmp_path / str(k), *words)[1][-1] for k, words in enumerate(options))
+    assert one["samples"] != other["samples"]
+    assert one["train/lr"] == other["train/lr"] == pytest.approx(0)
+
+
+@pytest.mark.parametrize("faults", [(), ("faults=kill", "faults.round=2")])
+def test_a_resumed_run_goes_on_as_if_it_had_not_stopped(tmp_path, faults):
+    options = (*RANDOM, *faults, "scheduler.T_max=25")
+    models, rows = run(tmp_path / "whole", *options)
+    run(tmp_path / "first", *options, "rounds=3", "checkpoint_every=3")
+    resumed, their_rows = run(tmp_path / "second", *options, f"resume={tmp_path / 'first'}")
+    assert_same(resumed, models)
+    for key in ("samples", "simulated", "train/lr", "bits"):
+        assert their_rows[-1][key] == pytest.approx(rows[-1][key])
+
+
+def test_a_resume_may_change_the_interval_or_the_workers_but_not_drop_it(tmp_path):
+    options = (*SLOW, "scheduler=constant")
+    run(tmp_path / "first", *options, "rounds=2", "checkpoint_every=2")
+    options += (f"resume={tmp_path / 'first'}",)
+    assert run(tmp_path / "longer", *options, "interval=0.05")[1][-1]["samples"] == 32 * (2 * 2.5 + 4 * 4)
+    with pytest.warns(UserWarning, match="resumed by n=2"):
+        assert run(tmp_path / "two", *options, "n=2", "resume_average=true")[1][-1]["samples"] == 32 * (2 * 2.5 + 4 * 2)
+    with pytest.raises(ValueError, match="is of a run with an interval"):
+        run(tmp_path / "without", *options, "interval=null")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "options",
+    [("launch=blocks", "overlap=true"), ("launch=workers", "faults=rejoin", "faults.round=2", "faults.back=4")],
+    ids=["blocks", "workers with a fault"],
+)
+def test_processes_agree_with_the_simulation(tmp_path, options):
+    expected, rows = run(tmp_path / "here", *RANDOM, *options[1:])
+    found, their_rows = run(tmp_path / "processes", *RANDOM, *options)
+    assert_same(found, expected)
+    assert [their_rows[-1][key] for key in ("samples", "simulated")] == [rows[-1]["samples"], rows[-1]["simulated"]]
+
+
+@pytest.mark.slow
+def test_under_the_live_clock_the_seconds_are_real(tmp_path):
+    live = ("algorithm=dpsgd", "cost=none", "clock=live", "launch=workers", "rounds=30", "evaluate_every=30")
+    for seconds in ("1e-9", "1e6"):
+        train.run(config(*live, f"interval={seconds}"), tmp_path / seconds)
+    assert records.read(tmp_path / "1e6").rows[-1]["bits"] < records.read(tmp_path / "1e-9").rows[-1]["bits"]
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ("interval=-1 epochs=1", "no positive number of seconds"),
+        ("interval=inf", "no positive number of seconds"),
+        ("cost=none", "without a cost"),
+        ("local_steps=2", "Set local_steps=1"),
+        ("local_epochs=1", "both define when to exchange"),
+        ("algorithm=adpsgd", "its own option interval"),
+        ("algorithm=allreduce", "It has no local steps"),
+        ("cost.work.seconds=0", "take only 0 s"),
+    ],
+)
+def test_refusals_come_before_the_run(options, message):
+    with pytest.raises(ValueError, match=message):
+        build(config(*options.split()))
