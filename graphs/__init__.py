@@ -41,7 +41,7 @@ from graphs.mixing.fastest_weights import fdla
 from graphs.mixing.finite import base_graph, one_peer_exponential, p_peer_hypercube, phone_book, simple_base_graph
 from graphs.mixing.given_weights import given
 from graphs.mixing.link_budget import Matcha, matcha, matcha_plan
-from graphs.mixing.random_schedules import epidemic, equidyn, matchings, pairwise, participation
+from graphs.mixing.random_schedules import epidemic, equidyn, matchings, pairwise, participation, random_circle
 from graphs.mixing.schedules import Schedule, as_schedule, cycle, static
 from graphs.mixing.two_state_averaging import ceca, one_peer_ceca
 from graphs.mixing.weights import (
@@ -200,6 +200,7 @@ __all__ = [
     "quadratic_noise",
     "quadratic_rate",
     "ramanujan",
+    "random_circle",
     "random_regular",
     "real",
     "real_names",

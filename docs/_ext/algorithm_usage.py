@@ -59,6 +59,7 @@ SETUPS = {
     "MoniquaSGD": Setup("theta=2.0", "algorithm.theta=2.0"),
     "PrivateSGD": Setup(f"{NOISE.arguments}, secret=True", f"{NOISE.overrides} algorithm.secret=true"),
     "RobustGossip": Setup(overrides="topology=complete", graph="graphs.complete(n)"),
+    "SPICE": Setup(overrides="schedule=random_circle schedule.peers=8", graph="graphs.random_circle(n, peers=n // 2)"),
 }
 
 

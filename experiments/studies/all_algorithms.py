@@ -104,7 +104,7 @@ SEARCHES = {
 }
 ELSEWHERE = {"PrivateSGD", "Decor", "RobustGossip"}  # their accuracy depends on their noise or their rule
 ALSO_ONE_PEER = {"DPSGD", "MomentumTracking", "MoniquaSGD", "NoLoCo"}  # one of each kind that accepts that graph
-UNTUNED = {"CorrectedChoco", "GASLoC"}
+UNTUNED = {"CorrectedChoco", "GASLoC", "SPICE"}
 UNCOMPRESSED = {"DiLoCo", "NoLoCo"}  # as in their papers
 NAMES = sorted({*gossip.algorithms.__all__, *SEARCHES} - ELSEWHERE - UNTUNED)
 

@@ -47,6 +47,7 @@ from gossip.algorithms.robust_gossip import RobustGossip
 from gossip.algorithms.sgp import SGP
 from gossip.algorithms.slowmo import SlowMo
 from gossip.algorithms.sparseloco import SparseLoCo
+from gossip.algorithms.spice import SPICE
 from gossip.algorithms.state_gossip import StateGossip
 from gossip.algorithms.walkman import Walkman
 
@@ -96,6 +97,7 @@ __all__ = [
     "RelaySGD",
     "RobustGossip",
     "SGP",
+    "SPICE",
     "SlowMo",
     "SparseLoCo",
     "StateGossip",

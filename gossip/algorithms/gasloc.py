@@ -37,10 +37,11 @@ class GASLoC(Algorithm):
 
     H is the run's `local_steps` (the paper: 30), and y⁻ is the y of the last round, at first the initial model. c (I − W) is
     the paper's α Λ, with Λ the Laplacian of the round's graph: over pairs, α = c / 2. The paper draws random pairs in each round,
-    `graphs.matchings(graphs.complete(n))`, or a random ring, `graphs.shuffled(graphs.ring(n))`.
+    `graphs.random_circle(n, 1)`, or a random ring, `graphs.random_circle(n, 2)`.
 
-    The rule is taken from a third party's summary. The paper's abstract confirms the outer optimizer, the local steps and the
-    random peers, but the formula was compared with neither the paper nor code. The defaults are this library's.
+    This rule is the paper's equation (2), which it analyses; the defaults are this library's. The paper's experiments run its
+    Algorithm 1 instead, an outer Nesterov step along φ − W θ, which gives other results. That is `NoLoCo` with `pull=1` and such
+    an outer optimizer, and in the command `recipe=gasloc`.
 
     The paper gives slow workers fewer local steps. Nothing in the rule depends on H, so a worker counts by its steps. Workers
     take as many steps as fit into a time with `clock=paced`, and under `wrap` with `interval`.

@@ -35,8 +35,9 @@ def step_outer(outer: RowOptimizer, phi: Tensor, gradient: Tensor, x: Tensor | N
     """
     if x is not None and _step_compiled(outer, phi, gradient, x, keeps):
         return
-    group = outer.optimizer.param_groups[0]
-    if type(outer.optimizer) is torch.optim.SGD and group["nesterov"] and not group["fused"]:
+    is_sgd = isinstance(outer, LocalOptimizer) and type(outer.optimizer) is torch.optim.SGD
+    group = outer.optimizer.param_groups[0] if is_sgd else {}
+    if is_sgd and group["nesterov"] and not group["fused"]:
         # With either option, Nesterov's SGD needs no memory for one more model. A fused step is a single pass, but on a CPU it
         # rounds the last numbers differently, and the rows of φ must stay equal.
         option = "fused" if _can_fuse(outer, phi, gradient) else "foreach"

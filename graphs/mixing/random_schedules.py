@@ -1,4 +1,4 @@
-"""Schedules with a random W in every round, the same on all workers: matchings, pairs, epidemics, EquiDyn, participation.
+"""Schedules with a random W in every round, the same on all workers: matchings, pairs, circles, epidemics and others.
 
 Round k is drawn from NumPy's frozen `RandomState([seed, k])`, so any worker can compute any round, in any order, and all
 agree. `contraction` uses the exact second moment if a closed form exists.
@@ -21,7 +21,7 @@ from graphs.streams import stream_of_round
 from graphs.topologies.random_graphs import random_regular
 from graphs.topology import Topology, undirected
 
-__all__ = ["epidemic", "equidyn", "matchings", "pairwise", "participation"]
+__all__ = ["epidemic", "equidyn", "matchings", "pairwise", "participation", "random_circle"]
 
 
 def _pairs(n: int, pairs: np.ndarray, weight: float = 0.5) -> Tensor:
@@ -129,6 +129,44 @@ def _participation_round(n: int, edges: np.ndarray, count: int, seed: int, k: in
 
 def _participation_moment(n: int, count: int) -> Tensor:
     return (1 - (count - 1) / max(1, n - 1)) * centred(torch.eye(n, dtype=torch.float64))
+
+
+def random_circle(n: int, peers: int = 2, seed: int = 0) -> Schedule:
+    """Each round, the workers stand on a circle in a new random order, and each averages with its nearest `peers`.
+
+    All weights are 1/(peers + 1). With an odd number, the last peer is the opposite worker, so `peers=1` gives random pairs. If n
+    is odd too, one worker lacks that peer and keeps its weight. Symmetric, doubly stochastic. E‖x − x̄‖² shrinks by
+    (‖W‖²_F − 1)/(n − 1) per round. Source: Cagnasso et al. 2026, arXiv 2606.11081 and 2611.23053.
+
+    Args:
+        n: workers.
+        peers: messages per worker and round. From n − 1 on, every round is the exact average.
+        seed: shared by all workers.
+
+    >>> import graphs
+    >>> circle = graphs.random_circle(16, peers=4)
+    >>> (circle(0).to_dense() > 0).sum(1).unique().tolist(), round(graphs.contraction(circle) ** 2, 4)
+    ([5], 0.1467)
+    """
+    n = worker_count(n)
+    peers = min(whole("peers", peers, 1), n - 1)
+    check_memory(f"A circle of n={n} workers with {peers} peers", 64 * n * peers, "Use fewer workers or peers")
+    period = 1 if peers == n - 1 else None
+    return Schedule(n, partial(_circle_round, n, peers, seed), period, 64, partial(_circle_moment, n, peers))
+
+
+def _circle_round(n: int, peers: int, seed: int, k: int) -> Tensor:
+    places = np.arange(n)
+    edges = [np.stack((places, (places + distance) % n), 1) for distance in range(1, peers // 2 + 1)]
+    across = places[: n // 2 if peers % 2 else 0]
+    edges.append(np.stack((across, across + n // 2), 1))
+    pairs = stream_of_round(seed, k).permutation(n)[np.concatenate(edges)]
+    return from_edge_weights(pairs, torch.full((len(pairs),), 1 / (peers + 1), dtype=torch.float64), n)
+
+
+def _circle_moment(n: int, peers: int) -> Tensor:
+    squared_norm = float(_circle_round(n, peers, 0, 0).values().square().sum())  # the same in every order
+    return max(0.0, squared_norm - 1) / max(1, n - 1) * centred(torch.eye(n, dtype=torch.float64))
 
 
 def epidemic(n: int, s: int, seed: int = 0, local: bool = False) -> Schedule:

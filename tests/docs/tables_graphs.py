@@ -73,6 +73,7 @@ SCHEDULES = (
     "matchings(r)",
     "pairwise(r)",
     "matcha(r, 0.5)",
+    "random_circle(16, 4)",
     "epidemic(16, 2)",
     "equidyn(16)",
     "participation(complete(16), 4)",

@@ -14,12 +14,14 @@ from tests.support.placed import needed
 def test_a_message_has_the_bits_of_the_formula():
     """Of float32, uncompressed: models and single numbers as the formulas say; one model for all that are not named here."""
     ring, gather, half = 2 * (N - 1) / N, N - 1, math.isqrt(D)
+    sparse = gossip.TopK(1 / 32, chunk=4096).kept(D)
     numbers = {
         **dict.fromkeys(("AllReduce", "DiLoCo", "SlowMo"), ring * D),  # a ring all-reduce
         **dict.fromkeys(("BEER", "DAMSGrad", "DIGing", "GradientTracking", "KGT", "MomentumTracking"), 2 * D),
         **dict.fromkeys(("CompressedPushSum", "RelaySGD", "SGP"), D + 1),  # and a weight, or a count
         "PushDIGing": 2 * D + 1,
         "SparseLoCo": gather * D,  # to each of the others
+        "SPICE": (32 * sparse + 8 * math.ceil(1.5 * sparse)) / 32,  # 12 bits for each index, in whole bytes
         "DeMo": gather * -(-D // 64) * 64,  # in whole chunks
         "MoniquaSGD": (8 * D + 32 + 64) / 32,  # 8 bits a number, the unit in float32 and the check in float64
         "PowerGossip": half + D % half,  # X p for X folded into a square, and the rest of the row

@@ -32,6 +32,7 @@ NEEDS = {
     "relay_grad": "topology=path",
     "relay_sgd": "topology=path",
     "robust_gossip": "topology=complete",
+    "spice": "schedule=random_circle algorithm.density=0.25",
 }
 STRAGGLER = "cost=stragglers cost.work.factor=3"
 DIGITS = "task=digits ~task.standardise task.model.hidden=[8] dtype=float64 epochs=4 partition=dirichlet"

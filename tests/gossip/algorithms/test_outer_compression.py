@@ -150,6 +150,7 @@ WRAPPED = [
     (NoLoCo(compressor=NearestRounding()), {"local_steps": 2}),
     (GASLoC(message_dtype="bfloat16"), {"local_steps": 2}),
     (DeMo(topk=2, chunk=2), {}),
+    (gossip.SPICE(density=0.5, block=8), {"local_steps": 2, "overlap": True}),
 ]
 
 

@@ -22,6 +22,7 @@ from graphs import (
     pairwise,
     participation,
     path,
+    random_circle,
     random_regular,
     ring,
     star,
@@ -33,6 +34,7 @@ SYMMETRIC = {
     "matchings": matchings(torus(3, 4), seed=1),
     "pairwise": pairwise(torus(3, 4), seed=1),
     "matcha": matcha(torus(3, 4), 0.5, seed=1),
+    "circle": random_circle(12, 3, seed=1),
     "epidemic": epidemic(12, 3, seed=1),
     "participation": participation(torus(3, 4), 6, seed=1),
     "ou": equidyn(12, 0.5, seed=1, directed=False),
@@ -103,6 +105,32 @@ def shrink(schedule, rounds=750, seed=0):
 def test_epidemic_contraction_is_what_happens(local):
     s = epidemic(16, 2, seed=5, local=local)
     assert abs(shrink(s, 500) - contraction(s) ** 2) < 0.01
+
+
+@pytest.mark.parametrize("n", [1, 2, 3, 6, 7])
+@pytest.mark.parametrize("peers", [1, 2, 3, 4, 5, 6, 9])
+def test_each_worker_of_a_random_circle_has_its_peers(n, peers):
+    circle, q = random_circle(n, peers), min(peers, n - 1)
+    W = circle(5).to_dense()
+    others = W - W.diag().diag()
+    lacking = n * q % 2  # no such regular graph exists
+    assert sorted((others > 0).sum(1).tolist()) == [q - 1] * lacking + [q] * (n - lacking)
+    assert set(others[others > 0].tolist()) <= {1 / (q + 1)}
+    assert torch.equal(W, W.T)
+    assert torch.allclose(W.sum(1), torch.ones(n, dtype=torch.float64))
+    assert circle.static == (q == n - 1)
+
+
+def test_the_peers_of_a_random_circle_are_the_nearest():
+    W = random_circle(12, 4)(0).to_dense()
+    circulant = sum(torch.eye(12, dtype=torch.float64).roll(distance, 1) for distance in range(-2, 3)) / 5
+    assert torch.allclose(torch.linalg.eigvalsh(W), torch.linalg.eigvalsh(circulant))
+
+
+@pytest.mark.parametrize(("n", "peers"), [(8, 2), (7, 3)])
+def test_the_contraction_of_a_random_circle_is_what_happens(n, peers):
+    circle = random_circle(n, peers)
+    assert abs(shrink(circle, 400) - contraction(circle) ** 2) < 0.02
 
 
 def test_published_equidyn_contraction():

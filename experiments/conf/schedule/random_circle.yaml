@@ -1,0 +1,4 @@
+_target_: graphs.random_circle
+n: ${n}
+peers: 2  # 1: random pairs; n - 1 or more: all workers
+seed: ${seed}

@@ -1,0 +1,179 @@
+"""SPICE: gossip of sparse parameter values with error feedback, over changing peers (Cagnasso et al. 2026, arXiv 2611.23053)."""
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+from functools import partial
+from typing import NamedTuple
+
+import torch
+from torch import Tensor
+
+from gossip.algorithm import Algorithm, Gradient
+from gossip.compress import TopK
+from gossip.compress.coding.blockwise import LARGEST_BLOCK, BlockwiseSparse
+from gossip.compress.compressor import kept
+from gossip.devices import upload
+from gossip.network.network import Network
+from gossip.network.payload import Payload
+from gossip.state.optimizer import LocalOptimizer, OptimizerFactory, sgd
+from gossip.state.outer_step import add_change, step_outer
+from graphs.numbers import number, whole
+
+
+class State(NamedTuple):
+    """x: θ, the models; phi: φ, the models after the last exchange; e: the error feedback; sent: θ when the last message was
+    sent; opt, outer: the two optimizers."""
+
+    x: Tensor
+    phi: Tensor
+    e: Tensor
+    sent: Tensor
+    opt: LocalOptimizer
+    outer: LocalOptimizer
+
+
+@dataclass(frozen=True)
+class SPICE(Algorithm):
+    """Sparse parameter gossip: a worker sends its values where it has recently moved most.
+
+    .. math::
+        θ_i &← θ_i − η \\, \\mathrm{opt}(g_i(θ_i)) \\; (H \\text{ times}), \\quad \\tilde e_i = β e_i + φ_i − θ_i, \\quad
+        z_i = θ_i − M_i β e_i, \\quad e_i ← (1 − M_i) \\tilde e_i \\\\
+        t_i &= \\frac{W_{ii} z_i + Σ_{j ≠ i} W_{ij} M_j z_j}{W_{ii} + Σ_{j ≠ i} W_{ij} M_j}, \\quad
+        φ_i ← \\mathrm{outer}(φ_i, φ_i − t_i), \\quad θ_i ← φ_i
+
+    All products are element-wise. The mask M_i marks the largest magnitudes of ẽ_i in each block, and a message is z_i there,
+    with 12 bits for each index. These are values and not differences, so no worker keeps a copy of another's model, and the
+    peers may change in every round. The paper draws them by `graphs.random_circle(n, peers=n // 2)`. With its equal weights,
+    each number of t_i is the mean of the worker's own and of those that were sent for it, as in the paper's Algorithm 1.
+
+    H is the run's `local_steps`. The paper has H = 1; for more, φ − θ is the change by all of them, as in `SparseLoCo`. With
+    `density=1` it is `NoLoCo(pull=1)`. The mean of the models is not conserved, and a number that no worker moves is hardly ever
+    mixed, so all workers must start equal. The fewer peers, the fewer numbers are mixed in a round.
+
+    With `overlap`, which the paper does not have, the message is made before the local steps, and their change δ_i is kept:
+    θ_i ← φ_i + δ_i. Gradients are then taken before the exchange. With `density=1` and an outer rate of 1 without momentum, this
+    is overlapped `DPSGD`, which is stable for η L < 1 + λ_n.
+
+    Args:
+        optimizer: a factory of the inner optimizer (the paper: AdamW).
+        outer: a factory of the outer optimizer (the paper: a rate of 0.8 or 0.9, and Nesterov's momentum of 0.1 to 0.3).
+        density: the share of each block that is sent, in (0, 1]; at least one number.
+        block: numbers per block, at most 4,096. Blocks run across the parameters' boundaries.
+        beta: β in [0, 1], the decay of the error feedback.
+
+    >>> import functools, torch, gossip, graphs                                  # two workers whose changes are constant
+    >>> delta, sgd = torch.tensor([[4.0, 2.0, 1.0], [0.0, 1.0, 6.0]]), functools.partial(torch.optim.SGD, lr=1.0)
+    >>> algorithm = gossip.SPICE(sgd, outer=sgd, density=1 / 3)
+    >>> *_, last = gossip.simulate(lambda x, *_: delta, algorithm, graphs.random_circle(2, 1), 1, x0=torch.zeros(3))
+    >>> last.x.tolist()
+    [[-4.0, -2.0, -3.5], [-2.0, -1.0, -6.0]]
+    """
+
+    optimizer: OptimizerFactory = sgd
+    outer: OptimizerFactory = partial(torch.optim.SGD, lr=0.9, momentum=0.2, nesterov=True)
+    density: float = 1 / 32
+    block: int = LARGEST_BLOCK
+    beta: float = 0.95
+
+    requires = frozenset({"row_stochastic", "nonnegative", "contractive"})
+    overlaps = True
+    reads_gradient = False
+    unites = False
+    conserves_without_rounds = False
+    anchors = ("phi", "sent")
+    momenta = ()
+
+    def __post_init__(self) -> None:
+        if not 0 < number("density", self.density) <= 1:
+            raise ValueError(
+                f"density={self.density!r} is not in (0, 1]. It is the share of the numbers that is sent. Start at 0.03125."
+            )
+        if whole("block", self.block, 1) > LARGEST_BLOCK:
+            raise ValueError(
+                f"block={self.block} is above {LARGEST_BLOCK}. An index within a block has 12 bits. Give a smaller block."
+            )
+        if not 0 <= number("beta", self.beta) <= 1:
+            raise ValueError(
+                f"beta={self.beta!r} is not in [0, 1]. It is the share of what was not sent that is kept. Start at 0.95."
+            )
+
+    def rate(self, W: Tensor) -> None:
+        """None: which numbers are mixed depends on the gradients."""
+
+    def init(self, x: Tensor, net: Network) -> State:
+        phi = x.clone()
+        inner, outer = LocalOptimizer(self.optimizer, x), LocalOptimizer(self.outer, phi)
+        return State(x, phi, torch.zeros_like(x), x.clone(), inner, outer)
+
+    def compute(self, state: State, grad: Gradient) -> State:
+        state.opt.step(state.x, grad(state.x))
+        return state
+
+    def send(self, state: State, net: Network) -> None:
+        # e is only updated in `receive`, so that an exchange that fails can be repeated
+        accumulated, _ = _borrow_buffers(net, state.x)
+        torch.add(state.phi, state.e, alpha=self.beta, out=accumulated).sub_(state.x)
+        _, index = TopK(self.density, "plain", self.block)(accumulated).parts()
+        index = index.long()
+        values = state.x.gather(1, index).sub_(state.e.gather(1, index), alpha=self.beta)
+        net.send(BlockwiseSparse.encode(values, index, state.x.shape[1], self.block, self._per_block))
+        state.sent.copy_(state.x)
+
+    def receive(self, state: State, net: Network) -> State:
+        values, positions = net.in_flight
+        index = BlockwiseSparse(values, positions, state.x.shape[1], self.block, self._per_block).decode_index()
+        received = net.receive_each_compressed()
+        add_change(state.e, state.phi, state.sent, self.beta)
+        state.e.scatter_(1, index, 0.0)
+        state.x.sub_(state.sent)  # δ, which is 0 without overlap
+        z = state.sent.scatter_(1, index, values)
+        target = _average_with_peers(z, received, net)
+        step_outer(state.outer, state.phi, torch.sub(state.phi, target, out=target), state.x, keeps=True)
+        return state
+
+    @property
+    def _per_block(self) -> int:
+        return kept(self.density, self.block)
+
+
+def _borrow_buffers(net: Network, x: Tensor) -> tuple[Tensor, ...]:
+    """Two buffers like x that the network keeps between rounds. New memory would take a third of the time of an exchange."""
+    return net.room(x.expand(2, -1, -1)).unbind()
+
+
+def _average_with_peers(own: Tensor, received: Payload, net: Network) -> Tensor:
+    """For each number of the rows `own` (m, d), the weighted mean of it and of the values that peers sent for it.
+
+    `received` has a row for each of the network's m · K slots. Differences are summed, so that equal values stay as they are.
+    """
+    weighted_differences, total_weight = _borrow_buffers(net, own)
+    weighted_differences.zero_()
+    total_weight.copy_(upload(1 - net.weights.sum(1, keepdim=True), own.device, own.dtype))  # W_ii
+    for index, values, weight in _decode_slots(received, upload(net.weights, own.device, own.dtype)):
+        weighted_differences.scatter_add_(1, index, own.gather(1, index).neg_().add_(values).mul_(weight))
+        total_weight.scatter_add_(1, index, weight)
+    total_weight.clamp_(min=torch.finfo(own.dtype).tiny)  # it is 0 if W_ii is, and no peer sent the number
+    return torch.addcdiv(own, weighted_differences, total_weight, out=weighted_differences)
+
+
+def _decode_slots(received: Payload, weights: Tensor) -> Iterator[tuple[Tensor, Tensor, Tensor]]:
+    """Indices, values and their weights, each (m, ·), of as many peers at a time as take about the memory of the models."""
+    m, slots = weights.shape
+    if not isinstance(
+        received, BlockwiseSparse
+    ):  # an attack has replaced messages by whole rows; 0 stands for no value
+        rows = received.dense().unflatten(0, (m, slots))
+        index = torch.arange(rows.shape[2], device=rows.device).expand(m, -1)
+        for slot in range(slots):
+            yield index, rows[:, slot], weights[:, slot, None] * (rows[:, slot] != 0)
+        return
+    k = received.values.shape[1]
+    at_once = max(1, received.d // max(1, 4 * k))
+    for first in range(0, slots, at_once):
+        group = slice(first, first + at_once)
+        messages = received.like(
+            tuple(part.unflatten(0, (m, slots))[:, group].flatten(0, 1) for part in received.parts())
+        )
+        weight = weights[:, group, None].expand(-1, -1, k).flatten(1)
+        yield messages.decode_index().view(m, -1), messages.values.reshape(m, -1), weight

@@ -1,0 +1,69 @@
+"""The payload of SPICE: equally many values of each block of a row, with 12 bits for each position in its block."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+import torch
+from torch import Tensor
+
+from gossip.network.payload import Payload
+
+LARGEST_BLOCK = 1 << 12
+
+
+@dataclass(frozen=True)
+class BlockwiseSparse(Payload):
+    """Rows of d numbers with `per_block` values in each block of `block` numbers; the last block may have fewer.
+
+    The block of a value follows from its place in the message, so only its position in the block is sent: two in three bytes.
+
+    Attributes:
+        values: (m, k), block after block.
+        positions: (m, k + ⌈k/2⌉) uint8: the low 8 bits of each position, then the high 4 bits of two positions in each byte.
+
+    >>> import torch
+    >>> from gossip.compress.coding.blockwise import BlockwiseSparse
+    >>> payload = BlockwiseSparse.encode(torch.tensor([[1.0, 2.0]]), torch.tensor([[4095, 4100]]), 5000, 4096, 1)
+    >>> payload.decode_index().tolist(), payload.bits
+    ([[4095, 4100]], 88)
+    """
+
+    values: Tensor
+    positions: Tensor
+    d: int
+    block: int
+    per_block: int
+
+    @classmethod
+    def encode(cls, values: Tensor, index: Tensor, d: int, block: int, per_block: int) -> BlockwiseSparse:
+        """The payload of values (m, k) at the ascending indices (m, k) of rows of d numbers."""
+        k = index.shape[1]
+        position = (index - _compute_block_starts(k, block, per_block, index.device)).to(torch.int16)
+        low, high = (position & 255).to(torch.uint8), (position >> 8).to(torch.uint8)
+        half = (k + 1) // 2
+        high[:, : k - half] |= high[:, half:] << 4
+        return cls(values, torch.cat((low, high[:, :half]), 1), d, block, per_block)
+
+    def decode_index(self) -> Tensor:
+        """(m, k) int64: the index of each value in its row."""
+        k = self.values.shape[1]
+        low, shared = self.positions[:, :k], self.positions[:, k:]
+        high = torch.cat((shared & 15, shared[:, : k // 2] >> 4), 1)
+        position = low.to(torch.int16).add_(high.to(torch.int16), alpha=256)
+        return position.long().add_(_compute_block_starts(k, self.block, self.per_block, position.device))
+
+    def parts(self) -> tuple[Tensor, ...]:
+        return self.values, self.positions
+
+    def like(self, parts: tuple[Tensor, ...]) -> BlockwiseSparse:
+        values, positions = parts
+        return BlockwiseSparse(values, positions, self.d, self.block, self.per_block)
+
+    def dense(self) -> Tensor:
+        return self.values.new_zeros(len(self.values), self.d).scatter_(1, self.decode_index(), self.values)
+
+
+def _compute_block_starts(k: int, block: int, per_block: int, device: torch.device) -> Tensor:
+    """(k,): the index at which the block of each value of a message begins."""
+    return torch.arange(k, device=device) // per_block * block
