@@ -1,56 +1,54 @@
 """Compares every setting with a baseline: differences paired over seeds, and speed-ups to a target."""
 
+import math
 from collections import defaultdict
-from collections.abc import Callable, Mapping
-from functools import partial
+from collections.abc import Mapping
 from typing import Any
 
-from experiments.comparison import curves
-from experiments.comparison.statistics import Stat, difference, ratio
+from experiments.comparison import marks
+from experiments.comparison.statistics import Stat, divide, is_paired, subtract
 from experiments.record.keys import higher_is_better
-from experiments.record.records import Run
+
+_VERDICTS = {
+    "better": "better",
+    "worse": "worse",
+    "no difference shown": "no difference shown",
+    "not judged": "not judged, as runs diverged or did not finish",
+}
 
 
-def add(
-    rows: list[dict[str, Any]],
-    members: Mapping[str, list[Run]],
-    baseline: str,
-    key: str,
-    xs: list[str],
-    target: float | None,
-    at: tuple[str, float] | None,
+def add_columns(
+    rows: list[dict[str, Any]], baseline: str, metric: str, column: str, costs: Mapping[str, str], target: float | None
 ) -> list[str]:
-    """Add the columns to the rows; returns notes with their meaning and with the settings that are surely better or worse.
+    """Add the difference and the speed-ups to the rows; returns notes with their meaning and with the verdicts.
+
+    Args:
+        column: the column with the values of the metric.
+        costs: axis → the column with its cost to reach the target.
 
     Raises ValueError if no row, or more than one, has the baseline's name.
     """
-    base = match(baseline, list(members))
-
-    def final(run: Run) -> float | None:
-        return curves.value(run, key, curves.end(run, at))
-
-    def cost(x: str, run: Run) -> float | None:
-        return curves.value(run, x, curves.reached(run, key, target, at)) if target is not None else None
-
+    by_label = {row["label"]: row for row in rows}
+    base_label = match(baseline, list(by_label))
+    base = by_label[base_label]
+    empty = Stat(math.nan, math.nan, 0, 0)
     verdicts: dict[str, list[str]] = defaultdict(list)
-    base_values = _by_seed(members[base], final)
-    base_costs = {x: _by_seed(members[base], partial(cost, x)) for x in xs} if target is not None else {}
-    for row in rows:
-        runs, label = members[row["label"]], row["label"]
-        empty = Stat(float("nan"), float("nan"), 0, 0)
-        row["difference"] = stat = empty if label == base else difference(_by_seed(runs, final), base_values)
-        if label != base:
-            certain = stat.n > 1 and abs(stat.mean) > stat.error
-            better = (stat.mean > 0) == higher_is_better(key)
-            verdicts["no difference shown" if not certain else "better" if better else "worse"].append(label)
-        for x, base_cost in base_costs.items():
-            row[f"speed-up in {x}"] = empty if label == base else ratio(_by_seed(runs, partial(cost, x)), base_cost)
-    order = ("better", "worse", "no difference shown")
-    summary = "; ".join(f"{verdict}: {', '.join(verdicts[verdict])}" for verdict in order if verdicts[verdict])
-    notes = [f"difference: {key} less that of {base}, paired over seeds; {summary}"]
+    unpaired = []
+    for label, row in by_label.items():
+        row["difference"] = empty if row is base else subtract(row[column], base[column])
+        for axis, cost in costs.items():
+            row[f"speed-up in {axis}"] = empty if row is base else divide(base[cost], row[cost])
+        if row is base:
+            continue
+        verdicts[marks.judge(row[column], base[column], higher_is_better(metric))].append(label)
+        if row["difference"].n and not is_paired(row[column].sample.by_seed, base[column].sample.by_seed):
+            unpaired.append(label)
+    summary = "; ".join(f"{words}: {', '.join(verdicts[key])}" for key, words in _VERDICTS.items() if verdicts[key])
+    exceptions = f" (unpaired for {marks.join_labels(unpaired)})" if unpaired else ""
+    notes = [f"difference: {metric} less that of {base_label}, paired over seeds{exceptions}; {summary}"]
     if target is not None:
         notes.append(
-            f"speed-up: how many times less than {base} it took to reach {target:g}, of the seeds at which both did"
+            f"speed-up: how many times less than {base_label} it took to reach {target:g}, of the runs that did"
         )
     return notes
 
@@ -70,12 +68,3 @@ def match(name: str, labels: list[str]) -> str:
         count = f"{len(matches)} rows begin" if matches else "no row begins"
         raise ValueError(f"baseline={name}: {count} with it. The rows are: {', '.join(labels)}.")
     return matches[0]
-
-
-def _by_seed(runs: list[Run], value: Callable[[Run], float | None]) -> dict[str, float]:
-    """The values of runs by seed; the mean for several runs with one seed."""
-    by_seed = defaultdict(list)
-    for run in runs:
-        if (number := value(run)) is not None:
-            by_seed[str(run.config.get("seed"))].append(number)
-    return {seed: sum(numbers) / len(numbers) for seed, numbers in by_seed.items()}

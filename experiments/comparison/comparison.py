@@ -7,23 +7,26 @@ the runs that are incomplete, were done twice, or differ in a key that is not in
 import html
 import math
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from experiments.comparison import against, curves, labels
+from experiments.comparison import against, curves, labels, marks
 from experiments.comparison import runs as selection
 from experiments.comparison.curves import Curve
 from experiments.comparison.figure import Look, draw
-from experiments.comparison.pareto import undominated
 from experiments.comparison.runs import available, complete, find, metric
 from experiments.comparison.statistics import Stat
+from experiments.comparison.table import best as best_rows
 from experiments.comparison.table import cells, legend, table
 from experiments.record.keys import AXES, higher_is_better
 from experiments.record.records import Run
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
+
+# Runs that a setting may have lost by its own fault, unlike those that were interrupted. W&B has "failed" for both.
+_FAILURES = ("diverged", "failed")
 
 
 @dataclass
@@ -38,7 +41,8 @@ class Comparison:
         members: label → its runs.
         look: colours, dashes and scales of the figure.
         interval: the kind of uncertainty in rows and curves.
-        pareto: cost axis → the labels that no other beats in both that cost and the first y. The table marks them.
+        pareto: cost axis → the labels that the seeds do not show to be beaten in both that cost and the first y. The table
+            marks those of them that have more than one seed.
     """
 
     rows: list[dict[str, Any]]
@@ -61,8 +65,12 @@ class Comparison:
     def _repr_html_(self) -> str:
         head, body = cells(self.rows, self.by)
         lines = ["".join(f"<th>{html.escape(c)}</th>" for c in head)]
-        lines += ["".join(f"<td>{html.escape(c)}</td>" for c in line) for line in body]
-        notes = "".join(f"<p>{html.escape(note)}</p>" for note in (*legend(self.rows, self.interval), *self.notes))
+        bold = [best_rows(self.rows, column) if k > 1 else set() for k, column in enumerate(head)]
+        for i, line in enumerate(body):
+            texts = (f"<b>{html.escape(c)}</b>" if i in bold[k] else html.escape(c) for k, c in enumerate(line))
+            lines.append("".join(f"<td>{text}</td>" for text in texts))
+        sentences = [*legend(self.rows, self.interval, bold=True), *self.notes]
+        notes = "".join(f"<p>{html.escape(sentence)}</p>" for sentence in sentences)
         return f"<table>{''.join(f'<tr>{line}</tr>' for line in lines)}</table>{notes}{self._picture()}"
 
     def _picture(self) -> str:
@@ -99,9 +107,12 @@ def compare(
     Without `by`, runs are grouped by everything in which they differ, except the seed.
 
     The table has for each group the final value of every y, and the final x (the cost of the run). With a target it also has the
-    x of the first evaluation at which the first y reaches the target, without interpolation. With `at=("megabytes", 10)` every
-    run ends at its last evaluation within that budget. `best` adds the best value of the first y over each run, which is
-    optimistic: it picks the evaluation by the data that it reports on.
+    x at which the first y reaches the target, interpolated between evaluations. With `at=("megabytes", 10)` every run ends at
+    its last evaluation within that budget. `best` adds the best value of the first y over each run, which is optimistic: it
+    picks the evaluation by the data that it reports on.
+
+    Marks and verdicts rest on the 95 % interval of the difference between two rows, paired by seed. A row with a run that
+    diverged or failed gets none.
 
     Raises ValueError if there are no runs, or for a key that no run has, with similar keys.
     """
@@ -123,6 +134,8 @@ def compare(
     at = None if at is None else (metric(at[0], finished, unique), at[1])
     result, style_keys, incomplete = Comparison([], {}, [*notes, *missing, *more], by=",".join(bys)), {}, 0
     result.interval = interval
+    seeds, failure_remarks = {}, {}
+    seeds_of_groups = selection.name_seeds({labels.joined(words): complete(runs) for words, runs in groups.items()})
     for words, members in groups.items():
         label, used = labels.joined(words), complete(members)
         broken = [r for r in members if not r.complete]
@@ -134,8 +147,14 @@ def compare(
             f"{label}: {r.folder} is {r.status['status']}, round {r.progress}, {treatment}" for r in broken
         ]
         result.notes += labels.mixed(label, used, bys, chosen) + curves.ended_early(label, used, at)
-        columns = _columns(used, xs, ys, target, at, interval)
-        result.rows.append(_Row({"label": name, "runs": len(used), **columns}, hide_best=not best))
+        failures = [run.status["status"] for run in members if run.status["status"] in _FAILURES]
+        if failures:
+            failure_remarks[name] = f" ({len(failures)} of {len(members)} {' or '.join(sorted(set(failures)))})"
+        seeds[name] = seeds_of_groups[label]
+        columns = _columns(used, seeds[name], 0 if all_broken else len(failures), xs, ys, target, at, interval)
+        row = _Row({"label": name, "runs": len(used), **columns}, hide_best=not best)
+        row.failed = len(failures)
+        result.rows.append(row)
         style_keys[name], result.members[name] = (words[0], labels.joined(words[1:])), used
         drawn = dict.fromkeys([*plotted, *ys])
         result.curves[name] = {(a, b): curves.curve(used, a, b, interval) for a in xs for b in drawn}
@@ -143,12 +162,26 @@ def compare(
         result.notes += [f"{label} has no {b} over {a}" for a, b in missing]
     if at is None:
         _mark_pareto(result, xs, ys[0])
+    first_column = _column_name(ys[0], at)
+    qualities = {row["label"]: row[first_column] for row in result.rows}
+    result.notes += curves.describe_cut(result.members, at)
+    if target is not None:
+        result.notes += curves.describe_resolution(result.members, ys[0], target, at)
+    if len(result.rows) > 1 or result.rows[0]["runs"] > 1:  # a single run compares nothing
+        result.notes += marks.describe_seeds(qualities)
+    result.notes += marks.describe_leading(qualities, first_column, higher_is_better(ys[0]))
     if best:
         result.notes.append(f"best {ys[0]} is optimistic: each run's evaluation is picked by that value itself")
     if baseline is not None:
-        result.notes += against.add(result.rows, result.members, baseline, ys[0], xs, target, at)
+        costs = {} if target is None else {axis: f"{axis} to {target:g}" for axis in xs}
+        result.notes += against.add_columns(result.rows, baseline, ys[0], first_column, costs, target)
     line, scale = target if plotted[:1] == ys[:1] else None, _numeric(result.members, bys)
-    result.look = Look(line, xscale, yscale, style_keys, width, pareto, scale)
+    fronts = {}
+    if pareto and figure:
+        # the mean curve of the runs that did not diverge must not push others off the front
+        stable = {label: members for label, members in result.members.items() if label not in failure_remarks}
+        fronts = {(a, b): curves.trace_front(stable, seeds, a, b) for a in xs for b in plotted}
+    result.look = Look(line, xscale, yscale, style_keys, width, pareto, scale, fronts, failure_remarks)
     if figure:
         result.figure, more = draw(result.curves, xs, plotted, _title(result.rows, incomplete, interval), result.look)
         result.notes += more
@@ -161,6 +194,7 @@ class _Row(dict[str, Any]):
     def __init__(self, columns: Any = (), hide_best: bool = False) -> None:
         super().__init__(columns)
         self.pareto: list[str] = []  # the cost columns that the table marks
+        self.failed = 0  # how many runs of this setting diverged or failed
         self._hidden = {key: self.pop(key) for key in list(self) if hide_best and key.startswith("best ")}
 
     def __missing__(self, key: str) -> Stat:
@@ -170,12 +204,25 @@ class _Row(dict[str, Any]):
 def _mark_pareto(result: Comparison, costs: Sequence[str], metric: str) -> None:
     """Mark the rows that no other beats in both the metric and a cost, for each cost in which the finished rows differ."""
     rows: list[Any] = [row for row in result.rows if all(run.complete for run in result.members[row["label"]])]
-    for cost in (key for key in costs if key in AXES and key != metric):
-        points = {row["label"]: (row[cost].mean, row[metric].mean) for row in rows if row[cost].n}
-        if len({f"{x:.9g}" for x, _ in points.values()}) > 1:
-            result.pareto[cost] = undominated(points, higher_is_better(metric))
-    for row in rows:
-        row.pareto = [cost for cost, labels in result.pareto.items() if row["label"] in labels]
+    runs = [run for row in rows for run in result.members[row["label"]]]
+    qualities = {row["label"]: row[metric] for row in rows}
+    for axis in costs:
+        if axis not in AXES or axis == metric or _have_equal_budgets(runs, axis):
+            continue
+        spent = {row["label"]: row[axis] for row in rows}
+        if len({f"{stat.mean:.9g}" for stat in spent.values() if stat.n}) > 1:
+            result.pareto[axis] = marks.find_undominated(spent, qualities, higher_is_better(metric))
+    testable = [row for row in rows if marks.is_testable(row[metric])]
+    if len(testable) > 1:
+        for row in testable:
+            row.pareto = [axis for axis, front in result.pareto.items() if row["label"] in front]
+
+
+def _have_equal_budgets(runs: Sequence[Run], axis: str) -> bool:
+    """Whether all runs were trained with one budget of this axis. What they leave of it, less than a round, is no saving."""
+    budgets = {str(run.config.get("budget")) for run in runs}
+    unit = "megabytes" if axis == "bits" else axis
+    return len(budgets) == 1 and budgets.pop().startswith(f"{unit}:")
 
 
 def _title(rows: list[dict[str, Any]], incomplete: int, interval: str) -> str:
@@ -190,31 +237,42 @@ def _title(rows: list[dict[str, Any]], incomplete: int, interval: str) -> str:
     return title + (f"; {incomplete} incomplete" if incomplete else "")
 
 
+def _column_name(key: str, at: tuple[str, float] | None) -> str:
+    return f"{key} at {at[1]:g} {at[0]}" if at else key
+
+
 def _columns(
     members: list[Run],
+    seeds: list[str],
+    failed: int,
     xs: list[str],
     ys: list[str],
     target: float | None,
     at: tuple[str, float] | None,
     interval: str,
 ) -> dict[str, Stat]:
+    """The cells of a row. The `failed` runs, which are not among the members, count as runs without a value."""
     ends = [curves.end(run, at) for run in members]
-    within = f" at {at[1]:g} {at[0]}" if at else ""
+    finished = all(run.complete for run in members)
+
+    def summarize(values: list[float | None], reach: bool = False) -> Stat:
+        statistic = Stat.reached if reach else Stat.over
+        stat = statistic([*values, *[None] * failed], interval, [*seeds, *[None] * failed])
+        return stat if finished else replace(stat, sample=stat.sample._replace(unbiased=False))
 
     def final(key: str) -> Stat:
-        return Stat.over((curves.value(run, key, end) for run, end in zip(members, ends)), interval)
+        return summarize([curves.value(run, key, end) for run, end in zip(members, ends)])
 
-    columns = {f"{key}{within}": final(key) for key in ys}
-    best = (curves.best(run, ys[0], end) for run, end in zip(members, ends))
-    columns[f"best {ys[0]}{within}"] = Stat.over(best, interval)
+    columns = {_column_name(key, at): final(key) for key in ys}
+    best = [curves.best(run, ys[0], end) for run, end in zip(members, ends)]
+    columns[f"best {_column_name(ys[0], at)}"] = summarize(best)
     for key in xs:
         columns.setdefault(key, final(key))
     if target is not None:
-        reached = [curves.reached(run, ys[0], target, at) for run in members]
         for key in dict.fromkeys(["round", *xs]):
-            costs = (curves.value(run, key, first) for run, first in zip(members, reached))
+            costs = [curves.cost_to_target(run, key, ys[0], target, at) for run in members]
             measured = any(key in run.columns for run in members)  # simulated seconds only in runs with a cost
-            columns[f"{key} to {target:g}"] = (Stat.reached if measured else Stat.over)(costs, interval)
+            columns[f"{key} to {target:g}"] = summarize(costs, reach=measured)
     return columns
 
 

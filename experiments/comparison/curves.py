@@ -1,15 +1,22 @@
 """Curves and values of the runs of one setting: their mean curve, values within a budget, and the cost to reach a target."""
 
+import math
+from bisect import bisect_right
 from collections.abc import Mapping, Sequence
+from functools import cache
 from typing import NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
+from experiments.comparison import labels
+from experiments.comparison.marks import join_labels, least_gain
 from experiments.comparison.pareto import undominated
-from experiments.comparison.statistics import spread
+from experiments.comparison.statistics import Stat, spread
 from experiments.record.keys import higher_is_better
 from experiments.record.records import Run
+
+_FRONT_POINTS = 500  # most points of a curve that compete for the Pareto front
 
 
 class Curve(NamedTuple):
@@ -28,9 +35,18 @@ class Curve(NamedTuple):
 
 def curve(members: Sequence[Run], x: str, y: str, interval: str = "se") -> Curve:
     """The mean curve of some runs; x is a mean, too, if runs differ in it."""
+    xs, ys = stack_evaluations(members, x, y)
+    if not xs.size:
+        return Curve([], [], [], [])
+    with np.errstate(all="ignore"):
+        return Curve(xs.mean(0).tolist(), *(part.tolist() for part in spread(ys, interval)))
+
+
+def stack_evaluations(members: Sequence[Run], x: str, y: str) -> tuple[NDArray[np.float64], NDArray[np.float64]]:
+    """x and y of m runs at the r rounds that all of them have evaluated, each of shape (m, r)."""
     tables = [(r.columns, np.flatnonzero(r.columns.present("round", x, y))) for r in members]
     if not all(len(rows) for _, rows in tables):
-        return Curve([], [], [], [])
+        return np.empty((len(members), 0)), np.empty((len(members), 0))
     rounds = [columns["round"][rows] for columns, rows in tables]
     shared = rounds[0]
     if any(not np.array_equal(shared, other) for other in rounds):
@@ -38,8 +54,7 @@ def curve(members: Sequence[Run], x: str, y: str, interval: str = "se") -> Curve
             shared = np.intersect1d(shared, other)
         tables = [(columns, rows[np.isin(r, shared)]) for (columns, rows), r in zip(tables, rounds)]
     xs, ys = (np.stack([columns[key][rows].astype(float) for columns, rows in tables]) for key in (x, y))
-    with np.errstate(all="ignore"):
-        return Curve(xs.mean(0).tolist(), *(part.tolist() for part in spread(ys, interval)))
+    return xs, ys
 
 
 def end(run: Run, budget: tuple[str, float] | None = None) -> int | None:
@@ -57,6 +72,31 @@ def ended_early(label: str, members: Sequence[Run], budget: tuple[str, float] | 
     used = [_filled(run, budget[0])[run.columns.present(budget[0])] for run in members]
     ends = [u[-1] for u in used if len(u) > 1 and 2 * u[-1] - u[-2] <= budget[1]]
     return [f"{label} ended at {min(ends):.4g} {budget[0]}, with some of the {budget[1]:g} left"] if ends else []
+
+
+def describe_cut(members: Mapping[str, Sequence[Run]], budget: tuple[str, float] | None) -> list[str]:
+    """A note on the rows that the budget cuts off before their last evaluation."""
+    if budget is None:
+        return []
+    axis, amount = budget
+    cut = []
+    for label, runs in members.items():
+        if any(axis in run.columns and end(run, budget) != end(run) for run in runs):
+            cut.append(label)
+    if not cut:
+        return []
+    if axis in ("simulated", "megabytes"):
+        remedy = f"budget={axis}:{amount:g}"
+    elif axis == "bits":
+        remedy = f"budget=megabytes:{amount / 8e6:g}"
+    elif axis == "round":
+        remedy = f"rounds={amount:g}"
+    else:
+        remedy = "a budget, such as budget=simulated:7.5"
+    return [
+        f"at= cuts off {join_labels(cut)} in mid-schedule, before any decay of the learning rate has ended. "
+        f"To give every method a whole schedule at equal cost, train with {remedy}"
+    ]
 
 
 def value(run: Run, key: str, at: int | None) -> float | None:
@@ -82,6 +122,64 @@ def reached(run: Run, key: str, target: float, budget: tuple[str, float] | None 
     return int(rows[0]) if len(rows) and last is not None and rows[0] <= last else None
 
 
+def cost_to_target(
+    run: Run, axis: str, key: str, target: float, budget: tuple[str, float] | None = None
+) -> float | None:
+    """The value of an axis when a metric first reaches the target; None if it never does within the budget.
+
+    It is interpolated linearly between the last evaluation that falls short and the first that does not.
+    """
+    after = reached(run, key, target, budget)
+    cost_after = value(run, axis, after)
+    if after is None or cost_after is None:
+        return None
+    before = _previous_evaluation(run, key, after)
+    cost_before = value(run, axis, before)
+    if before is None or cost_before is None:
+        return cost_after
+    metric_before, metric_after = float(run.columns[key][before]), float(run.columns[key][after])
+    if not math.isfinite(metric_after - metric_before):
+        return cost_after
+    overshoot = (metric_after - target) / (metric_after - metric_before)
+    return cost_after - overshoot * (cost_after - cost_before)
+
+
+def describe_resolution(
+    members: Mapping[str, Sequence[Run]], key: str, target: float, budget: tuple[str, float] | None
+) -> list[str]:
+    """A note on the rows whose evaluations around the target are further apart than a fifth of the rounds that it took."""
+    coarse: dict[str, tuple[float, float]] = {}  # label → the gap between those evaluations, and the rounds
+    for label, runs in members.items():
+        crossings = []
+        for run in runs:
+            after = reached(run, key, target, budget)
+            if after is None:
+                continue
+            before = _previous_evaluation(run, key, after)
+            gap = run.columns["round"][after] - (value(run, "round", before) or 0)
+            crossings.append((gap, cost_to_target(run, "round", key, target, budget)))
+        if crossings:
+            gap, rounds = np.array(crossings, dtype=float).mean(0)
+            if gap > max(1, rounds / 5):
+                coarse[label] = gap, rounds
+    if not coarse:
+        return []
+    gaps, rounds = zip(*coarse.values())
+    by_time = any(labels.get(run.config, "clock.every_seconds") for label in coarse for run in members[label])
+    timed = ", or a smaller clock.every_seconds" if by_time else ""
+    rows = "every row" if len(coarse) == len(members) else join_labels(list(coarse))
+    return [
+        f"the cost to reach {target:g} is rough for {rows}: it is interpolated between evaluations "
+        f"up to {max(gaps):.0f} rounds apart, an error that the intervals leave out. "
+        f"Train with evaluate_every={max(1, int(min(rounds) / 20))}{timed}"
+    ]
+
+
+def _previous_evaluation(run: Run, key: str, index: int) -> int | None:
+    earlier = np.flatnonzero(run.columns.present(key)[:index])
+    return int(earlier[-1]) if len(earlier) else None
+
+
 def _filled(run: Run, key: str) -> NDArray[np.float64]:
     return run.columns[key].astype(float) if key in run.columns else np.zeros(run.columns.count)
 
@@ -95,5 +193,46 @@ def front(curves: Mapping[str, Curve], grows: bool) -> list[tuple[float, float, 
     [(1, 0.2, 'slow'), (2, 0.5, 'fast'), (4, 0.6, 'fast'), (9, 0.9, 'slow')]
     """
     # A point that several curves share gets the first label in the alphabet.
-    labels = {point: label for label in sorted(curves, reverse=True) for point in zip(curves[label].x, curves[label].y)}
-    return sorted((*point, labels[point]) for point in undominated({point: point for point in labels}, grows))
+    names = {point: label for label in sorted(curves, reverse=True) for point in zip(curves[label].x, curves[label].y)}
+    return sorted((*point, names[point]) for point in undominated({point: point for point in names}, grows))
+
+
+class FrontPoint(NamedTuple):
+    """A point of the Pareto front of the mean curves, and the other labels that the seeds do not separate from it."""
+
+    x: float
+    y: float
+    label: str
+    level: list[str]
+
+
+def trace_front(
+    members: Mapping[str, Sequence[Run]], seeds: Mapping[str, Sequence[str]], x: str, y: str
+) -> list[FrontPoint]:
+    """The `front` of some groups of runs. Each point is tested against the best point of every other group that costs no more."""
+    grows = higher_is_better(y)
+    means, values, own_fronts = {}, {}, {}
+    for label, runs in members.items():
+        xs, ys = stack_evaluations(runs, x, y)
+        step = max(1, -(-xs.shape[1] // _FRONT_POINTS))
+        kept = np.arange(xs.shape[1])[::-step][::-1]  # with the last one
+        with np.errstate(all="ignore"):
+            means[label] = Curve(xs[:, kept].mean(0).tolist(), spread(ys[:, kept])[0].tolist(), [], [])
+        values[label] = dict(zip(zip(means[label].x, means[label].y), ys[:, kept].T.tolist()))
+        own_fronts[label] = [point[:2] for point in front({label: means[label]}, grows)]
+
+    @cache
+    def summarize(label: str, point: tuple[float, float]) -> Stat:
+        return Stat.over(values[label][point], seeds=seeds[label])
+
+    points = []
+    for cost, quality, label in front(means, grows):
+        ours, level = summarize(label, (cost, quality)), []
+        for rival, rival_front in own_fronts.items():
+            affordable = bisect_right(rival_front, (cost + 1e-9 * abs(cost), math.inf))
+            if rival == label or not affordable:
+                continue
+            if not least_gain(ours, summarize(rival, rival_front[affordable - 1]), grows) > 0:
+                level.append(rival)
+        points.append(FrontPoint(cost, quality, label, level))
+    return points

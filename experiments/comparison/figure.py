@@ -3,12 +3,13 @@
 import math
 import textwrap
 from collections.abc import Iterable, Mapping, Sequence
+from itertools import groupby
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
 from experiments.comparison import sensitivity
-from experiments.comparison.curves import Curve, front
+from experiments.comparison.curves import Curve, FrontPoint
 from experiments.comparison.styles import assign_styles
 from experiments.record.files import printable
 from experiments.record.keys import higher_is_better
@@ -33,6 +34,8 @@ class Look(NamedTuple):
         width: in inches.
         pareto: draw the Pareto front.
         scale: a numeric key that colours the curves, with the value of each label.
+        fronts: (x, y) → the Pareto front to draw.
+        failures: for the labels with runs that diverged or failed, the words that the legend adds.
     """
 
     target: float | None = None
@@ -42,6 +45,8 @@ class Look(NamedTuple):
     width: float | None = None
     pareto: bool = False
     scale: sensitivity.Scale | None = None
+    fronts: Mapping[tuple[str, str], Sequence[FrontPoint]] = {}
+    failures: Mapping[str, str] = {}
 
 
 def draw(
@@ -89,18 +94,20 @@ def _drawn(
             target = look.target if y == ys[0] else None
             remarks = _panel(panel, thinned, styles, higher_is_better(y), look, target)
             if look.pareto:
-                notes.append(_front(panel, thinned, styles, (x, y)))
+                notes.append(_draw_front(panel, look.fronts.get((x, y), ()), styles, (x, y)))
+                if any(point.level for point in look.fronts.get((x, y), ())):
+                    remarks.append("hollow: no clear lead")
             _finish(panel, _plain(title_of(x)), remarks)
         row[0].set_ylabel(textwrap.fill(_plain(title_of(y)), letters, break_long_words=False))
         if look.scale is not None:
             last = {label: c[xs[0], y] for label, c in curves.items()}
-            remarks = sensitivity.panel(row[-1], last, look.scale, look.style_keys)
+            remarks = sensitivity.panel(row[-1], last, look.scale, look.style_keys, look.failures)
             _finish(row[-1], _plain(look.scale[0]), remarks)
     if look.scale is not None:
         sensitivity.bar(figure, panels[:, : len(xs)], look.scale)
     elif named:
         lines = dict(zip(curves, panels[0][0].get_lines()))
-        texts = [_plain(names[label]) for label in named]
+        texts = [_plain(names[label]) + look.failures.get(label, "") for label in named]
         columns = max(1, int(figure.get_figwidth() * (14 if look.width else 11) / (max(map(len, texts)) + 9)))
         figure.legend(
             [lines[v] for v in named], texts, loc="outside lower center", ncols=columns, frameon=False, handlelength=3
@@ -158,20 +165,23 @@ def few(curves: Mapping[str, Mapping[tuple[str, str], Curve]], x: str, y: str) -
     return [*order[:_BEST], *worst], [note]
 
 
-def _front(
-    panel: Any, curves: Mapping[str, Curve], styles: Mapping[str, tuple[str, Any]], axes: tuple[str, str]
+def _draw_front(
+    panel: Any, points: Sequence[FrontPoint], styles: Mapping[str, tuple[str, Any]], axes: tuple[str, str]
 ) -> str:
-    """Draw the Pareto front over the curves; returns it in words."""
-    points = front(curves, higher_is_better(axes[1]))
+    """Draw the Pareto front over the curves, with hollow points where the seeds show no lead; returns it in words."""
     if not points:
         return f"there is no Pareto front of {axes[1]} over {axes[0]}"
-    xs, ys, labels = zip(*points)
+    xs, ys = [point.x for point in points], [point.y for point in points]
+    edges = [styles.get(point.label, _GREY)[0] for point in points]
+    faces = ["white" if point.level else edge for point, edge in zip(points, edges)]
     panel.plot(xs, ys, color="0.25", linewidth=0.8, drawstyle="steps-post", zorder=3)
-    panel.scatter(xs, ys, c=[styles.get(v, _GREY)[0] for v in labels], s=16, zorder=4)
-    changes = [points[0], *(b for a, b in zip(points, points[1:]) if a[2] != b[2])]
-    words = ", ".join(f"{label} from {x:.3g}" for x, _, label in changes[:8])
-    more = f" and {len(changes) - 8} more turns" if len(changes) > 8 else ""
-    return f"Pareto front of {axes[1]} over {axes[0]}: {words}{more}"
+    panel.scatter(xs, ys, facecolors=faces, edgecolors=edges, s=16, zorder=4)
+    turns = []
+    for names, stretch in groupby(points, key=lambda point: sorted([point.label, *point.level])):
+        leaders = " or ".join(names) if len(names) <= 3 else f"one of {len(names)} rows"
+        turns.append(f"{leaders} from {next(stretch).x:.3g}")
+    more = f" and {len(turns) - 8} more turns" if len(turns) > 8 else ""
+    return f"Pareto front of {axes[1]} over {axes[0]}: {', '.join(turns[:8])}{more}"
 
 
 def _panel(

@@ -94,7 +94,7 @@ def _table(result: Comparison) -> str:
         lines.append(f"<tr>{first}{''.join(rest)}</tr>")
     heads = "".join(f"<th><button>{escape(name)}</button></th>" for name in names)
     table = f"<thead><tr>{heads}</tr></thead><tbody>{''.join(lines)}</tbody>"
-    meaning = "".join(f'<p class="soft">{escape(text)}</p>' for text in legend(result.rows, result.interval))
+    meaning = "".join(f'<p class="soft">{escape(text)}</p>' for text in legend(result.rows, result.interval, bold=True))
     show_all = '<label><input type="checkbox" id="every"> show all curves</label>'
     controls = f'<p class="controls">{show_all}</p>' if len(body) > 12 else ""
     return f'<div class="wide"><table class="sortable">{table}</table></div>{meaning}{controls}'
@@ -139,7 +139,8 @@ def _data(result: Comparison, worker_curves: list[dict[str, Any]]) -> dict[str, 
             key: columns for key in keys if (columns := _sampled(members, key, rounds, result.interval)) is not None
         }
         dashes = {"--": [9, 5], "-.": [9, 4, 2, 4], ":": [2, 4]}.get(dash, [] if dash == "-" else [9, 3, 2, 3, 2, 3])
-        series.append({"row": i, "label": printable(label), "color": to_hex(color), "dash": dashes, "keys": data})
+        name = printable(label) + result.look.failures.get(label, "")
+        series.append({"row": i, "label": name, "color": to_hex(color), "dash": dashes, "keys": data})
     (x, y), *_ = next(iter(result.curves.values()))
     xs, ys = [k for k in dict.fromkeys((*AXES, x)) if k in keys], [k for k in keys if k not in AXES or k == y]
     return {"series": series, "workers": worker_curves, "xs": xs, "ys": ys, "x": x, "y": y}

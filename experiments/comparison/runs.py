@@ -201,6 +201,26 @@ def _graph_word(key: str, word: str, run: Run, by: Sequence[str], chosen: labels
     return word
 
 
+def name_seeds(groups: Mapping[str, Sequence[Run]]) -> dict[str, list[str]]:
+    """For each run of each group a name of its seed, by which runs are paired.
+
+    It is the config's `seed`, followed by any other seed that was swept by itself, such as `partition.seed`.
+    """
+    swept = set()
+    for runs in groups.values():
+        first_with_seed: dict[tuple[str, str], Run] = {}
+        for run in runs:
+            first = first_with_seed.setdefault((run.setting, str(run.config.get("seed"))), run)
+            if first is not run:
+                first_seeds = seeds(first.effective)
+                swept |= {key for key, value in seeds(run.effective).items() if value != first_seeds.get(key)}
+    keys = ["seed", *sorted(swept)]
+    return {
+        label: [",".join(str(labels.get(run.config, key)) for key in keys) for run in runs]
+        for label, runs in groups.items()
+    }
+
+
 def complete(members: list[Run]) -> list[Run]:
     """The complete runs, or all if none is complete. A mean with incomplete runs would hide that they are fewer at its end."""
     return [r for r in members if r.complete] or members

@@ -2,7 +2,7 @@
 
 import math
 from collections import defaultdict
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from typing import Any
 
 from experiments.comparison.curves import Curve
@@ -45,9 +45,16 @@ def bar(figure: Any, panels: Any, scale: Scale) -> None:
 
 
 def panel(
-    panel: Any, curves: Mapping[str, Curve], scale: Scale, style_keys: Mapping[str, tuple[str, str]]
+    panel: Any,
+    curves: Mapping[str, Curve],
+    scale: Scale,
+    style_keys: Mapping[str, tuple[str, str]],
+    diverged: Collection[str] = (),
 ) -> list[str]:
-    """Draw the last value of each curve over the key, with its interval; there is a line for each value of the other keys."""
+    """Draw the last value of each curve over the key, with its interval; there is a line for each value of the other keys.
+
+    The points of the labels in `diverged` are crossed out, as they are the mean of the other runs alone.
+    """
     key, values = scale
     series: dict[str, list[tuple[float, float, float, float]]] = defaultdict(list)
     for label, curve in curves.items():
@@ -62,4 +69,8 @@ def panel(
         panel.set_xscale("log")
     if len(series) > 1:
         panel.legend(frameon=False, fontsize="small")
-    return ["at the end"]
+    crossed = [(values[label], curve.y[-1]) for label, curve in curves.items() if label in diverged and curve.y]
+    if not crossed:
+        return ["at the end"]
+    panel.scatter(*zip(*crossed), marker="x", color="black", s=60, zorder=5)
+    return ["at the end", "×: runs diverged or failed"]

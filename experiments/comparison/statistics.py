@@ -9,14 +9,40 @@
 """
 
 import math
-from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, replace
-from typing import Any
+from collections import defaultdict
+from collections.abc import Hashable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from functools import cache
+from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
 INTERVALS = ("se", "t", "bootstrap", "median")
+
+
+class Sample(NamedTuple):
+    """The values behind a `Stat`, for tests against another.
+
+    Attributes:
+        by_seed: seed → value; the mean of runs that share a seed.
+        unbiased: every run finished with a finite value, so the mean is not one of the lucky runs alone.
+    """
+
+    by_seed: Mapping[Hashable, float] = {}
+    unbiased: bool = False
+
+    @classmethod
+    def collect(cls, values: Sequence[float | None], seeds: Sequence[Hashable] | None) -> "Sample":
+        """The sample of some runs, None for those without a value. Without seeds it pairs with no other sample."""
+        if seeds is None:
+            seeds = [object() for _ in values]
+        runs_by_seed = defaultdict(list)
+        for seed, value in zip(seeds, values, strict=True):
+            if value is not None:
+                runs_by_seed[seed].append(float(value))
+        by_seed = {seed: sum(runs) / len(runs) for seed, runs in runs_by_seed.items()}
+        return cls(by_seed, bool(values) and all(value is not None and math.isfinite(value) for value in values))
 
 
 @dataclass(frozen=True)
@@ -32,10 +58,13 @@ class Stat:
     n: int
     of: int
     interval: tuple[float, float] | None = None
+    sample: Sample = field(default=Sample(), compare=False, repr=False)
 
     @classmethod
-    def over(cls, values: Iterable[float | None], interval: str = "se") -> "Stat":
-        """The statistics of all values that are not None.
+    def over(
+        cls, values: Iterable[float | None], interval: str = "se", seeds: Sequence[Hashable] | None = None
+    ) -> "Stat":
+        """The statistics of all values that are not None; `seeds` has the seed of each value.
 
         >>> Stat.over([1.0, 3.0, None])
         Stat(mean=2.0, error=1.0, n=2, of=3, interval=None)
@@ -46,12 +75,15 @@ class Stat:
         if not present:
             return cls(math.nan, math.nan, 0, of)
         centre, low, high = (float(v[0]) for v in spread(np.array(present)[:, None], interval))
+        sample = Sample.collect(values, seeds)
         if interval in ("se", "t"):
-            return cls(centre, high - centre, n, of)
-        return cls(centre, math.nan, n, of, (low, high) if math.isfinite(high - low) else None)
+            return cls(centre, high - centre, n, of, None, sample)
+        return cls(centre, math.nan, n, of, (low, high) if math.isfinite(high - low) else None, sample)
 
     @classmethod
-    def reached(cls, values: Iterable[float | None], interval: str = "se") -> "Stat":
+    def reached(
+        cls, values: Iterable[float | None], interval: str = "se", seeds: Sequence[Hashable] | None = None
+    ) -> "Stat":
         """The statistics of the cost to reach a target, None for a run that never did.
 
         A mean is over the runs that reached it, a median over all.
@@ -64,9 +96,9 @@ class Stat:
         if not count:
             return cls(math.inf, math.nan, 0, len(values))
         if interval != "median":
-            return cls.over(values, interval)
+            return cls.over(values, interval, seeds)
         stat = cls.over((math.inf if v is None else v for v in values), interval)
-        return cls(stat.mean, math.nan, count, len(values), stat.interval)
+        return cls(stat.mean, math.nan, count, len(values), stat.interval, Sample.collect(values, seeds))
 
     def __str__(self) -> str:
         if not self.n:
@@ -118,39 +150,98 @@ def _rank(m: int) -> int:
     return k
 
 
-def _t(freedom: int) -> float:
+@cache
+def _t(freedom: float) -> float:
     from scipy.special import stdtrit
 
     return float(stdtrit(freedom, 0.975))
 
 
+def is_paired(ours: Mapping[Any, float], theirs: Mapping[Any, float]) -> bool:
+    """Whether two samples are compared seed by seed: they share two seeds or more, and at least half of the smaller one.
+
+    A single run is paired with the run of its seed. The rule looks at the seeds alone, never at the values.
+    """
+    shared, smaller = len(ours.keys() & theirs.keys()), min(len(ours), len(theirs))
+    return shared == smaller or shared >= max(2, smaller / 2)
+
+
+def estimate_difference(ours: Mapping[Any, float], theirs: Mapping[Any, float]) -> tuple[float, float, int]:
+    """The mean of ours − theirs, half of its 95 % interval (NaN for one seed), and the number of seeds behind them.
+
+    Samples that are not `is_paired` get Welch's interval (Welch 1947), which allows for unequal variances.
+    """
+    if not ours or not theirs:
+        return math.nan, math.nan, 0
+    if is_paired(ours, theirs):
+        differences = [ours[seed] - theirs[seed] for seed in ours if seed in theirs]
+        mean, error = _mean_and_error(differences)
+        return mean, error * _t(len(differences) - 1) if error > 0 else error, len(differences)
+    our_mean, our_error = _mean_and_error(list(ours.values()))
+    their_mean, their_error = _mean_and_error(list(theirs.values()))
+    error = math.hypot(our_error, their_error)
+    if 0 < error < math.inf:
+        freedom = 1 / ((our_error / error) ** 4 / (len(ours) - 1) + (their_error / error) ** 4 / (len(theirs) - 1))
+        error *= _t(freedom)
+    return our_mean - their_mean, error, min(len(ours), len(theirs))
+
+
+def _mean_and_error(values: Sequence[float]) -> tuple[float, float]:
+    """The mean and its standard error. Without numpy, which is slow for the many small tests of a large table."""
+    count = len(values)
+    mean = sum(values) / count
+    if count == 1 or not math.isfinite(mean):
+        return mean, math.nan
+    if math.isclose(min(values), max(values), rel_tol=1e-12):  # rounding must not give equal values an interval
+        return values[0], 0.0
+    return mean, math.hypot(*(value - mean for value in values)) / math.sqrt(count * (count - 1))
+
+
 def difference(ours: Mapping[Any, float], theirs: Mapping[Any, float]) -> Stat:
-    """The mean of ours − theirs over their common seeds, with its 95 % interval by t; both are seed → value.
+    """The mean of ours − theirs with its 95 % interval, see `estimate_difference`; both are seed → value.
 
     It has the ends of the interval, so that a table shows these and not a ± of another kind than its other columns.
 
     >>> difference({0: 3.0, 1: 5.0, 2: 9.0}, {0: 1.0, 1: 3.0})
     Stat(mean=2.0, error=0.0, n=2, of=2, interval=None)
     """
-    stat = Stat.over([ours[seed] - theirs[seed] for seed in ours if seed in theirs], "t")
-    return replace(stat, interval=(stat.mean - stat.error, stat.mean + stat.error)) if stat.error > 0 else stat
+    mean, half_width, count = estimate_difference(ours, theirs)
+    ends = (mean - half_width, mean + half_width) if half_width > 0 else None
+    return Stat(mean, half_width, count, count, ends)
+
+
+def subtract(ours: Stat, theirs: Stat) -> Stat:
+    """The `difference` of two cells of a table. It shows if runs of either have no value: "(2/3)"."""
+    return _count_failures(difference(ours.sample.by_seed, theirs.sample.by_seed), ours, theirs)
+
+
+def divide(numerator: Stat, denominator: Stat) -> Stat:
+    """The `ratio` of two cells of a table. It shows if runs of either have no value: "(2/3)"."""
+    return _count_failures(ratio(denominator.sample.by_seed, numerator.sample.by_seed), numerator, denominator)
+
+
+def _count_failures(result: Stat, *cells: Stat) -> Stat:
+    if all(cell.n == cell.of for cell in cells):
+        return result
+    return replace(result, of=max(result.n + 1, *(cell.of for cell in cells if cell.n < cell.of)))
 
 
 def ratio(ours: Mapping[Any, float], theirs: Mapping[Any, float]) -> Stat:
-    """The geometric mean of theirs / ours over their common seeds, with its 95 % interval by t: our speed-up if these are costs.
+    """The geometric mean of theirs / ours, with the 95 % interval of `difference`: our speed-up if these are costs.
 
     >>> str(ratio({0: 1.0, 1: 2.0}, {0: 4.0, 1: 8.0}))
     '4'
     """
-    common = [seed for seed in ours if seed in theirs and ours[seed] > 0 < theirs[seed]]
-    logs = Stat.over([math.log(max(theirs[seed] / ours[seed], 1e-300)) for seed in common], "t")
+    our_logs = {seed: math.log(value) for seed, value in ours.items() if value > 0}
+    their_logs = {seed: math.log(value) for seed, value in theirs.items() if value > 0}
+    logs = difference(their_logs, our_logs)
     if not logs.n:
         return logs
     ends = None
     if logs.error > 0:
         high = min(logs.mean + logs.error, 700)  # the largest float is e^709
-        ends = math.exp(logs.mean - logs.error), math.exp(high)
-    return Stat(math.exp(logs.mean), math.nan, logs.n, logs.of, ends)
+        ends = math.exp(min(logs.mean - logs.error, high)), math.exp(high)
+    return Stat(math.exp(min(logs.mean, 700)), math.nan, logs.n, logs.of, ends)
 
 
 def number(mean: float, error: float) -> str:

@@ -9,6 +9,7 @@ import textwrap
 from collections.abc import Sequence
 from typing import Any
 
+from experiments.comparison.marks import find_leading, is_testable
 from experiments.comparison.statistics import Stat
 from experiments.record.files import printable
 from experiments.record.keys import higher_is_better, title
@@ -42,7 +43,7 @@ def table(rows: Sequence[dict[str, Any]], by: str, format: str = "text", interva
         csv.writer(buffer, lineterminator="\n").writerows([_cell(v) for v in line] for line in plain(rows, interval))
         return buffer.getvalue().removesuffix("\n")
     if format == "latex":
-        return _latex(rows, by, legend(rows, interval))
+        return _latex(rows, by, legend(rows, interval, bold=True))
     header, body = cells(rows, by)
     if format == "markdown":
         lines = [map(markdown, header), ["---", *("---:" for _ in header[1:])], *(map(markdown, line) for line in body)]
@@ -51,22 +52,33 @@ def table(rows: Sequence[dict[str, Any]], by: str, format: str = "text", interva
     return "\n".join([_aligned(header, body), *legend(rows, interval)])
 
 
-def legend(rows: Sequence[dict[str, Any]], interval: str = "se") -> list[str]:
-    """What ±, brackets and asterisks mean, where the table has them. A table has at most one kind of ±.
+def legend(rows: Sequence[dict[str, Any]], interval: str = "se", bold: bool = False) -> list[str]:
+    """What ±, brackets, asterisks and, in a format that has it, bold print mean. A table has at most one kind of ±.
 
     >>> legend([{"label": "a", "runs": 3, "difference": Stat.over([1.0, 2.0, 3.0])}])
     ['mean ± standard error', 'against the baseline: mean [95 % confidence interval (t)]']
     """
-    marks = ["* no other row is at least as good in this cost and in the first metric, and better in one"] * any(
-        map(_marked, rows)
-    )
-    if all(row["runs"] == 1 for row in rows):
-        return marks
-    return [
-        _MEANINGS[interval][0],
-        *["against the baseline: mean [95 % confidence interval (t)]"] * ("difference" in rows[0]),
-        *marks,
-    ]
+    lines = []
+    if any(row["runs"] > 1 for row in rows):
+        lines.append(_MEANINGS[interval][0])
+        if "difference" in rows[0]:
+            lines.append("against the baseline: mean [95 % confidence interval (t)]")
+    if any(getattr(row, "failed", 0) for row in rows):
+        lines.append("(2/3): only 2 of 3 runs have this value; a row with diverged or failed runs gets no mark")
+    marks = []
+    if bold and any(best(rows, column) for column in _value_columns(rows)):
+        marks.append("bold: leads, or is not separated from the leader (95 % interval of the difference)")
+    if any(map(_marked, rows)):
+        marks.append(
+            "* no other row is shown (95 %) to be as good in this cost and the first metric, and better in one"
+        )
+    if marks and any(row["runs"] == 1 for row in rows):
+        marks.append("a single run is not tested, and gets no mark")
+    return lines + marks
+
+
+def _value_columns(rows: Sequence[dict[str, Any]]) -> list[str]:
+    return [column for column in rows[0] if column not in ("label", "runs")]
 
 
 def _marked(row: dict[str, Any]) -> Sequence[str]:
@@ -77,29 +89,38 @@ def _marked(row: dict[str, Any]) -> Sequence[str]:
 def plain(rows: Sequence[dict[str, Any]], interval: str = "se") -> list[list[Any]]:
     """The header and the rows, with separate columns for centre, error and count, see `Stat`, and for the ends of intervals.
 
-    The last column, `uncertainty`, says what these are. Before it, `pareto` names the costs in which a row is Pareto-optimal.
+    The last column, `uncertainty`, says what these are. Before it, where they have any content, `failed` counts diverged and
+    failed runs,
+    `leading` names the columns in which a row is among the `best`, and `pareto` the costs in which it is
+    Pareto-optimal.
     """
-    columns = [c for c in rows[0] if c not in ("label", "runs")]
-    ends, marks = any(r[c].interval for r in rows for c in columns), any(map(_marked, rows))
-    parts = ("", " error", " n", *((" low", " high") if ends else ()))
+    columns = _value_columns(rows)
+    has_ends = any(row[column].interval for row in rows for column in columns)
+    parts = ("", " error", " n", *((" low", " high") if has_ends else ()))
 
     def numbers(stat: Stat) -> list[Any]:
-        return [stat.mean, stat.error, stat.n, *((stat.interval or (math.nan, math.nan)) if ends else ())]
+        return [stat.mean, stat.error, stat.n, *((stat.interval or (math.nan, math.nan)) if has_ends else ())]
 
-    header = ["label", "runs", *(f"{c}{part}" for c in columns for part in parts), *["pareto"] * marks, "uncertainty"]
     meaning = _MEANINGS[interval][1]
     if "difference" in columns:
         meaning += ". Against the baseline low and high are the 95 % confidence interval (t) and error is half of it"
-    last = [[*[" ".join(_marked(r))] * marks, meaning] for r in rows]
-    return [
-        header,
-        *([r["label"], r["runs"], *(v for c in columns for v in numbers(r[c])), *end] for r, end in zip(rows, last)),
-    ]
+    leading = {column: best(rows, column) for column in columns}
+    extras: dict[str, list[Any]] = {
+        "failed": [getattr(row, "failed", 0) for row in rows],
+        "leading": ["; ".join(column for column in columns if k in leading[column]) for k in range(len(rows))],
+        "pareto": [" ".join(_marked(row)) for row in rows],
+        "uncertainty": [meaning] * len(rows),
+    }
+    extras = {name: values for name, values in extras.items() if any(values)}
+    lines: list[list[Any]] = [["label", "runs", *(f"{column}{part}" for column in columns for part in parts), *extras]]
+    for row, *ends in zip(rows, *extras.values()):
+        lines.append([row["label"], row["runs"], *(v for column in columns for v in numbers(row[column])), *ends])
+    return lines
 
 
 def cells(rows: Sequence[dict[str, Any]], by: str) -> tuple[list[str], list[list[str]]]:
     """The header, and the rows as text."""
-    columns = [c for c in rows[0] if c not in ("label", "runs")]
+    columns = _value_columns(rows)
     body = [
         [printable(r["label"]), str(r["runs"]), *(str(r[c]) + "*" * (c in _marked(r)) for c in columns)] for r in rows
     ]
@@ -107,21 +128,17 @@ def cells(rows: Sequence[dict[str, Any]], by: str) -> tuple[list[str], list[list
 
 
 def best(rows: Sequence[dict[str, Any]], column: str) -> set[int]:
-    """The rows with the best centre of a column: the highest accuracy, the lowest of other metrics. Empty if all are equal.
+    """The rows that lead in a column, see `find_leading`: with the highest accuracy, or the lowest of other metrics.
 
-    Rows in which some runs never reached the target are not compared, as their mean is only over the successful runs.
+    It is empty if the seeds separate no row from the leader. Columns against the baseline have intervals, and need no mark.
     """
-    stats = {k: r[column] for k, r in enumerate(rows)}
-    means = {k: stat.mean for k, stat in stats.items() if 0 < stat.n == stat.of and math.isfinite(stat.mean)}
-    if len(set(means.values())) < 2 or column == "difference":
-        return set()
-    grows = column.startswith("speed-up") or higher_is_better(re.sub(" (at|to) .*", "", column))
-    top = (max if grows else min)(means.values())
-    return {k for k, mean in means.items() if mean == top}
+    stats = {k: row[column] for k, row in enumerate(rows) if is_testable(row[column])}
+    leading = find_leading(stats, higher_is_better(re.sub(" (at|to) .*", "", column)))
+    return set(leading) if len(leading) < len(stats) else set()
 
 
 def _latex(rows: Sequence[dict[str, Any]], by: str, notes: Sequence[str]) -> str:
-    """A LaTeX table with the rules of booktabs; the best value of a column is bold."""
+    """A LaTeX table with the rules of booktabs; the `best` values of a column are bold."""
     header, body = cells(rows, by)
     for k, column in enumerate(header[2:], 2):
         bold = best(rows, column)

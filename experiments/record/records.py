@@ -77,6 +77,10 @@ class Run:
         return self.status["status"] == "done"
 
     @property
+    def diverged(self) -> bool:
+        return self.status["status"] == "diverged"
+
+    @property
     def progress(self) -> str:
         return f"{self.status['done']}/{self.status['planned'] if self.status['planned'] is not None else '?'}"
 

@@ -71,9 +71,12 @@ def test_seeds_are_averaged_and_settings_are_told_apart(sweep):
     assert first["eval/worst/accuracy"].mean == pytest.approx(0.455)
     assert first["best eval/average/accuracy"].mean == pytest.approx(0.91)
     assert first["megabytes"].mean == pytest.approx(6.25)
-    assert first["round to 0.9"] == Stat(50, 0, 3, 3)
+    assert first["round to 0.9"].mean == pytest.approx(np.mean([50 * 0.9 / top for top in (0.9, 0.91, 0.92)]))
     assert result.rows[2]["megabytes to 0.9"].n == 0
-    assert result.notes == []
+    coarse, few, leader = result.notes
+    assert "evaluate_every" in coarse
+    assert few.startswith("fewer than 5 seeds in every row")
+    assert "AllReduce torus is better than every other row" in leader
     curve = result.curves["DPSGD ring"]["round", "eval/average/accuracy"]
     assert curve.x == [0, 10, 20, 30, 40, 50]
     assert curve.y[-1] == pytest.approx(0.91)
@@ -100,12 +103,12 @@ def test_the_target_counts_the_runs_that_reach_it(tmp_path):
     for seed in (0, 5):
         write(tmp_path / str(seed), config(seed))
     row = compare(tmp_path, x="bits", target=0.82).rows[0]
-    assert str(row["round to 0.82"]) == "50 (1/2)"
-    assert row["bits to 0.82"].mean == 5e7
+    assert str(row["round to 0.82"]) == "48.24 (1/2)"
+    assert row["bits to 0.82"].mean == pytest.approx(5e7 * 0.82 / 0.85)
     sure = [{"round to 0.82": Stat.reached([rounds] * 2)} for rounds in (75.0, 100.0)]
     assert best([row, *sure], "round to 0.82") == {1}  # not the one that got there half of the time
     row = compare(tmp_path, x="bits", y="eval/average/loss", target=1.5, figure=False).rows[0]
-    assert row["round to 1.5"].mean == 35
+    assert row["round to 1.5"].mean == pytest.approx((25 / 0.8 + 25 / 0.85) / 2)
     assert row["best eval/average/loss"].mean == pytest.approx(1.175)
 
 
@@ -163,7 +166,7 @@ def test_components_are_called_what_they_were_chosen_as(tmp_path):
     assert compare(tmp_path, by="algorithm", where={"clock": "swarm"}, figure=False).rows[0]["runs"] == 2
     with pytest.raises(ValueError, match="clock=swam. The runs have clock=lockstep, asynchronous, swarm"):
         compare(tmp_path, where={"clock": "swam"})
-    (note,) = compare(tmp_path, by="algorithm", figure=False).notes
+    note, _ = compare(tmp_path, by="algorithm", figure=False).notes
     assert "(clock: asynchronous, lockstep, swarm; clock.bound: 3, None). Name such a key" in note
     write(tmp_path / "9", config(0, "Choco", compressor={"_target_": "gossip.Sign"}) | {"clock": {}})
     labels = [row["label"] for row in compare(tmp_path, by="algorithm.compressor", figure=False).rows]
@@ -374,7 +377,7 @@ def test_of_many_curves_the_best_and_the_worst_are_named(tmp_path):
     (legend,) = result.figure.legends
     names = [text.get_text() for text in legend.get_texts()]
     assert names == [f"name {k:02}" for k in (0, 1, 2, 3, 4, 5, 11, 12, 13)]
-    assert result.notes == [
+    assert result.notes[1:] == [
         "the figure names the best 6 and the worst 3 of 14 curves by eval/average/accuracy, the others are grey"
     ]
 
@@ -406,7 +409,7 @@ def test_a_target_that_is_reached_beyond_the_budget_is_not_reached(sweep):
         "figure": False,
     }
     within, beyond = (compare(sweep, at=("megabytes", budget), **options).rows[0] for budget in (5, 4))
-    assert (within["label"], within["megabytes to 0.7"].mean) == ("DPSGD", 5)
+    assert (within["label"], within["megabytes to 0.7"].mean) == ("DPSGD", pytest.approx(6.25 * 0.7 / 0.91, rel=1e-3))
     assert str(beyond["megabytes to 0.7"]) == "never"
     assert beyond["speed-up in megabytes"].n == 0
 
@@ -435,7 +438,7 @@ def test_against_a_baseline_only_what_holds_is_called_better(tmp_path):
     assert rows["Choco"]["difference"].mean == pytest.approx(0.0045)
     error = 3.182446 * math.sqrt(0.001**2 / 3) / 2  # t(3) at 97.5 %, s = 0.001 / √3
     assert rows["Choco"]["difference"].error == pytest.approx(error, rel=1e-4)
-    assert rows["Choco"]["speed-up in megabytes"].mean == pytest.approx(4)
+    assert rows["Choco"]["speed-up in megabytes"].mean == pytest.approx(4 * 0.8195 / 0.815, rel=1e-4)
     assert any(note.endswith("better: Choco; no difference shown: SGP") for note in result.notes)
     with pytest.raises(ValueError, match="baseline=ring: no row begins with it. The rows are: DPSGD, Choco, SGP"):
         compare(tmp_path, baseline="ring", figure=False)
@@ -443,9 +446,9 @@ def test_against_a_baseline_only_what_holds_is_called_better(tmp_path):
 
 def test_the_pareto_front_is_drawn_and_told(sweep):
     result = compare(sweep, x="megabytes", by="algorithm", where={"topology": "ring"}, plot="pareto")
-    (note,) = result.notes
-    assert note.startswith("Pareto front of eval/average/accuracy over megabytes: AllReduce from 0, Choco from 0.025")
-    assert note.endswith("AllReduce from 5.62")
+    note = result.notes[-1]
+    assert note.startswith("Pareto front of eval/average/accuracy over megabytes: AllReduce or Choco or DPSGD from 0,")
+    assert note.endswith("from 0, Choco from 0.025, AllReduce from 5.62")
 
 
 @pytest.mark.parametrize("interval", ["se", "t", "bootstrap"])
@@ -479,13 +482,14 @@ def test_no_budget_and_long_lists_of_values(sweep, capsys):
 
 
 def test_latex_has_bold_bests_and_escaped_names(tmp_path):
-    write(tmp_path / "a", config(0, "Top_K"))
-    write(tmp_path / "b", config(0, "50%"), gain=0.1)
+    for seed in (-1, 1):
+        write(tmp_path / f"a{seed}", config(seed, "Top_K"))
+        write(tmp_path / f"b{seed}", config(seed, "50%"), gain=0.1)
     assert latex("[1] *") == "{[}1] {*}"  # a row's first letter is no option of the line break before it
     text = compare(tmp_path, figure=False).table("latex")
-    assert r"Top\_K & 1 & $0.8$" in text
-    assert r"50\% & 1 & $\mathbf{0.9}$" in text
-    assert text.count(r"\\") == 3
+    assert r"Top\_K & 2 & $0.800 \pm 0.010$" in text
+    assert r"50\% & 2 & $\mathbf{0.900} \pm 0.010$" in text
+    assert text.count(r"\\") == 5
     assert "& accuracy of the averaged model &" in text
     assert [word for word in ("toprule", "midrule", "bottomrule") if word not in text] == []
 

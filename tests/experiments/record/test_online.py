@@ -55,7 +55,7 @@ def test_runs_of_an_agent_are_compared_from_the_server_as_from_their_folders(ser
     assert shown == ["choco", 0.1, pytest.approx(2 / 3), "ring"]
     here, there = (compare(runs, figure=False) for runs in (tmp_path / "runs", f"wandb:{ENTITY}/{PROJECT}"))
     assert [row["label"] for row in there.rows] == ["choco gamma=0.1", "choco gamma=0.2"]
-    assert (there.table("csv"), there.notes) == (here.table("csv"), [])
+    assert (there.table("csv"), there.notes) == (here.table("csv"), here.notes)
     both = compare([tmp_path / "runs", f"wandb:{ENTITY}/{PROJECT}"], figure=False)
     assert [row["runs"] for row in both.rows] == [1, 1]  # the same settings, so copies
 

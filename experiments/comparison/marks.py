@@ -1,0 +1,138 @@
+"""Decides which rows of a table get a mark. A row loses its mark only to a row that the seeds show to be better.
+
+Two rows are *separated* if the 95 % interval of their difference excludes zero, see `statistics.difference`. One seed gives
+no interval and separates nothing. A row with a run that diverged, did not finish or missed the target takes no part: its mean
+is over the lucky runs alone.
+"""
+
+import math
+from collections.abc import Mapping
+from typing import TypeVar
+
+from experiments.comparison.statistics import Stat, estimate_difference
+
+Name = TypeVar("Name")
+ENOUGH_SEEDS = 5
+_ROUNDING = 1e-9  # sums in another order give equal costs that differ in their last digits
+
+
+def is_testable(stat: Stat) -> bool:
+    """Whether a cell can be tested against another: it has two seeds or more, and none of its runs failed."""
+    return stat.sample.unbiased and len(stat.sample.by_seed) > 1
+
+
+def least_gain(ours: Stat, theirs: Stat, grows: bool) -> float:
+    """The least by which ours is better than theirs, with 95 % confidence.
+
+    It is positive if the seeds show that ours is better, zero if both are equal at every seed, and NaN without a test.
+
+    Args:
+        grows: a higher value is better, as for an accuracy; False for a loss or a cost.
+    """
+    if not (is_testable(ours) and is_testable(theirs)):
+        return math.nan
+    mean, half_width, _ = estimate_difference(ours.sample.by_seed, theirs.sample.by_seed)
+    gain = (mean if grows else -mean) - half_width
+    if abs(gain) <= _ROUNDING * max(abs(ours.mean), abs(theirs.mean)):
+        return 0.0
+    return gain
+
+
+def judge(ours: Stat, theirs: Stat, grows: bool) -> str:
+    """What the seeds show of ours: "better", "worse", "no difference shown", or "not judged" if a run of either failed."""
+    if not (ours.sample.unbiased and theirs.sample.unbiased):
+        return "not judged"
+    if least_gain(ours, theirs, grows) > 0:
+        return "better"
+    if least_gain(theirs, ours, grows) > 0:
+        return "worse"
+    return "no difference shown"
+
+
+def find_leading(stats: Mapping[Name, Stat], grows: bool) -> list[Name]:
+    """The leader, followed by the names that the seeds do not separate from it; empty if no cell can be tested.
+
+    The leader has the best mean among those that no other beats. So a mean that is high only because the hard seeds are
+    missing from it does not lead.
+
+    >>> runs = {"a": [0.80, 0.90, 0.85], "b": [0.81, 0.88, 0.85], "c": [0.79, 0.89, 0.84]}
+    >>> find_leading({name: Stat.over(values, seeds=[0, 1, 2]) for name, values in runs.items()}, grows=True)
+    ['a', 'b']
+    """
+    ranked = _rank_testable(stats, grows)
+    if not ranked:
+        return []
+
+    def beats(winner: Name, loser: Name) -> bool:
+        return least_gain(stats[winner], stats[loser], grows) > 0
+
+    unbeaten = (name for name in ranked if not any(beats(rival, name) for rival in ranked))
+    leader = next(unbeaten, ranked[0])  # rows with different seeds can beat each other in a circle
+    return [leader, *(name for name in ranked if name != leader and not beats(leader, name))]
+
+
+def find_undominated(costs: Mapping[Name, Stat], qualities: Mapping[Name, Stat], grows: bool) -> list[Name]:
+    """The Pareto front: the names for which the seeds show no rival that is as good in both and better in one."""
+    rivals = _rank_testable(qualities, grows)
+
+    def dominates(rival: Name, name: Name) -> bool:
+        saving = least_gain(costs[rival], costs[name], grows=False)
+        if not saving >= 0:
+            return False
+        gain = least_gain(qualities[rival], qualities[name], grows)
+        return gain >= 0 and (gain > 0 or saving > 0)
+
+    candidates = [name for name in costs if costs[name].sample.unbiased and qualities[name].sample.unbiased]
+    return [name for name in candidates if not any(dominates(rival, name) for rival in rivals)]
+
+
+def _rank_testable(stats: Mapping[Name, Stat], grows: bool) -> list[Name]:
+    testable = [name for name, stat in stats.items() if is_testable(stat)]
+    return sorted(testable, key=lambda name: stats[name].mean, reverse=grows)
+
+
+def describe_seeds(stats: Mapping[str, Stat]) -> list[str]:
+    """Notes on rows that have few seeds, or other seeds than the rest."""
+    seeds = {label: frozenset(stat.sample.by_seed) for label, stat in stats.items() if stat.n}
+    notes = []
+
+    def name_rows(labels: list[str]) -> str:
+        return "every row" if len(labels) == len(seeds) else join_labels(labels)
+
+    if single := [label for label in seeds if len(seeds[label]) == 1]:
+        notes.append(
+            f"one seed in {name_rows(single)}: it shows no difference to another row, and earns no mark. "
+            f"Run {ENOUGH_SEEDS} seeds or more"
+        )
+    if few := [label for label in seeds if 1 < len(seeds[label]) < ENOUGH_SEEDS]:
+        notes.append(
+            f"fewer than {ENOUGH_SEEDS} seeds in {name_rows(few)}: a difference may be luck, and a real one may not show"
+        )
+    all_seeds = frozenset().union(*seeds.values())
+    if lacking := [label for label in seeds if seeds[label] != all_seeds]:
+        notes.append(
+            f"some of the {len(all_seeds)} seeds are missing from {name_rows(lacking)}, so the means are over different "
+            "seeds. Two rows are compared on the seeds that they share, or unpaired (Welch) if they share few"
+        )
+    return notes
+
+
+def describe_leading(stats: Mapping[str, Stat], metric: str, grows: bool) -> list[str]:
+    """A note that says which row leads in a metric, or which rows the seeds do not separate."""
+    if sum(map(is_testable, stats.values())) < 2:
+        return []
+    leader, *level = find_leading(stats, grows)
+    if level:
+        return [f"{metric}: the seeds do not separate {leader}, which leads, from {join_labels(level)}"]
+    others = "every other row" if all(map(is_testable, stats.values())) else "every row that can be tested"
+    return [f"{metric}: {leader} is better than {others} (95 % interval of each difference)"]
+
+
+def join_labels(labels: list[str], most: int = 8) -> str:
+    """Labels in a sentence.
+
+    >>> join_labels(["a", "b", "c"], most=2)
+    'a, b and 1 more'
+    """
+    text = ", ".join(labels[:most])
+    return f"{text} and {len(labels) - most} more" if len(labels) > most else text

@@ -1,0 +1,211 @@
+"""Marks, verdicts and notes claim only what the seeds show, in every output."""
+
+import csv
+import json
+import math
+import re
+
+import pytest
+from scipy import stats
+
+from experiments.compare import compare
+from experiments.comparison.page import page
+from experiments.comparison.standings import format_standings, rank_entries, read_scores
+from experiments.comparison.statistics import difference
+from experiments.comparison.table import best
+from experiments.record import writing
+from tests.experiments.comparison.test_compare import config
+
+ACCURACY = "eval/average/accuracy"
+# The seeds move every setting by far more than the settings differ: only paired intervals tell them apart.
+LEADER = [0.70, 0.90, 0.80, 0.75, 0.85]
+LEVEL = [0.71, 0.88, 0.81, 0.74, 0.85]
+BEHIND = [0.69, 0.889, 0.79, 0.741, 0.84]
+
+
+def write_runs(root, name, finals, *, megabytes=1.0, first_seed=0, every=10, change=None, status="diverged"):
+    """For each final accuracy a run that climbs to it in 100 rounds; for None one that stops halfway, at 0.99."""
+    for seed, final in enumerate(finals, first_seed):
+        setting = config(seed, name) | (change(seed) if change else {})
+        record = writing.Writer(root / name / str(seed), writing.header(setting), planned=100)
+        for k in range(0, 51 if final is None else 101, every):
+            accuracy = 0.99 * k / 50 if final is None else final * k / 100
+            record.log({"round": k, "megabytes": megabytes * k / 100, ACCURACY: accuracy})
+        record.finish(status if final is None else "done")
+
+
+def bold_labels(result):
+    return {result.rows[k]["label"] for k in best(result.rows, ACCURACY)}
+
+
+def find_note(result, words):
+    (note,) = (note for note in result.notes if words in note)
+    return note
+
+
+def test_every_output_marks_the_rows_that_the_seeds_do_not_separate_from_the_leader(tmp_path):
+    for name, finals in {"Leader": LEADER, "Level": LEVEL, "Behind": BEHIND}.items():
+        write_runs(tmp_path, name, finals)
+    result = compare(tmp_path, figure=False)
+    assert result.notes == [f"{ACCURACY}: the seeds do not separate Leader, which leads, from Level"]
+    assert re.findall(r"(?m)^(\w+) & .*mathbf", result.table("latex")) == ["Leader", "Level"]
+    assert re.findall(r"<tr><td>(\w+)</td><td>5</td><td><b>", result._repr_html_()) == ["Leader", "Level"]
+    assert re.findall(r"(\w+)</label></td><td[^>]*>5</td><td[^>]* class=best", page(result)) == ["Leader", "Level"]
+    leading = {line["label"]: line["leading"] for line in csv.DictReader(result.table("csv").splitlines())}
+    assert leading == {"Behind": "", "Leader": ACCURACY, "Level": ACCURACY}
+
+
+def test_a_dearer_row_leaves_the_front_only_if_the_seeds_show_that_it_is_no_better(tmp_path):
+    write_runs(tmp_path, "Leader", LEADER)
+    for name, finals in {"Level": LEVEL, "Behind": BEHIND, "Same": LEADER}.items():
+        write_runs(tmp_path, name, finals, megabytes=2.0)
+    assert compare(tmp_path, x="megabytes", figure=False).pareto == {"megabytes": ["Leader", "Level"]}
+
+
+def test_what_runs_leave_of_one_budget_is_no_saving(tmp_path):
+    for name, finals, spent in (("Leader", LEADER, 1.0), ("Behind", BEHIND, 0.99)):
+        write_runs(tmp_path, name, finals, megabytes=spent, change=lambda seed: {"budget": "megabytes:1"})
+    assert compare(tmp_path, x="megabytes", figure=False).pareto == {}
+
+
+def test_the_drawn_front_is_hollow_where_no_row_leads(tmp_path):
+    write_runs(tmp_path, "Leader", LEADER)
+    write_runs(tmp_path, "Level", LEVEL)
+    write_runs(tmp_path, "Lucky", [0.99, 0.99, None, 0.99, 0.99])
+    result = compare(tmp_path, x="megabytes", plot="pareto")
+    assert result.notes[-1].endswith("over megabytes: Leader or Level from 0")
+    assert (result.figure.axes[0].collections[-1].get_facecolors() == 1).all()
+
+
+def test_one_seed_separates_nothing(tmp_path):
+    write_runs(tmp_path, "High", [0.9])
+    write_runs(tmp_path, "Low", [0.1], megabytes=2.0)
+    result = compare(tmp_path, x="megabytes", baseline="low", figure=False)
+    assert result.pareto == {"megabytes": ["High", "Low"]}
+    assert "*" not in result.table()
+    assert "mathbf" not in result.table("latex")
+    assert find_note(result, "one seed in every row")
+    assert find_note(result, "difference:").endswith("no difference shown: High")
+    write_runs(tmp_path, "Leader", LEADER)
+    write_runs(tmp_path, "Behind", BEHIND)
+    assert bold_labels(compare(tmp_path, figure=False)) == {"Leader"}
+
+
+@pytest.mark.parametrize(("count", "noted"), [(2, True), (4, True), (5, False)])
+def test_fewer_than_five_seeds_get_a_note(tmp_path, count, noted):
+    write_runs(tmp_path, "Leader", LEADER[:count])
+    assert any("fewer than 5 seeds" in note for note in compare(tmp_path, figure=False).notes) == noted
+
+
+@pytest.mark.parametrize(
+    ("finals", "status"),
+    [
+        ([0.99, 0.99, None, 0.99, 0.99], "diverged"),
+        ([0.99, 0.99, None, 0.99, 0.99], "failed"),
+        ([None] * 5, "diverged"),
+        ([None] * 5, "interrupted"),
+        ([0.99, 0.99, math.nan, 0.99, 0.99], "done"),
+    ],
+)
+def test_a_row_with_a_diverged_seed_wins_nothing_and_beats_nobody(tmp_path, finals, status):
+    write_runs(tmp_path, "Leader", LEADER)
+    write_runs(tmp_path, "Behind", BEHIND)
+    write_runs(tmp_path, "Lucky", finals, megabytes=0.1, status=status)
+    result = compare(tmp_path, x="megabytes", baseline="leader", figure=False)
+    assert bold_labels(result) == {"Leader"}
+    assert set(result.pareto.get("megabytes", ["Leader"])) == {"Leader"}
+    assert "worse: Behind; not judged, as runs diverged or did not finish: Lucky" in find_note(result, "difference:")
+    assert "worse" not in find_note(compare(tmp_path, baseline="lucky", figure=False), "difference:")
+
+
+def test_diverged_seeds_are_counted_in_cells_and_figures(tmp_path):
+    write_runs(tmp_path, "Leader", LEADER)
+    write_runs(tmp_path, "Lucky", [0.99, 0.99, None, 0.99, 0.99])
+    result = compare(tmp_path, target=0.5, baseline="leader")
+    for column in (ACCURACY, "round to 0.5", "difference", "speed-up in round"):
+        assert str(result.rows[1][column]).endswith("(4/5)")
+    assert [line["failed"] for line in csv.DictReader(result.table("csv").splitlines())] == ["0", "1"]
+    assert result.figure.legends[0].get_texts()[1].get_text() == "Lucky (1 of 5 diverged)"
+    for k in range(4):
+        finals = [0.5, None if k == 3 else 0.6]
+        write_runs(tmp_path / "rates" / str(k), "Choco", finals, change=lambda seed, k=k: {"batch": 2**k})
+    ends = compare(tmp_path / "rates", by="batch").figure.axes[1]
+    assert ends.collections[-1].get_offsets().tolist() == [[8, 0.5]]
+
+
+def test_a_mean_without_the_hard_seeds_does_not_lead(tmp_path):
+    write_runs(tmp_path, "Leader", LEADER)
+    write_runs(tmp_path, "Lucky", [None, 0.889, 0.79, None, 0.84], status="interrupted")
+    result = compare(tmp_path, figure=False)
+    assert result.rows[1][ACCURACY].mean > result.rows[0][ACCURACY].mean
+    assert bold_labels(result) == {"Leader"}
+    assert find_note(result, "some of the 5 seeds are missing from Lucky")
+
+
+def test_intervals_are_those_of_the_paired_test_or_else_of_welch(tmp_path):
+    paired = difference(dict(enumerate(LEADER)), dict(enumerate(LEVEL)))
+    assert paired.interval == pytest.approx(tuple(stats.ttest_rel(LEADER, LEVEL).confidence_interval()))
+    low = [0.50, 0.52, 0.51]
+    write_runs(tmp_path, "Leader", LEADER)
+    write_runs(tmp_path, "Low", low, first_seed=4)
+    result = compare(tmp_path, baseline="low", figure=False)
+    welch = stats.ttest_ind(LEADER, low, equal_var=False).confidence_interval()
+    assert result.rows[0]["difference"].interval == pytest.approx(tuple(welch))
+    assert find_note(result, "difference:").endswith("(unpaired for Leader); better: Leader")
+
+
+def test_runs_are_paired_by_another_seed_if_that_one_was_swept(tmp_path):
+    for name, finals in (("Leader", LEADER), ("Behind", BEHIND)):
+        write_runs(tmp_path, name, finals, change=lambda seed: {"seed": 0})  # task.seed still differs
+    assert bold_labels(compare(tmp_path, figure=False)) == {"Leader"}
+
+
+@pytest.mark.parametrize(("every", "advice"), [(25, "Train with evaluate_every=1"), (5, None), (1, None)])
+def test_the_cost_to_a_target_is_interpolated_and_coarse_evaluations_get_a_note(tmp_path, every, advice):
+    write_runs(tmp_path, "Leader", [1.0], megabytes=10.0, every=every)
+    result = compare(tmp_path, x="megabytes", target=0.28, figure=False)
+    assert result.rows[0]["round to 0.28"].mean == pytest.approx(28)
+    assert result.rows[0]["megabytes to 0.28"].mean == pytest.approx(2.8)
+    assert [note.rpartition(". ")[2] for note in result.notes] == ([advice] if advice else [])
+    assert compare(tmp_path, target=0.0, figure=False).rows[0]["round to 0"].mean == 0
+
+
+def test_a_cut_in_mid_schedule_points_to_a_budget(tmp_path):
+    write_runs(tmp_path, "Cheap", LEADER)
+    write_runs(tmp_path, "Dear", LEADER, megabytes=4.0)
+    note = find_note(compare(tmp_path, at=("megabytes", 2), figure=False), "mid-schedule")
+    assert note.startswith("at= cuts off Dear in")
+    assert note.endswith("budget=megabytes:2")
+    assert "mid-schedule" not in str(compare(tmp_path, at=("megabytes", 4), figure=False))
+
+
+def test_standings_of_named_entries_need_only_the_stored_scores(tmp_path):
+    finals = {"Behind": BEHIND, "Lucky": [0.99, 0.99, None, 0.99, 0.99], "Gone": [None] * 5, "Level": LEVEL}
+    for name, values in (finals | {"Leader": LEADER}).items():
+        write_runs(tmp_path, name, values)
+    entries = {name.lower(): tmp_path / name for name in (*finals, "Leader")}
+    scores = json.loads(json.dumps(read_scores(entries, [ACCURACY, "megabytes"]), allow_nan=False))
+    standings = rank_entries(scores, ACCURACY, scale=100)
+    assert format_standings(standings, {ACCURACY: "accuracy", "megabytes": "MB"}, digits=1).splitlines() == [
+        "| entry | accuracy | difference to leader | MB |",
+        "|---|---:|---:|---:|",
+        "| leader | **80.0** ± 9.8 |  | 1 |",
+        "| level | **79.8** ± 8.9 | -0.2 [-1.8, +1.4] | 1 |",
+        "| behind | 79.0 ± 9.8 | -1.0 [-1.1, -0.9] | 1 |",
+        "| lucky | 99.0 ± 0.0 (1 of 5 diverged) | – | 1 |",
+        "| gone | diverged | – | – |",
+    ]
+    verdicts = [standing.verdict for standing in rank_entries(scores, ACCURACY, baseline="behind")]
+    assert verdicts == ["better", "no difference shown", "reference", "not judged", "not judged"]
+    losses = {name: {"loss": scores[name][ACCURACY]} for name in ("leader", "behind")}
+    assert [(s.name, s.leading) for s in rank_entries(losses, "loss")] == [("behind", True), ("leader", False)]
+
+
+def test_an_entry_is_one_setting_whose_runs_have_ended(tmp_path):
+    write_runs(tmp_path, "Leader", LEADER)
+    write_runs(tmp_path, "Level", LEVEL)
+    with pytest.raises(ValueError, match="both: the runs differ in more than the seed"):
+        read_scores({"both": tmp_path}, [ACCURACY])
+    write_runs(tmp_path, "Crashed", [0.9, None], status="failed")
+    with pytest.raises(ValueError, match="1 is failed. Every run of an entry must have ended"):
+        read_scores({"crashed": tmp_path / "Crashed"}, [ACCURACY])
