@@ -8,6 +8,7 @@ from gossip.cost.compute import Work
 
 TOLERANCE = 1e-9  # relative; ten steps of 0.1 s complete an interval of 1 s, although their sum is rounded down
 MAX_STEPS = 100_000  # of a worker in a round
+DRAWN_AT_ONCE = 4096  # step times of all workers; a call of `work` for each round would take longer than the rest
 
 
 class Intervals:
@@ -35,7 +36,8 @@ class Intervals:
         self.work, self.n, self.interval = work, n, interval
         self._steps = [np.zeros(n, dtype=np.int64)]  # of each worker before each round
         self._seconds: list[np.ndarray] = []  # that each worker computes in each round
-        self._lookahead = 8  # steps whose times are drawn at once
+        self._lookahead = 8  # steps in which the end of a round is sought
+        self._first_drawn, self._drawn = self._steps[0], np.empty((0, n))
 
     def __call__(self, workers: Tensor, steps: Tensor) -> Tensor:
         rounds = steps.tolist()
@@ -77,6 +79,10 @@ class Intervals:
 
     def _draw_seconds(self, first: np.ndarray) -> np.ndarray:
         """(lookahead, n) the seconds of each worker's steps from number `first` (n,) on."""
-        steps = torch.from_numpy(first) + torch.arange(self._lookahead)[:, None]
-        workers = torch.arange(self.n).repeat(self._lookahead)
-        return self.work(workers, steps.flatten()).view(self._lookahead, self.n).numpy()
+        steps = first + np.arange(self._lookahead)[:, None]
+        if (steps[-1] >= self._first_drawn + len(self._drawn)).any():
+            count = max(self._lookahead, DRAWN_AT_ONCE // self.n)
+            numbers = torch.from_numpy(first) + torch.arange(count)[:, None]
+            seconds = self.work(torch.arange(self.n).repeat(count), numbers.flatten())
+            self._first_drawn, self._drawn = first, seconds.view(count, self.n).numpy()
+        return self._drawn[steps - self._first_drawn, np.arange(self.n)]

@@ -173,6 +173,17 @@ def test_a_worker_that_is_left_out_forgets_buffers_that_are_not_finite():
     assert_same(last.x, expected[-1].x)
 
 
+def test_many_rounds_of_random_steps_follow_the_rule():
+    intervals, times = Intervals(RANDOM, N, 20.0), RANDOM(torch.zeros(3000, dtype=torch.int64), torch.arange(3000))
+    ends, elapsed = [], 0.0
+    for step, seconds in enumerate(times.tolist(), 1):
+        elapsed += seconds
+        if elapsed >= 20.0:
+            ends.append(step)
+            elapsed = 0.0
+    assert [intervals.count_steps(k + 1)[0] for k in range(len(ends))] == ends
+
+
 def test_rounding_of_the_step_times_adds_no_step():
     assert Intervals(gossip.work.Constant(0.1), 1, 1.0).count_steps(3).tolist() == [30]
 
