@@ -91,9 +91,13 @@ MOVED: dict[str, list[str]] = {
     "gossip.wire": ["gossip.network.message"],
     "gossip.wrap": ["gossip.wrapping.build"],
     "gossip.wrapping.buffers": ["gossip.state.buffers"],
+    "gossip.wrapping.changes": ["gossip.wrapping.guards"],
     "gossip.wrapping.live_member": ["gossip.membership.live"],
+    "gossip.wrapping.measured": ["gossip.wrapping.rounds"],
     "gossip.wrapping.member": ["gossip.membership.member"],
+    "gossip.wrapping.part": ["gossip.wrapping.model_row"],
     "gossip.wrapping.resuming": ["gossip.wrapping.rounds", "gossip.checkpoint.state"],
+    "gossip.wrapping.row_checks": ["gossip.wrapping.guards", "gossip.wrapping.parameters"],
     "gossip.wrapping.surviving": ["gossip.membership.lockstep"],
 }
 # The moved modules that a release has documented. They give no warning.
@@ -117,6 +121,8 @@ RENAMED: dict[str, str] = {
     "gossip.probe.resolved": "gossip.prepare",
     "gossip.resolved": "gossip.prepare",
     "gossip.stable": "gossip.step_size.search.stable",
+    "gossip.wrapping.base.Moments": "gossip.wrapping.state_manager.Moments",  # in a pickle of the user's optimizer
+    "gossip.wrapping.fitting.Misfit": "gossip.wrapping.fitting.StateMismatch",
     "gossip.wrapping.resuming.Resumable": "gossip.GossipOptimizer",
 }
 

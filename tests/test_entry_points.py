@@ -20,6 +20,7 @@ from experiments import train
 from experiments.record import records
 from experiments.runners.building import build
 from gossip.faults import Cut, Drop, Kill
+from gossip.wrapping.base import get_manager
 from tests.support import configs, until
 from tests.support.elastic import Cluster
 
@@ -68,7 +69,7 @@ def _user_loop(rank, n, folder, note, task, schedule, **connect):
             optimizer.transport.barrier()
         if step == BACK and not optimizer.joined:
             note(waits=True)
-            until(optimizer._member.changes.decided)
+            until(get_manager(optimizer).member.changes.decided)
         x.grad = task.gradient(x.detach()[None], torch.tensor([rank]), step)[0][0].clone()
         optimizer.step()
         scheduler.step()

@@ -20,6 +20,7 @@ from experiments.record.settings import flat
 from gossip.checkpoint.transfer import attempt, raise_together
 from gossip.integrations.training import Wrapped, at_average, metrics_of
 from gossip.network.transports.connecting import BEFORE_DISCONNECT
+from gossip.wrapping.base import get_manager
 
 Numbers = Mapping[str, Any]
 
@@ -133,7 +134,7 @@ class Recorder:
         return self.optimizer.steps / self.optimizer.local_steps if rest else rounds
 
     def _begin(self, track: str, given: Numbers) -> None:
-        run, inner = self.optimizer._run_facts(), self.optimizer.inner
+        run, inner = get_manager(self.optimizer).describe_run(), self.optimizer.inner
         algorithm = {key: value for key, value in described(run.algorithm).items() if key != "optimizer"}
         config = {
             "algorithm": algorithm,

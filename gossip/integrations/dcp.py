@@ -6,7 +6,7 @@ import torch
 
 from gossip.checkpoint import CheckpointError, random_state, set_random_state
 from gossip.network.plain import decode, encode
-from gossip.wrapping.base import WrappedOptimizer
+from gossip.wrapping.base import WrappedOptimizer, get_state_manager
 
 
 class GossipState:
@@ -44,8 +44,9 @@ class GossipState:
 
     def state_dict(self) -> dict[str, Any]:
         """This worker's state under its own key."""
-        saved = self.optimizer._state_dict(copy=False), random_state() if self.random else None
-        data = encode(saved)
+        saved = get_state_manager(self.optimizer).capture_state_dict(copy=False)
+        random = random_state() if self.random else None
+        data = encode((saved, random))
         # DCP stores a tuple as one object of any size. Pickled `bytes` would be larger, and limited to 4 GB.
         return {self._key: (torch.frombuffer(data, dtype=torch.uint8),)}
 

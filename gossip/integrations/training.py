@@ -18,10 +18,11 @@ from gossip.integrations import derived
 from gossip.network.transports.connecting import connect
 from gossip.state.buffers import mixable, written
 from gossip.state.optimizer import steps_of
+from gossip.wrapping.base import get_manager
 from gossip.wrapping.build import wrap
 from gossip.wrapping.live import LiveOptimizer
 from gossip.wrapping.progress import FollowingScheduler, can_follow
-from gossip.wrapping.rounds import GossipOptimizer
+from gossip.wrapping.rounds import GossipOptimizer, get_lockstep_manager
 from graphs import Incompatible, Schedule, Topology
 
 Mixing = Schedule | Tensor | Topology
@@ -43,9 +44,7 @@ def extra(name: str) -> Iterator[None]:
 
 def at_average(optimizer: Wrapped) -> contextlib.AbstractContextManager[None]:
     """`average_model` under either clock. Live workers wait for each other here, and average the models that they show."""
-    if isinstance(optimizer, GossipOptimizer):
-        return optimizer.average_model()
-    return optimizer._at_average(None)
+    return get_manager(optimizer).show_average()
 
 
 def own_metrics(optimizer: Wrapped) -> dict[str, float]:
@@ -182,7 +181,7 @@ class Training:
     def own_derived(self) -> dict[str, Tensor]:
         """For a checkpoint: the derived parameters in which the workers differ. Call it before saving the optimizer."""
         own = derived.differing(self.optimizer.transport, self._derived())
-        self.optimizer.row.saved_beside = set(own.values())
+        self.optimizer.row.saved_elsewhere = set(own.values())
         return {name: p.detach() for name, p in own.items()}
 
     def load_derived(self, saved: Mapping[str, Tensor]) -> None:
@@ -221,14 +220,16 @@ class Training:
             for buffer, average in zip(buffers, averages):
                 buffer.copy_(average)
         if isinstance(self.optimizer, GossipOptimizer):
-            self.optimizer._start_at_average(keep_outer_momentum=True)  # the run may be continued
+            # The outer momentum stays, as the run may be continued.
+            get_lockstep_manager(self.optimizer).restart_at_average(keep_outer_momentum=True)
         self._finished_at = self.optimizer.steps
 
     def reopen(self) -> None:
         """After `finish`, prepare to continue from the model's present weights, which the framework may have loaded."""
         if self.finished and isinstance(self.optimizer, GossipOptimizer):
-            loaded = self.optimizer.transport.gather(self.optimizer.row.written(), "look for loaded weights")
-            self.optimizer._start_at_average(keep_outer_momentum=not any(loaded))
+            was_written = self.optimizer.row.weights.was_written()
+            loaded = self.optimizer.transport.gather(was_written, "look for loaded weights")
+            get_lockstep_manager(self.optimizer).restart_at_average(keep_outer_momentum=not any(loaded))
         self._finished_at = None
 
 

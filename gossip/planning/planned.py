@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator, Mapping
 from copy import copy
-from dataclasses import dataclass, field, fields, replace
+from dataclasses import dataclass, field, replace
 from functools import partial
 from statistics import median
 from typing import Any
@@ -24,7 +24,7 @@ from gossip.planning.profile import Loss, measure_heterogeneity, time_exchange, 
 from gossip.planning.seconds import Profile
 from gossip.planning.slowdown import UNKNOWN
 from gossip.wrapping.build import wrap
-from gossip.wrapping.options import WrapOptions
+from gossip.wrapping.options import WrapOptions, check_algorithm, check_values, fill_defaults, select_options
 from graphs import Topology, as_schedule
 
 FASTER = 1.2  # times, before another plan is worth a change
@@ -167,12 +167,12 @@ def _score(choice: Choice, adaptive: bool) -> float:
 
 def _fits(choice: Choice, optimizer: torch.optim.Optimizer, options: Mapping[str, Any]) -> bool:
     """Whether `wrap` takes a choice with this optimizer and these options."""
-    known = {f.name for f in fields(WrapOptions)}
+    checked = fill_defaults(WrapOptions, select_options(WrapOptions, {**choice.options, **options}))
     schedule = as_schedule(choice.mixing)
     try:
-        checked = WrapOptions(**{name: value for name, value in {**choice.options, **options}.items() if name in known})
-        checked.check(choice.algorithm, schedule, options.get("model"), options.get("process_group"))
-        if checked.clock == "live":
+        check_values(checked)
+        check_algorithm(checked, choice.algorithm, schedule)
+        if checked["clock"] == "live":
             refuse_unless_pairwise(choice.algorithm)
             edges_of(schedule)
     except ValueError:

@@ -15,24 +15,23 @@ from gossip.network.network import Network
 from gossip.network.payload import naming
 from gossip.state import tree
 from gossip.state.optimizer import RowOptimizer
-from gossip.wrapping.following import follow
+from gossip.wrapping.frozen_parameters import ModelRounds
 from gossip.wrapping.gradient import LoopGradient
-from gossip.wrapping.model_row import ModelRow
-from gossip.wrapping.part import Part
-from gossip.wrapping.resting import ModelRounds
-from gossip.wrapping.row_checks import is_torch_own, options_of
-from gossip.wrapping.writes import distance, sketch
+from gossip.wrapping.model_row import ModelRow, RowSlice
+from gossip.wrapping.parameters import is_sharded, is_torch_optimizer, numeric_options
+from gossip.wrapping.writes import apply_write, distance, sketch
 from graphs import Incompatible, static
 
 log = logging.getLogger("gossip")
-_MADE: "weakref.WeakSet[Buckets]" = weakref.WeakSet()
+_ALL_BUCKETS: "weakref.WeakSet[Buckets]" = weakref.WeakSet()
 
 
-def release(params: Iterable[Tensor]) -> None:
+def release_buckets(params: Iterable[Tensor]) -> None:
     """Let the buckets of former optimizers, which may still exist, no longer step and send these parameters."""
     ids = {id(p) for p in params}
-    for buckets in _MADE:
-        buckets.released |= not ids.isdisjoint(buckets._bucket)
+    for buckets in _ALL_BUCKETS:
+        if not ids.isdisjoint(buckets.bucket_of):
+            buckets.released = True
 
 
 class Buckets:
@@ -53,23 +52,26 @@ class Buckets:
     def __init__(
         self, algorithm: Algorithm, net: Network, state: State, row: ModelRow, count: int, integrity: bool = False
     ) -> None:
-        if row.sharded:
+        if any(map(is_sharded, row.params)):
             raise ValueError(
                 f"buckets={count} cannot be used with sharded parameters. Their gradients are reduced after the backward "
                 "pass, in which buckets are sent. Leave buckets out."
             )
-        self.algorithm, self.row, self.enabled, self.released = algorithm, row, True, False
-        self._whole = state
-        self.parts = [Part(row, *slices) for slices in _cut([p.numel() for p in row.params], count)]
+        self.algorithm = algorithm
+        self.row = row
+        self.enabled = True
+        self.released = False  # whether a later optimizer has taken over the parameters
+        self._whole_state = state
+        self.parts = [RowSlice(row, *slices) for slices in _split_into_buckets([p.numel() for p in row.params], count)]
         self._copies: list[tuple[Tensor, Tensor]] = []  # (leaf of another shape than the row, a bucket's copy)
-        self.states = [tree.mapped(partial(self._columns, part), state) for part in self.parts]
+        self.states = [tree.mapped(partial(self._slice_node, part), state) for part in self.parts]
         self.nets = [
             Network(net.schedule, net.placement, net.transport, net.seed, integrity=integrity) for _ in self.parts
         ]
         for own in self.nets:
             own.meter, own.channel = net.meter, net.channel
             own.begin(net.round)
-        self._bucket = {id(p): b for b, part in enumerate(self.parts) for p in part.params}
+        self.bucket_of = {id(p): b for b, part in enumerate(self.parts) for p in part.params}
         self._complete: list[set[int]] = [set() for _ in self.parts]
         # What the steps of this round have used: for each parameter its gradient, with sketches of the new weights and of it
         self._used: dict[Tensor, tuple[Tensor | None, list[Tensor]]] = {}
@@ -77,19 +79,19 @@ class Buckets:
         self._stepped = self._sent = 0
         self.next_step = 1  # the local step that the next backward pass is for
         self.local_steps = 1  # buckets are for the last step of each round
-        if not is_torch_own(row.optimizer):
+        if not is_torch_optimizer(row.optimizer):
             log.warning(
                 "With buckets=%d, %s.step() is called once for each bucket. The result differs if it counts its calls or uses "
                 "a norm over all parameters. In that case, leave buckets out.",
                 count,
                 type(row.optimizer).__name__,
             )
-        _MADE.add(self)
+        _ALL_BUCKETS.add(self)
         ref = weakref.ref(self)
         for p in row.params:
-            p.register_post_accumulate_grad_hook(partial(_forward, ref))
+            p.register_post_accumulate_grad_hook(partial(_gradient_hook, ref))
 
-    def _columns(self, part: Part, _: str, node: Tensor | RowOptimizer) -> Any:
+    def _slice_node(self, part: RowSlice, _: str, node: Tensor | RowOptimizer) -> Any:
         """A bucket's part of a node of the whole state."""
         if node is self.row:
             return part
@@ -120,11 +122,11 @@ class Buckets:
 
     @host_as_default()
     @torch.no_grad()
-    def _ready(self, p: Tensor) -> None:
+    def on_gradient(self, p: Tensor) -> None:
         """Called when a parameter has its gradient: step and send the next buckets that are complete."""
         if not self.due or self.released:
             return
-        b = self._bucket[id(p)]
+        b = self.bucket_of[id(p)]
         if b < self._stepped:
             raise RuntimeError(
                 "There was a second backward pass before step(). With buckets, the first one has stepped already. Accumulate "
@@ -132,50 +134,53 @@ class Buckets:
                 "activation checkpointing has made its own: call checkpoint(…, use_reentrant=False)."
             )
         self._complete[b].add(id(p))
-        while self._stepped < len(self.parts) and len(self._complete[self._stepped]) == len(
-            self.parts[self._stepped].params
-        ):
-            self._step_and_send()
+        while self._stepped < len(self.parts) and self._has_all_gradients(self._stepped):
+            self._step_and_send_next()
 
-    def _step_and_send(self) -> None:
-        self._start()
+    def _has_all_gradients(self, b: int) -> bool:
+        return len(self._complete[b]) == len(self.parts[b].params)
+
+    def _step_and_send_next(self) -> None:
+        self._update_copies()
         b = self._stepped
-        if not b:
-            if (write := self.row.accept_writes()) is not None:
-                self.row.warn_once(follow(self.algorithm, self._whole, write))
-            self._options = options_of(self.row.optimizer)
+        if b == 0:
+            write = self.row.weights.accept_writes()
+            if write is not None:
+                self.row.warn_once(apply_write(self.algorithm, self._whole_state, write))
+            self._options = numeric_options(self.row.optimizer)
         part = self.parts[b]
         self.states[b] = self.algorithm.compute(self.states[b], LoopGradient(part, self.algorithm))
         self._stepped += 1
-        self._send()
-        self._used |= {p: (p.grad, _sketches(p)) for p in part.params}
+        self._send_next()
+        self._used |= {p: (p.grad, _sketch_with_gradient(p)) for p in part.params}
 
-    def _start(self) -> None:
+    def _update_copies(self) -> None:
         """At the start of a round, update the buckets' copies from the whole state."""
-        for whole, own in self._copies if not self._stepped and not self._sent else ():
-            own.copy_(whole)
+        if self._stepped == 0 and self._sent == 0:
+            for whole, own in self._copies:
+                own.copy_(whole)
 
-    def _send(self) -> None:
+    def _send_next(self) -> None:
         net = self.nets[self._sent]
-        with naming(net.workers, lambda: f" at local step {self.next_step}{self.row.not_finite(self.row.x)}"):
+        with naming(net.workers, lambda: f" at local step {self.next_step}{self.row.describe_nonfinite(self.row.x)}"):
             self.algorithm.send(self.states[self._sent], net)
         self._sent += 1
 
     def step(self) -> None:
         """Step and send the remaining buckets: one with a parameter without a gradient, and those after it."""
-        if change := self._change():
+        if change := self._describe_change():
             raise RuntimeError(
                 f"{change} was changed after the backward pass. With buckets, the step was taken during that pass. Make the "
                 "change before backward(), or leave buckets out (gradient clipping, GradScaler)."
             )
         while self._stepped < len(self.parts):
-            self._step_and_send()
+            self._step_and_send_next()
 
-    def _change(self) -> str:
+    def _describe_change(self) -> str:
         """What has changed since the buckets used it, or an empty string."""
         if not self._used:
             return ""
-        for name, value in options_of(self.row.optimizer).items():
+        for name, value in numeric_options(self.row.optimizer).items():
             if value != self._options.get(name, value):
                 return f"The {name}"
         compared: list[tuple[str, Tensor]] = []
@@ -183,19 +188,24 @@ class Buckets:
             names = [f"The {what} of a parameter of shape {tuple(p.shape)}" for what in ("value", "gradient")]
             if p.grad is not grad:
                 return names[1]
-            compared += [(name, distance(new, old)) for name, new, old in zip(names, _sketches(p), sketches)]
-        changed = torch.stack([far for _, far in compared]).tolist()  # one wait for a device
-        return next((name for (name, _), far in zip(compared, changed) if far), "")
+            compared += [
+                (name, distance(new, old)) for name, new, old in zip(names, _sketch_with_gradient(p), sketches)
+            ]
+        distances = torch.stack([change for _, change in compared]).tolist()  # one wait for a device
+        for (name, _), change in zip(compared, distances):
+            if change:
+                return name
+        return ""
 
-    def exchange(self, next: int) -> None:
-        """Send the remaining buckets, and receive all. Then begin the round `next`."""
-        self._start()
+    def exchange(self, next_round: int) -> None:
+        """Send the remaining buckets, and receive all. Then begin `next_round`."""
+        self._update_copies()
         while self._sent < len(self.parts):
-            self._send()
+            self._send_next()
         self.states = [self.algorithm.receive(state, net) for state, net in zip(self.states, self.nets)]
         for whole, own in self._copies:
             whole.copy_(own)
-        self.begin(next)
+        self.begin(next_round)
         self._stepped = self._sent = 0
         self._used.clear()
         for complete in self._complete:
@@ -251,20 +261,20 @@ class BucketRounds(ModelRounds):
         self.unmixed = 0
 
 
-def _forward(ref: weakref.ref, p: Tensor) -> None:
+def _gradient_hook(ref: weakref.ref, p: Tensor) -> None:
     """Tell the buckets, if they still exist, that a parameter has its gradient. Torch wants no return value."""
     if (buckets := ref()) is not None:
-        buckets._ready(p)
+        buckets.on_gradient(p)
 
 
-def _sketches(p: Tensor) -> list[Tensor]:
+def _sketch_with_gradient(p: Tensor) -> list[Tensor]:
     return [sketch(tensor) for tensor in (p, p.grad) if tensor is not None]
 
 
-def _cut(sizes: list[int], count: int) -> list[tuple[slice, slice]]:
+def _split_into_buckets(sizes: list[int], count: int) -> list[tuple[slice, slice]]:
     """(parameters, their columns of the row) of each bucket, from the last parameter to the first.
 
-    >>> _cut([10, 10, 60, 5, 15], 2)
+    >>> _split_into_buckets([10, 10, 60, 5, 15], 2)
     [(slice(2, 5, None), slice(20, 100, None)), (slice(0, 2, None), slice(0, 20, None))]
     """
     buckets, last = [], len(sizes)
@@ -286,9 +296,19 @@ def refuse_whole_rows(algorithm: Algorithm) -> None:
     Traceback (most recent call last):
     graphs.properties.Incompatible: buckets cannot be used with Decor. ...
     """
-    x, models = torch.linspace(1, 2, 8, dtype=torch.float64).view(2, 4), []
-    once = getattr(algorithm, "gossip_steps", 1) == 1 and not algorithm.reevaluates
-    for columns in (slice(0, 4), slice(0, 2), slice(2, 4)) if algorithm.mixes and once else ():
+    mixes_once = algorithm.mixes and getattr(algorithm, "gossip_steps", 1) == 1 and not algorithm.reevaluates
+    if not (mixes_once and _treats_columns_separately(algorithm)):
+        raise Incompatible(
+            f"buckets cannot be used with {type(algorithm).__name__}. They need an exchange that is x ← W x once, and a "
+            "local step that treats each number separately. Leave buckets out, or use DPSGD, SGP or GradientTracking."
+        )
+
+
+def _treats_columns_separately(algorithm: Algorithm) -> bool:
+    """Whether two rounds on four columns give the same as on the first two and on the last two."""
+    x = torch.linspace(1, 2, 8, dtype=torch.float64).view(2, 4)
+    models = []
+    for columns in (slice(0, 4), slice(0, 2), slice(2, 4)):
         net = Network(static(torch.full((2, 2), 0.5, dtype=torch.float64)))
         state = algorithm.init(x[:, columns].clone(), net)
         for k in range(2):
@@ -297,8 +317,4 @@ def refuse_whole_rows(algorithm: Algorithm) -> None:
             state = algorithm.communicate(state, net)
         models.append(algorithm.params(state))
     # except for rounding, as a processor may add four columns in another order than two
-    if not models or not torch.allclose(models[0], torch.cat(models[1:], 1), rtol=1e-12, atol=0):
-        raise Incompatible(
-            f"buckets cannot be used with {type(algorithm).__name__}. They need an exchange that is x ← W x once, and a "
-            "local step that treats each number separately. Leave buckets out, or use DPSGD, SGP or GradientTracking."
-        )
+    return torch.allclose(models[0], torch.cat(models[1:], 1), rtol=1e-12, atol=0)

@@ -4,7 +4,7 @@ import dataclasses
 import inspect
 import logging
 import warnings
-from typing import Any, Literal, TypedDict, Unpack, overload
+from typing import Any, Literal, Unpack, overload
 
 import torch
 from torch import Tensor, nn
@@ -16,84 +16,56 @@ from gossip.network.transports.connecting import connect
 from gossip.network.transports.transport import Transport
 from gossip.privacy import with_clipped_examples
 from gossip.wrapping.live import LiveOptimizer
-from gossip.wrapping.options import WrapOptions
+from gossip.wrapping.options import (
+    LiveKeywords,
+    LockstepKeywords,
+    WrapKeywords,
+    WrapOptions,
+    check_algorithm,
+    check_transport,
+    check_values,
+    choose_backend,
+    fill_defaults,
+    select_options,
+    show_options,
+)
+from gossip.wrapping.parameters import list_parameters, parameter_names
 from gossip.wrapping.rounds import GossipOptimizer
-from gossip.wrapping.row_checks import names_of
 from graphs import Incompatible, Schedule, Topology, as_schedule
+from graphs.numbers import whole
 
 
-class WrapKeywords(TypedDict, total=False):
-    """The keywords of `wrap` besides `clock`, which selects its return type."""
-
-    local_steps: int
-    overlap: bool | int
-    interval: float
-    buckets: int
-    model: nn.Module | None
-    buffers: str
-    transport: Transport | None
-    process_group: Any
-    timeout: float | None
-    seed: int
-    broadcast: bool
-    nonfinite: str
-    integrity: bool
-    force: bool
-    reweight: bool
-    on_loss: str
-
-
-# The checker takes a TypedDict to allow further keys, which `wrap` does not accept.
 @overload
-def wrap(  # pyrefly: ignore[inconsistent-overload]
-    optimizer: torch.optim.Optimizer,
-    algorithm: Algorithm,
-    mixing: Schedule | Tensor | Topology,
-    *,
-    clock: Literal["lockstep"] = "lockstep",
-    **options: Unpack[WrapKeywords],
-) -> GossipOptimizer: ...
-@overload
-def wrap(  # pyrefly: ignore[inconsistent-overload]
-    optimizer: torch.optim.Optimizer,
-    algorithm: Algorithm,
-    mixing: Schedule | Tensor | Topology,
-    *,
-    clock: Literal["live"],
-    **options: Unpack[WrapKeywords],
-) -> LiveOptimizer: ...
-@overload
-def wrap(  # pyrefly: ignore[inconsistent-overload]
-    optimizer: torch.optim.Optimizer,
-    algorithm: Algorithm,
-    mixing: Schedule | Tensor | Topology,
-    *,
-    clock: str,
-    **options: Unpack[WrapKeywords],
-) -> GossipOptimizer | LiveOptimizer: ...
-@host_as_default()
 def wrap(
     optimizer: torch.optim.Optimizer,
     algorithm: Algorithm,
     mixing: Schedule | Tensor | Topology,
     *,
-    local_steps: int = 1,
-    overlap: bool | int = False,
-    interval: float = 0.0,
-    buckets: int = 1,
-    model: nn.Module | None = None,
-    buffers: str = "local",
-    transport: Transport | None = None,
-    process_group: Any = None,
-    timeout: float | None = None,
-    seed: int = 0,
-    broadcast: bool = True,
-    nonfinite: str = "stop",
-    integrity: bool = False,
-    force: bool = False,
-    clock: str = "lockstep",
-    reweight: bool = False,
-    on_loss: str = "stop",
+    clock: Literal["lockstep"] = "lockstep",
+    **keywords: Unpack[WrapKeywords],
+) -> GossipOptimizer: ...
+@overload
+def wrap(
+    optimizer: torch.optim.Optimizer,
+    algorithm: Algorithm,
+    mixing: Schedule | Tensor | Topology,
+    *,
+    clock: Literal["live"],
+    **keywords: Unpack[WrapKeywords],
+) -> LiveOptimizer: ...
+@overload
+def wrap(
+    optimizer: torch.optim.Optimizer,
+    algorithm: Algorithm,
+    mixing: Schedule | Tensor | Topology,
+    *,
+    clock: str,
+    **keywords: Unpack[WrapKeywords],
+) -> GossipOptimizer | LiveOptimizer: ...
+@host_as_default()
+@show_options(WrapOptions)
+def wrap(
+    optimizer: torch.optim.Optimizer, algorithm: Algorithm, mixing: Schedule | Tensor | Topology, **keywords: Any
 ) -> GossipOptimizer | LiveOptimizer:
     """Make an optimizer decentralized: this process is one worker, and each `step` ends with an exchange.
 
@@ -172,40 +144,39 @@ def wrap(
     (50, True)
     >>> gossip.disconnect()
     """
-    _refuse_kinds(optimizer, algorithm, model)
-    options = WrapOptions(
-        local_steps=local_steps,
-        overlap=overlap,
-        interval=interval,
-        buckets=buckets,
-        buffers=buffers,
-        seed=seed,
-        broadcast=broadcast,
-        nonfinite=nonfinite,
-        integrity=integrity,
-        force=force,
-        clock=clock,
-        reweight=reweight,
-        on_loss=on_loss,
-    )
+    options = fill_defaults(WrapOptions, keywords)
+    _check_types(optimizer, algorithm, options["model"])
+    check_values(options)
     schedule = as_schedule(mixing)
-    options.check(algorithm, schedule, model, process_group)
-    transport = _connected(transport, process_group, timeout)
-    options.check_transport(transport, schedule)
-    options.choose_backend(transport, optimizer)
-    _warn_of_weak_noise(algorithm, optimizer, seed)
-    algorithm = _with_last_layer(algorithm, optimizer, model)
-    kind = LiveOptimizer if options.clock == "live" else GossipOptimizer
-    return kind(optimizer, algorithm, schedule, transport=transport, model=model, **options.optimizer_arguments())
+    check_algorithm(options, algorithm, schedule)
+    transport = _choose_transport(options["transport"], options["process_group"], options["timeout"])
+    check_transport(options, transport, schedule)
+    choose_backend(options, transport, optimizer)
+    _warn_of_weak_noise(algorithm, optimizer, options["seed"])
+    algorithm = _name_private_layer(algorithm, optimizer, options["model"])
+    options["seed"] = whole("seed", options["seed"])  # Python's integers in place of NumPy's
+    options["local_steps"] = int(options["local_steps"])
+    if options["clock"] == "live":
+        return LiveOptimizer(
+            optimizer, algorithm, schedule, transport=transport, **select_options(LiveKeywords, options)
+        )
+    mix_buffers = options["buffers"] == "mix"
+    lockstep_options = select_options(LockstepKeywords, options)
+    return GossipOptimizer(
+        optimizer, algorithm, schedule, transport=transport, mix_buffers=mix_buffers, **lockstep_options
+    )
 
 
-def _with_last_layer(algorithm: Any, optimizer: torch.optim.Optimizer, model: nn.Module | None) -> Algorithm:
+def _name_private_layer(algorithm: Any, optimizer: torch.optim.Optimizer, model: nn.Module | None) -> Algorithm:
     """Name the default private layer by the model's order. The row has the order of the optimizer's groups."""
     if not algorithm.personalizes or algorithm.private is not None or model is None:
         return algorithm
-    names = dict(zip((p for group in optimizer.param_groups for p in group["params"]), names_of(optimizer, model)))
+    names = dict(zip(list_parameters(optimizer), parameter_names(optimizer, model)))
     trained = [names[p] for p in model.parameters() if p.requires_grad and p in names]
-    return dataclasses.replace(algorithm, private=[name.rpartition(".")[0] or name for name in trained[-1:]] or None)
+    if not trained:
+        return algorithm
+    module, _, _ = trained[-1].rpartition(".")
+    return dataclasses.replace(algorithm, private=[module or trained[-1]])
 
 
 _NOISE_SEEDS = WeakIdKeyDictionary()  # parameter → the seed of the public noise that it was last wrapped with
@@ -221,7 +192,7 @@ def _warn_of_weak_noise(algorithm: Any, optimizer: torch.optim.Optimizer, seed: 
         return
     remedy = "To protect real data, use PrivateSGD(secret=True)."
     logging.getLogger(__name__).warning("The noise follows from the seed, so every worker can subtract it. %s", remedy)
-    parameters = [p for group in optimizer.param_groups for p in group["params"]]
+    parameters = list_parameters(optimizer)
     if any(_NOISE_SEEDS.get(p) == seed for p in parameters):
         warnings.warn(
             f"This model was wrapped with seed={seed} before, and draws the same noise again. {remedy}", stacklevel=4
@@ -230,7 +201,7 @@ def _warn_of_weak_noise(algorithm: Any, optimizer: torch.optim.Optimizer, seed: 
         _NOISE_SEEDS[p] = seed
 
 
-def _connected(transport: Transport | None, group: Any, timeout: float | None) -> Transport:
+def _choose_transport(transport: Transport | None, group: Any, timeout: float | None) -> Transport:
     """The given transport, or one of the group. Refuses both, as one of them would be ignored."""
     if transport is None:
         return connect(group=group, timeout=timeout)
@@ -242,7 +213,7 @@ def _connected(transport: Transport | None, group: Any, timeout: float | None) -
     return transport
 
 
-def _refuse_kinds(optimizer: Any, algorithm: Any, model: Any) -> None:
+def _check_types(optimizer: object, algorithm: object, model: object) -> None:
     if not isinstance(optimizer, torch.optim.Optimizer) or isinstance(optimizer, GossipOptimizer | LiveOptimizer):
         raise TypeError(
             f"wrap got a {type(optimizer).__name__}. It takes a torch optimizer that is not wrapped yet. Pass "

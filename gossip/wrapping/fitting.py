@@ -15,7 +15,7 @@ from gossip.checkpoint.migrations import upgrade_leaves
 from gossip.checkpoint.schema import CheckpointError
 from gossip.checkpoint.state import WorkerState
 from gossip.wrapping.model_row import ModelRow
-from gossip.wrapping.row_state import layout_of
+from gossip.wrapping.row_state import describe_layout, frozen_digests, parameter_shapes
 
 log = logging.getLogger("gossip")
 INTEGRATIONS = (
@@ -24,7 +24,7 @@ INTEGRATIONS = (
 )
 
 
-class Misfit(CheckpointError):
+class StateMismatch(CheckpointError):
     """A state is of another model, optimizer or algorithm; `reason` says how they differ."""
 
     def __init__(self, reason: str) -> None:
@@ -35,7 +35,7 @@ class Misfit(CheckpointError):
         return f"The state dict does not fit: {self.reason}. Load it into the same algorithm and model."
 
 
-def fitted(
+def fit_to_row(
     state: WorkerState, row: ModelRow, leaves: dict[str, Tensor], kinds: dict[str, str], local_steps: int = 1
 ) -> WorkerState:
     """A saved state with the leaves, the order of parameters and the names of buffers of this run. Nothing is changed.
@@ -46,39 +46,61 @@ def fitted(
         kinds: the classes of the algorithm's own optimizers.
 
     Raises:
-        Misfit: it cannot be loaded.
+        StateMismatch: it cannot be loaded.
     """
     state = replace(state, leaves=upgrade_leaves(state.leaves, leaves, state.version, state.steps, local_steps))
-    here, there = ({name: (tuple(t.shape), t.dtype) for name, t in each.items()} for each in (leaves, state.leaves))
+    here = {name: (tuple(leaf.shape), leaf.dtype) for name, leaf in leaves.items()}
+    there = {name: (tuple(leaf.shape), leaf.dtype) for name, leaf in state.leaves.items()}
     for name in here | there:
         if here.get(name) != there.get(name):
-            raise Misfit(f"{name} is {there.get(name, 'missing')} as saved and {here.get(name, 'missing')} here")
+            raise StateMismatch(f"{name} is {there.get(name, 'missing')} as saved and {here.get(name, 'missing')} here")
     saved_kinds = {name: plain["kind"] for name, (_, plain) in state.optimizers.items()}
     if saved_kinds != kinds:
-        raise Misfit(f"the algorithm's optimizers are {saved_kinds or 'none'} as saved and {kinds or 'none'} here")
-    layout, order = layout_of(row), saved_order(state.names, row.names)
-    for i, shape in enumerate(row.shapes if state.shapes else ()):
-        if (saved := tuple(state.shapes[order[i]])) != shape:
-            raise Misfit(f"parameter {row.names[i] or i} has shape {saved} as saved and {shape} here")
-    inner = _inner_in_order(state.inner, row, order)
-    buffers = _buffers(state, row, layout["buffers"])
-    state = _rows_in_order(state, row, layout["parameters"], order)
-    _compare_frozen(state.frozen, row.frozen)
+        raise StateMismatch(
+            f"the algorithm's optimizers are {saved_kinds or 'none'} as saved and {kinds or 'none'} here"
+        )
+    layout = describe_layout(row)
+    order = _match_parameters(state.names, row.names)
+    if state.shapes:
+        for i, shape in enumerate(parameter_shapes(row)):
+            saved = tuple(state.shapes[order[i]])
+            if saved != shape:
+                raise StateMismatch(f"parameter {row.names[i] or i} has shape {saved} as saved and {shape} here")
+    inner = _reorder_optimizer(state.inner, row, order)
+    buffers = _match_buffers(state, row, layout["buffers"])
+    state = _reorder_columns(state, row, layout["parameters"], order)
+    _warn_of_other_frozen(state.frozen, frozen_digests(row))
     return replace(state, inner=inner, layout=layout | {"buffers": dict.fromkeys(buffers)}, buffers=[*buffers.values()])
 
 
-def _stems(names: list[str]) -> list[str]:
+def find_saved_row(state: WorkerState, row: ModelRow) -> list[Tensor] | None:
+    """The parameters that the row had when a state was saved, if it has grown since or has yet to grow; else None."""
+    names = [name or f"parameter {i}" for i, name in enumerate(state.names)]
+    held = [name not in state.frozen for name in names]
+    if state.version < 3 or len(held) != len(row.all_params) or sum(held) == len(row.params):
+        return None
+    order = _match_parameters(state.names, row.names)
+    if [tuple(state.shapes[i]) for i in order] != parameter_shapes(row):
+        return None
+    params = [p for p, i in zip(row.all_params, order) if held[i]]
+    if set(params) > set(row.params) or set(params) < set(row.params):
+        return params
+    return None
+
+
+def _strip_prefixes(names: list[str]) -> list[str]:
     """Names without what wrappers add: the parts of torch.compile, and a prefix that all share, such as DDP's "module."."""
     paths = [plain_name(name).split(".") for name in names]
     shared = len(os.path.commonprefix([path[:-1] for path in paths]))
     return [".".join(path[shared:]) for path in paths]
 
 
-def saved_order(saved: list[str], names: list[str]) -> list[int]:
+def _match_parameters(saved: list[str], names: list[str]) -> list[int]:
     """For each parameter here, the position of the saved one."""
     if saved and len(saved) != len(names):
-        raise Misfit(f"there are {len(saved)} parameters as saved and {len(names)} here")
-    there, here, same = _stems(saved), _stems(names), list(range(len(names)))
+        raise StateMismatch(f"there are {len(saved)} parameters as saved and {len(names)} here")
+    there, here = _strip_prefixes(saved), _strip_prefixes(names)
+    same = list(range(len(names)))
     if not (any(there) and any(here)):
         if len(names) > 1:
             log.warning(
@@ -94,51 +116,62 @@ def saved_order(saved: list[str], names: list[str]) -> list[int]:
     differing = [i for i in same if there[i] != here[i]]
     for i in differing:
         if here[i] and here[i] in position:
-            raise Misfit(f"names and order both differ: parameter {i} is {saved[i]} as saved and {names[i]} here")
+            raise StateMismatch(
+                f"names and order both differ: parameter {i} is {saved[i]} as saved and {names[i]} here"
+            )
     text = "The parameters have other names than the saved ones, and are matched by position: %s gets the values of %s."
     log.warning(text, names[differing[0]], saved[differing[0]])
     return same
 
 
-def _inner_in_order(inner: dict[str, Any], row: ModelRow, order: list[int]) -> dict[str, Any]:
+def _reorder_optimizer(inner: dict[str, Any], row: ModelRow, order: list[int]) -> dict[str, Any]:
     """The state dict of the user's optimizer, with groups and moments in the order of this run."""
-    moved, groups = order != sorted(order), row.optimizer.param_groups
+    moved = order != sorted(order)
+    groups = row.optimizer.param_groups
     if not {"state", "param_groups"} <= inner.keys() or "partition" in inner:
         if moved:
-            raise Misfit(f"the parameters are in another order, and {type(row.optimizer).__name__} saves by position")
+            raise StateMismatch(
+                f"the parameters are in another order, and {type(row.optimizer).__name__} saves by position"
+            )
         return inner
-    sizes = [[len(group["params"]) for group in each] for each in (inner["param_groups"], groups)]
-    if sorted(sizes[0]) != sorted(sizes[1]) or (sizes[0] != sizes[1] and not moved):
-        raise Misfit(f"parameter groups of {sizes[0]} parameters as saved and {sizes[1]} here")
-    members = [(g, key) for g, group in enumerate(inner["param_groups"]) for key in group["params"]]
-    ordered, result = iter(order), []
+    saved_sizes = [len(group["params"]) for group in inner["param_groups"]]
+    sizes = [len(group["params"]) for group in groups]
+    if sorted(saved_sizes) != sorted(sizes) or (saved_sizes != sizes and not moved):
+        raise StateMismatch(f"parameter groups of {saved_sizes} parameters as saved and {sizes} here")
+    saved_params = [(g, key) for g, group in enumerate(inner["param_groups"]) for key in group["params"]]
+    ordered = iter(order)
+    result = []
     for g, group in enumerate(groups):
-        saved = [members[next(ordered)] for _ in group["params"]]
+        saved = [saved_params[next(ordered)] for _ in group["params"]]
         if len({source for source, _ in saved}) > 1:
-            raise Misfit(f"the parameters of group {g} were saved in several groups")
-        options = {k: v for k, v in inner["param_groups"][saved[0][0] if saved else g].items() if k != "param_names"}
+            raise StateMismatch(f"the parameters of group {g} were saved in several groups")
+        saved_group = inner["param_groups"][saved[0][0] if saved else g]
+        options = {name: value for name, value in saved_group.items() if name != "param_names"}
         result.append(options | {"params": [key for _, key in saved]})  # torch pairs these with the parameters in turn
     return inner | {"param_groups": result}
 
 
-def _rows_in_order(state: WorkerState, row: ModelRow, here: list[dict[str, Any]], order: list[int]) -> WorkerState:
+def _reorder_columns(state: WorkerState, row: ModelRow, here: list[dict[str, Any]], order: list[int]) -> WorkerState:
     """The state with the columns of its rows in the order and the memory format of this run."""
-    positions = [order[i] for i, p in enumerate(row.every) if row.holds(p)]
+    positions = [order[i] for i, p in enumerate(row.all_params) if row.holds(p)]
     place = {position: k for k, position in enumerate(sorted(positions))}
     sources = [place[position] for position in positions]
     there = [entry for _, entry in sorted(zip(sources, here))]  # what earlier versions leave unsaid is taken as here
     described = (state.layout or inferred(vars(state), row.x.dtype))["parameters"]
     if described and [entry["name"] for entry in described] != [state.names[i] for i in sorted(positions)]:
-        raise Misfit("other parameters were frozen when it was saved")
-    there = described if state.layout else there
-    if sources == sorted(sources) and all(_memory(a) == _memory(b) for a, b in zip(there, here)):
+        raise StateMismatch("other parameters were frozen when it was saved")
+    if state.layout:
+        there = described
+    if sources == sorted(sources) and all(
+        _significant_strides(a) == _significant_strides(b) for a, b in zip(there, here)
+    ):
         return state
 
-    def moved(rows: Tensor) -> Tensor:
+    def reorder(rows: Tensor) -> Tensor:
         if rows.numel() <= 1:
             return rows
         if rows.shape[-1] != row.layout.d:
-            raise Misfit(
+            raise StateMismatch(
                 "the parameters are in another order or memory format, and a fragment, a compressor's memory or a compressed "
                 "message depends on the former"
             )
@@ -149,56 +182,61 @@ def _rows_in_order(state: WorkerState, row: ModelRow, here: list[dict[str, Any]]
         return result
 
     return replace(
-        state, **{name: mapped(moved, getattr(state, name)) for name in ("leaves", "optimizers", "in_flight")}
+        state, **{name: mapped(reorder, getattr(state, name)) for name in ("leaves", "optimizers", "in_flight")}
     )
 
 
-def _memory(entry: dict[str, Any]) -> list[int]:
+def _significant_strides(entry: dict[str, Any]) -> list[int]:
     """The strides that decide where the values of a parameter lie."""
     return [stride for size, stride in zip(entry["shape"], entry["strides"]) if size > 1 and math.prod(entry["shape"])]
 
 
-def _buffers(state: WorkerState, row: ModelRow, present: dict[str, list[str]]) -> dict[str, Tensor]:
+def _match_buffers(state: WorkerState, row: ModelRow, present: dict[str, list[str]]) -> dict[str, Tensor]:
     """The saved buffers by their names here. A buffer may have another size, or be None until the first forward pass."""
     if state.buffers is None:
         return {}
     reason = "the model has other buffers here, or model=… was given to wrap in one of the two"
     if state.layout is not None and row.model is not None:
         saved = dict(zip(state.layout["buffers"], state.buffers, strict=True))
-        named = _by_name(saved, state.layout["buffers"], present, row.model)
+        named = _match_buffers_by_name(saved, state.layout["buffers"], present, row.model)
         if named is not None:
             return named
-        there, here = _stems(list(saved)), _stems(list(present))
+        there, here = _strip_prefixes(list(saved)), _strip_prefixes(list(present))
         if any(a != b and b in there for a, b in zip(there, here)):
-            raise Misfit(f"{reason} ({', '.join(sorted(set(there) ^ set(here))[:4])})")
+            raise StateMismatch(f"{reason} ({', '.join(sorted(set(there) ^ set(here))[:4])})")
     if len(state.buffers) != len(present):
-        raise Misfit(reason)
+        raise StateMismatch(reason)
     if state.layout is not None and present:
         log.warning("The buffers have other names than the saved ones, and are matched by position.")
     for name, saved_buffer, buffer in zip(present, state.buffers, row.buffers):
         if saved_buffer.shape != buffer.shape and buffer.numel() > 1:  # a smaller one may not have its size yet
-            raise Misfit(f"{name} has shape {tuple(saved_buffer.shape)} as saved and {tuple(buffer.shape)} here")
+            raise StateMismatch(f"{name} has shape {tuple(saved_buffer.shape)} as saved and {tuple(buffer.shape)} here")
     return dict(zip(present, state.buffers))
 
 
-def _by_name(
+def _match_buffers_by_name(
     saved: dict[str, Tensor], there: dict[str, list[str]], here: dict[str, list[str]], model: nn.Module
 ) -> dict[str, Tensor] | None:
     """Saved buffers by their names here; None unless all that have state dict keys, `there` and `here`, find a partner."""
     slots = [f"{path}.{name}".lstrip(".") for path, module in model.named_modules() for name in module._buffers]
     pairs: dict[str, str] = {}
-    for names, shorten in ((slots, lambda names: map(plain_name, names)), (list(here), _stems), (slots, _stems)):
+    for names, shorten in (
+        (slots, lambda names: map(plain_name, names)),
+        (list(here), _strip_prefixes),
+        (slots, _strip_prefixes),
+    ):
         known = dict(zip(shorten(names), names))
         found = {name: known[short] for name, short in zip(saved, shorten(list(saved))) if short in known}
-        pairs = found if len(found) > len(pairs) else pairs
+        if len(found) > len(pairs):
+            pairs = found
     if any(there[name] for name in there.keys() - pairs) or any(here[name] for name in here.keys() - pairs.values()):
         return None
     return {name: saved[former] for former, name in pairs.items()}
 
 
-def _compare_frozen(saved: dict[str, str], frozen: dict[str, str]) -> None:
-    there = dict(zip(_stems(list(saved)), saved.values()))
-    for stem, (name, digest) in zip(_stems(list(frozen)), frozen.items()):
+def _warn_of_other_frozen(saved: dict[str, str], frozen: dict[str, str]) -> None:
+    there = dict(zip(_strip_prefixes(list(saved)), saved.values()))
+    for stem, (name, digest) in zip(_strip_prefixes(list(frozen)), frozen.items()):
         if saved.get(name, there.get(stem, digest)) not in (digest, ""):
             log.warning(
                 "The frozen %s had other numbers when the run was saved. A checkpoint does not contain frozen parameters. Load "

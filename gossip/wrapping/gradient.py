@@ -9,8 +9,7 @@ from torch import Tensor
 
 from gossip.algorithm import Algorithm
 from gossip.devices import users_default
-from gossip.wrapping.model_row import ModelRow
-from gossip.wrapping.part import Part
+from gossip.wrapping.model_row import ModelRow, RowSlice
 from graphs import Incompatible
 
 
@@ -22,22 +21,36 @@ class Closure:
     """
 
     def __init__(self, function: Callable[[], Any], row: ModelRow) -> None:
-        self.function, self.row = function, row
-        self._random = _random_state(row.x.device)
+        self.function = function
+        self.row = row
+        self._random = _get_random_state(row.x.device)
         with torch.enable_grad(), users_default():
             self.loss = function()
 
-    def at(self, x: Tensor) -> Any:
+    def evaluate_at(self, x: Tensor) -> Any:
         """The loss at the row x (1, d). The parameters keep its gradient; weights and buffers are restored."""
         for p in self.row.params:
             p.grad = None
-        with self._replayed(), self.row.at(x), torch.enable_grad(), users_default():
+        with self._replay_random_state(), self._swap_in(x), torch.enable_grad(), users_default():
             return self.function()
 
     @contextlib.contextmanager
-    def _replayed(self) -> Iterator[None]:
+    def _swap_in(self, x: Tensor) -> Iterator[None]:
+        row = self.row
+        weights = row.weights.shown.clone()
+        buffers = [buffer.clone() for buffer in row.buffers]
+        row.weights.overwrite(x)
+        try:
+            yield
+        finally:
+            row.weights.overwrite(weights)
+            for buffer, old in zip(row.buffers, buffers):
+                buffer.copy_(old)
+
+    @contextlib.contextmanager
+    def _replay_random_state(self) -> Iterator[None]:
         device = self.row.x.device
-        now = _random_state(device)
+        now = _get_random_state(device)
         _set_random_state(device, self._random)
         try:
             yield
@@ -58,38 +71,46 @@ class LoopGradient:
 
     def __init__(
         self,
-        part: Part,
+        part: RowSlice,
         algorithm: Algorithm,
         closure: Closure | None = None,
         scale: Tensor | None = None,
         model: Tensor | None = None,
     ) -> None:
-        self.part, self.algorithm, self.closure, self.scale = part, algorithm, closure, scale
-        self._model = part.row.shown[:, part.columns] if model is None else model
+        self.part = part
+        self.algorithm = algorithm
+        self.closure = closure
+        self.scale = scale
+        self._model = part.row.weights.shown[:, part.columns] if model is None else model
         self._version: int | None = part.row.x._version  # None once the loop's own gradient is gone
         self._steps = part.steps  # the optimizer's steps do not change that version
 
     def __call__(self, x: Tensor) -> Tensor:
-        if not self._is_model(x):
-            self._evaluate(x)
+        if not self._is_loop_model(x):
+            self._evaluate_closure(x)
         scale, self.scale = self.scale, None  # gradients are unscaled in place, once
         return self.part.gradient(scale, self.algorithm.reads_gradient)
 
     def loss(self, x: Tensor) -> Tensor:
         """The closure's loss (1,) at the row x (1, d)."""
-        value = self.closure.loss if self.closure is not None and self._is_model(x) else self._evaluate(x)
+        value = self._read_loss(x)
         if value is None:
             raise ValueError(
                 f"{type(self.algorithm).__name__} reads the loss, but the closure has returned None. End it with `return loss`."
             )
         return torch.as_tensor(value, dtype=x.dtype, device=x.device).detach().reshape(1).clone()
 
-    def _is_model(self, x: Tensor) -> bool:
+    def _read_loss(self, x: Tensor) -> Any:
+        if self.closure is not None and self._is_loop_model(x):
+            return self.closure.loss  # `step` has evaluated it already
+        return self._evaluate_closure(x)
+
+    def _is_loop_model(self, x: Tensor) -> bool:
         if (self._version, self._steps) != (self.part.row.x._version, self.part.steps):
             return False
         return x.data_ptr() == self._model.data_ptr() or torch.equal(x, self._model)
 
-    def _evaluate(self, x: Tensor) -> Any:
+    def _evaluate_closure(self, x: Tensor) -> Any:
         if self.closure is None:
             raise Incompatible(
                 f"{type(self.algorithm).__name__} evaluates the loss at other weights than the model's, so it needs a closure. "
@@ -97,12 +118,14 @@ class LoopGradient:
                 "returns the loss. This excludes buckets and a GradScaler."
             )
         self._version = None
-        return self.closure.at(x)
+        return self.closure.evaluate_at(x)
 
 
-def _random_state(device: torch.device) -> list[Tensor]:
-    own = [] if device.type == "cpu" else [torch.get_device_module(device).get_rng_state(device)]
-    return [torch.get_rng_state(), *own]
+def _get_random_state(device: torch.device) -> list[Tensor]:
+    states = [torch.get_rng_state()]
+    if device.type != "cpu":
+        states.append(torch.get_device_module(device).get_rng_state(device))
+    return states
 
 
 def _set_random_state(device: torch.device, states: list[Tensor]) -> None:

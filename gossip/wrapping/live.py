@@ -1,40 +1,28 @@
 """The result of `wrap(…, clock="live")`: a torch optimizer whose model neighbours average with theirs at any time."""
 
 import contextlib
-import logging
-import math
-import os
-import time
 from collections.abc import Callable, Iterable, Iterator
-from typing import Any, overload
+from typing import Any, Unpack, overload
 
 import torch
-from torch import Tensor, nn
 from torch.optim.lr_scheduler import LRScheduler
 
 from gossip.algorithm import Algorithm
-from gossip.checkpoint.lazy import mapped
-from gossip.checkpoint.state import WorkerState
-from gossip.clocks.finite import finite
 from gossip.clocks.live.checks import edges_of
 from gossip.clocks.live.clock import Live
 from gossip.clocks.live.pair import refuse_unless_pairwise
 from gossip.devices import host_as_default
-from gossip.membership.live import LiveMember
 from gossip.network.transports.connecting import BEFORE_DISCONNECT
 from gossip.network.transports.transport import Transport
-from gossip.state.buffers import renew
-from gossip.step_size.search import prepare
-from gossip.wrapping.base import RunFacts, WrappedOptimizer
-from gossip.wrapping.following import follow
-from gossip.wrapping.gradient import LoopGradient
-from gossip.wrapping.progress import Batch, FollowingScheduler, LateSteps, repeat_batches
+from gossip.wrapping.base import WrappedOptimizer, manager_attribute
+from gossip.wrapping.live_manager import LiveManager
+from gossip.wrapping.options import LiveKeywords, fill_defaults, show_options
+from gossip.wrapping.progress import Batch, FollowingScheduler, repeat_batches
+from gossip.wrapping.row_state import restoring_buffers
+from gossip.wrapping.state_manager import LiveStateManager, share_groups
 from gossip.wrapping.worker import WrappedWorker
-from gossip.wrapping.writes import Write
-from graphs import Schedule, complete
+from graphs import Schedule
 from graphs.numbers import whole
-
-log = logging.getLogger("gossip")
 
 
 class LiveOptimizer(WrappedOptimizer):
@@ -73,13 +61,13 @@ class LiveOptimizer(WrappedOptimizer):
 
     >>> import gossip, graphs, tempfile                 # a single worker; under torchrun `connect()` needs no arguments
     >>> transport = gossip.connect(0, 1, f"file://{tempfile.mkdtemp()}/store")
-    >>> model = nn.Linear(2, 1)
+    >>> model = torch.nn.Linear(2, 1)
     >>> optimizer, mixing = torch.optim.SGD(model.parameters(), lr=0.1), graphs.complete(1)
     >>> optimizer = gossip.wrap(optimizer, gossip.DPSGD(), mixing, clock="live", transport=transport)
     >>> scheduler = optimizer.follow(torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, 50))
     >>> for _ in optimizer.until(50):                   # the mean of all workers' steps
     ...     optimizer.zero_grad()
-    ...     loss = nn.functional.mse_loss(model(torch.ones(4, 2)), torch.zeros(4, 1))
+    ...     loss = torch.nn.functional.mse_loss(model(torch.ones(4, 2)), torch.zeros(4, 1))
     ...     loss.backward()
     ...     optimizer.step()
     ...     scheduler.step()
@@ -88,8 +76,14 @@ class LiveOptimizer(WrappedOptimizer):
     >>> gossip.disconnect()
     """
 
-    clock = "live"
+    clock = LiveManager.clock
+    live: Live = manager_attribute("live")
+    z: torch.Tensor = manager_attribute("z")
+    local_steps: int = manager_attribute("local_steps")
+    reweight: bool = manager_attribute("reweight")
+    _manager: LiveManager  # pyrefly: ignore[bad-override]
 
+    @show_options(LiveKeywords)
     def __init__(
         self,
         optimizer: torch.optim.Optimizer,
@@ -97,74 +91,39 @@ class LiveOptimizer(WrappedOptimizer):
         schedule: Schedule,
         *,
         transport: Transport,
-        local_steps: int = 1,
-        model: nn.Module | None = None,
-        seed: int = 0,
-        broadcast: bool = True,
-        reweight: bool = False,
-        interval: float = 0.0,
-        nonfinite: str = "stop",
-        integrity: bool = False,
+        **keywords: Unpack[LiveKeywords],
     ) -> None:
+        options = fill_defaults(LiveKeywords, keywords, "LiveOptimizer.__init__")
         refuse_unless_pairwise(algorithm)
         topology = edges_of(schedule)
-        super().__init__(optimizer, model, transport)
-        self._schedule, self._seed = schedule, seed
-        self.local_steps, self.reweight, self._finished = local_steps, reweight, False
-        facts = {"local_steps": local_steps, "seed": seed, "edges": topology.edge_index.tolist()}
-        self._interval, self._last_exchange, self._repairs = interval, time.perf_counter(), 0
-        facts = self._agree(algorithm, facts | {"nonfinite": nonfinite, "integrity": integrity}, broadcast)
-        row = self.row
-        algorithm = prepare(algorithm, schedule, row.layout.d, row.layout, named=row.named_layout)
-        if self._elastic:  # alone, until it has entered the run
-            topology, rank, token = complete(1), 0, "alone"
-        else:
-            rank, token = transport.rank, transport.gather(os.urandom(8).hex())[0]
-        self.live = Live(
-            algorithm,
-            row.x,
-            topology,
-            rank,
-            transport.store(f"live-{token}"),
-            start=lambda net: row.state_of(algorithm, net),
-            seed=seed,
-            timeout=transport.timeout,
-            answers=False,
-            common_start=broadcast,
-            nonfinite=nonfinite,
-            integrity=integrity,
-        )
-        self._late = LateSteps(self.live.step_counts)
-        self._last_step = math.inf  # see end_with_fastest
-        with self.live.hold() as x:
-            self.z = x.clone()
-        row.show(self.z)
-        row.refresh()
+        super().__init__(optimizer, options["model"], transport)
+        self._manager = LiveManager(self.row, algorithm, schedule, topology, transport, options)
+        self._state_manager = LiveStateManager(self._manager, self, self._state_hooks)
         BEFORE_DISCONNECT[id(self)] = self.finish
-        worker = _LiveWorker(self)
-        self._member = LiveMember(worker, self.live, schedule, transport) if self._elastic else None
-        if self._member is not None:
-            worker.join(self._member, facts, broadcast)
+        if self._manager.is_elastic:
+            self._manager.become_member(_LiveWorker(self, self._manager))
+        share_groups(self, optimizer)  # it may have loaded the state of rank 0
 
     @property
     def total(self) -> int:
         """The number of local steps of all workers, as far as this one knows."""
-        return self.live.total if self._member is None else self._member.total
+        member = self._manager.member
+        return self.live.total if member is None else member.total
 
     @property
     def steps(self) -> int:
         """Local steps of this worker."""
-        return int(self.live.step_counts[self.live.rank])
+        return self._manager.steps
 
     @property
     def mean_steps(self) -> int:
         """The run's progress, `total` // n. If workers are absent, the others make up for them."""
-        return self.total // self._schedule.n
+        return self.total // self._manager.schedule.n
 
     @property
     def most_steps(self) -> int:
         """Local steps of the fastest worker, as far as this one knows."""
-        return int(self.live.step_counts.max())
+        return self._manager.most_steps
 
     @overload
     def until(self, steps: int) -> Iterator[int]: ...
@@ -193,82 +152,28 @@ class LiveOptimizer(WrappedOptimizer):
 
     def end_with_fastest(self, steps: float) -> None:
         """For a framework whose loop cannot use `until`: once any worker has so many steps, `step` applies no more gradients."""
-        self._last_step = steps
+        self._manager.final_step = steps
 
     @host_as_default()
     @torch.no_grad()
     def step(self, closure: Callable[[], Any] | None = None) -> Any:  # type: ignore[override]
         """Step the row along the snapshot's gradient. Then begin an exchange, if one is due and a neighbour is free."""
-        if self._finished:
-            raise RuntimeError(
-                "step() was called after finish(), which has ended the exchanges of this live run. Further steps would stay "
-                "local. Build a new optimizer over the parameters and wrap it."
-            )
-        evaluated = self._begin_step(closure)
-        if self._member is not None:
-            self._member.before_step()
-        with self.live.hold() as x:
-            grad = LoopGradient(self.row.whole, self.live.algorithm, evaluated, getattr(self, "grad_scale", None), x)
-            ended = self.most_steps >= self._last_step
-            scale = self.live.scale() if self.reweight else 1.0
-            self.live.step(None if self._overflow or ended else grad, self.z, scale)
-            if not ended:
-                self._late.note_step(self.live.step_counts)
-        self.row.refresh()
-        self.row.end_step()
-        self._renew_buffers()
-        now = time.perf_counter()
-        if self.steps % self.local_steps == 0 and now - self._last_exchange >= self._interval and self.live.exchange():
-            self._last_exchange = now
-        return None if evaluated is None else evaluated.loss
-
-    def _renew_buffers(self) -> None:
-        """Let buffers that are not finite begin again, once the loop sees a model that an exchange has repaired."""
-        if self._model is not None and (repairs := self.live.left_out) > self._repairs and finite(self.z):
-            self._repairs = repairs
-            renew(self._model)
+        return self._run_step(closure)
 
     @host_as_default()
     def consensus_distance(self) -> float:
         """(1/n) Σ_i ‖x_i − x̄‖² over all workers, now; every rank must call it."""
         with self.live.hold() as x:
             now = x.clone()
-        return self._distance(now)
+        return self._manager.measure_distance(now)
 
     @host_as_default()
     @torch.no_grad()
     def finish(self, rounds: int | None = None) -> dict[str, Any]:
         """End together (see `Live.finish`): every model becomes the exact average of all. If a worker was lost, the others
         approach their average by some rounds of gossip; in an elastic run, they average exactly."""
-        may_warn = not self._finished
-
-        def average(x: Tensor) -> Tensor:
-            nonlocal may_warn
-            late = self.transport.gather(bool(self._lateness()), "find the late workers")
-            may_warn = not any(late[: self.transport.rank])  # one warning for the run, where all workers meet anyway
-            return self.transport.sum_(x.clone(), "average").div_(self.transport.size)
-
         BEFORE_DISCONNECT.pop(id(self), None)
-        self._accept_writes()
-        if self._member is not None:
-            self._member.finish(average=rounds != 0 and not self._finished)
-            report = self.report() | {"averaged": rounds != 0}
-        else:
-            try:
-                report = self.live.finish(rounds, average)
-            finally:
-                self.transport.ends_with_barrier = self.live.all_finished
-        self.z.copy_(self.live.x)
-        self.row.refresh()
-        self._renew_buffers()
-        if may_warn and (warning := self._lateness()):
-            log.warning(warning)
-        self._finished = True
-        return report
-
-    def _lateness(self) -> str:
-        """The warning for this worker if it went on long after another had ended; valid once all have finished."""
-        return self._late.warning(self.worker, self.live.step_counts, self.live.progress.finished)
+        return self._manager.finish(rounds)
 
     @contextlib.contextmanager
     def average_model(self, batches: Iterable[Any] | None = None) -> Iterator[None]:
@@ -279,75 +184,30 @@ class LiveOptimizer(WrappedOptimizer):
         Args:
             batches: a loader from which the BatchNorm statistics of `model` are estimated again, inside only.
         """
-        if not self._finished:
+        if not self._manager.finished:
             raise RuntimeError(
                 "A live optimizer has no average_model before its finish(). Its workers do not wait for each other. "
                 "Evaluate the model as it is, or call finish() on every rank first."
             )
-        with self._estimated(batches):
+        with restoring_buffers(self.row):
+            if batches is not None:
+                self._manager.estimate_batchnorm(batches)
             yield
 
     def report(self) -> dict[str, Any]:
         """Steps, exchanges, staleness, seconds waited, and each worker's share of all steps."""
-        return self.live.report() | ({} if self._member is None else self._member.report())
-
-    def _run_facts(self) -> RunFacts:
-        live = self.live
-        return RunFacts(live.algorithm, live.state, self._schedule, self._seed, self.local_steps, live.meter)
-
-    @property
-    def _leaves(self) -> dict[str, Tensor]:
-        return self.live.saved_parts()[0]
-
-    def _capture(self) -> dict[str, Any]:
-        """Copies, as the threads keep averaging; see `Live.state_dict`."""
-        with self.live.hold():
-            saved = self.live.state_dict()
-            for name, leaf in self._written_leaves().items():
-                saved["leaves"][name].copy_(leaf)
-            return saved | {"meter": self.live.meter.state_dict()}
-
-    def _restore(self, state: WorkerState, restart: bool) -> None:
-        """There is nothing to restart: the memory of the edges is not saved."""
-        with self.live.hold():
-            self._load_tensors(state)
-            self.live.step_counts[self.live.rank] = state.steps
-            if state.meter is not None:
-                self.live.meter.load_state_dict(mapped(Tensor.cpu, state.meter), torch.tensor([self.live.rank]))
-            self._show()
-
-    def _resume_counts(self, steps: list[int], wire_bytes: int) -> None:
-        with self.live.hold():
-            super()._resume_counts(steps, wire_bytes)
-            self.live.step_counts.copy_(torch.tensor(steps))
-
-    def _follow(self, state: Any, write: Write) -> str:
-        """Exchanges may have moved x since the snapshot was taken. They are kept, except where the very first write is."""
-        assert self.row.writes is not None
-        assert write.columns is not None
-        with self.live.hold():
-            x = self.live.algorithm.params(state)
-            written, before = write.weights, write.before
-            weights = torch.where(write.columns, written, x) if before is None else written + (x - before)
-            if state is self.live.state and not self._finished:
-                self.row.writes.keep_copies()
-            return follow(self.live.algorithm, state, write._replace(weights=weights))
-
-    def _on_row(self, method: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        with self.live.hold(), torch.no_grad():
-            return super()._on_row(method, *args, **kwargs)
-
-    def _show(self) -> None:
-        self.z.copy_(self.live.x)
-        self.row.refresh()
+        return self._manager.report()
 
 
-class _LiveWorker(WrappedWorker[LiveOptimizer]):
+class _LiveWorker(WrappedWorker):
     """See `gossip.membership.live.LiveWorker`."""
 
+    def __init__(self, optimizer: LiveOptimizer, manager: LiveManager) -> None:
+        super().__init__(optimizer)
+        self._live_manager = manager
+
     def use_clock(self, live: Live) -> None:
-        self.optimizer.live = live
-        self.optimizer._late = LateSteps(live.step_counts)
+        self._live_manager.replace_clock(live)
 
     def abandon(self) -> None:
-        BEFORE_DISCONNECT.pop(id(self.optimizer), None)
+        BEFORE_DISCONNECT.pop(id(self._optimizer), None)

@@ -1,4 +1,4 @@
-"""One worker's parameters as a row: they are views of it where dtype and storage allow that, else refreshed copies."""
+"""One worker's parameters as a row, and the user's optimizer as the `RowOptimizer` that steps it."""
 
 import contextlib
 import dataclasses
@@ -11,40 +11,32 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from gossip.checkpoint.schema import seal
-from gossip.devices import copy_all
+from gossip.algorithm import State
+from gossip.devices import users_default
 from gossip.network.network import Network
 from gossip.state import tree
 from gossip.state.buffers import dense, written
 from gossip.state.layout import Layout
 from gossip.state.optimizer import RowOptimizer, refuse_momentum
-from gossip.wrapping.aliases import Aliases
-from gossip.wrapping.changes import Changes
-from gossip.wrapping.part import Part
-from gossip.wrapping.row_checks import (
+from gossip.wrapping.guards import (
     WRAPPED,
-    local,
-    names_of,
+    ParameterGuard,
+    StaleStorageGuard,
     refuse_second_wrap,
     refuse_unless_element_wise,
-    refuse_what_is_no_row,
-    sharded,
-    with_own_storage,
+    refuse_unsupported_parameters,
 )
-from gossip.wrapping.writes import Write, Writes
+from gossip.wrapping.parameters import DIGESTED, is_sharded, list_parameters, local_shard, parameter_names
+from gossip.wrapping.weights import ModelWeights
 
-DIGESTED = 1 << 16  # numbers of a frozen parameter, so that a large pretrained model costs no time
-ALIGNMENT = 16  # bytes; torch.compile takes it for granted on a GPU, for a parameter at the start of its storage
 log = logging.getLogger("gossip")
 
 
 class ModelRow(RowOptimizer):
     """A user's optimizer, its parameters, and the flat row that represents them, on which the optimizer steps.
 
-    float32 and float64 parameters become views of the row, so mixing needs no copies. Parameters of lower precision and
-    sharded ones (DTensor) are copies: the row is the float32 master, from which they are refreshed. On an accelerator, so
-    are parameters whose place in the row is not aligned. The optimizer always sees its own parameter objects, with their
-    attributes: during a step, their memory is the algorithm's row. The exceptions are in `stand_ins`.
+    The optimizer always sees its own parameter objects, with their attributes: during a step, their memory is the algorithm's
+    row. The exceptions are in `stand_ins`. Between steps, `weights` keeps the parameters up to date.
 
     Args:
         optimizer: the user's, over this worker's parameters; those that are frozen (`requires_grad=False`) begin outside the row.
@@ -52,105 +44,107 @@ class ModelRow(RowOptimizer):
             workers. An optimizer that was given `named_parameters()` knows the names itself.
 
     Attributes:
-        every: the optimizer's parameters; `params`: those in the row.
+        all_params: the optimizer's parameters, with their `names`; `params`: those in the row.
         x: the row (1, d) with which an algorithm starts.
-        own: (1, d) on the meta device, without numbers. It represents the parameters' own gradients, which are not copied.
-        shown: the row (1, d) that the model's parameters show.
+        own_gradient: (1, d) on the meta device, without numbers. It stands for the parameters' gradients, which are not copied.
+        weights: what the model's parameters show.
         masters: for each parameter, its view of the row that the optimizer steps.
         stand_ins: parameter → master, where the optimizer gets the master itself, with the parameter's attributes. Torch cannot
             point a DTensor at other memory, and DDP loses its hooks on a parameter whose dtype changes.
-        writes: watches the weights, if the algorithm's state must follow a write to them.
-        saved_beside: frozen parameters that a framework's checkpoint holds. Their digests are empty.
-        averaged: whether the optimizer steps along an average of gradients.
+        saved_elsewhere: frozen parameters that a framework's checkpoint holds. Their digests are empty.
+        averages_gradients: whether the optimizer steps along an average of gradients.
         used_anywhere: while all workers step along one direction, it returns the indices of the parameters that any has used.
 
     >>> linear = torch.nn.Linear(3, 2)
     >>> row = ModelRow(torch.optim.SGD(linear.parameters(), lr=0.5))
-    >>> row.show(row.x)
+    >>> row.bind(row.x)
     >>> linear(torch.ones(3)).sum().backward()
     >>> before = row.x.clone()
-    >>> row.step(row.x, row.gradient())
+    >>> row.step(row.x, row.whole.gradient())
     >>> torch.allclose(row.x, before - 0.5), bool((linear.bias == row.x[0, 6:]).all())
     (True, True)
     """
 
     def __init__(self, optimizer: torch.optim.Optimizer, model: nn.Module | None = None) -> None:
-        self.optimizer, self.model = optimizer, model
         refuse_second_wrap(optimizer)
-        self.every: list[Tensor] = []
+        self.optimizer = optimizer
+        self.model = model
+        self.all_params: list[Tensor] = []
         self.names: list[str] = []
-        self.note_groups()
         self.stand_ins: dict[Tensor, Tensor] = {}
-        self._lay_out([p for p in self.every if p.requires_grad], {})
-        self.aliases = Aliases(optimizer, self.params)
-        self.averaged = self._remembers_model = self._stepping = self._in_step = False
+        self.saved_elsewhere: set[Tensor] = set()
+        self.averages_gradients = False
         self.used_anywhere: Callable[[], set[int]] | None = None
-        self.saved_beside: set[Tensor] = set()
+        self._remembers_model = False  # whether the algorithm's state holds earlier weights
+        self._stepping = False
         self._warned: set[str] = set()
-        self._borrowed: set[int] = set()  # addresses of parameters that stay in other memory, see `borrowed`
-        self._versions: list[int] = []
+        self.update_parameters()
+        self._build_row([p for p in self.all_params if p.requires_grad], {})
+        self.storage_guard = StaleStorageGuard(optimizer, self.params)
 
-    def note_groups(self) -> None:
-        """Take note of parameters that were added to the optimizer. They are not in the row yet."""
-        every = [p for group in self.optimizer.param_groups for p in group["params"]]
-        if set(map(id, every)) != set(map(id, self.every)):
-            names = names_of(self.optimizer, self.model)
-            refuse_what_is_no_row(every, names)
-            self.every, self.names = every, names
+    # -- the parameters and their columns ----------------------------------------------------------------------------
+
+    def update_parameters(self) -> None:
+        """List the parameters that were added to the optimizer. They are not in the row yet."""
+        params = list_parameters(self.optimizer)
+        if set(map(id, params)) != set(map(id, self.all_params)):
+            names = parameter_names(self.optimizer, self.model)
+            refuse_unsupported_parameters(params, names)
+            self.all_params, self.names = params, names
 
     def holds(self, p: Tensor) -> bool:
         """Whether a parameter is in the row."""
         return p in self._master_of
 
-    def thawed(self) -> list[Tensor]:
+    def find_thawed(self) -> list[Tensor]:
         """The trainable parameters of the optimizer that are not in the row."""
-        self.note_groups()
-        outside = self.every if len(self.every) > len(self.params) else ()
-        return [p for p in outside if p.requires_grad and not self.holds(p)]
+        self.update_parameters()
+        if len(self.all_params) <= len(self.params):
+            return []
+        return [p for p in self.all_params if p.requires_grad and not self.holds(p)]
 
     @torch.no_grad()
-    def lay_out(self, params: list[Tensor]) -> None:
-        """Make a new row x of these parameters, with their present weights. `state_of` and `show` must follow."""
+    def rebuild(self, params: list[Tensor]) -> None:
+        """Make a new row x of these parameters, with their present weights. `init_state` and `bind` must follow."""
         for p in set(self.params) - set(params):
-            if not sharded(p):
+            if not is_sharded(p):
                 p.data = p.data.clone()  # or it would keep the whole former row alive
-        self._lay_out(params, dict(zip(self.params, self.layout.pieces(self.shown[0]))))
-        for name in ("named_layout", "whole", "g", "views_g"):
-            vars(self).pop(name, None)
+        self._build_row(params, dict(zip(self.params, self.layout.pieces(self.weights.shown[0]))))
+        for cached in ("named_layout", "whole", "g", "views_g"):
+            vars(self).pop(cached, None)
 
-    def _lay_out(self, params: list[Tensor], known: dict[Tensor, Tensor]) -> None:
-        """`known` has weights that are more precise than their parameters."""
-        self.params, self.changes = params, Changes(self.optimizer, params, self.model)
+    def _build_row(self, params: list[Tensor], precise: dict[Tensor, Tensor]) -> None:
+        """`precise` has weights that are more precise than their parameters."""
         dtype = torch.float32
         for p in params:
             dtype = torch.promote_types(dtype, p.dtype)
-        self.layout = Layout.of([(f"parameter {i}", local(p).detach().to(dtype)) for i, p in enumerate(params)])
-        self.x = self.shown = self.layout.flatten([("", known.get(p, local(p))) for p in params])[None]
-        self.own = torch.empty_like(self.x, device="meta")
-        if self.sharded:
+        self.params = params
+        self.layout = Layout.of([(f"parameter {i}", local_shard(p).detach().to(dtype)) for i, p in enumerate(params)])
+        self.x = self.layout.flatten([("", precise.get(p, local_shard(p))) for p in params])[None]
+        self.own_gradient = torch.empty_like(self.x, device="meta")
+        self.weights = ModelWeights(params, self.layout, self.x, ParameterGuard(self.optimizer, params, self.model))
+        if any(map(is_sharded, params)):
             refuse_unless_element_wise(self.optimizer, self.x)
         self.masters = [torch.nn.Parameter(view) for view in self.layout.views(self.x[0]).values()]
         self._master_of = dict(zip(params, self.masters))
-        self.stand_ins = {p: self._master_of[p] for p in params if sharded(p) or p in self.stand_ins}
-        self.copies: list[tuple[Tensor, Tensor]] = []  # (parameter's storage, its view of the row)
-        self._aligned: dict[Tensor, Tensor] = {}  # the same for exact copies, which are copied in one kernel
-        self.writes: Writes | None = None
+        self.stand_ins = {p: self._master_of[p] for p in params if is_sharded(p) or p in self.stand_ins}
 
-    def stand_in_for(self, params: Iterable[Tensor]) -> None:
+    def add_stand_ins(self, params: Iterable[Tensor]) -> None:
         """From now on, the optimizer steps the masters of these parameters in their place."""
         self.stand_ins |= {p: self._master_of[p] for p in params}
 
     @cached_property
     def named_layout(self) -> Layout:
         """The layout with the parameters' own names, if all are known."""
-        names = tuple(name for name, p in zip(self.names, self.every) if self.holds(p))
-        known = all(names) and len(set(names)) == len(names)
-        return dataclasses.replace(self.layout, names=names) if known else self.layout
+        names = tuple(name for name, p in zip(self.names, self.all_params) if self.holds(p))
+        if all(names) and len(set(names)) == len(names):
+            return dataclasses.replace(self.layout, names=names)
+        return self.layout
 
     @cached_property
-    def whole(self) -> Part:
+    def whole(self) -> "RowSlice":
         """All parameters."""
-        return Part(self, slice(None), slice(None))
+        return RowSlice(self, slice(None), slice(None))
 
     @cached_property
     def g(self) -> Tensor:
@@ -161,126 +155,18 @@ class ModelRow(RowOptimizer):
     def views_g(self) -> list[Tensor]:
         return list(self.layout.views(self.g[0]).values())
 
-    def show(self, z: Tensor) -> None:
-        """From now on, the model's parameters are those of the row z (1, d), and only the row may step the optimizer."""
-        if self.optimizer not in WRAPPED:
-            WRAPPED.add(self.optimizer)
-            self.optimizer.register_step_pre_hook(partial(self._refuse_outside, "step()"))
-            self.optimizer.register_load_state_dict_pre_hook(partial(self._refuse_outside, "load_state_dict()"))
-        for p in self.params:
-            if p in self.optimizer.state:  # it has stepped before
-                self.optimizer.state[p] = {
-                    k: local(v).to(self.x.dtype) if isinstance(v, Tensor) and v.shape == p.shape else v
-                    for k, v in self.optimizer.state[p].items()
-                }
-        self.copies, self._aligned = [], {}
-        for p, view in zip(self.params, self.layout.views(z[0]).values()):
-            if p.dtype != view.dtype or sharded(p):
-                self.copies.append((local(p).detach(), view))
-            elif view.is_cpu or view.data_ptr() % ALIGNMENT == 0:
-                p.data = with_own_storage(view)
-            else:  # a storage that begins before the parameter would do for the compiler, but safetensors refuses it
-                p.data = view.clone()
-                self._aligned[p.data] = view
-        self.shown = z
-        self.changes.settle()
-        watched = self.derived or self._remembers_model
-        self.writes = Writes(z, self.layout.sizes, self.derived, self._remembers_model) if watched else None
-
     @property
-    def derived(self) -> bool:
-        """Whether the model shows another row than the one that the optimizer steps."""
-        return self.shown.data_ptr() != self.x.data_ptr()
+    def buffers(self) -> list[Tensor]:
+        """The memory of the model's buffers."""
+        if self.model is None:
+            return []
+        return [written(buffer) for buffer in dense(self.model).values()]
 
-    def refresh(self) -> None:
-        """Call it after each change of the shown row, to give the model its weights."""
-        self._update_model()
-        self._versions = [p._version for p in self.params]
-        if self.writes is not None:
-            self.writes.note(self._in_step)
-
-    @torch.no_grad()
-    def _update_model(self) -> None:
-        moved = self.changes.moved()
-        views = dict(zip(self.params, self.layout.pieces(self.shown[0]))) if moved else {}
-        for p, home in moved:
-            if p.data_ptr() in self._borrowed:
-                p.data.copy_(views[p])
-            else:
-                p.data = home
-        for p, view in self.copies:
-            p.copy_(view)
-        if self._aligned:
-            copy_all(list(self._aligned), list(self._aligned.values()))
-
-    @torch.no_grad()
-    def _absorb(self, moved: bool = True) -> None:
-        """Bring writes to parameters that are copies into the row. Numbers that were not changed keep their precision.
-
-        Args:
-            moved: first bring back the parameters that are in other memory, with the values that they have there.
-        """
-        for p, home in self.changes.moved() if moved else ():
-            p.data = home.copy_(p)
-        if self._aligned:
-            copy_all(list(self._aligned.values()), list(self._aligned))
-        for p, view in self.copies:
-            rounded = view.to(p.dtype)
-            if not (p.is_cpu and torch.equal(p, rounded)):  # on a device, the comparison would make the host wait
-                torch.where(p == rounded, view, p, out=view)
-
-    @torch.no_grad()
-    def weights(self) -> Tensor:
-        """The model's weights (1, d): the shown row, or a new one if parameters are in other memory.
-
-        These stay there, as the loop may have swapped in other weights by `p.data = …`, and may still swap back.
-        """
-        self._absorb(moved=False)
-        moved = dict(self.changes.moved())
-        weights = self.shown.clone() if moved else self.shown
-        for p, view in zip(self.params, self.layout.pieces(weights[0])) if moved else ():
-            if p in moved:
-                torch.where(p == view.to(p.dtype), view, p, out=view)
-        return weights
-
-    def pending_write(self) -> Write | None:
-        """A write of the loop that the algorithm's state has yet to follow. The write is not accepted."""
-        weights = self.weights()
-        if self.writes is None:
-            return None if weights is self.shown else Write(weights)
-        write = self.writes.find(weights)
-        return write if write and (self.derived or write.replaces or weights is not self.shown) else None
-
-    def accept_writes(self) -> Write | None:
-        """Take what the loop has written to the weights into the shown row. The algorithm's state must `follow` the result."""
-        self._absorb()
-        if self.writes is None or (write := self.writes.find(self.shown)) is None:
-            return None
-        self.writes.accept(write)
-        return write
-
-    def defer_writes(self) -> bool:
-        """In place of `accept_writes` before a local step, so that the host need not wait for an accelerator.
-
-        Returns:
-            False if that is not possible, or if the host knows of a write. Then nothing was done.
-        """
-        if self.writes is None or self.shown.is_cpu or self.derived or self.writes.found_late:
-            return False
-        if self._changed_in_place() or self.changes.moved():
-            return False
-        self._absorb()
-        self.writes.defer()
-        return True
-
-    def written(self) -> bool:
-        """Whether the loop has written to the weights since `refresh`. The shown row then has them."""
-        self._absorb()
-        return self._changed_in_place() or (self.writes is not None and self.writes.find(self.shown) is not None)
-
-    def _changed_in_place(self) -> bool:
-        """Whether torch has counted a write since `refresh`. It does not count those through `p.data`."""
-        return any(p._version != version for p, version in zip(self.params, self._versions))
+    def describe_nonfinite(self, x: Tensor) -> str:
+        """The name of the first parameter that is not finite in a row (1, d), as words for an error."""
+        text = self.layout.not_finite(x)
+        names = [name for p, name in zip(self.all_params, self.names) if self.holds(p)]
+        return re.sub(r"parameter (\d+)", lambda match: f"{match[0]} {names[int(match[1])]}".rstrip(), text)
 
     def warn_once(self, text: str) -> None:
         """Log a warning, unless it is empty or was given before."""
@@ -288,73 +174,9 @@ class ModelRow(RowOptimizer):
             self._warned.add(text)
             log.warning(text)
 
-    def refuse_changes(self) -> None:
-        """Refuse a model whose parameters are no longer those of the row."""
-        if (change := self.changes.first()) is not None:
-            raise RuntimeError(
-                f"{change}. wrap uses the former parameters. Change the model first, then build the optimizer and "
-                "wrap again."
-            )
+    # -- the start of an algorithm -----------------------------------------------------------------------------------
 
-    def begin_step(self) -> None:
-        """Warn once if no parameter has a gradient."""
-        if all(p.grad is None for p in self.params):
-            self.warn_once(
-                "No parameter has a gradient, so this step changes nothing. Call backward() first. If you did, the "
-                "parameters were replaced after wrap: build the optimizer and wrap again."
-            )
-        self._in_step = True
-        if self.writes is not None:
-            self.writes.begin_step()
-
-    def end_step(self) -> None:
-        """Later changes of the row are no part of the step."""
-        self._in_step = False
-
-    @contextlib.contextmanager
-    def keeping_writes(self) -> Iterator[None]:
-        """Around a change of the row: weights that the state has yet to follow stay, and are found again."""
-        self._absorb()
-        with contextlib.nullcontext() if self.pending_write() is None else self.borrowed():
-            yield
-
-    @contextlib.contextmanager
-    def borrowed(self) -> Iterator[None]:
-        """Inside, the shown row may get any weights. Afterwards the model is as before, with its writes still to be found."""
-        own, elsewhere = self.shown.clone(), [(p.data, p.data.clone()) for p, _ in self.changes.moved()]
-        writes, self.writes = self.writes, None
-        outside, self._borrowed = self._borrowed, {memory.data_ptr() for memory, _ in elsewhere}
-        try:
-            yield
-        finally:
-            self.shown.detach().copy_(own)
-            self.refresh()
-            self.writes, self._borrowed = writes, outside
-            for memory, values in elsewhere:
-                memory.copy_(values)
-
-    @contextlib.contextmanager
-    def at(self, x: Tensor) -> Iterator[None]:
-        """Inside, the model has the weights x (1, d). Afterwards its weights and buffers are restored."""
-        saved = [tensor.clone() for tensor in (self.shown, *self.buffers)]
-        self.shown.copy_(x)
-        self._update_model()
-        try:
-            yield
-        finally:
-            for tensor, old in zip((self.shown, *self.buffers), saved):
-                tensor.copy_(old)
-            self._update_model()
-
-    def gradient(self, scale: Tensor | None = None, read: bool = False) -> Tensor:
-        """The parameters' gradients (1, d), divided by the `scale` of a GradScaler if given.
-
-        Without `read` it is `own`, without a copy. An algorithm that reads the numbers gets them in `g`, with zeros for
-        parameters that have no gradient.
-        """
-        return self.whole.gradient(scale, read)
-
-    def state_of(self, algorithm: Any, net: Network) -> Any:
+    def init_state(self, algorithm: Any, net: Network) -> State:
         """The algorithm's initial state at this row, with the user's optimizer in place of the algorithm's `optimizer`."""
         factory = getattr(algorithm, "optimizer", None)
         if factory is None:
@@ -374,17 +196,41 @@ class ModelRow(RowOptimizer):
             refuse_momentum(self.optimizer)
             # schedulers may add momentum later
             self.optimizer.register_step_pre_hook(lambda optimizer, *_: refuse_momentum(optimizer))
-        self.averaged = algorithm.averages_gradients
+        self.averages_gradients = algorithm.averages_gradients
         models = algorithm.params(state)
         others = (node for node in tree.nodes(state).values() if node is not models)
-        self._remembers_model = not algorithm.accepts_writes and any(map(self._is_copy, others))
+        self._remembers_model = not algorithm.accepts_writes and any(map(self._is_copy_of_model, others))
         return tree.replaced(state, dict.fromkeys(replaced, self))
 
-    def _is_copy(self, node: Tensor | RowOptimizer) -> bool:
+    def _is_copy_of_model(self, node: Tensor | RowOptimizer) -> bool:
         """Whether a node of an initial state is a second copy of the model."""
         if not isinstance(node, Tensor) or node.shape != self.x.shape or node.data_ptr() == self.x.data_ptr():
             return False
         return torch.equal(node[:, :DIGESTED].cpu(), self.x[:, :DIGESTED].cpu())
+
+    def bind(self, z: Tensor) -> None:
+        """From now on, the model's parameters are those of the row z (1, d), and only the row may step the optimizer."""
+        if self.optimizer not in WRAPPED:
+            WRAPPED.add(self.optimizer)
+            self.optimizer.register_step_pre_hook(partial(self._refuse_direct_call, "step()"))
+            self.optimizer.register_load_state_dict_pre_hook(partial(self._refuse_direct_call, "load_state_dict()"))
+        for p in self.params:
+            if p in self.optimizer.state:  # it has stepped before, so its moments need the row's dtype
+                moments = dict(self.optimizer.state[p])
+                for name, value in moments.items():
+                    if isinstance(value, Tensor) and value.shape == p.shape:
+                        moments[name] = local_shard(value).to(self.x.dtype)
+                self.optimizer.state[p] = moments
+        self.weights.bind(z, self._remembers_model)
+
+    def _refuse_direct_call(self, what: str, *_: object) -> None:
+        if not self._stepping:
+            raise RuntimeError(
+                f"The script has called {what} of the {type(self.optimizer).__name__} that was wrapped. This would exchange "
+                f"nothing. Call {what} of what gossip.wrap returned, and give that one to GradScaler, too."
+            )
+
+    # -- the user's optimizer on the row -----------------------------------------------------------------------------
 
     @property
     def lr(self) -> float:
@@ -395,16 +241,22 @@ class ModelRow(RowOptimizer):
     def tensors(self) -> dict[str, Tensor]:
         """The buffers as rows (1, d), 0 for a parameter without gradients so far, and the step counts of the first parameter."""
         states = [self.optimizer.state.get(p, {}) for p in self.params]
-        known = {k: v for state in reversed(states) for k, v in state.items() if isinstance(v, Tensor)}  # of the first
+        first_values: dict[str, Tensor] = {}
+        for state in states:
+            for name, value in state.items():
+                if isinstance(value, Tensor):
+                    first_values.setdefault(name, value)
         rows = {}
-        for name, value in sorted(known.items()):
-            parts = [
-                m.new_zeros(()).expand_as(m) if s.get(name) is None else s[name] for s, m in zip(states, self.masters)
-            ]
+        for name, value in sorted(first_values.items()):
             if not value.ndim:
                 rows[name] = value
-            elif all(p.shape == m.shape for p, m in zip(parts, self.masters)):
-                rows[name] = self.layout.flatten([("", p) for p in parts])[None]
+                continue
+            pieces = []
+            for state, master in zip(states, self.masters):
+                piece = state.get(name)
+                pieces.append(master.new_zeros(()).expand_as(master) if piece is None else piece)
+            if all(piece.shape == master.shape for piece, master in zip(pieces, self.masters)):
+                rows[name] = self.layout.flatten([("", piece) for piece in pieces])[None]
         return rows
 
     @property
@@ -417,7 +269,8 @@ class ModelRow(RowOptimizer):
         """Load buffers and options. A parameter that has had no gradient, here or elsewhere, stays without buffers."""
         for group, saved in zip(self.optimizer.param_groups, plain["groups"]):
             group.update(saved)
-        state, counts = self.optimizer.state, {name: value for name, value in tensors.items() if not value.ndim}
+        state = self.optimizer.state
+        counts = {name: value for name, value in tensors.items() if not value.ndim}
         rows = {name: list(self.layout.views(value[0]).values()) for name, value in tensors.items() if value.ndim}
         stepped = [p for p in self.params if state.get(p)]
         for i, p in enumerate(self.params):
@@ -443,9 +296,11 @@ class ModelRow(RowOptimizer):
         Args:
             grads: for a step, the parameters to step with their gradients. The others have no gradient inside.
         """
-        restore: list[tuple[Tensor, Tensor | None, Tensor | None]] = []
+        restore: list[tuple[Tensor, Tensor | None, Tensor | None]] = []  # (parameter, its data, its gradient)
         for p, master in self._master_of.items():
-            grad = None if grads is None or not p.numel() else grads.get(p)
+            grad = None
+            if grads is not None and p.numel():
+                grad = grads.get(p)
             if p in self.stand_ins:
                 vars(master).update(vars(p))
                 restore.append((master, None, None))
@@ -458,76 +313,164 @@ class ModelRow(RowOptimizer):
             elif grads is not None and p.grad is not grad:
                 restore.append((p, None, p.grad))
                 p.grad = grad
-        outside, self._stepping = self._stepping, True
-        self._replace(self.stand_ins)
-        memory = [(held := self.stand_ins.get(p, p), held.data) for p in (self.params if grads is None else grads)]
+        was_stepping = self._stepping
+        self._stepping = True
+        self._replace_parameters(self.stand_ins)
+        stepped = [self.stand_ins.get(p, p) for p in (self.params if grads is None else grads)]
+        memory = [p.data for p in stepped]
         try:
             yield
         finally:
-            for held, data in memory:
-                if held.data_ptr() != data.data_ptr():  # the optimizer has assigned p.data = p.data - lr * p.grad
-                    held.data = data.copy_(held.data)
-            self._stepping = outside
-            self._replace({master: p for p, master in self.stand_ins.items()})
+            for p, data in zip(stepped, memory):
+                if p.data_ptr() != data.data_ptr():  # the optimizer has assigned p.data = p.data - lr * p.grad
+                    p.data = data.copy_(p.data)
+            self._stepping = was_stepping
+            self._replace_parameters({master: p for p, master in self.stand_ins.items()})
             for p, data, grad in restore:
                 if data is not None:
                     p.grad = None
                     p.data = data
                 p.grad = grad
 
-    def _replace(self, others: Mapping[Tensor, Tensor]) -> None:
+    def _replace_parameters(self, replacements: Mapping[Tensor, Tensor]) -> None:
         """Replace parameters in the optimizer's groups and state."""
-        for group in self.optimizer.param_groups if others else ():
-            group["params"] = [others.get(p, p) for p in group["params"]]
+        if not replacements:
+            return
+        for group in self.optimizer.param_groups:
+            group["params"] = [replacements.get(p, p) for p in group["params"]]
         state = self.optimizer.state
-        for old, new in others.items():
+        for old, new in replacements.items():
             if old in state:
                 state[new] = state.pop(old)
 
-    def _refuse_outside(self, what: str, *_: Any) -> None:
-        if not self._stepping:
-            raise RuntimeError(
-                f"The script has called {what} of the {type(self.optimizer).__name__} that was wrapped. This would exchange "
-                f"nothing. Call {what} of what gossip.wrap returned, and give that one to GradScaler, too."
-            )
 
-    def not_finite(self, x: Tensor) -> str:
-        """The name of the first parameter that is not finite in a row (1, d), as words for an error."""
-        text = self.layout.not_finite(x)
-        names = [name for p, name in zip(self.every, self.names) if self.holds(p)]
-        return re.sub(r"parameter (\d+)", lambda match: f"{match[0]} {names[int(match[1])]}".rstrip(), text)
+class RowSlice:
+    """Some parameters of a row, with their gradients and the user's optimizer on them: all, or those of a bucket.
+
+    Args:
+        row: the whole row.
+        indices: which of its parameters.
+        columns: their columns of the row.
+
+    Attributes:
+        params, masters, own_gradient: this slice of the row's.
+        steps: the number of calls of `step`.
+    """
+
+    def __init__(self, row: ModelRow, indices: slice, columns: slice) -> None:
+        self.row = row
+        self.columns = columns
+        self.params = row.params[indices]
+        self.masters = row.masters[indices]
+        self.own_gradient = row.own_gradient[:, columns]
+        self.steps = 0
+        self._indices = indices
+        layout = row.layout
+        self._layout = dataclasses.replace(
+            layout, names=layout.names[indices], shapes=layout.shapes[indices], strides=layout.strides[indices]
+        )
+        self._grads: list[Tensor | None] = []  # of the parameters, for the next step
+
+    @cached_property
+    def g(self) -> Tensor:
+        """A buffer for a gradient (1, columns), allocated when an algorithm needs it."""
+        return self.row.g[:, self.columns]
+
+    @cached_property
+    def views_g(self) -> list[Tensor]:
+        return self.row.views_g[self._indices]
+
+    @torch.no_grad()
+    def gradient(self, scale: Tensor | None = None, read: bool = False) -> Tensor:
+        """The parameters' gradients (1, columns), divided by the `scale` of a GradScaler if given.
+
+        Without `read` it is `own_gradient`, without a copy. An algorithm that reads the numbers gets them in `g`, with zeros for
+        parameters that have no gradient.
+        """
+        self._grads = [None if p.grad is None else local_shard(p.grad).to(self.row.x.dtype) for p in self.params]
+        for grad in self._grads:
+            if scale is not None and grad is not None:
+                grad.div_(scale)  # in the parameter's own gradient too, as `GradScaler.unscale_` does
+        if not read:
+            return self.own_gradient
+        self._gather_gradients()
+        self._grads = [None if grad is None else view for grad, view in zip(self._grads, self.views_g)]
+        if self.row.averages_gradients:
+            self._mark_used()
+        return self.g
+
+    def _gather_gradients(self) -> None:
+        """Copy the gradients into `g`, with zeros for missing ones. On an accelerator, the usual case takes one call."""
+        strided = [grad for grad in self._grads if grad is not None and grad.layout == torch.strided]
+        in_order = len(strided) == len(self._grads) and all(view.is_contiguous() for view in self.views_g)
+        if in_order and not self.g.is_cpu:
+            torch.cat([grad.reshape(-1) for grad in strided], out=self.g[0])
+            return
+        for grad, view in zip(self._grads, self.views_g):
+            if grad is None:
+                view.zero_()
+            else:
+                view.copy_(grad.to_dense())  # embeddings may have sparse ones
+
+    def step(self, x: Tensor, g: Tensor) -> None:
+        """The user's optimizer steps x (1, columns) along g, in place; see `ModelRow.step`."""
+        grads, self._grads = self._grads, []
+        is_loop_gradient = g is self.own_gradient or (g is self.g and len(grads) > 0)
+        if not is_loop_gradient:
+            grads = self._split_direction(g, skipped=not grads)
+        if x.data_ptr() != self.masters[0].data_ptr():
+            for master, view in zip(self.masters, self._layout.pieces(x[0])):
+                master.data = view
+        with self.row.storage_guard.watch_step(x), self.row.in_place(dict(zip(self.params, grads))), users_default():
+            self.row.optimizer.step()
+        self.steps += 1
+
+    def _split_direction(self, g: Tensor, skipped: bool) -> list[Tensor | None]:
+        """A direction that the algorithm has made, by parameter: None where it is zero and this worker did not use the parameter.
+
+        So a parameter that no worker uses, or a frozen one, gets no weight decay and no momentum, as under DDP. If the workers
+        have voted on what was used, that alone decides.
+        """
+        self.g.copy_(g)  # some optimizers write into gradients (foreach Nesterov), and g is the algorithm's
+        if self.row.used_anywhere is not None:
+            voted = self.row.used_anywhere()
+            return [view if i in voted else None for i, view in enumerate(self.views_g)]
+        pieces: list[Tensor | None] = []
+        for p, used_here, view in zip(self.params, self._find_used_here(skipped), self.views_g):
+            may_be_used_elsewhere = p.requires_grad or self.row.averages_gradients
+            is_used = used_here or (may_be_used_elsewhere and view.any())
+            pieces.append(view if is_used else None)
+        if self.row.averages_gradients:
+            first = self.g[0, self._first_columns]
+            self.g[0, self._first_columns] = first.masked_fill(first.abs() <= 2 * self._used_mark, 0)
+        return pieces
+
+    def _find_used_here(self, skipped: bool) -> list[bool]:
+        """Which parameters this worker has used. One that has `skipped` its gradient reads that from an average."""
+        if skipped and self.row.averages_gradients:
+            return [False] * len(self.params)
+        if skipped and all(p.grad is None for p in self.params):  # its loop has ended
+            return [p.requires_grad for p in self.params]
+        return [p.grad is not None for p in self.params]
+
+    def _mark_used(self) -> None:
+        """Make the first number of each gradient non-zero, by an amount that vanishes beside any other gradient.
+
+        The average then tells every worker whether any has used the parameter, even if its gradient was zero. Without that,
+        replicas would disagree on whether to step it. DDP spends a second all-reduce on this.
+        """
+        first = self.g[0, self._first_columns]
+        self.g[0, self._first_columns] = first.masked_fill(first == 0, self._used_mark)
+        for grad, view in zip(self._grads, self.views_g):
+            if grad is None:
+                view.zero_()
 
     @property
-    def buffers(self) -> list[Tensor]:
-        """The memory of the model's buffers."""
-        return [] if self.model is None else [written(b) for b in dense(self.model).values()]
+    def _used_mark(self) -> float:
+        return torch.finfo(self.g.dtype).tiny * 2**20  # still a normal number when divided by the number of workers
 
-    @property
-    def rest(self) -> list[Tensor]:
-        """The parts of the model that are not in the row: parameters that the optimizer does not train, and buffers."""
-        return [*self.untrained, *self.buffers]
-
-    @property
-    def untrained(self) -> list[Tensor]:
-        """The memory of the parameters that the optimizer does not train."""
-        known = [*self.every, *(() if self.model is None else self.model.parameters())]
-        others = dict.fromkeys(p for p in known if p not in self._master_of)
-        return [written(local(p).data) for p in others]
-
-    @property
-    def frozen(self) -> dict[str, str]:
-        """A digest of the beginning of each frozen parameter that is not in the row, by name."""
-        named = [(name or f"parameter {i}", p) for i, (name, p) in enumerate(zip(self.names, self.every))]
-        named += [] if self.model is None else [(k, p) for k, p in self.model.named_parameters() if not p.requires_grad]
-        digests = seal({name: local(p).data.reshape(-1)[:DIGESTED] for name, p in named if not self.holds(p)})
-        return digests | {name: "" for name, p in named if name in digests and p in self.saved_beside}
-
-    @property
-    def shapes(self) -> list[tuple[int, ...]]:
-        """The shapes of all parameters, in the order of the optimizer."""
-        return [tuple(local(p).shape) for p in self.every]
-
-    @property
-    def sharded(self) -> bool:
-        """Whether some parameter is a shard of a larger one (DTensor)."""
-        return any(sharded(p) for p in self.params)
+    @cached_property
+    def _first_columns(self) -> Tensor:
+        """The first column of each parameter that is not empty."""
+        starts = [view.storage_offset() - self.g.storage_offset() for view in self.views_g if view.numel()]
+        return torch.tensor(starts, dtype=torch.int64, device=self.g.device)

@@ -1,10 +1,15 @@
-"""The options of `wrap`: their valid values, and what they need of the algorithm and the processes."""
+"""The options of `wrap`: their types and defaults, their valid values, and what they need of the algorithm and the processes.
 
-from dataclasses import dataclass
-from typing import Any
+Each option is declared once, in one of the classes below, and explained in the docstring of `wrap`. Type checkers read the
+classes through `Unpack`, and `show_options` writes them into the signatures that `help` and the manual show.
+"""
+
+import inspect
+from collections.abc import Callable, Mapping
+from typing import Annotated, Any, NamedTuple, TypedDict, TypeVar, cast, get_args
 
 import torch
-from torch import nn
+from torch import Tensor, nn
 
 from gossip.algorithm import Algorithm, check, refuse_to_skip
 from gossip.membership.schedules import refuse_unless_restarts
@@ -12,6 +17,7 @@ from gossip.network.transports.elastic import ElasticTransport
 from gossip.network.transports.transport import Transport
 from gossip.support import check_support
 from gossip.wrapping.buckets import refuse_whole_rows
+from gossip.wrapping.parameters import list_parameters
 from graphs import Incompatible, Schedule
 from graphs.numbers import WHOLE, whole
 
@@ -20,134 +26,215 @@ CHOICES = {
     "clock": {"lockstep": "rounds", "live": "pairs, without rounds"},
     "on_loss": {"stop": "an error", "continue": "with the remaining workers"},
 }
+Keywords = TypeVar("Keywords", bound=Mapping[str, object])
+Function = TypeVar("Function", bound=Callable[..., object])
 
 
-@dataclass(frozen=True, kw_only=True)
-class WrapOptions:
-    """The plain options of `wrap`, which documents them. An invalid value or combination is refused at construction.
+class Default(NamedTuple):
+    """The default of an option."""
 
-    >>> WrapOptions(on_loss="continue", buckets=4)  # doctest: +ELLIPSIS
+    value: object
+
+
+class CommonKeywords(TypedDict, total=False):
+    """The options that `wrap` passes to the optimizers of both clocks."""
+
+    local_steps: Annotated[int, Default(1)]
+    interval: Annotated[float, Default(0.0)]
+    model: Annotated[nn.Module | None, Default(None)]
+    seed: Annotated[int, Default(0)]
+    broadcast: Annotated[bool, Default(True)]
+    nonfinite: Annotated[str, Default("stop")]
+    integrity: Annotated[bool, Default(False)]
+
+
+class LockstepKeywords(CommonKeywords, total=False):
+    """The options that `wrap` passes to a `GossipOptimizer`."""
+
+    overlap: Annotated[bool | int, Default(False)]
+    buckets: Annotated[int, Default(1)]
+    on_loss: Annotated[str, Default("stop")]
+
+
+class LiveKeywords(CommonKeywords, total=False):
+    """The options that `wrap` passes to a `LiveOptimizer`."""
+
+    reweight: Annotated[bool, Default(False)]
+
+
+class WrapKeywords(LockstepKeywords, LiveKeywords, total=False):
+    """The options of `wrap` besides `clock`, which selects its return type."""
+
+    buffers: Annotated[str, Default("local")]
+    transport: Annotated[Transport | None, Default(None)]
+    process_group: Annotated[Any, Default(None)]
+    timeout: Annotated[float | None, Default(None)]
+    force: Annotated[bool, Default(False)]
+
+
+class WrapOptions(WrapKeywords, total=False):
+    """All options of `wrap`."""
+
+    clock: Annotated[str, Default("lockstep")]
+
+
+def _list_options(keywords: type) -> list[inspect.Parameter]:
+    parameters = []
+    for name, annotated in keywords.__annotations__.items():
+        kind, default = get_args(annotated)
+        parameters.append(
+            inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY, default=default.value, annotation=kind)
+        )
+    return parameters
+
+
+def show_options(keywords: type) -> Callable[[Function], Function]:
+    """A decorator that shows these options in a function's signature, in place of its `**keywords`."""
+
+    def decorate(function: Any) -> Any:
+        signature = inspect.signature(function)
+        named = [
+            parameter for parameter in signature.parameters.values() if parameter.kind is not parameter.VAR_KEYWORD
+        ]
+        function.__signature__ = signature.replace(parameters=named + _list_options(keywords))
+        return function
+
+    return decorate
+
+
+def fill_defaults(keywords: type[Keywords], given: Mapping[str, object], function: str = "wrap") -> Keywords:
+    """All of these options, with defaults for those that were not given. Others are refused, as Python would in a call.
+
+    >>> options = fill_defaults(LiveKeywords, {"seed": 3})
+    >>> options["seed"], options["reweight"]
+    (3, False)
+    """
+    options = {option.name: option.default for option in _list_options(keywords)}
+    for name, value in given.items():
+        if name not in options:
+            raise TypeError(f"{function}() got an unexpected keyword argument {name!r}")
+        options[name] = value
+    return cast("Keywords", options)
+
+
+def select_options(keywords: type[Keywords], options: Mapping[str, object]) -> Keywords:
+    """Those of the options that this class declares."""
+    return cast("Keywords", {name: value for name, value in options.items() if name in keywords.__annotations__})
+
+
+def check_values(options: WrapOptions) -> None:
+    """Refuse an invalid value or combination.
+
+    >>> check_values(fill_defaults(WrapOptions, {"on_loss": "continue", "buckets": 4}))  # doctest: +ELLIPSIS
     Traceback (most recent call last):
     graphs.properties.Incompatible: on_loss="continue" cannot be used with buckets=4: ... Set buckets=1.
     """
+    for name, choices in CHOICES.items():
+        chosen = options.get(name)
+        if chosen not in tuple(choices):
+            valid = " or ".join(f'"{value}" ({meaning})' for value, meaning in choices.items())
+            raise ValueError(f"{name}={chosen!r} is not {valid}. Give one of the two.")
+    buckets, interval = options["buckets"], options["interval"]
+    if not isinstance(buckets, WHOLE) or buckets < 1:
+        raise ValueError(
+            f"buckets={buckets!r} is no whole number of at least 1. It is the number of parts in which a model is "
+            "sent. Start at 4 for a large model."
+        )
+    if interval and not interval > 0:
+        raise ValueError(f"interval={interval} is no positive number of seconds. Give one, or leave it out.")
+    whole("seed", options["seed"])
+    check_support("wrap", _requested_features(options))
 
-    local_steps: int = 1
-    overlap: bool | int = False
-    interval: float = 0.0
-    buckets: int = 1
-    buffers: str = "local"
-    seed: int = 0
-    broadcast: bool = True
-    nonfinite: str = "stop"
-    integrity: bool = False
-    force: bool = False
-    clock: str = "lockstep"
-    reweight: bool = False
-    on_loss: str = "stop"
 
-    def __post_init__(self) -> None:
-        for name, choices in CHOICES.items():
-            if getattr(self, name) not in tuple(choices):
-                valid = " or ".join(f'"{value}" ({meaning})' for value, meaning in choices.items())
-                raise ValueError(f"{name}={getattr(self, name)!r} is not {valid}. Give one of the two.")
-        if not isinstance(self.buckets, WHOLE) or self.buckets < 1:
-            raise ValueError(
-                f"buckets={self.buckets!r} is no whole number of at least 1. It is the number of parts in which a model is "
-                "sent. Start at 4 for a large model."
-            )
-        if self.interval and not self.interval > 0:
-            raise ValueError(f"interval={self.interval} is no positive number of seconds. Give one, or leave it out.")
-        whole("seed", self.seed)
-        check_support("wrap", self._settings())
-
-    def _settings(self) -> dict[str, str | None]:
-        """The features of `gossip.support`, each as it was asked for."""
-        names = ("local_steps", "interval", "overlap", "buckets", "buffers", "integrity", "reweight", "on_loss")
-        settings = {name: self._keyword(name) if self._is_set(name) else None for name in names}
-        settings["nonfinite"] = self._keyword("nonfinite") if self.nonfinite == "skip" else None
-        return settings | {self.clock: self._keyword("clock")}
-
-    def _is_set(self, name: str) -> bool:
-        value = getattr(self, name)
+def _requested_features(options: WrapOptions) -> dict[str, str | None]:
+    """The features of `gossip.support`, each as the user has written it, or None."""
+    defaults = fill_defaults(WrapOptions, {})
+    features: dict[str, str | None] = {}
+    for name in ("local_steps", "interval", "overlap", "buckets", "buffers", "integrity", "reweight", "on_loss"):
+        value = options.get(name)
         if name == "local_steps" and not isinstance(value, WHOLE):  # `check` has the better message
-            return False
-        return bool(value) and value != getattr(WrapOptions, name)
+            features[name] = None
+        elif value and value != defaults.get(name):
+            features[name] = _format_keyword(name, value)
+        else:
+            features[name] = None
+    features["nonfinite"] = _format_keyword("nonfinite", "skip") if options["nonfinite"] == "skip" else None
+    features[options["clock"]] = _format_keyword("clock", options["clock"])
+    return features
 
-    def _keyword(self, name: str) -> str:
-        value = getattr(self, name)
-        return f'{name}="{value}"' if isinstance(value, str) else f"{name}={value}"
 
-    def check(
-        self, algorithm: Algorithm, schedule: Schedule, model: nn.Module | None = None, process_group: Any = None
-    ) -> None:
-        """Refuse options that do not fit the algorithm, the schedule, the model or the process group."""
-        if self.buffers == "mix" and model is None:
-            raise ValueError(
-                'buffers="mix" needs the model. The optimizer does not know the module\'s buffers. Pass model=….'
-            )
-        if process_group is not None:
-            check_support("wrap", self._settings() | {"process_group": "process_group"})
-        check(algorithm, schedule, overlap=self.overlap, local_steps=self.local_steps, force=self.force)
-        if self.on_loss == "continue":
-            refuse_unless_restarts(algorithm, schedule)
-        if self.interval and not algorithm.steps_locally:
+def _format_keyword(name: str, value: object) -> str:
+    return f'{name}="{value}"' if isinstance(value, str) else f"{name}={value}"
+
+
+def check_algorithm(options: WrapOptions, algorithm: Algorithm, schedule: Schedule) -> None:
+    """Refuse options that do not fit the algorithm, the schedule, the model or the process group."""
+    model, interval, buckets = options["model"], options["interval"], options["buckets"]
+    if options["buffers"] == "mix" and model is None:
+        raise ValueError(
+            'buffers="mix" needs the model. The optimizer does not know the module\'s buffers. Pass model=….'
+        )
+    if options["process_group"] is not None:
+        check_support("wrap", _requested_features(options) | {"process_group": "process_group"})
+    check(algorithm, schedule, overlap=options["overlap"], local_steps=options["local_steps"], force=options["force"])
+    if options["on_loss"] == "continue":
+        refuse_unless_restarts(algorithm, schedule)
+    if interval and not algorithm.steps_locally:
+        raise Incompatible(
+            f"interval={interval}, but {type(algorithm).__name__} {algorithm.one_step}. It has no local steps. Leave "
+            "out interval, or use DPSGD."
+        )
+    if buckets > 1:
+        refuse_whole_rows(algorithm)
+        if isinstance(model, nn.parallel.DistributedDataParallel):
             raise Incompatible(
-                f"interval={self.interval}, but {type(algorithm).__name__} {algorithm.one_step}. It has no local steps. Leave "
-                "out interval, or use DPSGD."
+                f"buckets={buckets} cannot be used with a model under DDP. Its gradients are averaged after the "
+                "backward pass, in which buckets are sent. Leave buckets out."
             )
-        if self.buckets > 1:
-            refuse_whole_rows(algorithm)
-            if isinstance(model, nn.parallel.DistributedDataParallel):
-                raise Incompatible(
-                    f"buckets={self.buckets} cannot be used with a model under DDP. Its gradients are averaged after the "
-                    "backward pass, in which buckets are sent. Leave buckets out."
-                )
-        refuse_to_skip(self.nonfinite, algorithm)
+    refuse_to_skip(options["nonfinite"], algorithm)
 
-    def check_transport(self, transport: Transport, schedule: Schedule) -> None:
-        """Refuse options that do not fit the connected processes."""
-        if isinstance(transport, ElasticTransport):
-            if self.on_loss == "stop" and self.clock != "live":
-                raise ValueError(
-                    'wrap got on_loss="stop" after connect(elastic=True), where workers come and go. Set on_loss="continue".'
-                )
-            if transport.members is not None:
-                raise ValueError(
-                    "This elastic connection has an optimizer already. A worker joins a run with one. Put all parameters into "
-                    "it, or disconnect and connect with another run=."
-                )
-        if schedule.n != transport.size:
+
+def check_transport(options: WrapOptions, transport: Transport, schedule: Schedule) -> None:
+    """Refuse options that do not fit the connected processes."""
+    if isinstance(transport, ElasticTransport):
+        if options["on_loss"] == "stop" and options["clock"] != "live":
             raise ValueError(
-                f"The mixing has {schedule.n} workers and there are {transport.size} processes. There is one worker per "
-                f"process. Start {schedule.n} processes, or use a graph of {transport.size} workers."
+                'wrap got on_loss="stop" after connect(elastic=True), where workers come and go. Set on_loss="continue".'
             )
+        if transport.members is not None:
+            raise ValueError(
+                "This elastic connection has an optimizer already. A worker joins a run with one. Put all parameters into "
+                "it, or disconnect and connect with another run=."
+            )
+    if schedule.n != transport.size:
+        raise ValueError(
+            f"The mixing has {schedule.n} workers and there are {transport.size} processes. There is one worker per "
+            f"process. Start {schedule.n} processes, or use a graph of {transport.size} workers."
+        )
 
-    def choose_backend(self, transport: Transport, optimizer: torch.optim.Optimizer) -> None:
-        """Make a transport of NCCL use gloo where NCCL cannot do what these options promise. Every rank must call it."""
-        if transport.staged:
-            return
-        params = [p for group in optimizer.param_groups for p in group["params"] if p.requires_grad]
-        in_flight = self.overlap or self.buckets > 1
-        reasons = {
-            'clock="live" exchanges from threads': self.clock == "live",
-            'on_loss="continue" must outlive a failed exchange': self.on_loss == "continue",
-            "integrity=True computes checksums in main memory": self.integrity,
-            "with interval and overlap, ranks start their exchanges at different steps": self.interval and self.overlap,
-            "an exchange in a process_group would be in flight while other groups communicate": in_flight
-            and transport.group,
-            f"the model of rank {transport.rank} is on another device than {transport.device}": any(
-                p.device != transport.device for p in params
-            ),
-        }
-        own = next((reason for reason, applies in reasons.items() if applies), "")
-        if reason := next(filter(None, transport.gather(own, "choose the backend")), ""):
-            transport.stage(reason)
 
-    def optimizer_arguments(self) -> dict[str, Any]:
-        """The keyword arguments of the clock's optimizer, `GossipOptimizer` or `LiveOptimizer`."""
-        common = {"seed": whole("seed", self.seed), "broadcast": self.broadcast, "local_steps": int(self.local_steps)}
-        common |= {name: getattr(self, name) for name in ("interval", "nonfinite", "integrity")}
-        if self.clock == "live":
-            return common | {"reweight": self.reweight}
-        names = ("overlap", "buckets", "on_loss")
-        return common | {name: getattr(self, name) for name in names} | {"mix_buffers": self.buffers == "mix"}
+def choose_backend(options: WrapOptions, transport: Transport, optimizer: torch.optim.Optimizer) -> None:
+    """Make a transport of NCCL use gloo where NCCL cannot do what these options promise. Every rank must call it."""
+    if transport.staged:
+        return
+    params = [p for p in list_parameters(optimizer) if p.requires_grad]
+    own_reason = _find_reason_for_gloo(options, transport, params)
+    reasons = [reason for reason in transport.gather(own_reason, "choose the backend") if reason]
+    if reasons:
+        transport.stage(reasons[0])
+
+
+def _find_reason_for_gloo(options: WrapOptions, transport: Transport, params: list[Tensor]) -> str:
+    if options["clock"] == "live":
+        return 'clock="live" exchanges from threads'
+    if options["on_loss"] == "continue":
+        return 'on_loss="continue" must outlive a failed exchange'
+    if options["integrity"]:
+        return "integrity=True computes checksums in main memory"
+    if options["interval"] and options["overlap"]:
+        return "with interval and overlap, ranks start their exchanges at different steps"
+    if (options["overlap"] or options["buckets"] > 1) and transport.group:
+        return "an exchange in a process_group would be in flight while other groups communicate"
+    if any(p.device != transport.device for p in params):
+        return f"the model of rank {transport.rank} is on another device than {transport.device}"
+    return ""

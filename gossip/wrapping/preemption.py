@@ -1,14 +1,33 @@
-"""What is behind `optimizer.preempted()`: the workers agree that SIGTERM has come, save, and end in their next step."""
+"""What is behind `optimizer.preempted()`: the workers agree that SIGTERM has come, save, and end in their next step.
+
+The three calls come in this order: `should_save` after a step, `before_save` if the loop saves, and `before_step`, which exits.
+"""
 
 import logging
 import signal
 import time
-from typing import Any
+from typing import ClassVar, Protocol
 
+from gossip.membership.changes import Changes
+from gossip.membership.member import Member
 from gossip.membership.sigterm import Poll, Sigterm, shield_loaders
 from gossip.network.transports.connecting import BEFORE_DISCONNECT, connect, disconnect
+from gossip.network.transports.transport import Transport
 
 log = logging.getLogger("gossip")
+STORE_POLL_SECONDS = 0.2
+
+
+class Preemptible(Protocol):
+    """What is needed of a `gossip.wrapping.manager.Manager`."""
+
+    clock: ClassVar[str]
+    worker: int
+    transport: Transport
+    member: Member | None
+
+    @property
+    def steps(self) -> int: ...
 
 
 class Preemption:
@@ -20,79 +39,102 @@ class Preemption:
     """
 
     def __init__(self) -> None:
-        self.poll, self.saves = Poll(), 0
+        self.poll = Poll()
+        self.saves = 0
         self._sigterm: Sigterm | None = None
-        self._world: Any = None  # all processes, if a worker has several
-        self._told: int | None = None  # the step at which the loop was last told to save
-        self._covered = self._all = False  # whether that was for this worker's own signal; and for those of all
-        self._wanted, self._looked = 0, 0.0  # live: the number of the save that was requested, and when this was read
+        self._world: Transport | None = None  # all processes, if a worker has several
+        self._told_at: int | None = None  # the step at which the loop was last told to save
+        self._covers_own_signal = False  # whether this worker had got its signal by then
+        self._all_signalled = False
+        self._requested_save = 0  # live: the number of the save that a worker has asked for
+        self._polled_at = 0.0  # live: when that was read
         shield_loaders()
 
-    def due(self, optimizer: Any) -> bool:
+    def should_save(self, manager: Preemptible) -> bool:
         """See `WrappedOptimizer.preempted`."""
-        transport, sigterm = optimizer.transport, self._arm(optimizer)
+        transport = manager.transport
+        sigterm = self._install_handler(manager)
         if getattr(transport, "alone", False):
             return False
         signalled = sigterm.received is not None
-        if optimizer.clock == "live":
-            due = self._requested(optimizer, signalled and not self._covered)
-        elif optimizer.steps >= self.poll.next:
+        is_new_signal = signalled and not self._covers_own_signal
+        if manager.clock == "live":
+            due = self._is_save_requested(manager, is_new_signal)
+        elif manager.steps >= self.poll.next:
             group = self._world or transport
-            new, count = self.poll.count(group, optimizer.steps, signalled and not self._covered, signalled)
-            self._all = count == group.size
-            due = bool(new) or self._all
+            new_signals, signals = self.poll.count(group, manager.steps, is_new_signal, signalled)
+            self._all_signalled = signals == group.size
+            due = bool(new_signals) or self._all_signalled
         else:
-            return self._told == optimizer.steps
+            return self._told_at == manager.steps
         if due:
-            self._told, self._covered = optimizer.steps, signalled
+            self._told_at = manager.steps
+            self._covers_own_signal = signalled
             sigterm.postpone(transport.timeout)
         return due
 
-    def saving(self, optimizer: Any) -> None:
-        """A save begins, which may take longer than the grace."""
+    def before_save(self, manager: Preemptible) -> None:
+        """Count a save, and postpone the end for it: it may take longer than the grace period."""
         self.saves += 1
-        changes = _changes(optimizer)
-        if (sigterm := self._sigterm or (changes and changes.sigterm)) and sigterm.received is not None:
-            sigterm.postpone(optimizer.transport.timeout)
-            sigterm.saved = optimizer.steps
+        sigterm, changes = self._sigterm, _planned_changes(manager)
+        if sigterm is None and changes is not None:
+            sigterm = changes.sigterm
+        if sigterm is not None and sigterm.received is not None:
+            sigterm.postpone(manager.transport.timeout)
+            sigterm.saved = manager.steps
 
-    def before_step(self, optimizer: Any) -> None:
+    def before_step(self, manager: Preemptible) -> None:
         """End or leave, if the loop has had its chance to save."""
-        if self._told is None and not 0 < self._wanted <= self.saves:
+        has_made_requested_save = 0 < self._requested_save <= self.saves
+        if self._told_at is None and not has_made_requested_save:
             return
-        if (changes := _changes(optimizer)) is None:
-            log.warning("worker %d ends at step %d, on SIGTERM", optimizer.worker, optimizer.steps)
+        changes = _planned_changes(manager)
+        if changes is None:
+            log.warning("worker %d ends at step %d, on SIGTERM", manager.worker, manager.steps)
             disconnect()
             raise SystemExit(128 + signal.SIGTERM)
-        if self._all or (self._covered and not changes.presence.connected and optimizer.clock == "live"):
-            optimizer._member.leave_together()
-        changes.held = not self._covered
-        self._told = None
+        assert manager.member is not None
+        leaves_without_store = self._covers_own_signal and not changes.presence.connected and manager.clock == "live"
+        if self._all_signalled or leaves_without_store:
+            manager.member.leave_together()
+        changes.held = not self._covers_own_signal
+        self._told_at = None
 
-    def _arm(self, optimizer: Any) -> Sigterm:
+    def _install_handler(self, manager: Preemptible) -> Sigterm:
         if self._sigterm is None:
-            if (changes := _changes(optimizer)) is not None:
-                self._sigterm, changes.held, changes.lingers = changes.sigterm, True, False
+            changes = _planned_changes(manager)
+            if changes is not None:  # an elastic run has a handler, which must now wait for the save
+                self._sigterm = changes.sigterm
+                changes.held = True
+                changes.lingers = False
             else:
                 self._sigterm = Sigterm()
                 BEFORE_DISCONNECT[id(self)] = self._sigterm.close
-                self._world = None if optimizer.transport.group is None else connect()
+                if manager.transport.group is not None:
+                    self._world = connect()
         self._sigterm.install()
         return self._sigterm
 
-    def _requested(self, optimizer: Any, signalled: bool) -> bool:
+    def _is_save_requested(self, manager: Preemptible, signalled: bool) -> bool:
         """Whether a live worker has asked for the next save. It is a periodic one at workers that have begun it already."""
-        if self._wanted <= self.saves and (signalled or time.monotonic() > self._looked + 0.2):
-            self._looked, changes = time.monotonic(), _changes(optimizer)
-            if changes is not None and not changes.presence.connected:
-                return signalled
-            store = optimizer.transport.store("preemption") if changes is None else changes.store
-            self._wanted = int(store.get("save")) if store.check(["save"]) else 0
-            if signalled and self._wanted <= self.saves and (changes is not None or not self._wanted):
-                self._wanted = int(store.compare_set("save", str(self._wanted or ""), str(self.saves + 1)))
-        return self._wanted > self.saves
+        if self._requested_save > self.saves:
+            return True
+        if not signalled and time.monotonic() <= self._polled_at + STORE_POLL_SECONDS:
+            return False
+        self._polled_at = time.monotonic()
+        changes = _planned_changes(manager)
+        if changes is not None and not changes.presence.connected:
+            return signalled
+        store = manager.transport.store("preemption") if changes is None else changes.store
+        self._requested_save = int(store.get("save")) if store.check(["save"]) else 0
+        may_request = changes is not None or self._requested_save == 0  # only an elastic run goes on after the first
+        if signalled and self._requested_save <= self.saves and may_request:
+            # Of several workers that ask at once, the first decides, and the others get its number back.
+            expected = str(self._requested_save or "")
+            self._requested_save = int(store.compare_set("save", expected, str(self.saves + 1)))
+        return self._requested_save > self.saves
 
 
-def _changes(optimizer: Any) -> Any:
+def _planned_changes(manager: Preemptible) -> Changes | None:
     """The planned changes of an elastic run; None in others."""
-    return optimizer._member and optimizer._member.changes
+    return None if manager.member is None else manager.member.changes

@@ -13,10 +13,9 @@ from gossip.state.optimizer import advance_scheduler, end_of
 from graphs.numbers import whole
 
 Batch = TypeVar("Batch")
-LATE_STEPS, LATE_SHARE = (
-    10,
-    0.1,
-)  # a worker is late if it takes more steps, and more of its steps, after another has ended
+# A worker is late if it takes more steps, and a larger share of its steps, after another has ended.
+LATE_STEPS = 10
+LATE_SHARE = 0.1
 
 
 def repeat_batches(batches: Iterable[Batch]) -> Iterator[Batch]:
@@ -65,7 +64,9 @@ class FollowingScheduler(LRScheduler):
                 f"follow() got a {type(scheduler).__name__}. It takes a scheduler of torch.optim.lr_scheduler that steps without "
                 "a metric. For any other, compute the rate from optimizer.mean_steps."
             )
-        self.scheduler, self._progress, self._every = scheduler, progress, whole("every", every, 1)
+        self.scheduler = scheduler
+        self._progress = progress
+        self._every = whole("every", every, 1)
 
     def step(self, epoch: int | None = None) -> None:
         """Set the rates that the schedule has at the run's progress."""
@@ -100,13 +101,13 @@ class LateSteps:
         self._unchanged_for = torch.zeros_like(counts)  # own steps since each worker's count has changed
         self._steps = 0
 
-    def note_step(self, counts: Tensor) -> None:
+    def record_step(self, counts: Tensor) -> None:
         """This worker has taken a step, and knows these counts (n,) of all workers."""
         self._unchanged_for.add_(1).masked_fill_(counts != self._counts, 0)
         self._counts.copy_(counts)
         self._steps += 1
 
-    def warning(self, worker: int, counts: Tensor, finished: Tensor) -> str:
+    def describe_lateness(self, worker: int, counts: Tensor, finished: Tensor) -> str:
         """The warning for this worker, if any. `counts` (n,) are the final ones, and `finished` (n,) excludes lost workers."""
         late = int((self._unchanged_for * (finished & (counts == self._counts))).max())
         if late <= max(LATE_STEPS, LATE_SHARE * self._steps):

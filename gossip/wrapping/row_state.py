@@ -1,24 +1,21 @@
-"""Captures and restores the user's side of a `WorkerState`: the inner optimizer, and the model's buffers."""
+"""The user's side of a `WorkerState`: the inner optimizer, the model's buffers, and the description of its parameters."""
 
+import contextlib
+from collections.abc import Iterator
 from typing import Any
 
 import torch
 from torch import Tensor
 
 from gossip.checkpoint.description import describe
+from gossip.checkpoint.schema import seal
 from gossip.checkpoint.state import WorkerState
-from gossip.network.transports.transport import Transport
 from gossip.state.buffers import dense, written
 from gossip.wrapping.model_row import ModelRow
+from gossip.wrapping.parameters import DIGESTED, local_shard
 
 
-def layout_of(row: ModelRow) -> dict[str, Any]:
-    """The description of a row's model, see `gossip.checkpoint.description`."""
-    trained = [(name, p) for name, p in zip(row.names, row.every) if row.holds(p)]
-    return describe(trained, row.layout.strides, row.model, () if row.model is None else dense(row.model))
-
-
-def capture(row: ModelRow) -> dict[str, Any]:
+def capture_row(row: ModelRow) -> dict[str, Any]:
     """The fields of a `WorkerState` that are the same under both clocks, as views."""
     optimizer: Any = row.optimizer
     with row.in_place():
@@ -26,19 +23,20 @@ def capture(row: ModelRow) -> dict[str, Any]:
             inner = torch.optim.Optimizer.state_dict(optimizer) | {"partition": optimizer.optim.state_dict()}
         else:
             inner = optimizer.state_dict()
+    watcher = row.weights.watcher
     return {
         "inner": inner,
         "names": list(row.names),
-        "shapes": row.shapes,
-        "layout": layout_of(row),
+        "shapes": parameter_shapes(row),
+        "layout": describe_layout(row),
         "buffers": row.buffers,
-        "frozen": row.frozen,
-        "last_step": 0.0 if row.writes is None else float(row.writes.last_step),
+        "frozen": frozen_digests(row),
+        "last_step": 0.0 if watcher is None else float(watcher.last_step),
     }
 
 
-def restore(row: ModelRow, state: WorkerState) -> None:
-    """Load the user's optimizer and the buffers from a state that `fitted` has returned."""
+def restore_row(row: ModelRow, state: WorkerState) -> None:
+    """Load the user's optimizer and the buffers from a state that `fit_to_row` has returned."""
     optimizer: Any = row.optimizer
     with row.in_place():
         if _is_partitioned(optimizer) and "partition" in state.inner:
@@ -48,50 +46,62 @@ def restore(row: ModelRow, state: WorkerState) -> None:
             optimizer.load_state_dict(state.inner)
         for p, moments in optimizer.state.items():
             if isinstance(p, Tensor) and isinstance(moments, dict):
-                moments.update({name: _in_format_of(p, value) for name, value in moments.items()})
-    if row.writes is not None:
-        row.writes.resume(state.last_step if state.steps else 0.0)
+                moments.update({name: _match_memory_format(p, value) for name, value in moments.items()})
+    if row.weights.watcher is not None:
+        row.weights.watcher.load_last_step(state.last_step if state.steps else 0.0)
     if state.layout is not None:
-        load_buffers(row, dict(zip(state.layout["buffers"], state.buffers or ())))
+        _load_buffers(row, dict(zip(state.layout["buffers"], state.buffers or ())))
 
 
-def broadcast_state(optimizer: torch.optim.Optimizer, transport: Transport, device: torch.device) -> dict[str, Any]:
-    """The state dict of rank 0's optimizer. Every rank must call it, and then load the result.
-
-    The moments are sent one by one, and into the memory of a rank's own moments where they fit, so no copy of all is needed.
-    """
-    what = "start all with the optimizer of rank 0"
-    saved = optimizer.state_dict() if transport.rank == 0 or len(optimizer.state) else {}
-    own = {
-        (key, name): value
-        for key, entries in saved.get("state", {}).items()
-        if isinstance(entries, dict)
-        for name, value in entries.items()
-        if type(value) is Tensor and value.layout == torch.strided and value.ndim
-    }
-    outline = None
-    if transport.rank == 0:
-        rest = dict(saved.get("state", {}))
-        for key, name in own:
-            rest[key] = rest[key] | {name: None}
-        kinds = [[key, name, list(t.shape), t.new_empty(0, device="cpu")] for (key, name), t in own.items()]
-        outline = [saved | {"state": rest} if own else saved, kinds]
-    state, kinds = transport.deal([outline] * transport.size, what)
-    for key, name, shape, like in kinds:
-        moment = own.get((key, name))
-        if moment is None or (list(moment.shape), moment.dtype) != (list(shape), like.dtype):
-            moment = like.new_empty(shape, device=device)
-        state["state"][key][name] = transport.broadcast_(moment, what=what)
-    return state
+def describe_layout(row: ModelRow) -> dict[str, Any]:
+    """The description of a row's model, see `gossip.checkpoint.description`."""
+    trained = [(name, p) for name, p in zip(row.names, row.all_params) if row.holds(p)]
+    buffers = () if row.model is None else dense(row.model)
+    return describe(trained, row.layout.strides, row.model, buffers)
 
 
-def copied_buffers(row: ModelRow) -> dict[str, Tensor]:
-    """Copies of the model's buffers by name."""
-    return {} if row.model is None else {name: written(buffer).clone() for name, buffer in dense(row.model).items()}
+def parameter_shapes(row: ModelRow) -> list[tuple[int, ...]]:
+    """The shapes of all parameters, in the order of the optimizer."""
+    return [tuple(local_shard(p).shape) for p in row.all_params]
+
+
+def frozen_digests(row: ModelRow) -> dict[str, str]:
+    """A digest of the beginning of each frozen parameter that is not in the row, by name."""
+    named = [(name or f"parameter {i}", p) for i, (name, p) in enumerate(zip(row.names, row.all_params))]
+    if row.model is not None:
+        named += [(name, p) for name, p in row.model.named_parameters() if not p.requires_grad]
+    digests = seal({name: local_shard(p).data.reshape(-1)[:DIGESTED] for name, p in named if not row.holds(p)})
+    return digests | {name: "" for name, p in named if name in digests and p in row.saved_elsewhere}
+
+
+def untrained_parameters(row: ModelRow) -> list[Tensor]:
+    """The memory of the parameters that the optimizer does not train."""
+    params = list(row.all_params)
+    if row.model is not None:
+        params += row.model.parameters()
+    untrained = dict.fromkeys(p for p in params if not row.holds(p))
+    return [written(local_shard(p).data) for p in untrained]
+
+
+def tensors_outside_row(row: ModelRow) -> list[Tensor]:
+    """The parts of the model that are not in the row: parameters that the optimizer does not train, and buffers."""
+    return [*untrained_parameters(row), *row.buffers]
+
+
+@contextlib.contextmanager
+def restoring_buffers(row: ModelRow) -> Iterator[None]:
+    """After the block, the model's buffers are as they were before."""
+    saved = {}
+    if row.model is not None:
+        saved = {name: written(buffer).clone() for name, buffer in dense(row.model).items()}
+    try:
+        yield
+    finally:
+        _load_buffers(row, saved)
 
 
 @torch.no_grad()
-def load_buffers(row: ModelRow, buffers: dict[str, Tensor]) -> None:
+def _load_buffers(row: ModelRow, buffers: dict[str, Tensor]) -> None:
     """Overwrite the model's buffers of these names, whatever size they have now."""
     if row.model is None:
         return
@@ -102,7 +112,8 @@ def load_buffers(row: ModelRow, buffers: dict[str, Tensor]) -> None:
         if buffer is not None and written(buffer).shape == saved.shape:
             written(buffer).copy_(saved)
         else:  # it gets its size in the forward pass, as in an observer of quantization
-            setattr(module, last, saved.to(row.x.device if buffer is None else buffer.device, copy=True))
+            device = row.x.device if buffer is None else buffer.device
+            setattr(module, last, saved.to(device, copy=True))
 
 
 def _is_partitioned(optimizer: Any) -> bool:
@@ -110,7 +121,7 @@ def _is_partitioned(optimizer: Any) -> bool:
     return hasattr(optimizer, "consolidate_state_dict") and hasattr(optimizer, "optim")
 
 
-def _in_format_of(p: Tensor, moment: Any) -> Any:
+def _match_memory_format(p: Tensor, moment: Any) -> Any:
     """A moment in the memory format of its parameter, which fused optimizers take for granted."""
     if type(moment) is not Tensor or moment.is_sparse or moment.shape != p.shape or moment.stride() == p.stride():
         return moment

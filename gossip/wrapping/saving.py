@@ -1,6 +1,5 @@
 """`save` and `load`: after a crash, a run in your own training loop continues exactly where it was saved."""
 
-import contextlib
 import re
 from collections import OrderedDict
 from dataclasses import replace
@@ -19,12 +18,13 @@ from gossip.checkpoint.transfer import attempt, raise_together, send
 from gossip.devices import host_as_default
 from gossip.network.transports.transport import Transport
 from gossip.state import tree
-from gossip.wrapping.base import WrappedOptimizer
-from gossip.wrapping.row_checks import shard_of
-from gossip.wrapping.row_state import layout_of
+from gossip.wrapping.base import WrappedOptimizer, get_manager, get_state_manager
+from gossip.wrapping.manager import Manager
+from gossip.wrapping.parameters import mesh_coordinates
+from gossip.wrapping.row_state import describe_layout
 from graphs.numbers import whole
 
-_OFF: Any = type("Off", (), {"__repr__": lambda _: "False"})()  # a flag that was not given
+_NOT_GIVEN: Any = type("Off", (), {"__repr__": lambda _: "False"})()  # the default of a flag
 FLAGS = ("sharded", "background")
 
 
@@ -54,8 +54,8 @@ def save(
     optimizer: WrappedOptimizer,
     *,
     keep: int = 2,
-    sharded: bool = _OFF,
-    background: bool = _OFF,
+    sharded: bool = _NOT_GIVEN,
+    background: bool = _NOT_GIVEN,
     **extra: Any,
 ) -> BackgroundSave | None:
     """Write one checkpoint of all workers. Every rank must call it; in lockstep, after the same step.
@@ -93,37 +93,42 @@ def save(
     {'epoch': 3}
     >>> gossip.disconnect()
     """
-    _refuse_other(optimizer, "gossip.save")
+    manager = _check_optimizer(optimizer, "gossip.save")
     keep = whole("keep", keep, 0)
-    extra |= {name: flag for name, flag in zip(FLAGS, (sharded, background)) if flag is not _OFF}
-    sharded, background = (
-        sharded is True,
-        background is True,
-    )  # other values are only extras, such as a background colour
+    extra |= {name: flag for name, flag in zip(FLAGS, (sharded, background)) if flag is not _NOT_GIVEN}
+    # Values other than True are only extras, such as a background colour.
+    sharded = sharded is True
+    background = background is True
     if background and not sharded:
         background = False
-        optimizer.row.warn_once(
+        manager.row.warn_once(
             "gossip.save got background=True without sharded=True, so it stores that as an extra and returns when the file is "
             "complete. To save in the background, pass both."
         )
-    optimizer._start_at_model()
+    manager.start_from_written_weights()
+    member = manager.member
 
     def write(transport: Transport) -> BackgroundSave | None:
         checkpoint.wait()
-        ranks = _ranks_of_all_shards(optimizer, transport) if sharded else None
+        ranks = _gather_shard_ranks(manager, transport) if sharded else None
         if ranks is None and transport.group is not None:
-            raise_together(transport, attempt(lambda: _claim(path, transport))[1], "save: claim the file")
-        part = _part(optimizer, transport, extra)
+            _, error = attempt(lambda: _claim_file(path, transport))
+            raise_together(transport, error, "save: claim the file")
+        part = _capture_part(optimizer, transport, extra)
         options: dict[str, Any] = {"keep": keep, "sharded": sharded, "background": background}
-        options |= {} if member is None else member.saving_options(background)
+        if member is not None:
+            options |= member.saving_options(background)
         pending = checkpoint.save(path, part, transport, ranks=ranks, survives=member is not None, **options)
-        return BackgroundSave(lambda: None) if background and pending is None else pending
+        if background and pending is None:  # it is complete already
+            return BackgroundSave(lambda: None)
+        return pending
 
-    member = optimizer._member
     if member is None or not member.transport.alone:
-        optimizer._preemption.saving(optimizer)
-    pending = optimizer._collectively(write)
-    return BackgroundSave(None) if background and pending is None else pending
+        manager.preemption.before_save(manager)
+    pending = manager.run_collective(write)
+    if background and pending is None:  # a newcomer has taken no part
+        return BackgroundSave(None)
+    return pending
 
 
 @host_as_default()
@@ -149,62 +154,73 @@ def load(
         CheckpointError: it is no checkpoint of such a run; the message lists the ranks where it does not fit. Or it is of another
             graph, on which the algorithm's memory depends. (Other algorithms only warn of another graph.)
     """
-    _refuse_other(optimizer, "gossip.load")
+    manager = _check_optimizer(optimizer, "gossip.load")
+    state_manager = get_state_manager(optimizer)
     checkpoint.wait()
 
-    def read(transport: Transport) -> Any:
-        ranks = _ranks_of_all_shards(optimizer, transport)
+    def read(transport: Transport) -> tuple[dict[str, Any], WorkerState, list[int]] | None:
+        """This rank's saved part, its fitted state, and the steps of all ranks. The ranks share errors before any loads."""
+        ranks = _gather_shard_ranks(manager, transport)
         everyone: Any = transport if ranks is None else StoreGroup(transport, ranks)
-        own, error = attempt(lambda: _own_worker(Path(path), optimizer, transport, optional, average))
+        own, error = attempt(lambda: _receive_own_part(Path(path), manager, transport, optional, average))
         raise_together(everyone, error, "load: report errors")
-        state, error = attempt(lambda: None if own is None else _fitted(own, optimizer, average))
-        report = None if state is None else state.steps, error and getattr(error, "reason", str(error))
-        steps, reasons = zip(*everyone.gather(report, "load: report whether it fits"))
+        state, error = None, None
+        if own is not None:
+            state, error = attempt(lambda: _fit_part(own, optimizer, average))
+        own_steps = None if state is None else state.steps
+        own_reason = None if error is None else getattr(error, "reason", str(error))
+        steps, reasons = zip(*everyone.gather((own_steps, own_reason), "load: report whether it fits"))
         if wrong := "; ".join(f"rank {rank}: {reason}" for rank, reason in enumerate(reasons) if reason):
             raise CheckpointError(
                 f"{path} does not fit ({wrong}). Load it into the same model, optimizer and algorithm."
             )
-        if optimizer.clock == "lockstep" and len(set(steps)) > 1:
+        if manager.clock == "lockstep" and len(set(steps)) > 1:
             raise CheckpointError(
                 f"The shards of the model were saved at the steps {list(steps)}. The run ended between the saves of two groups. "
                 "Load the former file of those that are ahead. With sharded=True, all groups save at once."
             )
-        return own, state, transport.gather(report[0], "load: share the steps")
+        steps_by_rank = transport.gather(own_steps, "load: share the steps")
+        if own is None or state is None:
+            return None
+        return own, state, steps_by_rank
 
-    found = optimizer._collectively(read)
-    if found is None or found[0] is None:
+    found = manager.run_collective(read)
+    if found is None:
         return None
     own, state, steps = found
     with readable("state"):
-        optimizer._load(state, restart=average)
-        optimizer._preemption.poll.next = 0
-        optimizer._resume_counts(steps, own["wire_bytes"])
+        state_manager.load_state(state, restart=average)
+        manager.preemption.poll.next = 0
+        state_manager.load_counts(steps, own["wire_bytes"])
         if own["random"] is not None:
             checkpoint.set_random_state(own["random"])
         flagged = own["extra"].get("sharded") is True and state.version >= 3  # before, it was an extra like any other
         return _Extras(own["extra"]) if flagged else own["extra"]
 
 
-def _refuse_other(optimizer: Any, call: str) -> None:
+def _check_optimizer(optimizer: object, call: str) -> Manager:
+    """The manager of an optimizer that can be saved or loaded now."""
     if not isinstance(optimizer, WrappedOptimizer):
         raise TypeError(
             f"{call} got a {type(optimizer).__name__}. It takes what gossip.wrap returned. Of a plain optimizer, save the "
             "state_dict()."
         )
-    optimizer._refuse_joining(call)
-    optimizer._refuse_averaged(call)
+    manager = get_manager(optimizer)
+    manager.refuse_inside_join(call)
+    manager.refuse_inside_average(call)
+    return manager
 
 
-def _ranks_of_all_shards(optimizer: WrappedOptimizer, transport: Transport) -> list[int] | None:
+def _gather_shard_ranks(manager: Manager, transport: Transport) -> list[int] | None:
     """If each worker's model is sharded over several ranks: the global ranks of all workers. Collective."""
-    meshes = {p.device_mesh for p in optimizer.row.params if hasattr(p, "device_mesh")}
+    meshes = {p.device_mesh for p in manager.row.params if hasattr(p, "device_mesh")}
     if not meshes:
         return None
     own = [rank for mesh in meshes for rank in mesh.mesh.flatten().tolist()]
     return sorted({rank for ranks in transport.gather(own, "list the ranks of all shards") for rank in ranks})
 
 
-def _claim(path: str | Path, transport: Transport) -> None:
+def _claim_file(path: str | Path, transport: Transport) -> None:
     if transport.rank == 0 and (other := transport.claimed(str(Path(path).resolve()))):
         raise ValueError(
             f"The ranks {other} save in {path} already. Each group of ranks has its own workers, and needs its own file. Put "
@@ -212,61 +228,71 @@ def _claim(path: str | Path, transport: Transport) -> None:
         )
 
 
-def _part(optimizer: WrappedOptimizer, transport: Transport, extra: dict[str, Any]) -> dict[str, Any]:
+def _capture_part(optimizer: WrappedOptimizer, transport: Transport, extra: dict[str, Any]) -> dict[str, Any]:
     """This worker's part of the checkpoint, as views."""
-    state, run = WorkerState.from_dict(optimizer._state_dict(copy=False)), optimizer._run_facts()
-    with optimizer.row.borrowed() if optimizer.row.derived else contextlib.nullcontext():
-        models = models_leaf(run.algorithm, run.state)  # which computes the model again, and would undo a write to it
+    manager, row = get_manager(optimizer), optimizer.row
+    state = WorkerState.from_dict(get_state_manager(optimizer).capture_state_dict(copy=False))
+    run = manager.describe_run()
+    if row.weights.is_derived:
+        with row.weights.borrow_row():  # the model is computed again, which would undo a write to it
+            models = models_leaf(run.algorithm, run.state)
+    else:
+        models = models_leaf(run.algorithm, run.state)
     return {
-        "run": _identity(optimizer),
+        "run": _describe_identity(manager),
         "n": transport.size,
         "round": state.steps // run.local_steps,
         "schedule": run.schedule.digest,
         "local_steps": run.local_steps,
-        "kind": type(optimizer.inner).__name__,
-        "optimizer": next(name for name, own in tree.optimizers(run.state).items() if own is optimizer.row),
+        "kind": type(manager.row.optimizer).__name__,
+        "optimizer": next(name for name, own in tree.optimizers(run.state).items() if own is row),
         "models": models,
         "personalized": run.algorithm.personalizes,
-        "shard": shard_of(optimizer.row.params),
+        "shard": mesh_coordinates(manager.row.params),
     } | state.to_part(transport.rank, run.meter.wire_bytes, random=checkpoint.random_state(), extra=extra)
 
 
-def _identity(optimizer: WrappedOptimizer) -> dict[str, str]:
+def _describe_identity(manager: Manager) -> dict[str, str]:
     """The options that must be the same when a run is resumed."""
-    run = optimizer._run_facts()
+    run = manager.describe_run()
     return {
         "algorithm": type(run.algorithm).__name__,
         "compressor": re.sub(r" at 0x\w+|device\(.*?\)", "", repr(getattr(run.algorithm, "compressor", None))),
         "seed": str(run.seed),
-        "dtype": str(optimizer.row.x.dtype),
-        "shard": str(shard_of(optimizer.row.params)),
+        "dtype": str(manager.row.x.dtype),
+        "shard": str(mesh_coordinates(manager.row.params)),
     }
 
 
-def _own_worker(
-    path: Path, optimizer: WrappedOptimizer, transport: Transport, optional: bool, average: bool
+def _receive_own_part(
+    path: Path, manager: Manager, transport: Transport, optional: bool, average: bool
 ) -> dict[str, Any] | None:
     """What was saved for this rank; None if there is no checkpoint. Collective."""
     sources: Any = [None] * transport.size
     error = None
     if transport.rank == 0 and not (optional and not path.exists()):
-        sources, error = attempt(lambda: _sources(path, optimizer, transport.size, average))
+        sources, error = attempt(lambda: _read_sources(path, manager, transport.size, average))
     raise_together(transport, error, "load: read the file")
-    source = transport.deal([isinstance(each, dict) or each for each in sources], "load: name each rank's part")
+    # Each rank is told the name of its file, or True if rank 0 will send its part, or None if there is no checkpoint.
+    announced = [True if isinstance(each, dict) else each for each in sources]
+    source = transport.deal(announced, "load: name each rank's part")
+    if source is None:
+        return None
     if isinstance(source, str):
         part = storage.read_part(path, source)
-        _refuse_another(part, optimizer, transport.size, average=False, graphs=transport.rank == 0)
+        _refuse_other_run(part, manager, transport.size, average=False, graphs=transport.rank == 0)
         return loaded(worker_of(part, 0))
     own = None
-    for rank in range(transport.size if source else 0):
+    for rank in range(transport.size):
         own = send(transport, sources[rank], 0, rank, "load: send a rank its part", relayed=True) or own
         transport.barrier("load: send each rank its part")  # so that the last rank does not wait for all others at once
     return own
 
 
-def _sources(path: Path, optimizer: WrappedOptimizer, n: int, average: bool) -> list[Any]:
+def _read_sources(path: Path, manager: Manager, n: int, average: bool) -> list[Any]:
     """For each rank the name of its part, or its lazy state dict."""
-    table, shard = storage.read_file(path, lazy=True), shard_of(optimizer.row.params)
+    table = storage.read_file(path, lazy=True)
+    shard = mesh_coordinates(manager.row.params)
     with readable("state"):
         if "parts" in table:
             files = {tuple(entry["rows"]): entry["file"] for entry in table["parts"] if entry["shard"] == shard}
@@ -275,11 +301,13 @@ def _sources(path: Path, optimizer: WrappedOptimizer, n: int, average: bool) -> 
             if not average and len(files) == n == table["n"]:
                 return [files[rank,] for rank in range(n)]
             table = storage.read_parts(path, table, shard)
-        _refuse_another(table, optimizer, n, average, graphs=not average)
-        return _at_average(table, optimizer, n) if average else [worker_of(table, rank) for rank in range(n)]
+        _refuse_other_run(table, manager, n, average, graphs=not average)
+        if average:
+            return _average_workers(table, manager, n)
+        return [worker_of(table, rank) for rank in range(n)]
 
 
-def _refuse_another(table: dict[str, Any], optimizer: WrappedOptimizer, n: int, average: bool, graphs: bool) -> None:
+def _refuse_other_run(table: dict[str, Any], manager: Manager, n: int, average: bool, graphs: bool) -> None:
     if "workers" not in table:
         raise CheckpointError(
             "The checkpoint is of a simulation. gossip.load continues runs of gossip.wrap. Resume this one by `gossip-sgd "
@@ -291,7 +319,8 @@ def _refuse_another(table: dict[str, Any], optimizer: WrappedOptimizer, n: int, 
         kind=lambda v: isinstance(v, str),
         workers=lambda v: isinstance(v, list) and len(v) == len(table.get("rows", range(table["n"]))),
     )
-    for key, here in _identity(optimizer).items() if table.get("migrated_from") != 1 else ():
+    identity = {} if table.get("migrated_from") == 1 else _describe_identity(manager)
+    for key, here in identity.items():
         there = table["run"].get(key)
         if (key, there, here) == ("compressor", "None", "Identity()"):  # saved before its algorithm took a compressor
             continue
@@ -300,25 +329,25 @@ def _refuse_another(table: dict[str, Any], optimizer: WrappedOptimizer, n: int, 
                 f"The checkpoint is of a run with {key}={there}, and this one has {key}={here}. Resume with the "
                 "same options."
             )
-    if table["kind"] != type(optimizer.inner).__name__:
+    kind = type(manager.row.optimizer).__name__
+    if table["kind"] != kind:
         raise CheckpointError(
-            f"The checkpoint has {table['kind']}, and this run has {type(optimizer.inner).__name__}. Resume with the same "
-            "optimizer."
+            f"The checkpoint has {table['kind']}, and this run has {kind}. Resume with the same optimizer."
         )
     if table["n"] != n and not average:
         raise CheckpointError(
             f"The checkpoint holds n={table['n']} workers and this run has n={n}. Resume with the same n. Or pass "
             "average=True, and every worker starts at the average model."
         )
-    if graphs and optimizer.clock == "lockstep":  # live workers save nothing that depends on their edges
-        run = optimizer._run_facts()
+    if graphs and manager.clock == "lockstep":  # live workers save nothing that depends on their edges
+        run = manager.describe_run()
         checkpoint.compare_graphs(table, run.schedule, run.algorithm)
 
 
-def _at_average(table: dict[str, Any], optimizer: WrappedOptimizer, n: int) -> list[dict[str, Any]]:
+def _average_workers(table: dict[str, Any], manager: Manager, n: int) -> list[dict[str, Any]]:
     """State dicts for n workers with the average model as x. Their other leaves, from which they restart, are a saved one's."""
     states = [WorkerState.from_dict(worker_of(table, i)) for i in range(table["n"])]
-    names = (states[0].layout or layout_of(optimizer.row))["buffers"]
+    names = (states[0].layout or describe_layout(manager.row))["buffers"]
     buffers = average_buffers(dict(zip(names, zip(*(state.buffers or () for state in states)))))
     common = replace(
         states[0].for_newcomer(),
@@ -328,20 +357,25 @@ def _at_average(table: dict[str, Any], optimizer: WrappedOptimizer, n: int) -> l
         meter=average_meter(table, n),
         steps=sum(state.steps for state in states) // len(states),
     )
-    beside = {key: table["workers"][0][key] for key in ("extra", "wire_bytes")} | {"random": None}
+    further_fields = {key: table["workers"][0][key] for key in ("extra", "wire_bytes")} | {"random": None}
     x = average_row(table)[None]
-    warn_of_average(table, n, optimizer._run_facts().algorithm, optimizer._leaves)
-    return [replace(common, leaves=states[i % len(states)].leaves | {"x": x}).to_dict() | beside for i in range(n)]
+    warn_of_average(table, n, manager.describe_run().algorithm, manager.leaves)
+    return [
+        replace(common, leaves=states[i % len(states)].leaves | {"x": x}).to_dict() | further_fields for i in range(n)
+    ]
 
 
-def _fitted(own: dict[str, Any], optimizer: WrappedOptimizer, average: bool) -> WorkerState:
+def _fit_part(part: dict[str, Any], optimizer: WrappedOptimizer, average: bool) -> WorkerState:
+    """The state in this rank's part of a checkpoint, as the optimizer can load it."""
+    state_manager = get_state_manager(optimizer)
     with readable("state"):
-        state = replace(optimizer._read(own), worker=None)  # after a loss, the saved workers get new numbers
-        optimizer._make_room(state)
+        state = state_manager.read_state_dict(part)
+        state = replace(state, worker=None)  # after a loss, the saved workers get new numbers
+        state_manager.match_row(state)
         if average:  # memory for each neighbour has another shape on another graph, and is restarted anyway
-            here = optimizer._leaves
-            kept = {
-                k: leaf for k, leaf in state.leaves.items() if k == "x" or k in here and here[k].shape == leaf.shape
-            }
-            state = replace(state, leaves=here | kept)
-        return optimizer._fitted(state)
+            leaves = dict(get_manager(optimizer).leaves)
+            for name, saved in state.leaves.items():
+                if name == "x" or (name in leaves and leaves[name].shape == saved.shape):
+                    leaves[name] = saved
+            state = replace(state, leaves=leaves)
+        return state_manager.fit_state(state)

@@ -1,4 +1,11 @@
-"""Finds writes to the weights between two steps. It compares values, as a write through `p.data` leaves no other trace."""
+"""Writes to the weights between two steps, such as a clamp, a pruning mask or `load_state_dict`.
+
+`WriteWatcher` finds them by comparing values, as a write through `p.data` leaves no other trace. `apply_write` then changes the
+algorithm's state.
+
+A write is part of the local progress, like a step. That suits a projection, but an algorithm whose momentum is the distance from
+earlier weights would amplify loaded weights like a huge step. So when weights are replaced, the earlier ones are replaced too.
+"""
 
 from functools import lru_cache
 from typing import NamedTuple
@@ -6,9 +13,12 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
+from gossip.algorithm import Algorithm, State
+
 EXACT = 4096  # a tensor of up to this many numbers is its own sketch
 BLOCK = 1024  # the most numbers for one entry of a sketch
 LARGE = 2  # steps; a longer write is large. It is more than 1, as a sketch only estimates lengths
+RESTART = "To restart from the new weights at their average, call gossip.average_(optimizer) on every rank."
 
 
 def sketch(tensor: Tensor) -> Tensor:
@@ -24,7 +34,7 @@ def sketch(tensor: Tensor) -> Tensor:
     x = x.to(torch.promote_types(x.dtype, torch.float32))
     if len(x) <= EXACT:
         return x.clone()
-    width = _width(len(x))
+    width = _block_width(len(x))
     blocks, rest = divmod(len(x), width)
     out = x.new_empty(blocks + rest)
     torch.mv(x[: blocks * width].view(blocks, width), _projection(width, x.dtype, x.device), out=out[:blocks])
@@ -32,7 +42,7 @@ def sketch(tensor: Tensor) -> Tensor:
     return out
 
 
-def _width(d: int) -> int:
+def _block_width(d: int) -> int:
     """The numbers for one entry of the sketch of d numbers."""
     return min(BLOCK, -(-d // EXACT))
 
@@ -59,7 +69,7 @@ def _differences(new: Tensor, old: Tensor) -> Tensor:
 
 def _magnitudes(row: Tensor) -> Tensor:
     """The first number and the norm of each block of a row. A write that only shrinks numbers shrinks all of these."""
-    x, width = row.reshape(-1), _width(row.numel())
+    x, width = row.reshape(-1), _block_width(row.numel())
     whole = len(x) - len(x) % width
     return torch.cat([x[:whole:width], torch.linalg.vector_norm(x[:whole].view(-1, width), dim=1), x[whole:]])
 
@@ -73,7 +83,8 @@ class Write(NamedTuple):
         large: whether the algorithm remembers earlier weights, and the write is more than twice as long as the last step.
         replaces: whether it is large, and no projection that only shrinks weights, as clipping, a mask and `max_norm` do.
         before: the row (1, d) before the write, if a copy was kept.
-        late: whether local steps have followed it, see `Writes.defer`. It then stands for all changes since the last exchange.
+        late: whether local steps have followed it, see `WriteWatcher.defer_check`. It then stands for all changes since
+            the last exchange.
     """
 
     weights: Tensor
@@ -84,8 +95,8 @@ class Write(NamedTuple):
     late: bool = False
 
 
-class Writes:
-    """Watches the row that the model shows, where a write to it needs more than that; see `gossip.wrapping.following`.
+class WriteWatcher:
+    """Watches the row that the model shows, for algorithms whose state must follow a write to it.
 
     Args:
         shown: the row (1, d).
@@ -98,24 +109,27 @@ class Writes:
         found_late: whether a write was ever accepted late. Such a loop is checked before each step from then on.
 
     >>> row = torch.tensor([[1.0, -2.0, 3.0]])
-    >>> writes = Writes(row, (3,), derived=False, remembers=True)
-    >>> writes.find(row), writes.find(row.clamp(-1, 1)).replaces, writes.find(row + 1).replaces
+    >>> watcher = WriteWatcher(row, (3,), derived=False, remembers=True)
+    >>> watcher.find_write(row), watcher.find_write(row.clamp(-1, 1)).replaces, watcher.find_write(row + 1).replaces
     (None, False, True)
     """
 
     def __init__(self, shown: Tensor, sizes: tuple[int, ...], derived: bool, remembers: bool) -> None:
-        self.shown, self.sizes, self.derived, self.remembers = shown, sizes, derived, remembers
+        self.shown = shown
+        self.sizes = sizes
+        self.derived = derived
+        self.remembers = remembers
         self.last_step = shown.new_zeros(())
         self.before: Tensor | None = None
         self.found_late = False
-        self._deferred = shown.new_zeros(())  # above 0 after a large write that `find` has yet to report
-        self.note(stepped=False)
+        self._deferred = shown.new_zeros(())  # above 0 after a large write that `find_write` has yet to report
+        self.record_values(stepped=False)
 
     def begin_step(self) -> None:
-        """Measure a new step. It is noted in several parts if the members change during it."""
+        """Measure a new step. It is recorded in several parts if the members change during it."""
         self.last_step = torch.zeros_like(self.last_step)
 
-    def resume(self, last_step: float) -> None:
+    def load_last_step(self, last_step: float) -> None:
         """Compare writes with the step before a state was saved."""
         self.last_step = torch.full_like(self.last_step, last_step)
         self._deferred.zero_()
@@ -125,7 +139,7 @@ class Writes:
         if self.before is None:
             self.before = self.shown.clone()
 
-    def note(self, stepped: bool) -> None:
+    def record_values(self, stepped: bool) -> None:
         """Accept the present values."""
         new = sketch(self.shown)
         if self.remembers:
@@ -136,21 +150,21 @@ class Writes:
         if self.before is not None:
             self.before.copy_(self.shown)
 
-    def accept(self, write: Write) -> None:
+    def accept_write(self, write: Write) -> None:
         """Accept the present values, after the state has followed this write."""
         if write.late:
             self.found_late = True
             self._deferred.zero_()
-        self.note(stepped=False)
+        self.record_values(stepped=False)
 
-    def defer(self) -> None:
-        """Accept the present values without a wait for the device. If they hold a large write, the next `find` reports it."""
+    def defer_check(self) -> None:
+        """Accept the present values without a wait for the device. The next `find_write` reports a large write among them."""
         new = sketch(self.shown)
         excess = _differences(new, self._sketch).norm().sub_(self.last_step, alpha=LARGE)
         self._sketch, self._deferred = new, torch.maximum(self._deferred, excess)
 
-    def find(self, weights: Tensor) -> Write | None:
-        """The write that has made these weights (1, d) of the noted ones, if there was one."""
+    def find_write(self, weights: Tensor) -> Write | None:
+        """The write that has made these weights (1, d) of the recorded ones, if there was one."""
         differences = _differences(sketch(weights), self._sketch)
         measured = torch.stack([differences.norm(), self.last_step, self._deferred])
         length, last_step, deferred = measured.tolist()  # one wait for a device
@@ -161,17 +175,76 @@ class Writes:
         large = self.remembers and length > LARGE * last_step
         if not (large or self.derived):
             return Write(weights)
-        width, changed = _width(weights.numel()), differences > 0
+        width, changed = _block_width(weights.numel()), differences > 0
         blocks = weights.numel() // width
         columns = torch.cat([changed[:blocks].repeat_interleave(width), changed[blocks:]])[None]
-        replaces = large and not self._shrinks(weights, columns)
+        replaces = large and not self._only_shrinks(weights, columns)
         before = None if self.before is None else self.before.clone()
         return Write(weights.clone() if self.derived else weights, columns, large, replaces, before)
 
-    def _shrinks(self, weights: Tensor, columns: Tensor) -> bool:
+    def _only_shrinks(self, weights: Tensor, columns: Tensor) -> bool:
         """Whether no number has grown or changed its sign. To set a whole parameter to zero is to initialise it, though."""
         new, old = _magnitudes(weights), self._magnitudes
         if (new * (new - old) > 16 * torch.finfo(old.dtype).eps * old.square()).any():
             return False
         pieces = zip(weights[0].split(self.sizes), columns[0].split(self.sizes))
         return not any(len(piece) > 1 and changed.all() and not piece.any() for piece, changed in pieces)
+
+
+@torch.no_grad()
+def apply_write(algorithm: Algorithm, state: State, write: Write, in_flight: bool = False) -> str:
+    """Change a state of one worker in place, so that it continues from the written weights.
+
+    Args:
+        in_flight: whether a message of the former weights is yet to be received.
+
+    Returns:
+        A warning where the meaning of the write is a guess, else an empty string.
+
+    >>> import gossip, graphs
+    >>> algorithm, net = gossip.DecentLaM(), gossip.Network(graphs.as_schedule(graphs.complete(1)))
+    >>> state = algorithm.init(torch.zeros(1, 2), net)
+    >>> _ = apply_write(algorithm, state, Write(torch.tensor([[5.0, 0.0]]), torch.tensor([[True, False]]), True, True))
+    >>> state.x.tolist(), state.old.tolist()
+    ([[5.0, 0.0]], [[5.0, 0.0]])
+    """
+    name = type(algorithm).__name__
+    if not _assign_weights(algorithm, state, write.weights):
+        return (
+            f"The loop has written to the weights, but {name} computes them from its state, so that is lost. {RESTART}"
+        )
+    if not write.large:
+        return ""
+    large = "The loop has changed the weights by much more than a step."
+    if not write.replaces:
+        return (
+            f"{large} None has grown, so {name} takes that for a projection (clipping, a mask, max_norm) and counts it as "
+            f"local progress, which its momentum amplifies. That is right if the loop repeats it after each step. {RESTART}"
+        )
+    if not algorithm.anchors or (in_flight and algorithm.averages_all):  # that average is of the former weights
+        return f"{large} {name} counts that as local progress, so it may amplify or dilute the change. {RESTART}"
+    assert write.columns is not None
+    for anchor in (getattr(state, leaf) for leaf in algorithm.anchors):  # it may be in host memory
+        torch.where(write.columns.to(anchor.device), write.weights.to(anchor.device), anchor, out=anchor)
+    return (
+        f"{large} {name} takes them for loaded weights, and has moved the earlier weights that it remembers along. That is right "
+        f"if every rank loads the same. {RESTART}"
+    )
+
+
+def _assign_weights(algorithm: Algorithm, state: State, weights: Tensor) -> bool:
+    """Make the state's model these weights (1, d). False if it is computed from the state in an unknown way."""
+    models = algorithm.params(state)
+    x = getattr(state, "x", None)
+    if models.data_ptr() == weights.data_ptr():
+        return True
+    if x is None or x.data_ptr() == models.data_ptr():
+        models.copy_(weights)
+    elif (w := getattr(state, "w", None)) is not None and w.shape == (1, 1):  # push-sum
+        torch.where(weights == models, x, weights * w, out=x)
+    else:
+        change = weights - models
+        models.copy_(weights)
+        for leaf in ("x", *algorithm.anchors):
+            getattr(state, leaf).add_(change)
+    return not distance(sketch(algorithm.params(state)), sketch(weights))

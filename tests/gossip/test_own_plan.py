@@ -17,6 +17,7 @@ from gossip.planning import Planned, choices
 from gossip.planning.candidates import METHODS
 from gossip.planning.profile import heterogeneity, measure_heterogeneity, sketch_halves
 from gossip.planning.seconds import Profile
+from gossip.wrapping.options import WrapOptions, check_algorithm, check_values, fill_defaults
 
 MODEL = 4e6  # bytes
 SHAPES = [(256, 784), (256,), (128, 256), (128,), (10, 128), (10,)]
@@ -146,7 +147,9 @@ def test_adam_on_skewed_data_gets_averaged_gradients(alone):
 def test_the_users_options_hold_and_the_choice_fits_them(alone, options):
     algorithm, mixing, given = alone.wrap(sgd(), **options)
     assert options.items() <= given.items()
-    gossip.wrapping.options.WrapOptions(**given).check(algorithm, graphs.as_schedule(mixing))
+    checked = fill_defaults(WrapOptions, given)
+    check_values(checked)
+    check_algorithm(checked, algorithm, graphs.as_schedule(mixing))
     if options in ({"local_steps": 4}, {"overlap": False}):
         assert alone.chosen is next(c for c in alone.choices if options.items() <= vars(c).items())
     if "clock" in options:

@@ -11,6 +11,7 @@ import graphs
 from experiments.runners.building import build
 from gossip import DPSGD, Decor, Network, PrivateSGD, lockstep
 from gossip.privacy import epsilon, epsilon_renyi, pairwise_loss
+from gossip.wrapping.base import get_manager
 from tests.support import in_threads
 from tests.support.placed import SCHEDULES, D, N, Problem, sgd, start
 
@@ -139,7 +140,11 @@ def test_noise_goes_on_after_an_average_or_a_loss_in_a_loop_of_ones_own(tmp_path
         on_loss="continue",
     )
     steps = []
-    for between in (lambda: gossip.average_(optimizer), lambda: optimizer._member.regroup(""), lambda: None):
+    for between in (
+        lambda: gossip.average_(optimizer),
+        lambda: get_manager(optimizer).member.regroup(""),
+        lambda: None,
+    ):
         before, x.grad = x.detach().clone(), torch.zeros(D)
         optimizer.step()
         steps.append(x.detach() - before)

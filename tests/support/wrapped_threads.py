@@ -30,5 +30,5 @@ class WrapTransport(ThreadTransport):
 
 def wrapped_in_threads(size, function):
     """What `function(transport)` returns at each of `size` ranks, at least two."""
-    with mock.patch("gossip.wrapping.base.ranks_of", return_value=set()):
+    with mock.patch("gossip.wrapping.manager.ranks_of", return_value=set()):
         return in_threads([[rank] for rank in range(size)], lambda _, threads: function(WrapTransport(threads)))

@@ -90,7 +90,7 @@ def test_two_momenta_do_not_add_up(cls):
     trajectory(cls(sgd(0.05, momentum=0.9), **{beta: 0.0}), RING, rounds=1)
     users = torch.optim.SGD(torch.nn.Linear(2, 1).parameters(), lr=0.1, momentum=0.9)
     with pytest.raises(ValueError, match="SGD has momentum of its own"):  # as wrap puts it in place
-        ModelRow(users).state_of(cls(), gossip.Network(graphs.as_schedule(graphs.complete(1))))
+        ModelRow(users).init_state(cls(), gossip.Network(graphs.as_schedule(graphs.complete(1))))
 
 
 def test_quasi_global_momentum_on_one_worker_takes_the_known_steps():

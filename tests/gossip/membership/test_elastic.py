@@ -11,6 +11,7 @@ import torch
 import gossip
 import graphs
 from gossip.membership import store
+from gossip.wrapping.base import get_manager
 from tests import chaos_wrap
 from tests.support import launch, slow_unless, values
 from tests.support.elastic import METHODS, WITH_MEMORY, Cluster
@@ -143,9 +144,9 @@ def _regroups(rank, size, store, clock):
     gc.disable()
     x, files = torch.nn.Parameter(torch.zeros(2)), {}
     optimizer = gossip.wrap(torch.optim.SGD([x]), gossip.DPSGD(), graphs.path(2), on_loss="continue", clock=clock)
-    while (generation := optimizer._member.view.generation) < 10:
+    while (generation := get_manager(optimizer).member.view.generation) < 10:
         files[generation] = len(os.listdir("/dev/fd"))
-        optimizer._member.changes.request()
+        get_manager(optimizer).member.changes.request()
         x.grad = torch.ones(2)
         optimizer.step()
         time.sleep(0.02)

@@ -276,15 +276,15 @@ def test_averaged_buffers_of_a_parameter_that_has_had_no_gradient():
     """Its row is 0 and leaves it without a state, as torch wants it, until a neighbour has had a gradient of it."""
     used, late = (torch.nn.Parameter(torch.ones(2)) for _ in range(2))
     row = ModelRow(torch.optim.Adam([used, late], lr=0.1))
-    row.show(row.x)
+    row.bind(row.x)
     for _ in range(3):
         used.grad = torch.ones(2)
-        row.step(row.x, row.gradient())
+        row.step(row.x, row.whole.gradient())
     moments = row.tensors
     assert moments["exp_avg"][0, :2].min() > 0 == moments["exp_avg"][0, 2:].abs().max()
     row.load(moments, row.plain)
     assert late not in row.optimizer.state
     row.load({name: rows + 1 for name, rows in moments.items() if rows.ndim}, row.plain)
     late.grad = torch.ones(2)
-    row.step(row.x, row.gradient())
+    row.step(row.x, row.whole.gradient())
     assert [float(row.optimizer.state[p]["step"]) for p in (used, late)] == [4, 4]

@@ -15,7 +15,8 @@ from gossip.faults import Kill
 from gossip.membership.rendezvous import hang_up
 from gossip.network.message import Message
 from gossip.support import CONFLICTS, FEATURES
-from gossip.wrapping.build import WrapKeywords
+from gossip.wrapping.base import get_manager
+from gossip.wrapping.options import WrapKeywords
 from tests.support import launch, values
 
 N, STEPS, SPOILT, LOST = 3, 8, 1, 4  # worker 0 has a gradient of NaN in step 1, and worker 2 is lost before step 4
@@ -83,9 +84,9 @@ def _step(model, optimizer, rank, step, spoilt=False):
 
 def _vanish(optimizer):
     """To the others, this process has died."""
-    optimizer._member.close()
+    get_manager(optimizer).member.close()
     hang_up()
-    optimizer._any_active = lambda active: False  # so that it leaves `join` at once
+    get_manager(optimizer)._any_worker_active = lambda active: False  # so that it leaves `join` at once
 
 
 def _train(rank, store, options):
@@ -162,7 +163,7 @@ def _joins_after_a_loss(rank, size, store):
     with optimizer.join():
         for step in range((2, 24, LOST + 1)[rank]):
             if rank != 1 or step % 3 == 2:
-                optimizer._last_exchange -= 1e6
+                get_manager(optimizer)._last_exchange -= 1e6
             _step(model, optimizer, rank, step)
         if rank == 2:
             return _vanish(optimizer)
@@ -179,7 +180,7 @@ def _damaged(rank, size, store):
     Message.intact = lambda *args: intact(*args) and (rank, optimizer.steps) != (1, 3)
     for step in range(STEPS):
         _step(model, optimizer, rank, step)
-        generations.append(optimizer._member.view.generation)
+        generations.append(get_manager(optimizer).member.view.generation)
     Message.intact = intact
     result = optimizer.members, optimizer.steps, generations[-1], bool(model.row.isfinite().all())
     gossip.disconnect()

@@ -1,15 +1,44 @@
-"""The signature of `wrap`, its typed keywords and `WrapOptions` name the same options."""
+"""The options of `wrap` are declared once, and still look and behave like ordinary keywords."""
 
-import dataclasses
 import inspect
+import pydoc
+
+import pytest
+import torch
 
 import gossip
-from gossip.wrapping.build import WrapKeywords
-from gossip.wrapping.options import WrapOptions
+import graphs
+
+COMMON = {"local_steps": 1, "interval": 0.0, "model": None, "seed": 0, "broadcast": True}
+COMMON |= {"nonfinite": "stop", "integrity": False}
+LOCKSTEP = {"overlap": False, "buckets": 1, "on_loss": "stop"}
+LIVE = {"reweight": False}
+ONLY_WRAP = {"buffers": "local", "transport": None, "process_group": None, "timeout": None, "force": False}
+REQUIRED = {"transport": inspect.Parameter.empty}
+KEYWORDS = {
+    gossip.wrap: COMMON | LOCKSTEP | LIVE | ONLY_WRAP | {"clock": "lockstep"},
+    gossip.GossipOptimizer: COMMON | LOCKSTEP | REQUIRED | {"mix_buffers": False},
+    gossip.LiveOptimizer: COMMON | LIVE | REQUIRED,
+}
 
 
-def test_keywords_and_defaults_agree():
-    parameters = inspect.signature(gossip.wrap).parameters.values()
-    defaults = {p.name: p.default for p in parameters if p.kind is p.KEYWORD_ONLY}
-    assert set(defaults) == {"clock", *WrapKeywords.__annotations__}
-    assert dataclasses.asdict(WrapOptions()).items() <= defaults.items()
+@pytest.mark.parametrize("function", KEYWORDS)
+def test_signatures_show_the_options_with_their_defaults(function):
+    parameters = list(inspect.signature(function).parameters.values())
+    assert [p.kind for p in parameters[:3]] == [inspect.Parameter.POSITIONAL_OR_KEYWORD] * 3
+    assert {p.name: p.default for p in parameters[3:]} == KEYWORDS[function]
+    assert "local_steps: int = 1" in pydoc.plain(pydoc.render_doc(function))
+
+
+def test_the_docstring_explains_every_option():
+    assert [name for name in KEYWORDS[gossip.wrap] if f"        {name}: " not in gossip.wrap.__doc__] == []
+
+
+@pytest.mark.parametrize(
+    ("function", "keyword"),
+    [(gossip.wrap, "local_step"), (gossip.GossipOptimizer, "reweight"), (gossip.LiveOptimizer, "overlap")],
+)
+def test_another_keyword_is_refused(function, keyword):
+    optimizer = torch.optim.SGD(torch.nn.Linear(1, 1).parameters())
+    with pytest.raises(TypeError, match=f"{function.__name__}.* got an unexpected keyword argument '{keyword}'"):
+        function(optimizer, gossip.DPSGD(), graphs.complete(1), transport=None, **{keyword: 1})

@@ -26,6 +26,7 @@ import gossip
 import graphs
 from gossip.network.message import CHUNK
 from gossip.state.buffers import MixedBuffers
+from gossip.wrapping.base import get_manager
 from tests.support import launch, made_once, script, values
 
 N, STEPS, BATCH = 4, 5, 6
@@ -653,7 +654,7 @@ def paced(rank, transport):
     """All exchange every 6 s, in a loop of 14 s."""
     model, now = Net(), [0.0]
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("gossip.wrapping.rounds.time", SimpleNamespace(perf_counter=lambda: now[0]))
+        patch.setattr("gossip.wrapping.lockstep_manager.time", SimpleNamespace(perf_counter=lambda: now[0]))
         optimizer = gossip.wrap(sgd(model.parameters()), gossip.DPSGD(), RING, interval=6.0, transport=transport)
         with optimizer.join():
             for step in range(int(14 / SECONDS[rank])):
@@ -972,7 +973,7 @@ def test_a_buffer_that_is_assigned_anew_is_the_one_that_is_mixed(alone):
     model(torch.ones(4, 3)).sum().backward()
     optimizer.step()
     assert model.center.abs().max() > 0
-    assert torch.equal(optimizer._buffers.row[0, :-1], model.center)
+    assert torch.equal(get_manager(optimizer).mixed_buffers.row[0, :-1], model.center)
 
 
 @pytest.mark.parametrize("norm", [nn.utils.spectral_norm, nn.utils.parametrizations.spectral_norm])
@@ -982,7 +983,7 @@ def test_the_vectors_of_spectral_norm_stay_local(
     model = nn.Sequential(norm(nn.Linear(3, 3)), nn.BatchNorm1d(3))
     inner = sgd(model.parameters())
     optimizer = gossip.wrap(inner, gossip.DPSGD(), ONE, transport=alone, model=model, buffers="mix")
-    assert optimizer._buffers.names == ["1.running_mean", "1.running_var"]
+    assert get_manager(optimizer).mixed_buffers.names == ["1.running_mean", "1.running_var"]
 
 
 def test_a_variance_far_below_the_squared_mean_survives_an_exchange():
@@ -1285,7 +1286,7 @@ def test_masks_and_the_matrix_of_a_graph_are_no_statistics(alone, tmp_path):
     model.register_buffer("causal", nn.Transformer.generate_square_subsequent_mask(3))
     model.register_buffer("adjacency", torch.eye(3).to_sparse())
     optimizer = gossip.wrap(sgd(model.parameters()), gossip.DPSGD(), ONE, transport=alone, model=model, buffers="mix")
-    assert optimizer._buffers.names == ["1.running_mean", "1.running_var"]
+    assert get_manager(optimizer).mixed_buffers.names == ["1.running_mean", "1.running_var"]
     gossip.save(tmp_path / "run.pt", optimizer)
     gossip.load(tmp_path / "run.pt", optimizer)
     assert model.causal[0, 1] == -torch.inf

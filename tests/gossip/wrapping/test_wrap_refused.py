@@ -10,6 +10,7 @@ from torch.optim import SGD, Adam, SparseAdam
 
 import gossip
 import graphs
+from gossip.wrapping.row_state import tensors_outside_row
 
 ONE = graphs.complete(1)
 
@@ -217,7 +218,7 @@ def test_what_the_optimizer_does_not_train_is_dealt_out_and_its_change_is_told_a
         assert ("The frozen 0.weight had other numbers" in caplog.text) == bool(seed)
     model[0].requires_grad_(True)  # trainable, but not in the optimizer
     optimizer = gossip.wrap(SGD(model[1].parameters()), gossip.DPSGD(), ONE, transport=alone, model=model)
-    assert [r.shape for r in optimizer.row.rest] == [p.shape for p in model[0].parameters()]
+    assert [r.shape for r in tensors_outside_row(optimizer.row)] == [p.shape for p in model[0].parameters()]
 
 
 def test_a_message_in_flight_is_applied_by_a_run_without_overlap(alone):

@@ -25,7 +25,7 @@ from tests.support.accelerator import (
 )
 from tests.support.elastic import Cluster
 from tests.support.placed import pairs, start
-from tests.support.variants import accepts, fields, schedule_for
+from tests.support.variants import accepts, schedule_for
 
 pytestmark = pytest.mark.timeout(1800)  # one launch of processes runs many cases
 SIZE = 3
@@ -336,5 +336,5 @@ def test_all_ranks_agree_on_a_plan_from_measurements_on_their_devices(tmp_path):
 
 
 def test_every_option_of_wrap_has_a_case():
-    assert set(OPTIONS) == fields(WrapOptions)
+    assert set(OPTIONS) == set(WrapOptions.__annotations__) - {"model", "transport", "process_group", "timeout"}
     assert METHODS.keys() >= KINDS

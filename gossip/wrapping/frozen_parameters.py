@@ -1,4 +1,4 @@
-"""Keeps parameters at rest that are frozen, or that no worker has used, whatever the algorithm does with its row.
+"""Keeps parameters unchanged that are frozen, or that no worker has used, whatever the algorithm does with its row.
 
 The optimizer skips a parameter without a gradient, but an algorithm sees only a row of numbers. Three things move such a
 parameter all the same:
@@ -29,16 +29,15 @@ from gossip.devices import CPU
 from gossip.network.network import Network
 from gossip.network.transports.collectives import start_sum
 from gossip.state import tree
-from gossip.wrapping.following import follow
 from gossip.wrapping.model_row import ModelRow
-from gossip.wrapping.row_checks import local
-from gossip.wrapping.writes import Write
+from gossip.wrapping.parameters import local_shard
+from gossip.wrapping.writes import Write, apply_write
 
-Members = set[int]  # indices of parameters in the row
+Indices = set[int]  # indices of parameters in the row
 
 
 class ModelRounds(Rounds):
-    """The rounds of a model's row, in which frozen and unused parameters rest.
+    """The rounds of a model's row, in which frozen and unused parameters stay as they are.
 
     Args:
         row: the model's parameters and their optimizer.
@@ -50,14 +49,16 @@ class ModelRounds(Rounds):
 
     def __init__(self, algorithm: Algorithm, net: Network, state: State, *, row: ModelRow, **options: Any) -> None:
         super().__init__(algorithm, net, state, **options)
-        self.row, self.moved_anchors, self.anchors_may_differ = row, False, False
+        self.row = row
+        self.moved_anchors = False
+        self.anchors_may_differ = False
         self.forget_agreement()
 
     def forget_agreement(self) -> None:
         """Call it at every worker when the state was replaced. The next exchange compares the frozen parameters again."""
-        self._agreed: Members | None = None  # frozen and equal at all workers; the same set at each of them
-        self._active: Members = set()  # used or trainable since the last exchange
-        self._cleared: Members = set()  # their momenta are zero
+        self._agreed: Indices | None = None  # frozen and equal at all workers; the same set at each of them
+        self._active: Indices = set()  # used or trainable since the last exchange
+        self._cleared: Indices = set()  # their momenta are zero
 
     def restart(self, net: Network, x: Tensor, rows: Tensor) -> None:
         super().restart(net, x, rows)
@@ -65,7 +66,7 @@ class ModelRounds(Rounds):
 
     def compute(self, grad: Gradient | None, counts: bool = True) -> None:
         if not self._shares_anchors:
-            self._clear_momenta(self._frozen())
+            self._clear_momenta(self._find_frozen())
         super().compute(grad, counts)
         params = enumerate(self.row.params)
         if self._agreed:
@@ -74,25 +75,28 @@ class ModelRounds(Rounds):
             self._active.update(i for i, p in params if _has_gradient(p))
 
     def receive(self) -> None:
-        with self._resting():
+        with self._protect_parameters():
             super().receive()
 
     def _meet(self, round: int) -> None:
-        with self._resting():
+        with self._protect_parameters():
             super()._meet(round)
 
     @contextlib.contextmanager
-    def _resting(self) -> Iterator[None]:
+    def _protect_parameters(self) -> Iterator[None]:
         """Around an exchange."""
         if self._shares_direction:
-            with self._stepping_used():
+            with self._step_only_used():
                 yield
         elif self._shares_anchors:
-            with self._holding_anchors():
+            with self._hold_at_anchors():
                 yield
         else:
-            self._clear_momenta(self._frozen())
-            with self._holding_agreed() if _compresses(self.algorithm) else contextlib.nullcontext():
+            self._clear_momenta(self._find_frozen())
+            if _compresses(self.algorithm):
+                with self._hold_agreed():
+                    yield
+            else:
                 yield
         self._active, self._cleared = set(), set()
 
@@ -112,38 +116,46 @@ class ModelRounds(Rounds):
         return not self.overlap or rounds or _compresses(algorithm)
 
     @contextlib.contextmanager
-    def _stepping_used(self) -> Iterator[None]:
+    def _step_only_used(self) -> Iterator[None]:
         """Inside, the optimizer steps the parameters for which any worker has a gradient, as under DDP."""
-        used = self._start_union(self._active)
-        self.row.used_anywhere = lambda: used()[0]
+        wait_for_votes = self._start_union(self._active)
+        self.row.used_anywhere = lambda: wait_for_votes()[0]
         try:
             yield
         finally:
             self.row.used_anywhere = None
-        used()
+        wait_for_votes()  # also if the optimizer has not asked for them
 
     @contextlib.contextmanager
-    def _holding_anchors(self) -> Iterator[None]:
+    def _hold_at_anchors(self) -> Iterator[None]:
         """Undo the exchange for frozen parameters that no worker has moved away from the common anchors."""
-        algorithm, everything, frozen = self.algorithm, self._everything(), self._frozen()
-        own_moved = everything - self._at_anchors(frozen)
-        votes = self._start_union(everything - frozen, own_moved, everything if self.moved_anchors else set())
+        algorithm = self.algorithm
+        everything = self._all_indices()
+        frozen = self._find_frozen()
+        own_moved = everything - self._find_at_anchors(frozen)
+        own_anchors_moved = everything if self.moved_anchors else set()
+        wait_for_votes = self._start_union(everything - frozen, own_moved, own_anchors_moved)
         # A worker without frozen parameters knows the result for them, and lets the votes travel beside its messages.
-        frozen_everywhere = everything - votes()[0] if frozen else set()
-        held = everything - votes()[1] if frozen else set()
+        frozen_everywhere: Indices = set()
+        held: Indices = set()
+        if frozen:
+            trainable, moved, _ = wait_for_votes()
+            frozen_everywhere, held = everything - trainable, everything - moved
         self._clear_momenta(frozen_everywhere)
-        saved = self._save(("x", *algorithm.anchors), held)
+        saved = self._save_parameters(("x", *algorithm.anchors), held)
         yield
-        self.moved_anchors, self.anchors_may_differ = False, bool(votes()[2])
-        self._restore(saved, held)
+        _, _, anchors_moved = wait_for_votes()
+        self.moved_anchors = False
+        self.anchors_may_differ = bool(anchors_moved)
+        self._restore_parameters(saved, held)
         self._cleared = set()
         self._clear_momenta(frozen_everywhere)
         if held and (unsent := algorithm.unsent(self.state)) is not None:
-            for columns in self._spans(held):
+            for columns in self._column_spans(held):
                 unsent[:, columns].zero_()
 
     @contextlib.contextmanager
-    def _holding_agreed(self) -> Iterator[None]:
+    def _hold_agreed(self) -> Iterator[None]:
         """Undo a gossip step for parameters that were frozen and equal at the first exchange, until any worker thaws them.
 
         Without such parameters, only the first exchange has a collective.
@@ -156,18 +168,20 @@ class ModelRounds(Rounds):
         # Others may compute x from their public copies, which must then stay as well.
         leaves = ("x", *algorithm.anchors) if algorithm.overlaps else self._row_leaves()
         if self._agreed is None:
-            frozen, pieces = self._frozen(), self._pieces(self.models)
-            digests, saved = {i: digest(pieces[i]) for i in frozen}, self._save(leaves, frozen)
+            frozen = self._find_frozen()
+            pieces = self._split_row(self.models)
+            digests = {i: digest(pieces[i]) for i in frozen}
+            saved = self._save_parameters(leaves, frozen)
             yield  # first, so that a row that is not finite is named without a wait for all workers
             self._agreed = self._compare_digests(digests)
         else:
-            votes = self._start_union(self._active | (self._everything() - self._frozen()))
-            saved = self._save(leaves, self._agreed)
+            wait_for_votes = self._start_union(self._active | (self._all_indices() - self._find_frozen()))
+            saved = self._save_parameters(leaves, self._agreed)
             yield
-            self._agreed -= votes()[0]
-        self._restore(saved, self._agreed)
+            self._agreed -= wait_for_votes()[0]
+        self._restore_parameters(saved, self._agreed)
 
-    def _start_union(self, *sets: Members) -> Callable[[], list[Members]]:
+    def _start_union(self, *sets: Indices) -> Callable[[], list[Indices]]:
         """Start to unite each set over all workers; returns the function that waits for the unions.
 
         The sum travels beside the algorithm's messages, and is not metered.
@@ -175,7 +189,7 @@ class ModelRounds(Rounds):
         transport, by = self.net.transport, getattr(self.algorithm, "by", "ring")
         if transport is None or self.net.n == 1:
             return lambda: list(sets)
-        flags = [[i in members for i in range(len(self.row.params))] for members in sets]
+        flags = [[i in indices for i in range(len(self.row.params))] for indices in sets]
         counts = torch.tensor(flags, dtype=torch.int32, device=CPU)
         if by not in ("doubling", "direct") or self.in_flight:
             wait = transport.sum_later(counts, "compare the frozen and unused parameters", self.net.round)
@@ -184,7 +198,7 @@ class ModelRounds(Rounds):
             wait = counts.clone
         return cache(lambda: [{i for i, count in enumerate(each) if count} for each in wait().tolist()])
 
-    def _compare_digests(self, own: dict[int, str]) -> Members:
+    def _compare_digests(self, own: dict[int, str]) -> Indices:
         """The parameters for which all workers have the same digest."""
         transport = self.net.transport
         if transport is None or self.net.n == 1:
@@ -192,60 +206,60 @@ class ModelRounds(Rounds):
         others = transport.gather(own, "compare the frozen parameters")
         return {i for i in own if all(other.get(i) == own[i] for other in others)}
 
-    def _at_anchors(self, members: Members) -> Members:
+    def _find_at_anchors(self, indices: Indices) -> Indices:
         """Those of these parameters that equal the anchors."""
-        if not members:
+        if not indices:
             return set()
-        order, models = sorted(members), self._pieces(self.models)
-        anchors = [self._pieces(getattr(self.state, name)) for name in self.algorithm.anchors]
+        order, models = sorted(indices), self._split_row(self.models)
+        anchors = [self._split_row(getattr(self.state, name)) for name in self.algorithm.anchors]
         differences = [[(anchor[i] != models[i].to(anchor[i].device)).any() for anchor in anchors] for i in order]
         moved = torch.stack([torch.stack(each).any() for each in differences]).tolist()  # one wait for a device
         return {i for i, differs in zip(order, moved) if not differs}
 
-    def _save(self, names: Iterable[str], members: Members) -> dict[str, dict[int, Tensor]]:
+    def _save_parameters(self, names: Iterable[str], indices: Indices) -> dict[str, dict[int, Tensor]]:
         """Copies of some parameters in some leaves. Under the name "" are those of the model, if it is no leaf by itself."""
-        if not members:
+        if not indices:
             return {}
         leaves = self._row_leaves()
         rows = {name: leaves[name] for name in names if name in leaves}
-        if self.row.derived:
+        if self.row.weights.is_derived:
             rows[""] = self.models
-        pieces = {name: self._pieces(leaf) for name, leaf in rows.items()}
-        return {name: {i: each[i].clone() for i in members} for name, each in pieces.items()}
+        pieces = {name: self._split_row(leaf) for name, leaf in rows.items()}
+        return {name: {i: each[i].clone() for i in indices} for name, each in pieces.items()}
 
-    def _restore(self, saved: dict[str, dict[int, Tensor]], members: Members) -> None:
-        if not members:
+    def _restore_parameters(self, saved: dict[str, dict[int, Tensor]], indices: Indices) -> None:
+        if not indices:
             return
         leaves = self._row_leaves()
         for name, copies in saved.items():
             target = leaves[name] if name else self.models.clone()
-            pieces = self._pieces(target)
-            for i in members:
+            pieces = self._split_row(target)
+            for i in indices:
                 pieces[i].copy_(copies[i])
             if not name:  # push-sum divides x by a weight, which has changed
-                follow(self.algorithm, self.state, Write(target))
+                apply_write(self.algorithm, self.state, Write(target))
 
     @torch.no_grad()
-    def _clear_momenta(self, members: Members) -> None:
+    def _clear_momenta(self, indices: Indices) -> None:
         """Clear the algorithm's momenta of these parameters, and the buffers of its outer optimizers."""
-        members = members - self._cleared
-        if not members:
+        indices = indices - self._cleared
+        if not indices:
             return
-        self._cleared |= members
-        rows = [(leaf, 0) for leaf in self._momenta()]
+        self._cleared |= indices
+        rows = [(leaf, 0) for leaf in self._list_momenta()]
         for optimizer in tree.optimizers(self.state).values():
             if optimizer is not self.row:
                 part = optimizer.optimizer.param_groups[0]["params"][0]  # a view of some columns of an anchor
                 rows += [(b, part.storage_offset()) for b in optimizer.tensors.values() if b.shape == part.shape]
-        for columns in self._spans(members):
+        for columns in self._column_spans(indices):
             for leaf, first in rows:
                 leaf[:, max(0, columns.start - first) : max(0, columns.stop - first)].zero_()
 
-    def _momenta(self) -> list[Tensor]:
+    def _list_momenta(self) -> list[Tensor]:
         algorithm, leaves = self.algorithm, self._row_leaves()
         if algorithm.momenta is not None:
             return [leaves[name] for name in algorithm.momenta]
-        if not algorithm.anchors or self.row.derived:
+        if not algorithm.anchors or self.row.weights.is_derived:
             return []
         return [leaf for name, leaf in leaves.items() if name not in ("x", *algorithm.anchors, *algorithm.memory)]
 
@@ -254,20 +268,20 @@ class ModelRounds(Rounds):
         nodes = tree.nodes(self.state).items()
         return {name: node for name, node in nodes if isinstance(node, Tensor) and node.shape == self.row.x.shape}
 
-    def _everything(self) -> Members:
+    def _all_indices(self) -> Indices:
         return set(range(len(self.row.params)))
 
-    def _frozen(self) -> Members:
+    def _find_frozen(self) -> Indices:
         return {i for i, p in enumerate(self.row.params) if not p.requires_grad}
 
-    def _pieces(self, rows: Tensor) -> tuple[Tensor, ...]:
+    def _split_row(self, rows: Tensor) -> tuple[Tensor, ...]:
         return rows.split(self.row.layout.sizes, 1)
 
-    def _spans(self, members: Members) -> list[slice]:
+    def _column_spans(self, indices: Indices) -> list[slice]:
         """The columns of these parameters, with neighbours joined."""
         starts = [0, *itertools.accumulate(self.row.layout.sizes)]
-        firsts = sorted(i for i in members if i - 1 not in members)
-        lasts = sorted(i for i in members if i + 1 not in members)
+        firsts = sorted(i for i in indices if i - 1 not in indices)
+        lasts = sorted(i for i in indices if i + 1 not in indices)
         return [slice(starts[first], starts[last + 1]) for first, last in zip(firsts, lasts)]
 
 
@@ -278,4 +292,4 @@ def _compresses(algorithm: Algorithm) -> bool:
 
 def _has_gradient(p: Tensor) -> bool:
     """The zeros that `zero_grad(set_to_none=False)` leaves at a frozen parameter are no gradient."""
-    return p.grad is not None and (p.requires_grad or bool(local(p.grad).any()))
+    return p.grad is not None and (p.requires_grad or bool(local_shard(p.grad).any()))

@@ -1,0 +1,282 @@
+"""Finds mistakes with which a wrapped model would silently not train, or not gossip: at `wrap`, and in the loop."""
+
+import contextlib
+import gc
+import inspect
+import itertools
+import logging
+import weakref
+from collections.abc import Iterator
+from functools import partial
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor, nn
+from torch.nn.parallel import DistributedDataParallel
+
+from gossip.checkpoint.schema import seal
+from gossip.network.transports.transport import Transport
+from gossip.state.optimizer import refuse_unless_row_wise
+from gossip.wrapping.parameters import DIGESTED, is_sharded, is_torch_optimizer, list_parameters, local_shard
+from gossip.wrapping.writes import distance, sketch
+
+log = logging.getLogger("gossip")
+WRAPPED: "weakref.WeakSet[torch.optim.Optimizer]" = weakref.WeakSet()
+DDP_WARNING = (
+    "DistributedDataParallel (DDP) averages the gradients of the same ranks that gossip, so their models stay equal and gossip "
+    "does nothing. Train the plain model. In a framework, use gossip.integrations.lightning.GossipStrategy, "
+    "gossip.integrations.transformers.GossipTrainer or gossip.integrations.accelerate.prepare."
+)
+
+
+# -- at wrap ---------------------------------------------------------------------------------------------------------
+
+
+def refuse_second_wrap(optimizer: torch.optim.Optimizer) -> None:
+    if optimizer in WRAPPED:
+        raise ValueError(
+            f"This {type(optimizer).__name__} was wrapped before. Its state belongs to that run. Build a new optimizer "
+            "over the parameters and wrap that one."
+        )
+
+
+def refuse_unsupported_parameters(params: list[Tensor], names: list[str]) -> None:
+    """Refuse parameters that a row cannot represent: lazy, without numbers, complex, or overlapping in memory."""
+    labels = [f"parameter {i}, {name}," if name else f"parameter {i}" for i, name in enumerate(names)]
+    for p, label in zip(params, labels):
+        if nn.parameter.is_lazy(p):
+            raise ValueError(
+                f"{label} is lazy and has no shape yet. A row needs its size. Run one batch through the model, then wrap."
+            )
+        if p.is_meta:
+            raise ValueError(
+                f"{label} is on the meta device and holds no numbers. Initialise or load the model, then wrap."
+            )
+        if p.is_complex() and p.requires_grad:
+            raise ValueError(
+                f"{label} of shape {tuple(p.shape)} is {p.dtype}. Rows hold real numbers. Keep its real view, "
+                "nn.Parameter(torch.view_as_real(p)), and use torch.view_as_complex of it in forward."
+            )
+    _refuse_shared_memory(params, labels)
+
+
+def _refuse_shared_memory(params: list[Tensor], labels: list[str]) -> None:
+    """Each parameter gets its own columns of the row, so no two may overlap in memory."""
+    spans = []
+    for i, p in enumerate(params):
+        if p.requires_grad and p.numel():
+            shard = local_shard(p)
+            last = sum((size - 1) * stride for size, stride in zip(shard.shape, shard.stride()))
+            spans.append((shard.data_ptr(), shard.data_ptr() + (last + 1) * shard.element_size(), i))
+    for (_, end, i), (start, _, j) in itertools.pairwise(sorted(spans)):
+        if start < end:
+            raise ValueError(
+                f"{labels[max(i, j)]} shares memory with {labels[min(i, j)]}. Each would get its own columns of the row. Tie "
+                "them by using one nn.Parameter in both modules."
+            )
+
+
+def refuse_unless_element_wise(optimizer: torch.optim.Optimizer, like: Tensor) -> None:
+    """Refuse optimizers such as Muon or Adafactor, which would treat each shard as a whole matrix."""
+    kind = type(optimizer)
+    options = {k: v for k, v in optimizer.defaults.items() if k in inspect.signature(kind).parameters}
+    try:
+        refuse_unless_row_wise(partial(kind, **options), like)
+    except ValueError as error:
+        raise ValueError(
+            f"{kind.__name__} cannot step sharded parameters. Each process steps its own shard, so the optimizer must be "
+            f"element-wise. Use SGD or Adam. {error}"
+        ) from error
+
+
+def find_ddp_modules(params: list[Tensor]) -> list[DistributedDataParallel]:
+    """The DDP modules that hold some of these parameters. Within a node DDP is welcome; over the gossip workers it is a mistake.
+
+    Frameworks hide that module from the user, and it leaves no mark on the parameters, so all objects are searched.
+    """
+    own = set(params)
+    found = [thing for thing in gc.get_objects() if issubclass(type(thing), DistributedDataParallel)]
+    return [module for module in found if hasattr(module, "reducer") and not own.isdisjoint(module.parameters())]
+
+
+# -- in the loop -----------------------------------------------------------------------------------------------------
+
+
+class _ModuleEntry(NamedTuple):
+    """A submodule or a parameter, and where its parent module had it at `wrap`."""
+
+    registry: dict[str, Any]  # the parent's `_modules` or `_parameters`
+    name: str
+    value: nn.Module | Tensor
+    path: str
+
+
+class ParameterGuard:
+    """Finds parameters that were replaced or given other memory after `wrap`, so that the row no longer holds the model.
+
+    Args:
+        optimizer: the user's.
+        params: its parameters that are in the row.
+        model: the module that holds them, if it is known.
+
+    >>> linear = nn.Linear(2, 1)
+    >>> guard = ParameterGuard(torch.optim.SGD(linear.parameters()), list(linear.parameters()), linear)
+    >>> guard.refuse_changes()
+    >>> linear.weight = nn.Parameter(torch.zeros(1, 2))
+    >>> guard.refuse_changes()  # doctest: +ELLIPSIS
+    Traceback (most recent call last):
+    RuntimeError: weight is another object than it was at wrap (load_state_dict with assign=True, a new module). ...
+    """
+
+    def __init__(self, optimizer: torch.optim.Optimizer, params: list[Tensor], model: nn.Module | None) -> None:
+        self._optimizer = optimizer
+        self._params = params
+        self._model = model
+        self._memory: list[tuple[Tensor, Tensor]] = []  # (parameter, its memory at `record_memory`)
+        self._entries = self._list_entries()
+
+    def _list_entries(self) -> list[_ModuleEntry]:
+        if self._model is None:
+            return []
+        known = {id(p) for p in self._params if not is_sharded(p)}  # FSDP exchanges its own
+        entries = []
+        for path, module in self._model.named_modules(remove_duplicate=False):
+            parent, _, name = path.rpartition(".")
+            if path and any(id(p) in known for p in module.parameters()):
+                entries.append(_ModuleEntry(self._model.get_submodule(parent)._modules, name, module, path))
+            for name, p in module._parameters.items():
+                if p is not None and id(p) in known:
+                    entries.append(_ModuleEntry(module._parameters, name, p, f"{path}.{name}" if path else name))
+        return entries
+
+    def record_memory(self) -> None:
+        """Store where the parameters are in memory."""
+        self._memory = [(p, p.data) for p in self._params if not is_sharded(p)]
+
+    def find_moved(self) -> list[tuple[Tensor, Tensor]]:
+        """The parameters that are in other memory of the same kind (`flatten_parameters`, `p.data = …`), each with its former."""
+        moved = [(p, former) for p, former in self._memory if p.data_ptr() != former.data_ptr()]
+        if not moved:
+            return moved
+        taken = {former.data_ptr() for _, former in self._memory}
+        return [
+            (p, former) for p, former in moved if _memory_kind(p) == _memory_kind(former) and p.data_ptr() not in taken
+        ]
+
+    def refuse_changes(self) -> None:
+        """Refuse a model whose parameters are no longer those of the row. Call it after the moved ones have returned."""
+        change = self._describe_change()
+        if change is not None:
+            raise RuntimeError(
+                f"{change}. wrap uses the former parameters. Change the model first, then build the optimizer and "
+                "wrap again."
+            )
+
+    def _describe_change(self) -> str | None:
+        if not set(map(id, list_parameters(self._optimizer))) >= set(map(id, self._params)):
+            return (
+                "a parameter was removed from the optimizer after wrap (to stop training it, use requires_grad_(False))"
+            )
+        for p, former in self._memory:
+            if p.data_ptr() != former.data_ptr():
+                return (
+                    f"a parameter of shape {tuple(former.shape)} was given another dtype, device, shape or memory format after "
+                    "wrap (model.to), or the memory of another parameter"
+                )
+        for registry, name, value, path in self._entries:
+            if registry.get(name) is value:
+                continue
+            if not self._has_all_parameters():
+                return f"{path} is another object than it was at wrap (load_state_dict with assign=True, a new module)"
+            self._entries = (
+                self._list_entries()
+            )  # they were only renamed, by `torch.nn.utils.prune` or a parametrization
+            break
+        return None
+
+    def _has_all_parameters(self) -> bool:
+        assert self._model is not None
+        present = set(self._model.parameters())
+        return all(entry.value in present for entry in self._entries if isinstance(entry.value, Tensor))
+
+
+def _memory_kind(tensor: Tensor) -> tuple[torch.dtype, torch.device, torch.Size, list[int]]:
+    strides = [stride for size, stride in zip(tensor.shape, tensor.stride()) if size > 1]
+    return tensor.dtype, tensor.device, tensor.shape, strides
+
+
+class StaleStorageGuard:
+    """Refuses an optimizer that steps tensors of its own, which were the parameters' memory before `wrap` moved them into a row.
+
+    It watches that memory until the optimizer has been seen to move the row instead.
+
+    Args:
+        optimizer: the user's. Those of torch are not watched.
+        params: its trained parameters, while they still have their first memory. It is not kept alive.
+    """
+
+    def __init__(self, optimizer: torch.optim.Optimizer, params: list[Tensor]) -> None:
+        self._name = type(optimizer).__name__
+        self._views: list[tuple[weakref.ref[torch.UntypedStorage], torch.dtype, int, torch.Size, tuple[int, ...]]] = []
+        if not is_torch_optimizer(optimizer):
+            for p in map(local_shard, params):
+                storage = weakref.ref(p.untyped_storage())
+                self._views.append((storage, p.dtype, int(p.storage_offset()), p.shape, p.stride()))
+
+    @contextlib.contextmanager
+    def watch_step(self, x: Tensor) -> Iterator[None]:
+        """Around a step of the row x."""
+        stale = []
+        for reference, dtype, offset, shape, stride in self._views:
+            storage = reference()
+            if storage is not None:
+                stale.append(x.new_empty(0, dtype=dtype).set_(storage, offset, shape, stride))
+        if not stale:
+            self._views = []
+            yield
+            return
+        before = [sketch(tensor) for tensor in (x, *stale)]
+        yield
+        row_moved, *stale_moved = [bool(distance(sketch(tensor), old)) for tensor, old in zip((x, *stale), before)]
+        if any(stale_moved):
+            raise RuntimeError(
+                f"{self._name} steps tensors that it kept when it was built, such as p.data. wrap has moved the weights into one "
+                "row, so the model would not train. Let its step() read group['params']."
+            )
+        if row_moved:
+            self._views = []
+
+
+class SameGradientGuard:
+    """Warns, once, if all workers had the same gradient in their first step.
+
+    The step only keeps a digest. The workers compare it when they next wait for each other anyway.
+
+    Attributes:
+        compared: whether they have done so.
+    """
+
+    def __init__(self) -> None:
+        self.compared = False
+        self._digest: dict[str, str] = {}
+
+    def record_gradient(self, params: list[Tensor]) -> None:
+        """Keep a digest of the parameters' gradients, if they are the first."""
+        if self.compared or self._digest:
+            return
+        grads = [local_shard(p.grad).to_dense().reshape(-1)[:DIGESTED] for p in params if p.grad is not None]
+        if grads:
+            self._digest = seal(grads)
+
+    def compare_gradients(self, transport: Transport) -> None:
+        """Every rank must call it."""
+        if self.compared or transport.size == 1:
+            return
+        digests = transport.gather(self._digest, "compare the first gradients")
+        self.compared = any(digests)
+        if transport.rank == 0 and self.compared and all(other == digests[0] for other in digests[1:]):
+            log.warning(
+                "All workers had the same gradient in their first step, so they have nothing to exchange. Either all got the "
+                "same batch, or DistributedDataParallel, Accelerate or a Trainer averages the gradients of all ranks. Give each "
+                "worker its own samples, and wrap the plain model."
+            )

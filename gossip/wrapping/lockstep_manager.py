@@ -1,0 +1,436 @@
+"""A wrapped worker under the lockstep clock: local steps, and an exchange with the neighbours at the end of each round."""
+
+import contextlib
+import time
+from collections.abc import Callable, Iterable, Iterator
+from functools import partial
+from typing import Any, cast
+
+import torch
+from torch import Tensor
+
+from gossip.algorithm import Algorithm, State
+from gossip.algorithms.allreduce import AllReduce
+from gossip.devices import host_as_default
+from gossip.membership.group import View
+from gossip.membership.lockstep import LockstepMember
+from gossip.membership.member import Worker
+from gossip.network.network import Network
+from gossip.network.placement import Placement
+from gossip.network.skipping import network
+from gossip.network.transports.transport import Transport
+from gossip.network.verify import verify
+from gossip.state import tree
+from gossip.state.buffers import MixedBuffers, mixable, renew
+from gossip.step_size.search import prepare
+from gossip.wrapping.buckets import BucketRounds
+from gossip.wrapping.frozen_parameters import ModelRounds
+from gossip.wrapping.gradient import LoopGradient
+from gossip.wrapping.manager import Manager, RunFacts, has_overflow
+from gossip.wrapping.model_row import ModelRow
+from gossip.wrapping.options import LockstepKeywords
+from gossip.wrapping.parameters import local_shard
+from gossip.wrapping.startup import broadcast_differing
+from gossip.wrapping.writes import Write, apply_write
+from graphs import Incompatible, Schedule, static
+
+
+class LockstepManager(Manager):
+    """Advances the `Rounds` of one row by the steps of the user's loop. See `GossipOptimizer` for the arguments.
+
+    Attributes:
+        run: the rounds.
+        skipped: the number of local updates that were skipped because of an overflow.
+        mixed_buffers: the model's buffers, if they are exchanged.
+    """
+
+    clock = "lockstep"
+    member: LockstepMember | None  # pyrefly: ignore[bad-override]
+
+    def __init__(
+        self,
+        row: ModelRow,
+        algorithm: Algorithm,
+        schedule: Schedule,
+        transport: Transport,
+        mix_buffers: bool,
+        options: LockstepKeywords,
+    ) -> None:
+        super().__init__(row, transport, options["broadcast"])
+        self.skipped = 0
+        self._inside_no_sync = False
+        self._inside_join = False
+        self._interval = options["interval"]
+        self._last_exchange = time.perf_counter()
+        self._unprepared_algorithm = algorithm
+        self._schedule = schedule
+        common = {
+            "local_steps": options["local_steps"],
+            "overlap": options["overlap"],
+            "buckets": options["buckets"],
+            "buffers mixed": mix_buffers,
+            "seed": options["seed"],
+            "nonfinite": options["nonfinite"],
+            "integrity": options["integrity"],
+            "schedule": schedule.digest,
+            "on_loss": options["on_loss"],
+        }
+        self._agree_on_run(algorithm, common)
+        algorithm = prepare(algorithm, schedule, row.layout.d, row.layout, named=row.named_layout)
+        verify(schedule, Placement.even(schedule.n, transport.size, transport.rank).blocks, plans=64)
+        self._connect = partial(_connect_view, network(options["nonfinite"], algorithm), options)
+        if self.is_elastic:  # alone, until it has entered the run
+            net = Network(static(torch.ones(1, 1)), seed=options["seed"])
+        else:
+            net = self._connect(View(0, self.members, schedule, transport))
+            net.channel = transport.agreements - 1
+        self.run = _start_rounds(row, algorithm, net, options)
+        row.bind(self.run.models)
+        row.weights.refresh()
+        self.mixed_buffers: MixedBuffers | None = None
+        if mix_buffers and row.model is not None and mixable(row.model):
+            self.mixed_buffers = MixedBuffers(row.model)
+
+    def become_member(self, worker: Worker) -> None:
+        """Take part in a run that survives the loss of workers. In an elastic one, wait until this worker is admitted."""
+        self._enter_run(LockstepMember(worker, self.worker, self.run, self._schedule, self.transport, self._connect))
+
+    @property
+    def steps(self) -> int:
+        return self.run.steps
+
+    def describe_run(self) -> RunFacts:
+        run, net = self.run, self.run.net
+        return RunFacts(run.algorithm, run.state, net.schedule, net.seed, run.local_steps, net.meter)
+
+    # -- a step and its exchange -------------------------------------------------------------------------------------
+
+    def step(self, closure: Callable[[], Any] | None, scale: Tensor | None, found_inf: Tensor | None) -> Any:
+        run = self.run
+        self.refuse_inside_average("step()")
+        if self._inside_no_sync:
+            self._refuse_local_step()
+        ends_round = not self._inside_no_sync and (run.steps + 1) % run.local_steps == 0
+        expects_exchange = ends_round and self._interval_has_passed()
+        evaluated = self._begin_step(closure, is_local=run.steps > 0 and not expects_exchange)
+        if self.member is not None:
+            self.member.before_step()
+        counts = not self._inside_no_sync and self._interval_has_passed()  # whether the step is one of `local_steps`
+        if ends_round and counts and not expects_exchange:  # the interval has ended during the closure
+            self.accept_writes()
+        if self._inside_join and counts:
+            self._any_worker_active(1)
+        self._refuse_shared_transport()
+        if scale is not None and isinstance(run, BucketRounds) and not self._inside_no_sync:
+            raise RuntimeError(
+                "A GradScaler cannot be used with buckets. They use gradients during the backward pass, before these can be "
+                "unscaled. Leave one out."
+            )
+        self._send_if_due(after_step=False)  # first, so that what it does to the row is no request for another gradient
+        if has_overflow(found_inf):
+            self.skipped += 1
+            run.compute(None, counts)
+        else:
+            run.compute(LoopGradient(self.row.whole, run.algorithm, evaluated, scale), counts)
+        self._exchange_if_due(counts)
+        self.row.weights.end_step()
+        return None if evaluated is None else evaluated.loss
+
+    def _interval_has_passed(self) -> bool:
+        return time.perf_counter() - self._last_exchange >= self._interval
+
+    def _exchange_if_due(self, counts: bool = True) -> None:
+        """Exchange at the end of a round; with overlap, send the next message as soon as it is complete."""
+        run = self.run
+        if counts:
+            if run.steps % run.local_steps == 0 and self._attempt_exchange(run.exchange):
+                is_first_round = run.steps == run.local_steps
+                if is_first_round or run.anchors_may_differ:
+                    self._attempt_exchange(self._equalize_anchors)
+                self._exchange_buffers()
+            self._last_exchange = time.perf_counter()
+            self._send_if_due(after_step=True)
+        self.register_exchange()
+        self.refresh_model()
+
+    def _attempt_exchange(self, exchange: Callable[[], bool | None]) -> bool:
+        """Exchange. False if none was due, or if it failed because a worker was lost and the others continue."""
+        if self.member is not None:
+            return self.member.attempt(exchange)
+        return exchange() is not False
+
+    def _send_if_due(self, after_step: bool) -> None:
+        """With overlap, send this round's message if it is due."""
+        if self.member is not None:
+            self.member.send(after_step)
+        elif self.run.departs:
+            self.run.send()
+
+    def _equalize_anchors(self) -> None:
+        """After the first exchange, make an algorithm's common model equal at all workers, if it is not.
+
+        Weights that are written before the first step become the start. `Embedding(max_norm=…)` writes other ones at each
+        worker, and an average of changes would keep that difference for good. Only an exchange is sure to have all workers.
+        The same holds for later exchanges after a write that was found late.
+        """
+        run, algorithm = self.run, self.run.algorithm
+        if not (self._broadcasts and algorithm.averages_all):
+            return
+        # Rounding and error feedback apply to changes. An average of whole models removes the difference by itself.
+        rounds_messages = getattr(algorithm, "message_dtype", None) is not None
+        if not rounds_messages and algorithm.unsent(run.state) is None:
+            return
+        for name in algorithm.anchors:
+            anchor = getattr(run.state, name)
+            if not run.net.together(anchor):
+                common, x = anchor.clone(), run.models
+                run.net.average(common)
+                x.sub_(anchor.to(x.device)).add_(common.to(x.device))
+                anchor.copy_(common)
+
+    def _exchange_buffers(self) -> None:
+        """After an exchange of the models, mix the buffers if that is wanted."""
+        if self.mixed_buffers is not None:
+            self._attempt_exchange(partial(self.mixed_buffers.mix, self.run.net.mix))
+        elif self.run.net.healed and self.row.model is not None:
+            renew(self.row.model)
+
+    def refresh_model(self) -> None:
+        _ = self.run.models  # some algorithms compute the model from their state, into the shown row
+        self.row.weights.refresh()
+
+    # -- the exchange in flight --------------------------------------------------------------------------------------
+
+    def register_exchange(self) -> None:
+        """Tell the transport whether an exchange is in flight, so that its next user can complete it."""
+        if self.run.in_flight:
+            self.transport.unfinished[id(self)] = self.complete_exchange
+        else:
+            self.transport.unfinished.pop(id(self), None)
+
+    def _refuse_shared_transport(self) -> None:
+        if any(other != id(self) for other in self.transport.unfinished):
+            raise RuntimeError(
+                "Another optimizer has an exchange in flight on the same transport (overlap=True). A transport carries one "
+                "at a time. Call its finish() first, or leave out transport=, and wrap gives each its own."
+            )
+
+    @host_as_default()
+    def complete_exchange(self) -> None:
+        """Apply the exchange in flight, if there is one."""
+        if self.run.in_flight:
+            with torch.no_grad(), self.row.weights.preserve_writes():
+                self._attempt_exchange(self.run.receive)
+                self.register_exchange()
+                self.refresh_model()
+
+    def finish(self) -> None:
+        """See `GossipOptimizer.finish`."""
+        run = self.run
+        self.refuse_inside_average("finish()")
+        self.refuse_inside_join("finish()")
+        if run.algorithm.averages_all:  # its anchors can follow loaded weights only when no average is in flight
+            self.complete_exchange()
+        self.accept_writes()
+        with torch.no_grad():
+            if self._interval:  # some workers may have taken no step since the last exchange
+                run.unmixed = int(self._any_worker_active(run.unmixed))
+            has_unmixed_steps = run.unmixed > 0
+            if self._attempt_exchange(run.flush) and has_unmixed_steps:
+                self._exchange_buffers()
+            self.register_exchange()
+            self.refresh_model()
+
+    # -- blocks of the loop ------------------------------------------------------------------------------------------
+
+    @contextlib.contextmanager
+    def no_sync(self) -> Iterator[None]:
+        """See `GossipOptimizer.no_sync`."""
+        if not isinstance(self.run, BucketRounds):
+            self._refuse_local_step()
+        was_inside = self._inside_no_sync
+        self._inside_no_sync = True
+        self.run.apart = False
+        try:
+            yield
+        finally:
+            self._inside_no_sync = was_inside
+            self.run.apart = not was_inside
+
+    def _refuse_local_step(self) -> None:
+        algorithm = self.run.algorithm
+        if not algorithm.steps_locally:
+            raise Incompatible(
+                f"no_sync() was called, but {type(algorithm).__name__} {algorithm.one_step}. It has no local steps. "
+                "To accumulate gradients, call backward several times before one step, which is outside no_sync()."
+            )
+
+    @contextlib.contextmanager
+    def join(self) -> Iterator[None]:
+        """See `GossipOptimizer.join`."""
+        self._inside_join = True
+        try:
+            yield
+        finally:
+            self._inside_join = False
+        # This worker's loop has ended. It answers the collectives of the others' steps, in the order of `step`.
+        with torch.no_grad(), host_as_default():
+            self.accept_writes()
+            while True:
+                if self.member is not None:
+                    self.member.before_step()
+                if not self._any_worker_active(0):
+                    break
+                self._refuse_shared_transport()
+                self._send_if_due(after_step=False)
+                self.run.compute(None)
+                self._exchange_if_due()
+
+    def _any_worker_active(self, active: int) -> bool:
+        return bool(self.transport.sum_(torch.tensor([active]), "count the workers that still step", checked=False))
+
+    def refuse_inside_join(self, call: str) -> None:
+        if self._inside_join:
+            raise RuntimeError(
+                f"{call} inside join(). Workers whose loops have ended take no part in it, so the others would wait for them. "
+                "Call it after the block. To call it earlier, let all loops have the same length, with itertools.cycle(loader)."
+            )
+
+    @contextlib.contextmanager
+    def show_average(self, batches: Iterable[Any] | None = None) -> Iterator[None]:
+        self.refuse_inside_join("average_model()")
+        self.start_from_written_weights()
+        apart = self.run.apart
+        self.run.apart = False  # a backward pass inside sends no buckets
+        try:
+            with super().show_average(batches):
+                yield
+        finally:
+            self.run.apart = apart
+
+    # -- changes of the model by the loop ----------------------------------------------------------------------------
+
+    @property
+    def _buckets_started(self) -> bool:
+        return isinstance(self.run, BucketRounds) and self.run.buckets.started
+
+    @torch.no_grad()
+    def accept_writes(self) -> None:
+        if self._buckets_started:  # the first bucket has done it
+            return
+        if not self.start_from_written_weights():
+            super().accept_writes()
+
+    @host_as_default()
+    @torch.no_grad()
+    def start_from_written_weights(self) -> bool:
+        run, weights = self.run, self.row.weights
+        if run.steps or run.unmixed or self._buckets_started:
+            return False
+        if weights.was_written():
+            self._copy_leaves(run.algorithm.init(weights.shown.clone(), run.net))
+        return True
+
+    def apply_write(self, state: State, write: Write) -> str:
+        if write.late:
+            self.run.moved_anchors = True
+        return apply_write(self.run.algorithm, state, write, self.run.in_flight)
+
+    def fixed_row_reason(self) -> str:
+        if self.member is not None:
+            return 'on_loss="continue"'
+        if isinstance(self.run, BucketRounds):
+            return "buckets"
+        if self._inside_join:
+            return "join()"
+        return ""
+
+    def rebuild_row(self, params: list[Tensor]) -> None:
+        run, row = self.run, self.row
+        self.complete_exchange()
+        row.rebuild(params)
+        run.algorithm = prepare(
+            self._unprepared_algorithm, run.net.schedule, row.layout.d, row.layout, named=row.named_layout
+        )
+        run.state = row.init_state(run.algorithm, run.net)
+        run.forget_agreement()
+        row.bind(run.models)
+        row.weights.refresh()
+
+    def _grow_row(self, thawed: list[Tensor]) -> None:
+        """The algorithm restarts from each worker's own weights, as after a loss. Every rank must do so at the same step."""
+        row = self.row
+        former_state = self.run.state
+        new = set(thawed)
+        named = [(name, tuple(p.shape)) for name, p in zip(row.names, row.all_params) if p in new]
+        self.transport.agree({"the thawed or added parameters": named})
+        if self._broadcasts:
+            broadcast_differing(self.transport, [local_shard(p).data for p in thawed])
+        self.rebuild_row([p for p in row.all_params if row.holds(p) or p in new])
+        self.restart_algorithm(former_state, row.weights.shown.clone())
+        self._check_for_ddp()
+
+    # -- restarts ----------------------------------------------------------------------------------------------------
+
+    def restart_algorithm(self, former_state: State, x: Tensor) -> None:
+        """Let the algorithm forget its past exchanges, and continue from the model x (1, d). Every rank must call it."""
+        self._copy_leaves(self.run.algorithm.restart(former_state, x, torch.tensor([0]), self.run.net))
+
+    def _copy_leaves(self, state: State) -> None:
+        """Continue from the tensors of another state. They are copied, because the parameters are views of the present ones."""
+        nodes = tree.nodes(state)
+        for name, leaf in self.leaves.items():
+            leaf.copy_(cast("Tensor", nodes[name]))
+        self.refresh_model()
+
+    @host_as_default()
+    @torch.no_grad()
+    def restart_at_average(self, keep_outer_momentum: bool = False) -> None:
+        """See `gossip.average_`."""
+        run, weights = self.run, self.row.weights
+        self.refuse_inside_average("average_")
+        self.refuse_inside_join("average_")
+        # The message in flight is of the former weights. `complete_exchange` keeps it from loaded ones only with a watcher.
+        if run.in_flight and weights.watcher is None and weights.was_written():
+            with weights.borrow_row():
+                self.complete_exchange()
+        else:
+            self.complete_exchange()
+        write = weights.accept_writes()
+        if write is not None:
+            self.apply_write(run.state, write)  # without its warning, which advises this very call
+
+        def restart(transport: Transport) -> None:
+            total = transport.sum_(run.models.clone(), "average_: average")
+            self.restart_algorithm(run.state, total.div_(transport.size))
+            if not keep_outer_momentum:
+                for optimizer in self.outer_optimizers.values():
+                    optimizer.forget()
+            run.unmixed = 0
+            run.forget_agreement()
+
+        self.run_collective(restart)
+
+
+def _connect_view(network_class: Callable[..., Network], options: LockstepKeywords, view: View) -> Network:
+    """This worker's network among the members of a view."""
+    n, transport = len(view.workers), cast("Transport", view.transport)
+    placement = Placement.even(n, n, transport.rank)
+    net = network_class(view.schedule, placement, transport, options["seed"], integrity=options["integrity"])
+    net.background = bool(options["overlap"])
+    return net
+
+
+def _start_rounds(row: ModelRow, algorithm: Algorithm, net: Network, options: LockstepKeywords) -> ModelRounds:
+    """The rounds of an algorithm that begins at the row."""
+    state = row.init_state(algorithm, net)
+    if type(algorithm) is AllReduce and options["on_loss"] == "stop":
+        # It averages in the buffer into which the gradients are gathered, which saves two copies in each step. A run
+        # that outlives a failed all-reduce cannot, as that may still write to its buffer.
+        state = state._replace(g=row.g)
+    timing = {"local_steps": options["local_steps"], "overlap": options["overlap"], "where": row.describe_nonfinite}
+    if options["buckets"] > 1:
+        return BucketRounds(
+            algorithm, net, state, row=row, count=options["buckets"], integrity=options["integrity"], **timing
+        )
+    return ModelRounds(algorithm, net, state, row=row, **timing)

@@ -1,0 +1,79 @@
+"""Small questions about parameters, sharded ones too, and about the optimizer that holds them."""
+
+from numbers import Real
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from gossip.state.by_role import Combined
+
+DIGESTED = 1 << 16  # the numbers of a tensor that go into a digest, so that a large pretrained model costs no time
+
+
+def is_sharded(p: Tensor) -> bool:
+    """Whether a parameter is a shard of a larger one (DTensor)."""
+    return hasattr(p, "to_local")
+
+
+def local_shard(p: Any) -> Tensor:
+    """A sharded tensor's own shard; any other tensor as it is."""
+    return p.to_local() if is_sharded(p) else p
+
+
+def mesh_coordinates(params: list[Any]) -> list[int] | None:
+    """The coordinates of this process in the mesh of a sharded model, else None."""
+    for p in params:
+        if is_sharded(p):
+            return list(p.device_mesh.get_coordinate())
+    return None
+
+
+def with_own_storage(view: Tensor) -> Tensor:
+    """A tensor in the same memory, whose storage is only that part. So `torch.save` of a part of a model saves no more than it.
+
+    >>> row = torch.zeros(10)
+    >>> with_own_storage(row[2:4]).add_(1).untyped_storage().nbytes(), row.sum()
+    (8, tensor(2.))
+    """
+    begin = view.storage_offset() * view.element_size()
+    storage = view.untyped_storage()[begin : begin + view.nbytes]
+    return view.new_empty(0).set_(storage, 0, view.shape, view.stride())
+
+
+def list_parameters(optimizer: torch.optim.Optimizer) -> list[Tensor]:
+    """The parameters of all groups, in the optimizer's order."""
+    return [p for group in optimizer.param_groups for p in group["params"]]
+
+
+def parameter_names(optimizer: torch.optim.Optimizer, model: nn.Module | None) -> list[str]:
+    """The parameters' names, each empty if neither the optimizer nor the model knows it."""
+    known: dict[Tensor, str] = {}
+    if model is not None:
+        known = {p: name for name, p in model.named_parameters()}
+    for group in optimizer.param_groups:
+        known |= dict(zip(group["params"], group.get("param_names", ())))
+    return [known.get(p, "") for p in list_parameters(optimizer)]
+
+
+def numeric_options(optimizer: torch.optim.Optimizer) -> dict[str, str]:
+    """The numerical options of all parameter groups, by name.
+
+    >>> numeric_options(torch.optim.SGD([torch.zeros(1)], lr=0.5))["lr of parameter group 0"]
+    '0.5'
+    """
+    options = {}
+    for i, group in enumerate(optimizer.param_groups):
+        for name, value in group.items():
+            if isinstance(value, Tensor) and value.numel() == 1:
+                options[f"{name} of parameter group {i}"] = str(value.item())
+            elif isinstance(value, Real | tuple):
+                options[f"{name} of parameter group {i}"] = str(value)
+    return options
+
+
+def is_torch_optimizer(optimizer: torch.optim.Optimizer) -> bool:
+    """Whether the optimizer's step is one of `torch.optim`, which treats each parameter of its groups separately."""
+    if type(optimizer) is Combined:
+        return all(map(is_torch_optimizer, optimizer.optimizers))
+    return type(optimizer).step.__module__.startswith("torch.optim.")

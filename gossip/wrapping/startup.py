@@ -1,0 +1,88 @@
+"""The start of a wrapped run: what must be equal at all ranks, and how all get the model and the optimizer of rank 0."""
+
+import re
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from gossip.algorithm import Algorithm
+from gossip.checkpoint.schema import digest
+from gossip.network.transports.transport import Transport
+from gossip.wrapping.model_row import ModelRow
+from gossip.wrapping.parameters import local_shard, numeric_options
+from gossip.wrapping.row_state import tensors_outside_row
+
+
+def describe_worker(row: ModelRow, algorithm: Algorithm) -> dict[str, Any]:
+    """The facts that must be equal at all workers, by name: parameters, buffers, optimizer and algorithm."""
+    facts = {"model=": "not given" if row.model is None else "given", "optimizer": type(row.optimizer).__name__}
+    strides = dict(zip(row.params, row.layout.strides))
+    for i, (name, p) in enumerate(zip(row.names, row.all_params)):
+        shape = local_shard(p).shape
+        description = f"{name} {tuple(shape)} {p.dtype}".lstrip()
+        if not row.holds(p):
+            description += " frozen"
+        elif strides[p] != torch.empty(shape, device="meta").stride():
+            description += f" in memory by strides {strides[p]}"
+        facts[f"parameter {i}"] = description
+    for i, tensor in enumerate(tensors_outside_row(row)):
+        facts[f"frozen parameter or buffer {i}"] = f"{tuple(tensor.shape)} {tensor.dtype}"
+    if algorithm.averages_all and not algorithm.steps_locally:  # replicas stay equal only by taking equal steps
+        facts |= numeric_options(row.optimizer)
+    facts["algorithm"] = re.sub(" at 0x[0-9a-f]+", "", repr(algorithm))
+    return facts
+
+
+def broadcast_worker(row: ModelRow, transport: Transport, x: Tensor) -> None:
+    """Start all from rank 0's row x, the rest of its model, and its optimizer. Every rank must call it."""
+    transport.broadcast_(x, what="start all at the model")
+    broadcast_differing(transport, tensors_outside_row(row))
+    has_stepped = transport.gather(len(row.optimizer.state) > 0, "compare the optimizers' steps")
+    if any(has_stepped):
+        row.optimizer.load_state_dict(_broadcast_state_dict(row.optimizer, transport, x.device))
+
+
+def broadcast_differing(transport: Transport, tensors: list[Tensor]) -> None:
+    """Broadcast those that differ between ranks. A frozen pretrained model is equal, and would take minutes on a slow link."""
+    digests = transport.gather([digest(tensor) for tensor in tensors], "compare frozen parameters and buffers")
+    for tensor, *by_rank in zip(tensors, *digests):
+        if len(set(by_rank)) > 1:
+            transport.broadcast_(tensor, what="start all at the model")
+
+
+def _broadcast_state_dict(
+    optimizer: torch.optim.Optimizer, transport: Transport, device: torch.device
+) -> dict[str, Any]:
+    """The state dict of rank 0's optimizer.
+
+    Rank 0 first sends it without its moments. These follow one by one, and into the memory of a rank's own moments where they
+    fit, so no copy of all is needed.
+    """
+    what = "start all with the optimizer of rank 0"
+    saved = {}
+    if transport.rank == 0 or len(optimizer.state) > 0:
+        saved = optimizer.state_dict()
+    own_moments = {
+        (key, name): value
+        for key, entries in saved.get("state", {}).items()
+        if isinstance(entries, dict)
+        for name, value in entries.items()
+        if type(value) is Tensor and value.layout == torch.strided and value.ndim
+    }
+    outline = None
+    if transport.rank == 0:
+        without_moments = dict(saved.get("state", {}))
+        for key, name in own_moments:
+            without_moments[key] = without_moments[key] | {name: None}
+        if own_moments:
+            saved = saved | {"state": without_moments}
+        specs = [[key, name, list(t.shape), t.new_empty(0, device="cpu")] for (key, name), t in own_moments.items()]
+        outline = [saved, specs]
+    state_dict, specs = transport.deal([outline] * transport.size, what)
+    for key, name, shape, like in specs:
+        moment = own_moments.get((key, name))
+        if moment is None or (list(moment.shape), moment.dtype) != (list(shape), like.dtype):
+            moment = like.new_empty(shape, device=device)
+        state_dict["state"][key][name] = transport.broadcast_(moment, what=what)
+    return state_dict

@@ -1,0 +1,291 @@
+"""Captures a wrapped worker's state, fits a saved one to it, and loads that: for state dicts, checkpoints and newcomers alike.
+
+Loading has three stages, so that `gossip.load` can ask all ranks before it changes anything: `read_state_dict`, `fit_state`
+(after `match_row`), and `load_state`.
+"""
+
+import logging
+import weakref
+from abc import ABC, abstractmethod
+from collections import defaultdict
+from collections.abc import Callable, Mapping
+from typing import Any, Generic, NamedTuple, TypeVar, cast
+
+import torch
+from torch import Tensor
+
+from gossip.checkpoint.lazy import mapped
+from gossip.checkpoint.migrations import resend
+from gossip.checkpoint.newcomer import load_optimizers
+from gossip.checkpoint.schema import CheckpointError
+from gossip.checkpoint.state import WorkerState
+from gossip.devices import host_as_default
+from gossip.state import tree
+from gossip.wrapping.buckets import BucketRounds
+from gossip.wrapping.fitting import INTEGRATIONS, StateMismatch, find_saved_row, fit_to_row
+from gossip.wrapping.live_manager import LiveManager
+from gossip.wrapping.lockstep_manager import LockstepManager
+from gossip.wrapping.manager import Manager
+from gossip.wrapping.row_state import capture_row, restore_row
+
+log = logging.getLogger("gossip")
+ClockManager = TypeVar("ClockManager", bound=Manager, covariant=True)
+
+
+class Moments(defaultdict):
+    """An optimizer's state that is true even when it is empty. Otherwise torch's `get_optimizer_state_dict` takes a step."""
+
+    def __bool__(self) -> bool:
+        return True
+
+
+def share_groups(wrapper: torch.optim.Optimizer, inner: torch.optim.Optimizer) -> None:
+    """Make the inner optimizer's groups and state the wrapper's, so that LR schedulers reach it. A load replaces both."""
+    inner.state = Moments(dict, inner.state)
+    vars(wrapper).update(param_groups=inner.param_groups, state=inner.state)
+
+
+class StateHooks(NamedTuple):
+    """What users have given to `register_state_dict_pre_hook` and its three relatives, in torch's own dicts."""
+
+    before_save: Mapping[int, Callable[..., Any]]
+    after_save: Mapping[int, Callable[..., Any]]
+    before_load: Mapping[int, Callable[..., Any]]
+    after_load: Mapping[int, Callable[..., Any]]
+
+
+class StateManager(ABC, Generic[ClockManager]):
+    """Converts between a running worker and its `WorkerState`.
+
+    Args:
+        manager: of the worker.
+        optimizer: the wrapped one, which the hooks get. It owns this object, and is not kept alive by it.
+        hooks: those of that optimizer.
+    """
+
+    def __init__(self, manager: ClockManager, optimizer: torch.optim.Optimizer, hooks: StateHooks) -> None:
+        self._manager = manager
+        self._row = manager.row
+        self._optimizer_reference = weakref.ref(optimizer)
+        self._hooks = hooks
+
+    @property
+    def _optimizer(self) -> torch.optim.Optimizer:
+        optimizer = self._optimizer_reference()
+        assert optimizer is not None
+        return optimizer
+
+    @property
+    def _message_dtype(self) -> str:
+        algorithm = self._manager.describe_run().algorithm
+        return str(getattr(algorithm, "message_dtype", None)).removeprefix("torch.")
+
+    # -- capture -----------------------------------------------------------------------------------------------------
+
+    @host_as_default()
+    def capture_state(self) -> WorkerState:
+        """Everything that this worker needs to continue. It communicates nothing, and its tensors are views."""
+        self._manager.refuse_inside_average("state_dict()")
+        self._row.update_parameters()
+        return WorkerState(
+            clock=self._manager.clock,
+            worker=self._manager.worker,
+            message_dtype=self._message_dtype,
+            **self._capture_clock(),
+            **capture_row(self._row),
+        )
+
+    @host_as_default()
+    def capture_state_dict(self, copy: bool) -> dict[str, Any]:
+        """The state as a dict, passed through the user's hooks. Without `copy`, its tensors are views until the next step."""
+        for hook in self._hooks.before_save.values():
+            hook(self._optimizer)
+        state = self.capture_state()
+        if copy or self._hooks.after_save:  # a hook may change the tensors
+            state = state.copied()
+        return self._apply_hooks(self._hooks.after_save, state.to_dict())
+
+    @abstractmethod
+    def _capture_clock(self) -> dict[str, Any]:
+        """The clock's fields of a `WorkerState`."""
+
+    def _capture_leaves(self) -> dict[str, Tensor]:
+        """The leaves as they would be after `accept_writes`. The state stays as it is, since the loop may undo its write."""
+        manager = self._manager
+        write = self._row.weights.find_pending_write()
+        if write is None:
+            return manager.leaves
+        state = tree.copied(manager.describe_run().state)
+        manager.apply_write(state, write)
+        nodes = tree.nodes(state)
+        return {name: cast("Tensor", nodes[name]) for name in manager.leaves}
+
+    # -- read and fit ------------------------------------------------------------------------------------------------
+
+    def read_state_dict(self, state_dict: dict[str, Any]) -> WorkerState:
+        """The state in a state dict of any version, passed through the user's hooks."""
+        return WorkerState.from_dict(self._apply_hooks(self._hooks.before_load, dict(state_dict)))
+
+    def _apply_hooks(self, hooks: Mapping[int, Callable[..., Any]], state_dict: dict[str, Any]) -> dict[str, Any]:
+        for hook in hooks.values():
+            changed = hook(self._optimizer, state_dict)
+            if changed is not None:
+                state_dict = changed
+        return state_dict
+
+    def match_row(self, state: WorkerState) -> None:
+        """Give the row the parameters that it had when the state was saved, if it can change. Every rank must call it."""
+        params = self._find_other_row(state)
+        if params is not None:
+            self._manager.rebuild_row(params)
+
+    def _find_other_row(self, state: WorkerState) -> list[Tensor] | None:
+        self._row.update_parameters()
+        if self._manager.fixed_row_reason():
+            return None
+        return find_saved_row(state, self._row)
+
+    def fit_state(self, state: WorkerState) -> WorkerState:
+        """The state as this worker can load it. Nothing is changed.
+
+        Raises:
+            StateMismatch: it is of another model, algorithm, clock or worker.
+        """
+        manager = self._manager
+        if state.clock != manager.clock:
+            raise StateMismatch(f"it is of the {state.clock} clock, and this run has the {manager.clock} clock")
+        if state.in_flight is not None and state.message_dtype != self._message_dtype:
+            raise StateMismatch(
+                f"its message in flight has message_dtype={state.message_dtype}, not {self._message_dtype}"
+            )
+        if state.worker not in (None, manager.worker):
+            self._check_foreign_state(f"of worker {state.worker}, and this is worker {manager.worker}")
+        kinds = {name: optimizer.plain["kind"] for name, optimizer in manager.outer_optimizers.items()}
+        return fit_to_row(state, self._row, manager.leaves, kinds, manager.describe_run().local_steps)
+
+    def _check_foreign_state(self, whose: str) -> None:
+        """Warn of the state of another worker, or refuse it."""
+        log.warning(
+            "The loaded state is %s, which loses its own model and moments. %s. In your own loop, use gossip.save.",
+            whose,
+            INTEGRATIONS,
+        )
+
+    @host_as_default()
+    def describe_mismatch(self, state_dict: dict[str, Any]) -> str:
+        """The reason why this state dict cannot be loaded, or an empty string."""
+        try:
+            state = WorkerState.from_dict(state_dict)
+            if self._find_other_row(state) is None:
+                self.fit_state(state)
+        except CheckpointError as error:
+            return getattr(error, "reason", str(error))
+        return ""
+
+    # -- load --------------------------------------------------------------------------------------------------------
+
+    def load_state(self, state: WorkerState, restart: bool = False) -> None:
+        """Load a fitted state. With `restart`, the algorithm starts anew at its x, which every rank must do."""
+        with torch.no_grad():
+            self._load_clock(state, restart)
+        for hook in self._hooks.after_load.values():
+            hook(self._optimizer)
+
+    def load_counts(self, steps: list[int], wire_bytes: int) -> None:
+        """Take over what a file of all workers adds: the steps of each, and the bytes that this one has sent."""
+        self._manager.describe_run().meter.wire_bytes = wire_bytes
+
+    @abstractmethod
+    def _load_clock(self, state: WorkerState, restart: bool) -> None:
+        """Call `_load_tensors` at a moment when no exchange touches them, and load the clock's fields."""
+
+    def _load_tensors(self, state: WorkerState) -> None:
+        """Load the optimizers, the buffers and the leaves. The user's optimizer comes first, as it may refuse."""
+        restore_row(self._row, state)
+        share_groups(self._optimizer, self._row.optimizer)
+        for name, leaf in self._manager.leaves.items():
+            leaf.copy_(state.leaves[name])
+        load_optimizers(self._manager.outer_optimizers, state)
+
+
+class LockstepStateManager(StateManager[LockstepManager]):
+    """In lockstep, a state also has the worker's place in the round, and its message in flight."""
+
+    def _capture_clock(self) -> dict[str, Any]:
+        manager, run = self._manager, self._manager.run
+        return {
+            "leaves": self._capture_leaves(),
+            "optimizers": {name: [outer.tensors, outer.plain] for name, outer in manager.outer_optimizers.items()},
+            "steps": run.steps,
+            "unmixed": run.unmixed,
+            "skipped": manager.skipped,
+            "in_flight": list(run.net.in_flight) if run.in_flight else None,
+            "meter": run.net.meter.state_dict(),
+        }
+
+    def _check_foreign_state(self, whose: str) -> None:
+        algorithm = self._manager.run.algorithm
+        if set(self._manager.leaves) != {"x"} and not algorithm.averages_all:
+            raise StateMismatch(
+                f"it is {whose}. {type(algorithm).__name__} remembers what each worker has exchanged. So every rank "
+                f"saves and loads its own, as gossip.save does. {INTEGRATIONS}"
+            )
+        super()._check_foreign_state(whose)
+
+    def _load_clock(self, state: WorkerState, restart: bool) -> None:
+        manager, run, device = self._manager, self._manager.run, self._row.x.device
+        manager.complete_exchange()
+        self._load_tensors(state)
+        if restart:
+            manager.restart_algorithm(run.state, state.leaves["x"].to(device))
+        if restart or run.steps != state.steps:  # else one rank alone may have loaded what it has just saved
+            run.forget_agreement()
+        run.steps = state.steps
+        manager.skipped = state.skipped
+        run.resumes_at = 0
+        # On an accelerator, the state may have been saved just after a write that was found late.
+        run.moved_anchors = not self._row.x.is_cpu
+        run.count_unmixed()
+        if state.unmixed is not None:
+            run.unmixed = state.unmixed
+        if isinstance(run, BucketRounds):
+            run.buckets.begin(run.rounds)
+            run.buckets.next_step = run.steps + 1
+        manager.refresh_model()
+        if state.in_flight is not None:  # every rank saved the message that it had sent, and sends it again
+            parts = tuple(part.to(device, copy=True) for part in state.in_flight)
+            resend(run, parts, state.version)
+            manager.register_exchange()
+            if not run.overlap:
+                manager.complete_exchange()
+        if state.meter is not None:  # last, since it counted the message in flight already
+            run.net.meter.load_state_dict(mapped(Tensor.cpu, state.meter), run.net.workers)
+
+
+class LiveStateManager(StateManager[LiveManager]):
+    """Under the live clock, threads keep averaging the row, so every access to the state holds their lock."""
+
+    def _capture_clock(self) -> dict[str, Any]:
+        """Copies, and not views; see `Live.state_dict`."""
+        live = self._manager.live
+        with live.hold():
+            saved = live.state_dict()
+            for name, leaf in self._capture_leaves().items():
+                saved["leaves"][name].copy_(leaf)
+            return saved | {"meter": live.meter.state_dict()}
+
+    def _load_clock(self, state: WorkerState, restart: bool) -> None:
+        """There is nothing to restart: the memory of the edges is not saved."""
+        live = self._manager.live
+        with live.hold():
+            self._load_tensors(state)
+            live.step_counts[live.rank] = state.steps
+            if state.meter is not None:
+                live.meter.load_state_dict(mapped(Tensor.cpu, state.meter), torch.tensor([live.rank]))
+            self._manager.refresh_model()
+
+    def load_counts(self, steps: list[int], wire_bytes: int) -> None:
+        live = self._manager.live
+        with live.hold():
+            super().load_counts(steps, wire_bytes)
+            live.step_counts.copy_(torch.tensor(steps))
