@@ -49,9 +49,10 @@ BASELINES = {
     "PowerSGD, rank 4": Baseline(("recipe=allreduce", "algorithm=powersgd", "algorithm.rank=4")),
     "local SGD": Baseline(AVERAGES, local=True),
     "DiLoCo": Baseline(DILOCO, local=True, overlaps=True, fewest=0.6),
-    # overlap would hide only the first of its two messages, which a replay cannot tell
-    "DiLoCo, 8 bits": Baseline((*DILOCO, "algorithm.message_dtype=int8"), local=True, fewest=0.6),
-    "DiLoCo, 4 bits": Baseline((*DILOCO, "compressor=nearest", "compressor.bits=4"), local=True, fewest=0.6),
+    "DiLoCo, 8 bits": Baseline((*DILOCO, "algorithm.message_dtype=int8"), local=True, overlaps=True, fewest=0.6),
+    "DiLoCo, 4 bits": Baseline(
+        (*DILOCO, "compressor=nearest", "compressor.bits=4"), local=True, overlaps=True, fewest=0.6
+    ),
     "parameter server": Baseline(("recipe=parameter_server",)),
 }
 

@@ -113,7 +113,7 @@ def messages(config: dict[str, Any], setup: Setup) -> Messages | Meetings:
     period = setup.schedule.period or LONGEST
     kept = Messages(config["n"], setup.schedule.digest)
     setup = setup._replace(task=still, cost=gossip.Cost())
-    run = SynchronousRun(config | {"local_steps": 1, "overlap": False}, setup)
+    run = SynchronousRun(config | {"local_steps": 1, "overlap": bool(config["overlap"])}, setup)
     assert run.watch is not None
     run.watch = gossip.Watch(kept, run.net)
     with torch.no_grad():

@@ -181,13 +181,18 @@ class Search:
     def _variants(self, candidate: Candidate, sent: Messages | Meetings) -> list[Found]:
         found, baseline = [], BASELINES.get(candidate.method)
         overlaps = baseline.overlaps if baseline else not candidate.asynchronous
+        messages_by_overlap = {False: sent}
+        if overlaps and baseline:  # a large rounded average is sent whole with overlap, and otherwise in pieces
+            messages_by_overlap[True] = self.messages(replace(candidate, overlap=True))
+        elif overlaps:
+            messages_by_overlap[True] = sent
         for steps, rounds in self.least.items():
             if baseline and (steps > 1) != baseline.local:
                 continue
             least = FEWER * rounds * (baseline.fewest if baseline else 1.0)
-            for overlap in (False, True) if overlaps else (False,):
+            for overlap, recorded in messages_by_overlap.items():
                 variant = replace(candidate, local_steps=steps, overlap=overlap, factor=self.factor[steps])
-                found.append(Found(variant, sent, sent.per_round(self.cost, steps, overlap), least))
+                found.append(Found(variant, recorded, recorded.per_round(self.cost, steps, overlap), least))
         return found
 
     def best(self, found: Iterable[Found], baselines: Sequence[Found], seeds: int = 8, shown: int = 5) -> list[Found]:

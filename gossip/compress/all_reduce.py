@@ -34,12 +34,11 @@ class Memory(NamedTuple):
 
 class Means(NamedTuple):
     """The result of the all-gather. own: the compressed mean of each hosted worker's segment (m rows); others: those that they
-    received (m · (n − 1) rows); unsent, memory: the next `Memory.unsent` and `Memory.mean`."""
+    received (m · (n − 1) rows); memory: that of the average afterwards."""
 
     own: Payload
     others: Payload
-    unsent: Tensor
-    memory: Any
+    memory: Memory
 
 
 class CompressedAverage:
@@ -92,26 +91,32 @@ class CompressedAverage:
 
     def start_relay(self, net: Network, memory: Memory) -> None:
         """After `start`, let the all-gather follow in the background; otherwise `finish` does it."""
-        net.start_relay(partial(self._exchange_means, net, memory))
+
+        def relay() -> Means:  # on copies, as it must leave the state alone
+            copies = memory._replace(unsent=memory.unsent.clone(), mean=tree.copied(memory.mean))
+            return self._exchange_means(net, copies)
+
+        net.start_relay(relay)
 
     def finish(self, out: Tensor, net: Network, memory: Memory) -> None:
         """Write the compressed mean, equal at all workers, into `out` (m, d)."""
         means = net.finish_relay(partial(self._exchange_means, net, memory))
-        memory.unsent.copy_(means.unsent)
-        tree.mapped(lambda _, leaf, new: leaf.copy_(new), memory.mean, means.memory)
+        if means.memory is not memory:
+            memory.unsent.copy_(means.memory.unsent)
+            tree.mapped(lambda _, leaf, new: leaf.copy_(new), memory.mean, means.memory.mean)
         self._write_means(means, out, net)
         net.follow(net.schedule(net.round))
 
     def _exchange_means(self, net: Network, memory: Memory) -> Means:
-        """Average the received segments, and exchange the compressed means. As a relay, it leaves the memory unchanged."""
-        unsent, remembered = memory.unsent.clone(), tree.copied(memory.mean)
+        """Average the received segments, and exchange the compressed means."""
+        unsent = memory.unsent
         for received in net.receive_each()[0].unbind(1):  # one by one, so that every placement adds in the same order
             unsent.add_(received, alpha=1 / self.n)
-        q = compress(self.compressor, unsent, net.keys(), remembered)
+        q = compress(self.compressor, unsent, net.keys(), memory.mean)
         net.send(q)
         mean = q.dense()
         unsent.sub_(mean)
-        return Means(Dense(mean), Dense(net.receive_each()[0].flatten(0, 1)), unsent, remembered)
+        return Means(Dense(mean), Dense(net.receive_each()[0].flatten(0, 1)), memory)
 
     def _write_means(self, means: Means, out: Tensor, net: Network) -> None:
         mean, (others, own) = means.own.dense(), places(net, out.device)
@@ -162,14 +167,14 @@ class QuantizedAverage(CompressedAverage):
         self._unpad(padded, rest)
 
     def _exchange_means(self, net: Network, memory: Memory) -> Means:
-        unsent, received = memory.unsent.clone(), net.receive_each_compressed()
+        unsent, received = memory.unsent, net.receive_each_compressed()
         slots = [part.unflatten(0, (len(unsent), -1)).unbind(1) for part in received.parts()]
         for parts in zip(*slots):  # one by one, so that every placement adds in the same order
             _add(received.like(parts), unsent, 1 / self.n)
         q = self.compressor(unsent, net.keys())
         net.send(q)
         _add(q, unsent, -1.0)
-        return Means(q, net.receive_each_compressed(), unsent, memory.mean)
+        return Means(q, net.receive_each_compressed(), memory)
 
     def _write_means(self, means: Means, out: Tensor, net: Network) -> None:
         q, received, (others, own) = means.own, means.others, segment_rows(net)

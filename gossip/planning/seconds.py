@@ -41,8 +41,8 @@ class Timing(NamedTuple):
 
     Attributes:
         step: the slowest worker's local step.
-        first: a round of one step and the first message.
-        flight: that message alone, which overlap can hide.
+        first: a round of one step and the first message, with the one that is relayed after it.
+        flight: these messages alone, which overlap can hide.
         rest: further messages and the processor's work, which overlap cannot hide.
     """
 
@@ -100,9 +100,11 @@ def time_round(algorithm: Any, mixing: Schedule | Topology, cost: Cost, sizes: S
     if compresses(algorithm) and not algorithm.averages_all:
         # It encodes one message, and decodes those of all neighbours.
         busy *= int((schedule(0).to_dense() != 0).sum(1).max()) / 2
+    hidden = 2 if algorithm.averages_all and not averages_whole(algorithm) else 1  # the all-gather is relayed
+    relayed = sum(flights[size] for size in sizes[1:hidden])
     return Timing(
         step=float(cost.first_steps(schedule.n).max()),
-        first=seconds_per_round(cost, schedule, sizes[0], ROUNDS, by),
-        flight=flights[sizes[0]],
-        rest=sum(flights[size] for size in sizes[1:]) + busy + processing,
+        first=seconds_per_round(cost, schedule, sizes[0], ROUNDS, by) + relayed,
+        flight=flights[sizes[0]] + relayed,
+        rest=sum(flights[size] for size in sizes[hidden:]) + busy + processing,
     )

@@ -76,6 +76,8 @@ def test_workers_with_the_same_data_take_more_local_steps():
         "DiLoCo, 2 local steps, overlap",
         "DiLoCo, 8 bits, 8 local steps",
         "DiLoCo, 4 bits, 4 local steps",
+        "DiLoCo, 8 bits, 2 local steps, overlap",
+        "DiLoCo, 4 bits, 32 local steps, overlap",
         "corrected CHOCO, 3 bits, ring",
         "D-PSGD, 16 bits, one-peer exponential, overlap",
         "CHOCO, 3 bits, exponential, 2 local steps",

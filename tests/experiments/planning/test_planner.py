@@ -194,6 +194,17 @@ def test_every_baseline_is_in_the_table_with_the_fastest_average(planned):
     assert fastest < gossip.seconds_per_round(WAN, graphs.ring(4), exact.messages.averaged, all_reduce="ring") / 2
 
 
+@pytest.mark.parametrize("method", ["DiLoCo, 8 bits", "DiLoCo, 4 bits"])
+def test_compressed_diloco_is_tried_with_both_hops_overlapped(method, monkeypatch):
+    monkeypatch.setattr("gossip.algorithms.diloco.SMALLEST_PIECE", 1)  # which only a run without overlap uses
+    monkeypatch.setattr(Search, "least", {4: 10.0})
+    search = Search(gossip.Cost(gossip.work.Constant(1.0), gossip.Links(latency=1.5)), None)
+    search.factor[4] = 1.0
+    plain, overlapped = search.entries([Candidate(method, "", (*BASELINES[method].options, *QUADRATIC))])
+    assert (overlapped.candidate.overlap, overlapped.per_round) == (True, pytest.approx(4))
+    assert plain.per_round >= 7
+
+
 def test_the_plan_says_when_gossip_does_not_win(planned):
     first = min(planned.baselines, key=lambda f: f.seconds)
     for factor, wins in ((0.01, False), (100, True)):
