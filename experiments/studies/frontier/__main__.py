@@ -1,8 +1,10 @@
-"""Quality against bits, and against seconds on a LAN, a WAN and with a straggler.
+"""Quality against bits, and against seconds on a LAN, a WAN and with a straggler, after equally many steps.
+
+For methods at equal seconds, with more tuning and paired intervals, see `python -m experiments.studies.benchmark`.
 
 python -m experiments.studies.frontier                       an MLP on even and skewed Fashion-MNIST, in under an hour
 python -m experiments.studies.frontier benchmark=language    a transformer on Shakespeare by role, in about two hours
-python -m experiments.studies.frontier only=choco,diloco     some of the entries
+python -m experiments.studies.frontier only=choco,diloco     some of the entries; with rounds=48, a short trial run
 python -m experiments.studies.frontier algorithm=mine.py:Mine topology=hypercube tune=algorithm.beta
                                                              your method, beside the stored results of the others
 
@@ -107,6 +109,8 @@ def _rivals(benchmark: Benchmark, entry: Entry, splits: Sequence[str]) -> list[s
     ]
     if abs(own["rounds"] * own["local_steps"] - protocol["rounds"]) >= own["local_steps"]:
         changed.append("rounds")
+    given = [option.partition("=")[0] for option in entry.options]
+    changed.sort(key=lambda key: key not in given)  # `rounds=48` also changes `epochs`, which the user has not named
     if changed:
         print(f"note: {changed[0]} differs from the protocol, so the stored results of the other methods are left out.")
         return []

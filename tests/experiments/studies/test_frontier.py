@@ -75,8 +75,9 @@ def test_a_method_from_a_file_is_tuned_and_shown_beside_the_others(small, tmp_pa
 
 
 @pytest.mark.parametrize(("option", "fair"), [("local_steps=4", True), ("batch=16", False), ("rounds=99", False)])
-def test_stored_results_are_shown_only_under_their_protocol(small, option, fair):
+def test_stored_results_are_shown_only_under_their_protocol(small, option, fair, capsys):
     assert bool(study._rivals(IMAGES, Entry("mine", ("algorithm=dpsgd", option)), ["even"])) == fair
+    assert fair or capsys.readouterr().out.startswith(f"note: {option.partition('=')[0]} differs")
 
 
 @pytest.mark.parametrize(
