@@ -5,11 +5,12 @@ gossip-sgd tune over='{optimizer.lr: loguniform(1e-3,1)}' algorithm=dpsgd,exact_
 
 import itertools
 import math
+import os
 import re
 import shlex
 import sys
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -21,6 +22,7 @@ from hydra.core.override_parser.overrides_parser import OverridesParser
 from experiments.config import command_line
 from experiments.config.options import answered, config, refused, separated, whole
 from experiments.config.swept_options import has_option
+from experiments.data.protocols import Task
 from experiments.record import metrics
 from experiments.record.files import say
 from experiments.record.keys import tuning_metric, value
@@ -30,96 +32,167 @@ from experiments.runners.pool import parallel_map
 from experiments.runners.trainer import started
 from experiments.train import CONF
 from experiments.tuning import ranges, sampling
-from experiments.tuning.halving import Trial, Tuner, lengths, measured, words
+from experiments.tuning.halving import Trial, Tuner, run_trial, words
 from experiments.tuning.report import figure, table
+from experiments.tuning.search import BAD_OPTIONS, SAMPLERS, normalise_point, plan_trial, search
 
 USAGE = """gossip-sgd tune over='{key: values, …}' [option=value …] [any option of experiments.train]
 
-Tunes the options in `over` for every method by successive halving: all configurations train briefly, and the best third
-trains three times as long, repeatedly. An option with several values, as in algorithm=dpsgd,choco, stands for several methods,
-which get equally many trials.
+Tunes the options in `over` for every method. An option with several values, as in algorithm=dpsgd,choco, stands for several
+methods, which get equally many trials.
 
-over=…         '{optimizer.lr: loguniform(1e-3, 1), algorithm.gamma: [0.1, 0.3, 1]}': lists, uniform(…) and loguniform(…).
-               An option that only some of the methods have is tuned for these
-trials=18      configurations per method, if `over` has ranges
-sampler=even   or optuna, which adapts to earlier trials and suits many options (pip install '.[tune]' in the clone)
+over=…         '{optimizer.lr: loguniform(1e-3, 1), local_steps: [1, 2, 4], topology: [ring, torus]}': lists, uniform(…) and
+               loguniform(…). An option that only some of the methods or choices have is tuned for these
+trials=18      configurations per method, if `over` has ranges or the sampler is not even
+sampler=even   spreads them over the ranges. local: begins at the options that you give, and changes one at a time; for many
+               options and few trials. optuna: adapts to earlier trials (pip install '.[tune]' in the clone)
+halving=true   all configurations train briefly, and the best third three times as long, repeatedly. false: every trial has
+               full length, as with sampler=local
 metric=…       the objective (by default the accuracy of the averaged model, or else its first metric)
 validation=0.1 holds out this share of the training samples, and tunes on it instead of the test set
-seeds=1        runs of each trial; their seeds begin at 1000, so that no reported run has them
-rounds=…       of the longest trials
+seeds=1        runs of each trial, which are averaged; their seeds begin at 1000, so that no reported run has them
+budget=…       the cost of a full trial, such as simulated:7.5 or megabytes:10; or epochs=…, tokens=…, rounds=…
 jobs=0         processes; 0: one per core
 out=FOLDER     for the trials, the figure and the options found (default runs/tuned/DATE). Repeat it to resume a search
 
 It ends with the commands that run the methods as they were tuned, and compare them.
 """
-OWN = {"over": "", "trials": "18", "sampler": "even", "metric": "", "seeds": "1", "jobs": "0", "out": ""}
+OWN = {
+    "over": "",
+    "trials": "18",
+    "sampler": "even",
+    "halving": "true",
+    "metric": "",
+    "seeds": "1",
+    "jobs": "0",
+    "out": "",
+}
 MOST = 10_000  # trials
+PROBES = 12  # points of a method of which one must be valid before anything runs
+MORE_WORK = ("local_steps", "local_epochs", "accumulate", "batch", "interval")  # in a round
+OF_TRAINING = ("suboptimality", "distance")  # metrics of convex tasks that no test set has a part in
 
 
 def main(arguments: Sequence[str], say: Callable[[str], None] = print) -> int:
     """The command; returns its exit status."""
-    return answered(USAGE, arguments, say, partial(_tuned, arguments, say))
+    return answered(USAGE, arguments, say, partial(_tune, arguments, say))
 
 
-def _tuned(arguments: Sequence[str], say: Callable[[str], None]) -> None:
+def _tune(arguments: Sequence[str], say: Callable[[str], None]) -> None:
     own, given = separated(arguments, OWN)
-    if not own["over"]:
-        raise ValueError(f"over=… is missing. It says what is tuned. {ranges.REMEDY}")
     trials, seeds = (whole(name, own[name], OWN[name]) for name in ("trials", "seeds"))
     jobs = whole("jobs", own["jobs"], "2", least=0)
-    if trials > MOST:
-        raise ValueError(f"trials={trials} is beyond {MOST}. Each is several runs. Give trials={OWN['trials']}, say.")
-    if own["sampler"] not in ("even", "optuna"):
-        raise ValueError(
-            f"sampler={own['sampler']} is neither even nor optuna. It chooses the points. Give one of these."
-        )
-    if own["sampler"] == "optuna":
-        sampling.check()
-    if any(re.match(r"\+*seed=", option) for option in given):
-        raise ValueError(
-            "seed=… has no effect here. Trials have seeds of their own, from 1000 on. Give seeds=3 for three runs of each trial."
-        )
-    given_ranges, named = ranges.read(own["over"]), methods(given)
-    spaces = _spaces(given_ranges, named)
-    grids = {name: ranges.points(space, trials) for name, space in spaces.items()}
+    _check_options(own, given, trials)
+    over, named = ranges.read(own["over"]), methods(given)
+    spaces = _spaces(over, named)
     # what is wrong is said before anything runs
-    firsts = [config([*options, *words(grids[name][0])]) for name, options in named.items()]
-    tasks = [started(first, build(first)).setup.task for first in firsts]
-    metric = _metric(own["metric"], tasks[0])
+    firsts = [_start_first_trial(options, spaces[name], trials) for name, options in named.items()]
+    metric = _metric(own["metric"], firsts[0][1])
+    for warning in _find_unfairness(over, metric, [first for first, _ in firsts]):
+        say(f"warning: {warning}")
     folder = Path(own["out"] or time.strftime("runs/tuned/%Y-%m-%d_%H-%M-%S"))
     folder.mkdir(parents=True, exist_ok=True)
     torch.set_num_threads(1)
 
-    def run(todo: list[tuple]) -> Iterator[Any]:
-        return parallel_map(measured, *zip(*todo), unit="trial", processes=jobs) if todo else iter(())
+    def run(todo: list[tuple]) -> Iterator[float | str]:
+        if jobs == 1 or len(todo) <= 1:
+            return itertools.starmap(run_trial, todo)
+        return parallel_map(run_trial, *zip(*todo), unit="trial", processes=jobs)
 
-    several = {} if jobs == 1 else {"run": run}
-    tuner = Tuner(folder / "trials.jsonl", metric, range(1000, 1000 + seeds), **several)
+    tuner = Tuner(folder / "trials.jsonl", metric, range(1000, 1000 + seeds), run, plan_trial)
     found: dict[str, list[Trial]] = {}
     commands = []
     for name, options in named.items():
-        points = grids[name]
-        rounds = config(options)["rounds"]
-        if own["sampler"] == "optuna" and spaces[name]:
-            points = sampling.points(spaces[name], trials, partial(tuner.costs, options, lengths(trials, rounds)[0]))
-        found[name] = tuner(options, points, rounds, trials if own["sampler"] == "optuna" else 0)
-        best = found[name][0]
-        if math.isnan(best.value):
-            continue
-        text = yaml.safe_dump([*options, *words(best.point)], allow_unicode=True)
-        file = re.sub(r"[^\w.-]+", "-", name)
-        (folder / f"{file}.yaml").write_text(text, encoding="utf-8")
-        place = f"recipe={folder}/{file}.yaml", word("hydra.sweep.dir", f"{folder}/runs/{file}")
-        commands.append(shlex.join(["gossip-sgd", "train", "-m", *place, "seed=0,1,2"]))
-    say(f"\n{table(found, metric)}\n")
-    if metric.startswith("eval/") and "/val_" not in metric and getattr(tasks[0], "test", None) is not None:
-        say("note: the options were chosen on the test set. validation=0.1 holds out training samples for that")
+        found[name] = search(tuner, options, spaces[name], trials, own["sampler"], own["halving"] == "true")
+        if not math.isnan(found[name][0].value):
+            commands.append(_write_recipe(folder, name, found[name][0]))
+    say(f"\n{table(found, metric, over)}\n")
+    if tuner.refusals:
+        say(f"note: some trials were refused and left out, such as {next(iter(tuner.refusals.values()))}")
+    if seeds == 1:
+        say("note: one seed may favour a value that diverges on others. seeds=2 averages two runs of each trial")
     path = folder / "tuned.png"
     figure(found, metric).savefig(path, dpi=150)
     say(f"figure: {path}")
     if commands:
         commands.append(shlex.join(["gossip-sgd", "compare", f"{folder}/runs", f"y={metric.replace('/val_', '/')}"]))
         say("\n".join(["to run them as tuned, on other seeds, and compare:", *commands]))
+
+
+def _check_options(own: Mapping[str, str], given: Sequence[str], trials: int) -> None:
+    if not own["over"]:
+        raise ValueError(f"over=… is missing. It says what is tuned. {ranges.REMEDY}")
+    if trials > MOST:
+        raise ValueError(f"trials={trials} is beyond {MOST}. Each is several runs. Give trials={OWN['trials']}, say.")
+    if own["sampler"] not in SAMPLERS:
+        raise ValueError(
+            f"sampler={own['sampler']} is neither even nor optuna nor local. It chooses the points. Give one of these."
+        )
+    if own["sampler"] == "optuna":
+        sampling.check()
+    if own["halving"] not in ("true", "false"):
+        raise ValueError(
+            f"halving={own['halving']} is neither true nor false. It says whether trials are cut short. Give one of these."
+        )
+    if any(re.match(r"\+*seed=", option) for option in given):
+        raise ValueError(
+            "seed=… has no effect here. Trials have seeds of their own, from 1000 on. Give seeds=3 for three runs of each trial."
+        )
+
+
+def _start_first_trial(
+    options: Sequence[str], space: Mapping[str, ranges.Values], trials: int
+) -> tuple[Mapping[str, Any], Task]:
+    """The config and the task of a point that is valid. If a sample of the points has none, the first one's error is raised."""
+    points, errors = ranges.points(space, trials), []
+    for point in points[:: math.ceil(len(points) / PROBES)]:
+        try:
+            first = config([*options, *words(normalise_point(options, space, point))])
+            return first, started(first, build(first)).setup.task
+        except BAD_OPTIONS as error:
+            errors.append(error)
+    raise errors[0]
+
+
+def _find_unfairness(
+    over: Mapping[str, ranges.Values], metric: str, firsts: Sequence[Mapping[str, Any]]
+) -> Iterator[str]:
+    """What would make the result of the search look better than it is."""
+    name = metric.rpartition("/")[2]
+    if metric.startswith("eval/") and not name.startswith("val_") and name not in OF_TRAINING:
+        if firsts[0]["validation"]:
+            remedy = "Leave out metric=…, or take one whose name begins with val_"
+        else:
+            remedy = "validation=0.1 holds out training samples for that"
+        yield f"the options are chosen on the test set, which flatters the result. {remedy}"
+    in_rounds = any(all(first.get(key) is None for key in ("budget", "epochs", "tokens")) for first in firsts)
+    more_work = [key for key in MORE_WORK if key in over]
+    if in_rounds and more_work:
+        yield f"in equal rounds, a larger {more_work[0]} gets more work. Give budget=simulated:SECONDS or epochs=…"
+
+
+def _write_recipe(folder: Path, name: str, best: Trial) -> str:
+    """Write the options of a method's best trial into a file that works in a copy of the project; the command that runs it."""
+    options = [_make_relative(option) for option in best.method if option != "track=off"]
+    file = re.sub(r"[^\w.-]+", "-", name)
+    text = yaml.safe_dump([*options, *words(best.point)], allow_unicode=True)
+    (folder / f"{file}.yaml").write_text(text, encoding="utf-8")
+    place = f"recipe={folder}/{file}.yaml", word("hydra.sweep.dir", f"{folder}/runs/{file}")
+    return shlex.join(["gossip-sgd", "train", "-m", *place, "seed=0,1,2,3,4"])
+
+
+def _make_relative(option: str) -> str:
+    """`hydra.searchpath` with its folders relative to the working directory; any other option as it is."""
+    if not option.startswith("hydra.searchpath="):
+        return option
+    paths = OverridesParser.create().parse_override(option).value()
+    relative = []
+    for path in paths if isinstance(paths, list) else [paths]:
+        folder = Path(str(path).removeprefix("file://"))
+        if folder.is_absolute() and folder.anchor == Path.cwd().anchor:
+            path = f"file://{Path(os.path.relpath(folder)).as_posix()}"
+        relative.append(path)
+    return word("hydra.searchpath", relative)
 
 
 def _spaces(over: dict[str, Any], named: dict[str, list[str]]) -> dict[str, dict[str, Any]]:
@@ -131,7 +204,7 @@ def _spaces(over: dict[str, Any], named: dict[str, list[str]]) -> dict[str, dict
     return {name: {key: over[key] for key in over if name in (having[key] or named)} for name in named}
 
 
-def _metric(asked: str, task: Any) -> str:
+def _metric(asked: str, task: Task) -> str:
     """The metric that is asked for, or the first accuracy of the averaged model; ValueError if the task does not measure it."""
     measured = metrics.measured(task, metrics.Here(), task.initial()[None], torch.zeros(1), individually=False)
     if not asked:

@@ -40,7 +40,7 @@ def evaluate_row(config: Mapping[str, Any], setup: Setup, net: Any, now: Moment)
     if merged := now.last and config["final_average"]:
         x, sent = metrics.final_average(net, x, len(now.workers))
         bits += sent
-    individually = now.last or config["evaluate_workers"]
+    individually = setup.tests_workers and (now.last or config["evaluate_workers"])
     row = metrics.measured(task, net, x, now.losses, now.workers, individually=individually, merged=merged)
     return _with_axes(row, setup, now, bits), x
 
@@ -50,7 +50,7 @@ def evaluate_row_in_turn(
 ) -> Evaluation:
     """The row of models that are not in memory together, see `metrics.measure_in_turn`. `now.x` is any one model (1, d)."""
     merged = now.last and config["final_average"]
-    individually = now.last or config["evaluate_workers"]
+    individually = setup.tests_workers and (now.last or config["evaluate_workers"])
     row = metrics.measure_in_turn(setup.task, load, now.losses, now.workers, individually=individually, merged=merged)
     sent = metrics.all_reduce_bits(now.x, len(now.workers)) if merged else 0
     return _with_axes(row, setup, now, now.bits + sent)

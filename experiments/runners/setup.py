@@ -21,3 +21,4 @@ class Setup(NamedTuple):
     clock: gossip.Asynchronous | Literal["live"] | None = None  # None: rounds in lockstep
     read: tuple[str, ...] = ()  # how the user's files were read
     lossless: Schedule | None = None  # the schedule without the messages that the faults drop, if they drop any
+    tests_workers: bool = True  # False: only the averaged model is tested, also at the end, as in a trial

@@ -23,6 +23,12 @@ from experiments.runners.trainer import train
 
 THIRD = 3
 LEAST = 5  # rounds of the shortest trial
+NEVER = 10**9  # rounds between evaluations, so that only the end of a trial is evaluated
+Point = Mapping[str, Any]  # the values of the tuned options
+
+
+class RefusedOptions(ValueError):
+    """The options of a trial describe no run."""
 
 
 @dataclass(frozen=True)
@@ -32,30 +38,50 @@ class Trial:
     Attributes:
         method: its options.
         point: the values that are tuned.
-        rounds: it ran.
+        rounds: of its rung. A point with other local steps, say, runs the same share of its own length.
         value: of the metric, mean over the seeds; NaN if a run diverged.
     """
 
     method: tuple[str, ...]
-    point: Mapping[str, Any]
+    point: Point
     rounds: int
     value: float
 
 
-def measured(options: Sequence[str], rounds: int, seeds: Iterable[int], metric: str) -> float:
-    """The metric after so many rounds, mean over the seeds; NaN if a run diverged. ValueError names options that are wrong."""
-    total, count = 0.0, 0
+def measured(options: Sequence[str], rounds: int | None, seeds: Iterable[int], metric: str) -> float:
+    """The metric at the end of a run, mean over the seeds; NaN if a run diverged. ValueError names options that are wrong.
+
+    With `rounds=None` the options set the length.
+    """
+    length = {"evaluate_every": NEVER} if rounds is None else {"rounds": rounds, "evaluate_every": rounds}
+    found = []
     for seed in seeds:
-        rows: list[dict[str, float]] = []
+        evaluations: list[dict[str, float]] = []
         try:
-            chosen = config(options, rounds=rounds, seed=seed, evaluate_every=rounds)
-            train(chosen, build(chosen), rows.append)
+            chosen = config(options, seed=seed, **length)
+            setup = build(chosen)._replace(tests_workers=not metric.startswith("eval/average/"))
+            train(chosen, setup, evaluations.append)
         except gossip.NotFinite:
             return math.nan
         except (ValueError, InstantiationException) as error:  # as text, which also another process can send
-            raise ValueError(f"{' '.join(options)}: {message(error)}") from None
-        total, count = total + (value(rows[-1], metric) if rows[-1]["round"] == rounds else math.nan), count + 1
-    return total / count
+            raise RefusedOptions(f"{' '.join(options)}: {message(error)}") from None
+        if evaluations[-1]["round"] != chosen["rounds"]:
+            return math.nan
+        found.append(value(evaluations[-1], metric))
+    return sum(found) / len(found)
+
+
+def run_trial(options: Sequence[str], rounds: int | None, seeds: Iterable[int], metric: str) -> float | str:
+    """`measured`, or the reason why these options are refused: one such point does not end a search."""
+    try:
+        return measured(options, rounds, seeds, metric)
+    except RefusedOptions as error:
+        return str(error)
+
+
+def plan_plain_trial(method: Sequence[str], point: Point, rounds: int) -> tuple[tuple[str, ...], int | None]:
+    """The options and the rounds of a trial whose point has no effect on its length."""
+    return (*method, *words(point)), rounds
 
 
 def lengths(points: int, rounds: int) -> list[int]:
@@ -75,7 +101,11 @@ class Tuner:
         memory: the file, a line of JSON for each trial.
         metric: what is tuned for.
         seeds: of the trials; no reported run should use them.
-        run: calls `measured` for many lists of arguments, in several processes or one after the other.
+        run: calls `run_trial` for many lists of arguments, in several processes or one after the other.
+        plan_trial: gives the options and rounds of a trial from its method, its point and the rounds of its rung.
+
+    Attributes:
+        refusals: why trials did not run, by their options.
     """
 
     def __init__(
@@ -83,48 +113,69 @@ class Tuner:
         memory: Path,
         metric: str = "eval/average/accuracy",
         seeds: Sequence[int] = (1000,),
-        run: Callable[[list[tuple]], Iterable[float]] = lambda jobs: itertools.starmap(measured, jobs),
+        run: Callable[[list[tuple]], Iterable[float | str]] = lambda jobs: itertools.starmap(run_trial, jobs),
+        plan_trial: Callable[[Sequence[str], Point, int], tuple[tuple[str, ...], int | None]] = plan_plain_trial,
     ) -> None:
-        self.memory, self.metric, self.seeds, self.run = memory, metric, tuple(seeds), run
+        self.memory, self.metric, self.seeds = memory, metric, tuple(seeds)
+        self.run, self.plan_trial = run, plan_trial
         self.known: dict[str, float] = {}
+        self.refusals: dict[tuple[str, ...], str] = {}
         if memory.exists():
             for line in memory.read_text(encoding="utf-8").splitlines():
                 with contextlib.suppress(ValueError, TypeError):  # a line that was cut when the search was ended
                     self.known.update([json.loads(line)])
 
-    def __call__(
-        self, method: Sequence[str], points: Sequence[Mapping[str, Any]], rounds: int, count: int = 0
-    ) -> list[Trial]:
+    def __call__(self, method: Sequence[str], points: Sequence[Point], rounds: int, count: int = 0) -> list[Trial]:
         """Tune a method within `rounds`: all trials, the best of the longest first, with the `lengths` of `count` points."""
         tried: list[Trial] = []
         alive = list(points)
-        for length in lengths(count or len(alive), rounds):
-            trials = [Trial(tuple(method), p, length, v) for p, v in zip(alive, self.values(method, alive, length))]
-            trials.sort(key=lambda t: self.rank(t.value))
+        rungs = lengths(count or len(alive), rounds)
+        for length in rungs:
+            trials = self.run_trials(method, alive, length)
             tried = trials + tried
-            alive = [trial.point for trial in trials[: math.ceil(len(trials) / THIRD)]]
+            promoted = [trial.point for trial in trials[: math.ceil(len(trials) / THIRD)]]
+            # A short trial may be refused where a long one is not, as if one round exceeds its part of the budget.
+            alive = promoted + [point for point in alive if all(point != trial.point for trial in trials)]
         return tried
+
+    def run_trials(self, method: Sequence[str], points: Sequence[Point], rounds: int) -> list[Trial]:
+        """The trials of these points at one length, the best first, without those that are refused."""
+        outcomes = zip(points, self._run_missing(method, points, rounds))
+        trials = [Trial(tuple(method), point, rounds, found) for point, found in outcomes if found is not None]
+        return sorted(trials, key=lambda trial: self.rank(trial.value))
 
     def rank(self, value: float) -> float:
         """Lower is better; runs that diverged come last."""
-        return math.inf if math.isnan(value) else -value if higher_is_better(self.metric) else value
+        if math.isnan(value):
+            return math.inf
+        return -value if higher_is_better(self.metric) else value
 
-    def costs(self, method: Sequence[str], rounds: int, points: Sequence[Mapping[str, Any]]) -> list[float]:
+    def costs(self, method: Sequence[str], rounds: int, points: Sequence[Point]) -> list[float]:
         """The rank of each point after so many rounds."""
         return [self.rank(value) for value in self.values(method, points, rounds)]
 
-    def values(self, method: Sequence[str], points: Sequence[Mapping[str, Any]], rounds: int) -> list[float]:
-        """The metric of each point after so many rounds, from the file where it is known."""
-        jobs = [((*method, *words(point)), rounds, self.seeds, self.metric) for point in points]
+    def values(self, method: Sequence[str], points: Sequence[Point], rounds: int) -> list[float]:
+        """The metric of each point after so many rounds; NaN if it diverged or is refused."""
+        return [math.nan if found is None else found for found in self._run_missing(method, points, rounds)]
+
+    def _run_missing(self, method: Sequence[str], points: Sequence[Point], rounds: int) -> list[float | None]:
+        """The metric of each point, from the file where it is known; None if the point is refused."""
+        jobs = [(*self.plan_trial(method, point, rounds), self.seeds, self.metric) for point in points]
         digests = own_files.register(method) + _code_version(method)  # trials of other code do not count
         names = [json.dumps(job + digests) for job in jobs]
         missing = {name: job for name, job in zip(names, jobs) if name not in self.known}
         results = self.run(list(missing.values()))
         for result, name in zip(results, missing):  # in this order the bar comes to its end
+            if isinstance(result, str):
+                self.refusals[missing[name][0]] = result
+                continue
             self.known[name] = result
             with self.memory.open("a", encoding="utf-8") as file:
                 file.write(json.dumps([name, result]) + "\n")
-        return [self.known[name] for name in names]
+        for name, job in zip(names, jobs):
+            if name in self.known:
+                self.refusals.pop(job[0], None)
+        return [self.known.get(name) for name in names]
 
 
 def _code_version(method: Sequence[str]) -> tuple[str, ...]:
@@ -137,7 +188,7 @@ def _code_version(method: Sequence[str]) -> tuple[str, ...]:
     return (version,) if version else ()
 
 
-def words(point: Mapping[str, Any]) -> list[str]:
+def words(point: Point) -> list[str]:
     """The options of a point, as on the command line.
 
     >>> words({"optimizer.lr": 0.1, "overlap": True})

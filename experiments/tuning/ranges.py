@@ -4,14 +4,15 @@ import itertools
 import math
 import re
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, TypeGuard
 
 import yaml
 
 RANGE = re.compile(r"(log)?uniform\(\s*([^,\s]+)\s*,\s*([^,\s]+)\s*\)")
+Values = list[Any] | tuple[float, float, bool]  # a list, or a range: low, high, and whether it is logarithmic
 
 
-def read(text: str) -> dict[str, list[Any] | tuple[float, float, bool]]:
+def read(text: str) -> dict[str, Values]:
     """The options of `over={optimizer.lr: loguniform(1e-3, 1), algorithm.gamma: [0.1, 0.3, 1]}`.
 
     A list stays one, a range becomes (low, high, whether logarithmic).
@@ -27,11 +28,11 @@ def read(text: str) -> dict[str, list[Any] | tuple[float, float, bool]]:
         raise ValueError(f"over={text} cannot be read ({' '.join(str(error).split())}). {REMEDY}") from None
     if not isinstance(given, dict) or not given:
         raise ValueError(f"over={text} is no list of options with their values. {REMEDY}")
-    found: dict[str, list[Any] | tuple[float, float, bool]] = {}
-    if fixed := {"seed", "rounds", "evaluate_every"} & given.keys():
+    found: dict[str, Values] = {}
+    if fixed := {"seed", "rounds", "budget", "evaluate_every"} & given.keys():
         raise ValueError(
-            f"over={{{min(fixed)}: …}} has no effect. Trials have seeds of their own, and train for a part of rounds=…. "
-            "Leave it out."
+            f"over={{{min(fixed)}: …}} has no effect. Trials have seeds of their own, and train for a part of "
+            "rounds=… or budget=…. Leave it out."
         )
     for key, values in given.items():
         match = RANGE.fullmatch(values) if isinstance(values, str) else None
@@ -85,7 +86,7 @@ def points(ranges: Mapping[str, Any], trials: int) -> list[dict[str, Any]]:
     count, found = max(2, trials // len(combined)), []
     for k in range(count):
         places = _places(k, count, len(spans))
-        found.append({key: _at(span, u) for (key, span), u in zip(spans.items(), places)})
+        found.append({key: value_at(span, u) for (key, span), u in zip(spans.items(), places)})
     return [one | other for one in combined for other in found]
 
 
@@ -99,8 +100,13 @@ def _places(k: int, count: int, dimensions: int) -> list[float]:
     return [(0.5 + (k + 1) * root ** -(i + 1)) % 1 for i in range(dimensions)]
 
 
-def _at(span: tuple[float, float, bool], u: float) -> float:
+def value_at(span: tuple[float, float, bool], u: float) -> float:
     """The value at a share u of the range, with three digits."""
     low, high, logarithmic = span
     value = low * (high / low) ** u if logarithmic else low + (high - low) * u
     return float(f"{value:.3g}")
+
+
+def is_number(value: object) -> TypeGuard[float]:
+    """Whether a value is a number, which True and False are not."""
+    return isinstance(value, int | float) and not isinstance(value, bool)

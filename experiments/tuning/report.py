@@ -2,14 +2,18 @@
 
 import math
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from experiments.comparison.styles import assign_styles
 from experiments.record.keys import title
 from experiments.tuning.halving import Trial, words
+from experiments.tuning.ranges import Values, is_number, value_at
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
+
+NEAR = 0.1  # the share of a range that counts as its end
+COLUMNS = 3  # of panels
 
 
 def edges(trials: Sequence[Trial]) -> list[str]:
@@ -20,22 +24,49 @@ def edges(trials: Sequence[Trial]) -> list[str]:
     """
     found = []
     for key, best in trials[0].point.items():
-        values = sorted({t.point[key] for t in trials if _numeric(t.point[key])})
+        values = sorted({t.point[key] for t in trials if is_number(t.point.get(key))})
         if len(values) > 2 and best in (values[0], values[-1]):
             found.append(key)
     return found
 
 
-def table(found: Mapping[str, Sequence[Trial]], metric: str) -> str:
-    """A line for each method: the best point, its metric, and where a wider range may be better."""
+def advise(trials: Sequence[Trial], space: Mapping[str, Values]) -> list[str]:
+    """What to do about each option whose best value is on the edge of what was tried.
+
+    A wider range helps only if the value is near the range's end, too. Otherwise the trials have not reached that end.
+
+    >>> trials = [Trial((), {"lr": lr}, 9, 0.5) for lr in (1.1, 0.3, 0.1)]
+    >>> [advise(trials, {"lr": (0.05, high, True)}) for high in (1.2, 3)]
+    [['lr: at the end of its range, widen it'], ['lr: on the edge of what was tried, raise trials']]
+    """
+    advice = []
+    for key in edges(trials):
+        best, values = trials[0].point[key], space.get(key, [])
+        is_highest = all(t.point[key] <= best for t in trials if is_number(t.point.get(key)))
+        if isinstance(values, list):
+            beyond = [value for value in values if is_number(value) and (value > best if is_highest else value < best)]
+            at_end = not beyond
+        elif is_highest:
+            at_end = best >= value_at(values, 1 - NEAR)
+        else:
+            at_end = best <= value_at(values, NEAR)
+        if not at_end:
+            advice.append(f"{key}: on the edge of what was tried, raise trials")
+        elif best != 0:
+            advice.append(f"{key}: at the end of its range, widen it")
+    return advice
+
+
+def table(found: Mapping[str, Sequence[Trial]], metric: str, space: Mapping[str, Values] | None = None) -> str:
+    """A line for each method: the best point, its metric, and where more trials or a wider range in `space` may be better."""
     width = max(map(len, found))
     lines = [f"{'':{width}}  {metric}"]
     for name, trials in found.items():
         if math.isnan(trials[0].value):
             lines.append(f"{name:{width}}  no trial stayed finite: try smaller values")
             continue
-        note = f"   {', '.join(at)}: on the edge of what was tried, widen it" if (at := edges(trials)) else ""
-        lines.append(f"{name:{width}}  {trials[0].value:.4g}  {' '.join(words(trials[0].point))}{note}")
+        line = f"{name:{width}}  {trials[0].value:.4g}  {' '.join(words(trials[0].point))}"
+        lines.append("   ".join([line, *advise(trials, space or {})]))
     return "\n".join(lines)
 
 
@@ -46,14 +77,20 @@ def figure(found: Mapping[str, Sequence[Trial]], metric: str) -> "Figure":
 
     every = [trial for trials in found.values() for trial in trials]
     tried = {key: [t.point[key] for t in every if key in t.point] for key in {k: 0 for t in every for k in t.point}}
-    keys = [key for key, values in tried.items() if all(map(_numeric, values))] or list(tried)
-    drawn = Figure(figsize=(1 + 4.5 * len(keys), 3.6), layout="constrained")
+    keys = [key for key, values in tried.items() if all(map(is_number, values))] or list(tried)
+    columns, rows = min(len(keys), COLUMNS), math.ceil(len(keys) / COLUMNS)
+    drawn = Figure(figsize=(1 + 4.5 * columns, 3.6 * rows), layout="constrained")
     FigureCanvasAgg(drawn)
     longest, styles = max(trial.rounds for trial in every), assign_styles(list(found))
-    for panel, key in zip(drawn.subplots(1, len(keys), squeeze=False, sharey=True)[0], keys):
-        numbers = all(map(_numeric, tried[key]))
+    panels = drawn.subplots(rows, columns, squeeze=False, sharey=True).flatten()
+    for panel in panels[len(keys) :]:
+        panel.remove()
+    for panel, key in zip(panels, keys):
+        numbers = all(map(is_number, tried[key]))
         for name, trials in found.items():
             colour, dash = styles[name]
+            if len(trials[0].point) > 1:  # neighbours along this axis differ in other options too
+                dash = ""
             for rounds in sorted({trial.rounds for trial in trials}):
                 shown = sorted(
                     (t.point[key] if numbers else str(t.point[key]), t.value)
@@ -69,12 +106,9 @@ def figure(found: Mapping[str, Sequence[Trial]], metric: str) -> "Figure":
             panel.set_xscale("log")
         panel.set_xlabel(key)
         panel.grid(True, color="0.9", linewidth=0.6)
-    drawn.axes[0].set_ylabel(title(metric))
+    for panel in panels[::columns]:
+        panel.set_ylabel(title(metric))
     fullest = max(reversed(drawn.axes), key=lambda panel: len(panel.get_legend_handles_labels()[0]))
     if fullest.get_legend_handles_labels()[0]:  # none where all trials diverged
         fullest.legend(frameon=False, fontsize="small")
     return drawn
-
-
-def _numeric(value: Any) -> bool:
-    return isinstance(value, int | float) and not isinstance(value, bool)

@@ -1,0 +1,134 @@
+"""Local search: change one option of the best point at a time (compass search; Kolda et al. 2003, SIAM Review 45(3)).
+
+With few trials and many options, it makes better use of a sensible start than points that are spread over all ranges.
+"""
+
+import math
+from collections.abc import Callable, Iterator, Mapping
+
+from experiments.tuning.halving import Point
+from experiments.tuning.ranges import Values, is_number
+
+FACTOR = 1.5  # of the first steps in a logarithmic range
+SHARE = 0.2  # of a uniform range, for the first steps
+REFINEMENTS = 3  # how often the steps are halved
+
+
+def search_locally(
+    space: Mapping[str, Values],
+    start: Point,
+    trials: int,
+    cost: Callable[[Point], float | None],
+    normalise: Callable[[Point], Point] = dict,
+) -> None:
+    """Call `cost` for at most so many points, the start first.
+
+    The options take turns, in the order of `space`. One moves on for as long as that helps: a number to its neighbour in a
+    list or by a step in a range, any other value to each alternative. After a turn of all options without a gain, the steps are
+    halved.
+
+    Args:
+        start: a value for every option.
+        cost: lower is better, and infinity is a run that diverged. None is a point that is refused, which counts as no trial.
+        normalise: gives the point that is run. Points with the same result are one trial.
+
+    >>> from experiments.tuning.local import search_locally
+    >>> tried = []
+    >>> search_locally({"lr": (0.01, 10, True)}, {"lr": 1.0}, 6, lambda p: tried.append(p["lr"]) or abs(p["lr"] - 2.6))
+    >>> tried
+    [1.0, 1.5, 2.25, 3.38, 2.76, 3.05]
+    """
+    search = _Search(space, start, trials, cost, normalise)
+    for refinement in range(REFINEMENTS + 1):
+        while search.improve(scale=0.5**refinement):
+            pass
+
+
+class _Search:
+    """The best point so far, and what has been tried."""
+
+    def __init__(
+        self,
+        space: Mapping[str, Values],
+        start: Point,
+        trials: int,
+        cost: Callable[[Point], float | None],
+        normalise: Callable[[Point], Point],
+    ) -> None:
+        self._space, self._trials_left, self._cost, self._normalise = space, trials, cost, normalise
+        self._seen: list[Point] = []
+        self._directions = dict.fromkeys(space, 1)  # the one that has helped last is tried first
+        self._best, self._least = dict(start), math.inf
+        self._try_point(self._best)
+
+    def improve(self, scale: float) -> bool:
+        """Give every option a turn; returns whether the best point has changed."""
+        before = self._best
+        for key, values in self._space.items():
+            if isinstance(values, list) and not all(map(is_number, values)):
+                for value in values:
+                    self._try_point(self._best | {key: value})
+                continue
+            first = self._directions[key] if math.isfinite(self._least) else -1  # smaller values diverge less
+            for direction in (first, -first):
+                if self._walk(key, direction, scale):
+                    self._directions[key] = direction
+                    break
+        return self._best is not before
+
+    def _walk(self, key: str, direction: int, scale: float) -> bool:
+        """Move one option for as long as that helps; returns whether it has."""
+        before, values = self._best, self._space[key]
+        for value in _steps(values, before[key], direction, scale):
+            improved = self._try_point(self._move(key, value))
+            # While every run diverges, nothing but smaller step sizes can show the way.
+            escapes = math.isinf(self._least) and direction < 0 and isinstance(values, tuple) and values[2]
+            if not (improved or escapes) or not self._trials_left:
+                break
+        return self._best is not before
+
+    def _move(self, key: str, value: float) -> dict[str, object]:
+        """The best point with one new value. With a momentum μ, the learning rate moves too, so that η / (1 − μ) stays."""
+        point = self._best | {key: value}
+        rate = key.removesuffix("momentum") + "lr"
+        rates = self._space.get(rate)
+        if key.endswith("momentum") and isinstance(rates, tuple) and max(value, self._best[key]) < 1:
+            point[rate] = _clip(point[rate] * (1 - value) / (1 - self._best[key]), rates)
+        return point
+
+    def _try_point(self, point: dict[str, object]) -> bool:
+        """Run a point, unless it has run or the trials are used up; returns whether it is the new best."""
+        normal = self._normalise(point)
+        if normal in self._seen or not self._trials_left:
+            return False
+        self._seen.append(normal)
+        cost = self._cost(normal)
+        if cost is None:
+            return False
+        self._trials_left -= 1
+        if cost >= self._least:
+            return False
+        self._best, self._least = point, cost
+        return True
+
+
+def _steps(values: Values, start: float, direction: int, scale: float) -> Iterator[float]:
+    """The values that follow `start` in one direction, up to the end of the list or range."""
+    if isinstance(values, list):
+        yield from sorted((value for value in values if direction * (value - start) > 0), reverse=direction < 0)
+        return
+    low, high, logarithmic = values
+    while True:
+        if logarithmic:
+            value = _clip(start * FACTOR ** (direction * scale), values)
+        else:
+            value = _clip(start + direction * scale * SHARE * (high - low), values)
+        if value == start:
+            return
+        yield value
+        start = value
+
+
+def _clip(value: float, span: tuple[float, float, bool]) -> float:
+    """The nearest value in the range, with three digits."""
+    return min(max(float(f"{value:.3g}"), span[0]), span[1])

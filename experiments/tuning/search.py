@@ -1,0 +1,168 @@
+"""The search for one method's best options, for `gossip-sgd tune` and for studies."""
+
+import math
+from collections.abc import Mapping, Sequence
+from functools import lru_cache, partial
+
+from hydra.errors import HydraException
+from omegaconf import OmegaConf
+from omegaconf.errors import OmegaConfBaseException
+
+from experiments.config.options import config, kept
+from experiments.config.schema import GROUPS
+from experiments.config.swept_options import has_option
+from experiments.runners.building import check_parts
+from experiments.tuning import ranges, sampling
+from experiments.tuning.halving import Point, Trial, Tuner, lengths, words
+from experiments.tuning.local import search_locally
+from experiments.tuning.ranges import Values, is_number
+from gossip import Budget
+
+SAMPLERS = ("even", "optuna", "local")
+BAD_OPTIONS = (ValueError, HydraException, OmegaConfBaseException)
+# The groups whose options have no effect on how many rounds make an epoch.
+SAME_LENGTH = ("optimizer", "algorithm", "compressor", "topology", "weights", "schedule")
+
+
+def search(
+    tuner: Tuner,
+    method: Sequence[str],
+    space: Mapping[str, Values],
+    trials: int,
+    sampler: str = "even",
+    halving: bool = True,
+) -> list[Trial]:
+    """Tune a method: all its trials, the best of the longest first. Raises ValueError if every point is refused.
+
+    Args:
+        method: options of `gossip-sgd train`.
+        space: the tuned options with their values, from `ranges.read`.
+        trials: how many points are tried, unless `space` has only lists and the sampler is "even".
+        sampler: one of `SAMPLERS`. The trials of "local" always have full length.
+        halving: whether only the best points reach the full length.
+    """
+    rounds = count_rounds(tuple(method))
+    normalise = partial(normalise_point, method, space)
+    if sampler == "local":
+        found: list[Trial] = []
+
+        def cost(point: Point) -> float | None:
+            ran = tuner.run_trials(method, [point], rounds)
+            found.extend(ran)
+            return tuner.rank(ran[0].value) if ran else None
+
+        search_locally(space, find_start(method, space), trials, cost, normalise)
+        found.sort(key=lambda trial: tuner.rank(trial.value))
+    else:
+        if sampler == "optuna" and space:
+            shortest = lengths(trials, rounds)[0] if halving else rounds
+            points = sampling.points(space, trials, lambda new: tuner.costs(method, shortest, [*map(normalise, new)]))
+        else:
+            points = ranges.points(space, trials)
+        distinct = list({repr(point): point for point in map(normalise, points)}.values())
+        if halving:
+            found = tuner(method, distinct, rounds, trials if sampler == "optuna" else 0)
+        else:
+            found = tuner.run_trials(method, distinct, rounds)
+    if not found:
+        raise ValueError(list(tuner.refusals.values())[-1])
+    return found
+
+
+def plan_trial(method: Sequence[str], point: Point, rounds: int) -> tuple[tuple[str, ...], int | None]:
+    """The options and the rounds of a trial at the rung `rounds`, for `Tuner`.
+
+    Every point runs the same share of its own length, so one with more local steps or accumulation gets no more work than the
+    `budget`, `epochs` or `tokens` give it.
+    """
+    options = (*method, *words(point))
+    full = count_rounds(tuple(method))
+    budget = _read_budget(tuple(method))
+    if budget is not None:
+        if rounds == full:
+            return options, None
+        return (*options, f"budget={Budget.parse(budget).scaled(rounds / full)}"), None
+    lengthening = {key: value for key, value in point.items() if key.partition(".")[0] not in SAME_LENGTH}
+    try:
+        own = count_rounds((*method, *words(lengthening)))
+    except BAD_OPTIONS:  # the trial reports it
+        return options, rounds
+    return options, max(1, round(own * rounds / full))
+
+
+@lru_cache(256)
+def count_rounds(options: tuple[str, ...]) -> int:
+    """The full length of a run with these options."""
+    return config(options)["rounds"]
+
+
+@lru_cache(256)
+def _read_budget(options: tuple[str, ...]) -> str | None:
+    return config(options).get("budget")
+
+
+def find_start(method: Sequence[str], space: Mapping[str, Values]) -> dict[str, object]:
+    """Where a local search begins: the values that the method has, or the nearest that `space` allows."""
+    chosen = kept(tuple(method), hydra=True).hydra.runtime.choices
+    start: dict[str, object] = {}
+    for key, values in space.items():
+        given = chosen.get(key) if _is_group(key) else OmegaConf.select(kept(tuple(method)), key, default=None)
+        if isinstance(values, list):
+            if is_number(given) and all(map(is_number, values)):
+                start[key] = min(values, key=lambda value: abs(value - given))
+            else:
+                start[key] = next((value for value in values if value == given), values[0])
+        elif is_number(given):
+            start[key] = min(max(float(given), values[0]), values[1])
+        else:
+            start[key] = ranges.value_at(values, 0.5)
+    return start
+
+
+def normalise_point(method: Sequence[str], space: Mapping[str, Values], point: Point) -> dict[str, object]:
+    """The point as it is run: with whole numbers for options that count, and without options that its choices lack.
+
+    So `compressor.bits` can be tuned beside `compressor`, although signs have no bits.
+    """
+    choices = words({key: value for key, value in point.items() if _is_group(key)})
+    options, normal = (*method, *choices), dict(point)
+    for key, value in point.items():
+        values = space[key]
+        if _belongs_to_another_choice(method, space, options, key):
+            del normal[key]
+        elif isinstance(values, tuple) and _takes_whole_numbers(options, key, math.floor(values[0]) + 0.5):
+            normal[key] = round(value)
+    return normal
+
+
+def _belongs_to_another_choice(
+    method: Sequence[str], space: Mapping[str, Values], options: Sequence[str], key: str
+) -> bool:
+    """Whether these options lack a dotted key that another tuned choice of its group has. A misspelt key is kept, and refused."""
+    group, dot, _ = key.partition(".")
+    if not dot or group not in space:
+        return False
+    try:
+        others = ([*method, *words({group: choice})] for choice in space[group])
+        return not has_option(key, options) and any(has_option(key, other) for other in others)
+    except BAD_OPTIONS:  # the trial reports it
+        return False
+
+
+@lru_cache(256)
+def _takes_whole_numbers(options: tuple[str, ...], key: str, fraction: float) -> bool:
+    """Whether an option has a whole number now and refuses a fraction, as `local_steps` does and `optimizer.lr=1` does not."""
+    try:
+        if type(OmegaConf.select(kept(options), key, default=None)) is not int:
+            return False
+    except BAD_OPTIONS:  # the trial reports it
+        return False
+    try:
+        check_parts(config([*options, *words({key: fraction})]))
+    except BAD_OPTIONS:
+        return True
+    return False
+
+
+def _is_group(key: str) -> bool:
+    return key in GROUPS or "/" in key
