@@ -1,0 +1,174 @@
+"""Which method trains best in the same simulated seconds? Each is tuned alike, and judged on other seeds.
+
+python -m experiments.studies.benchmark                          the main scenario, images_8
+python -m experiments.studies.benchmark scenario=straggler,language_32
+python -m experiments.studies.benchmark only=choco,diloco trials=2 seeds=2 budget=simulated:1    a short trial run
+python -m experiments.studies.benchmark algorithm=mine.py:Mine topology=hypercube over='{algorithm.beta: uniform(0, 1)}'
+                                                                 your method, beside the stored results of the others
+
+With algorithm=… or recipe=…, further options of `gossip-sgd train` belong to that method. Otherwise they change the protocol.
+
+scenario=…      images_8, images_32, straggler, short_step, long_step, language_8, language_32, language_8_muon or
+                language_32_muon. Each takes under an hour on two cores
+only=…          some of the entries
+over=…          what is tuned for your method besides the learning rate, as for `gossip-sgd tune`
+name=…          of your method in the tables
+trials=, seeds= in place of the protocol's numbers
+jobs=0          processes; 0: one per core
+out=FOLDER      for the trials, records and results (runs/benchmark). Repeat the command to resume
+"""
+
+from collections.abc import Collection, Mapping, Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+import torch
+
+from experiments.config.options import config, separated, whole
+from experiments.record.keys import higher_is_better
+from experiments.runners.building import build
+from experiments.runners.pool import parallel_map
+from experiments.studies import command
+from experiments.studies.benchmark.protocol import LEARNING_RATE, SCENARIOS, Entry, Scenario
+from experiments.studies.benchmark.results import Result, format_options, format_results, load_results, save_results
+from experiments.studies.benchmark.running import plan_search, run_entry
+from experiments.tuning import ranges
+
+OWN = {
+    "scenario": "images_8",
+    "only": "",
+    "over": "",
+    "name": "",
+    "trials": "",
+    "seeds": "",
+    "jobs": "0",
+    "out": "runs/benchmark",
+}
+# What an entry may choose. All other options belong to the protocol.
+FREE = {"algorithm", "recipe", "compressor", "per_layer", "optimizer", "topology", "weights", "schedule", "clock"}
+FREE |= {"local_steps", "accumulate", "interval", "overlap", "force", "code", "device", "compile", "hydra"}
+
+
+class Request(NamedTuple):
+    """What the command is asked for, in every scenario.
+
+    Attributes:
+        own: the user's method, which then is the only one that runs.
+        only: the keys of the entries that run; all if empty.
+        common: options that change the protocol.
+        counts: `trials` and `seeds`, if they differ from the protocol's.
+    """
+
+    own: Entry | None
+    only: str
+    common: Sequence[str]
+    counts: Mapping[str, int]
+    jobs: int
+    folder: Path
+
+
+def main(words: list[str]) -> None:
+    """Tune and run the entries, and print a table for each scenario."""
+    given, options = separated(words, OWN)
+    names = _choose("scenario", given["scenario"], SCENARIOS)
+    own = _read_own_entry(given, options)
+    counts = {key: whole(key, given[key], "8") for key in ("trials", "seeds") if given[key]}
+    jobs = whole("jobs", given["jobs"], "2", least=0)
+    request = Request(own, given["only"], () if own else options, counts, jobs, Path(given["out"]))
+    for name in names:  # what is wrong is said before anything runs
+        _check_entries(name, request)
+    torch.set_num_threads(1)
+    for name in names:
+        results = run_scenario(name, request)
+        rivals = _load_rivals(name, request) if own else []
+        print(f"\n{name}\n{format_results(SCENARIOS[name], [*rivals, *results])}\n\n{format_options(results)}")
+        print(f"\nfor the curves: gossip-sgd compare {request.folder / name / 'runs'} x=simulated")
+    print(
+        "± and […] are 95 % intervals, and differences are paired by seed. Bold: not shown to be worse than the best."
+    )
+
+
+def run_scenario(name: str, request: Request) -> list[Result]:
+    """The results of the requested entries, which are also added to the scenario's file in the folder."""
+    scenario = SCENARIOS[name]._replace(**request.counts)
+    entries = _select_entries(scenario, request)
+    starts = _find_starts(scenario, entries, request)
+    todo = [
+        (scenario, key, entries[key], start, request.common, request.folder / name) for key, start in starts.items()
+    ]
+    if request.jobs == 1 or len(todo) <= 1:
+        results = [run_entry(*arguments) for arguments in todo]
+    else:
+        results = list(parallel_map(run_entry, *zip(*todo), unit="entry", processes=request.jobs))
+    earlier = [result for result in load_results(name, request.folder) if result.key not in starts]
+    save_results([*earlier, *results], request.folder / f"{name}.jsonl")
+    return results
+
+
+def _select_entries(scenario: Scenario, request: Request) -> dict[str, Entry]:
+    if request.own:
+        return {"own": request.own}
+    return {key: scenario.entries[key] for key in _choose("only", request.only, scenario.entries)}
+
+
+def _find_starts(scenario: Scenario, entries: Mapping[str, Entry], request: Request) -> dict[str, list[str]]:
+    """For each entry that takes part, the options that it brings along: those tuned in the parent scenario, or its own.
+
+    The parent's results come from the folder, or else from the manual, so that a scenario runs by itself.
+    """
+    if scenario.parent is None:
+        return {key: list(entry.options) for key, entry in entries.items()}
+    tuned = {result.key: result for result in load_results(scenario.parent)}
+    tuned |= {result.key: result for result in load_results(scenario.parent, request.folder)}
+    if request.own or entries.keys() - tuned.keys():
+        tuned |= {result.key: result for result in run_scenario(scenario.parent, request)}
+    sign = -1 if higher_is_better(scenario.metric) else 1
+    ranked = sorted(entries, key=lambda key: sign * tuned[key].validation)
+    return {key: tuned[key].options for key in entries if key in ranked[: scenario.finalists]}
+
+
+def _check_entries(name: str, request: Request) -> None:
+    scenario = SCENARIOS[name]
+    for entry in _select_entries(scenario, request).values():
+        start, _ = plan_search(scenario, entry, entry.options, request.common)
+        build(config([*scenario.options.split(), *request.common, *start]))
+    if request.own and any(entry.name == request.own.name for entry in scenario.entries.values()):
+        raise ValueError(f"name={request.own.name} is that of another entry. Each needs its own. Give another name.")
+
+
+def _choose(option: str, text: str, known: Collection[str]) -> list[str]:
+    names = list(dict.fromkeys(text.split(","))) if text else list(known)
+    if unknown := [name for name in names if name not in known]:
+        raise ValueError(f"{option}={unknown[0]} is not part of the benchmark. Choose from {', '.join(known)}.")
+    return names
+
+
+def _read_own_entry(given: Mapping[str, str], options: Sequence[str]) -> Entry | None:
+    method = next((word.partition("=")[2] for word in options if word.startswith(("algorithm=", "recipe="))), None)
+    if method is None:
+        if given["over"] or given["name"]:
+            raise ValueError(
+                "over=… or name=… without algorithm=…. They describe a method of your own. Add it, or leave them out."
+            )
+        return None
+    if given["only"]:
+        raise ValueError(
+            "only=… with algorithm=…. Your method is run alone, beside stored results. Leave one of them out."
+        )
+    over = ranges.read(given["over"]) if given["over"] else {}
+    return Entry(given["name"] or method.rpartition(":")[2], tuple(options), LEARNING_RATE | over)
+
+
+def _load_rivals(name: str, request: Request) -> list[Result]:
+    """The manual's results, unless the user's method has changed the protocol, so that they would be no fair comparison."""
+    assert request.own is not None
+    keys = [option.lstrip("+~").partition("=")[0] for option in request.own.options]
+    changed = [key for key in [*keys, *request.own.over] if key.partition(".")[0] not in FREE] + list(request.counts)
+    if changed:
+        print(f"note: {changed[0]} belongs to the protocol, so the stored results of the other methods are left out.")
+        return []
+    return load_results(name)
+
+
+if __name__ == "__main__":
+    command(main)

@@ -1,0 +1,129 @@
+"""The benchmark: all entries have the same means, it resumes, anybody can enter, and its stored results are complete."""
+
+import json
+
+import pytest
+
+from experiments.record import records
+from experiments.studies.benchmark import __main__ as study
+from experiments.studies.benchmark import running
+from experiments.studies.benchmark.protocol import SCENARIOS
+from experiments.studies.benchmark.results import load_results
+from experiments.tuning import halving
+
+DIGITS = "task=digits ~task.standardise task.model.hidden=[4] n=4 budget=simulated:0.3"
+MINE = """
+import dataclasses, gossip
+
+@dataclasses.dataclass(frozen=True)
+class Mine(gossip.DPSGD):
+    beta: float = 0.5
+"""
+
+
+@pytest.fixture
+def small(monkeypatch):
+    """Every scenario on digits, with two trials of one seed, and two reported seeds."""
+    for name, scenario in SCENARIOS.items():
+        smaller = scenario._replace(options=f"{scenario.options} {DIGITS}", trials=2, tuning_seeds=1, seeds=2)
+        monkeypatch.setitem(SCENARIOS, name, smaller)
+
+
+def read_trials(file):
+    return [(*json.loads(name)[:3], value) for name, value in map(json.loads, file.read_text().splitlines())]
+
+
+@pytest.mark.parametrize("name", SCENARIOS)
+def test_no_entry_changes_the_protocol(name):
+    for entry in SCENARIOS[name].entries.values():
+        keys = [option.partition("=")[0] for option in entry.options]
+        assert {key.partition(".")[0] for key in [*keys, *entry.over]} <= study.FREE
+        assert "optimizer.lr" in entry.over
+
+
+def test_entries_have_equal_seconds_and_trials_and_are_reported_on_other_seeds(small, tmp_path, capsys, monkeypatch):
+    words = ["only=allreduce,diloco,adpsgd", "jobs=1", f"out={tmp_path}"]
+    study.main(words)
+    printed = capsys.readouterr().out
+    assert "difference to DiLoCo" in printed
+    results = load_results("images_8", tmp_path)
+    for result in results:
+        trials = read_trials(tmp_path / f"images_8/trials/{result.key}.jsonl")
+        assert [seeds for _, _, seeds, _ in trials] == [[1000]] * 2
+        assert result.validation == max(value for *_, value in trials)
+        best = max(trials, key=lambda trial: trial[3])[0]
+        assert set(result.options) <= set(best)
+        assert list(result.scores["simulated"]) == ["200", "201"]
+        assert all(0.2 < seconds <= 0.3 + 1e-9 for seconds in result.scores["simulated"].values())
+
+    monkeypatch.setattr(running.job, "run", None)  # nothing runs again
+    monkeypatch.setattr(halving, "train", None)
+    study.main(words)
+    assert load_results("images_8", tmp_path) == results
+
+
+def test_a_scenario_begins_at_its_parents_options_and_gives_rounds_of_equal_time(small, tmp_path):
+    line = {"key": "diloco", "name": "DiLoCo", "trials": 1, "validation": 0.5, "scores": {}}
+    options = ["algorithm=diloco", "local_steps=4", "overlap=2", "accumulate=2", "optimizer.lr=0.0123"]
+    (tmp_path / "images_8.jsonl").write_text(json.dumps(line | {"options": options}))
+    study.main(["scenario=straggler", "only=diloco", "trials=1", "seeds=1", "jobs=1", f"out={tmp_path}"])
+    (folder,) = records.find(tmp_path / "straggler/runs")
+    config = records.read(folder).config
+    assert (config["optimizer"]["lr"], config["interval"], config["accumulate"]) == (0.0123, 0.1, 1)
+
+
+def test_muon_goes_to_the_two_best_on_the_validation_set(tmp_path):
+    scenario = SCENARIOS["language_8_muon"]
+    lines = [
+        {"key": key, "name": key, "options": [key], "trials": 8, "validation": loss, "scores": {}}
+        for key, loss in zip(scenario.entries, (2.0, 1.8, 2.1, 2.2, 1.9))
+    ]
+    (tmp_path / "language_8.jsonl").write_text("\n".join(map(json.dumps, lines)))
+    request = study.Request(None, "", (), {}, 1, tmp_path)
+    assert study._find_starts(scenario, scenario.entries, request) == {"diloco": ["diloco"], "spice": ["spice"]}
+
+
+def test_a_method_from_a_file_is_tuned_and_shown_beside_the_stored_ones(small, tmp_path, capsys):
+    (tmp_path / "mine.py").write_text(MINE)
+    study.main([f"algorithm={tmp_path}/mine.py:Mine", "over={algorithm.beta: [0.5]}", "jobs=1", f"out={tmp_path}"])
+    printed = capsys.readouterr().out
+    assert all(f"| {entry.name} |" in printed for entry in SCENARIOS["images_8"].entries.values())
+    assert "| Mine |" in printed
+    assert "algorithm.beta=0.5" in load_results("images_8", tmp_path)[0].options
+
+
+@pytest.mark.parametrize("option", ["rounds=48", "batch=16", "cost.links.latency=0"])
+def test_stored_results_are_shown_only_under_their_protocol(option, tmp_path, capsys):
+    own = study._read_own_entry({"only": "", "over": "", "name": ""}, ["algorithm=dpsgd", option])
+    assert study._load_rivals("images_8", study.Request(own, "", (), {}, 1, tmp_path)) == []
+    assert capsys.readouterr().out.startswith(f"note: {option.partition('=')[0]} belongs to the protocol")
+
+
+@pytest.mark.parametrize(
+    ("words", "said"),
+    [
+        (["scenario=moon"], "scenario=moon is not part of the benchmark"),
+        (["only=spice"], "only=spice is not part of the benchmark"),
+        (["over={optimizer.lr: [1]}"], "without algorithm"),
+        (["algorithm=dpsgd", "only=choco"], "Your method is run alone"),
+        (["algorithm=dpsgd", "name=DiLoCo"], "is that of another entry"),
+        (["trials=0"], "trials=0 is no whole number"),
+    ],
+)
+def test_what_is_wrong_is_said_before_anything_runs(small, words, said, tmp_path):
+    with pytest.raises(ValueError, match=said):
+        study.main([*words, f"out={tmp_path}/new"])
+    assert not (tmp_path / "new").exists()
+
+
+@pytest.mark.parametrize("name", [name for name in SCENARIOS if load_results(name)])
+def test_stored_results_have_every_entry_and_seed_within_the_budget(name):
+    scenario, results = SCENARIOS[name], load_results(name)
+    budget = {"short_step": 3, "long_step": 18.75}.get(name, 7.5)
+    assert len(results) == (scenario.finalists or len(scenario.entries))
+    for result in results:
+        assert result.trials <= scenario.trials
+        assert list(result.scores["simulated"]) == [str(200 + k) for k in range(scenario.seeds)]
+        assert all(
+            0.95 * budget < seconds <= budget + 1e-9 for seconds in result.scores["simulated"].values() if seconds
+        )
