@@ -1,5 +1,6 @@
 """DiLoCo: many local steps, then an outer optimizer on the averaged pseudo-gradient (Douillard et al. 2023, arXiv 2311.08105)."""
 
+from abc import ABC, abstractmethod
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, NamedTuple
@@ -9,7 +10,7 @@ from torch import Tensor
 
 from gossip.algorithm import Algorithm, Gradient
 from gossip.compress import Compressor, Identity, rounding
-from gossip.compress.all_reduce import CompressedAverage, make_average
+from gossip.compress.all_reduce import CompressedAverage, Memory, make_average
 from gossip.compress.compressor import lossless, refuse_classes
 from gossip.compress.pieces import split_layers
 from gossip.compress.rounding import MessageDtype, dtype_of
@@ -166,7 +167,7 @@ class DiLoCo(Algorithm):
         state = State.begin(x, self.optimizer, self.outer, self.fragments, self.offload)
         if lossless(self.compressor):
             return state
-        own = tuple(self._average(state, net, k).memory(state.phi) for k in range(self.fragments))
+        own = tuple(self._make_average(state, net, k).memory(state.phi) for k in range(self.fragments))
         return state._replace(e=torch.zeros_like(state.phi), own=own)
 
     def compute(self, state: State, grad: Gradient) -> State:
@@ -174,63 +175,42 @@ class DiLoCo(Algorithm):
         return state
 
     def send(self, state: State, net: Network) -> None:
-        x, phi, sent, _ = state.fragment(net.round)
-        # Under overlap `sent` keeps the model that was sent. With offload it also brings the model into host memory.
-        dtype, compressed = self._dtype(net), state.e is not None and net.n > 1
-        if x.device != sent.device or (dtype is None and not (compressed and net.at_once)):
-            x = sent.copy_(x)
-        if compressed:
-            e, k = state.part(state.e, net.round), net.round % self.fragments
-            add_change(e, phi, x, self.beta)
-            self._average(state, net, k).start(e, net, state.own[k])
-        elif dtype is None:
-            net.start_average(sent, in_place=net.at_once, by=self.by)
-        else:
-            rounding.start_average(_pieces(torch.sub(x, phi, out=sent), net)[0], net, dtype)
+        self._choose_format(state, net).start(state.part(state.x, net.round))
 
     def start_relay(self, state: State, net: Network) -> None:
-        dtype, k = self._dtype(net), net.round % self.fragments
-        if state.e is not None and net.n > 1:
-            self._average(state, net, k).start_relay(net, state.own[k])
-        elif dtype is not None:
-            rounding.start_relay(state.part(state.sent, net.round), net, dtype)
+        self._choose_format(state, net).start_relay()
 
     def receive(self, state: State, net: Network) -> State:
-        models, phi, sent, outer = state.fragment(net.round)
-        dtype = self._dtype(net)
-        keeps = self.alpha is None and not (
-            net.at_once and dtype is None
-        )  # whether θ holds something that was not sent
-        with beside(models, phi) as x:
-            if dtype is None:
-                if keeps:
-                    x.sub_(sent)
-                self._finish_average(state, net)
+        models, phi, pseudo_gradient, outer = state.fragment(net.round)
+        messages = self._choose_format(state, net)
+        with beside(models, phi) as theta:
+            if self.alpha is not None:
+                messages.finish()
+                step_outer(outer, phi, pseudo_gradient, None)
+                theta.lerp_(phi, 1 - self.alpha)  # θ ← α θ + (1 − α) φ
+            elif messages.leaves_remainder:
+                messages.finish(remainder=theta)
+                step_outer(outer, phi, pseudo_gradient, theta, keeps=True)  # θ ← φ + θ − θ′
             else:
-                _finish_rounded(x.sub_(phi) if keeps else None, sent, net, dtype)
-            if self.alpha is None:
-                step_outer(outer, phi, sent, x, keeps)
-            else:
-                step_outer(outer, phi, sent, None)
-                x.lerp_(phi, 1 - self.alpha)
+                messages.finish()
+                step_outer(outer, phi, pseudo_gradient, theta)  # θ ← φ
         return state
 
-    def _finish_average(self, state: State, net: Network) -> None:
-        """Write D into this round's part of `sent`."""
+    def _choose_format(self, state: State, net: Network) -> "_MessageFormat":
+        """The messages of this round's fragment. A single worker sends nothing, so it neither compresses nor rounds."""
         _, phi, sent, _ = state.fragment(net.round)
-        if state.e is not None and net.n > 1:
-            k = net.round % self.fragments
-            self._average(state, net, k).finish(sent, net, state.own[k])
-        else:
-            net.finish_average(sent)
-            torch.sub(phi, sent, out=sent)
+        dtype = dtype_of(self.message_dtype, DTYPES)
+        if net.n > 1 and state.e is not None:
+            fragment = net.round % self.fragments
+            average, error = self._make_average(state, net, fragment), state.part(state.e, net.round)
+            return _CompressedChanges(net, phi, sent, average, state.own[fragment], error, self.beta)
+        if net.n > 1 and dtype is not None:
+            return _RoundedChanges(net, phi, sent, dtype)
+        return _ExactModels(net, phi, sent, self.by)
 
-    def _average(self, state: State, net: Network, fragment: int) -> CompressedAverage:
+    def _make_average(self, state: State, net: Network, fragment: int) -> CompressedAverage:
         layers = split_layers(self.compressor, state.x.shape[1], self.fragments, fragment)
         return make_average(layers, net.n, self.beta)
-
-    def _dtype(self, net: Network) -> torch.dtype | None:
-        return dtype_of(self.message_dtype, DTYPES) if net.n > 1 else None
 
 
 def check_compressor(compressor: Compressor, message_dtype: MessageDtype) -> None:
@@ -243,16 +223,104 @@ def check_compressor(compressor: Compressor, message_dtype: MessageDtype) -> Non
         )
 
 
-def _pieces(rows: Tensor, net: Network) -> tuple[Tensor, ...]:
-    """The columns that are averaged in turn; under overlap, all are in flight at once."""
-    return rows.split(max(SMALLEST_PIECE, -(-rows.shape[1] // PIECES)), 1) if net.at_once else (rows,)
+@dataclass
+class _MessageFormat(ABC):
+    """A way from the models θ to D, for one round. It keeps nothing of its own, so each of its steps may use a new object.
+
+    Attributes:
+        phi, sent: this round's fragment of these leaves of the state.
+    """
+
+    net: Network
+    phi: Tensor
+    sent: Tensor
+
+    @property
+    def leaves_remainder(self) -> bool:
+        """Whether θ may differ from the model θ′ that was sent, as it does after overlapped steps."""
+        return not self.net.at_once
+
+    @abstractmethod
+    def start(self, theta: Tensor) -> None:
+        """Send the first message about the models (m, d)."""
+
+    def start_relay(self) -> None:  # noqa: B027
+        """With overlap, let further messages follow in the background."""
+
+    @abstractmethod
+    def finish(self, remainder: Tensor | None = None) -> None:
+        """Write D into `sent`. If the models θ are given as `remainder`, they become θ − θ′."""
 
 
-def _finish_rounded(unsent: Tensor | None, changes: Tensor, net: Network, dtype: torch.dtype) -> None:
-    """Turn the changes, whose first piece is in flight, into D, and subtract from `unsent` what was sent of them."""
-    pieces = _pieces(changes, net)
-    rests = [None] * len(pieces) if unsent is None else _pieces(unsent, net)
-    for i, (piece, rest) in enumerate(zip(pieces, rests)):
-        if i:
-            rounding.start_average(piece, net, dtype)
-        rounding.finish_change(piece, rest, net, dtype)
+@dataclass
+class _ExactModels(_MessageFormat):
+    """D = φ − (1/n) Σ_i θ_i′, by an all-reduce of the models."""
+
+    by: str
+
+    def start(self, theta: Tensor) -> None:
+        self.net.start_average(self.sent.copy_(theta), in_place=self.net.at_once, by=self.by)
+
+    def finish(self, remainder: Tensor | None = None) -> None:
+        if remainder is not None:
+            remainder.sub_(self.sent)
+        self.net.finish_average(self.sent)
+        torch.sub(self.phi, self.sent, out=self.sent)
+
+
+@dataclass
+class _RoundedChanges(_MessageFormat):
+    """D = −(1/n) Σ_i (θ_i′ − φ), where θ_i′ − φ is the worker's share in the rounded mean of the changes θ_i − φ."""
+
+    dtype: torch.dtype
+
+    @property
+    def leaves_remainder(self) -> bool:
+        return True  # what was rounded off
+
+    def start(self, theta: Tensor) -> None:
+        if theta.device != self.sent.device:  # offload
+            theta = self.sent.copy_(theta)
+        changes = torch.sub(theta, self.phi, out=self.sent)
+        rounding.start_average(self._split(changes)[0], self.net, self.dtype)
+
+    def start_relay(self) -> None:
+        rounding.start_relay(self.sent, self.net, self.dtype)
+
+    def finish(self, remainder: Tensor | None = None) -> None:
+        pieces = self._split(self.sent)
+        remainders = [None] * len(pieces) if remainder is None else self._split(remainder.sub_(self.phi))
+        for number, (piece, unsent) in enumerate(zip(pieces, remainders)):
+            if number > 0:  # the first one is in flight
+                rounding.start_average(piece, self.net, self.dtype)
+            rounding.finish_change(piece, unsent, self.net, self.dtype)
+
+    def _split(self, rows: Tensor) -> tuple[Tensor, ...]:
+        """The columns that are averaged in turn. With overlap, all are in flight at once."""
+        if not self.net.at_once:
+            return (rows,)
+        return rows.split(max(SMALLEST_PIECE, -(-rows.shape[1] // PIECES)), 1)
+
+
+@dataclass
+class _CompressedChanges(_MessageFormat):
+    """e_i ← β e_i + φ − θ_i′, q_i = C(e_i), e_i ← e_i − q_i, D = C((1/n) Σ_i q_i)."""
+
+    average: CompressedAverage
+    memory: Memory
+    error: Tensor
+    beta: float
+
+    def start(self, theta: Tensor) -> None:
+        if self.leaves_remainder or theta.device != self.sent.device:  # to keep θ′, or to offload it
+            theta = self.sent.copy_(theta)
+        add_change(self.error, self.phi, theta, self.beta)
+        self.average.start(self.error, self.net, self.memory)
+
+    def start_relay(self) -> None:
+        self.average.start_relay(self.net, self.memory)
+
+    def finish(self, remainder: Tensor | None = None) -> None:
+        if remainder is not None:
+            remainder.sub_(self.sent)
+        self.average.finish(self.sent, self.net, self.memory)
