@@ -1242,7 +1242,11 @@ def test_state_dicts_of_other_things_are_refused_and_change_nothing(alone):
     optimizer, other = norm(True), norm(False)
     before = optimizer.row.x.clone()
     two = gossip.wrap(
-        sgd([{"params": [p]} for p in norm(True)._model.parameters()]), gossip.DPSGD(), ONE, transport=alone, model=None
+        sgd([{"params": [p]} for p in norm(True).row.model.parameters()]),
+        gossip.DPSGD(),
+        ONE,
+        transport=alone,
+        model=None,
     )
     for saved, told in (
         (sgd(Net().parameters()).state_dict(), "state, param_groups and no gossip state.*loaded before wrap"),
