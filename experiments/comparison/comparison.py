@@ -125,6 +125,9 @@ def compare(
     for key in bys:
         selection.check_config_key(key, all_runs)
     groups = selection.groups(unique, bys, chosen)
+    if any(map(_mixes_versions, groups.values())):
+        bys = [*bys, "code"]
+        groups = selection.groups(unique, bys, chosen)
     finished = complete([r for members in groups.values() for r in complete(members)])  # others would give empty axes
     pareto = plot == "pareto"
     y, plot = y or [_default(finished)], None if pareto else plot
@@ -186,6 +189,11 @@ def compare(
         result.figure, more = draw(result.curves, xs, plotted, _title(result.rows, incomplete, interval), result.look)
         result.notes += more
     return result
+
+
+def _mixes_versions(runs: Sequence[Run]) -> bool:
+    """Whether runs of a user's own code differ in its version. No choice of `by` may average these."""
+    return len({str(run.effective["code"]) for run in runs if run.effective.get("code") is not None}) > 1
 
 
 class _Row(dict[str, Any]):

@@ -44,7 +44,9 @@ def page(result: Comparison, command: str = "") -> str:
         f"<h1>{escape(title)}</h1>",
         f'<p class="soft"><code>{escape(printable(command, 4000))}</code></p>' if command else "",
         _table(result),
-        "".join(f"<li>{escape(note)}</li>" for note in result.notes[:60]).join(('<ul class="notes">', "</ul>")),
+        "".join(f"<li>{escape(note)}</li>" for note in _shorten_notes(result.notes)).join(
+            ('<ul class="notes">', "</ul>")
+        ),
         _curves(),
         _workers() if (worker_curves := _worker_curves(result)) else "",
         _graphs(runs),
@@ -69,6 +71,13 @@ def page(result: Comparison, command: str = "") -> str:
             "</body></html>",
         ]
     )
+
+
+def _shorten_notes(notes: list[str]) -> list[str]:
+    """The first notes, which name single runs, and the last ones, which say what the table shows."""
+    if len(notes) <= 61:
+        return notes
+    return [*notes[:48], f"and {len(notes) - 60} more notes", *notes[-12:]]
 
 
 def _digest(script: str) -> str:

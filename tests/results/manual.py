@@ -33,7 +33,7 @@ from experiments.studies.frontier import measuring, scores
 from experiments.studies.frontier.entries import BENCHMARKS, seeds_of
 from experiments.tuning.halving import words
 from tests.results.tables import printed_row
-from tests.results.training import last_row
+from tests.results.training import evaluations, last_row
 
 AVERAGE, MEAN, WORST = (f"eval/{of}/accuracy" for of in ("average", "mean", "worst"))
 # Another processor adds in another order, and training in float32 amplifies that. A time to a target moves by whole evaluations.
@@ -66,10 +66,20 @@ def ends(command, seeds=SEEDS):
     return [last_row(f"{command} seed={seed}") for seed in seeds]
 
 
-def at_target(command, key=AVERAGE):
-    rows = [last_row(f"{command} seed={seed}", until=lambda row: row[key] >= 0.9) for seed in SEEDS]
-    assert all(row[key] >= 0.9 for row in rows), f"{command} no longer reaches 90 %"
+def at_target(command):
+    rows = [last_row(f"{command} seed={seed}", until=lambda row: row[AVERAGE] >= 0.9) for seed in SEEDS]
+    assert all(row[AVERAGE] >= 0.9 for row in rows), f"{command} no longer reaches 90 %"
     return rows
+
+
+def costs_to_target(command, axis, key=AVERAGE):
+    """The cost of 90 % for each seed, interpolated between evaluations as `compare` does."""
+    costs = []
+    for seed in SEEDS:
+        *_, before, after = evaluations(f"{command} seed={seed}", until=lambda row: row[key] >= 0.9)
+        assert after[key] >= 0.9, f"{command} no longer reaches 90 %"
+        costs.append(before[axis] + (after[axis] - before[axis]) * (0.9 - before[key]) / (after[key] - before[key]))
+    return costs
 
 
 # -- networks.md and demo.md ---------------------------------------------------------------------------------------------
@@ -87,25 +97,27 @@ def on_links(name, recipe):
 
 def with_straggler(options, factors=(2, 10, 100)):
     commands = {str(factor): f"study=stragglers {options} cost.work.factor={factor}" for factor in factors}
-    return {column: (mean_of("simulated", at_target(command)), TIME_TO_TARGET) for column, command in commands.items()}
+    return {
+        column: (fmean(costs_to_target(command, "simulated")), TIME_TO_TARGET) for column, command in commands.items()
+    }
 
 
 def on_real_networks(recipe):
     commands = {"ARPANET": f"study=arpanet_1969 recipe={recipe}", "GÉANT": f"study=geant_2012 recipe={recipe}"}
     return {
-        name: (mean_of("simulated", at_target(command, MEAN)), TIME_TO_TARGET) for name, command in commands.items()
+        name: (fmean(costs_to_target(command, "simulated", MEAN)), TIME_TO_TARGET) for name, command in commands.items()
     }
 
 
 def in_demo(options):
     """A rounding error can flip a sign of CHOCO. That has moved its rounds to the target from 70 to 90."""
-    rows, reached = ends(f"study=demo {options}"), at_target(f"study=demo {options}")
+    rows, reached = ends(f"study=demo {options}"), costs_to_target(f"study=demo {options}", "round")
     return {
         "averaged model": (mean_of(AVERAGE, rows), {"abs": 0.006}),
         "mean of the workers": (mean_of(MEAN, rows), {"abs": 0.01}),
         "worst worker": (mean_of(WORST, rows), {"abs": 0.03}),
         "MB sent": (mean_of("bits", rows) / 8e6, EXACT),
-        "rounds to": (mean_of("round", reached), {"rel": 0.35} if "choco" in options else TIME_TO_TARGET),
+        "rounds to": (fmean(reached), {"rel": 0.35} if "choco" in options else TIME_TO_TARGET),
     }
 
 

@@ -14,6 +14,11 @@ class Reached(Exception):
 
 def last_row(command, until=lambda row: False):
     """The metrics at the end of `gossip-sgd train COMMAND`, or the first that fulfil `until`."""
+    return evaluations(command, until)[-1]
+
+
+def evaluations(command, until):
+    """The metrics of all evaluations up to the `last_row`."""
     chosen, rows = config([*command.split(), "track=off", "progress=false"]), []
 
     def keep(row):
@@ -27,4 +32,4 @@ def last_row(command, until=lambda row: False):
         warnings.catch_warnings(action="ignore"),
     ):  # advice on settings is tested elsewhere
         train(chosen, build(chosen), keep)
-    return rows[-1]
+    return rows

@@ -160,6 +160,12 @@ def test_runs_are_paired_by_another_seed_if_that_one_was_swept(tmp_path):
     assert bold_labels(compare(tmp_path, figure=False)) == {"Leader"}
 
 
+def test_versions_of_own_code_are_not_averaged_whatever_by_says(tmp_path):
+    write_runs(tmp_path, "Mine", LEADER, change=lambda seed: {"code": "v1" if seed < 2 else "v2"})
+    rows = compare(tmp_path, by="algorithm", figure=False).rows
+    assert [(row["label"], row["runs"]) for row in rows] == [("Mine v1", 2), ("Mine v2", 3)]
+
+
 @pytest.mark.parametrize(("every", "advice"), [(25, "Train with evaluate_every=1"), (5, None), (1, None)])
 def test_the_cost_to_a_target_is_interpolated_and_coarse_evaluations_get_a_note(tmp_path, every, advice):
     write_runs(tmp_path, "Leader", [1.0], megabytes=10.0, every=every)
