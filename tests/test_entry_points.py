@@ -69,7 +69,7 @@ def _user_loop(rank, n, folder, note, task, schedule, **connect):
             optimizer.transport.barrier()
         if step == BACK and not optimizer.joined:
             note(waits=True)
-            until(get_manager(optimizer).member.changes.decided)
+            until(get_manager(optimizer).member.changes.decided_change)
         x.grad = task.gradient(x.detach()[None], torch.tensor([rank]), step)[0][0].clone()
         optimizer.step()
         scheduler.step()

@@ -9,7 +9,7 @@ import logging
 import time
 import uuid
 from collections import Counter
-from typing import Any, cast
+from typing import Any
 
 from gossip.membership import attempts
 from gossip.membership.attempts import Attempt
@@ -20,9 +20,9 @@ from gossip.membership.rendezvous import read_json, read_words
 from gossip.network.transports.transport import PeerError
 
 log = logging.getLogger("gossip")
-TIMEOUTS = 3  # that an applicant waits: the members may need one to notice a loss, and one to agree on it
-ANNOUNCING = 3.0  # seconds that living members get to announce themselves in a store that was restarted
-PROOF_OF_LIFE = 3  # heartbeats
+ADMISSION_TIMEOUTS = 3  # that an applicant waits: the members may need one to notice a loss, and one to agree on it
+ANNOUNCE_SECONDS = 3.0  # seconds that living members get to announce themselves in a store that was restarted
+PROOF_OF_LIFE = 3  # further heartbeats, after which a process with the same worker id is known to be alive
 
 
 class RunFinished(RuntimeError):
@@ -41,14 +41,13 @@ class Application:
         self.presence = presence
         self.connection = connection = presence.connection
         self.store = connection.store("attempts")
-        self.facts = {
-            key: str(value) for key, value in ({"run": connection.run, "size": connection.size} | facts).items()
-        }
+        all_facts = {"run": connection.run, "size": connection.size} | facts
+        self.facts = {name: str(value) for name, value in all_facts.items()}
         self.digest = hashlib.blake2b(json.dumps(self.facts).encode(), digest_size=8).hexdigest()
         self.store.set(f"facts {self.digest}", json.dumps(self.facts))
-        self._first_beats: dict[int, int] = {}
+        self._first_beats: dict[int, int] = {}  # ticket → its heartbeats when it was first seen with this worker id
 
-    def wait(self) -> tuple[Membership, bool]:
+    def await_admission(self) -> tuple[Membership, bool]:
         """The membership that expects this process in its next `regroup`, and whether the process is a founder.
 
         Raises:
@@ -57,22 +56,24 @@ class Application:
             PeerError: too few workers came, the members took no step in time, or this process and the other hosts cannot
                 reach each other.
         """
-        former, collapsed = None, False
+        former = None
+        state_was_lost = False
         while True:
-            self.presence.attempt, attempt = None, self._found(former)
-            digest, founders = attempt.digest, attempt.founders
+            attempt = self._find_or_start_attempt(former)
+            self.presence.attempt = None
+            founders = attempt.founders
             rendezvous = TicketRendezvous(self.connection.store(attempt.name), self.presence)
             membership = Membership(rendezvous, founders)
             if self.presence.ticket in founders:
                 check_reachability(self.presence, founders)
-                if collapsed:
+                if state_was_lost:
                     log.warning(
                         "No worker with a state is left. The run starts anew; gossip.load resumes a checkpoint."
                     )
                 self.presence.attempt = attempt
                 return membership, True
-            facts = read_json(self.store, f"facts {digest}")
-            if self._apply(membership, attempt, facts):
+            facts = read_json(self.store, f"facts {attempt.digest}")
+            if self._request_invitation(membership, attempt, facts):
                 self.presence.attempt = attempt
                 return membership, False
             ended = rendezvous.finished and not rendezvous.store.check(["preempted"])
@@ -81,56 +82,75 @@ class Application:
                     f"Worker {self.connection.rank} came after run={self.connection.run!r} had finished. A finished run does "
                     "not start again. For a new one, pass another run= to connect, or use a new store."
                 )
-            former, collapsed = attempt, not ended
+            former = attempt
+            state_was_lost = not ended
 
-    def _found(self, former: Attempt | None) -> Attempt:
-        """The attempt that follows the former one. If there is none, found it with those who have the most common facts."""
-        if (start := attempts.current(self.store)) not in (None, former):
-            return cast("Attempt", start)
-        connection, arrivals = self.connection, f"arrivals after {former and former.name}"
-        earliest = time.monotonic() + ANNOUNCING * (former is None and connection.restartable)
-        first = Attempt(uuid.uuid4().hex, time.time(), 0, "", [])
-        self.store.append(arrivals, f"{self.presence.ticket}:{self.digest} ")
-        seen, last_arrival = 0, time.monotonic()
-        while (start := attempts.current(self.store)) in (None, former):
-            digests = {int(word.split(":")[0]): word.split(":")[1] for word in read_words(self.store, arrivals)}
-            alive = self.presence.alive(digests)
-            digest = Counter(digests[ticket] for ticket in alive).most_common(1)[0][0]
-            founders = {worker_of(ticket): ticket for ticket in reversed(alive) if digests[ticket] == digest}
-            if len(founders) > seen:
-                seen, last_arrival = len(founders), time.monotonic()
+    def _find_or_start_attempt(self, former: Attempt | None) -> Attempt:
+        """The attempt that follows the former one. If there is none, start it with those who have the most common facts."""
+        current = attempts.read_current(self.store)
+        if current is not None and current != former:
+            return current
+        connection = self.connection
+        arrivals_key = f"arrivals after {former and former.name}"
+        earliest_start = time.monotonic()
+        if former is None and connection.restartable:  # the store may be empty only because it was restarted
+            earliest_start += ANNOUNCE_SECONDS
+        predecessor = former or Attempt(uuid.uuid4().hex, time.time(), 0, "", [])
+        self.store.append(arrivals_key, f"{self.presence.ticket}:{self.digest} ")
+        most_founders, last_arrival = 0, time.monotonic()
+        while True:
+            current = attempts.read_current(self.store)
+            if current is not None and current != former:
+                return current
+            digest, founders = self._choose_founders(arrivals_key)
+            if len(founders) > most_founders:
+                most_founders, last_arrival = len(founders), time.monotonic()
             waited = time.monotonic() - last_arrival
-            early = waited < connection.start_after or time.monotonic() < earliest
-            needed = connection.size if early else connection.min_workers
-            listed = waited > 2 * self.presence.interval  # each arrival has looked whether the next one has ended
-            if digest == self.digest and len(founders) >= needed and listed:
-                run, began, number, *_ = former or first
-                attempts.replace(self.store, start, Attempt(run, began, number + 1, digest, sorted(founders.values())))
+            is_early = waited < connection.start_after or time.monotonic() < earliest_start
+            needed = connection.size if is_early else connection.min_workers
+            deaths_are_listed = waited > 2 * self.presence.interval  # each arrival has probed the next one by now
+            if digest == self.digest and len(founders) >= needed and deaths_are_listed:
+                # Every founder may propose one. The first wins, and all read it in the next pass.
+                tickets = sorted(founders.values())
+                proposal = predecessor._replace(number=predecessor.number + 1, digest=digest, founders=tickets)
+                attempts.compare_and_set(self.store, current, proposal)
             elif waited > connection.start_after + connection.timeout:
-                self._refuse_difference(read_json(self.store, f"facts {digest}"))
+                self._check_facts(read_json(self.store, f"facts {digest}"))
                 raise PeerError(
                     f"Only workers {sorted(founders)} came within {waited:.0f} s. The run starts with "
                     f"min_workers={connection.min_workers}. Start more workers, or raise the timeout."
                 )
             else:
                 time.sleep(self.presence.interval)
-        return cast("Attempt", start)
 
-    def _apply(self, membership: Membership, attempt: Attempt, facts: dict[str, str]) -> bool:
+    def _choose_founders(self, arrivals_key: str) -> tuple[str, dict[int, int]]:
+        """The most common digest of the living arrivals, and for each worker id the first ticket that has it."""
+        digests = {}
+        for word in read_words(self.store, arrivals_key):
+            ticket, digest = word.split(":")
+            digests[int(ticket)] = digest
+        alive = self.presence.filter_alive(digests)
+        most_common = Counter(digests[ticket] for ticket in alive).most_common(1)[0][0]
+        return most_common, {worker_of(ticket): ticket for ticket in reversed(alive) if digests[ticket] == most_common}
+
+    def _request_invitation(self, membership: Membership, attempt: Attempt, facts: dict[str, str]) -> bool:
         """Ask the members of each generation for an invitation; False if they have finished or are all gone."""
         presence, rendezvous = self.presence, membership.rendezvous
-        limit, asked = TIMEOUTS * self.connection.timeout, None
+        limit = ADMISSION_TIMEOUTS * self.connection.timeout
+        asked = None  # the generation whose members have this process's request
         deadline = time.monotonic() + limit
-        while not membership.await_invitation(give_up=lambda: True):
-            latest = rendezvous.latest()
+        while not membership.await_invitation(give_up=lambda: True):  # reads the store once
+            latest = rendezvous.read_latest_group()
             generation, members = latest or (0, attempt.founders)
             presence.heartbeats.watch(members)
-            if rendezvous.finished or attempts.current(self.store) not in (None, attempt):
+            if rendezvous.finished or attempts.read_current(self.store) not in (None, attempt):
                 return False
-            if not (alive := presence.alive(members)) and latest == rendezvous.latest():
+            alive = presence.filter_alive(members)
+            # Read the group again: its members may have left only after a newer one had formed.
+            if not alive and latest == rendezvous.read_latest_group():
                 return False
-            self._refuse_difference(facts)
-            if not self._is_taken(alive) and asked != generation:
+            self._check_facts(facts)
+            if not self._is_id_taken(alive) and asked != generation:
                 if asked is None:  # before the members stop their training for this process
                     check_reachability(presence, alive)
                     deadline = time.monotonic() + limit
@@ -144,7 +164,7 @@ class Application:
             time.sleep(presence.interval)
         return True
 
-    def _refuse_difference(self, facts: dict[str, str]) -> None:
+    def _check_facts(self, facts: dict[str, str]) -> None:
         for name in facts | self.facts:
             there, here = facts.get(name, "nothing"), self.facts.get(name, "nothing")
             if there != here:
@@ -153,13 +173,14 @@ class Application:
                     "workers need the same model, algorithm and options. Start the same script, or use another store."
                 )
 
-    def _is_taken(self, alive: list[int]) -> bool:
+    def _is_id_taken(self, alive: list[int]) -> bool:
         """Whether a member that seems alive has this worker id. Raises once it is sure that this member stays."""
         holder = next((t for t in alive if worker_of(t) == self.connection.rank and t != self.presence.ticket), None)
         if holder is None:
             return False
         beats = self.presence.heartbeats.count(holder)
-        if beats >= self._first_beats.setdefault(holder, beats) + PROOF_OF_LIFE and not self.presence.departs(holder):
+        first_beats = self._first_beats.setdefault(holder, beats)
+        if beats >= first_beats + PROOF_OF_LIFE and not self.presence.are_leaving(holder):
             raise ValueError(
                 f"Worker {self.connection.rank} is in the run already. Each process needs its own rank. End the other "
                 "process, or give this one a free rank."

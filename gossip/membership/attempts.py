@@ -1,12 +1,15 @@
 """The one attempt of an elastic run that its store names. An attempt lasts until the last worker with a state is gone."""
 
 import json
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from gossip.membership.rendezvous import read_json
-from gossip.network.transports.lasting import FLEETING
+from gossip.network.transports.lasting import VOLATILE
 
-KEY = f"attempt, {FLEETING}"  # members announce it last, when all else is in a restarted store again
+if TYPE_CHECKING:
+    from torch.distributed import Store
+
+KEY = f"attempt, {VOLATILE}"  # members announce it last, when all else is in a restarted store again
 
 
 class Attempt(NamedTuple):
@@ -28,23 +31,23 @@ class Attempt(NamedTuple):
         return -self.began, self.run, self.number
 
 
-def current(store: Any) -> Attempt | None:
+def read_current(store: "Store") -> Attempt | None:
     """The attempt that a store names."""
-    said = read_json(store, KEY)
-    return None if said is None else Attempt(*said)
+    fields = read_json(store, KEY)
+    return None if fields is None else Attempt(*fields)
 
 
-def replace(store: Any, former: Attempt | None, attempt: Attempt) -> None:
+def compare_and_set(store: "Store", former: Attempt | None, attempt: Attempt) -> None:
     """Name an attempt, unless the store has come to name another than `former`."""
     store.compare_set(KEY, "" if former is None else json.dumps(former), json.dumps(attempt))
 
 
-def announce(store: Any, own: Attempt) -> bool:
+def announce(store: "Store", own: Attempt) -> bool:
     """Make sure that the store names a member's attempt; False if that was replaced."""
-    named = current(store)
+    named = read_current(store)
     if named is not None and named.run != own.run and named.digest != own.digest:
-        return True  # another job has the store now, and the keys of the two do not meet
+        return True  # another job has the store now, and the keys of the two do not collide
     if named is None or named.precedence < own.precedence:
-        replace(store, named, own)
+        compare_and_set(store, named, own)
         return True
     return named == own

@@ -15,12 +15,12 @@ from typing import Any, NamedTuple
 from gossip.network.transports.addresses import host_identity, listen_at
 from gossip.network.transports.sockets import Sockets, packed
 
-PATIENCE = 5.0  # seconds; a living host usually answers earlier
-TICK = 0.05  # seconds between two looks at the next process
-UNUSED = 2.0  # seconds after which a connection to a port is dropped if nobody has asked for it
+CONNECT_TIMEOUT = 5.0  # seconds; a living host usually answers earlier
+PROBE_INTERVAL = 0.05  # seconds between two probes of the next process
+IDLE_SECONDS = 2.0  # seconds after which a connection to a port is dropped if nobody has asked for it
 MISSED_BEATS = 10  # samples without a new heartbeat, after which a process is silent
-BEAT = 1.0  # seconds between two heartbeats, at most
-QUIET = 3 * BEAT  # seconds without a heartbeat, after which a process whose port is closed has ended
+BEAT_INTERVAL = 1.0  # seconds between two heartbeats, at most
+QUIET_SECONDS = 3 * BEAT_INTERVAL  # seconds without a heartbeat, after which a process whose port is closed has ended
 REACHED = "reached"  # the answer to `Liveness.ask_to_call_back`, if it worked
 _CALLER = struct.Struct("!q")  # the process that asks to be called back
 
@@ -62,35 +62,41 @@ class Liveness:
     >>> import torch.distributed as dist
     >>> store = dist.HashStore()
     >>> one, two, three = (Liveness(store, rank, "127.0.0.1", 3) for rank in range(3))
-    >>> before = one.dead()
+    >>> before = one.find_dead()
     >>> three.close()
-    >>> before, two.dead(), one.dead(), one.close(), two.close()
+    >>> before, two.find_dead(), one.find_dead(), one.close(), two.close()
     ([], [2], [2], None, None)
     """
 
     def __init__(self, store: Any, rank: int, address: str, size: int, patient: bool = False) -> None:
-        self.store, self.rank, self.size, self.patient = store, rank, size, patient
-        self._server, self._sockets = listen_at(address, 2 * size + 16), Sockets()
+        self.store = store
+        self.rank = rank
+        self.size = size
+        self.patient = patient
+        self._server = listen_at(address, 2 * size + 16)
         self._server.setblocking(False)
+        self._sockets = Sockets()  # so that forked children close their copies of the port
         self._sockets.add(packed(self._server.getsockname()))
         self.own = Endpoint(address, self._server.getsockname()[1], host_identity())
         self._endpoints: dict[int, Endpoint] = {}
         self._suspects: dict[int, _Suspect] = {}
         self._connections: dict[int, socket.socket] = {}
-        self._asked: dict[int, float] = {}  # process → when its connection was last used
+        self._last_used: dict[int, float] = {}  # process → when its connection was last used
         self._accepted: list[socket.socket] = []
-        self._settled = {rank: False}  # process → whether it has ended, for those that are not probed again
+        self._verdicts = {rank: False}  # process → whether it has ended, for those that are not probed again
         self._listed: set[int] = set()  # as ended, in the store
         self._watched: list[int] = []
-        self._lock, self._closed, self._pid = threading.RLock(), threading.Event(), os.getpid()
+        self._lock = threading.RLock()  # the thread and the callers of `find_ended` both probe
+        self._closed = threading.Event()
+        self._pid = os.getpid()
         store.append("ended", " ")  # so that reading it never waits
         store.append("ports", f"{rank} {address} {self.own.port} {self.own.host};")
-        self._thread = threading.Thread(target=self._run, name="gossip liveness", daemon=True)
+        self._thread = threading.Thread(target=self._watch_ports, name="gossip liveness", daemon=True)
         self._thread.start()
         atexit.register(self.close)
 
     def watch(self, processes: Collection[int]) -> None:
-        """From now on, look after the next living one of these processes, also while this one computes or waits."""
+        """From now on, probe the next living one of these processes, also while this one computes or waits."""
         self._watched = sorted(processes)
 
     def start_heartbeats(self) -> None:
@@ -98,7 +104,7 @@ class Liveness:
         heartbeats = Heartbeats(self.store, self.rank)
 
         def beat() -> None:
-            while not self._closed.wait(BEAT):
+            while not self._closed.wait(BEAT_INTERVAL):
                 with contextlib.suppress(RuntimeError):  # the store is gone; whoever needs it reports that
                     heartbeats.beat()
 
@@ -118,30 +124,30 @@ class Liveness:
         Raises:
             OSError: its own port cannot be reached.
         """
-        with socket.create_connection(endpoint[:2], PATIENCE) as line:
-            line.settimeout(PATIENCE + 2 * BEAT)
+        with socket.create_connection(endpoint[:2], CONNECT_TIMEOUT) as connection:
+            connection.settimeout(CONNECT_TIMEOUT + 2 * BEAT_INTERVAL)
             with contextlib.suppress(OSError):
-                line.sendall(_CALLER.pack(self.rank))
-                return line.recv(200).decode(errors="replace")
+                connection.sendall(_CALLER.pack(self.rank))
+                return connection.recv(200).decode(errors="replace")
         return ""
 
-    def _call_back(self, line: socket.socket, caller: int) -> None:
+    def _call_back(self, connection: socket.socket, caller: int) -> None:
         """The other side of `ask_to_call_back`. The address comes from the store, so a stranger cannot choose it."""
-        with line, contextlib.suppress(OSError, RuntimeError):
+        with connection, contextlib.suppress(OSError, RuntimeError):
             if (endpoint := self.endpoint(caller)) is None:
                 return
             try:
-                socket.create_connection(endpoint[:2], PATIENCE).close()
+                socket.create_connection(endpoint[:2], CONNECT_TIMEOUT).close()
                 answer = REACHED
             except OSError as error:
                 answer = str(error)
-            line.sendall(answer.encode())
+            connection.sendall(answer.encode())
 
-    def dead(self) -> list[int]:
+    def find_dead(self) -> list[int]:
         """The processes that have ended, of all from 0 to `size` − 1."""
-        return sorted(self.ended_among(range(self.size)))
+        return sorted(self.find_ended(range(self.size)))
 
-    def ended_among(self, processes: Collection[int], probe: bool = True) -> set[int]:
+    def find_ended(self, processes: Collection[int], probe: bool = True) -> set[int]:
         """Those that have ended, as far as the list says, and as this process finds if it may `probe`.
 
         The answer is complete if all have ended, or once the living ones among them have asked too, or `watch` them.
@@ -149,90 +155,91 @@ class Liveness:
         with self._lock:
             self._listed.update(map(int, self.store.get("ended").split()))
             if probe:
-                self._probe(sorted(processes))
-            return {p for p in processes if p != self.rank and (p in self._listed or self._settled.get(p))}
+                self._probe_ring(sorted(processes))
+            return {p for p in processes if p != self.rank and (p in self._listed or self._verdicts.get(p))}
 
-    def ended(self, rank: int) -> bool:
+    def has_ended(self, rank: int) -> bool:
         """Whether a process has ended, by a connection to its port."""
         with self._lock:
             if rank in self._connections:
-                self._look_at_connection(rank)
-            if rank not in self._settled and rank not in self._connections and not self._closed.is_set():
+                self._check_connection(rank)
+            if rank not in self._verdicts and rank not in self._connections and not self._closed.is_set():
                 if rank in self._suspects:
-                    self._look_at_heartbeats(rank)
+                    self._check_heartbeats(rank)
                 else:
                     self._connect(rank)
-            return self._settled.get(rank, False)
+            return self._verdicts.get(rank, False)
 
-    def _probe(self, ring: list[int]) -> None:
+    def _probe_ring(self, ring: list[int]) -> None:
         """Find the next living process. One that is not in the ring lists nobody: a firewall may keep it from all ports."""
-        place, found = bisect.bisect(ring, self.rank), []
+        place = bisect.bisect(ring, self.rank)
+        found = []
         for process in ring[place:] + ring[:place]:
             if process in self._listed:
                 continue
-            if self.ended(process):
+            if self.has_ended(process):
                 found.append(process)
             elif process not in self._suspects or not self._suspects[process].refused:
                 break  # but go on after a refusal, so that the waits for the heartbeats of a whole host overlap
-        if found and ring[place - 1] == self.rank:
+        if found and ring[place - 1] == self.rank:  # this process is in the ring
             self.store.append("ended", "".join(f"{p} " for p in found))
             self._listed.update(found)
 
     def _connect(self, rank: int) -> None:
-        """Connect to a process's port; or settle whether it has ended; or let it be a suspect."""
+        """Connect to a process's port; or decide whether it has ended; or let it be a suspect."""
         if (endpoint := self.endpoint(rank)) is None:
             return
         suspect = self._suspects.pop(rank, None)
         try:
-            self._connections[rank] = socket.create_connection(endpoint[:2], PATIENCE)
+            self._connections[rank] = socket.create_connection(endpoint[:2], CONNECT_TIMEOUT)
         except OSError as error:
             refused = isinstance(error, ConnectionError)
             if self.patient and not refused:
-                self._settled[rank] = False
+                self._verdicts[rank] = False
             elif endpoint.host == self.own.host:
-                self._settled[rank] = True
+                self._verdicts[rank] = True
             else:
                 beats = count_beats(self.store, rank)
                 if suspect is not None and beats == suspect.beats:
-                    self._settled[rank] = True
+                    self._verdicts[rank] = True
                 else:
                     self._suspects[rank] = _Suspect(beats, time.monotonic(), refused)
         else:
             self._connections[rank].setblocking(False)
-            self._asked[rank] = time.monotonic()
+            self._last_used[rank] = time.monotonic()
 
-    def _look_at_connection(self, rank: int) -> None:
-        self._asked[rank] = time.monotonic()
+    def _check_connection(self, rank: int) -> None:
+        self._last_used[rank] = time.monotonic()
         try:
             if self._connections[rank].recv(1):
                 return
-            self._settled[rank] = True  # only the other end closes a connection in order
+            self._verdicts[rank] = True  # only the other end closes a connection in order
         except BlockingIOError:
             return
         except OSError:  # a reset, which a firewall may have sent; a new connection will tell
             pass
         self._connections.pop(rank).close()
 
-    def _look_at_heartbeats(self, rank: int) -> None:
+    def _check_heartbeats(self, rank: int) -> None:
         suspect, beats = self._suspects[rank], count_beats(self.store, rank)
         if beats != suspect.beats:
             suspect.beats, suspect.since = beats, time.monotonic()
-        elif time.monotonic() > suspect.since + QUIET:
+        elif time.monotonic() > suspect.since + QUIET_SECONDS:
             self._connect(rank)  # once more: the network may have recovered while the process is stopped
 
-    def _run(self) -> None:
-        while not self._closed.wait(TICK):
+    def _watch_ports(self) -> None:
+        while not self._closed.wait(PROBE_INTERVAL):
             with self._lock:
-                self.accept()
+                self._accept_connections()
                 try:
-                    self._probe(self._watched)
+                    self._probe_ring(self._watched)
                 except RuntimeError:  # the store is gone; whoever needs it reports that
                     if not self.patient:  # an elastic run's store may come back
                         self._watched = []
-                for rank in [r for r in self._connections if time.monotonic() - self._asked[r] > UNUSED]:
+                for rank in [r for r in self._connections if time.monotonic() - self._last_used[r] > IDLE_SECONDS]:
                     self._connections.pop(rank).close()
 
-    def accept(self) -> None:
+    def _accept_connections(self) -> None:
         """Empty the port's queue, which would fill up. Drop the connections of ended processes, and call back those that ask."""
         with contextlib.suppress(OSError):  # the queue is empty
             while True:
@@ -258,7 +265,7 @@ class Liveness:
         if os.getpid() != self._pid:  # a forked child ends, and its parent does not
             return
         self._closed.set()
-        self._thread.join(2 * PATIENCE)
+        self._thread.join(2 * CONNECT_TIMEOUT)
         self._sockets.forget()
         for connection in (self._server, *self._accepted, *self._connections.values()):
             with contextlib.suppress(OSError):  # also for children that were forked without Python
@@ -281,7 +288,7 @@ class Heartbeats:
     >>> for _ in range(MISSED_BEATS + 1):
     ...     one.beat()
     ...     one.sample()
-    >>> one.silent(1), one.silent(2)
+    >>> one.is_silent(1), one.is_silent(2)
     (False, True)
     """
 
@@ -305,24 +312,29 @@ class Heartbeats:
 
     def sample(self) -> None:
         """Read the counters, by two requests."""
-        watched, seen = self._watched, {}
+        watched = self._watched  # read once, as another thread may replace it
         keys = [f"beats of {process}" for process in watched]
-        if keys and not self.store.check(keys):  # the store was restarted, and reading would wait for a dead process
-            self._create(keys)
-        for process, count in zip(watched, self.store.multi_get(keys) if keys else ()):
+        if not keys:
+            self._seen = {}
+            return
+        if not self.store.check(keys):  # the store was restarted, and reading would wait for a dead process
+            self._create_counters(keys)
+        seen = {}
+        for process, count in zip(watched, self.store.multi_get(keys)):
             former, missed = self._seen.get(process, (None, 0))
             seen[process] = count, missed + 1 if count == former else 0
-        self._seen = seen
+        self._seen = seen  # in one assignment, as `is_silent` reads it without a lock
 
-    def _create(self, keys: list[str]) -> None:
+    def _create_counters(self, keys: list[str]) -> None:
         """Create those of the counters that are missing, which are found by bisection."""
         if len(keys) == 1:
             self.store.add(keys[0], 0)
             return
         for half in (keys[: len(keys) // 2], keys[len(keys) // 2 :]):
             if not self.store.check(half):
-                self._create(half)
+                self._create_counters(half)
 
-    def silent(self, process: int) -> bool:
+    def is_silent(self, process: int) -> bool:
         """Whether a watched process has had no heartbeat for `MISSED_BEATS` samples."""
-        return self._seen.get(process, (None, 0))[1] >= MISSED_BEATS
+        _, missed = self._seen.get(process, (None, 0))
+        return missed >= MISSED_BEATS

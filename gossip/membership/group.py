@@ -11,8 +11,8 @@ from gossip.network.transports.transport import PeerError, Transport
 from graphs import Schedule
 
 log = logging.getLogger("gossip")
-TRIES = 5  # attempts of the same workers to connect
-NEWCOMER_TRIES = 2  # fewer, so that a newcomer whom the others cannot reach gives up before they do
+MAX_TRIES = 5  # attempts of the same workers to connect
+MAX_NEWCOMER_TRIES = 2  # fewer, so that a newcomer whom the others cannot reach gives up before they do
 
 
 class Status(NamedTuple):
@@ -85,20 +85,20 @@ class Membership:
 
     def await_invitation(self, give_up: Callable[[], bool]) -> bool:
         """Wait until the members have invited this process to `regroup`; False if the run has ended, or on `give_up()`."""
-        members = self.rendezvous.invited(give_up)
+        members = self.rendezvous.await_invitation(give_up)
         self.members = tuple(members or ())
         return members is not None
 
     def regroup(
         self,
-        status: Callable[[], Status | None],
+        get_status: Callable[[], Status | None],
         select: Callable[[Statuses], Remains],
         restore: Callable[[View], None],
     ) -> View | None:
         """Close all connections, and continue with the members that are left and the invited newcomers.
 
         Args:
-            status: of this worker now; None while it has no state.
+            get_status: returns that of this worker now; None while it has no state.
             select: chooses the workers that continue and their schedule. It gets the same statuses in every process.
             restore: prepares this worker for a view. It may communicate, and is called again if a worker is lost meanwhile.
 
@@ -108,30 +108,37 @@ class Membership:
         Raises:
             RuntimeError: the same workers have failed to connect several times.
         """
-        rendezvous, tries = self.rendezvous, 0
+        rendezvous = self.rendezvous
+        tries = 0
         while True:
+            # Abort first: a member that still waits for a message of this one fails now, and comes to the agreement too.
             hang_up()
-            agreed = rendezvous.agree(status(), self.members)
-            statuses = {rendezvous.worker_of(p): Status(*said) if said else None for p, said in agreed.items()}
-            if rendezvous.worker not in agreed or not any(statuses.values()):
+            agreed = rendezvous.agree(get_status(), self.members)
+            statuses = {
+                rendezvous.worker_of(process): Status(*fields) if fields else None for process, fields in agreed.items()
+            }
+            if rendezvous.process not in agreed or not any(statuses.values()):
                 return None
             workers, schedule, _ = select(statuses)
-            members = tuple(p for p in agreed if rendezvous.worker_of(p) in workers)
-            if rendezvous.worker not in members:
+            members = tuple(process for process in agreed if rendezvous.worker_of(process) in workers)
+            if rendezvous.process not in members:
                 return None
-            tries = tries + 1 if members == self.members else 1
+            if members != self.members:  # a failure that a loss explains does not count
+                tries = 0
+            tries += 1
             self.members = members
-            known = {w: said for w in workers if (said := statuses[w])}
-            newcomers = tuple(w for w in workers if w not in known)
+            with_state = {worker: status for worker in workers if (status := statuses[worker])}
+            newcomers = tuple(worker for worker in workers if worker not in with_state)
             try:
-                transport = rendezvous.meet(members)
-                view = View(rendezvous.generation, workers, schedule, transport, known, newcomers)
+                transport = rendezvous.connect(members)
+                view = View(rendezvous.generation, workers, schedule, transport, with_state, newcomers)
                 restore(view)
+                # Nobody trains in the view before all have restored it. If one fails to, the others fail here and try again.
                 transport.barrier("confirm the new members")
                 return view
             except PeerError as error:
                 log.info("%s", error)
-                if tries >= (TRIES if status() else NEWCOMER_TRIES):
+                if tries >= (MAX_TRIES if get_status() else MAX_NEWCOMER_TRIES):
                     hang_up()
                     raise RuntimeError(
                         f"Workers {workers} failed {tries} times to connect, although none was lost. Each must reach all "
@@ -145,5 +152,7 @@ def listed(workers: list[int], verb: bool = False) -> str:
     >>> listed([3]), listed([0, 4], verb=True)
     ('worker 3', 'workers 0, 4 are')
     """
-    several = len(workers) > 1
-    return f"worker{'s' * several} {', '.join(map(str, workers))}{(' are' if several else ' is') * verb}"
+    ids = ", ".join(map(str, workers))
+    if len(workers) > 1:
+        return f"workers {ids} are" if verb else f"workers {ids}"
+    return f"worker {ids} is" if verb else f"worker {ids}"

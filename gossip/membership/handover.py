@@ -22,13 +22,19 @@ def choose_donors(view: View, candidates: Collection[int]) -> dict[int, int]:
     >>> choose_donors(View(1, (0, 1, 2, 3), graphs.as_schedule(graphs.ring(4)), newcomers=(0, 2)), (1, 3))
     {0: 1, 2: 3}
     """
-    donors, load = {}, Counter[int]()
-    for newcomer in view.newcomers if candidates else ():
-        near: set[int] = set()
+    if not candidates:
+        return {}
+    donors = {}
+    load = Counter[int]()
+    for newcomer in view.newcomers:
+        neighbours: set[int] = set()
         for round in view.schedule.rounds:
             targets, sources, _ = entries(view.schedule(round))
-            near |= {view.workers[rank] for rank in sources[targets == view.workers.index(newcomer)].tolist()}
-        donors[newcomer] = donor = min(near & set(candidates) or candidates, key=lambda w: (load[w], w))
+            ranks = sources[targets == view.workers.index(newcomer)].tolist()
+            neighbours |= {view.workers[rank] for rank in ranks}
+        eligible = (neighbours & set(candidates)) or candidates
+        donor = min(eligible, key=lambda worker: (load[worker], worker))
+        donors[newcomer] = donor
         load[donor] += 1
     return donors
 
@@ -36,7 +42,7 @@ def choose_donors(view: View, candidates: Collection[int]) -> dict[int, int]:
 def hand_over(view: View, donors: dict[int, int], capture: Callable[[], Any]) -> Any:
     """Send what `capture()` returns from the donors to their newcomers, all at once. Every member must call it.
 
-    The bytes travel in slices, after each of which all members meet. Slices grow only while they take a small part of the
+    The bytes travel in slices, and all members synchronise after each. Slices grow only while they take a small part of the
     timeout. So a transfer over a slow link may last longer than the timeout, and nobody takes it for a loss.
 
     Returns:
@@ -61,6 +67,10 @@ def hand_over(view: View, donors: dict[int, int], capture: Callable[[], Any]) ->
             transport.start(transport.prepare(dict.fromkeys(targets, piece), incoming, headers=False), round=-1)
             transport.finish()
         start += size
+        # All ranks use the time of the slowest, so both ends of each transfer choose the same size for the next slice.
         slowest = max(transport.gather(time.monotonic() - began, "hand the state to newcomers"))
-        size = min(2 * size, LARGEST_SLICE) if slowest < transport.timeout / 16 else max(size // 2, FIRST)
+        if slowest < transport.timeout / 16:
+            size = min(2 * size, LARGEST_SLICE)
+        else:
+            size = max(size // 2, FIRST)
     return None if source is None else decode(data)

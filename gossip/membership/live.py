@@ -9,7 +9,7 @@ from gossip.algorithm import State
 from gossip.clocks.live.checks import edges_of
 from gossip.clocks.live.clock import Live
 from gossip.clocks.live.pair import PairNetwork
-from gossip.membership.changes import Changes
+from gossip.membership.changes import PlannedChanges
 from gossip.membership.group import Status, View
 from gossip.membership.member import Member, Worker
 from gossip.membership.rendezvous import Incidents, hang_up
@@ -39,32 +39,33 @@ class LiveMember(Member):
 
     def __init__(self, worker: LiveWorker, live: Live, schedule: Schedule, transport: Transport) -> None:
         super().__init__(worker, transport.rank, live.algorithm, schedule, transport)
-        self.live, self._owner = live, worker
-        self._offset = (
-            0  # added to the members' steps, it gives the total: lost workers count, and inherited steps do not
-        )
+        self.live = live
+        self._owner = worker
+        # Added to the members' steps, it gives the total: lost workers count, and inherited steps do not.
+        self._step_offset = 0
         self._seed = live.seed
-        self._counts: list[tuple[int, int]] = []  # each member's own steps, and the total that it knows
-        self._mean: Tensor | None = None
+        self._step_counts: list[tuple[int, int]] = []  # each member's own steps, and the total that it knows
+        self._average_model: Tensor | None = None
         self._entered = self._finished = False
 
     @property
     def total(self) -> int:
         """The local steps that all workers have taken so far, as far as this one knows."""
-        return self.live.total + self._offset
+        return self.live.total + self._step_offset
 
     def before_step(self) -> None:
         """Carry out a change, once all members have answered its request."""
         self.begin_step()
-        self._refuse_isolation()
-        if (change := cast("Changes", self.changes).decided()) is not None:
+        self._check_not_isolated()
+        change = cast("PlannedChanges", self.changes).decided_change()
+        if change is not None:
             self.await_background_save()
             hang_up()  # releases members that wait in a collective
-            self.apply(change, "paused")
+            self.apply_change(change, "paused")
 
-    def _refuse_isolation(self) -> None:
+    def _check_not_isolated(self) -> None:
         """Raise if this worker has lost all its neighbours and the store. Nothing else would stop it from training alone."""
-        presence, live = cast("Changes", self.changes).presence, self.live
+        presence, live = cast("PlannedChanges", self.changes).presence, self.live
         silence = time.monotonic() - presence.last_answer
         is_alone = bool(live.edges) and len(live.lost) == len(live.edges)
         if is_alone and silence > presence.connection.timeout and not presence.connected:
@@ -78,7 +79,7 @@ class LiveMember(Member):
         """Answer the others and take part in changes until all have finished; then average the models exactly."""
         self.transport.begin_step()
         self.await_background_save()  # which the regrouping would cut off
-        changes = cast("Changes", self.changes)
+        changes = cast("PlannedChanges", self.changes)
         while not self._finished:
             self.live.finish(rounds=0)
             if changes.sigterm.received is not None and changes.sigterm.saved is None:
@@ -111,22 +112,24 @@ class LiveMember(Member):
 
     def suspend(self) -> None:
         if self.changes is not None:
-            self.changes.needed = lambda: False
+            self.changes.is_needed = lambda: False
             self.changes.request()  # the others come only if they are asked
         self.live.finish(rounds=0)
 
-    def admits(self, statuses: list[Status]) -> bool:
+    def admits_newcomers(self, statuses: list[Status]) -> bool:
         return any(status.phase == "paused" for status in statuses)
 
-    def _status(self) -> Status | None:
-        status = super()._status()
-        return status._replace(phase="finished") if status and self._finished else status
+    def _get_status(self) -> Status | None:
+        status = super()._get_status()
+        if status is not None and self._finished:
+            return status._replace(phase="finished")
+        return status
 
     def restore(self, view: View) -> None:
         transport = cast("Transport", view.transport)
-        self._counts = transport.gather((self.worker.steps, self.total), "count the steps")
+        self._step_counts = transport.gather((self.worker.steps, self.total), "count the steps")
         if self.algorithm.memory and not view.all_in("finished"):  # the public copies of all edges start there
-            self._mean = transport.sum_(self.model.clone(), "average the models").div_(transport.size)
+            self._average_model = transport.sum_(self.model.clone(), "average the models").div_(transport.size)
 
     def resume(self, former: View) -> None:
         old, view, rendezvous = self.live, self.view, self.membership.rendezvous
@@ -137,36 +140,40 @@ class LiveMember(Member):
             return
         self.live = live = Live(
             self.algorithm,
-            self.model if self._mean is None else self._mean,
+            self.model if self._average_model is None else self._average_model,
             edges_of(view.schedule),
             view.workers.index(self.id),
-            rendezvous.scratch("live"),
-            start=self._state,
-            seed=self._seed + (view.generation - 1 << 32),  # no view repeats the random numbers of another
+            rendezvous.generation_store("live"),
+            start=self._restart_state,
+            seed=self._seed + ((view.generation - 1) << 32),  # no view repeats the random numbers of another
             timeout=rendezvous.timeout,
             answers=False,
-            common_start=self._mean is not None,
-            incidents=self._incidents,
+            common_start=self._average_model is not None,
+            incidents=self._find_incidents,
             nonfinite=old.nonfinite,
             integrity=old.integrity,
         )
-        live.continue_from(old, view.workers, [steps for steps, _ in self._counts])
-        self._offset = max(total for _, total in self._counts) - live.total
-        self._mean, self._entered = None, True
-        cast("Changes", self.changes).needed = lambda: bool(live.lost)
+        live.continue_from(old, view.workers, [steps for steps, _ in self._step_counts])
+        self._step_offset = max(total for _, total in self._step_counts) - live.total
+        self._average_model = None
+        self._entered = True
+        cast("PlannedChanges", self.changes).is_needed = lambda: bool(live.lost)
         self._owner.use_clock(live)
 
-    def _state(self, net: PairNetwork) -> State:
+    def _restart_state(self, net: PairNetwork) -> State:
         """The state with a new memory of the edges. A worker that has just entered keeps only its model and optimizers."""
         state = self.live.state
         fresh = tree.nodes(self.algorithm.init(self.model.clone(), net))
         for name, leaf in tree.nodes(state).items():
-            if isinstance(leaf, Tensor) and (not self._entered or name.partition(".")[0] in self.algorithm.memory):
+            is_memory = name.partition(".")[0] in self.algorithm.memory
+            if isinstance(leaf, Tensor) and (is_memory or not self._entered):
                 leaf.copy_(cast("Tensor", fresh[name]))
         return state
 
-    def _incidents(self) -> Incidents:
+    def _find_incidents(self) -> Incidents:
         """The ranks that will not connect: the dead, or all if a member has given up this view."""
         rendezvous, members = self.membership.rendezvous, self.membership.members
-        dead = set(members) if rendezvous.superseded(self.view.generation) else rendezvous.dead(members)
+        if rendezvous.is_superseded(self.view.generation):
+            return list(range(len(members))), []
+        dead = rendezvous.find_dead(members)
         return [rank for rank, ticket in enumerate(members) if ticket in dead], []

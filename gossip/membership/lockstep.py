@@ -3,7 +3,7 @@
 import contextlib
 import logging
 from collections.abc import Callable
-from typing import Any
+from typing import TypeVar
 
 import torch
 from torch import Tensor
@@ -18,6 +18,7 @@ from gossip.network.transports.transport import PeerError, Transport
 from graphs import Schedule
 
 log = logging.getLogger("gossip")
+T = TypeVar("T")
 
 
 class LockstepMember(Member):
@@ -42,26 +43,33 @@ class LockstepMember(Member):
         connect: Callable[[View], Network],
     ) -> None:
         super().__init__(worker, id, run.algorithm, schedule, transport)
-        self.run, self._connect = run, connect
+        self.run = run
+        self._make_network = connect
         self._backup = torch.empty_like(run.models)
         self._damaged = False  # whether a failed exchange may have changed some columns of the model
 
     def before_step(self) -> None:
         """Carry out a planned change that is due."""
         self.begin_step()
-        if self.changes is None or (change := self.changes.due(self.run.steps)) is None:
+        if self.changes is None:
             return
-        phase, run = "interrupted", self.run
+        run = self.run
+        change = self.changes.due_change(run.steps)
+        if change is None:
+            return
+        phase = "interrupted"
         if change.step is not None:
             self.await_background_save()
             with contextlib.suppress(PeerError):  # the lost worker drops out in the same change
                 if run.in_flight:
                     self.with_backup(run.receive)
                 phase = "paused"
-                self.transport.now.barrier("change the members")
-        self.apply(change, phase)
+                # Nobody aborts its connections before all have received their message. The barrier itself may fail, as the
+                # first to pass it do just that; so the phase is set before it.
+                self.transport.current.barrier("change the members")
+        self.apply_change(change, phase)
 
-    def attempt(self, exchange: Callable[[], Any]) -> bool:
+    def attempt(self, exchange: Callable[[], object]) -> bool:
         """Exchange with the neighbours. False if that was left out, because a worker was lost or others are ahead."""
         run = self.run
         if run.steps <= run.resumes_at and not run.in_flight:
@@ -87,7 +95,7 @@ class LockstepMember(Member):
                 reason = str(error)
             self.regroup(reason)
 
-    def with_backup(self, exchange: Callable[[], Any]) -> Any:
+    def with_backup(self, exchange: Callable[[], T]) -> T:
         """Exchange. If that fails, the next view begins from the model as it was before."""
         self._backup.copy_(self.run.models)
         try:
@@ -109,16 +117,19 @@ class LockstepMember(Member):
             self._backup.copy_(self.run.models)
         self._damaged = False
 
-    def admits(self, statuses: list[Status]) -> bool:
+    def admits_newcomers(self, statuses: list[Status]) -> bool:
         return all(status.phase == "paused" and status.step == statuses[0].step for status in statuses)
 
     def restore(self, view: View) -> None:
-        recover(self.run, view, self._connect(view), self._backup)
+        recover(self.run, view, self._make_network(view), self._backup)
 
     def resume(self, former: View) -> None:
         self.run.resumes_at = self.view.step
-        if isinstance(old := former.transport, Transport):  # `report` goes on counting
-            new, ranks = self.transport.now, {worker: rank for rank, worker in enumerate(self.view.workers)}
-            new.rounds, new.waited, new.exchanging = old.rounds, old.waited, old.exchanging
-            waits = {former.workers[rank]: seconds for rank, seconds in old.waited_for.items()}
-            new.waited_for = {ranks[worker]: seconds for worker, seconds in waits.items() if worker in ranks}
+        old, new = former.transport, self.transport.current
+        if not isinstance(old, Transport):
+            return
+        # The statistics of `report` go on in the new transport, under the workers' new ranks.
+        new.rounds, new.waited, new.exchanging = old.rounds, old.waited, old.exchanging
+        ranks = {worker: rank for rank, worker in enumerate(self.view.workers)}
+        waits = {former.workers[rank]: seconds for rank, seconds in old.waited_for.items()}
+        new.waited_for = {ranks[worker]: seconds for worker, seconds in waits.items() if worker in ranks}

@@ -16,7 +16,8 @@ from gossip.checkpoint.newcomer import Handover
 from gossip.checkpoint.writer import GivenUp, Writer, release
 from gossip.faults import Remains
 from gossip.membership.admission import Application
-from gossip.membership.changes import Change, Changes
+from gossip.membership.attempts import Attempt
+from gossip.membership.changes import Change, PlannedChanges
 from gossip.membership.detectors import Liveness
 from gossip.membership.group import Membership, Status, Statuses, View, listed
 from gossip.membership.handover import choose_donors, hand_over
@@ -31,10 +32,9 @@ from gossip.network.transports.transport import PeerError, Transport
 from graphs import Schedule
 
 log = logging.getLogger("gossip")
-APPLICATIONS = 20  # of a newcomer; one fails if a member is lost at the same moment
-Broadcast = Callable[
-    [Transport, Tensor], None
-]  # gives all founders the row, and whatever else is to be equal, of rank 0
+MAX_APPLICATIONS = 20  # of a newcomer; one fails if a member is lost at the same moment
+# Gives all founders the row, and whatever else is to be equal, of rank 0.
+Broadcast = Callable[[Transport, Tensor], None]
 
 
 class Worker(Protocol):
@@ -61,6 +61,9 @@ class Worker(Protocol):
 class Member(ABC):
     """Regroups with the other workers after a loss, and when workers join and leave.
 
+    Every change takes the same steps: abort the connections, `suspend`, agree on the members, connect, hand the state to
+    newcomers, `restore`, and `resume`. A further loss before `resume` starts them again at the agreement.
+
     Args:
         worker: one that has not stepped yet.
         id: its worker id.
@@ -84,13 +87,13 @@ class Member(ABC):
         self.schedule = schedule
         self.view = View(0, tuple(range(schedule.n)), schedule, transport)
         self.transport = FaultTolerantTransport(cast("Transport", transport), self.regroup)
-        self.changes: Changes | None = None
+        self.changes: PlannedChanges | None = None
         self.joined = False
         self._connection = transport if isinstance(transport, ElasticTransport) else None
         self._presence: Presence | Liveness | None = None
         self._phase: str | None = None  # of the present regrouping, see `Status`; None without a state
         self._broadcast: Broadcast | None = None
-        self._run = ""  # names a run that is not elastic
+        self._run_name = ""  # names a run that is not elastic
 
     # -- what a clock provides -------------------------------------------------------------------------------------
 
@@ -104,7 +107,7 @@ class Member(ABC):
         """Stop exchanging, before the workers regroup."""
 
     @abstractmethod
-    def admits(self, statuses: list[Status]) -> bool:
+    def admits_newcomers(self, statuses: list[Status]) -> bool:
         """Whether newcomers can join members that have these statuses."""
 
     @abstractmethod
@@ -125,11 +128,11 @@ class Member(ABC):
             broadcast: called at its founders.
         """
         if self._connection is None:
-            self._watch(self.transport.now)
+            self._start_watching_ports(self.transport.current)
         else:
             self._broadcast = broadcast
             try:
-                self._apply_to(self._connection, facts)
+                self._join_elastic_run(self._connection, facts)
             except BaseException:
                 self.close()
                 raise
@@ -137,37 +140,41 @@ class Member(ABC):
 
     def enter(self, membership: Membership, founds: bool) -> View | None:
         """Connect to the members who expect this process, as a founder or as a newcomer; None if it is not admitted."""
-        self.membership, self.joined = membership, not founds
+        self.membership = membership
+        self.joined = not founds
         self._phase = "starting" if founds else None
-        if (view := self._next_view()) is not None:
-            if isinstance(self._presence, Presence):  # before `resume`, in which a clock may ask for changes
-                self.changes = Changes(self._presence, membership, view)
-            self._adopt(view)
+        view = self._form_view()
+        if view is None:
+            return None
+        if isinstance(self._presence, Presence):  # before `resume`, in which a clock may ask for changes
+            self.changes = PlannedChanges(self._presence, membership, view)
+        self._adopt_view(view)
         return view
 
-    def _watch(self, transport: Transport) -> None:
+    def _start_watching_ports(self, transport: Transport) -> None:
         names, hosts = zip(*transport.gather((os.urandom(8).hex(), host_identity())))
-        self._run = names[0]
-        store = transport.store(f"survivors {self._run}")  # of this optimizer alone
+        self._run_name = names[0]
+        store = transport.store(f"survivors {self._run_name}")  # of this optimizer alone
         self._presence = ports = Liveness(store, self.id, address(), transport.size)
         if len(set(hosts)) > 1:  # on one host, a closed port is proof enough
             ports.start_heartbeats()
         self.membership = Membership(PortRendezvous(ports, transport.timeout), self.view.workers)
-        transport.barrier("publish the ports that show losses")
+        transport.barrier("publish the ports that show losses")  # so that each has a port before it is probed
         ports.watch(self.view.workers)
 
-    def _apply_to(self, connection: ElasticTransport, facts: dict[str, Any]) -> None:
-        for _ in range(APPLICATIONS):
+    def _join_elastic_run(self, connection: ElasticTransport, facts: dict[str, Any]) -> None:
+        for _ in range(MAX_APPLICATIONS):
             self._presence = presence = Presence(connection)
-            membership, founds = Application(presence, facts).wait()
+            membership, founds = Application(presence, facts).await_admission()
             presence.heartbeats.watch(membership.members)
             if self.enter(membership, founds) is not None:
                 self.transport.alone = self.joined
-                connection.members, connection.on_close = self.transport, self.close
+                connection.members = self.transport
+                connection.on_close = self.close
                 return
             presence.close()  # apply again under a new ticket, so that nobody expects a state of the old one
         raise PeerError(
-            f"Worker {self.id} was invited {APPLICATIONS} times and never admitted. Each time a member was lost meanwhile. "
+            f"Worker {self.id} was invited {MAX_APPLICATIONS} times and never admitted. Each time a member was lost meanwhile. "
             "Look at the members' logs."
         )
 
@@ -180,10 +187,11 @@ class Member(ABC):
             reachable = changes is None or changes.presence.connected
             if reachable and changes is not None and changes.sigterm.saved is not None:
                 changes.store.set("preempted", "")  # the loop has saved and ended early, so the run may start again
+            # "preempted" is set before the barrier and "finished" after it, so whoever reads the second sees the first.
             self.transport.barrier("end together")
             if reachable:
                 self.membership.rendezvous.finish()
-        self.transport.now.ends_with_barrier = False
+        self.transport.current.ends_with_barrier = False
         self.close()
 
     def close(self) -> None:
@@ -198,17 +206,19 @@ class Member(ABC):
     def leave_together(self) -> NoReturn:
         """All members leave before the same step. This needs no store, which may have got the signal, too."""
         self.await_background_save()
-        with contextlib.suppress(PeerError):  # the first to pass hang up
-            self.transport.now.barrier("leave together")
+        with contextlib.suppress(PeerError):  # the first to pass abort their connections
+            self.transport.current.barrier("leave together")
         self._leave(last=True)
 
     def _leave(self, last: bool = False) -> NoReturn:
-        changes = cast("Changes", self.changes)
+        changes = cast("PlannedChanges", self.changes)
         log.warning("worker %d leaves at step %d, on SIGTERM", self.id, self.worker.steps)
-        if (last or not changes.presence.connected or changes.last) and changes.sigterm.saved is None:
+        nobody_stays = last or not changes.presence.connected or changes.all_leaving
+        if nobody_stays and changes.sigterm.saved is None:
             log.warning(
                 "No worker stays, so all steps since the last gossip.save are lost. Save when optimizer.preempted() is true."
             )
+        # Close the port first: when the others notice the aborted connections, they find at once that this worker has ended.
         self.close()
         hang_up()
         raise SystemExit(0)
@@ -216,16 +226,17 @@ class Member(ABC):
     def begin_step(self) -> None:
         """What every clock does before a step."""
         self.transport.begin_step()
-        self.refuse_given_up()
+        self._check_not_given_up()
         if self.changes is not None:
             self.changes.begin_step()
 
-    def refuse_given_up(self, ask: bool = False) -> None:
+    def _check_not_given_up(self, ask: bool = False) -> None:
         """Raise if the run has started again without these workers. `ask` the store now, as the heartbeats may lag."""
-        if not isinstance(presence := self._presence, Presence):
+        presence = self._presence
+        if not isinstance(presence, Presence):
             return
         if ask and presence.connected:
-            presence.announce()
+            presence.announce_attempt()
         if presence.given_up:
             raise GivenUp(
                 f"Worker {self.id} was left out: the run goes on with other processes, as the store did not hear from its "
@@ -236,20 +247,21 @@ class Member(ABC):
         """Options of `checkpoint.save` for the present view. Collective."""
         view, presence = self.view, self._presence
         if not isinstance(presence, Presence):
-            return {"writer": Writer(self._run, [view.generation]), "background": background}
-        attempt, connection = cast("Any", presence.attempt), presence.connection
+            return {"writer": Writer(self._run_name, [view.generation]), "background": background}
+        attempt, connection = cast("Attempt", presence.attempt), presence.connection
         if background:  # the threads agree through the store, so all must have the same one
-            servers = set(self.transport.now.gather(connection.server(), "save: compare the stores"))
+            servers = set(self.transport.current.gather(connection.server_id(), "save: compare the stores"))
             background = len(servers) == 1 and None not in servers
+        writer = Writer(attempt.run, [attempt.number, view.generation], lambda: self._check_not_given_up(ask=True))
         return {
-            "writer": Writer(attempt.run, [attempt.number, view.generation], lambda: self.refuse_given_up(ask=True)),
+            "writer": writer,
             "background": background,
-            "store": connection.present_store(f"{attempt.name}/checkpoints {view.generation}"),
+            "store": connection.current_store(f"{attempt.name}/checkpoints {view.generation}"),
         }
 
     # -- changes ---------------------------------------------------------------------------------------------------
 
-    def apply(self, change: Change, phase: str) -> None:
+    def apply_change(self, change: Change, phase: str) -> None:
         """Carry out a planned change: leave, or regroup with the newcomers."""
         if self.changes is not None and self.changes.leaving:
             self.suspend()
@@ -280,19 +292,22 @@ class Member(ABC):
         """As `regroup`, but a worker that is left out gets None too."""
         if reason:
             log.info("%s", reason)
-        self._phase, before = phase, self.membership.members
-        if (view := self._next_view()) is not None:
-            self._report(before, view, reason)
-            self._adopt(view)
+        self._phase = phase
+        before = self.membership.members
+        view = self._form_view()
+        if view is not None:
+            self._log_change(before, view, reason)
+            self._adopt_view(view)
         return view
 
     @torch.no_grad()
-    def _next_view(self) -> View | None:
+    def _form_view(self) -> View | None:
+        # Abort first. The next two calls wait for other processes, and would wait for a lost one until the timeout.
         hang_up()
         self.suspend()
         self.await_background_save()
-        self.refuse_given_up(ask=True)
-        return self.membership.regroup(self._status, self._select, self._restore)
+        self._check_not_given_up(ask=True)
+        return self.membership.regroup(self._get_status, self._select_workers, self._restore_state)
 
     def await_background_save(self) -> None:
         """A checkpoint belongs to one view, so it ends before the next one begins."""
@@ -304,48 +319,58 @@ class Member(ABC):
             log.warning("A background save was cut off by a loss. The former checkpoint remains. %s", error)
 
     @torch.no_grad()
-    def _adopt(self, view: View) -> None:
+    def _adopt_view(self, view: View) -> None:
         former, self.view = self.view, view
-        self.transport.now = cast("Transport", view.transport)
+        self.transport.current = cast("Transport", view.transport)
         if self.changes is not None:
-            self.changes.follow(view)
+            self.changes.follow_view(view)
         self.resume(former)
         self.worker.adopt(view)
 
-    def _status(self) -> Status | None:
-        return None if self._phase is None else Status(self.worker.steps, self.transport.completed, self._phase)
+    def _get_status(self) -> Status | None:
+        if self._phase is None:
+            return None
+        return Status(self.worker.steps, self.transport.completed, self._phase)
 
-    def _select(self, statuses: Statuses) -> Remains:
+    def _select_workers(self, statuses: Statuses) -> Remains:
         known = {worker: status for worker, status in statuses.items() if status}
-        admitted = statuses if self.admits(list(known.values())) else known
+        admitted = statuses if self.admits_newcomers(list(known.values())) else known
         return self.restrict(tuple(admitted), statuses)
 
     def restrict(self, workers: tuple[int, ...], statuses: Statuses) -> Remains:
         """Those of the admitted workers that continue, and their schedule; the same in every process."""
         return restrict(self.schedule, workers, self.algorithm, bridge=self._connection is not None)
 
-    def _restore(self, view: View) -> None:
+    def _restore_state(self, view: View) -> None:
         if self._broadcast is not None and view.all_in("starting"):
             self._broadcast(cast("Transport", view.transport), self.model)
         donors = choose_donors(view, [worker for worker, status in view.statuses.items() if status.phase == "paused"])
-        if (sent := hand_over(view, donors, self._capture)) is not None:
-            self.worker.load(handover := Handover.from_dict(sent))
+        received = hand_over(view, donors, self._capture_state)
+        if received is not None:  # at a newcomer, which counts as having a state if a loss interrupts what follows
+            handover = Handover.from_dict(received)
+            self.worker.load(handover)
             self.model.copy_(handover.model)
-            self.transport.completed, self._phase = sent["collectives"], "paused"
+            self.transport.completed = received["collectives"]
+            self._phase = "paused"
         self.restore(view)
 
-    def _capture(self) -> dict[str, Any]:
-        return self.worker.capture().with_model(self.model).to_dict() | {"collectives": self.transport.completed}
+    def _capture_state(self) -> dict[str, Any]:
+        handover = self.worker.capture().with_model(self.model)
+        return handover.to_dict() | {"collectives": self.transport.completed}
 
-    def _report(self, before: tuple[int, ...], view: View, reason: str) -> None:
-        worker_of, now = self.membership.rendezvous.worker_of, set(self.membership.members)
-        gone = set(before) - now
-        left = {p for p in gone if isinstance(self._presence, Presence) and self._presence.departs(p)}
-        for verb, processes in {"lost": gone - left, "left": left, "joined": now - set(before)}.items():
+    def _log_change(self, before: tuple[int, ...], view: View, reason: str) -> None:
+        worker_of = self.membership.rendezvous.worker_of
+        former, present = set(before), set(self.membership.members)
+        gone = former - present
+        left = set()
+        if isinstance(self._presence, Presence):
+            left = {process for process in gone if self._presence.are_leaving(process)}
+        for verb, processes in {"lost": gone - left, "left": left, "joined": present - former}.items():
             if processes:
-                log.warning(
-                    "%s %s at step %d; %d go on", listed(sorted(map(worker_of, processes))), verb, view.step, len(now)
-                )
-        if now == set(before) and "no answer" in reason:
-            text = "Step %d: one worker did not answer in time. None was lost, and all are connected again. Raise the timeout."
-            log.warning(text, view.step)
+                workers = sorted(map(worker_of, processes))
+                log.warning("%s %s at step %d; %d go on", listed(workers), verb, view.step, len(present))
+        if present == former and "no answer" in reason:
+            log.warning(
+                "Step %d: one worker did not answer in time. None was lost, and all are connected again. Raise the timeout.",
+                view.step,
+            )

@@ -10,21 +10,21 @@ from collections.abc import Callable, Collection
 from typing import Any
 
 from gossip.membership.attempts import Attempt, announce
-from gossip.membership.detectors import BEAT, MISSED_BEATS, Heartbeats, Liveness
+from gossip.membership.detectors import BEAT_INTERVAL, MISSED_BEATS, Heartbeats, Liveness
 from gossip.membership.rendezvous import Rendezvous, read_json
 from gossip.network.transports.addresses import address
 from gossip.network.transports.elastic import ElasticTransport
-from gossip.network.transports.lasting import FLEETING
+from gossip.network.transports.lasting import VOLATILE
 
 log = logging.getLogger("gossip")
-TICKETS = 10**9  # per worker
+TICKETS_PER_WORKER = 10**9
 POLLS_PER_SECOND = 5000  # of all workers together, at most
-REFUSAL = f"refusal, {FLEETING}"  # the key of the latest `report_refusal`
+REFUSAL_KEY = f"refusal, {VOLATILE}"  # the key of the latest `report_refusal`
 
 
 def worker_of(ticket: int) -> int:
     """The worker id of a process."""
-    return ticket // TICKETS
+    return ticket // TICKETS_PER_WORKER
 
 
 class Presence:
@@ -42,9 +42,8 @@ class Presence:
     def __init__(self, connection: ElasticTransport) -> None:
         self.connection = connection
         self.store = connection.store("processes")
-        self.ticket = connection.rank * TICKETS + secrets.randbelow(
-            TICKETS
-        )  # a counter would begin again with the store
+        # Random, because a counter would begin again after a restart of the store.
+        self.ticket = connection.rank * TICKETS_PER_WORKER + secrets.randbelow(TICKETS_PER_WORKER)
         self.attempt: Attempt | None = None
         self.given_up = False
         self.last_answer = time.monotonic()
@@ -52,44 +51,45 @@ class Presence:
         self.on_poll: Callable[[], None] = lambda: None
         self.ports = Liveness(self.store, self.ticket, address(), connection.size, patient=True)
         self.heartbeats = Heartbeats(self.store, self.ticket)
-        self._refusal = read_json(self.store, REFUSAL)
+        self._refusal = read_json(self.store, REFUSAL_KEY)
         self._closed = threading.Event()
-        self._thread = threading.Thread(target=self._run, name="gossip heartbeat", daemon=True)
+        self._thread = threading.Thread(target=self._send_heartbeats, name="gossip heartbeat", daemon=True)
         self._thread.start()
         atexit.register(self.close)
 
     @property
     def connected(self) -> bool:
         """Whether the heartbeats still reach the store."""
-        return self._thread.is_alive() and self.connection.server() is not None
+        return self._thread.is_alive() and self.connection.server_id() is not None
 
-    def announce(self) -> None:
+    def announce_attempt(self) -> None:
         """Let the store name this member's attempt, or learn that it was given up."""
         if self.attempt is not None and not announce(self.connection.store("attempts"), self.attempt):
             self.given_up = True
 
-    def alive(self, tickets: Collection[int], probe: bool = True) -> list[int]:
-        """Those of the processes that have neither ended nor been silent for the timeout; see `Liveness.ended_among`."""
-        heard = [ticket for ticket in tickets if not self.heartbeats.silent(ticket)]
-        ended = self.ports.ended_among(heard, probe)
+    def filter_alive(self, tickets: Collection[int], probe: bool = True) -> list[int]:
+        """Those of the processes that have neither ended nor been silent for the timeout; see `Liveness.find_ended`."""
+        heard = [ticket for ticket in tickets if not self.heartbeats.is_silent(ticket)]
+        ended = self.ports.find_ended(heard, probe)
         return [ticket for ticket in heard if ticket not in ended]
 
     def announce_departure(self) -> None:
         """Record that this process is about to leave."""
         self.store.set(f"departure of {self.ticket}", "")
 
-    def departs(self, *tickets: int) -> bool:
+    def are_leaving(self, *tickets: int) -> bool:
         """Whether all these processes have announced that they leave."""
         return self.store.check([f"departure of {ticket}" for ticket in tickets])
 
     def report_refusal(self, reason: str) -> None:
         """Tell the other processes why this one cannot enter, as they may go on without it."""
-        self.store.set(REFUSAL, json.dumps([self.ticket, reason]))
+        self.store.set(REFUSAL_KEY, json.dumps([self.ticket, reason]))
 
     def _warn_of_refusal(self) -> None:
-        latest = read_json(self.store, REFUSAL)
+        latest = read_json(self.store, REFUSAL_KEY)
         if latest not in (None, self._refusal):
-            self._refusal = ticket, reason = latest
+            self._refusal = latest
+            ticket, reason = latest
             if ticket != self.ticket:
                 log.warning("Worker %d could not enter the run. %s", worker_of(ticket), reason)
 
@@ -100,33 +100,33 @@ class Presence:
         self._thread.join(self.connection.timeout)
         self.ports.close()
 
-    def _run(self) -> None:
-        period = self.connection.timeout / MISSED_BEATS
-        beaten = sampled = time.monotonic()
-        reached = True
+    def _send_heartbeats(self) -> None:
+        sample_interval = self.connection.timeout / MISSED_BEATS
+        last_beat = last_sample = time.monotonic()
+        store_answers = True
         while not self._closed.wait(self.interval):
             try:
                 now = time.monotonic()
-                if now - beaten >= min(BEAT, period) or not reached:
-                    beaten = now
+                if now - last_beat >= min(BEAT_INTERVAL, sample_interval) or not store_answers:
+                    last_beat = now
                     self.heartbeats.beat()
                     self.last_answer = time.monotonic()
-                    self.announce()
+                    self.announce_attempt()
                     self._warn_of_refusal()
-                if now - sampled >= period:
-                    sampled = now
+                if now - last_sample >= sample_interval:
+                    last_sample = now
                     self.heartbeats.sample()
                 self.on_poll()
-                if not reached:
+                if not store_answers:
                     log.warning("The store is back.")
-                reached = True
+                store_answers = True
             except RuntimeError as error:
-                if reached:
-                    text = (
-                        "The store cannot be reached. Training goes on, but joins and losses wait for its restart. %s"
+                if store_answers:
+                    log.warning(
+                        "The store cannot be reached. Training goes on, but joins and losses wait for its restart. %s",
+                        str(error).partition("\n")[0],
                     )
-                    log.warning(text, str(error).partition("\n")[0])
-                reached = False
+                store_answers = False
 
 
 class TicketRendezvous(Rendezvous):
@@ -142,6 +142,6 @@ class TicketRendezvous(Rendezvous):
     def watch(self, members: Collection[int]) -> None:
         self.presence.ports.watch(members)
 
-    def dead(self, members: Collection[int], newcomers: Collection[int] = ()) -> set[int]:
+    def find_dead(self, members: Collection[int], newcomers: Collection[int] = ()) -> set[int]:
         tickets = {*members, *newcomers}
-        return tickets - set(self.presence.alive(tickets))
+        return tickets - set(self.presence.filter_alive(tickets))

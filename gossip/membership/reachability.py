@@ -3,12 +3,12 @@
 import time
 from collections.abc import Collection
 
-from gossip.membership.detectors import BEAT, QUIET, REACHED, Endpoint
+from gossip.membership.detectors import BEAT_INTERVAL, QUIET_SECONDS, REACHED, Endpoint
 from gossip.membership.presence import Presence, worker_of
 from gossip.network.transports.addresses import is_loopback, unreachable_advice
 from gossip.network.transports.errors import PeerError
 
-TRIED_HOSTS = 3  # at most; if one of them works, the fault lies with the others
+MAX_TRIED_HOSTS = 3  # if one of them works, the fault lies with the others
 
 
 def check_reachability(presence: Presence, tickets: Collection[int]) -> None:
@@ -27,7 +27,7 @@ def check_reachability(presence: Presence, tickets: Collection[int]) -> None:
     if failures:
         presence.report_refusal(failures[0])
         # A peer that has the same trouble must see further heartbeats, or it would take this process for dead and train alone.
-        time.sleep(QUIET)
+        time.sleep(QUIET_SECONDS)
         raise PeerError(failures[0])
 
 
@@ -39,7 +39,7 @@ def _peers_to_try(presence: Presence, tickets: Collection[int]) -> list[tuple[in
         if endpoint is not None and endpoint.host != presence.ports.own.host:
             by_host.setdefault(endpoint.host, (ticket, endpoint))
     peers = sorted(by_host.values(), key=lambda peer: is_loopback(peer[1].address))
-    return peers[:TRIED_HOSTS]
+    return peers[:MAX_TRIED_HOSTS]
 
 
 def _try_peer(presence: Presence, ticket: int, endpoint: Endpoint) -> str:
@@ -48,7 +48,7 @@ def _try_peer(presence: Presence, ticket: int, endpoint: Endpoint) -> str:
     try:
         answer = presence.ports.ask_to_call_back(endpoint)
     except OSError as error:
-        if not _heartbeats_go_on(presence, ticket):
+        if not _keeps_beating(presence, ticket):
             return ""
         return _describe_failure(worker, peer, endpoint, str(error))
     if answer in (REACHED, ""):
@@ -56,15 +56,15 @@ def _try_peer(presence: Presence, ticket: int, endpoint: Endpoint) -> str:
     return _describe_failure(peer, worker, own, answer)
 
 
-def _heartbeats_go_on(presence: Presence, ticket: int) -> bool:
-    """Whether two more come. One may have been under way when the process ended."""
+def _keeps_beating(presence: Presence, ticket: int) -> bool:
+    """Whether two more heartbeats come. One may have been under way when the process ended."""
     first = seen = presence.heartbeats.count(ticket)
-    deadline = time.monotonic() + QUIET
+    deadline = time.monotonic() + QUIET_SECONDS
     while seen < first + 2 and time.monotonic() < deadline:
-        time.sleep(BEAT / 10)
+        time.sleep(BEAT_INTERVAL / 10)
         before, seen = seen, presence.heartbeats.count(ticket)
         if seen > before:
-            deadline = time.monotonic() + QUIET
+            deadline = time.monotonic() + QUIET_SECONDS
     return seen >= first + 2
 
 

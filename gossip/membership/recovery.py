@@ -32,22 +32,23 @@ def recover(run: Rounds, view: View, net: Network, x: Tensor, rows: Tensor | Non
     if isinstance(net, SkippingNetwork) and isinstance(run.net, SkippingNetwork):
         counts = dict(zip(_hosted_ids(run.net), run.net.left_out.tolist()))
         net.left_out = torch.tensor([counts.get(worker, 0) for worker in _hosted_ids(net)])
-    run.net, former = net, run.state
+    former_state = run.state
+    run.net = net
     run.restart(net, x.clone(), torch.tensor([0]) if rows is None else rows)
     if view.transport is None:
         return
-    run.state = tree.mapped(_in_place, former, run.state)
+    run.state = tree.mapped(_reuse_memory, former_state, run.state)
     _align_schedulers(run, view.transport)
     if run.algorithm.averages_all and not view.all_in("paused"):
         for optimizer in tree.optimizers(run.state).values():
-            _equalise(optimizer, net)
+            _equalise_buffers(optimizer, net)
 
 
 def _hosted_ids(net: Network) -> list[int]:
     return [net.meter.ids[row] for row in net.workers.tolist()]
 
 
-def _in_place(name: str, old: Tensor | RowOptimizer, new: Any) -> Any:
+def _reuse_memory(name: str, old: Tensor | RowOptimizer, new: Any) -> Any:
     """A leaf of the new state, in the old memory if it has the same shape. Optimizers keep their buffers."""
     if isinstance(old, RowOptimizer):
         return old
@@ -65,19 +66,24 @@ def _align_schedulers(run: Rounds, transport: Transport) -> None:
     own = [run.steps, *(optimizer.ticks for optimizer in optimizers)]
     steps, *all_ticks = zip(*transport.gather(own, "agree on the learning rate"))
     for optimizer, ticks in zip(optimizers, all_ticks):
-        if len({step - tick for step, tick in zip(steps, ticks)}) > 1:
+        lags = {step - tick for step, tick in zip(steps, ticks)}
+        if len(lags) > 1:
             optimizer.catch_up(max(ticks))
 
 
-def _equalise(optimizer: RowOptimizer, net: Network) -> None:
+def _equalise_buffers(optimizer: RowOptimizer, net: Network) -> None:
     """Give an optimizer the same buffers at every worker: their average, and the largest count of steps.
 
     Some workers may have received the last average, and stepped, while others missed it. With different buffers, models that
     should be equal would drift apart.
     """
     tensors = optimizer.tensors
-    if len(set(map(tuple, cast("Transport", net.transport).gather(list(tensors))))) > 1:  # some have not stepped yet
+    names_by_rank = cast("Transport", net.transport).gather(list(tensors))
+    if len({tuple(names) for names in names_by_rank}) > 1:  # some have not stepped yet
         optimizer.forget()
     elif tensors:
-        equal = {name: net.common(t) if t.ndim else net.gather(t[None]).max() for name, t in tensors.items()}
+        equal = {}
+        for name, tensor in tensors.items():
+            is_step_count = tensor.ndim == 0
+            equal[name] = net.gather(tensor[None]).max() if is_step_count else net.common(tensor)
         optimizer.load(equal, optimizer.plain)

@@ -25,11 +25,11 @@ class Rendezvous:
 
     The groups of connected processes are numbered. A process that loses a neighbour closes its connections, so all
     others soon notice the loss. Each writes its status to the store (`agree`). When one sees that all others have done so or have
-    died, it writes the list of members of the next group. These connect (`meet`). After another death, they repeat all this.
+    died, it writes the list of members of the next group. These `connect`. After another death, they repeat all this.
 
     Args:
         store: all processes can access it, and it exists until they end: a path in a folder, or a `torch.distributed.Store`.
-        worker: this process.
+        process: the number of this process: its worker id, or in an elastic run its ticket.
         incidents: returns the workers that have died, and those that were restarted; a worker is listed once for each time.
         timeout: the longest wait in seconds. Processes that come later are left out.
 
@@ -47,10 +47,13 @@ class Rendezvous:
     [{0: 'at round 0', 2: 'at round 2'}, {0: 'at round 0', 2: 'at round 2'}]
     """
 
-    def __init__(self, store: Any, worker: int, incidents: Callable[[], Incidents], timeout: float = TIMEOUT) -> None:
+    def __init__(self, store: Any, process: int, incidents: Callable[[], Incidents], timeout: float = TIMEOUT) -> None:
         self.store = as_store(store, timeout)
-        self.worker, self.incidents, self.timeout = worker, incidents, timeout
-        self.generation, self.restarts = 0, Counter[int]()
+        self.process = process
+        self.incidents = incidents
+        self.timeout = timeout
+        self.generation = 0
+        self.restarts = Counter[int]()
 
     def worker_of(self, process: int) -> int:
         """The worker id of a process."""
@@ -65,23 +68,23 @@ class Rendezvous:
         """Whether the members of this generation have ended the run."""
         return self._read("finished") == generation
 
-    def superseded(self, generation: int) -> bool:
+    def is_superseded(self, generation: int) -> bool:
         """Whether some process has begun to agree on the generation after this one."""
         return self.store.check([f"world {generation + 1}/arrived"])
 
-    def scratch(self, name: str) -> Any:
+    def generation_store(self, name: str) -> Any:
         """A part of the store for the present generation."""
         return dist.PrefixStore(f"world {self.generation} {name}", self.store)
 
-    def latest(self) -> list[Any] | None:
-        """The generation and the processes of the latest meeting, if there was one."""
+    def read_latest_group(self) -> list[Any] | None:
+        """The generation and the processes of the latest group that began to connect, if there was one."""
         return self._read("latest")
 
     def watch(self, members: Collection[int]) -> None:
         """These processes are about to connect. Nothing is to do here, as `incidents` knows of all deaths."""
 
-    def dead(self, members: Collection[int], newcomers: Collection[int] = ()) -> set[int]:
-        """The workers that have died since they joined, or before they could join."""
+    def find_dead(self, members: Collection[int], newcomers: Collection[int] = ()) -> set[int]:
+        """The workers that have died since they joined, or before they could join. Updates the newcomers' `restarts`."""
         died, restarted = map(Counter, self.incidents())
         self.restarts.update({w: restarted[w] - self.restarts[w] for w in newcomers})
         return {w for w in {*members, *newcomers} if died[w] > self.restarts[w]}
@@ -99,57 +102,62 @@ class Rendezvous:
         """
         self.generation += 1
         prefix = f"world {self.generation}"
-        self.store.set(f"{prefix}/{self.worker}", json.dumps(status))
-        self.store.append(f"{prefix}/arrived", f"{self.worker} ")
+        # The status comes first, so that whoever sees this process in the list can read it.
+        self.store.set(f"{prefix}/{self.process}", json.dumps(status))
+        self.store.append(f"{prefix}/arrived", f"{self.process} ")
         began = time.monotonic()
         while not self.store.check([f"{prefix}/members"]):
             if self.finished:
                 return {}
             arrived = set(map(int, read_words(self.store, f"{prefix}/arrived")))
             newcomers = self._read(f"{prefix}/invited") or []
-            expected, dead = {*members, *newcomers}, self.dead(members, newcomers)
+            expected = {*members, *newcomers}
+            dead = self.find_dead(members, newcomers)
             present = sorted((expected - dead) & arrived)
-            if expected <= {*present, *dead} or time.monotonic() > began + self.timeout:
+            nobody_is_missing = expected <= {*present, *dead}
+            if nobody_is_missing or time.monotonic() > began + self.timeout:
+                # Several processes may propose different lists. The first one wins, and all read that below.
                 self.store.compare_set(f"{prefix}/members", "", json.dumps(present))
             else:
                 pause(began, PAUSE)
-        # the others may have agreed before this process read the invitations
-        self.dead((), self._read(f"{prefix}/invited") or [])
-        left = self._read(f"{prefix}/members")
-        return dict(zip(left, map(json.loads, self.store.multi_get([f"{prefix}/{w}" for w in left]))))
+        # This call counts the newcomers' restarts. The others may have agreed before this process read the invitations.
+        self.find_dead((), self._read(f"{prefix}/invited") or [])
+        agreed = self._read(f"{prefix}/members")
+        statuses = self.store.multi_get([f"{prefix}/{process}" for process in agreed])
+        return dict(zip(agreed, map(json.loads, statuses)))
 
-    def meet(self, workers: tuple[int, ...]) -> Transport:
+    def connect(self, workers: tuple[int, ...]) -> Transport:
         """Connect to the agreed members, whose ranks have this order.
 
         Raises:
             PeerError: one of them died meanwhile, or did not come.
         """
 
-        def failure() -> str:
-            if self.superseded(self.generation):
+        def find_failure() -> str:
+            if self.is_superseded(self.generation):
                 return "another worker has given up this meeting"
-            dead = sorted(map(self.worker_of, self.dead(workers)))
+            dead = sorted(map(self.worker_of, self.find_dead(workers)))
             return f"worker {', '.join(map(str, dead))} died meanwhile" if dead else ""
 
         self.watch(workers)
-        if not self.superseded(self.generation):
+        if not self.is_superseded(self.generation):
             self.store.set("latest", json.dumps([self.generation, workers]))
         # torch keeps no reference to the Python object, which its methods need
-        self._meeting = store = Watched(self.scratch("meets"), failure, self.timeout)
-        connecting = min(self.timeout, CONNECT)
-        rank, size = workers.index(self.worker), len(workers)
-        bound = datetime.timedelta(seconds=connecting)
-        excepthook = sys.excepthook  # torch would wrap it once more at every meeting
+        self._connecting_store = store = Watched(self.generation_store("meets"), find_failure, self.timeout)
+        connect_timeout = min(self.timeout, CONNECT)
+        rank, size = workers.index(self.process), len(workers)
+        limit = datetime.timedelta(seconds=connect_timeout)
+        excepthook = sys.excepthook  # torch would wrap it once more for every group
         try:
             with lazy_groups() as lazy:
-                dist.init_process_group("gloo", store=store, rank=rank, world_size=size, timeout=bound)
+                dist.init_process_group("gloo", store=store, rank=rank, world_size=size, timeout=limit)
             if lazy and has_files_for_all_pairs(store, rank, size):
-                connect_all_pairs(store, failure, self.timeout)
-            return Transport(None, self.timeout, connecting)
+                connect_all_pairs(store, find_failure, self.timeout)
+            return Transport(None, self.timeout, connect_timeout)
         except RuntimeError as error:
             if not dist.is_initialized():
                 _reset_group_names()
-            raise PeerError(f"worker {self.worker_of(self.worker)} could not meet the others: {error}") from error
+            raise PeerError(f"worker {self.worker_of(self.process)} could not meet the others: {error}") from error
         finally:
             sys.excepthook = excepthook
 
@@ -167,10 +175,13 @@ class Rendezvous:
             invitation = json.dumps([self.generation, sorted(members), dict(self.restarts)])
             self.store.multi_set([f"invitation of {worker}" for worker in newcomers], [invitation] * len(newcomers))
 
-    def invited(self, ended: Callable[[], bool]) -> list[int] | None:
+    def await_invitation(self, give_up: Callable[[], bool]) -> list[int] | None:
         """Wait for the invitation of this restarted worker. Returns the members for `agree`, or None if it came too late."""
-        while (invitation := self._read(f"invitation of {self.worker}")) is None or invitation[0] < self.generation:
-            if ended() or self.finished:
+        while True:
+            invitation = self._read(f"invitation of {self.process}")
+            if invitation is not None and invitation[0] >= self.generation:  # and not one that was used already
+                break
+            if give_up() or self.finished:
                 return None
             time.sleep(PAUSE)
         self.generation, members, restarts = invitation
@@ -191,8 +202,8 @@ class PortRendezvous(Rendezvous):
     def watch(self, members: Collection[int]) -> None:
         self.ports.watch(members)
 
-    def dead(self, members: Collection[int], newcomers: Collection[int] = ()) -> set[int]:
-        return self.ports.ended_among({*members, *newcomers})
+    def find_dead(self, members: Collection[int], newcomers: Collection[int] = ()) -> set[int]:
+        return self.ports.find_ended({*members, *newcomers})
 
 
 def _reset_group_names() -> None:

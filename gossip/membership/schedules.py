@@ -13,7 +13,7 @@ from graphs import Incompatible, Schedule, Topology
 from graphs.properties import entries, matrix
 
 NEGLIGIBLE = 1e-12  # a weight
-Links = frozenset[tuple[int, int]]
+CutLinks = frozenset[tuple[int, int]]
 
 
 def restrict(
@@ -22,7 +22,7 @@ def restrict(
     algorithm: Algorithm,
     bridge: bool = False,
     *,
-    cut: Links = frozenset(),
+    cut: CutLinks = frozenset(),
     loss: float = 0.0,
     seed: int = 0,
 ) -> Remains:
@@ -51,19 +51,20 @@ def restrict(
     [[0.5, 0.0, 0.5], [0.5, 0.5, 0.0], [0.0, 0.5, 0.5]]
     """
     if len(workers) == schedule.n and not cut:
-        left = Remains(workers, schedule, (workers,))
+        subgraph = Remains(workers, schedule, (workers,))
     elif schedule.static and _can_be_reweighted(topology := _graph_of(schedule(0)), algorithm):
-        left = remains(topology, workers, cut)
-        if bridge and len(left.parts) > 1:
-            left = remains(_bridged(topology, left.parts), workers, cut)
+        subgraph = remains(topology, workers, cut)
+        if bridge and len(subgraph.parts) > 1:
+            subgraph = remains(_bridge_parts(topology, subgraph.parts), workers, cut)
     else:
-        left = Remains(workers, _cut_links(_without_absent(schedule, workers), workers, cut, algorithm), (workers,))
-    return left._replace(schedule=drop_messages(left.schedule, algorithm, loss, seed))
+        among_present = _remove_absent(schedule, workers)
+        subgraph = Remains(workers, _cut_links(among_present, workers, cut, algorithm), (workers,))
+    return subgraph._replace(schedule=drop_messages(subgraph.schedule, algorithm, loss, seed))
 
 
 def drop_messages(schedule: Schedule, algorithm: Algorithm, loss: float, seed: int) -> Schedule:
     """The schedule in which each message is lost with probability `loss`. Under push-sum, the sender keeps what is lost."""
-    return graphs.drop(loss, schedule, seed, sender=_pushes(algorithm)) if loss else schedule
+    return graphs.drop(loss, schedule, seed, sender=_uses_push_sum(algorithm)) if loss else schedule
 
 
 def links_of(schedule: Schedule, faults: Faults, topology: Topology | None = None) -> Topology:
@@ -72,59 +73,69 @@ def links_of(schedule: Schedule, faults: Faults, topology: Topology | None = Non
     It is directed only for a fixed W.
     """
     n, static = schedule.n, schedule.static
-    pairs = [torch.stack(entries(schedule(k))[1::-1]) for k in ([0] if static else schedule.rounds)]
+    pairs = []
+    for round in [0] if static else schedule.rounds:
+        targets, sources, _ = entries(schedule(round))
+        pairs.append(torch.stack((sources, targets)))
     if topology is not None and topology.n == n:
         pairs.append(topology.edge_index)
     if schedule.period is None:  # a later round may use any link
         pairs += [torch.tensor(e.link)[:, None] for e in faults.events if isinstance(e, Cut) and e.joins_two_of(n)]
-    sources, targets = torch.cat(pairs if static else pairs + [pair.flip(0) for pair in pairs], 1)
+    if not static:
+        pairs += [pair.flip(0) for pair in pairs]
+    sources, targets = torch.cat(pairs, 1)
     codes = (sources * n + targets)[sources != targets].unique()
     return Topology(n, torch.stack((codes // n, codes % n)))
 
 
 def _can_be_reweighted(topology: Topology, algorithm: Algorithm) -> bool:
     """Whether every part of this graph has weights that suit the algorithm."""
-    return not topology.directed or _pushes(algorithm)
+    return not topology.directed or _uses_push_sum(algorithm)
 
 
-def _pushes(algorithm: Algorithm) -> bool:
+def _uses_push_sum(algorithm: Algorithm) -> bool:
     """Whether it is enough for the algorithm that the columns of W sum to one, as for push-sum."""
     return "column_stochastic" in algorithm.requires
 
 
-def _bridged(topology: Topology, parts: tuple[tuple[int, ...], ...]) -> Topology:
+def _bridge_parts(topology: Topology, parts: tuple[tuple[int, ...], ...]) -> Topology:
     """The graph with a two-way link from each part to the next."""
     links = torch.tensor([(one[-1], other[0]) for one, other in pairwise(sorted(parts))]).T
     return Topology(topology.n, torch.cat((topology.edge_index, links, links.flip(0)), 1).unique(dim=1))
 
 
-def _without_absent(schedule: Schedule, workers: tuple[int, ...]) -> Schedule:
+def _remove_absent(schedule: Schedule, workers: tuple[int, ...]) -> Schedule:
     if len(workers) == schedule.n:
         return schedule
-    make = partial(_complement, schedule, workers)
+    make = partial(_stochastic_complement, schedule, workers)
     restricted = Schedule(len(workers), make, schedule.period, schedule.horizon, sweep=schedule.sweep)
-    return restricted if restricted.contractive or schedule.static else graphs.matchings(graphs.complete(len(workers)))
+    if restricted.contractive or schedule.static:
+        return restricted
+    return graphs.matchings(graphs.complete(len(workers)))
 
 
-def _complement(schedule: Schedule, workers: tuple[int, ...], round: int) -> Tensor:
+def _stochastic_complement(schedule: Schedule, workers: tuple[int, ...], round: int) -> Tensor:
     """W of a round among the present workers."""
     W, present = schedule(round), torch.zeros(schedule.n, dtype=torch.bool)
     present[list(workers)] = True
-    rows, columns, values = entries(_bypass(W, ~present))
+    rows, columns, values = entries(_bypass_workers(W, ~present))
     ranks, kept = present.cumsum(0) - 1, present[rows]
     restricted = matrix(ranks[rows[kept]], ranks[columns[kept]], values[kept], len(workers))
     return restricted if W.is_sparse else restricted.to_dense()
 
 
-def _bypass(W: Tensor, absent: Tensor) -> Tensor:
+def _bypass_workers(W: Tensor, absent: Tensor) -> Tensor:
     """W in which the workers of the mask `absent` (n,) exchange nothing; sparse.
 
     They are eliminated one by one, in a dense block of them and their peers, so that the cost does not grow with n².
     """
     rows, columns, values = entries(W)
-    touched, near = absent[rows] | absent[columns], absent.clone()
+    touched = absent[rows] | absent[columns]
+    near = absent.clone()  # the absent workers and their peers
     near[rows[touched]] = near[columns[touched]] = True
-    inside, places, workers = near[rows] & near[columns], near.cumsum(0) - 1, near.nonzero()[:, 0]
+    inside = near[rows] & near[columns]  # the entries of the block
+    workers = near.nonzero()[:, 0]  # by their place in the block
+    places = near.cumsum(0) - 1  # by worker
     block = values.new_zeros(len(workers), len(workers))
     block[places[rows[inside]], places[columns[inside]]] = values[inside]
     gone = places[absent]
@@ -138,24 +149,27 @@ def _bypass(W: Tensor, absent: Tensor) -> Tensor:
             block.diagonal().add_(received + sent)
         block[i] = block[:, i] = 0
     block[gone, gone] = 1
+    # Workers that have lost all their peers pair up.
     outside = ~inside & (rows != columns)
     has_others = torch.isin(workers, torch.cat((rows[outside], columns[outside])))
     orphans = (~(_has_peers(block) | has_others | absent[workers])).nonzero()[:, 0].tolist()
     for i, j in zip(orphans[::2], orphans[1::2]):
         block[[i, i, j, j], [i, j, i, j]] = 0.5
     i, j, weights = entries(block)
-    parts = (rows[~inside], workers[i]), (columns[~inside], workers[j]), (values[~inside], weights)
-    new_rows, new_columns, new_values = map(torch.cat, parts)
+    new_rows = torch.cat((rows[~inside], workers[i]))
+    new_columns = torch.cat((columns[~inside], workers[j]))
+    new_values = torch.cat((values[~inside], weights))
     return matrix(new_rows, new_columns, new_values, len(W))
 
 
-def _cut_links(schedule: Schedule, workers: tuple[int, ...], cut: Links, algorithm: Algorithm) -> Schedule:
+def _cut_links(schedule: Schedule, workers: tuple[int, ...], cut: CutLinks, algorithm: Algorithm) -> Schedule:
     """The schedule of these workers without the cut links between them."""
-    n, pairs = schedule.n, [(workers.index(i), workers.index(j)) for i, j in cut if i in workers and j in workers]
+    n = schedule.n
+    pairs = [(workers.index(i), workers.index(j)) for i, j in cut if i in workers and j in workers]
     if not pairs:
         return schedule
     codes = torch.tensor([code for i, j in pairs for code in (i * n + j, j * n + i)])
-    bypasses = schedule.doubly_stochastic and not (schedule.symmetric or _pushes(algorithm))
+    bypasses = schedule.doubly_stochastic and not (schedule.symmetric or _uses_push_sum(algorithm))
     return Schedule(
         n, partial(_cut_round, schedule, codes, bypasses), schedule.period, schedule.horizon, None, schedule.sweep
     )
@@ -166,8 +180,12 @@ def _cut_round(schedule: Schedule, codes: Tensor, bypasses: bool, round: int) ->
     n, W = schedule.n, schedule(round)
     rows, columns, values = entries(W)
     # A message that goes on may meet another cut link. Each pass takes a worker out of the round, so there are at most n.
-    while (cut := torch.isin(rows * n + columns, codes)).any() and bypasses:
-        rows, columns, values = entries(W := _bypass(W, torch.arange(n) == rows[cut][0]))
+    cut = torch.isin(rows * n + columns, codes)
+    while bypasses and cut.any():
+        first_receiver = rows[cut][0]
+        W = _bypass_workers(W, torch.arange(n) == first_receiver)
+        rows, columns, values = entries(W)
+        cut = torch.isin(rows * n + columns, codes)
     if schedule.column_stochastic:
         W = matrix(torch.where(cut, columns, rows), columns, values, n)
     else:

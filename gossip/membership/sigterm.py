@@ -7,6 +7,7 @@ import os
 import signal
 import threading
 import time
+from types import FrameType
 from typing import Any
 
 import torch
@@ -32,28 +33,30 @@ class Sigterm:
     def __init__(self, chain: bool = True) -> None:
         self.received: float | None = None
         self.saved: int | None = None
-        self._chain, self._pid, self._inside = chain, os.getpid(), False
-        self._former: Any = None
+        self._chain = chain
+        self._pid = os.getpid()
+        self._in_user_handler = False
+        self._former_handler: Any = None
         self._deadline: threading.Timer | None = None
         self.install()
 
     @property
-    def shared(self) -> bool:
+    def has_user_handler(self) -> bool:
         """Whether the user has a handler, too."""
-        return callable(self._former)
+        return callable(self._former_handler)
 
     def install(self) -> None:
         """Handle the signal, also if the user has set a handler since."""
-        if threading.current_thread() is threading.main_thread() and signal.getsignal(signal.SIGTERM) != self._handle:
-            self._former = signal.signal(signal.SIGTERM, self._handle)
-            _deferring(self._pid)[0] = 1
+        if _in_main_thread() and signal.getsignal(signal.SIGTERM) != self._handle_signal:
+            self._former_handler = signal.signal(signal.SIGTERM, self._handle_signal)
+            _deferral_flag(self._pid)[0] = 1
 
     def postpone(self, seconds: float | None = None) -> None:
         """After a signal, count the grace from now, or so many seconds."""
         if self._deadline is not None:
             self._deadline.cancel()
         if self.received is not None:
-            self._deadline = threading.Timer(seconds or GRACE, _give_up)
+            self._deadline = threading.Timer(seconds or GRACE, _exit_after_grace)
             self._deadline.daemon = True
             self._deadline.start()
 
@@ -61,36 +64,41 @@ class Sigterm:
         """Give SIGTERM back to its former handler."""
         if self._deadline is not None:
             self._deadline.cancel()
-        _deferring(os.getpid())[0] = 0
-        main = threading.current_thread() is threading.main_thread()
-        if main and self._former is not None and signal.getsignal(signal.SIGTERM) == self._handle:
-            signal.signal(signal.SIGTERM, self._former)
+        _deferral_flag(os.getpid())[0] = 0
+        is_installed = _in_main_thread() and signal.getsignal(signal.SIGTERM) == self._handle_signal
+        if is_installed and self._former_handler is not None:
+            signal.signal(signal.SIGTERM, self._former_handler)
 
-    def _handle(self, number: int, frame: Any) -> None:
-        if self._inside:  # the user's handler calls its own predecessor
+    def _handle_signal(self, number: int, frame: FrameType | None) -> None:
+        if self._in_user_handler:  # the user's handler calls its own predecessor
             return
         if os.getpid() != self._pid:  # a forked child has inherited the handler
-            signal.signal(number, self._former or signal.SIG_DFL)
+            signal.signal(number, self._former_handler or signal.SIG_DFL)
             signal.raise_signal(number)
             return
         if self.received is None:
             self.received = time.monotonic()
             self.postpone()
-        if self._chain and self.shared:
-            self._inside = True
+        if self._chain and self.has_user_handler:
+            self._in_user_handler = True
             try:
-                self._former(number, frame)
+                self._former_handler(number, frame)
             finally:
-                self._inside = False
+                self._in_user_handler = False
+
+
+def _in_main_thread() -> bool:
+    """Python lets no other thread set a signal handler."""
+    return threading.current_thread() is threading.main_thread()
 
 
 @functools.cache
-def _deferring(process: int) -> mmap.mmap:
+def _deferral_flag(process: int) -> mmap.mmap:
     """Whether a process defers SIGTERM, in a byte that it shares with the children that it forks later."""
     return mmap.mmap(-1, 1)
 
 
-def _give_up() -> None:
+def _exit_after_grace() -> None:
     log.error("This worker has reached no step in time after SIGTERM. It ends, and what it has not saved is lost.")
     os._exit(128 + signal.SIGTERM)
 
@@ -103,16 +111,23 @@ class Poll:
     """
 
     def __init__(self) -> None:
-        self.next, self._stride, self._last = 0, 1, time.monotonic()
+        self.next = 0
+        self._stride = 1  # steps from one count to the next
+        self._last = time.monotonic()
 
     def count(self, transport: Any, step: int, *flags: bool) -> list[int]:
         """For each flag, the ranks at which it is set. `transport` is None if there is only this process."""
-        elapsed = time.monotonic() - self._last
-        wish = min(2 * self._stride, max(1, int(self._stride * CHECK_EVERY / max(elapsed, 1e-6))))
-        sums = torch.tensor([1, wish, *flags], device="cpu")
-        ranks, wishes, *counts = (sums if transport is None else transport.sum_(sums, "look for SIGTERM")).tolist()
-        self._stride = 1 if any(counts) else wishes // ranks
-        self.next, self._last = step + self._stride, time.monotonic()
+        elapsed = max(time.monotonic() - self._last, 1e-6)
+        steps_per_interval = max(1, int(self._stride * CHECK_EVERY / elapsed))
+        own_stride = min(2 * self._stride, steps_per_interval)
+        # The ranks' clocks differ, so all take the mean of their strides, which travels with the flags.
+        sums = torch.tensor([1, own_stride, *flags], device="cpu")
+        if transport is not None:
+            sums = transport.sum_(sums, "look for SIGTERM")
+        ranks, sum_of_strides, *counts = sums.tolist()
+        self._stride = 1 if any(counts) else sum_of_strides // ranks
+        self.next = step + self._stride
+        self._last = time.monotonic()
         return counts
 
 
@@ -122,14 +137,14 @@ def shield_loaders() -> None:
     Otherwise torch raises an error in the parent, before that can save. Torch has no public hook for all loaders.
     """
     if _set_loader_signals is not None and hasattr(signal, "sigwaitinfo"):
-        _deferring(os.getpid())
+        _deferral_flag(os.getpid())  # created now, so that the children inherit it
         signal_handling._set_worker_signal_handlers = _set_shielded_signals
 
 
 def _set_shielded_signals(*arg: Any) -> None:
-    def watch() -> None:
+    def await_sigterm() -> None:
         while signal.sigwaitinfo({signal.SIGTERM}).si_pid != parent:
-            if not _deferring(parent)[0]:
+            if not _deferral_flag(parent)[0]:
                 signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGTERM})
                 signal.raise_signal(signal.SIGTERM)
         os._exit(0)  # as under torch's handler, when the parent ends its loader
@@ -137,5 +152,6 @@ def _set_shielded_signals(*arg: Any) -> None:
     parent = os.getppid()
     assert _set_loader_signals is not None
     _set_loader_signals()
+    # Blocked before the thread starts, which inherits the mask. Only `sigwaitinfo` tells who has sent a signal.
     signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
-    threading.Thread(target=watch, name="gossip sigterm", daemon=True).start()
+    threading.Thread(target=await_sigterm, name="gossip sigterm", daemon=True).start()

@@ -18,7 +18,7 @@ from urllib.parse import urlparse
 import torch.distributed as dist
 
 from gossip.network.transports.addresses import is_loopback
-from gossip.network.transports.connecting import listening_at
+from gossip.network.transports.connecting import server_options
 
 
 def serve(address: str) -> "dist.TCPStore":
@@ -39,7 +39,7 @@ def serve(address: str) -> "dist.TCPStore":
     except OSError as error:
         raise OSError(f"Cannot listen on {address}: {error}. Give an address of this host and a free port.") from error
     port = listener.getsockname()[1]
-    return dist.TCPStore(host, port, is_master=True, wait_for_workers=False, **listening_at(listener.detach()))
+    return dist.TCPStore(host, port, is_master=True, wait_for_workers=False, **server_options(listener.detach()))
 
 
 def _is_name_of_loopback(host: str) -> bool:

@@ -13,7 +13,7 @@ T = TypeVar("T")
 
 
 class FaultTolerantTransport:
-    """The collectives of whoever is in the run. Other attributes are those of the present view's `Transport`, `now`.
+    """The collectives of whoever is in the run. Other attributes are those of the present view's `Transport`.
 
     A collective ends when all processes have its result. If one is lost before, the others regroup and repeat it, unless all of
     them have the result.
@@ -23,76 +23,92 @@ class FaultTolerantTransport:
         on_loss: regroups after a failure, whose text it gets; returns the new view, or None if the others have finished.
 
     Attributes:
+        current: the transport of the present view.
         completed: the number of collectives whose result this process has.
         alone: whether this worker has joined and not stepped yet. The others are inside their next step already, so its
             collectives cover itself only, and `size` is 1.
     """
 
     def __init__(self, transport: Transport, on_loss: Callable[[str], View | None]) -> None:
-        self.now = transport
+        self.current = transport
         self.on_loss = on_loss
         self.completed = 0
         self.alone = False
         self._contributors: int | None = None
 
     def __getattr__(self, name: str) -> Any:
-        return getattr(self.now, name)
+        return getattr(self.current, name)
 
     @property
     def size(self) -> int:
         """The number of workers. After a collective it counts those in the result, so `sum_(x) / size` is their mean."""
-        return 1 if self.alone else self._contributors or self.now.size
+        if self.alone:
+            return 1
+        return self._contributors or self.current.size
 
     def begin_step(self) -> None:
         """From now on, this worker is at the same place in its program as the others."""
-        self.alone, self._contributors = False, None
+        self.alone = False
+        self._contributors = None
 
     def sum_(self, x: Tensor, what: str = "sum", *, checked: bool = True) -> Tensor:
         """See `Transport.sum_`."""
         if self.alone:
             return x
-        return x.copy_(self.repeat(lambda now: now.sum_(x.clone(), what, checked=checked)))
+        # Each try works on a copy, as a failed one may leave a partial sum.
+        return x.copy_(self.repeat(lambda transport: transport.sum_(x.clone(), what, checked=checked)))
 
     def broadcast_(self, x: Tensor, source: int = 0, what: str = "broadcast") -> Tensor:
         """See `Transport.broadcast_`. The source is a rank among the workers that are left."""
-        return x if self.alone else x.copy_(self.repeat(lambda now: now.broadcast_(x.clone(), source, what)))
+        if self.alone:
+            return x
+        return x.copy_(self.repeat(lambda transport: transport.broadcast_(x.clone(), source, what)))
 
     def gather(self, item: Any, what: str = "gather") -> list[Any]:
         """See `Transport.gather`."""
-        return [item] if self.alone else self.repeat(lambda now: now.gather(item, what))
+        if self.alone:
+            return [item]
+        return self.repeat(lambda transport: transport.gather(item, what))
 
     def collect(self, item: Any, what: str = "collect") -> list[Any]:
         """See `Transport.collect`."""
-        return [item] * (self.now.rank == 0) if self.alone else self.repeat(lambda now: now.collect(item, what))
+        if self.alone:
+            return [item] if self.current.rank == 0 else []
+        return self.repeat(lambda transport: transport.collect(item, what))
 
     def deal(self, items: list[Any], what: str = "deal") -> Any:
         """See `Transport.deal`. After a loss, it works only if all items are the same."""
-        size, first = self.size, items[0] if items else None
+        size = self.size
+        first = items[0] if items else None
 
-        def deal(now: Transport) -> Any:
-            if now.size != size and any(item is not first for item in items):
+        def deal(transport: Transport) -> Any:
+            if transport.size != size and any(item is not first for item in items):
                 raise RuntimeError(
                     f"A worker was lost while rank 0 was about to {what}. The others go on without it. Do it again."
                 )
-            return now.deal(items if now.size == size else [first] * now.size, what)
+            return transport.deal(items if transport.size == size else [first] * transport.size, what)
 
         return first if self.alone else self.repeat(deal)
 
     def barrier(self, what: str = "barrier") -> None:
         """See `Transport.barrier`."""
         if not self.alone:
-            self.repeat(lambda now: now.barrier(what))
+            self.repeat(lambda transport: transport.barrier(what))
 
     def repeat(self, act: Callable[[Transport], T]) -> T:
         """Call `act` with the present transport until all members have completed it. It may hold several collectives."""
         before = self.completed
         result: Any = None
         while True:
-            self.completed, self._contributors, size = before, None, self.now.size
+            self.completed = before
+            self._contributors = None
+            size = self.current.size
             try:
-                result = act(self.now)
+                result = act(self.current)
+                # Count before the barrier. A member that passes it goes on and cannot repeat `act`. But then all have
+                # counted, so those at which the barrier fails see that in the statuses below, and keep their result.
                 self.completed += 1
-                self.now.barrier("confirm the last collective")
+                self.current.barrier("confirm the last collective")
                 return result
             except GivenUp:
                 raise

@@ -10,13 +10,13 @@ from typing import Any, TypeVar
 
 import torch.distributed as dist
 
-from gossip.network.transports.deadlines import Call
+from gossip.network.transports.deadlines import BackgroundCall
 from gossip.network.transports.errors import PeerError
 from gossip.network.waits import pause
 
 T = TypeVar("T")
-BRIEF = 2.0  # seconds, the deadline of a request that only adds detail to an error
-SHORTEST_PAUSE = 0.002  # seconds between two looks for a key
+BRIEF_TIMEOUT = 2.0  # seconds, the deadline of a request that only adds detail to an error
+SHORTEST_PAUSE = 0.002  # seconds between two checks for a key
 
 
 class RequestQueue:
@@ -24,9 +24,9 @@ class RequestQueue:
 
     def __init__(self) -> None:
         self._lock = threading.RLock()  # a signal handler may make a request, too
-        self._latest: Call | None = None
+        self._latest: BackgroundCall | None = None
 
-    def make(self, request: Callable[[], T], limit: float) -> T:
+    def execute(self, request: Callable[[], T], limit: float) -> T:
         """The result of a request.
 
         Raises:
@@ -35,9 +35,11 @@ class RequestQueue:
         while True:
             with self._lock:
                 call = self._latest
-                is_own = call is None or call.ended
-                if call is None or is_own:
-                    call = self._latest = Call(request)
+                is_own = False
+                if call is None or call.ended:
+                    call = self._latest = BackgroundCall(request)
+                    is_own = True
+            # Wait outside the lock, so that all threads behind an unanswered request fail at its deadline.
             if not call.ends_within(limit):
                 raise TimeoutError
             if is_own:
@@ -66,7 +68,9 @@ class BoundedStore(getattr(dist, "Store", object)):  # a torch may be built with
 
     def __init__(self, store: Any, limit: float, requests: RequestQueue | None = None) -> None:
         super().__init__()
-        self.limit, self._store, self._requests = limit, store, requests or RequestQueue()
+        self.limit = limit
+        self._store = store
+        self._requests = requests or RequestQueue()
         self.set_timeout(store.timeout)
 
     def view(self, prefix: str, limit: float | None = None) -> BoundedStore:
@@ -77,7 +81,7 @@ class BoundedStore(getattr(dist, "Store", object)):  # a torch may be built with
 
     def _request(self, method: str, *arguments: Any) -> Any:
         try:
-            return self._requests.make(lambda: getattr(self._store, method)(*arguments), self.limit)
+            return self._requests.execute(lambda: getattr(self._store, method)(*arguments), self.limit)
         except TimeoutError:
             raise silence_error(describe_store(self._store), self.limit) from None
 
@@ -170,7 +174,7 @@ def call_store(function: Callable[[], T], limit: float, name: str) -> T:
     Raises:
         PeerError: it has not returned within `limit` seconds.
     """
-    call = Call(function)
+    call = BackgroundCall(function)
     if not call.ends_within(limit):
         raise silence_error(name, limit)
     return call.result()

@@ -23,7 +23,7 @@ from gossip.devices import host_as_default, local_device, local_rank
 from gossip.network.transports.addresses import address as address  # its former place
 from gossip.network.transports.addresses import interface, listens_everywhere, open_to_other_hosts, use_interface_to
 from gossip.network.transports.bounded import BoundedStore, call_store, open_file_store, with_deadlines
-from gossip.network.transports.deadlines import Call
+from gossip.network.transports.deadlines import BackgroundCall
 from gossip.network.transports.default_group import (
     abort_default_group,
     connect_ring,
@@ -31,11 +31,11 @@ from gossip.network.transports.default_group import (
     lazy_groups,
 )
 from gossip.network.transports.elastic import ElasticTransport
-from gossip.network.transports.launchers import number_given, set_variables
-from gossip.network.transports.links import refuse_files
+from gossip.network.transports.launchers import argument_or_variable, set_variables
 from gossip.network.transports.meeting import Unreachable, check_addresses
-from gossip.network.transports.nccl import Unavailable, agreed_backend, backend_of
-from gossip.network.transports.transport import OPEN, TIMEOUT, PeerError, Transport, over_gloo, refuse_timeout
+from gossip.network.transports.nccl import NcclUnavailable, agree_on_backend, backend_of
+from gossip.network.transports.sockets import check_file_limit
+from gossip.network.transports.transport import OPEN_TRANSPORTS, TIMEOUT, PeerError, Transport, check_timeout, uses_gloo
 from gossip.network.waits import logger
 
 BEFORE_DISCONNECT: dict[int, Callable[[], Any]] = {}  # called by `disconnect` on every rank, oldest first
@@ -97,28 +97,27 @@ def connect(
     if _elastic is not None and (rank, size, store, group) == (None,) * 4:
         _elastic.set_timeout(timeout)
         return cast("Transport", _elastic)
-    if _elastic is not None or elastic and (group is not None or dist.is_initialized()):
+    if _elastic is not None or (elastic and (group is not None or dist.is_initialized())):
         raise ValueError(
             "An elastic connection cannot share a process with another process group, as it makes a new one whenever the "
             "members change. Leave out group= and init_process_group, or call gossip.disconnect() first."
         )
     timeout = _timeout if timeout is None else timeout
-    refuse_timeout(timeout)
+    check_timeout(timeout)
     rank, size = (None if given is None else int(given) for given in (rank, size))  # text, if from os.environ
-    store = Path(store).absolute().as_uri() if store is not None and not re.match(r"\w\w+:/", str(store)) else store
+    if store is not None and not re.match(r"\w\w+:/", str(store)):  # a path, perhaps with a drive letter
+        store = Path(store).absolute().as_uri()
     if store is None and not dist.is_initialized():
         set_variables()
-    hosts = not (elastic or dist.is_initialized() or str(store).startswith("file:")) and number_given(rank, "RANK") == 0
-    hosts = hosts and os.environ.get("TORCHELASTIC_USE_AGENT_STORE") != "True"
-    refuse_few_files(size or int(os.environ.get("WORLD_SIZE") or 1), hosts)
+    refuse_few_files(size or int(os.environ.get("WORLD_SIZE") or 1), not elastic and _will_host_store(store, rank))
     if not dist.is_initialized():
         _timeout, device = timeout, local_device(device, local_rank(rank or 0))
-        own, count = number_given(rank, "RANK"), number_given(size, "WORLD_SIZE")
+        own, count = argument_or_variable(rank, "RANK"), argument_or_variable(size, "WORLD_SIZE")
         if own is not None and count is not None and not 0 <= own < count:
             raise ValueError(
                 f"There is no rank={own} of size={count}. Ranks count from 0 to {count - 1}, each once. Give one of these."
             )
-        host = os.environ.get("MASTER_ADDR", "") if store is None else urlparse(store).hostname or "localhost"
+        host = _store_host(store)
         use_interface_to(host)
         if elastic:
             if backend not in ("gloo", "auto"):
@@ -131,28 +130,46 @@ def connect(
             if _elastic.port is not None and not on_one_host and listens_everywhere(_elastic.port):
                 open_to_other_hosts(host)
             return cast("Transport", _elastic)
-        bound = datetime.timedelta(seconds=timeout)
+        limit = datetime.timedelta(seconds=timeout)
         try:
-            _initialise(store, host, rank, size, backend, bound, device)
-        except (Unavailable, Unreachable):
+            _initialise_group(store, host, rank, size, backend, limit, device)
+        except (NcclUnavailable, Unreachable):
             raise
         except (RuntimeError, ValueError) as error:
             start = f"Start all {count} processes within {timeout:g} s, each with a rank of its own"
             raise RuntimeError(
                 f"rank {own} of {count} could not meet the others at {store or host or 'MASTER_ADDR, which is not set,'} by "
                 f"the network interface {os.environ.get('GLOO_SOCKET_IFNAME', 'of its own name')}. "
-                f"{_remedy(store, start, host, error)}. {error}"
+                f"{_suggest_remedy(store, start, host, error)}. {error}"
             ) from error
     elif rank not in (None, dist.get_rank()) or size not in (None, dist.get_world_size()):
         raise ValueError(
             f"connect got rank={rank} and size={size}, and this process is rank {dist.get_rank()} of {dist.get_world_size()} "
             "already. It stays in this group. Call gossip.disconnect() first, or leave out rank and size."
         )
-    elif not over_gloo(None) and "MASTER_ADDR" in os.environ:  # the user's group is of NCCL, so gloo is not set up yet
+    elif not uses_gloo(None) and "MASTER_ADDR" in os.environ:  # the user's group is of NCCL, so gloo is not set up yet
         use_interface_to(os.environ["MASTER_ADDR"])
     transport = Transport(group, timeout)
     _connected.setdefault(dist.group.WORLD, []).append(transport)
     return transport
+
+
+def _store_host(store: str | None) -> str:
+    """The host of the store at a URL, or of the launcher's."""
+    if store is None:
+        return os.environ.get("MASTER_ADDR", "")
+    return urlparse(store).hostname or "localhost"
+
+
+def _will_host_store(store: str | None, rank: int | None) -> bool:
+    """Whether this process is about to run the server of a TCP store, to which all others connect."""
+    if dist.is_initialized() or str(store).startswith("file:") or _torchrun_hosts_store():
+        return False
+    return argument_or_variable(rank, "RANK") == 0
+
+
+def _torchrun_hosts_store() -> bool:
+    return os.environ.get("TORCHELASTIC_USE_AGENT_STORE") == "True"
 
 
 def ready(failure: str = "", timeout: float = 60.0) -> None:
@@ -164,12 +181,12 @@ def ready(failure: str = "", timeout: float = 60.0) -> None:
     Raises:
         RuntimeError: the failure that another process has reported.
     """
-    alone = os.environ.get("LOCAL_WORLD_SIZE") == os.environ.get("WORLD_SIZE")
-    if not alone or os.environ.get("TORCHELASTIC_USE_AGENT_STORE") != "True":  # without it, there is no store yet
+    on_one_host = os.environ.get("LOCAL_WORLD_SIZE") == os.environ.get("WORLD_SIZE")
+    if not on_one_host or not _torchrun_hosts_store():  # then there is no store yet
         return
     address, size = (os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"])), int(os.environ["WORLD_SIZE"])
-    bound = datetime.timedelta(seconds=timeout)
-    agents = call_store(lambda: dist.TCPStore(*address, size, False, bound), timeout + MARGIN, "torchrun's store")
+    limit = datetime.timedelta(seconds=timeout)
+    agents = call_store(lambda: dist.TCPStore(*address, size, False, limit), timeout + MARGIN, "torchrun's store")
     store = BoundedStore(agents, timeout).view(f"ready {os.environ.get('TORCHELASTIC_RESTART_COUNT')}")
     if failure:
         store.set("failure", failure)
@@ -182,13 +199,13 @@ def ready(failure: str = "", timeout: float = 60.0) -> None:
         time.sleep(0.05)
 
 
-def _initialise(
+def _initialise_group(
     store: str | None,
     host: str,
     rank: int | None,
     size: int | None,
     backend: str,
-    bound: datetime.timedelta,
+    limit: datetime.timedelta,
     device: torch.device,
 ) -> None:
     """Initialise the process group with a store that this process reuses, each time with new names for the keys.
@@ -199,74 +216,70 @@ def _initialise(
     if store is None and os.environ.get("LOCAL_WORLD_SIZE", "many") == os.environ.get("WORLD_SIZE"):
         attempt = os.environ.get("TORCHELASTIC_RESTART_COUNT", "0")
     place = (store or f"{os.environ.get('MASTER_ADDR')}:{os.environ.get('MASTER_PORT')}", attempt, rank, size)
-    former, times = _STORES.get(place, (None, 0))
-    timeout, name = bound.total_seconds(), f"The store at {place[0]}"
+    former, uses = _STORES.get(place, (None, 0))
+    timeout, name = limit.total_seconds(), f"The store at {place[0]}"
     if former is not None:
-        (base, own, count), times = former, times + 1
+        base, own, count = former
+        uses += 1
     else:
-        base, own, count = call_store(lambda: _open_store(store, rank, size, bound), timeout + MARGIN, name)
-    base.set_timeout(bound)
+        base, own, count = call_store(lambda: _open_store(store, rank, size, limit), timeout + MARGIN, name)
+    base.set_timeout(limit)
     assert own is not None  # given to the store
     assert count is not None
-    names = dist.PrefixStore(f"attempt {attempt}, meeting {times}", base)
+    names = dist.PrefixStore(f"attempt {attempt}, meeting {uses}", base)
     shared = BoundedStore(names, timeout)
     try:
         if count > 1:
             check_addresses(shared, own, count, host, timeout)
-        backend = agreed_backend(backend, device, shared, own, count)
-    except (Unavailable, Unreachable):
-        _STORES[place] = (base, own, count), times  # the others may still read it, and all may try again
+        backend = agree_on_backend(backend, device, shared, own, count)
+    except (NcclUnavailable, Unreachable):
+        _STORES[place] = (base, own, count), uses  # the others may still read it, and all may try again
         raise
     if backend == backend_of(device):
-        bound *= 2  # NCCL's own timeout ends the process, so the transport's must come first
+        limit *= 2  # NCCL's own timeout ends the process, so the transport's must come first
     few_files = backend == "gloo" and not has_files_for_all_pairs(shared, own, count)
     with lazy_groups() if few_files else contextlib.nullcontext(False) as lazy:
         # The group gets torch's own store: the user's program and NCCL's threads use it, too.
-        initialise = partial(dist.init_process_group, backend, store=names, rank=own, world_size=count, timeout=bound)
-        if (
-            backend is None or "gloo" in backend.lower()
-        ):  # it waits for the others' addresses, and then for their connections
-            call, limit = Call(initialise), 2 * timeout + MARGIN
-            if not call.ends_within(limit):
+        initialise = partial(dist.init_process_group, backend, store=names, rank=own, world_size=count, timeout=limit)
+        if backend is None or "gloo" in backend.lower():
+            call = BackgroundCall(initialise)
+            seconds = 2 * timeout + MARGIN  # gloo waits for the others' addresses, and then for their connections
+            if not call.ends_within(seconds):
                 raise RuntimeError(
-                    f"gloo has not connected them within {limit:g} s: a process or the store has stopped"
+                    f"gloo has not connected them within {seconds:g} s: a process or the store has stopped"
                 )
             call.result()
         else:
             initialise()
-    _STORES[place] = (base, own, count), times
+    _STORES[place] = (base, own, count), uses
     if lazy:
         connect_ring(own, count)
 
 
 def _open_store(
-    store: str | None, rank: int | None, size: int | None, bound: datetime.timedelta
+    store: str | None, rank: int | None, size: int | None, limit: datetime.timedelta
 ) -> tuple[dist.Store, int | None, int | None]:
     """The store at a URL, or the launcher's, with this process's rank and the number of all."""
     if store is not None and store.startswith("file:"):
-        return _file_store(store, rank, size), rank, size
+        return _open_file_url(store, rank, size), rank, size
+    hosted = _host_store(store, rank, size, limit)
+    if hosted is not None:
+        return hosted
     numbers = (-1 if number is None else number for number in (rank, size))
-    return _own_store(store, rank, size, bound) or next(dist.rendezvous(store or "env://", *numbers, timeout=bound))
+    return next(dist.rendezvous(store or "env://", *numbers, timeout=limit))
 
 
-def _own_store(
-    store: str | None, rank: int | None, size: int | None, bound: datetime.timedelta
+def _host_store(
+    store: str | None, rank: int | None, size: int | None, limit: datetime.timedelta
 ) -> tuple[dist.Store, int, int] | None:
-    """The store at rank 0, which listens only at the address that the others use. torch's own listens at all interfaces.
+    """Start the store at rank 0, which listens only at the address that the others use. torch's own listens at all interfaces.
 
     None at other ranks, if torchrun has the store, and if only this host knows the address, as Debian's 127.0.1.1.
     """
     place = urlparse(store or f"tcp://{os.environ.get('MASTER_ADDR')}:{os.environ.get('MASTER_PORT')}")
-    own, count = (
-        (os.environ.get("RANK") if rank is None else rank),
-        (os.environ.get("WORLD_SIZE") if size is None else size),
-    )
-    if (
-        place.scheme != "tcp"
-        or str(own) != "0"
-        or not count
-        or os.environ.get("TORCHELASTIC_USE_AGENT_STORE") == "True"
-    ):
+    own = os.environ.get("RANK") if rank is None else rank
+    count = os.environ.get("WORLD_SIZE") if size is None else size
+    if place.scheme != "tcp" or str(own) != "0" or not count or _torchrun_hosts_store():
         return None
     try:
         host, port = place.hostname or "", place.port or 0
@@ -276,17 +289,17 @@ def _own_store(
         listener = socket.create_server((address, port)).detach()
     except (OSError, ValueError):  # torch reports the mistake
         return None
-    options = {"multi_tenant": True, **listening_at(listener)}
-    return dist.TCPStore(host, port, int(count), True, bound, **options), 0, int(count)
+    options = {"multi_tenant": True, **server_options(listener)}
+    return dist.TCPStore(host, port, int(count), True, limit, **options), 0, int(count)
 
 
-def listening_at(descriptor: int) -> dict[str, Any]:
+def server_options(descriptor: int) -> dict[str, Any]:
     """The options with which a TCPStore serves an open socket. Builds of torch for Windows may lack libuv."""
     libuv = sys.platform != "win32" and os.environ.get("USE_LIBUV", "1") == "1"
     return {"master_listen_fd": descriptor, "use_libuv": libuv}
 
 
-def _remedy(store: str | None, start: str, host: str, error: Exception) -> str:
+def _suggest_remedy(store: str | None, start: str, host: str, error: Exception) -> str:
     if store is not None and store.startswith("file:"):
         return f"{start}, and with a file that no former run has left there"
     if "already in use" in str(error):
@@ -314,7 +327,7 @@ def _path_of(url: str) -> str:
     return re.sub(r"^/+(?=[A-Za-z]:)", "", unquote(server + parts.path))
 
 
-def _file_store(url: str, rank: int | None, size: int | None) -> dist.Store:
+def _open_file_url(url: str, rank: int | None, size: int | None) -> dist.Store:
     """A store in a file, whose URL may be quoted. If its folder does not exist, torch would wait for minutes."""
     path = Path(_path_of(url))
     if rank is None or size is None or not path.parent.is_dir():
@@ -327,8 +340,10 @@ def _file_store(url: str, rank: int | None, size: int | None) -> dist.Store:
 
 def refuse_few_files(size: int, serves_all: bool = True) -> None:
     """Refuse a limit of open files that is too low for a start. `serves_all`: it hosts the store, or starts the others."""
-    own = 2 * size.bit_length() + 16 if sys.platform == "linux" else 3 * size  # elsewhere gloo connects all pairs
-    refuse_files(own + size * serves_all + 16, f"One of {size} processes needs")
+    needed = 2 * size.bit_length() + 16 if sys.platform == "linux" else 3 * size  # elsewhere gloo connects all pairs
+    if serves_all:
+        needed += size
+    check_file_limit(needed + 16, f"One of {size} processes needs")
 
 
 def as_store(store: Any, timeout: float = TIMEOUT) -> Any:
@@ -355,14 +370,17 @@ def disconnect() -> None:
             connection.on_close()
         BEFORE_DISCONNECT.clear()
         abandon()
-    while BEFORE_DISCONNECT:
-        BEFORE_DISCONNECT.pop(next(iter(BEFORE_DISCONNECT)))()
-    if not all(transport.ends_with_barrier for transport in OPEN):
+    while BEFORE_DISCONNECT:  # one at a time, as a callback may add or remove others
+        callback = BEFORE_DISCONNECT.pop(next(iter(BEFORE_DISCONNECT)))
+        callback()
+    if not all(transport.ends_with_barrier for transport in OPEN_TRANSPORTS):
         abandon()
     if dist.is_initialized():
-        oldest = min((t for t in OPEN if t.size == dist.get_world_size()), key=lambda t: t.order, default=None)
+        # All ranks must choose the same transport for the barrier. Each has made those of all ranks in the same order.
+        of_all_ranks = [transport for transport in OPEN_TRANSPORTS if transport.size == dist.get_world_size()]
+        oldest = min(of_all_ranks, key=lambda transport: transport.order, default=None)
         try:
-            for transport in list(OPEN):
+            for transport in list(OPEN_TRANSPORTS):
                 transport.settle()
             if oldest is not None:
                 oldest.barrier("disconnect")
@@ -378,8 +396,8 @@ def disconnect() -> None:
 
 def abandon(abort: bool = True) -> None:
     """Leave without a barrier, because a process is lost. All connections are closed, so that no process continues to wait."""
-    while OPEN:
-        OPEN.pop().close(abort)
+    while OPEN_TRANSPORTS:
+        OPEN_TRANSPORTS.pop().close(abort)
     _connected.clear()
     if dist.is_initialized():
         if abort:

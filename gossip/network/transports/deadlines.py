@@ -13,21 +13,22 @@ from collections.abc import Callable
 from typing import Generic, TypeVar, cast
 
 T = TypeVar("T")
-GRACE_LOOKS, GRACE_LOOK = 5, 0.1  # waits after the deadline, and the seconds of each
+GRACE_WAITS = 5  # further waits after the deadline
+GRACE_SECONDS = 0.1  # of each
 EXIT_WAIT = 0.5  # seconds for which the interpreter waits for running calls when it ends
 
 _idle: list[queue.SimpleQueue] = []  # the inboxes of threads
-_running: set["Call"] = set()
+_running: set["BackgroundCall"] = set()
 
 
-class Call(Generic[T]):
+class BackgroundCall(Generic[T]):
     """A function that runs in another thread from now on.
 
-    >>> call = Call(lambda: 6 * 7)
+    >>> call = BackgroundCall(lambda: 6 * 7)
     >>> call.ends_within(60), call.result()
     (True, 42)
     >>> release = threading.Event()
-    >>> Call(release.wait).ends_within(0.01), release.set()
+    >>> BackgroundCall(release.wait).ends_within(0.01), release.set()
     (False, None)
     """
 
@@ -35,16 +36,17 @@ class Call(Generic[T]):
         self._function: Callable[[], T] | None = function
         self._value: T | None = None
         self._error: BaseException | None = None
-        self._began, self._ended, self._overdue = time.monotonic(), threading.Event(), False
+        self._began = time.monotonic()
+        self._ended = threading.Event()
+        self._overdue = False
         try:
             inbox = _idle.pop()
         except IndexError:
             inbox = queue.SimpleQueue()
             try:
-                threading.Thread(target=_serve, args=(inbox,), name="gossip requests", daemon=True).start()
-            except (
-                RuntimeError
-            ):  # Python 3.12 starts no thread after the main one has ended, as for a last background save
+                threading.Thread(target=_serve_calls, args=(inbox,), name="gossip requests", daemon=True).start()
+            except RuntimeError:
+                # Python 3.12 starts no thread after the main one has ended, as for a last background save.
                 self._run()
                 self._ended.set()
                 return
@@ -61,7 +63,7 @@ class Call(Generic[T]):
         if self._ended.wait(self._began + seconds - time.monotonic()):
             return True
         # The time may have passed while this process itself was stopped. Counted waits do not depend on the clock.
-        if not self._overdue and any(self._ended.wait(GRACE_LOOK) for _ in range(GRACE_LOOKS)):
+        if not self._overdue and any(self._ended.wait(GRACE_SECONDS) for _ in range(GRACE_WAITS)):
             return True
         self._overdue = True
         return False
@@ -83,7 +85,7 @@ class Call(Generic[T]):
             self._error = error
 
 
-def _serve(inbox: queue.SimpleQueue) -> None:
+def _serve_calls(inbox: queue.SimpleQueue) -> None:
     while True:
         call = inbox.get()
         call._run()
@@ -95,7 +97,7 @@ def _serve(inbox: queue.SimpleQueue) -> None:
 
 
 @atexit.register
-def _await_running() -> None:
+def _await_running_calls() -> None:
     """A thread that returns from torch while the interpreter ends would crash it, too. One that never returns does no harm."""
     deadline = time.monotonic() + EXIT_WAIT
     for call in list(_running):

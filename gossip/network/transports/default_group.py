@@ -16,35 +16,38 @@ import torch
 import torch.distributed as dist
 
 from gossip.network.transports.addresses import interfaces
-from gossip.network.transports.deadlines import Call
-from gossip.network.transports.gloo import TimeOut, connects_lazily, use_pair_first
-from gossip.network.transports.links import lacks_files
+from gossip.network.transports.deadlines import BackgroundCall
+from gossip.network.transports.gloo import ForcedTimeout, connects_lazily, use_pair_first
 from gossip.network.transports.meeting import gather_in_store
+from gossip.network.transports.sockets import exceeds_file_limit
 from gossip.network.transports.store import PAUSE
 from gossip.network.waits import pause
 
-LAZY = "TORCH_GLOO_LAZY_INIT"
-MESH = 8  # processes; no more always connect all pairs
+LAZY_VARIABLE = "TORCH_GLOO_LAZY_INIT"
+SMALL_GROUP = 8  # processes; up to so many always connect all pairs
 
 _connected_peers: weakref.WeakKeyDictionary[Any, list[int]] = weakref.WeakKeyDictionary()  # by lazy default group
 
 
 def has_files_for_all_pairs(store: Any, rank: int, size: int) -> bool:
     """Whether every rank may open three files for each process: for this group, the transport and the store. Collective."""
-    return size <= MESH or not any(gather_in_store(store, "lack of files", rank, size, lacks_files(3 * size + 16)))
+    if size <= SMALL_GROUP:
+        return True
+    lacks_files = exceeds_file_limit(3 * size + 16)
+    return not any(gather_in_store(store, "lack of files", rank, size, lacks_files))
 
 
 @contextlib.contextmanager
 def lazy_groups() -> Iterator[bool]:
     """Let the groups that torch makes inside connect on first use, unless the user has chosen. Yields whether it did so."""
-    if LAZY in os.environ or not connects_lazily():
+    if LAZY_VARIABLE in os.environ or not connects_lazily():
         yield False
         return
-    os.environ[LAZY] = "1"  # `init_process_group` has no argument for it
+    os.environ[LAZY_VARIABLE] = "1"  # `init_process_group` has no argument for it
     try:
         yield True
     finally:
-        del os.environ[LAZY]
+        del os.environ[LAZY_VARIABLE]
 
 
 def connect_ring(rank: int, size: int) -> None:
@@ -53,10 +56,14 @@ def connect_ring(rank: int, size: int) -> None:
     Even ranks begin with the next rank, and odd ones with the former. The wrap-around of an odd ring comes last at rank 0, so
     these waits form no circle.
     """
-    steps = [(dist.send, (rank + 1) % size), (dist.recv, (rank - 1) % size)]
-    for post, peer in steps[:: -1 if rank % 2 else 1]:
-        post(torch.zeros(1, device="cpu"), peer)
-    _connected_peers[dist.group.WORLD] = [peer for _, peer in steps]
+    next_rank, previous_rank = (rank + 1) % size, (rank - 1) % size
+    if rank % 2 == 0:
+        dist.send(torch.zeros(1, device="cpu"), next_rank)
+        dist.recv(torch.zeros(1, device="cpu"), previous_rank)
+    else:
+        dist.recv(torch.zeros(1, device="cpu"), previous_rank)
+        dist.send(torch.zeros(1, device="cpu"), next_rank)
+    _connected_peers[dist.group.WORLD] = [next_rank, previous_rank]
 
 
 def connect_all_pairs(store: Any, failure: Callable[[], str], timeout: float) -> None:
@@ -79,7 +86,8 @@ def connect_all_pairs(store: Any, failure: Callable[[], str], timeout: float) ->
     connected: list[int] = []
     given_up = threading.Event()
 
-    def connect(group: Any = dist.group.WORLD, kept: Any = store) -> None:
+    # The defaults keep the group and its store alive for a thread that is left behind.
+    def connect_peers(group: Any = dist.group.WORLD, keep_alive: object = store) -> None:
         try:
             for peer in peers:
                 if given_up.is_set():
@@ -88,18 +96,19 @@ def connect_all_pairs(store: Any, failure: Callable[[], str], timeout: float) ->
                 connected.append(peer)
         finally:
             if len(connected) < len(peers):
-                TimeOut()(group, connected)
+                ForcedTimeout()(group, connected)
 
-    call, began, count = Call(connect), time.monotonic(), 0
-    progressed = began
+    call = BackgroundCall(connect_peers)
+    began = last_progress = time.monotonic()
+    count = 0
     try:
         while not call.ended:
             pause(began, PAUSE / 2)
             if len(connected) > count:
-                count, progressed = len(connected), time.monotonic()
+                count, last_progress = len(connected), time.monotonic()
             elif not call.ended and (reason := failure()):
                 raise RuntimeError(reason)
-            elif time.monotonic() > progressed + timeout and count < len(peers):
+            elif time.monotonic() > last_progress + timeout and count < len(peers):
                 raise RuntimeError(f"rank {peers[count]} has not connected within {timeout:g} s")
     finally:
         given_up.set()
@@ -109,4 +118,4 @@ def connect_all_pairs(store: Any, failure: Callable[[], str], timeout: float) ->
 
 def abort_default_group() -> None:
     """End the connections that the toolkit has made in a lazy default group, as the user's own messages may have failed."""
-    TimeOut()(dist.group.WORLD, _connected_peers.get(dist.group.WORLD, ()))
+    ForcedTimeout()(dist.group.WORLD, _connected_peers.get(dist.group.WORLD, ()))

@@ -12,8 +12,8 @@ import torch.distributed as dist
 
 from gossip.network.transports.bounded import open_file_store
 from gossip.network.transports.errors import PeerError
-from gossip.network.transports.lasting import LastingStore, patience
-from gossip.network.transports.transport import refuse_timeout
+from gossip.network.transports.lasting import LastingStore, silence_limit
+from gossip.network.transports.transport import check_timeout
 from graphs.numbers import whole, within
 
 COLLECTIVES = ("sum_", "broadcast_", "gather", "collect", "deal", "barrier")
@@ -53,13 +53,16 @@ class ElasticTransport:
                 f"min_workers={min_workers} is more than size={size}. The run would never start. Lower it."
             )
         within("start_after", start_after, 0, math.inf)
-        self.rank, self.size, self.timeout = rank, size, timeout
-        self.run, self.min_workers, self.start_after = run, min_workers, min(start_after, timeout)
+        self.rank = rank
+        self.size = size
+        self.timeout = timeout
+        self.run = run
+        self.min_workers = min_workers
+        self.start_after = min(start_after, timeout)
         self.members: Any = None
         self.on_close: Callable[[], None] = lambda: None
-        self._store = _open(
-            store or f"tcp://{os.environ.get('MASTER_ADDR', '')}:{os.environ.get('MASTER_PORT', '')}", timeout
-        )
+        url = store or f"tcp://{os.environ.get('MASTER_ADDR', '')}:{os.environ.get('MASTER_PORT', '')}"
+        self._store = _open_store(url, timeout)
 
     def store(self, name: str) -> Any:
         """The store, with a separate set of keys for each name."""
@@ -75,25 +78,25 @@ class ElasticTransport:
         """Of the store's server; None for a file."""
         return self._store.port if self.restartable else None
 
-    def server(self) -> str | None:
-        """Names the store's present server; None while there is none."""
+    def server_id(self) -> str | None:
+        """Identifies the store's current server; None while there is none."""
         if self.restartable:
-            return self._store.server.decode() if self._store.reachable() else None
+            return self._store.server.decode() if self._store.is_reachable() else None
         try:
-            self.present_store("server").check(["server"])
+            self.current_store("server").check(["server"])
         except PeerError:  # a stopped process has the file's lock, or its disk is gone
             return None
         return "file"
 
-    def present_store(self, name: str) -> Any:
-        """Like `store`, but its requests fail when the present server ends or goes silent."""
-        present = self._store.client if self.restartable else self._store
-        return present.view(f"gossip/{name}", patience(self.timeout))
+    def current_store(self, name: str) -> Any:
+        """Like `store`, but its requests fail when the current server ends or goes silent."""
+        client = self._store.client if self.restartable else self._store
+        return client.view(f"gossip/{name}", silence_limit(self.timeout))
 
     def set_timeout(self, timeout: float | None) -> None:
         """Use the timeout that `wrap` was given, if any."""
         if timeout is not None:
-            refuse_timeout(timeout)
+            check_timeout(timeout)
             self.timeout = timeout
 
     def settle(self) -> None:
@@ -112,7 +115,7 @@ class ElasticTransport:
         return getattr(self.members, name)
 
 
-def _open(address: str, timeout: float) -> Any:
+def _open_store(address: str, timeout: float) -> Any:
     """A client of the store at a URL. A store that starts later is awaited."""
     url = urlparse(address)
     if url.scheme == "file" and Path(unquote(url.path)).parent.is_dir():

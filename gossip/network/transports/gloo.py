@@ -33,7 +33,7 @@ UNUSED_TAG = _FIRST_USE - 64
 def make_group(store: Any, rank: int, size: int, timeout: float, lazy: bool) -> Any:
     """A gloo group that torch does not register, so the names and numbers of the user's groups stay as they are."""
     gloo: Any = dist.ProcessGroupGloo
-    bound = datetime.timedelta(seconds=timeout)
+    limit = datetime.timedelta(seconds=timeout)
     try:
         # Only devices of its own keep a group from following TORCH_GLOO_LAZY_INIT.
         options = gloo._Options()
@@ -41,11 +41,11 @@ def make_group(store: Any, rank: int, size: int, timeout: float, lazy: bool) -> 
             gloo.create_device(interface=name, lazy_init=lazy) if name else gloo.create_default_device(lazy_init=lazy)
             for name in interfaces()
         ]
-        options._timeout, options._threads = bound, 2 * len(options._devices)
+        options._timeout, options._threads = limit, 2 * len(options._devices)
     except (AttributeError, TypeError) as error:
         if lazy:
             raise RuntimeError(f"This torch has no options for a lazy gloo group: {error}") from error
-        return gloo(store, rank, size, bound)
+        return gloo(store, rank, size, limit)
     return gloo(store, rank, size, options)
 
 
@@ -71,9 +71,9 @@ def connects_lazily() -> bool:
     store, sockets = dist.HashStore(), Sockets()
     try:
         group = make_group(store, 0, 2, 0.1, lazy=True)  # one that is not lazy would wait for rank 1 in vain
-        for record in published_addresses(store, [0]):
-            sockets.add(record)
-        sockets.listener()
+        for address in published_addresses(store, [0]):
+            sockets.add(address)
+        sockets.find_listener()
         del group  # which has listened until here
     except RuntimeError:
         return False
@@ -83,11 +83,14 @@ def connects_lazily() -> bool:
 def use_pair_first(group: Any, peer: int, interfaces: int) -> None:
     """Connect a pair of a lazy group, by a message each way. It blocks until the peer does the same."""
     for tag in range(_FIRST_USE, _FIRST_USE - interfaces, -1):  # gloo chooses the interface by the tag
-        for work in [post([torch.zeros(1, device="cpu")], peer, tag) for post in (group.recv, group.send)]:
-            work.wait()
+        # Both are posted before either is awaited, as the peer does the same in the same order.
+        receive = group.recv([torch.zeros(1, device="cpu")], peer, tag)
+        send = group.send([torch.zeros(1, device="cpu")], peer, tag)
+        receive.wait()
+        send.wait()
 
 
-class TimeOut:
+class ForcedTimeout:
     """Lets a wait time out, after which gloo closes a group's connections. A pair that still connects would end the process.
 
     To end the sockets is not enough. gloo leaves a message unread if its handle was dropped, as after a failed exchange, and a
@@ -98,10 +101,14 @@ class TimeOut:
         self._buffer = torch.empty(1, device="cpu")
         self._tags = [UNUSED_TAG - interface for interface in range(len(interfaces()))]
         self._moment = datetime.timedelta(milliseconds=1)
-        self._owner, self._getpid, self._suppress = os.getpid(), os.getpid, contextlib.suppress(RuntimeError)
+        self._owner_pid = os.getpid()
+        self._getpid = os.getpid
+        self._suppress = contextlib.suppress(RuntimeError)
 
     def __call__(self, group: Any, peers: Collection[int]) -> None:
-        for peer in peers if self._getpid() == self._owner else ():
+        if self._getpid() != self._owner_pid:  # a forked child, which has none of gloo's threads
+            return
+        for peer in peers:
             for tag in self._tags:
                 with self._suppress:
                     group.recv([self._buffer], peer, tag).wait(self._moment)

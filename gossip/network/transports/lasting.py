@@ -7,20 +7,22 @@ import threading
 import time
 import uuid
 from collections.abc import Callable
-from typing import Any
+from typing import Any, TypeVar
 
 import torch.distributed as dist
 
 from gossip.network.transports.bounded import BoundedStore, call_store
-from gossip.network.transports.deadlines import Call
+from gossip.network.transports.deadlines import BackgroundCall
 from gossip.network.transports.errors import PeerError
 
-RETRY = 0.25  # seconds between two attempts to reach the server
-FIRST, REMEMBERED = 64, 1024  # keys: the first name the process and its run, and the last its recent decisions
-FLEETING = "fleeting"  # the end of a key that is never restored
+T = TypeVar("T")
+RETRY_INTERVAL = 0.25  # seconds between two attempts to reach the server
+JOURNAL_KEYS = 1024  # at most, in each journal
+PINNED_KEYS = 64  # the first ones stay, as they name the process and its run; the others are its recent decisions
+VOLATILE = "fleeting"  # the end of a key that is never restored
 
 
-def patience(timeout: float) -> float:
+def silence_limit(timeout: float) -> float:
     """The seconds of silence after which an elastic run goes on without its store.
 
     That is well before the timeout, because the other workers may be waiting for this one meanwhile.
@@ -29,7 +31,7 @@ def patience(timeout: float) -> float:
 
 
 class LastingStore(getattr(dist, "Store", object)):  # a torch may be built without stores
-    """Remembers what this process has written and read, and restores that when it finds a new server.
+    """Keeps a journal of what this process has written and read, and replays it when it finds a new server.
 
     Values are restored where they are missing, and what was appended or added is so again. So lists may get duplicates. While
     no server answers, a request waits for the timeout, and then raises a `PeerError`. One of a daemon thread fails at once, as
@@ -44,20 +46,25 @@ class LastingStore(getattr(dist, "Store", object)):  # a torch may be built with
 
     def __init__(self, host: str, port: int, timeout: float) -> None:
         super().__init__()
-        self._address, self._limit, self._patience = (host, port), timeout, patience(timeout)
-        self.port, self._name = port, f"The store at {host}:{port}"
-        self._values: dict[str, Any] = {}
-        self._appended: dict[str, list[Any]] = {}
+        self.port = port
+        self._address = (host, port)
+        self._name = f"The store at {host}:{port}"
+        self._limit = timeout
+        self._silence_limit = silence_limit(timeout)
+        # the journals, by key
+        self._values: dict[str, str | bytes] = {}
+        self._appended: dict[str, list[bytes]] = {}
         self._added: dict[str, int] = {}
-        self._lock, self._tried = threading.RLock(), 0.0
+        self._lock = threading.RLock()
         self._failure = ""  # why the server counts as lost; empty while it does not
-        self._reconnecting: Call | None = None
+        self._reconnecting: BackgroundCall | None = None
+        self._last_attempt = 0.0  # the time at which reconnecting last failed
         self.client, self.server = self._connect()
 
-    def reachable(self) -> bool:
+    def is_reachable(self) -> bool:
         """Whether a server answers now. It waits only if the server has just gone silent."""
         try:
-            self._once(lambda client: client.check(["server"]))
+            self._request_once(lambda client: client.check(["server"]))
         except RuntimeError:
             return False
         return True
@@ -65,29 +72,29 @@ class LastingStore(getattr(dist, "Store", object)):  # a torch may be built with
     def _connect(self) -> tuple[BoundedStore, bytes]:
         # The host of a stopped server accepts connections too, but only a running one closes them in reply. torch would try a
         # closed port for the whole timeout, and each attempt at a stopped server would cost a thread.
-        with socket.create_connection(self._address, self._patience) as probe:
+        with socket.create_connection(self._address, self._silence_limit) as probe:
             probe.shutdown(socket.SHUT_WR)
             with contextlib.suppress(ConnectionResetError):
                 probe.recv(1)
-        bound = datetime.timedelta(seconds=min(self._limit, 5.0))
-        opened = call_store(lambda: dist.TCPStore(*self._address, timeout=bound), self._limit, self._name)
+        connect_timeout = datetime.timedelta(seconds=min(self._limit, 5.0))
+        opened = call_store(lambda: dist.TCPStore(*self._address, timeout=connect_timeout), self._limit, self._name)
         opened.set_timeout(datetime.timedelta(seconds=self._limit))
-        client = BoundedStore(opened, self._patience)
+        client = BoundedStore(opened, self._silence_limit)
         return client, client.compare_set("server", "", uuid.uuid4().hex)
 
     def _reconnect(self) -> None:
-        """Runs in the background. Until it succeeds, all requests fail without using the client or changing the notes."""
+        """Runs in the background. Until it succeeds, all requests fail without using the client or changing the journal."""
         try:
             client, server = self._connect()
             if server != self.server:
-                self._restore(client)
+                self._replay_journal(client)
         except (OSError, RuntimeError):
-            self._tried = time.monotonic()
+            self._last_attempt = time.monotonic()
             return
         with self._lock:
             self.client, self.server, self._failure = client, server, ""
 
-    def _restore(self, client: BoundedStore) -> None:
+    def _replay_journal(self, client: BoundedStore) -> None:
         with self._lock:
             values, appended, added = dict(self._values), dict(self._appended), dict(self._added)
         for key, value in values.items():  # decisions first: nobody makes one anew before this process arrives
@@ -97,12 +104,12 @@ class LastingStore(getattr(dist, "Store", object)):  # a torch may be built with
         for key, amount in added.items():
             client.add(key, amount)
 
-    def _once(self, request: Callable[[Any], Any]) -> Any:
-        with self._lock:  # a request and its note are one step, or a restoration could miss it
+    def _request_once(self, request: Callable[[BoundedStore], T]) -> T:
+        with self._lock:  # a request and its entry in the journal are one step, or a replay could miss it
             if self._failure:
                 is_idle = self._reconnecting is None or self._reconnecting.ended
-                if is_idle and time.monotonic() > self._tried + RETRY:
-                    self._reconnecting = Call(self._reconnect)
+                if is_idle and time.monotonic() > self._last_attempt + RETRY_INTERVAL:
+                    self._reconnecting = BackgroundCall(self._reconnect)
                 raise PeerError(self._failure)
             try:
                 return request(self.client)
@@ -110,59 +117,77 @@ class LastingStore(getattr(dist, "Store", object)):  # a torch may be built with
                 self._failure = str(error).partition("\n")[0] or "the connection has ended"
                 raise
 
-    def _ask(self, request: Callable[[Any], Any]) -> Any:
+    def _request(self, request: Callable[[BoundedStore], T]) -> T:
         if threading.current_thread().daemon:
-            return self._once(request)
+            return self._request_once(request)
         deadline = time.monotonic() + self._limit
         while True:
             try:
-                return self._once(request)
+                return self._request_once(request)
             except RuntimeError as error:
                 if time.monotonic() >= deadline:
                     raise PeerError(
                         f"{self._name} could not be reached for {self._limit:g} s. Workers need it to join and after a loss. "
                         "Check this host's network, or start `gossip-sgd store` at that address again."
                     ) from error
-            time.sleep(RETRY / 5)
+            time.sleep(RETRY_INTERVAL / 5)
 
-    def _note(self, notes: dict[str, Any], key: str, value: Any) -> Any:
-        if not key.endswith(FLEETING):
-            notes[key] = value
-        if len(notes) > REMEMBERED:
-            del notes[list(notes)[FIRST]]
+    def _remember(self, journal: dict[str, Any], key: str, value: T) -> T:
+        if not key.endswith(VOLATILE):
+            journal[key] = value
+        if len(journal) > JOURNAL_KEYS:
+            del journal[list(journal)[PINNED_KEYS]]
         return value
 
-    def set(self, key: str, value: Any) -> None:
-        self._ask(lambda client: (client.set(key, value), self._note(self._values, key, value)))
+    def set(self, key: str, value: str | bytes) -> None:
+        def request(client: BoundedStore) -> None:
+            client.set(key, value)
+            self._remember(self._values, key, value)
+
+        self._request(request)
 
     def get(self, key: str) -> bytes:
-        return self._ask(lambda client: self._note(self._values, key, client.get(key)))
+        return self._request(lambda client: self._remember(self._values, key, client.get(key)))
 
-    def compare_set(self, key: str, expected_value: Any, desired_value: Any) -> bytes:
-        return self._ask(lambda c: self._note(self._values, key, c.compare_set(key, expected_value, desired_value)))
+    def compare_set(self, key: str, expected_value: str | bytes, desired_value: str | bytes) -> bytes:
+        def request(client: BoundedStore) -> bytes:
+            return self._remember(self._values, key, client.compare_set(key, expected_value, desired_value))
+
+        return self._request(request)
 
     def add(self, key: str, value: int) -> int:
-        return self._ask(lambda c: (c.add(key, value), self._note(self._added, key, self._added.get(key, 0) + value)))[
-            0
-        ]
+        def request(client: BoundedStore) -> int:
+            total = client.add(key, value)
+            self._remember(self._added, key, self._added.get(key, 0) + value)
+            return total
 
-    def append(self, key: str, value: Any) -> None:
-        data, notes = value.encode() if isinstance(value, str) else bytes(value), self._appended
-        self._ask(lambda client: (client.append(key, data), self._note(notes, key, [*notes.get(key, ()), data])))
+        return self._request(request)
+
+    def append(self, key: str, value: str | bytes) -> None:
+        data = value.encode() if isinstance(value, str) else bytes(value)
+
+        def request(client: BoundedStore) -> None:
+            client.append(key, data)
+            self._remember(self._appended, key, [*self._appended.get(key, ()), data])
+
+        self._request(request)
 
     def multi_set(self, keys: list[str], values: list[Any]) -> None:
-        self._ask(
-            lambda c: (c.multi_set(keys, values), [self._note(self._values, *each) for each in zip(keys, values)])
-        )
+        def request(client: BoundedStore) -> None:
+            client.multi_set(keys, values)
+            for key, value in zip(keys, values):
+                self._remember(self._values, key, value)
+
+        self._request(request)
 
     def multi_get(self, keys: list[str]) -> list[bytes]:
         self.wait(keys)
-        return self._ask(lambda client: client.multi_get(keys))
+        return self._request(lambda client: client.multi_get(keys))
 
     def check(self, keys: list[str]) -> bool:
-        return self._ask(lambda client: client.check(keys))
+        return self._request(lambda client: client.check(keys))
 
-    def wait(self, keys: list[str], timeout: Any = None) -> None:
+    def wait(self, keys: list[str], timeout: datetime.timedelta | None = None) -> None:
         """Poll for the keys: a blocking wait would lock the store against the other threads."""
         deadline = time.monotonic() + self._limit
         while not self.check(keys):
@@ -172,9 +197,9 @@ class LastingStore(getattr(dist, "Store", object)):  # a torch may be built with
 
     def delete_key(self, key: str) -> bool:
         with self._lock:
-            for notes in (self._values, self._appended, self._added):
-                notes.pop(key, None)
-        return self._ask(lambda client: client.delete_key(key))
+            for journal in (self._values, self._appended, self._added):
+                journal.pop(key, None)
+        return self._request(lambda client: client.delete_key(key))
 
     deleteKey = delete_key  # the name by which torch's own stores call it
 

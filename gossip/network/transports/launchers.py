@@ -17,16 +17,19 @@ def launched() -> dict[str, str]:
     On several hosts there is no MASTER_ADDR, as only the user knows which address the others can reach. Under MPICH there is no
     MASTER_PORT, because its processes have nothing that distinguishes two jobs.
     """
-    for rank, size, local, job in LAUNCHERS if "RANK" not in os.environ else ():
-        if rank in os.environ and os.environ.get(size, "1") != "1":
-            if rank == "PMI_RANK" and local not in os.environ and _is_slurm_task(os.environ[rank], os.environ[size]):
-                continue  # srun --mpi=pmi2 sets MPICH's rank and size, too
-            found = {"RANK": os.environ[rank], "WORLD_SIZE": os.environ[size]}
-            if os.environ.get(local) == os.environ[size]:
-                found |= {"LOCAL_WORLD_SIZE": os.environ[size], "MASTER_ADDR": "127.0.0.1"}
-            if job in os.environ:
-                found["MASTER_PORT"] = str(20_000 + zlib.crc32(os.environ[job].encode()) % 10_000)
-            return found | {name: os.environ[name] for name in found if name in os.environ}  # the user's own go first
+    if "RANK" in os.environ:
+        return {}
+    for rank, size, local, job in LAUNCHERS:
+        if rank not in os.environ or os.environ.get(size, "1") == "1":
+            continue
+        if rank == "PMI_RANK" and local not in os.environ and _is_slurm_task(os.environ[rank], os.environ[size]):
+            continue  # srun --mpi=pmi2 sets MPICH's rank and size, too
+        found = {"RANK": os.environ[rank], "WORLD_SIZE": os.environ[size]}
+        if os.environ.get(local) == os.environ[size]:
+            found |= {"LOCAL_WORLD_SIZE": os.environ[size], "MASTER_ADDR": "127.0.0.1"}
+        if job in os.environ:
+            found["MASTER_PORT"] = str(20_000 + zlib.crc32(os.environ[job].encode()) % 10_000)
+        return {name: os.environ.get(name, value) for name, value in found.items()}  # the user's own go first
     return {}
 
 
@@ -48,7 +51,7 @@ def set_variables() -> None:
         )
 
 
-def number_given(number: int | None, name: str) -> int | None:
+def argument_or_variable(number: int | None, name: str) -> int | None:
     """A number that was passed, or else that of the launcher's environment variable."""
     text = os.environ.get(name, "")
     return int(text) if number is None and text.isdecimal() else number

@@ -1,9 +1,9 @@
 """The gloo groups of a transport, in which two processes connect when they first need each other.
 
 gloo can connect a pair on its first use. But that use blocks until the peer makes one too, it does not notice if the peer has
-died, and it needs the store. So each process has a *door*: a port at which a thread answers. To connect, a process tells the
-peer's door its gloo address and gets the peer's. Then a thread at each end makes the first use. Neither depends on what the
-peer's program is doing, so no order of first contacts can deadlock. A dead peer's door refuses at once.
+died, and it needs the store. So each process has a listener, a port that a thread serves. In a handshake with the peer's
+listener, a process sends its gloo addresses and gets the peer's. Then a thread at each end makes the first use. Neither depends
+on what the peer's program is doing, so no order of first contacts can deadlock. The port of a dead peer refuses at once.
 
 What this assumes about gloo is listed in `gloo.py`.
 """
@@ -12,9 +12,7 @@ from __future__ import annotations
 
 import contextlib
 import datetime
-import functools
 import hashlib
-import math
 import os
 import socket
 import struct
@@ -31,21 +29,21 @@ import torch.distributed as dist
 from gossip.network.transports.addresses import interfaces
 from gossip.network.transports.gloo import (
     UNUSED_TAG,
-    TimeOut,
+    ForcedTimeout,
     address_keys,
     connects_lazily,
     make_group,
     published_addresses,
     use_pair_first,
 )
-from gossip.network.transports.sockets import Sockets, descriptors, packed
-from gossip.network.transports.waiter import each_completed
+from gossip.network.transports.sockets import Sockets, check_file_limit, packed
+from gossip.network.transports.waiter import wait_each
 
 EXCHANGES, COLLECTIVES = range(2)  # the channels: one gloo group each
-DOOR_BYTES = 96  # of a door's description
-_GREETING = struct.Struct("!16sBI")  # the name of the transport, the channel, the sender's rank
+ADDRESS_BYTES = 96  # the address of a listener is padded to this length
+_HANDSHAKE = struct.Struct("!16sBI")  # the name of the transport, the channel, the sender's rank
 _LENGTH = struct.Struct("!H")
-_SLICE = 0.2  # seconds after which a wait at a door looks whether the links were closed
+_READ_INTERVAL = 0.2  # seconds after which a read in a handshake checks whether the connections were closed
 _SPARE_FILES = 8
 
 
@@ -56,276 +54,311 @@ class Channel:
         group: None after `close`.
         connected: the peers to which it has a connection.
         sockets: of these connections.
+        addresses: what gloo has published, one for each network interface. A lazy group knows only its own.
     """
 
-    def __init__(self, store: Any, rank: int, size: int, timeout: float, lazy: bool) -> None:
-        self.rank, self.size, self.lazy, self.sockets = rank, size, lazy, Sockets()
-        self._interfaces = range(len(interfaces()))  # gloo connects each pair once by each
-        self._store = dist.HashStore() if lazy else store  # a lazy group gets its peers' addresses from `join`
-        self._joins: dict[int, Future] = {}
-        self._lock = threading.Lock()
-        self._connecting, self._hung_up = 0, False
+    def __init__(self, store: dist.Store, rank: int, size: int, timeout: float, lazy: bool) -> None:
+        self.rank = rank
+        self.size = size
+        self.lazy = lazy
+        self.sockets = Sockets()
+        self._interface_count = len(interfaces())  # gloo connects each pair once by each interface
+        self._store = dist.HashStore() if lazy else store  # a lazy group gets its peers' addresses from `connect_peer`
+        self._lock = threading.Lock()  # guards the next three
+        self._attempts: dict[int, Future[str]] = {}  # by peer
+        self._running_attempts = 0
+        self._aborted = False
         self.group: Any = make_group(self._store, rank, size, timeout, lazy)
         self.connected = set() if lazy else set(range(size)) - {rank}
-        self._collectives: list[Any] = []  # of gloo, which may be running
-        self._time_out = TimeOut()
-        ranks = [rank] if lazy else range(size)
-        self.records = published_addresses(self._store, ranks)
-        for record in self.records:
-            self.sockets.add(record)
+        self._collectives: list[dist.Work] = []  # of gloo, which may be running
+        self._force_timeout = ForcedTimeout()
+        self.addresses = published_addresses(self._store, [rank] if lazy else range(size))
+        for address in self.addresses:
+            self.sockets.add(address)
         self.sockets.close_on_exec()
-        self._sees_sockets = lazy or self.sockets.listens()
+        self._recognises_sockets = lazy or self.sockets.has_listener()
 
-    def join(self, peer: int, records: list[bytes]) -> Future:
-        """Connect to a peer that has these gloo addresses, and is about to do the same. A second call joins the first."""
+    def connect_peer(self, peer: int, addresses: list[bytes]) -> Future[str]:
+        """Start to connect to a peer that has these gloo addresses, and is about to do the same.
+
+        Returns:
+            A future of the error's text, which is empty after a success. If both processes begin a handshake at once, each
+            calls this twice, and gets the same future.
+        """
         with self._lock:
-            if peer not in self._joins:
-                if self._hung_up:
+            if peer not in self._attempts:
+                if self._aborted:
                     raise ConnectionError("connection closed")
-                self._connecting += 1
-                for key, record in zip(address_keys([peer]), records):
-                    self.sockets.add(record)  # before the connection exists, so that no fork can miss it
-                    self._store.set(key, record)  # type: ignore[arg-type]
-                self._joins[peer] = Future()
-                # not in the caller's thread, which must notice if the peer dies now
-                _start(self._use_first, "gossip connects", [self.group], peer, self._joins[peer])
-            return self._joins[peer]
+                self._running_attempts += 1
+                for key, address in zip(address_keys([peer]), addresses):
+                    self.sockets.add(address)  # before the connection exists, so that no fork can miss it
+                    self._store.set(key, address)  # type: ignore[arg-type]
+                self._attempts[peer] = Future()
+                # The caller's thread stays free, as it must notice if the peer dies now.
+                _start_thread(self._run_attempt, "gossip connects", [self.group], peer, self._attempts[peer])
+            return self._attempts[peer]
 
-    def _use_first(self, held: list[Any], peer: int, joined: Future) -> None:
+    def _run_attempt(self, group_holder: list[Any], peer: int, attempt: Future[str]) -> None:
+        """The thread of `connect_peer`. It gets the group in a list, so that it can drop its reference before it ends."""
         failure = ""
         try:
-            use_pair_first(held[0], peer, len(self._interfaces))
+            use_pair_first(group_holder[0], peer, self._interface_count)
             self.sockets.close_on_exec()
             self.connected.add(peer)
         except (AttributeError, RuntimeError) as error:  # the first, if the channel was closed before
             failure = str(error)
-        # Count down first and look at `_hung_up` then. `_end` sets that flag and reads the count under the same lock, so at
-        # least one of the two lets the group time out, and neither does while a pair still connects.
+        # Count down first and read `_aborted` then. `_abort_group` sets that flag and reads the count under the same lock, so
+        # at least one of the two forces the timeout, and neither does while a pair still connects.
         with self._lock:
-            self._connecting -= 1
-        if self._hung_up:
-            self._end(held[0])
-        held.clear()  # before anybody goes on: a thread that frees a group while the interpreter ends would crash it
-        joined.set_result(failure)
+            self._running_attempts -= 1
+        if self._aborted:
+            self._abort_group(group_holder[0])
+        # Drop the group before the caller goes on: a thread that frees it while the interpreter ends would crash the process.
+        group_holder.clear()
+        attempt.set_result(failure)
 
     @property
     def broken(self) -> bool:
         """Whether a connection has ended. gloo closes its socket then. False if the sockets cannot be recognised."""
-        expected = len(self.connected) * len(self._interfaces)
-        return self._sees_sockets and self.sockets.connections() < expected
+        # Read before the sockets are counted: a peer that connects in between must not seem to be missing.
+        expected = len(self.connected) * self._interface_count
+        return self._recognises_sockets and self.sockets.count_connections() < expected
 
-    def each_completed(self, works: Sequence[Any], peers: Sequence[Collection[int]], timeout: float) -> Iterator[None]:
+    def wait_each(self, works: Sequence[dist.Work], peers: Sequence[Collection[int]], timeout: float) -> Iterator[None]:
         """Yield once for each operation when it is complete, or raise a RuntimeError. `peers`: those that each one needs."""
-        bound = datetime.timedelta(seconds=timeout)
-        return each_completed(works, bound, lambda position: self._why_ended(peers[position]), self.group, self.hang_up)
+        return wait_each(
+            works,
+            datetime.timedelta(seconds=timeout),
+            find_failure=lambda position: self._find_failure(peers[position]),
+            keep_alive=self.group,
+            cancel=self.hang_up,
+        )
 
-    def wait(self, works: Sequence[Any], peers: Sequence[Collection[int]], timeout: float) -> None:
-        """Wait for all of `each_completed`."""
-        for _ in self.each_completed(works, peers, timeout):
+    def wait(self, works: Sequence[dist.Work], peers: Sequence[Collection[int]], timeout: float) -> None:
+        """Wait for all operations; see `wait_each`."""
+        for _ in self.wait_each(works, peers, timeout):
             pass
 
-    def start(self, collective: str, *buffers: Any) -> Any:
+    def start_collective(self, name: str, *buffers: list[Any]) -> dist.Work:
         """Start a collective of gloo, and return its handle."""
-        work = getattr(self.group, collective)(*buffers)
-        self._collectives = [*(each for each in self._collectives if not each.is_completed()), work]
+        work = getattr(self.group, name)(*buffers)
+        running = [earlier for earlier in self._collectives if not earlier.is_completed()]
+        self._collectives = [*running, work]
         return work
 
-    def _why_ended(self, peers: Collection[int]) -> str:
-        if (group := self.group) is None or self._hung_up:
+    def _find_failure(self, peers: Collection[int]) -> str:
+        """Why the connection to one of these peers has ended; empty if none has."""
+        group = self.group  # read once, as another thread may close the channel
+        if group is None or self._aborted:
             return "connection closed"
         try:
-            for peer in peers if self.broken else ():  # gloo refuses any operation on a pair that it has closed
-                group.recv([torch.empty(1, device="cpu")], peer, UNUSED_TAG)
+            if self.broken:
+                for peer in peers:  # gloo refuses any operation on a pair that it has closed
+                    group.recv([torch.empty(1, device="cpu")], peer, UNUSED_TAG)
         except RuntimeError as error:
             return str(error)
         return ""
 
     def hang_up(self) -> None:
         """End all connections, so that the waits at both ends fail at once."""
-        self._end(self.group)
+        self._abort_group(self.group)
 
     def close(self, abort: bool) -> None:
         """Drop the group. `abort`: end the connections now, even if messages in flight still hold them."""
         if abort or self.lazy:
             self.hang_up()
-        # To free the group would wait for them.
-        for work in (each for each in self._collectives if not each.is_completed()):
-            with contextlib.suppress(RuntimeError):
-                self.wait([work], [()], 0)
-        self.group, self._collectives = None, []
+        # Freeing the group blocks until its collectives have ended, so await them here, where a lost peer ends the wait.
+        for work in self._collectives:
+            if not work.is_completed():
+                with contextlib.suppress(RuntimeError):
+                    self.wait([work], [()], 0)
+        self.group = None
+        self._collectives = []
 
-    def _end(self, group: Any) -> None:
+    def _abort_group(self, group: Any) -> None:
         with self._lock:
-            self._hung_up, connecting = True, self._connecting
+            self._aborted = True
+            running_attempts = self._running_attempts
         self.sockets.shut_down()
-        if group is not None and not connecting:  # otherwise the last thread that connects comes here again
-            self._time_out(group, list(self.connected))
+        if group is not None and not running_attempts:  # otherwise the last `_run_attempt` comes here again
+            self._force_timeout(group, list(self.connected))
 
     def __del__(self) -> None:
-        if hasattr(self, "_time_out") and self.lazy and self.group is not None and not self._hung_up:
-            self._time_out(self.group, self.connected)
+        is_initialised = hasattr(self, "_force_timeout")
+        if is_initialised and self.lazy and self.group is not None and not self._aborted:
+            self._force_timeout(self.group, self.connected)
 
 
-class Links:
-    """The channels of one process to the others of its transport.
+class Connections:
+    """The channels of one process to the others of its transport, and the listener at which these make their first contact.
 
     Args:
-        store: has keys of this transport only. It is needed until `learn_doors`.
+        store: has keys of this transport only. It is needed until `set_listener_addresses`.
         name: of the transport, the same at all its ranks.
         rank, size: this process, and the number of all.
         timeout: the longest wait for a peer, in seconds.
-        connecting: the longest wait for the network to make a connection.
+        connect_timeout: the longest wait for the network to make a connection.
 
     Attributes:
-        door: the description of this process's door for `learn_doors`; empty if all pairs are connected from the start.
+        listener_address: "HOST PORT" of this process, padded; empty if all pairs are connected from the start.
     """
 
-    def __init__(self, store: Any, name: str, rank: int, size: int, timeout: float, connecting: float) -> None:
-        self.rank, self.size, self.timeout, self.connecting = rank, size, timeout, connecting
-        self.closed, self.door = False, b""
-        self._store, self._name = store, hashlib.blake2b(name.encode(), digest_size=16).digest()
-        self._doors: Sequence[bytes] = ()
-        self._own = Sockets()
+    def __init__(
+        self, store: dist.Store, name: str, rank: int, size: int, timeout: float, connect_timeout: float
+    ) -> None:
+        self.rank = rank
+        self.size = size
+        self.timeout = timeout
+        self.connect_timeout = connect_timeout
+        self.closed = False
+        self.listener_address = b""
+        self._store = store
+        self._name_digest = hashlib.blake2b(name.encode(), digest_size=16).digest()
+        self._listener_addresses: Sequence[bytes] = ()
+        self._listener_sockets = Sockets()  # so that forked children close their copies
         lazy = size > 1 and connects_lazily()
         stores = [dist.PrefixStore(f"channel {i}", store) for i in (EXCHANGES, COLLECTIVES)]
-        self.channels = [Channel(each, rank, size, connecting, lazy) for each in stores]
+        self.channels = [Channel(each, rank, size, connect_timeout, lazy) for each in stores]
         for channel in self.channels:  # of the collectives; a connection keeps the timeout with which it was made
             channel.group.set_timeout(datetime.timedelta(seconds=timeout))
         if lazy:
-            family, (host, _, *scope) = self.channels[COLLECTIVES].sockets.listener()
-            server = socket.create_server((host, 0, *scope), family=family, backlog=2 * size + 16)
-            self._own.add(packed(server.getsockname()))
-            self._close_door = weakref.finalize(self, _shut, server, os.getpid())
-            _start(_answer_all, "gossip door", server, weakref.ref(self))
-            self.door = f"{host} {server.getsockname()[1]}".encode().ljust(DOOR_BYTES)
-            store.set(f"door of {rank}", self.door)
+            self._start_listener()
 
-    def learn_doors(self, doors: Sequence[bytes]) -> None:
-        """Take the `door` of every rank. From now on, a first contact works without the store, which may end."""
-        self._doors = doors
+    def _start_listener(self) -> None:
+        """Listen at a free port of gloo's address, and publish it."""
+        family, (host, _, *scope) = self.channels[COLLECTIVES].sockets.find_listener()
+        listener = socket.create_server((host, 0, *scope), family=family, backlog=2 * self.size + 16)
+        self._listener_sockets.add(packed(listener.getsockname()))
+        self._stop_listener = weakref.finalize(self, _shut_down_listener, listener, os.getpid())
+        _start_thread(_accept_peers, "gossip listener", listener, weakref.ref(self))
+        self.listener_address = f"{host} {listener.getsockname()[1]}".encode().ljust(ADDRESS_BYTES)
+        self._store.set(_listener_key(self.rank), self.listener_address)  # type: ignore[arg-type]
 
-    def connect(self, channel: int, peer: int) -> None:
+    def set_listener_addresses(self, addresses: Sequence[bytes]) -> None:
+        """Take the `listener_address` of every rank. From now on, a first contact works without the store, which may end."""
+        self._listener_addresses = addresses
+
+    def connect(self, channel_index: int, peer: int) -> None:
         """Connect to a peer, unless that is done. It takes a few round trips, whatever the peer's program is doing.
 
         Raises:
-            RuntimeError: the peer has ended or hung up, or has not answered within the timeout.
+            RuntimeError: the peer has ended or aborted its connections, or has not answered within the timeout.
         """
-        own = self.channels[channel]
-        if peer in own.connected:
+        channel = self.channels[channel_index]
+        if peer in channel.connected:
             return
         if peer == self.rank or not 0 <= peer < self.size:
             raise ValueError(f"Rank {peer} is none of the other ranks of {self.size}.")
-        refuse_files(_SPARE_FILES, f"Rank {self.rank} has {len(own.connected)} neighbours so far, and the next needs")
+        check_file_limit(
+            _SPARE_FILES, f"Rank {self.rank} has {len(channel.connected)} neighbours so far, and the next needs"
+        )
         deadline = time.monotonic() + self.timeout
         try:
-            with socket.create_connection(self._door_of(peer), self.connecting) as line:
-                # The peer sends its addresses before it joins, as its first use blocks until this side has them and joins too.
-                line.sendall(_GREETING.pack(self._name, channel, self.rank) + _framed(own.records))
-                joined = own.join(peer, self._read_records(line, len(own.records), deadline))
-                self._read(line, 1, deadline)  # which the peer sends once it is connected
-            failure = joined.result(max(0.0, deadline - time.monotonic()))
+            with socket.create_connection(self._look_up_listener(peer), self.connect_timeout) as connection:
+                handshake = _HANDSHAKE.pack(self._name_digest, channel_index, self.rank)
+                connection.sendall(handshake + _encode_addresses(channel.addresses))
+                addresses = self._read_addresses(connection, len(channel.addresses), deadline)
+                attempt = channel.connect_peer(peer, addresses)
+                # The peer confirms with one byte once it is connected. If it dies, this read fails at once, whereas gloo
+                # would go on waiting. So the attempt is awaited only afterwards.
+                self._read_bytes(connection, 1, deadline)
+            failure = attempt.result(max(0.0, deadline - time.monotonic()))
         except OSError as error:
             raise RuntimeError(f"The first contact with rank {peer} failed: {str(error) or 'timed out'}") from None
         if failure:
             raise RuntimeError(failure)
 
+    def _answer_handshake(self, connection: socket.socket) -> None:
+        """The other side of `connect`. Whoever does not identify itself as a rank of this transport is dropped."""
+        deadline = time.monotonic() + self.timeout
+        with connection, contextlib.suppress(OSError):
+            name, channel_index, peer = _HANDSHAKE.unpack(self._read_bytes(connection, _HANDSHAKE.size, deadline))
+            if name != self._name_digest or channel_index >= len(self.channels):
+                return
+            if peer >= self.size or peer == self.rank:
+                return
+            channel = self.channels[channel_index]
+            addresses = self._read_addresses(connection, len(channel.addresses), deadline)
+            # Send first: the attempt blocks until the peer has these addresses and makes its own.
+            connection.sendall(_encode_addresses(channel.addresses))
+            failure = channel.connect_peer(peer, addresses).result(self.timeout)
+            if not failure:
+                connection.sendall(b"!")
+
     def close(self, abort: bool) -> None:
         """Drop the groups. `abort`: end the connections now, even if messages in flight still hold them."""
         self.closed = True
-        if self.door:
-            self._close_door()
+        if self.listener_address:
+            self._stop_listener()
         for channel in self.channels:
             channel.close(abort)
 
-    def _door_of(self, peer: int) -> tuple[str, int]:
-        if not self._doors:
-            self._store.wait([f"door of {peer}"], datetime.timedelta(seconds=self.timeout))
-        host, port = (self._doors[peer] if self._doors else self._store.get(f"door of {peer}")).decode().split()
+    def _look_up_listener(self, peer: int) -> tuple[str, int]:
+        if self._listener_addresses:
+            address = self._listener_addresses[peer]
+        else:
+            self._store.wait([_listener_key(peer)], datetime.timedelta(seconds=self.timeout))
+            address = self._store.get(_listener_key(peer))
+        host, port = address.decode().split()
         return host, int(port)
 
-    def _answer(self, line: socket.socket) -> None:
-        """The other side of `connect`. Whoever does not greet as a rank of this transport is dropped."""
-        deadline = time.monotonic() + self.timeout
-        with line, contextlib.suppress(OSError):
-            name, channel, peer = _GREETING.unpack(self._read(line, _GREETING.size, deadline))
-            if name != self._name or channel >= len(self.channels) or peer >= self.size or peer == self.rank:
-                return
-            own = self.channels[channel]
-            records = self._read_records(line, len(own.records), deadline)
-            line.sendall(_framed(own.records))
-            if not own.join(peer, records).result(self.timeout):
-                line.sendall(b"!")
+    def _read_addresses(self, connection: socket.socket, count: int, deadline: float) -> list[bytes]:
+        addresses = []
+        for _ in range(count):
+            (length,) = _LENGTH.unpack(self._read_bytes(connection, _LENGTH.size, deadline))
+            addresses.append(self._read_bytes(connection, length, deadline))
+        return addresses
 
-    def _read_records(self, line: socket.socket, count: int, deadline: float) -> list[bytes]:
-        read = functools.partial(self._read, line, deadline=deadline)
-        return [read(*_LENGTH.unpack(read(_LENGTH.size))) for _ in range(count)]
-
-    def _read(self, line: socket.socket, count: int, deadline: float) -> bytes:
+    def _read_bytes(self, connection: socket.socket, count: int, deadline: float) -> bytes:
         data = b""
-        line.settimeout(_SLICE)
+        connection.settimeout(_READ_INTERVAL)
         while len(data) < count:
+            if self.closed:
+                raise ConnectionError("connection closed")
             try:
-                more = b"" if self.closed else line.recv(count - len(data))
+                received = connection.recv(count - len(data))
             except TimeoutError:
                 if time.monotonic() > deadline:
                     raise
                 continue
-            if not more:
+            if not received:
                 raise ConnectionError("connection closed")
-            data += more
+            data += received
         return data
 
 
-def _answer_all(server: socket.socket, reference: weakref.ref[Links]) -> None:
-    """The thread of a door. It holds no group, and answers each caller in another thread, as one may be stopped."""
-    with server:
+def _listener_key(rank: int) -> str:
+    """The key in the store under which a rank publishes its listener."""
+    return f"door of {rank}"
+
+
+def _accept_peers(listener: socket.socket, reference: weakref.ref[Connections]) -> None:
+    """The thread of a listener. It answers each peer in another thread, as one may be stopped in its handshake."""
+    with listener:
         while True:
             try:
-                line, _ = server.accept()
-            except ConnectionError:  # the caller has given up
+                connection, _ = listener.accept()
+            except ConnectionError:  # the peer has given up
                 continue
-            except OSError:  # the door was shut
-                return None
-            if (links := reference()) is None:
-                return line.close()
-            _start(links._answer, "gossip answers", line)
-            del links
+            except OSError:  # the listener was shut down
+                return
+            connections = reference()
+            if connections is None:
+                connection.close()
+                return
+            _start_thread(connections._answer_handshake, "gossip answers", connection)
+            del connections  # this thread must not keep the groups alive while it waits
 
 
-def _shut(server: socket.socket, owner: int) -> None:
-    if os.getpid() == owner:  # and not a forked child that ends
+def _shut_down_listener(listener: socket.socket, owner_pid: int) -> None:
+    if os.getpid() == owner_pid:  # and not a forked child that ends
         with contextlib.suppress(OSError):
-            server.shutdown(socket.SHUT_RDWR)
+            listener.shutdown(socket.SHUT_RDWR)
 
 
-def _framed(records: list[bytes]) -> bytes:
-    return b"".join(_LENGTH.pack(len(record)) + record for record in records)
+def _encode_addresses(addresses: list[bytes]) -> bytes:
+    return b"".join(_LENGTH.pack(len(address)) + address for address in addresses)
 
 
-def _start(target: Callable[..., None], name: str, *args: Any) -> None:
+def _start_thread(target: Callable[..., None], name: str, *args: object) -> None:
     threading.Thread(target=target, args=args, name=name, daemon=True).start()
-
-
-def lacks_files(more: int) -> bool:
-    """Whether the limit of open files does not allow so many more."""
-    return len(descriptors()) + more > _file_limit() > 0
-
-
-def _file_limit() -> int:
-    """The limit of open files; not positive if there is none."""
-    try:
-        import resource
-    except ImportError:
-        return 0
-    return resource.getrlimit(resource.RLIMIT_NOFILE)[0]
-
-
-def refuse_files(more: int, who_needs: str) -> None:
-    """Refuse a limit of open files that does not allow so many more: gloo would end the process without a message."""
-    if lacks_files(more):
-        needed, limit = len(descriptors()) + more, _file_limit()
-        raise OSError(
-            f"{who_needs} about {needed} open files, and `ulimit -n` allows {limit}. Each connection is one. Raise the "
-            f"limit by `ulimit -n {max(4096, 1 << math.ceil(math.log2(2 * needed)))}`, or start fewer processes (launch=here or "
-            "blocks)."
-        )

@@ -31,13 +31,13 @@ class Nccl:
 
     Attributes:
         device: the accelerator of this process.
-        links: (peer, whether it receives) of all former transfers. NCCL connects a pair at its first one.
+        connected: (peer, whether it receives) of all former transfers. NCCL connects a pair at its first one.
         in_flight: the number of calls that were not awaited yet.
     """
 
     def __init__(self, group: Any, device: torch.device) -> None:
         self.group, self.device = group, device
-        self.links: set[tuple[int, bool]] = set()
+        self.connected: set[tuple[int, bool]] = set()
         self.in_flight = 0
 
     def exchange(self, transfers: Sequence[tuple[int, bool, Tensor]]) -> list[dist.Work]:
@@ -85,51 +85,53 @@ def backend_of(device: torch.device) -> str | None:
     return name if name != "gloo" and dist.is_backend_available(name) else None
 
 
-def obstacle(devices: list[str]) -> str:
-    """Why processes with these `claim`s cannot use NCCL; empty if they can.
+def find_obstacle(devices: list[str]) -> str:
+    """Why processes with these devices (see `_usable_identity`) cannot use NCCL; empty if they can.
 
-    >>> obstacle(["a 0", "a 1", "b 0"]), obstacle(["a 0", "a 1", "a 0"]), obstacle(["a 0", ""])
+    >>> find_obstacle(["a 0", "a 1", "b 0"]), find_obstacle(["a 0", "a 1", "a 0"]), find_obstacle(["a 0", ""])
     ('', 'ranks 0 and 2 share a GPU', 'rank 1 has no GPU with NCCL')
     """
     if "" in devices:
         return f"rank {devices.index('')} has no GPU with NCCL"
     ((busiest, users),) = Counter(devices).most_common(1)
+    if users == 1:
+        return ""
     first = devices.index(busiest)
-    return f"ranks {first} and {devices.index(busiest, first + 1)} share a GPU" if users > 1 else ""
+    return f"ranks {first} and {devices.index(busiest, first + 1)} share a GPU"
 
 
-def claim(device: torch.device) -> str:
+def _usable_identity(device: torch.device) -> str:
     """The identity of a device that NCCL can use, else an empty string."""
     return identity(device) if backend_of(device) else ""
 
 
-class Unavailable(ValueError):
+class NcclUnavailable(ValueError):
     """NCCL was asked for, and these processes cannot use it."""
 
 
-def agreed_backend(wanted: str, device: torch.device, store: dist.Store, rank: int, size: int) -> str:
+def agree_on_backend(wanted: str, device: torch.device, store: dist.Store, rank: int, size: int) -> str:
     """Torch's name of the backend for "auto" or "nccl", the same at every rank. Other names are returned as they are.
 
     Raises:
-        Unavailable: "nccl" is wanted, but not every process has a GPU of its own.
+        NcclUnavailable: "nccl" is wanted, but not every process has a GPU of its own.
     """
     if wanted not in ("auto", "nccl"):
         return wanted
-    store.set(f"device of {rank}", f"={claim(device)}")  # not every store holds empty values
-    claims = [each.decode()[1:] for each in store.multi_get([f"device of {other}" for other in range(size)])]
-    reason = obstacle(claims)
-    if rank == 0 and claims[0] and (users := claims.count(claims[0])) > 1 and _has_idle_gpus(claims):
+    store.set(f"device of {rank}", f"={_usable_identity(device)}")  # not every store holds empty values
+    devices = [each.decode()[1:] for each in store.multi_get([f"device of {other}" for other in range(size)])]
+    reason = find_obstacle(devices)
+    if rank == 0 and devices[0] and (users := devices.count(devices[0])) > 1 and _has_idle_gpus(devices):
         text = "%d ranks share the GPU %s while others of this host are idle, so NCCL cannot be used. %s"
         logging.getLogger("gossip").warning(text, users, device, TAKE_OWN_GPU)
     if reason and wanted == "nccl":
-        raise Unavailable(
+        raise NcclUnavailable(
             f"backend=nccl, but {reason}. NCCL needs one GPU for each process. Start at most as many processes as there are "
             "GPUs, or use backend=auto or gloo."
         )
     return "gloo" if reason else str(backend_of(device))
 
 
-def _has_idle_gpus(claims: list[str]) -> bool:
-    """Whether the ranks on this host have claimed fewer GPUs than this process sees."""
-    here = {each for each in claims if each.startswith(f"{socket.gethostname()} ")}
+def _has_idle_gpus(devices: list[str]) -> bool:
+    """Whether the ranks on this host use fewer GPUs than this process sees."""
+    here = {each for each in devices if each.startswith(f"{socket.gethostname()} ")}
     return len(here) < torch.accelerator.device_count()

@@ -1,4 +1,4 @@
-"""Keeps this library's sockets out of child processes, and shuts them down.
+"""Keeps this library's sockets out of child processes, shuts them down, and checks the limit of open files.
 
 The system closes a connection when the last process that has its socket does so. A forked child, as of a DataLoader, has
 copies of all sockets. So a worker would seem alive after its death, and closing a connection would tell the peer nothing. gloo
@@ -6,6 +6,7 @@ does not say which sockets are its own. They are recognised by their addresses, 
 """
 
 import contextlib
+import math
 import os
 import socket
 import stat
@@ -13,7 +14,7 @@ import weakref
 from collections.abc import Iterator
 from typing import Any
 
-_ALL: "weakref.WeakSet[Sockets]" = weakref.WeakSet()
+_INSTANCES: "weakref.WeakSet[Sockets]" = weakref.WeakSet()
 
 
 class Sockets:
@@ -22,18 +23,18 @@ class Sockets:
     >>> sockets, server = Sockets(), socket.create_server(("127.0.0.1", 0))
     >>> client = socket.create_connection(server.getsockname())
     >>> sockets.add(packed(server.getsockname()))
-    >>> sockets.connections(), sockets.shut_down(), client.recv(1), client.close(), server.close()
+    >>> sockets.count_connections(), sockets.shut_down(), client.recv(1), client.close(), server.close()
     (1, None, b'', None, None)
     """
 
     def __init__(self) -> None:
-        self._records: list[bytes] = []
+        self._addresses: list[bytes] = []
         self._ports: list[int] = []
-        _ALL.add(self)
+        _INSTANCES.add(self)
 
-    def add(self, record: bytes) -> None:
+    def add(self, address: bytes) -> None:
         """Add the address in these bytes: `packed`, or what a gloo group publishes in its store. Do so before connecting."""
-        self._records.append(record)
+        self._addresses.append(address)
 
     def add_port(self, port: int) -> None:
         """Add a port at which this process listens, on any of its interfaces."""
@@ -43,22 +44,25 @@ class Sockets:
         ends = [candidate.getsockname()]
         with contextlib.suppress(OSError):  # it listens, or was reset
             ends.append(candidate.getpeername())
-        return ends[0][1] in self._ports or any(end in record for end in map(packed, ends) for record in self._records)
+        own_port = ends[0][1]
+        if own_port in self._ports:
+            return True
+        return any(end in address for end in map(packed, ends) for address in self._addresses)
 
-    def listener(self) -> tuple[socket.AddressFamily, Any]:
+    def find_listener(self) -> tuple[socket.AddressFamily, Any]:
         """The family and the address of the socket that listens."""
         for _, each in _tcp_sockets():
-            if _listens(each) and each in self:
+            if _is_listening(each) and each in self:
                 return each.family, each.getsockname()
         raise RuntimeError("gloo listens at no TCP port.")
 
-    def listens(self) -> bool:
+    def has_listener(self) -> bool:
         """Whether one of the sockets listens."""
-        return any(_listens(each) and each in self for _, each in _tcp_sockets())
+        return any(_is_listening(each) and each in self for _, each in _tcp_sockets())
 
-    def connections(self) -> int:
+    def count_connections(self) -> int:
         """The number of open connections."""
-        return sum(not _listens(each) and each in self for _, each in _tcp_sockets())
+        return sum(not _is_listening(each) and each in self for _, each in _tcp_sockets())
 
     def close_on_exec(self) -> None:
         """Keep the present sockets from programs that are started without Python's fork, as by `os.system`."""
@@ -70,13 +74,13 @@ class Sockets:
     def shut_down(self) -> None:
         """End the connections for both ends, whichever processes have copies. gloo's waits on them fail at once."""
         for _, each in _tcp_sockets():
-            if not _listens(each) and each in self:  # gloo ends the process if its listener fails
+            if not _is_listening(each) and each in self:  # gloo ends the process if its listener fails
                 with contextlib.suppress(OSError):
                     each.shutdown(socket.SHUT_RDWR)
 
     def forget(self) -> None:
         """Drop the addresses, which other programs may get next."""
-        self._records, self._ports = [], []
+        self._addresses, self._ports = [], []
 
 
 def packed(address: Any) -> bytes:
@@ -86,10 +90,13 @@ def packed(address: Any) -> bytes:
     [1, 2, 10, 0, 0, 1]
     """
     host, port = address[0].partition("%")[0], address[1].to_bytes(2, "big")
-    return port + (bytes(4) + socket.inet_pton(socket.AF_INET6, host) if ":" in host else socket.inet_aton(host))
+    if ":" in host:
+        flow_info = bytes(4)
+        return port + flow_info + socket.inet_pton(socket.AF_INET6, host)
+    return port + socket.inet_aton(host)
 
 
-def descriptors() -> list[int]:
+def _open_descriptors() -> list[int]:
     """The open files of this process; none on Windows, which does not fork."""
     for folder in ("/proc/self/fd", "/dev/fd"):
         with contextlib.suppress(OSError):
@@ -97,12 +104,39 @@ def descriptors() -> list[int]:
     return []
 
 
+def exceeds_file_limit(more: int) -> bool:
+    """Whether the limit of open files does not allow so many more."""
+    return len(_open_descriptors()) + more > _file_limit() > 0
+
+
+def check_file_limit(more: int, who_needs: str) -> None:
+    """Refuse a limit of open files that does not allow so many more: gloo would end the process without a message."""
+    if exceeds_file_limit(more):
+        needed, limit = len(_open_descriptors()) + more, _file_limit()
+        advised = max(4096, 1 << math.ceil(math.log2(2 * needed)))
+        raise OSError(
+            f"{who_needs} about {needed} open files, and `ulimit -n` allows {limit}. Each connection is one. Raise the "
+            f"limit by `ulimit -n {advised}`, or start fewer processes (launch=here or blocks)."
+        )
+
+
+def _file_limit() -> int:
+    """The limit of open files; not positive if there is none."""
+    try:
+        import resource
+    except ImportError:
+        return 0
+    return resource.getrlimit(resource.RLIMIT_NOFILE)[0]
+
+
 def _tcp_sockets(inheritable: bool = False) -> Iterator[tuple[int, socket.socket]]:
     """Each descriptor with a duplicate, which stays the same socket even if another thread closes the descriptor meanwhile."""
     kind = socket.SOCK_STREAM | getattr(socket, "SOCK_NONBLOCK", 0)  # with this flag, Python does not change the mode
-    for descriptor in descriptors():
+    for descriptor in _open_descriptors():
         try:
-            if inheritable and not os.get_inheritable(descriptor) or not stat.S_ISSOCK(os.fstat(descriptor).st_mode):
+            if inheritable and not os.get_inheritable(descriptor):
+                continue
+            if not stat.S_ISSOCK(os.fstat(descriptor).st_mode):
                 continue
             duplicate = os.dup(descriptor)
         except OSError:
@@ -118,7 +152,7 @@ def _tcp_sockets(inheritable: bool = False) -> Iterator[tuple[int, socket.socket
                 yield descriptor, each
 
 
-def _listens(candidate: socket.socket) -> bool:
+def _is_listening(candidate: socket.socket) -> bool:
     try:
         return bool(candidate.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN))
     except OSError:  # macOS does not tell
@@ -129,14 +163,15 @@ def _listens(candidate: socket.socket) -> bool:
 
 def _release_in_child() -> None:
     """Replace the copies in a new child. The numbers stay taken, as objects in the child may still close them."""
-    if not (known := list(_ALL)):
+    known = list(_INSTANCES)
+    if not known:
         return
     copies = [descriptor for descriptor, each in _tcp_sockets() if any(each in sockets for sockets in known)]
-    nothing = os.open(os.devnull, os.O_RDWR)
+    dev_null = os.open(os.devnull, os.O_RDWR)
     for descriptor in copies:
-        os.dup2(nothing, descriptor, inheritable=False)
-    os.close(nothing)
-    _ALL.clear()
+        os.dup2(dev_null, descriptor, inheritable=False)
+    os.close(dev_null)
+    _INSTANCES.clear()
     for sockets in known:
         sockets.forget()
 

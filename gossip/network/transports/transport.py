@@ -1,8 +1,8 @@
 """Sends byte buffers to other processes and receives theirs, by `torch.distributed`.
 
-Before every collective, except the sums of a round, each rank sends a notice of fixed size: which collective follows, and with
-how many bytes. Without it, gloo would end a process whose collective differs from that of the others. The sizes are also checked
-before any memory is allocated.
+Before every collective, except the sums of a round, each rank announces in a message of fixed size which collective
+follows, and with how many bytes. Without that, gloo would end a process whose collective differs from that of the others. The
+sizes are also checked before any memory is allocated.
 
 A rank connects only to those with which it exchanges, to its neighbours in the tree of the collectives, and to the ranks before
 and after it, with which it forms the ring of large sums and gathers.
@@ -21,7 +21,7 @@ import threading
 import time
 import weakref
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future
 from functools import partial
 from typing import Any, NamedTuple, cast
@@ -32,30 +32,31 @@ from torch import Tensor
 
 from gossip.devices import CPU, accelerator, download, host_as_default, identity, local_device
 from gossip.network.plain import decode, encode
-from gossip.network.transports.bounded import BRIEF, BoundedStore, has_deadlines, without_prefixes
+from gossip.network.transports.bounded import BRIEF_TIMEOUT, BoundedStore, has_deadlines, without_prefixes
 from gossip.network.transports.errors import PeerError
-from gossip.network.transports.links import COLLECTIVES, EXCHANGES, Links
-from gossip.network.transports.nccl import Nccl, obstacle
+from gossip.network.transports.links import COLLECTIVES, EXCHANGES, Connections
+from gossip.network.transports.nccl import Nccl, find_obstacle
 from gossip.network.transports.sockets import Sockets
 from gossip.network.transports.tree import Tree, path
 from gossip.network.waits import Board, Operation, Waiting, logger, remedy, watch
 
 TIMEOUT = 300.0  # seconds; so long that a slow worker is not taken for a dead one
 FIRST = 1 << 16  # bytes; every receive buffer is at least as long
-LARGEST = 1 << 38  # bytes, the limit for the value of one rank
-SUMMED = {torch.float16, torch.bfloat16, torch.float32, torch.float64, torch.complex64, torch.complex128}
-SUMMED |= {torch.int32, torch.int64}  # gloo does not know the others, or their sums would overflow
-_SMALL = 1 << 16  # bytes; collectives of no more go through gloo, which is faster than to agree on NCCL first
-_SHORT = (
-    1 << 11
-)  # bytes of each rank; so few are gathered sooner in the 2 log₂ n steps of the tree than around the ring
-_GREETING = (1 << 30) + 1  # a tag that no message has
-_NOTICE = struct.Struct("=q120s")  # the number of bytes that follow, and the name of the collective
-_CLOSED = re.compile(r"connection (was )?(closed|reset|refused)|broken pipe|pair closure", re.IGNORECASE)
+MAX_VALUE_BYTES = 1 << 38  # bytes, the limit for the value of one rank
+SUMMABLE_DTYPES = {torch.float16, torch.bfloat16, torch.float32, torch.float64, torch.complex64, torch.complex128}
+SUMMABLE_DTYPES |= {torch.int32, torch.int64}  # gloo does not know the others, or their sums would overflow
+_SMALL_COLLECTIVE = (
+    1 << 16
+)  # bytes; collectives of no more go through gloo, which is faster than to agree on NCCL first
+_SMALL_GATHER = 1 << 11  # bytes of each rank; so few are gathered sooner by the tree than around the ring
+_HANDSHAKE_TAG = (1 << 30) + 1  # a tag that no message has
+_ANNOUNCEMENT = struct.Struct("=q120s")  # the number of bytes that follow, and the name of the collective
+_CLOSED_PATTERN = re.compile(r"connection (was )?(closed|reset|refused)|broken pipe|pair closure", re.IGNORECASE)
 
-_ORDER = itertools.count()
+_TRANSPORT_NUMBERS = itertools.count()
+_IN_EXCHANGE, _IN_COLLECTIVE = range(2)  # the places in `Transport._waiting`
 _POST = Operation("post an exchange")
-OPEN: weakref.WeakSet[Transport] = weakref.WeakSet()
+OPEN_TRANSPORTS: weakref.WeakSet[Transport] = weakref.WeakSet()
 
 
 class OutOfStep(RuntimeError):
@@ -79,8 +80,8 @@ class Transport:
     Exchanges and collectives have separate process groups, so an average can be taken while an exchange is in flight.
     Every wait ends at the timeout. One that takes a tenth of it is reported by a warning of the logger `gossip`.
 
-    Everything in main memory travels by gloo, also if the given group is one of NCCL: headers, notices and small sums. So lost,
-    late and mismatched ranks are reported alike on every backend. NCCL carries the buffers that are on the accelerator.
+    Everything in main memory travels by gloo, also if the given group is one of NCCL: headers, announcements and small sums. So
+    lost, late and mismatched ranks are reported alike on every backend. NCCL carries the buffers that are on the accelerator.
 
     Args:
         group: the processes that take part; the default group if None. It must be initialised.
@@ -110,7 +111,7 @@ class Transport:
                 "torch.distributed is not initialised. The processes are not connected yet. Call gossip.connect() first, or "
                 "start the script with `torchrun --nproc-per-node N script.py`."
             )
-        refuse_timeout(timeout)
+        check_timeout(timeout)
         self.group = group
         self.rank, self.size = dist.get_rank(group), dist.get_world_size(group)
         if self.rank < 0:
@@ -119,46 +120,62 @@ class Transport:
                 "Call wrap or Transport at its members only, or give each rank its own group, as DeviceMesh.get_group does."
             )
         self.timeout = timeout
-        self.messages, self.bytes, self.rounds, self.waited, self.exchanging = 0, 0, 0, 0.0, 0.0
+        self.messages = self.bytes = self.rounds = 0
+        self.waited = self.exchanging = 0.0
         self.waited_for: dict[int, float] = {}
         self._waited_before: dict[int, float] = {}  # `waited_for` at the start of the timeline
-        self._blocked = math.inf  # the time since which the caller waits for a background thread
+        self._blocked_since = math.inf  # the time since which the caller waits for a background thread
         self.spans: list[tuple[str, float, float, int, dict[int, float]]] | None = None
         self.ranks = dist.get_process_group_ranks(group or dist.group.WORLD)
-        device = device_of(group)
+        device = _collective_device(group)
         self._nccl = None if device.type == "cpu" else Nccl(group, device)
-        self._store = BoundedStore(store_of_the_group(), timeout)
-        self._views: dict[tuple[str, float], BoundedStore] = {}
+        self._store = BoundedStore(_default_store(), timeout)
+        self._store_views: dict[tuple[str, float], BoundedStore] = {}
         name = _next_name(self.store("gossip"), self.ranks, self.rank)
-        self._board = Board(self.store("waits", BRIEF), name, self.rank, self.size, timeout)
+        self._board = Board(self.store("waits", BRIEF_TIMEOUT), name, self.rank, self.size, timeout)
         self._board.note(None)
-        self._served = _sockets_of_the_store()
-        self._links = Links(self.store(f"gossip/{name}"), name, self.rank, self.size, timeout, connecting or timeout)
-        self._tree = Tree(self._links)
-        self.ends_with_barrier, self.agreements, self.order = True, 0, next(_ORDER)
-        self.staged, self.stretches = self._nccl is None, True
-        self._noted: set[str] = set()
+        self._store_sockets = _find_store_sockets()
+        self._connections = Connections(
+            self.store(f"gossip/{name}"), name, self.rank, self.size, timeout, connecting or timeout
+        )
+        self._tree = Tree(self._connections)
+        self.ends_with_barrier = True
+        self.agreements = 0
+        self.order = next(_TRANSPORT_NUMBERS)
+        self.staged = self._nccl is None
+        self.stretches = True
+        self._staging_reasons: set[str] = set()
+        # the exchanges in flight, oldest first: (round, batch, gloo's handles, NCCL's handles)
         self._pending: deque[tuple[int, Batch, list[dist.Work], list[dist.Work]]] = deque()
-        self._began = self._recorded_from = 0.0
+        self._in_flight_since = self._timeline_start = 0.0
         self._round = -1
-        self._waiting: list[Waiting | None] = [None, None]  # in an exchange, in a collective
-        closed = threading.Event()
-        weakref.finalize(self, closed.set)
-        watching = self._waiting, self._board, closed  # no process group: a thread that frees one at exit crashes
-        threading.Thread(target=watch, args=watching, name="gossip watchdog", daemon=True).start()
+        self._waiting: list[Waiting | None] = [None, None]  # shared with the watchdog
+        self._start_watchdog()
         self.unfinished: dict[int, Callable[[], None]] = {}  # owner's id → completes its exchange in flight
-        OPEN.add(self)
-        if self._links.door:
-            with self._collective("connect"):
-                doors = self._tree.all_gather(torch.frombuffer(bytearray(self._links.door), dtype=torch.uint8))
-            self._links.learn_doors([door.tobytes() for door in doors.numpy()])
+        OPEN_TRANSPORTS.add(self)  # before the first collective, so that it is closed even if that fails
+        if self._connections.listener_address:
+            self._share_listener_addresses()
         if self._nccl is None:
             self.barrier()
-        elif reason := obstacle(self.gather(identity(device), "compare the devices")):
+        elif reason := find_obstacle(self.gather(identity(device), "compare the devices")):
             self.stage(reason)
         else:
             with self._collective("connect by NCCL"):  # the first call of its group needs all ranks
                 self._nccl.wait(self._nccl.sum_(torch.zeros(1, device=device)), timeout)
+
+    def _start_watchdog(self) -> None:
+        """Start the thread that reports long waits. It ends when this transport is freed."""
+        closed = threading.Event()
+        weakref.finalize(self, closed.set)
+        arguments = self._waiting, self._board, closed  # no process group: a thread that frees one at exit crashes
+        threading.Thread(target=watch, args=arguments, name="gossip watchdog", daemon=True).start()
+
+    def _share_listener_addresses(self) -> None:
+        """Tell all ranks where the others listen, so that later first contacts need no store. Collective."""
+        with self._collective("connect"):
+            own = torch.frombuffer(bytearray(self._connections.listener_address), dtype=torch.uint8)
+            addresses = self._tree.all_gather(own)
+        self._connections.set_listener_addresses([address.tobytes() for address in addresses.numpy()])
 
     @property
     def backend(self) -> str:
@@ -177,8 +194,8 @@ class Transport:
 
     def note_staging(self, reason: str) -> None:
         """Say once why messages do not use NCCL."""
-        if not self.staged and self.rank == 0 and reason not in self._noted:
-            self._noted.add(reason)
+        if not self.staged and self.rank == 0 and reason not in self._staging_reasons:
+            self._staging_reasons.add(reason)
             logger.warning("Messages go through gloo instead of NCCL: %s.", reason)
 
     def close(self, abort: bool = True) -> None:
@@ -186,7 +203,7 @@ class Transport:
         if self._nccl is not None and abort:
             self._nccl.abort()
         self._nccl = None
-        self._links.close(abort)
+        self._connections.close(abort)
         self._pending.clear()
         self.unfinished.clear()
 
@@ -198,25 +215,32 @@ class Transport:
         `headers`: each peer's first buffer begins with the header of a message.
         """
         operations: list[Operation] = []
-        buffers, tags, receives, direct = [], [], 0, []
-        for side, text in ((incoming, "receive {:,} bytes from rank {}"), (outgoing, "send {:,} bytes to rank {}")):
-            receives = len(operations)
-            for to, place, b in ((to, i, b) for to, parts in sorted(side.items()) for i, b in enumerate(parts)):
-                if not b.is_cpu:
-                    self._refuse_device(b.device)
-                    direct.append((to, side is incoming, b))
-                    continue
-                whole = not (headers and place == 0 and self.stretches)
-                pieces = [(b, _tag(b.numel()))] if whole else _beginning(b, side is incoming)
-                what = text.format(b.numel(), to)
-                operations += [Operation(what, to, side is incoming and place == i == 0) for i in range(len(pieces))]
-                buffers += [[piece] for piece, _ in pieces]
-                tags += [tag for _, tag in pieces]
-        return Batch(
-            operations, buffers, tags, receives, sum(b.numel() for side in outgoing.values() for b in side), direct
-        )
+        buffers, tags, direct = [], [], []
+        receives = 0
+        for received, side in ((True, incoming), (False, outgoing)):
+            text = "receive {:,} bytes from rank {}" if received else "send {:,} bytes to rank {}"
+            for peer, parts in sorted(side.items()):
+                for position, buffer in enumerate(parts):
+                    if not buffer.is_cpu:
+                        self._check_device(buffer.device)
+                        direct.append((peer, received, buffer))
+                        continue
+                    if headers and position == 0 and self.stretches:
+                        pieces = _split_first_buffer(buffer, received)
+                    else:
+                        pieces = [(buffer, _tag_for_size(buffer.numel()))]
+                    what = text.format(buffer.numel(), peer)
+                    for number, (piece, tag) in enumerate(pieces):
+                        has_header = received and position == 0 and number == 0
+                        operations.append(Operation(what, peer, has_header))
+                        buffers.append([piece])
+                        tags.append(tag)
+            if received:
+                receives = len(operations)
+        sent = sum(buffer.numel() for parts in outgoing.values() for buffer in parts)
+        return Batch(operations, buffers, tags, receives, sent, direct)
 
-    def _refuse_device(self, device: torch.device) -> None:
+    def _check_device(self, device: torch.device) -> None:
         own = CPU if self._nccl is None else self._nccl.device
         if device != own:
             raise ValueError(
@@ -226,58 +250,66 @@ class Transport:
 
     def start(self, batch: Batch, round: int) -> None:
         """Start an exchange; several can be in flight. Do not use its buffers until `finish`."""
-        self._refuse_closed()
+        self._check_open()
         now = time.perf_counter()
         if not self._pending:
-            self._began = now
-        self.rounds, self._round = self.rounds + (round != self._round), round  # buckets are several exchanges a round
-        works = self._post(batch, round, now)
-        self._pending.append((round, batch, works, self._post_direct(batch, round, now) if batch.direct else []))
+            self._in_flight_since = now
+        if round != self._round:  # with buckets, a round has several exchanges
+            self.rounds += 1
+        self._round = round
+        works = self._post_gloo(batch, round, now)
+        transfers = self._post_nccl(batch, round, now) if batch.direct else []
+        self._pending.append((round, batch, works, transfers))
         self.messages += len(batch.operations) - batch.receives
         self.bytes += batch.sent
 
-    def _post(self, batch: Batch, round: int, begun: float) -> list[dist.Work]:
+    def _post_gloo(self, batch: Batch, round: int, begun: float) -> list[dist.Work]:
         """Hand the buffers in main memory to gloo, one by one, so that an error names the buffer."""
         works: list[dist.Work] = []
-        channel = self._links.channels[EXCHANGES]
+        channel = self._connections.channels[EXCHANGES]
         group = channel.group
         for operation, buffer, tag in zip(batch.operations, batch.buffers, batch.tags):
             if operation.peer not in channel.connected:
-                self._connect(operation, round, begun)
+                self._connect_peer(operation, round, begun)
             post = group.recv if len(works) < batch.receives else group.send
             try:
                 works.append(post(buffer, operation.peer, tag))
             except (RuntimeError, ValueError) as error:
-                raise self._explained(operation, round, begun, error) from error
+                raise self._make_peer_error(operation, round, begun, error) from error
         return works
 
-    def _connect(self, operation: Operation, round: int, begun: float) -> None:
+    def _connect_peer(self, operation: Operation, round: int, begun: float) -> None:
         """Make the first contact with the peer of an operation."""
-        before, self._waiting[0] = self._waiting[0], Waiting(begun, round, operation)
+        before = self._waiting[_IN_EXCHANGE]
+        self._waiting[_IN_EXCHANGE] = Waiting(begun, round, operation)
         try:
-            self._links.connect(EXCHANGES, cast("int", operation.peer))
+            self._connections.connect(EXCHANGES, cast("int", operation.peer))
         except (RuntimeError, ValueError) as error:
-            raise self._explained(operation, round, begun, error) from error
-        self._waiting[0] = before
+            raise self._make_peer_error(operation, round, begun, error) from error
+        self._waiting[_IN_EXCHANGE] = before
 
-    def _post_direct(self, batch: Batch, round: int, begun: float) -> list[dist.Work]:
+    def _post_nccl(self, batch: Batch, round: int, begun: float) -> list[dist.Work]:
         """Hand the buffers on the accelerator to NCCL.
 
         It blocks without a limit while it connects to a new peer, so such a peer must first answer through gloo.
         """
         nccl = cast("Nccl", self._nccl)
-        if new := [link for link in dict.fromkeys(each[:2] for each in batch.direct) if link not in nccl.links]:
+        needed = dict.fromkeys((peer, received) for peer, received, _ in batch.direct)
+        new = [link for link in needed if link not in nccl.connected]
+        if new:
             operations = [Operation(f"connect to rank {peer} by NCCL", peer) for peer, _ in new]
             buffers = [[torch.zeros(1, device=CPU)] for _ in new]
-            greeting = Batch(operations, buffers, [_GREETING] * len(new), sum(received for _, received in new), 0)
-            now = self._await(self._post(greeting, round, begun), operations, round, begun)
-            self._waited("wait", begun, now, round)
-            nccl.links.update(new)
+            receives = sum(received for _, received in new)
+            handshake = Batch(operations, buffers, [_HANDSHAKE_TAG] * len(new), receives, sent=0)
+            works = self._post_gloo(handshake, round, begun)
+            now = self._await_gloo(works, operations, round, begun)
+            self._record_wait("wait", begun, now, round)
+            nccl.connected.update(new)
         self.messages += sum(not received for _, received, _ in batch.direct)
         try:
             return nccl.exchange(batch.direct)
         except (RuntimeError, ValueError) as error:
-            raise self._explained(_POST, round, begun, error) from error
+            raise self._make_peer_error(_POST, round, begun, error) from error
 
     def finish(self, background: bool = False, on_header: Callable[[int], Any] | None = None) -> None:
         """Wait until all buffers of the oldest exchange in flight have arrived or left.
@@ -291,20 +323,20 @@ class Transport:
             return
         begun = time.perf_counter()
         try:
-            now = self._await(works, batch.operations, round, begun, background, on_header)
+            now = self._await_gloo(works, batch.operations, round, begun, background, on_header)
             if transfers:
-                now = self._await_direct(transfers, batch, round, begun)
+                now = self._await_nccl(transfers, batch, round, begun)
         except BaseException:
-            self._abort_transfers()
+            self._abort_nccl()
             raise
         if not background:
-            self._waited("wait", begun, now, round)
+            self._record_wait("wait", begun, now, round)
         if not self._pending:
-            self.exchanging += now - self._began
+            self.exchanging += now - self._in_flight_since
             if self.spans is not None:
-                self.spans.append(("exchange", self._began, now, round, {}))
+                self.spans.append(("exchange", self._in_flight_since, now, round, {}))
 
-    def _await(
+    def _await_gloo(
         self,
         works: list[dist.Work],
         operations: list[Operation],
@@ -314,75 +346,79 @@ class Transport:
         on_header: Callable[[int], Any] | None = None,
     ) -> float:
         """Wait for gloo's operations in their order; returns the time at the end."""
-        now, peers = begun, [(cast("int", operation.peer),) for operation in operations]
-        completed = self._links.channels[EXCHANGES].each_completed(works, peers, self.timeout)
+        now = begun
+        peers = [(cast("int", operation.peer),) for operation in operations]
+        completed = self._connections.channels[EXCHANGES].wait_each(works, peers, self.timeout)
         for operation in operations:
-            since, self._waiting[0] = now, Waiting(begun, round, operation)
+            since = now
+            self._waiting[_IN_EXCHANGE] = Waiting(begun, round, operation)
             try:
                 next(completed)
             except (RuntimeError, ValueError) as error:
-                raise self._explained(operation, round, begun, error) from error
+                raise self._make_peer_error(operation, round, begun, error) from error
             now = time.perf_counter()
             if (peer := operation.peer) is not None:
-                blocked = now - (max(since, self._blocked) if background else since)
-                self.waited_for[peer] = self.waited_for.get(peer, 0.0) + max(0.0, blocked)
+                if background:  # only the time counts in which the caller was blocked in `wait`
+                    since = max(since, self._blocked_since)
+                self.waited_for[peer] = self.waited_for.get(peer, 0.0) + max(0.0, now - since)
                 if operation.header and on_header is not None:
                     on_header(peer)
-        self._waiting[0] = None
+        self._waiting[_IN_EXCHANGE] = None
         return now
 
-    def _await_direct(self, transfers: list[dist.Work], batch: Batch, round: int, begun: float) -> float:
+    def _await_nccl(self, transfers: list[dist.Work], batch: Batch, round: int, begun: float) -> float:
         """Wait for NCCL's part of an exchange, which ends for all peers at once; returns the time at the end."""
         peers = sorted({peer for peer, _, _ in batch.direct})
         operation = Operation(f"exchange with ranks {peers} by NCCL", peers[0] if len(peers) == 1 else None)
-        self._waiting[0] = Waiting(begun, round, operation)
+        self._waiting[_IN_EXCHANGE] = Waiting(begun, round, operation)
         try:
             cast("Nccl", self._nccl).wait(transfers, begun + self.timeout - time.perf_counter())
         except RuntimeError as error:
-            raise self._explained(operation, round, begun, error) from error
-        self._waiting[0] = None
+            raise self._make_peer_error(operation, round, begun, error) from error
+        self._waiting[_IN_EXCHANGE] = None
         return time.perf_counter()
 
-    def _abort_transfers(self) -> None:
+    def _abort_nccl(self) -> None:
         if self._nccl is not None and self._nccl.in_flight:
             self._nccl.abort()
 
     def wait(self, future: Future, round: int) -> None:
         """Wait for an exchange that a background thread finishes."""
-        begun = self._blocked = time.perf_counter()
+        begun = self._blocked_since = time.perf_counter()
         future.result()
-        self._blocked = math.inf
-        self._waited("wait", begun, time.perf_counter(), round)
+        self._blocked_since = math.inf
+        self._record_wait("wait", begun, time.perf_counter(), round)
 
     def record(self) -> None:
         """Start a timeline, at the same moment on every rank."""
         self.barrier()
-        self._recorded_from, self._waited_before = time.perf_counter(), self.waited_for.copy()
+        self._timeline_start, self._waited_before = time.perf_counter(), self.waited_for.copy()
         self.spans = []
 
     def timeline(self) -> list[dict[str, Any]]:
         """End the timeline and return all ranks' events in Chrome's trace format. Time between two waits counts as computing."""
-        spans, self.spans, zero = self.spans or [], None, self._recorded_from
+        spans, zero = self.spans or [], self._timeline_start
+        self.spans = None
         events: list[dict[str, Any]] = [
             {"name": "process_name", "ph": "M", "pid": self.rank, "args": {"name": f"rank {self.rank}"}}
         ]
 
-        def event(name: str, begin: float, end: float, track: int, **details: float) -> None:
+        def add_event(name: str, begin: float, end: float, track: int, **details: float) -> None:
             times = {"ts": (begin - zero) * 1e6, "dur": (end - begin) * 1e6}
             events.append({"name": name, "ph": "X", "pid": self.rank, "tid": track, "args": details, **times})
 
         free, before = zero, self._waited_before
         for name, begin, end, round, waited in spans:
             if name == "exchange":
-                event(name, max(begin, zero), end, 0, round=round)
+                add_event(name, max(begin, zero), end, 0, round=round)
             else:
-                event("compute", free, max(begin, free), 1, round=round)
+                add_event("compute", free, max(begin, free), 1, round=round)
                 each = {f"seconds for {peer}": total - before.get(peer, 0.0) for peer, total in waited.items()}
-                event(name, max(begin, free), end, 1, round=round, **{what: s for what, s in each.items() if s})
+                add_event(name, max(begin, free), end, 1, round=round, **{what: s for what, s in each.items() if s})
                 free, before = end, waited
-        return [e for each in self.gather(events) for e in each]
+        return [event for of_rank in self.gather(events) for event in of_rank]
 
-    def _waited(self, name: str, begun: float, now: float, round: int) -> None:
+    def _record_wait(self, name: str, begun: float, now: float, round: int) -> None:
         self.waited += now - begun
         if self.spans is not None:
             self.spans.append((name, begun, now, round, self.waited_for.copy()))
@@ -390,7 +426,8 @@ class Transport:
     def settle(self) -> None:
         """Complete all exchanges in flight, so that no rank waits for a missing message. Every rank must call it."""
         while self.unfinished:
-            self.unfinished.pop(next(iter(self.unfinished)))()
+            complete_exchange = self.unfinished.pop(next(iter(self.unfinished)))
+            complete_exchange()
 
     # -- collectives: all ranks make the same calls in the same order; `what` names a call in errors -----------------
 
@@ -400,7 +437,7 @@ class Transport:
         Args:
             checked: first compare shapes and dtypes, by one more exchange of small messages.
         """
-        if not isinstance(x, Tensor) or x.dtype not in SUMMED:
+        if not isinstance(x, Tensor) or x.dtype not in SUMMABLE_DTYPES:
             raise TypeError(
                 f"sum_ got {x!r}. It sums a tensor in place, and small types would overflow. Pass torch.tensor(value), "
                 "or convert it by .long() or .float()."
@@ -408,9 +445,10 @@ class Transport:
         dense = x.contiguous()  # gloo would also sum the gaps of other layouts
         with self._collective(f"{what} {tuple(x.shape)} {x.dtype}".replace("torch.", "")) as operation:
             if checked:
-                self._notify(operation, x.nbytes)
-            # gloo must never match an unchecked sum with a notice
-            self._start_sum(dense, COLLECTIVES if checked else EXCHANGES)()
+                self._announce(operation, x.nbytes)
+            # gloo must never match an unchecked sum with an announcement
+            wait = self._start_sum(dense, COLLECTIVES if checked else EXCHANGES)
+            wait()
         return x if dense is x else x.copy_(dense)
 
     def sum_later(self, x: Tensor, what: str, round: int) -> Callable[[], Tensor]:
@@ -432,7 +470,7 @@ class Transport:
 
     def _start_sum(self, x: Tensor, channel: int) -> Callable[[], Any]:
         """Start to sum a contiguous tensor by NCCL or in this channel of gloo; returns the function that waits for it."""
-        if (nccl := self._agreed_nccl(x, channel)) is not None:
+        if (nccl := self._agree_on_nccl(x, channel)) is not None:
             return partial(nccl.wait, nccl.sum_(x), self.timeout)
         host = x if x.is_cpu else download(x.detach())
         wait = self._start_host_sum(host.detach(), channel)
@@ -445,27 +483,29 @@ class Transport:
         return finish
 
     def _start_host_sum(self, x: Tensor, channel: int) -> Callable[[], Any]:
-        if channel == COLLECTIVES and x.nbytes <= _SMALL:
+        if channel == COLLECTIVES and x.nbytes <= _SMALL_COLLECTIVE:
             return partial(self._tree.sum_, x)
-        return self._around_ring(channel, "allreduce", [torch.view_as_real(x) if x.is_complex() else x])
+        return self._start_ring_collective(channel, "allreduce", [torch.view_as_real(x) if x.is_complex() else x])
 
-    def _around_ring(self, channel: int, collective: str, *buffers: Any) -> Callable[[], None]:
+    def _start_ring_collective(self, channel: int, collective: str, *buffers: Any) -> Callable[[], None]:
         """Start gloo's all-reduce or all-gather, which pass their data around the ring of ranks; returns what waits for it."""
         peers = {(self.rank + step) % self.size for step in (-1, 1)} - {self.rank}
         for peer in peers:
-            self._links.connect(channel, peer)
-        own = self._links.channels[channel]
+            self._connections.connect(channel, peer)
+        own = self._connections.channels[channel]
+        work = own.start_collective(collective, *buffers)
         # Each message of it has the timeout, and the whole has none.
-        return partial(own.wait, [own.start(collective, *buffers)], [peers], 0)
+        return partial(own.wait, [work], [peers], 0)
 
-    def _agreed_nccl(self, x: Tensor, channel: int) -> Nccl | None:
+    def _agree_on_nccl(self, x: Tensor, channel: int) -> Nccl | None:
         """NCCL, if all ranks are alive, have this tensor on their accelerator, and have nothing in flight there."""
-        if self.staged or x.nbytes <= _SMALL:
+        if self.staged or x.nbytes <= _SMALL_COLLECTIVE:
             return None
-        busy = any(other._nccl is not None and other._nccl.in_flight for other in OPEN)
-        against = torch.tensor([int(busy or x.device != self.device)], device=CPU)
-        self._start_host_sum(against, channel)()
-        return None if against else self._nccl
+        busy = any(other._nccl is not None and other._nccl.in_flight for other in OPEN_TRANSPORTS)
+        objections = torch.tensor([int(busy or x.device != self.device)], device=CPU)
+        wait = self._start_host_sum(objections, channel)
+        wait()
+        return None if objections else self._nccl
 
     def broadcast_(self, x: Tensor, source: int = 0, what: str = "broadcast") -> Tensor:
         """Overwrite a tensor with that of rank `source`."""
@@ -476,9 +516,9 @@ class Transport:
         dense = x.contiguous()
         text = f"{what} from rank {source}, {tuple(x.shape)} {x.dtype}".replace("torch.", "")
         with self._collective(text) as operation:  # as bytes, whatever the dtype
-            self._notify(operation, x.nbytes)
+            self._announce(operation, x.nbytes)
             data = dense.as_strided((dense.numel(),), (1,)).view(torch.uint8)
-            if (nccl := self._agreed_nccl(data, COLLECTIVES)) is not None:
+            if (nccl := self._agree_on_nccl(data, COLLECTIVES)) is not None:
                 nccl.wait(nccl.broadcast_(data, source), self.timeout)
             else:
                 host = data.cpu()
@@ -494,43 +534,47 @@ class Transport:
             TypeError: at every rank, if one value contains another type.
         """
         with self._collective(what) as operation:
-            own, longest = self._padded(operation, [item])
-            if longest <= _SHORT:
+            own, longest = self._encode_padded(operation, [item])
+            if longest <= _SMALL_GATHER:
                 parts = list(self._tree.all_gather(own[0]))
             else:
                 parts = [torch.empty_like(own[0]) for _ in range(self.size)]
-                self._around_ring(COLLECTIVES, "allgather", [parts], own)()
-        return [_read(part) for part in parts]
+                wait = self._start_ring_collective(COLLECTIVES, "allgather", [parts], own)
+                wait()
+        return [_decode_tensor(part) for part in parts]
 
     def collect(self, item: Any, what: str = "collect") -> list[Any]:
         """Like `gather`, but only for rank 0; other ranks get an empty list."""
         with self._collective(what) as operation:
-            own, _ = self._padded(operation, [item])
+            own, _ = self._encode_padded(operation, [item])
             parts = self._tree.collect(own[0])
-        return [_read(part) for part in parts]
+        return [_decode_tensor(part) for part in parts]
 
     def deal(self, items: list[Any], what: str = "deal") -> Any:
         """Send each rank its own value of the list `items` at rank 0."""
         if self.rank == 0 and len(items) != self.size:
             refused = f"{what} {len(items)} values to {self.size} ranks"
             with self._collective(refused) as operation, contextlib.suppress(OutOfStep):
-                self._notify(operation, 0)  # which the others refuse, too, so that they do not wait
+                self._announce(operation, 0)  # which the others refuse, too, so that they do not wait
             raise ValueError(f"Rank 0 was about to {refused}. Each gets one. Give a list with as many values as ranks.")
         with self._collective(what) as operation:
-            parts, longest = self._padded(operation, items if self.rank == 0 else [])
+            parts, longest = self._encode_padded(operation, items if self.rank == 0 else [])
             item = self._tree.deal(parts, longest)
-        return _read(item)
+        return _decode_tensor(item)
 
     def pass_(self, x: Tensor, source: int, target: int, what: str = "pass") -> Tensor:
         """Overwrite a contiguous tensor at rank `target` with that of `source`. Only these two ranks call it."""
         with self._collective(what):
             staged = x.to(CPU)
             peer = target if self.rank == source else source
-            self._links.connect(COLLECTIVES, peer)
-            own = self._links.channels[COLLECTIVES]
+            self._connections.connect(COLLECTIVES, peer)
+            own = self._connections.channels[COLLECTIVES]
             post = own.group.send if self.rank == source else own.group.recv
-            own.wait([post([staged], peer, _tag(x.nbytes))], [(peer,)], self.timeout)
-        return x if staged is x or self.rank == source else x.copy_(staged)
+            work = post([staged], peer, _tag_for_size(x.nbytes))
+            own.wait([work], [(peer,)], self.timeout)
+        if staged is not x and self.rank != source:
+            x.copy_(staged)
+        return x
 
     def relay_(self, x: Tensor, source: int, target: int, what: str = "relay") -> Tensor:
         """Like `pass_` in main memory, without a new connection. All ranks of `route` call it, and get the tensor."""
@@ -545,23 +589,23 @@ class Transport:
     @property
     def closed(self) -> bool:
         """Whether the connections were closed, by `disconnect` or after a loss."""
-        return self._links.closed
+        return self._connections.closed
 
     def lost(self) -> bool:
-        """Whether this rank or one to which it is connected has ended or hung up. Any thread may ask; it needs no store."""
-        return self.closed or any(channel.broken for channel in self._links.channels)
+        """Whether this rank or one to which it is connected has ended or aborted. Any thread may ask; it needs no store."""
+        return self.closed or any(channel.broken for channel in self._connections.channels)
 
     def store(self, name: str, timeout: float | None = None) -> Any:
         """The key-value store of the process group, with a separate set of keys for each name.
 
         A request raises a `PeerError` once the store has been silent for `timeout` seconds, by default those of the transport.
         """
-        if timeout is None and has_deadlines(store := store_of_the_group()):
+        if timeout is None and has_deadlines(store := _default_store()):
             return dist.PrefixStore(name, store)  # after a regrouping; its waits also end when a member dies
         key = name, timeout or self.timeout
-        if key not in self._views:  # kept, because a `PrefixStore` of a view does not keep it
-            self._views[key] = self._store.view(*key)
-        return self._views[key]
+        if key not in self._store_views:  # kept, because a `PrefixStore` of a view does not keep it
+            self._store_views[key] = self._store.view(*key)
+        return self._store_views[key]
 
     def claimed(self, name: str) -> str | None:
         """Reserve a name for this group on this host. Returns None, or the ranks of the group that reserved it before."""
@@ -572,7 +616,7 @@ class Transport:
     def barrier(self, what: str = "barrier") -> None:
         """Wait for all ranks."""
         with self._collective(what) as operation:
-            self._notify(operation, 0)
+            self._announce(operation, 0)
 
     def agree(self, facts: dict[str, Any]) -> None:
         """Refuse to start unless all ranks pass the same facts. The error names both ranks and the first difference."""
@@ -587,110 +631,123 @@ class Transport:
                     )
         self.agreements += 1
 
-    # -- notices -----------------------------------------------------------------------------------------------------
+    # -- announcements -----------------------------------------------------------------------------------------------
 
-    def _notify(self, operation: Operation, follow: int, same: bool = True) -> int:
-        """Send the notice of a collective with `follow` bytes; returns the largest number of bytes of any rank.
+    def _announce(self, operation: Operation, nbytes: int, same_size: bool = True) -> int:
+        """Tell all ranks that a collective of `nbytes` follows; returns the largest number of bytes of any rank.
+
+        Args:
+            nbytes: -1 if this rank could not encode its value.
+            same_size: whether all ranks must announce the same number.
 
         Raises:
             OutOfStep: another rank is in a different collective, or its number of bytes is impossible.
         """
         text = str(operation).encode()[:120].ljust(120, b"\0")
-        notice = torch.frombuffer(bytearray(_NOTICE.pack(follow, text)), dtype=torch.uint8)
+        own = torch.frombuffer(bytearray(_ANNOUNCEMENT.pack(nbytes, text)), dtype=torch.uint8)
+        announcements = self._tree.all_gather(own).numpy().tobytes()
         longest = 0
-        for rank, (bytes, purpose) in enumerate(_NOTICE.iter_unpack(self._tree.all_gather(notice).numpy().tobytes())):
-            if purpose != text or (same and bytes != follow):
+        for rank, (announced, purpose) in enumerate(_ANNOUNCEMENT.iter_unpack(announcements)):
+            if purpose != text or (same_size and announced != nbytes):
                 other = ascii(purpose.rstrip(b"\0").decode(errors="replace"))[1:-1]
                 raise OutOfStep(
                     f"Ranks {self.rank} and {rank} are in different collectives. Rank {self.rank} is about to {operation} "
-                    f"({follow:,} bytes), rank {rank} to {other} ({bytes:,} bytes). All ranks must make the same calls in the "
-                    "same order. Look for a call that only some ranks make."
+                    f"({nbytes:,} bytes), rank {rank} to {other} ({announced:,} bytes). All ranks must make the same calls "
+                    "in the same order. Look for a call that only some ranks make."
                 )
-            if not -1 <= bytes <= LARGEST:
+            if not -1 <= announced <= MAX_VALUE_BYTES:
                 raise OutOfStep(
-                    f"Rank {rank} says that {bytes:,} bytes follow to {operation}. At most {LARGEST:,} are allowed. Give less at "
-                    "once, or see who else reaches the ports of this run."
+                    f"Rank {rank} says that {announced:,} bytes follow to {operation}. At most {MAX_VALUE_BYTES:,} are allowed. "
+                    "Give less at once, or see who else reaches the ports of this run."
                 )
-            if bytes < 0:
+            if announced < 0:
                 raise TypeError(
                     f"Rank {rank} could not {operation}, as what it gave holds more than tensors and plain Python types. Nothing "
                     "else is sent to other processes. Give its state_dict(), .item() or .tolist()."
                 )
-            longest = max(longest, bytes)
+            longest = max(longest, announced)
         return longest
 
-    def _padded(self, operation: Operation, items: list[Any]) -> tuple[list[Tensor], int]:
+    def _encode_padded(self, operation: Operation, items: list[Any]) -> tuple[list[Tensor], int]:
         """The items as bytes, padded to the longest item of all ranks, and this length."""
         try:
             data = [encode(item) for item in items]
         except TypeError:
             with contextlib.suppress(TypeError):  # so that the others do not wait
-                self._notify(operation, -1, same=False)
+                self._announce(operation, -1, same_size=False)
             raise
-        longest = self._notify(operation, max(map(len, data), default=0), same=False)
+        longest = self._announce(operation, max(map(len, data), default=0), same_size=False)
         padded = [torch.zeros(longest, dtype=torch.uint8, device=CPU) for _ in data]
         for buffer, part in zip(padded, data):
             buffer[: len(part)] = torch.frombuffer(part, dtype=torch.uint8)
         return padded, longest
 
     @contextlib.contextmanager
-    def _collective(self, what: str):
-        self._refuse_closed()
+    def _collective(self, what: str) -> Iterator[Operation]:
+        """Show a collective to the watchdog, and turn gloo's errors in it into a `PeerError`."""
+        self._check_open()
         begun, operation = time.perf_counter(), Operation(what)
-        self._waiting[1] = Waiting(begun, self._round, operation)
+        self._waiting[_IN_COLLECTIVE] = Waiting(begun, self._round, operation)
         try:
             with host_as_default():
                 yield operation
         except OutOfStep:
             raise
         except (RuntimeError, ValueError) as error:
-            explained = self._explained(operation, self._round, begun, error)
-            self._links.channels[COLLECTIVES].hang_up()  # the ranks beyond this one in the tree wait for it
+            explained = self._make_peer_error(operation, self._round, begun, error)
+            self._connections.channels[COLLECTIVES].hang_up()  # the ranks beyond this one in the tree wait for it
             raise explained from error
         finally:
-            self._waiting[1] = None
+            self._waiting[_IN_COLLECTIVE] = None
 
-    def _refuse_closed(self) -> None:
-        if self._links.closed:
+    def _check_open(self) -> None:
+        if self._connections.closed:
             raise RuntimeError(
                 'This transport is closed, by disconnect() or because a worker was lost. After a loss, on_loss="continue" '
                 "goes on with one optimizer, and with optimizer.transport for your own sums. Use these."
             )
 
-    def _explained(self, operation: Operation, round: int, begun: float, error: Exception) -> PeerError:
+    def _make_peer_error(self, operation: Operation, round: int, begun: float, error: Exception) -> PeerError:
         """The error for a failed wait. After the whole timeout, the peer is slow; after less, its process has ended."""
-        late = time.perf_counter() - begun > 0.9 * self.timeout
+        timed_out = time.perf_counter() - begun > 0.9 * self.timeout
         when = f"in round {round}" if round >= 0 else "before the first round"
-        self._abort_transfers()
+        self._abort_nccl()
         self._board.give_up(Waiting(begun, round, operation))
-        self._waiting[0] = None
-        if late:
+        self._waiting[_IN_EXCHANGE] = None
+        if timed_out:
             whom, why = self._board.explained(operation)
             return PeerError(
                 f"rank {self.rank} could not {operation} {when}: no answer from {whom} within {self.timeout:g} s"
                 f"{f' ({why})' if why else ''}. {remedy(why)} {error}"
             )
-        closed = "connection closed" if _CLOSED.search(str(error)) else "the exchange failed"
-        whom = "another rank" if operation.peer is None else f"rank {operation.peer}"
-        _, why = self._board.explained(operation) if operation.peer is None else ("", "")
+        closed = "connection closed" if _CLOSED_PATTERN.search(str(error)) else "the exchange failed"
+        if operation.peer is None:
+            whom = "another rank"
+            _, why = self._board.explained(operation)
+        else:
+            whom, why = f"rank {operation.peer}", ""
         return PeerError(
             f"rank {self.rank} lost {whom} {when} ({closed}) and could not {operation}. That process ended "
             f"or gave up{f' ({why})' if why else ''}. Look at its log first. {error}"
         )
 
 
-def _beginning(b: Tensor, received: bool) -> list[tuple[Tensor, int]]:
+def _split_first_buffer(buffer: Tensor, received: bool) -> list[tuple[Tensor, int]]:
     """The parts in which the first buffer of a message is sent, each with its tag.
 
     gloo ends the process if a message is longer than its buffer. So the first `FIRST` bytes are sent separately, into a buffer of
     this length. The tag of the rest is its size, so that it is never received in a buffer of another size.
     """
-    memory = int(b.untyped_storage().nbytes() - b.storage_offset())  # a message of varying length may be shorter
-    head = b.as_strided((min(FIRST, memory),), (1,)) if received else b[:FIRST]
-    return [(head, 0)] + ([(b[FIRST:], _tag(memory))] if memory > FIRST else [])
+    capacity = int(
+        buffer.untyped_storage().nbytes() - buffer.storage_offset()
+    )  # a message of varying length may be shorter
+    head = buffer.as_strided((min(FIRST, capacity),), (1,)) if received else buffer[:FIRST]
+    if capacity <= FIRST:
+        return [(head, 0)]
+    return [(head, 0), (buffer[FIRST:], _tag_for_size(capacity))]
 
 
-def _tag(size: int) -> int:
+def _tag_for_size(size: int) -> int:
     return 1 + size % (1 << 30)
 
 
@@ -700,16 +757,16 @@ def _next_name(store: Any, ranks: list[int], rank: int) -> str:
     return f"{group}-{store.add(f'transports of {group}/{rank}', 1)}"
 
 
-def _sockets_of_the_store() -> Sockets:
+def _find_store_sockets() -> Sockets:
     """The server's sockets, if this process may host the store. In a child they would accept requests that nobody answers."""
-    sockets, store = Sockets(), without_prefixes(store_of_the_group())
+    sockets, store = Sockets(), without_prefixes(_default_store())
     if isinstance(store, dist.TCPStore) and dist.get_rank() == 0:
         sockets.add_port(store.port)
         sockets.close_on_exec()
     return sockets
 
 
-def refuse_timeout(timeout: float) -> None:
+def check_timeout(timeout: float) -> None:
     if not isinstance(timeout, int | float) or not 0 < timeout < 1e9:
         raise ValueError(
             f"timeout={timeout!r} is no positive number of seconds. It bounds every wait for another process. Give 300, "
@@ -717,7 +774,7 @@ def refuse_timeout(timeout: float) -> None:
         )
 
 
-def over_gloo(group: Any) -> bool:
+def uses_gloo(group: dist.ProcessGroup | None) -> bool:
     """Whether messages pass through gloo. If no backend was named, torch has one for each kind of device."""
     if dist.get_backend(group) == "gloo":
         return True
@@ -725,16 +782,16 @@ def over_gloo(group: Any) -> bool:
     return backends.get((accelerator() or CPU).type, "gloo") == "gloo"
 
 
-def device_of(group: Any) -> torch.device:
+def _collective_device(group: dist.ProcessGroup | None) -> torch.device:
     """The device on which a group's collectives need their tensors."""
-    return CPU if over_gloo(group) else local_device()
+    return CPU if uses_gloo(group) else local_device()
 
 
-def _read(part: Tensor) -> Any:
+def _decode_tensor(part: Tensor) -> Any:
     return decode(memoryview(part.numpy()))  # type: ignore[arg-type]
 
 
-def store_of_the_group() -> Any:
+def _default_store() -> Any:
     """The key-value store of the process group; None if this version of torch does not expose it."""
     try:
         return dist.distributed_c10d._get_default_store()

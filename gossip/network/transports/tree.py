@@ -5,14 +5,13 @@ gloo's own gather and scatter would connect rank 0 to everybody, and its all-gat
 """
 
 from collections.abc import Sequence
-from typing import Any
 
 import torch
 from torch import Tensor
 
-from gossip.network.transports.links import COLLECTIVES, Links
+from gossip.network.transports.links import COLLECTIVES, Connections
 
-BUNDLED = 1 << 22  # bytes; the parts of a subtree travel as one message if those of all ranks have no more
+BUNDLE_BYTES = 1 << 22  # bytes; the parts of a subtree travel as one message if those of all ranks have no more
 _TAGS = (1 << 30) + 2  # the first tag of the tree
 
 
@@ -51,17 +50,20 @@ def path(source: int, target: int) -> list[int]:
 class Tree:
     """One rank's part in the collectives. All tensors are contiguous and in main memory, and all ranks know their sizes."""
 
-    def __init__(self, links: Links) -> None:
-        self.links, self.rank, self.size = links, links.rank, links.size
+    def __init__(self, connections: Connections) -> None:
+        self.connections = connections
+        self.rank, self.size = connections.rank, connections.size
         self.children = children(self.rank, self.size)
-        self.neighbours = [parent(self.rank)] * bool(self.rank) + self.children[::-1]  # the largest part first
+        self.neighbours = self.children[::-1]  # the largest part of the tree first
+        if self.rank != 0:
+            self.neighbours.insert(0, parent(self.rank))
 
     def all_gather(self, own: Tensor) -> Tensor:
         """(n, bytes): the bytes of every rank."""
         table = own.new_empty((self.size, len(own)))
         table[self.rank] = own
         self._transfer(receives=[(table[subtree(child, self.size)], child) for child in self.children])
-        self._up_and_down(table[subtree(self.rank, self.size)], table)
+        self._exchange_with_parent(table[subtree(self.rank, self.size)], table)
         return table
 
     def sum_(self, x: Tensor) -> None:
@@ -70,39 +72,41 @@ class Tree:
         self._transfer(receives=parts)
         for part, _ in parts:
             x.add_(part)
-        self._up_and_down(x, x)
+        self._exchange_with_parent(x, x)
 
     def broadcast_(self, x: Tensor, source: int) -> None:
         """Overwrite with the tensor of `source`."""
-        before = path(self.rank, source)[1:2]
-        self._transfer(receives=[(x, peer) for peer in before])
-        self._transfer(sends=[(x, peer) for peer in self.neighbours if peer not in before])
+        senders = path(self.rank, source)[1:2]  # the next rank towards the source; none at the source itself
+        self._transfer(receives=[(x, peer) for peer in senders])
+        self._transfer(sends=[(x, peer) for peer in self.neighbours if peer not in senders])
 
     def collect(self, own: Tensor) -> list[Tensor]:
         """The bytes of every rank at rank 0, and nothing at the others, which hold few large parts at a time."""
-        if self.size * len(own) > BUNDLED:
+        if self.size * len(own) > BUNDLE_BYTES:
             parts = []
             for rank in range(self.size)[subtree(self.rank, self.size)]:
                 part = self.relay(own if rank == self.rank else torch.empty_like(own), rank, 0)
-                parts += [part] * (self.rank == 0)
+                if self.rank == 0:
+                    parts.append(part)
             return parts
         table = own.new_empty((self.size, len(own)))
         table[self.rank] = own
         self._transfer(receives=[(table[subtree(child, self.size)], child) for child in self.children])
-        if self.rank:
-            self._transfer(sends=[(table[subtree(self.rank, self.size)], parent(self.rank))])
-        return [] if self.rank else list(table)
+        if self.rank == 0:
+            return list(table)
+        self._transfer(sends=[(table[subtree(self.rank, self.size)], parent(self.rank))])
+        return []
 
     def deal(self, parts: Sequence[Tensor], length: int) -> Tensor:
         """This rank's one of the `parts` of rank 0, which have `length` bytes each."""
         below = range(self.size)[subtree(self.rank, self.size)]
-        if self.size * length > BUNDLED:
-            own = self.relay(parts[0] if parts else new_bytes(length), 0, self.rank)
+        if self.size * length > BUNDLE_BYTES:
+            own = self.relay(parts[0] if parts else _empty_bytes(length), 0, self.rank)
             for rank in below[1:]:
-                self.relay(parts[rank] if parts else new_bytes(length), 0, rank)
+                self.relay(parts[rank] if parts else _empty_bytes(length), 0, rank)
             return own
-        table = torch.stack(list(parts)) if parts else new_bytes(self.size, length)
-        if self.rank:
+        table = torch.stack(list(parts)) if parts else _empty_bytes(self.size, length)
+        if self.rank != 0:
             self._transfer(receives=[(table[subtree(self.rank, self.size)], parent(self.rank))])
         self._transfer(sends=[(table[subtree(child, self.size)], child) for child in self.children[::-1]])
         return table[self.rank]
@@ -116,25 +120,27 @@ class Tree:
             self._transfer(sends=[(x, peer) for peer in ranks[place + 1 :][:1]])
         return x
 
-    def _up_and_down(self, part: Tensor, whole: Tensor) -> None:
-        """The two may share memory: the parent answers only when it has the part."""
-        if self.rank:
+    def _exchange_with_parent(self, part: Tensor, whole: Tensor) -> None:
+        """Send `part` up, receive `whole` and pass it down. They may share memory: the parent answers once it has the part."""
+        if self.rank != 0:
             self._transfer([(whole, parent(self.rank))], [(part, parent(self.rank))])
         self._transfer(sends=[(whole, child) for child in self.children[::-1]])
 
     def _transfer(self, receives: Sequence[tuple[Tensor, int]] = (), sends: Sequence[tuple[Tensor, int]] = ()) -> None:
-        links, works, peers = self.links, list[Any](), list[tuple[int]]()
-        group = links.channels[COLLECTIVES].group
+        """Post all receives and sends, each (tensor, peer), and then wait for them."""
+        connections = self.connections
+        works, peers = [], []
+        group = connections.channels[COLLECTIVES].group
         for post, side in ((group.recv, receives), (group.send, sends)):
             for x, peer in side:
                 if x.nbytes:
-                    links.connect(COLLECTIVES, peer)
-                    # by its size, as gloo ends the process if a message is longer than its buffer
+                    connections.connect(COLLECTIVES, peer)
+                    # The tag depends on the size, as gloo ends the process if a message is longer than its buffer
                     works.append(post([x], peer, _TAGS + x.nbytes % (1 << 29)))
                     peers.append((peer,))
-        links.channels[COLLECTIVES].wait(works, peers, links.timeout)
+        connections.channels[COLLECTIVES].wait(works, peers, connections.timeout)
 
 
-def new_bytes(*shape: int) -> Tensor:
+def _empty_bytes(*shape: int) -> Tensor:
     """Uninitialised bytes in main memory."""
     return torch.empty(shape, dtype=torch.uint8, device="cpu")

@@ -4,6 +4,8 @@ When a connection ends, gloo fails only the operations that have not begun. One 
 whole timeout, and nothing interrupts it. A shorter timeout is no remedy, as it would close all connections of the group.
 """
 
+from __future__ import annotations
+
 import atexit
 import datetime
 import os
@@ -11,9 +13,10 @@ import queue
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
-from typing import Any
 
-LOOK = 0.25  # seconds between two looks at the connection
+import torch.distributed as dist
+
+CHECK_INTERVAL = 0.25  # seconds between two checks of the connection
 GRACE = 0.75  # seconds for the thread to report an operation that was completed just before the connection ended
 
 _idle: list[queue.SimpleQueue] = []  # the inboxes of threads
@@ -21,11 +24,11 @@ _busy: dict[queue.SimpleQueue, Callable[[], None]] = {}  # inbox → what ends i
 _inherited: list[Callable[[], None]] = []  # in a forked child, which must not free the groups of its parent
 
 
-def each_completed(
-    works: Sequence[Any],
+def wait_each(
+    works: Sequence[dist.Work],
     timeout: datetime.timedelta,
-    ended: Callable[[int], str],
-    held: Any,
+    find_failure: Callable[[int], str],
+    keep_alive: object,
     cancel: Callable[[], None],
 ) -> Iterator[None]:
     """Yield once for each operation, in their order, when it is complete.
@@ -33,57 +36,61 @@ def each_completed(
     Args:
         works: gloo's handles.
         timeout: of each one.
-        ended: given the position of an operation, why its connection has ended; empty while it has not.
-        held: is kept until gloo's wait returns. To free a group would block until then.
+        find_failure: given the position of an operation, returns why its connection has ended; empty while it has not.
+        keep_alive: is kept until gloo's wait returns. To free a group would block until then.
         cancel: makes gloo's wait fail. It is called if the process ends meanwhile, as after Ctrl-C.
 
     Raises:
-        RuntimeError: gloo's error, or the reason that `ended` gave.
+        RuntimeError: gloo's error, or the reason that `find_failure` gave.
     """
     if not works:
         return
-    reports: queue.SimpleQueue[str | None] = queue.SimpleQueue()
+    reports: queue.SimpleQueue[str | None] = queue.SimpleQueue()  # for each operation None, or gloo's error
     try:
         inbox = _idle.pop()
     except IndexError:
         inbox = queue.SimpleQueue()
-        threading.Thread(target=_serve, args=(inbox,), name="gossip waits", daemon=True).start()
-    _busy[inbox] = cancel
-    inbox.put(([*works, held], timeout, reports))
+        threading.Thread(target=_serve_waits, args=(inbox,), name="gossip waits", daemon=True).start()
+    _busy[inbox] = cancel  # before the thread has its task, at whose end it deletes this entry
+    inbox.put(([*works, keep_alive], timeout, reports))
     for position in range(len(works)):
         reason = ""
         while True:
             try:
-                failure = reports.get(timeout=GRACE if reason else LOOK)
+                failure = reports.get(timeout=GRACE if reason else CHECK_INTERVAL)
                 break
             except queue.Empty:
                 if reason:
                     raise RuntimeError(reason) from None
-                reason = ended(position)
+                # If the connection has ended, wait once more: the message may have arrived just before.
+                reason = find_failure(position)
         if failure is not None:
             raise RuntimeError(failure)
         yield
 
 
-def _serve(inbox: queue.SimpleQueue) -> None:
+def _serve_waits(inbox: queue.SimpleQueue) -> None:
+    """The loop of a thread. `held` has the handles and then `keep_alive`; no variable may refer to one of them."""
     while True:
         held, timeout, reports = inbox.get()
         failure = None
         try:
             for position in range(len(held) - 1):
-                if position:
-                    reports.put(None)
+                if position > 0:
+                    reports.put(None)  # for the operation before this one
                 held[position].wait(timeout)
         except Exception as error:
             failure = str(error)
-        held.clear()  # before the caller goes on: a thread that frees a group while the interpreter ends would crash it
+        # The last report lets the caller go on, so it comes last. The caller may end the interpreter, and a thread that frees
+        # a group meanwhile would crash it. Or it may wait again, and then it finds this thread idle and starts no new one.
+        held.clear()
         del _busy[inbox]
         _idle.append(inbox)
         reports.put(failure)
 
 
 @atexit.register
-def _end_waits() -> None:
+def _cancel_waits() -> None:
     """A thread that returns from gloo while the interpreter ends would crash it, too."""
     for cancel in list(_busy.values()):
         cancel()

@@ -137,7 +137,7 @@ def test_doctor_names_an_unreachable_rank_at_every_rank(interface, hosts, tmp_pa
 
 @pytest.mark.parametrize("patient", [False, True])
 def test_a_process_whose_port_refuses_has_ended_only_when_its_heartbeats_stop(patient, monkeypatch):
-    monkeypatch.setattr(detectors, "QUIET", 0.2)
+    monkeypatch.setattr(detectors, "QUIET_SECONDS", 0.2)
     store = dist.HashStore()
     with socket.socket() as closed:
         closed.bind(("127.0.0.1", 0))
@@ -146,8 +146,8 @@ def test_a_process_whose_port_refuses_has_ended_only_when_its_heartbeats_stop(pa
         try:
             for _ in range(12):
                 other.beat()
-                assert ports.dead() == []
+                assert ports.find_dead() == []
                 time.sleep(0.05)
-            until(lambda: ports.dead() == [1])
+            until(lambda: ports.find_dead() == [1])
         finally:
             ports.close()

@@ -28,7 +28,7 @@ def agreed(incidents, members, words, timeout=5.0, invited=()):
         if worker not in invited:
             survivors.invite(invited, members)
             return survivors.agree(word, members)
-        heard = survivors.invited(lambda: False)
+        heard = survivors.await_invitation(lambda: False)
         return survivors.agree(word, heard)
 
     with ThreadPoolExecutor(len(words)) as pool:
@@ -81,7 +81,7 @@ def _meets(rank, size, store, home):
             time.sleep(0.3)
             die()
         try:
-            transport = survivors.meet(members)
+            transport = survivors.connect(members)
             return members, transport.gather(rank), float(transport.sum_(torch.ones(())))
         except gossip.PeerError:
             connecting.abandon()
@@ -100,17 +100,17 @@ def test_who_returns_is_alive_also_to_those_who_find_all_agreed(worker):
         store.set(f"world 1/{key}", json.dumps(value))
     survivors = Rendezvous(store, worker, lambda: ([1], [1]), timeout=5)
     assert list(survivors.agree(None, (0,))) == [0, 1]
-    assert survivors.dead((0, 1)) == set()
+    assert survivors.find_dead((0, 1)) == set()
 
 
 def _meets_after_a_failure(rank, size, store):
     hook = sys.excepthook
     if rank == 0:
         with pytest.raises(gossip.PeerError, match="worker 1 died meanwhile"):
-            Rendezvous(dist.HashStore(), 0, lambda: ([1], [])).meet((0, 1))
+            Rendezvous(dist.HashStore(), 0, lambda: ([1], [])).connect((0, 1))
         hang_up()
     rendezvous = Rendezvous(store.removeprefix("file://"), rank, lambda: ([], []), 20.0)
-    return rendezvous.meet((0, 1)).gather(rank), sys.excepthook is hook
+    return rendezvous.connect((0, 1)).gather(rank), sys.excepthook is hook
 
 
 def test_a_meeting_that_failed_in_one_process_leaves_no_trace(tmp_path):

@@ -93,10 +93,12 @@ def pretending(rank, size, store, path, way):
         transport._tree.all_gather(notice)
     else:  # it knows our format
         body = bytearray(pickle.dumps(Evil(path)))
-        transport._notify("gather", len(body), same=False)
+        transport._announce("gather", len(body), same_size=False)
         mine = torch.zeros(len(encode({"a": torch.zeros(1000)})), dtype=torch.uint8)
         mine[: len(body)] = torch.frombuffer(body, dtype=torch.uint8)
-        transport._around_ring(COLLECTIVES, "allgather", [[torch.empty_like(mine) for _ in range(size)]], [mine])()
+        transport._start_ring_collective(
+            COLLECTIVES, "allgather", [[torch.empty_like(mine) for _ in range(size)]], [mine]
+        )()
     return None
 
 
@@ -109,7 +111,11 @@ def test_nothing_that_came_over_the_network_is_unpickled(way, tmp_path):
 
 def claiming(rank, size, store):
     transport = gossip.connect(rank, size, store, timeout=20)
-    call = partial(transport.gather, "a") if rank == 0 else partial(transport._notify, "gather", 1 << 50, same=False)
+    call = (
+        partial(transport.gather, "a")
+        if rank == 0
+        else partial(transport._announce, "gather", 1 << 50, same_size=False)
+    )
     with pytest.raises(RuntimeError, match=r"Rank 1 says that 1,125,899,906,842,624 bytes follow to gather. At most"):
         call()
     return True
@@ -173,7 +179,7 @@ def late(rank, size, store, folder, what):
     model(torch.ones(1, 2)).sum().backward()
     optimizer.step()
     # from here on: to meet takes longer on a busy machine
-    transport.timeout = transport._board.timeout = transport._links.timeout = 2.0
+    transport.timeout = transport._board.timeout = transport._connections.timeout = 2.0
     if rank == 2:
         return until(lambda: len(list(folder.glob("gave up *"))) == 2)
     calls = {

@@ -139,7 +139,7 @@ def drops_a_handle(rank, size, store, end):
         transport.finish()
     transport.barrier()
     if end == "garbage":
-        transport._links.channels.clear()
+        transport._connections.channels.clear()
     else:
         transport.close(abort=end == "abort")
     return True
@@ -188,7 +188,7 @@ def counts_sockets(rank, size, store, folder):
         for work in [dist.isend(torch.tensor([1.0 * rank]), (rank + hop) % size), dist.irecv(got, (rank - hop) % size)]:
             work.wait()
         assert got == (rank - hop) % size
-    for tree.BUNDLED in (0, 1 << 22):
+    for tree.BUNDLE_BYTES in (0, 1 << 22):
         assert transport.collect(rank) == (list(range(size)) if rank == 0 else [])
         assert transport.deal(list(range(size)) if rank == 0 else []) == rank
     assert transport.broadcast_(torch.tensor(rank), source=size - 2) == size - 2
@@ -273,7 +273,7 @@ def connects_as_on_windows(rank, size, store):
     total = optimizer.transport.sum_(torch.tensor(rank + 1))
     gossip.disconnect()
     with pytest.raises(gossip.PeerError, match="worker 1 died meanwhile"):
-        Rendezvous(f"{store.removeprefix('file://')}-{rank}", 0, lambda: ([1], [])).meet((0, 1))
+        Rendezvous(f"{store.removeprefix('file://')}-{rank}", 0, lambda: ([1], [])).connect((0, 1))
     return int(total)
 
 
@@ -309,7 +309,7 @@ def most_requests_to_find_a_death(n):
     ports = [Liveness(Counting(store), rank, "127.0.0.1", n) for rank in range(n)]
     try:
         ports[1].close()
-        assert [each.ended_among(range(n)) for each in ports if each.rank != 1] == [{1}] * (n - 1)
+        assert [each.find_ended(range(n)) for each in ports if each.rank != 1] == [{1}] * (n - 1)
         return max(each.store.requests.total() for each in ports)
     finally:
         for each in ports:
@@ -337,13 +337,13 @@ def starts_and_recovers(rank, size, store):
     os.environ["TORCH_GLOO_LAZY_INIT"] = "1"
     noting = Noting(dist.FileStore(store.removeprefix("file://"), -1))
     meeting = PortRendezvous(Liveness(noting, rank, "127.0.0.1", size), TIMEOUT)
-    transport = meeting.meet(tuple(meeting.agree(rank, range(size))))
+    transport = meeting.connect(tuple(meeting.agree(rank, range(size))))
     if rank == size - 1:
         os.kill(os.getpid(), signal.SIGKILL)
     with pytest.raises(gossip.PeerError):
         transport.barrier()
     hang_up()
-    assert meeting.meet(tuple(meeting.agree(rank, range(size)))).gather(rank) == list(range(size - 1))
+    assert meeting.connect(tuple(meeting.agree(rank, range(size)))).gather(rank) == list(range(size - 1))
     return len(noting.requests)
 
 

@@ -45,16 +45,16 @@ def test_a_lazy_group_is_made_alone_and_publishes_where_it_listens():
     group = gloo.make_group(store, 1, 3, 60, lazy=True)
     assert sorted(store.list_keys()) == gloo.address_keys([1]) == ["0/1", "1/1"]
     found = sockets_of(store, [1])
-    assert (found.listener()[1][0], found.connections(), group.size()) == ("127.0.0.1", 0, 3)
+    assert (found.find_listener()[1][0], found.count_connections(), group.size()) == ("127.0.0.1", 0, 3)
     assert gloo.connects_lazily.__wrapped__()
 
 
 @pytest.mark.parametrize("lazy", [False, True])
 def test_a_pair_has_one_connection_for_each_interface_which_gloo_closes_when_it_ends(lazy):
     groups, found = connected_pair(lazy)
-    assert found.connections() == 4  # both ends of two
+    assert found.count_connections() == 4  # both ends of two
     found.shut_down()
-    until(lambda: found.connections() == 0)
+    until(lambda: found.count_connections() == 0)
     with pytest.raises(RuntimeError, match="closed|reset"):
         groups[0].recv([torch.empty(1)], 1, gloo.UNUSED_TAG)
 
@@ -62,8 +62,8 @@ def test_a_pair_has_one_connection_for_each_interface_which_gloo_closes_when_it_
 @pytest.mark.parametrize("lazy", [False, True])
 def test_a_wait_that_times_out_closes_the_connections(lazy):
     groups, found = connected_pair(lazy)
-    gloo.TimeOut()(groups[0], [1])
-    until(lambda: found.connections() == 0)
+    gloo.ForcedTimeout()(groups[0], [1])
+    until(lambda: found.count_connections() == 0)
 
 
 class WithoutOptions:

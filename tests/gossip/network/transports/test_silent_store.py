@@ -72,11 +72,11 @@ def test_an_elastic_client_finds_the_store_that_replaces_a_silent_one(server):
     store = LastingStore("127.0.0.1", server.port, timeout=2)
     store.set("decision", "kept")
     server.signal(signal.SIGSTOP)
-    assert not store.reachable()
+    assert not store.is_reachable()
     with pytest.raises(gossip.PeerError, match="could not be reached for 2 s"):
         store.get("decision")
     server.restart()
-    until(store.reachable)
+    until(store.is_reachable)
     assert store.get("decision") == b"kept"
 
 

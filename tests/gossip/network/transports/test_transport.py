@@ -496,12 +496,12 @@ def test_the_store_of_rank_0_is_open_to_the_interface_in_use_only(monkeypatch):
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = free.getsockname()[1]
     bound = datetime.timedelta(seconds=20)
-    found = connecting._own_store(f"tcp://localhost:{port}", 0, 1, bound)
+    found = connecting._host_store(f"tcp://localhost:{port}", 0, 1, bound)
     assert found is not None
     socket.create_connection(("127.0.0.1", port), timeout=5).close()
     with pytest.raises(ConnectionRefusedError):
         socket.create_connection(("127.0.0.2", port), timeout=5)
-    assert connecting._own_store(f"tcp://localhost:{port}", 1, 2, bound) is None
+    assert connecting._host_store(f"tcp://localhost:{port}", 1, 2, bound) is None
 
 
 def test_processes_that_torchrun_restarts_do_not_meet_those_of_before(tmp_path):
