@@ -8,7 +8,7 @@ import signal
 import time
 from typing import ClassVar, Protocol
 
-from gossip.membership.changes import Changes
+from gossip.membership.changes import PlannedChanges
 from gossip.membership.member import Member
 from gossip.membership.sigterm import Poll, Sigterm, shield_loaders
 from gossip.network.transports.connecting import BEFORE_DISCONNECT, connect, disconnect
@@ -135,6 +135,6 @@ class Preemption:
         return self._requested_save > self.saves
 
 
-def _planned_changes(manager: Preemptible) -> Changes | None:
+def _planned_changes(manager: Preemptible) -> PlannedChanges | None:
     """The planned changes of an elastic run; None in others."""
     return None if manager.member is None else manager.member.changes
