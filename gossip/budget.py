@@ -11,7 +11,7 @@ import torch
 
 from gossip.clocks.asynchronous.run import AsynchronousRun
 from gossip.network.payload import NotFinite
-from gossip.rehearsal import has_own_exchange, remove_gradients
+from gossip.rehearsal import extrapolate, has_own_exchange, remove_gradients
 from gossip.runs import LockstepRun
 from graphs.numbers import NUMBER
 
@@ -164,7 +164,10 @@ class _Search:
         if has_own_exchange(run.algorithm):
             raise _NeedsGradients
         remove_gradients(run)
-        return self._count(self._run_rounds(run, needs_fixed_sizes=True), run)
+        costs = self._run_rounds(run, needs_fixed_sizes=True)
+        if isinstance(run, LockstepRun):
+            costs = extrapolate(costs, run, timed=self.budget.axis == "simulated")
+        return self._count(costs, run)
 
     def count_with_gradients(self, planned: int) -> int:
         """A trial of the run itself. Its learning rates mean little far beyond its end, so it stops at twice its length."""

@@ -1,5 +1,8 @@
 """Turns a run into a rehearsal: it has the messages, faults and simulated times of the run, but computes no gradient."""
 
+import math
+from collections.abc import Iterator
+from itertools import count
 from typing import Any, NamedTuple, cast
 
 import torch
@@ -9,6 +12,8 @@ from gossip.algorithm import Algorithm, Gradient, State
 from gossip.clocks.asynchronous.run import AsynchronousRun
 from gossip.clocks.gradient import BatchGradient
 from gossip.compress.compressor import counting
+from gossip.cost.compute import Constant, Slow, Summed
+from gossip.cost.model import Cost
 from gossip.network.network import Network
 from gossip.network.routing import Edges, Plan
 from gossip.runs import LockstepRun
@@ -22,6 +27,50 @@ def remove_gradients(run: LockstepRun | AsynchronousRun) -> None:
         run.engine.algorithm = cast("Algorithm", _Replay(run.engine.algorithm, drifts=run.options.faults is not None))
 
 
+def extrapolate(costs: Iterator[float], run: LockstepRun, timed: bool) -> Iterator[float]:
+    """The costs after each round of a rehearsal. Once its rounds repeat, they are computed without advancing it.
+
+    The recursion of a `Timeline` does not depend on when it begins. So if one period of the messages has moved all clocks by the
+    same seconds, every later one does.
+
+    Args:
+        costs: advances the run.
+        timed: whether they are simulated seconds, and not megabytes.
+    """
+    replay, schedule = run.engine.algorithm, run.schedule
+    is_regular = run.options.faults is None and (not timed or _is_steady(run.options.cost))
+    if not (is_regular and isinstance(replay, _Replay) and replay.period and schedule.period):
+        yield from costs
+        return
+    period, seen, before = math.lcm(replay.period, schedule.period), [], None
+    while True:
+        is_known = replay.knows_all
+        for _ in range(period):
+            seen.append(next(costs))
+            yield seen[-1]
+        clocks = torch.zeros(0)
+        if timed and run.timeline is not None:
+            state = run.timeline.state_dict()
+            clocks = torch.cat((state["clock"], state["busy"]))
+        if is_known and before is not None:
+            growth = seen[-1] - seen[-1 - period]
+            if torch.allclose(clocks, before + growth, rtol=1e-13, atol=0):
+                break
+        before = clocks
+    for periods in count(1):
+        yield from (cost + periods * growth for cost in seen[-period:])
+
+
+def _is_steady(cost: Cost | None) -> bool:
+    """Whether all steps of a worker take the same time, and rounding errors cannot change which messages share a card."""
+    if cost is None or cost.links.handshake or cost.links.hosts is not None:
+        return False
+    work = cost.work
+    while isinstance(work, Slow | Summed):
+        work = work.work
+    return isinstance(work, Constant)
+
+
 def has_own_exchange(algorithm: Algorithm) -> bool:
     """Whether a user has written the exchange of an algorithm. Then whether it sends at all may depend on the data."""
     methods = (algorithm.send, algorithm.receive, algorithm.communicate)
@@ -33,13 +82,13 @@ class _Message(NamedTuple):
 
     edges: Edges | None
     bits: int
-    count: int
+    hops: int
 
     def describe(self) -> tuple[object, ...]:
         """Values that are equal for equal messages."""
         if self.edges is None:
-            return self.bits, self.count
-        return self.bits, self.count, self.edges.src.tolist(), self.edges.dst.tolist(), self.edges.size.tolist()
+            return self.bits, self.hops
+        return self.bits, self.hops, self.edges.src.tolist(), self.edges.dst.tolist(), self.edges.size.tolist()
 
 
 class _Replay:
@@ -49,19 +98,27 @@ class _Replay:
 
     Args:
         drifts: let the models drift apart by noise. After a fault, some algorithms average them only if they differ.
+
+    Attributes:
+        period: of the messages; None if every exchange must be carried out.
     """
 
     def __init__(self, algorithm: Algorithm, drifts: bool) -> None:
         self._algorithm, self._drifts = algorithm, drifts
         self._generator = torch.Generator().manual_seed(0)
         has_stages = counting(getattr(algorithm, "compressor", None)) is not None
-        self._period = None if has_stages else algorithm.traffic_period
+        self.period = None if has_stages else algorithm.traffic_period
         self._seen: dict[int, list[tuple[object, ...]]] = {}  # by the place in the period
         self._known: dict[int, list[_Message]] = {}
         self._observed: tuple[Plan, int] | None = None  # of a real exchange: its plan, and where its log begins
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._algorithm, name)
+
+    @property
+    def knows_all(self) -> bool:
+        """Whether no real exchange is needed any more."""
+        return len(self._known) == self.period
 
     def compute(self, state: State, grad: Gradient) -> State:
         return state
@@ -109,9 +166,9 @@ class _Replay:
 
     def _replay(self, net: Network) -> bool:
         """Meter the messages of this round if they are known; returns whether they are."""
-        messages = None if self._period is None else self._known.get(net.round % self._period)
-        for edges, bits, count in messages or ():
-            net.meter.record(net.plan.edges if edges is None else edges, bits, count)
+        messages = None if self.period is None else self._known.get(net.round % self.period)
+        for edges, bits, hops in messages or ():
+            net.meter.record(net.plan.edges if edges is None else edges, bits, hops)
         return messages is not None
 
     def _begin_observing(self, net: Network) -> None:
@@ -123,12 +180,12 @@ class _Replay:
         plan, first = cast("tuple[Plan, int]", self._observed)
         self._observed = None
         if net.plan is not plan:  # the algorithm chooses its own routes, as a random walk does
-            self._period = None
-        if self._period is None:
+            self.period = None
+        if self.period is None:
             return
         entries = (net.meter.log or [])[first:]
-        messages = [_Message(None if edges is plan.edges else edges, bits, count) for edges, bits, count in entries]
-        place, description = net.round % self._period, [message.describe() for message in messages]
+        messages = [_Message(None if edges is plan.edges else edges, bits, hops) for edges, bits, hops in entries]
+        place, description = net.round % self.period, [message.describe() for message in messages]
         if self._seen.get(place) == description:
             self._known[place] = messages
         self._seen[place] = description
