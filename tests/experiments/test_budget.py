@@ -1,0 +1,136 @@
+"""`budget=` gives a run the most rounds that cost no more, with a learning-rate schedule that ends with it."""
+
+import math
+import warnings
+
+import pytest
+import torch
+
+import experiments
+from experiments import train
+from experiments.comparison.comparison import compare
+from experiments.config import options
+from experiments.record import names, records
+from experiments.runners import trainer
+from experiments.runners.building import build
+from tests.support import configs
+from tests.support.command import here  # noqa: F401
+
+COMMON = ("task=random_quadratic", "n=4", "cost=wan", "optimizer.lr=0.05", "evaluate_every=1000", "track=off")
+COMMON += ("progress=false", "scheduler=cosine")
+
+
+def config_of(words):
+    given = {word.partition("=")[0] for word in words.split()}
+    return configs.config(*(word for word in COMMON if word.partition("=")[0] not in given), *words.split())
+
+
+def run_to_end(config):
+    rows = []
+    with warnings.catch_warnings(action="ignore"):
+        trainer.train(config, build(config), rows.append)
+    return {key: value for key, value in rows[-1].items() if key != "seconds"}
+
+
+@pytest.mark.parametrize(
+    ("budget", "words"),
+    [
+        ("simulated:0.5", "algorithm=allreduce accumulate=2"),
+        ("megabytes:0.01", "final_average=true"),
+        ("simulated:0.9", "faults=rejoin algorithm=choco compressor=topk algorithm.gamma=0.2"),
+        ("megabytes:0.006", "faults=kill"),
+        ("simulated:0.5", "algorithm=adpsgd cost/work=slow"),
+        ("megabytes:0.0005", "algorithm=choco compressor=threshold algorithm.gamma=0.2 rounds=10"),
+    ],
+)
+def test_a_budgeted_run_is_the_longest_that_fits_and_equals_the_run_of_its_length(budget, words):
+    axis, amount = budget.split(":")
+    budgeted = config_of(f"{words} budget={budget}")
+    rounds, last = budgeted["rounds"], run_to_end(budgeted)
+    assert last["round"] == rounds > 3
+    assert last == run_to_end(config_of(f"{words} rounds={rounds}"))
+    assert last[axis] <= float(amount) < run_to_end(config_of(f"{words} rounds={rounds + 1}"))[axis]
+
+
+@pytest.mark.slow
+def test_other_processes_spend_what_was_rehearsed(tmp_path):
+    config = config_of("launch=blocks launch.processes=2 launch.threads=1 cost/work=exponential budget=simulated:0.5")
+    train.run(config, tmp_path)
+    assert config["rounds"] == config_of("cost/work=exponential budget=simulated:0.5")["rounds"]
+    assert 0.4 < records.read(tmp_path).rows[-1]["simulated"] <= 0.5
+
+
+@pytest.mark.parametrize(
+    ("words", "expected"),
+    [
+        ("rounds=400 warmup_steps=20", {"rounds": 100, "warmup_steps": 5, "T_max": 100}),
+        ("rounds=100 local_steps=8 warmup_steps=200", {"rounds": 12, "warmup_steps": 24, "T_max": 96}),
+        ("task=digits epochs=3 warmup_epochs=0.15 local_steps=50", {"rounds": 2, "warmup_steps": 5, "epochs": None}),
+        ("rounds=400 warmup_steps=${share:0.1,${rounds}}", {"warmup_steps": 10}),
+        ("scheduler=multistep", {"steps": 100, "milestones": [0.5, 0.75]}),
+        (
+            "task=digits epochs=200 scheduler=multistep scheduler.milestones=[60,120]",
+            {"milestones": [30, 60], "unit": "steps"},
+        ),
+        ("rounds=400 scheduler=step", {"step_size": 25}),
+    ],
+)
+def test_the_schedule_keeps_its_shares(words, expected):
+    config = config_of(f"{words} cost=compute cost.work.seconds=0.01 budget=simulated:1")  # 100 steps
+    found = config | config["scheduler"]
+    assert {key: found[key] for key in expected} == expected
+
+
+def test_the_last_length_on_the_command_line_counts():
+    words = ["task=random_quadratic", "n=4", "cost=wan"]
+    first = options.config([*words, "budget=simulated:1", "rounds=7"])
+    assert (first["rounds"], first["budget"], first["fitted"]) == (7, None, None)
+    assert options.config([*words, "budget=simulated:1", "rounds=7"], budget="simulated:1.0")["rounds"] == 49
+
+
+@pytest.mark.parametrize(
+    ("words", "message"),
+    [
+        ("budget=10", "budget=10 is not of the form AXIS:NUMBER"),
+        ("budget=seconds:10", "counts 'seconds'. .* Write simulated:7.5"),
+        ("budget=simulated:0.001", r"is spent before round 1 ends, at simulated:0.02"),
+        ("budget=simulated:1 cost=none", "without a cost. .*cost=wan"),
+        ("budget=megabytes:1 clock=live launch=workers", "with clock=live. .*clock=asynchronous"),
+        ("budget=megabytes:1 faults=kill faults.seconds=2 launch=workers", "killed at seconds of real time"),
+    ],
+)
+def test_a_budget_that_cannot_be_kept_is_refused(words, message):
+    with pytest.raises(ValueError, match=message):
+        config_of(words)
+
+
+def test_seeds_of_different_lengths_are_repetitions(here, tmp_path):  # noqa: F811
+    words = [*COMMON, "cost/work=exponential", "warmup_steps=30", "hydra.sweep.dir=sweep"]
+    here("-m", *words, "budget=simulated:0.3,simulated:0.6", "seed=0,1,2")
+    runs = [records.read(folder) for folder in sorted((tmp_path / "sweep").glob("[0-9]"))]
+    assert len({run.config["rounds"] for run in runs}) > 2
+    assert len({run.setting for run in runs}) == len({names.group(run.config) for run in runs}) == 2
+    result = compare(tmp_path / "sweep", x="simulated", figure=False)
+    assert [len(members) for members in result.members.values()] == [3, 3]
+    assert result.by == "budget"
+
+
+def test_a_resumed_run_spends_the_rest_of_its_budget(tmp_path):
+    def run(name, more):
+        train.run(config_of(f"scheduler=constant checkpoint_every=5 {more}"), tmp_path / name)
+        return records.read(tmp_path / name).rows[-1]
+
+    first = run("first", "budget=simulated:0.3")
+    last = run("more", f"budget=simulated:1 resume={tmp_path / 'first'} cost.links.latency=0.09")
+    assert (first["round"], last["round"]) == (14, 14 + math.floor((1 - first["simulated"]) / 0.1001))
+    assert 0.9 < last["simulated"] <= 1
+
+
+def test_a_notebook_takes_a_budget():
+    x = torch.randn(60, 4, generator=torch.Generator().manual_seed(0))
+    data = x, x[:, 0] > 0
+    given = {"n": 4, "scheduler": "cosine", "warmup_steps": 30, "folder": None, "progress": False}
+    result = experiments.run(torch.nn.Linear(4, 2), data, data, rounds=300, budget="megabytes:0.004", **given)
+    assert (result["round"], result["megabytes"]) == (50, 0.004)  # 10 numbers to two neighbours
+    config = records.read(result.folder).config
+    assert (config["warmup_steps"], config["scheduler"]["T_max"]) == (5, 50)
