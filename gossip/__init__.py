@@ -57,7 +57,7 @@ from gossip.oracle import Oracle
 from gossip.oracle.calls import sequence_cross_entropy
 from gossip.planning import Planned, plan
 from gossip.planning.processing import measure_processing
-from gossip.simulation import Record, Task, consensus, consensus_distance, simulate
+from gossip.simulation import Record, Task, consensus, consensus_distance, fit_rounds, simulate
 from gossip.state.by_role import ByRole
 from gossip.state.layout import Layout
 from gossip.state.optimizer import LocalOptimizer, OptimizerFactory, clipped, scheduled, sgd
@@ -158,6 +158,7 @@ __all__ = [
     "entropy",
     "fastest_average",
     "fibre",
+    "fit_rounds",
     "gamma_is_unstable",
     "hidden_matrices",
     "links",

@@ -16,7 +16,7 @@ def keep_distance(distance: float, most: int = 100) -> Callable[[int, Tensor], i
     .. math:: H ← H \\sqrt{Ξ^* / Ξ}, \\quad Ξ = \\frac1n Σ_i ‖x_i − \\bar x‖^2
 
     H starts at 1, stays between 1 and `most`, and at most doubles from round to round. Models drift apart in proportion to H, so
-    Ξ grows like H². Make a new function for each run. For rounds of equal time see `gossip.Asynchronous(interval=…)` and
+    Ξ grows like H². Runs that take turns need a function each. For rounds of equal time see `gossip.Asynchronous(interval=…)` and
     `gossip.wrap(…, interval=…)`.
 
     Args:
@@ -39,7 +39,9 @@ def keep_distance(distance: float, most: int = 100) -> Callable[[int, Tensor], i
 
     def local_steps(round: int, x: Tensor) -> int:
         nonlocal steps
-        if round:
+        if round == 0:
+            steps = 1.0
+        else:
             current = float(widen(x - x.mean(0)).square().sum(1).mean())
             steps = min(most, max(1.0, steps * min(2.0, math.sqrt(distance / max(current, 1e-300)))))
         return int(steps + 0.5)

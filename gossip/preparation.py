@@ -88,7 +88,7 @@ def _flip_labels(task: Any, workers: Sequence[int]) -> Any:
         warnings.warn(
             f"LabelFlip does nothing here: {type(task).__name__} has no method flip_labels(workers), and the attackers send "
             f"honest messages. Add that method, or give workers {list(workers)} wrong labels yourself.",
-            stacklevel=5,
+            stacklevel=6,
         )
         return task
     oracle = getattr(task, "oracle", None)

@@ -6,7 +6,7 @@ from itertools import count
 from typing import Any, NamedTuple, cast
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from gossip.algorithm import Algorithm, Gradient, State
 from gossip.clocks.asynchronous.run import AsynchronousRun
@@ -16,7 +16,25 @@ from gossip.cost.compute import Constant, Slow, Summed
 from gossip.cost.model import Cost
 from gossip.network.network import Network
 from gossip.network.routing import Edges, Plan
+from gossip.oracle import Oracle
 from gossip.runs import LockstepRun
+
+
+class ModelWithoutData:
+    """A task that can only be rehearsed: it has a model's parameters and buffers, but no gradients."""
+
+    def __init__(self, model: nn.Module, n: int) -> None:
+        self.n, self._model, self.oracle = n, model, Oracle(model)
+        self.layout = self.oracle.layout
+
+    def initial(self) -> Tensor:
+        return self.layout.flatten(self._model)
+
+    def gradient(self, x: Tensor, workers: Tensor, step: int) -> tuple[Tensor, Tensor]:
+        raise ValueError(
+            f"fit_rounds got a {type(self._model).__name__} without data. The cost of this run may depend on its gradients. Pass "
+            "a task, or end the loop by the `bits` of `optimizer.net.meter`."
+        )
 
 
 def remove_gradients(run: LockstepRun | AsynchronousRun) -> None:
@@ -24,6 +42,7 @@ def remove_gradients(run: LockstepRun | AsynchronousRun) -> None:
     if isinstance(run, AsynchronousRun):
         run.gradient = lambda x, workers, steps: torch.zeros_like(x)
     else:
+        run.intervals = None  # its timeline has the seconds of a round, whose steps need not be counted
         run.engine.algorithm = cast("Algorithm", _Replay(run.engine.algorithm, drifts=run.options.faults is not None))
 
 

@@ -9,13 +9,15 @@ from itertools import chain
 from typing import Any, NamedTuple, ParamSpec, Protocol, cast
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from gossip.accumulation import batches_per_step, with_accumulation
 from gossip.algorithm import Algorithm, check
 from gossip.algorithms import DPSGD, Choco
 from gossip.attacks import Attack
+from gossip.budget import Budget, find_rounds
 from gossip.clocks.asynchronous.options import Asynchronous
+from gossip.clocks.asynchronous.run import AsynchronousRun
 from gossip.compress import Compressor
 from gossip.cost.model import Cost
 from gossip.devices import widest
@@ -24,8 +26,9 @@ from gossip.local_steps import LocalSteps
 from gossip.multi_gossip import Momentum
 from gossip.network.network import Network
 from gossip.network.payload import naming
-from gossip.oracle.buffers import buffers_of
+from gossip.oracle.buffers import WorkerBuffers, buffers_of
 from gossip.preparation import check_run, prepare_run
+from gossip.rehearsal import ModelWithoutData
 from gossip.runs import BITS, MESSAGES, LockstepRun, RunOptions
 from gossip.state.buffers import mixes
 from gossip.state.heap import keep_freed_memory
@@ -101,9 +104,9 @@ def _without_gradients(generator: Callable[P, Iterator[Record]]) -> Callable[P, 
 @_without_gradients
 def simulate(
     task: Task | Callable[[Tensor, Tensor, int], Tensor],
-    algorithm: Algorithm,
+    algorithm: Algorithm | Callable[[int], Algorithm],
     mixing: Schedule | Tensor | Topology,
-    rounds: int,
+    rounds: int | None = None,
     *,
     x0: Tensor | None = None,
     every: int = 1,
@@ -120,6 +123,7 @@ def simulate(
     accumulate: int = 1,
     label_smoothing: float = 0.0,
     interval: float | None = None,
+    budget: Budget | str | None = None,
 ) -> Iterator[Record]:
     """Run an algorithm with all workers in this process and yield a `Record` every `every` rounds, and at the end.
 
@@ -146,6 +150,8 @@ def simulate(
         interval: the simulated seconds of a round's local steps, in the place of `local_steps`, as for `gossip.wrap`: each
             worker steps, at its pace in `cost`, until one of its steps ends no earlier. The task's `gradient` is called for some
             of the workers, with a tensor of their steps (m,). A scheduler follows the workers' mean number of steps.
+        budget: in the place of `rounds`, as many as cost at most "simulated:7.5" seconds or "megabytes:10" per worker; see
+            `gossip.fit_rounds`. `algorithm` may then be a function of that number, which fits the scheduler to it.
 
     >>> import graphs
     >>> b = torch.arange(8.0)[:, None]                                 # f_i(x) = (x − b_i)² / 2
@@ -153,8 +159,110 @@ def simulate(
     ...     print(r.round, round(float(r.x.mean()), 4), r.consensus > 0.01)
     500 3.5 True
     """
+    options: dict[str, Any] = {
+        "x0": x0,
+        "local_steps": local_steps,
+        "overlap": overlap,
+        "seed": seed,
+        "force": force,
+        "cost": cost,
+        "clock": clock,
+        "attack": attack,
+        "buffers": buffers,
+        "faults": faults,
+        "nonfinite": nonfinite,
+        "accumulate": accumulate,
+        "label_smoothing": label_smoothing,
+        "interval": interval,
+    }
+    every = whole("every", every, 1)
+    if (rounds is None) == (budget is None):
+        raise TypeError(
+            f"simulate got rounds={rounds} and budget={budget}. Each sets the length of the run. Give one of the two."
+        )
+    if budget is not None:
+        rounds = fit_rounds(budget, task, algorithm, mixing, **options)
+        algorithm = _make_algorithm(algorithm, rounds)
+    rounds = whole("rounds", rounds, 0)
+    run, worker_buffers = _start_run(task, algorithm, mixing, rounds, **options)
+    stops = chain(range(every, rounds, every), [rounds])
+    if isinstance(run, LockstepRun):
+        yield from _in_lockstep(run, stops)
+    else:
+        yield from _in_virtual_time(run, stops, worker_buffers)
+
+
+def fit_rounds(
+    budget: Budget | str,
+    task: Task | Callable[[Tensor, Tensor, int], Tensor] | nn.Module,
+    algorithm: Algorithm | Callable[[int], Algorithm],
+    mixing: Schedule | Tensor | Topology,
+    **options: Any,
+) -> int:
+    """The most rounds that a budget pays for: the length to give a learning-rate schedule, or a loop under `gossip.wrap`.
+
+    The messages of the run are rehearsed without gradients, with all workers in this process. If their sizes or their number may
+    depend on the data, the run itself is tried at several lengths. That is so with compressors such as `Threshold` and
+    `RangeCoded`, with a function for `local_steps`, and with an algorithm whose `send` is your own.
+
+    Args:
+        budget: "simulated:7.5" for simulated seconds, "megabytes:10" for the mean that a worker sends, or a `gossip.Budget`.
+        task: as for `simulate`; or, for a loop under `wrap`, its model. A model cannot be tried, as it comes without data.
+        algorithm: or a function that makes the algorithm for a run of so many rounds.
+        options: those of `simulate`, such as `cost`, `local_steps` and `seed`.
+
+    Raises:
+        ValueError: the run has no such cost, or the budget buys no round, or more than a million.
+
+    >>> import torch, gossip, graphs
+    >>> model, cost = torch.nn.Linear(999, 1), gossip.Cost(gossip.work.Constant(0.1))       # 4 kB to each of two neighbours
+    >>> gossip.fit_rounds("megabytes:1", model, gossip.DPSGD(), graphs.ring(8))
+    125
+    >>> gossip.fit_rounds("simulated:60", model, gossip.DPSGD(), graphs.ring(8), cost=cost, local_steps=8)
+    75
+    """
+    schedule = as_schedule(mixing)
+    if isinstance(task, nn.Module) and not hasattr(task, "gradient") and options.get("x0") is None:
+        task = ModelWithoutData(task, schedule.n)
+    faults = options.get("faults")
+    return find_rounds(
+        Budget.parse(budget),
+        lambda rounds: _start_run(task, _make_algorithm(algorithm, rounds), schedule, rounds, **options)[0],
+        depends_on_length=faults is not None or not isinstance(algorithm, Algorithm),
+        depends_on_data=callable(options.get("local_steps")),
+    )
+
+
+def _make_algorithm(algorithm: Any, rounds: int) -> Any:
+    """The algorithm that a function makes for a run of so many rounds. Anything else is left to `_refuse_kinds`."""
+    is_function = callable(algorithm) and not isinstance(algorithm, type | Algorithm)
+    return algorithm(rounds) if is_function else algorithm
+
+
+def _start_run(
+    task: Any,
+    algorithm: Any,
+    mixing: Schedule | Tensor | Topology,
+    rounds: int,
+    *,
+    x0: Tensor | None = None,
+    local_steps: LocalSteps = 1,
+    overlap: bool | int = False,
+    seed: int = 0,
+    force: bool = False,
+    cost: Cost | None = None,
+    clock: Asynchronous | None = None,
+    attack: Attack | None = None,
+    buffers: str = "local",
+    faults: Faults | Fault | Sequence[Fault] | None = None,
+    nonfinite: str = "stop",
+    accumulate: int = 1,
+    label_smoothing: float = 0.0,
+    interval: float | None = None,
+) -> tuple[LockstepRun | AsynchronousRun, WorkerBuffers]:
+    """Check the arguments of `simulate`; returns the run before its first round, and the buffers of its task."""
     keep_freed_memory()
-    schedule, rounds, every = as_schedule(mixing), whole("rounds", rounds, 0), whole("every", every, 1)
+    schedule = as_schedule(mixing)
     faults, lossless = faults if isinstance(faults, Faults | None) else Faults(faults), schedule
     _refuse_kinds(algorithm, clock, cost, attack)
     mix = mixes(buffers)
@@ -182,7 +290,7 @@ def simulate(
         faults=faults,
     )
     schedule = check_run(algorithm, lossless, options, clock, rounds=rounds, force=force)
-    n, x = schedule.n, _start(task, x0, schedule.n)
+    x = _start(task, x0, schedule.n)
     task = with_accumulation(task, accumulate)
     task, algorithm = prepare_run(task, algorithm, schedule, x.shape[1], attack=attack, label_smoothing=label_smoothing)
     if cost is not None and accumulate > 1:
@@ -194,22 +302,23 @@ def simulate(
             'buffers="mix" for a task without an `oracle`. The buffers of its gossip.Oracle are mixed after each round. Use '
             'buffers="local".'
         )
-    stops = chain(range(every, rounds, every), [rounds])
-    if clock is not None:
-        kept.reset()
-        held = kept.held  # put back after each record, as another simulation may have used the task meanwhile
-        run = clock.start(algorithm, function, schedule, x, cost=cost, seed=seed, local_steps=cast("int", local_steps))
-        for k in stops:
-            run.advance(updates=k * n * cast("int", local_steps))
-            if kept:
-                run.evaluate_begun()
-            bits, messages, loss = run.net.meter.bits, run.net.meter.messages, float(run.progress.losses.nanmean())
-            distance = consensus_distance(run.models)
-            yield Record(k, run.models.clone(), loss, distance, int(bits.sum()), int(messages.sum()), run.queue.time)
-            kept.held = held
-        return
-    options = dataclasses.replace(options, cost=cost)
-    yield from _in_lockstep(LockstepRun(task, algorithm, lossless, x, options), stops)
+    if clock is None:
+        return LockstepRun(task, algorithm, lossless, x, dataclasses.replace(options, cost=cost)), kept
+    kept.reset()
+    run = clock.start(algorithm, function, schedule, x, cost=cost, seed=seed, local_steps=cast("int", local_steps))
+    return run, kept
+
+
+def _in_virtual_time(run: AsynchronousRun, stops: Iterable[int], buffers: WorkerBuffers) -> Iterator[Record]:
+    held = buffers.held
+    for k in stops:
+        run.advance(updates=k * run.graph.n * run.queue.local_steps)
+        if buffers:
+            run.evaluate_begun()
+        bits, messages, loss = run.net.meter.bits, run.net.meter.messages, float(run.progress.losses.nanmean())
+        distance = consensus_distance(run.models)
+        yield Record(k, run.models.clone(), loss, distance, int(bits.sum()), int(messages.sum()), run.queue.time)
+        buffers.held = held  # another simulation may have used the task meanwhile
 
 
 def _in_lockstep(run: LockstepRun, stops: Iterable[int]) -> Iterator[Record]:

@@ -76,7 +76,7 @@ TOPICS = (
         "gossip.integrations.dcp",
     ),
     Topic("Simulation and clocks", "gossip.Asynchronous gossip.Live", "simulation clocks oracle faults"),
-    Topic("Simulated time", "gossip.Cost gossip.links.table gossip.work", "cost"),
+    Topic("Simulated time", "gossip.Cost gossip.links.table gossip.work", "cost budget"),
     Topic(
         "Experiments",
         "experiments experiments.result.Result experiments.compare.Comparison "

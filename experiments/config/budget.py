@@ -10,6 +10,7 @@ from omegaconf import DictConfig, OmegaConf, flag_override
 
 import gossip
 from experiments.config import epochs, optional_compressor, resuming
+from experiments.config.interval import count_steps
 from experiments.data.protocols import Task
 from experiments.record import records
 from experiments.record.effective import class_of
@@ -64,13 +65,13 @@ class _Lengths:
         self.nominal = cast("dict[str, Any]", OmegaConf.to_container(config, resolve=True))
         self._unresolved = flat(cast("dict[str, Any]", OmegaConf.to_container(config)))
         self.shares: dict[str, float | list[float]] = {}
-        short, long = flat(self.resolve(1000)), flat(self.resolve(4000))
+        short, long = flat(self.resolve(1)), flat(self.resolve(1000))
         self._interpolated = [key for key in long if repr(long[key]) != repr(short.get(key))]
         self.shares = self._find_shares(task)
 
     def _find_shares(self, task: Task) -> dict[str, float | list[float]]:
         config, scheduler = self.nominal, self.nominal["scheduler"] or {}
-        total = config["rounds"] * config["local_steps"]
+        total: float = count_steps(config)
         for name in ("epochs", "tokens"):
             if config[name] is not None:
                 total = epochs.steps_in(task, name, config[name])  # not rounded up to whole rounds
@@ -101,7 +102,7 @@ class _Lengths:
 
     def resolve(self, rounds: int) -> dict[str, Any]:
         """The resolved config of a run of so many rounds."""
-        config, steps = self._config, rounds * self.nominal["local_steps"]
+        config, steps = self._config, count_steps(self.nominal | {"rounds": rounds})
         with flag_override(config, ["readonly", "struct"], [False, False]):
             config.update(rounds=rounds, epochs=None, tokens=None)
             for key, share in self.shares.items():

@@ -40,6 +40,7 @@ def run_to_end(config):
         ("simulated:0.9", "faults=rejoin algorithm=choco compressor=topk algorithm.gamma=0.2"),
         ("megabytes:0.006", "faults=kill"),
         ("simulated:0.5", "algorithm=adpsgd cost/work=slow"),
+        ("simulated:0.9", "algorithm=diloco interval=0.05 cost/work=exponential"),
         ("megabytes:0.0005", "algorithm=choco compressor=threshold algorithm.gamma=0.2 rounds=10"),
     ],
 )
@@ -66,7 +67,8 @@ def test_other_processes_spend_what_was_rehearsed(tmp_path):
         ("rounds=400 warmup_steps=20", {"rounds": 100, "warmup_steps": 5, "T_max": 100}),
         ("rounds=100 local_steps=8 warmup_steps=200", {"rounds": 12, "warmup_steps": 24, "T_max": 96}),
         ("task=digits epochs=3 warmup_epochs=0.15 local_steps=50", {"rounds": 2, "warmup_steps": 5, "epochs": None}),
-        ("rounds=400 warmup_steps=${share:0.1,${rounds}}", {"warmup_steps": 10}),
+        ("rounds=400 warmup_steps='${share:0.1,${rounds}}'", {"warmup_steps": 10}),
+        ("interval=0.1 rounds=40 warmup_steps=20", {"rounds": 10, "warmup_steps": 5, "T_max": 100}),
         ("scheduler=multistep", {"steps": 100, "milestones": [0.5, 0.75]}),
         (
             "task=digits epochs=200 scheduler=multistep scheduler.milestones=[60,120]",
@@ -112,7 +114,7 @@ def test_seeds_of_different_lengths_are_repetitions(here, tmp_path):  # noqa: F8
     assert len({run.setting for run in runs}) == len({names.group(run.config) for run in runs}) == 2
     result = compare(tmp_path / "sweep", x="simulated", figure=False)
     assert [len(members) for members in result.members.values()] == [3, 3]
-    assert result.by == "budget"
+    assert result.by == "algorithm,budget"
 
 
 def test_a_resumed_run_spends_the_rest_of_its_budget(tmp_path):
