@@ -129,8 +129,8 @@ def test_no_modules_import_each_other():
     modules = {".".join(p.relative_to(ROOT).with_suffix("").parts).removesuffix(".__init__"): p for p in paths}
     imported = {name: modules_imported(path, set(modules)) for name, path in modules.items()}
     assert cycles(imported) == []
-    imported["gossip.runs"].add("gossip.simulation")
-    assert cycles(imported) == [["gossip.preparation", "gossip.runs", "gossip.simulation"]]
+    imported["gossip.preparation"].add("gossip.simulation")
+    assert cycles(imported) == [["gossip.preparation", "gossip.simulation"]]
 
 
 def test_only_the_transport_knows_torch_distributed():
