@@ -85,6 +85,7 @@ MOVED: dict[str, list[str]] = {
     "gossip.shortened": ["gossip.compress.surrogate", "gossip.compress.threshold"],
     "gossip.simulate": ["gossip.simulation"],
     "gossip.stall": ["gossip.network.waits"],
+    "gossip.state.unwrapped": ["gossip.state.optimizer"],
     "gossip.timeline": ["gossip.cost.timeline", "gossip.cost.watch"],
     "gossip.transport": ["gossip.network.transports.transport", "gossip.network.transports.connecting"],
     "gossip.tree": ["gossip.state.tree"],

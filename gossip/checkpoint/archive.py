@@ -14,7 +14,7 @@ from typing import IO, Any, NamedTuple
 import torch
 from torch import Tensor
 
-from gossip.checkpoint.lazy import LazyTensor, is_dense, loaded, mapped, new_chunk, row_major
+from gossip.checkpoint.lazy import LazyTensor, allocate_chunk, compute_contiguous_strides, is_dense, loaded, mapped
 from gossip.checkpoint.schema import CheckpointError, digest, seal
 
 _LARGE = ("leaves", "workers", "optimizers")  # the fields of a table that stay on disk
@@ -84,40 +84,39 @@ def dump(table: dict[str, Any], file: IO[bytes]) -> None:
 
 def load(path: Path, lazy: bool) -> Any:
     """The content of a file, read in torch's safe mode. With `lazy`, the rows and the workers' tensors stay on disk."""
-    opened = _identity(path.stat())
+    opened = _identify_file(path.stat())
     with zipfile.ZipFile(path) as archive:
-        lazy = lazy and archive.namelist()[:1] == [
-            "archive/version"
-        ]  # by `dump`; other files were in memory as a whole
+        was_streamed = archive.namelist()[:1] == ["archive/version"]  # by `dump`; other files were in memory as a whole
+        lazy = lazy and was_streamed
         if not lazy and (damaged := archive.testzip()):  # which torch does not check; a large file is left to its seal
             raise CheckpointError(f"the checksum of its part {damaged} is wrong")
 
     def read(start: int, stop: int) -> Tensor:
-        data = new_chunk(stop - start)
+        data = allocate_chunk(stop - start)
         with path.open("rb") as file:
             file.seek(start)
-            if _identity(os.fstat(file.fileno())) != opened or file.readinto(data.numpy().data) != len(data):
+            if _identify_file(os.fstat(file.fileno())) != opened or file.readinto(data.numpy().data) != len(data):
                 raise CheckpointError(f"{path} changed while it was read. Read a copy, or try again.")
         return data
 
-    def located(tensor: Tensor) -> LazyTensor:
-        strides = row_major(tensor.shape) if tensor.is_contiguous() else tensor.stride()
-        return LazyTensor.at(read, _offset(tensor), tensor.shape, strides, tensor.dtype)
+    def locate(tensor: Tensor) -> LazyTensor:
+        strides = compute_contiguous_strides(tensor.shape) if tensor.is_contiguous() else tensor.stride()
+        return LazyTensor.at(read, _get_file_offset(tensor), tensor.shape, strides, tensor.dtype)
 
     if lazy:
         table, tensors = torch.load(path, map_location="meta", weights_only=True), []
         mapped(tensors.append, table)
-        if all(_offset(tensor) is not None and is_dense(tensor) for tensor in tensors):
-            table = mapped(located, table)
+        if all(_get_file_offset(tensor) is not None and is_dense(tensor) for tensor in tensors):
+            table = mapped(locate, table)
             table = {key: value if key in _LARGE else loaded(value) for key, value in table.items()}
             return mapped(lambda tensor: tensor if tensor.ndim else loaded(tensor), table)
     return torch.load(path, map_location="cpu", weights_only=True)
 
 
-def _offset(tensor: Tensor) -> Any:
+def _get_file_offset(tensor: Tensor) -> Any:
     """The place of a meta tensor in its file, see "Layout Control" in torch's serialization notes; None if torch lacks it."""
     return getattr(tensor.untyped_storage(), "_checkpoint_offset", None)
 
 
-def _identity(status: os.stat_result) -> tuple[int, int, int]:
+def _identify_file(status: os.stat_result) -> tuple[int, int, int]:
     return status.st_ino, status.st_size, status.st_mtime_ns

@@ -27,13 +27,15 @@ def average_row(table: Mapping[str, Any]) -> Tensor:
     """(d,) the mean of the workers' models. Earlier versions do not name the leaf that holds them."""
     leaves = {name.removeprefix("state."): leaf for name, leaf in table["leaves"].items()}
     if table.get("models"):
-        return mean(honest(table, leaves[table["models"]]))
+        return mean(drop_attackers(table, leaves[table["models"]]))
     if {"w", "z"} <= leaves.keys():  # push-sum
         return mean(x / w for x, w in zip(leaves["x"], leaves["w"]))
-    return mean(leaves["hat" if leaves.get("told") or not leaves.get("digit", 1) else "x"])  # EF-DPSGD, CECA
+    if leaves.get("told") or not leaves.get("digit", 1):  # EF-DPSGD, CECA
+        return mean(leaves["hat"])
+    return mean(leaves["x"])
 
 
-def honest(table: Mapping[str, Any], workers: Iterable[Any]) -> Iterable[Any]:
+def drop_attackers(table: Mapping[str, Any], workers: Iterable[Any]) -> Iterable[Any]:
     """Values by worker, without those of the attackers of a simulation."""
     return (value for i, value in enumerate(workers) if i not in table.get("attackers", ()))
 

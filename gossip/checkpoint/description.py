@@ -8,7 +8,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from gossip.checkpoint.lazy import row_major
+from gossip.checkpoint.lazy import compute_contiguous_strides
 
 _WRAPPERS = re.compile(r"\b(_orig_mod|_checkpoint_wrapped_module|_fsdp_wrapped_module)\.")
 
@@ -41,12 +41,12 @@ def describe(
         and for a shard, the "full" shape and its "offset" in it. "buffers": the keys of each, none if it is not persistent.
         "keys": all keys of the model, also those of frozen parameters.
     """
-    keys = {} if model is None else _keys(model)
+    keys = {} if model is None else _find_state_dict_keys(model)
     described = []
     for (name, p), stride in zip(parameters, strides):
         entry = {"name": name, "keys": keys.get(id(p), [plain_name(name)]), "strides": tuple(stride), "dtype": p.dtype}
         if hasattr(p, "to_local"):
-            entry |= {"full": tuple(p.shape), "offset": _offset(p)}
+            entry |= {"full": tuple(p.shape), "offset": _find_shard_offset(p)}
             p = p.to_local()
         described.append(entry | {"shape": tuple(p.shape)})
     known = {} if model is None else dict(model.named_buffers())
@@ -57,7 +57,7 @@ def describe(
     }
 
 
-def _keys(model: nn.Module) -> dict[int, list[str]]:
+def _find_state_dict_keys(model: nn.Module) -> dict[int, list[str]]:
     """The state dict keys of each tensor, by its id. `state_dict()` itself runs hooks, which may communicate."""
     model = dict(model.named_children()).get("_orig_mod", model)
     model = model.module if isinstance(model, nn.parallel.DistributedDataParallel) else model
@@ -70,7 +70,7 @@ def _keys(model: nn.Module) -> dict[int, list[str]]:
     return keys
 
 
-def _offset(p: Any) -> list[int] | None:
+def _find_shard_offset(p: Any) -> list[int] | None:
     """Where the local shard of a DTensor begins along each axis; None if it is not one block of it."""
     offset, sizes = [0] * p.ndim, list(p.shape)
     for placement, count, index in zip(p.placements, p.device_mesh.shape, p.device_mesh.get_coordinate()):
@@ -90,7 +90,7 @@ def inferred(worker: Mapping[str, Any], dtype: torch.dtype) -> dict[str, Any]:
     for i, (name, shape) in enumerate(zip(worker["names"], worker.get("shapes", ()))):
         if (name or f"parameter {i}") not in worker.get("frozen", ()):
             moments = [v for v in worker.get("state", {}).get(i, {}).values() if getattr(v, "shape", None) == shape]
-            strides = moments[0].stride() if moments else row_major(shape)
+            strides = moments[0].stride() if moments else compute_contiguous_strides(shape)
             parameters.append(
                 {"name": name, "keys": [plain_name(name)], "shape": shape, "strides": strides, "dtype": dtype}
             )

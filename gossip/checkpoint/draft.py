@@ -145,5 +145,5 @@ def _explain_errors(path: Path) -> Iterator[None]:
         cause = error.__context__ if isinstance(error.__context__, OSError) else error
         raise OSError(
             f"The checkpoint {path} could not be written ({cause}). The former one is as it was. Give a file on a disk "
-            "with room, in a folder that may be written to."
+            "with free space, in a folder that may be written to."
         ) from error

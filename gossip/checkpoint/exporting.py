@@ -11,7 +11,7 @@ import torch
 from torch import Tensor, nn
 
 from gossip.checkpoint import storage
-from gossip.checkpoint.average import average_buffers, average_row, honest
+from gossip.checkpoint.average import average_buffers, average_row, drop_attackers
 from gossip.checkpoint.description import describe, inferred, plain_name, views
 from gossip.checkpoint.draft import replacing
 from gossip.checkpoint.lazy import LazyTensor
@@ -48,7 +48,8 @@ def export(
     """
     tables = [table for each in find_files(path, out) for table in storage.read_shards(each)]
     with readable("model"):
-        weights = _state_dict(tables if "round" in tables[0] else [_of_live_workers(tables)], model)
+        is_live = "round" not in tables[0]
+        weights = _build_state_dict([_merge_live_files(tables)] if is_live else tables, model)
     if tables[0].get("personalized"):
         log.warning(
             "The export averages the workers' private parameters, too. Fine-tune them before you use the model."
@@ -63,15 +64,15 @@ def find_files(path: str | Path | Sequence[str | Path], out: str | Path | None) 
     """The checkpoints that `path` names. Raises ValueError if an export to `out` would replace one of them."""
     paths = [Path(path)] if isinstance(path, str | os.PathLike) else [Path(each) for each in path]
     if len(paths) == 1 and paths[0].is_dir():
-        paths = [file for file in sorted(paths[0].glob("live-*.pt")) if "." not in file.stem] or [
-            paths[0] / "checkpoint.pt"
-        ]
+        folder = paths[0]
+        live_files = [file for file in sorted(folder.glob("live-*.pt")) if "." not in file.stem]
+        paths = live_files or [folder / "checkpoint.pt"]
     if out is not None and any(Path(out).resolve() == each.resolve() for each in paths):
         raise ValueError(f"out={out} is the checkpoint itself. A run cannot resume from an export. Give another file.")
     return paths
 
 
-def _of_live_workers(files: list[dict[str, Any]]) -> dict[str, Any]:
+def _merge_live_files(files: list[dict[str, Any]]) -> dict[str, Any]:
     """One table from the files that the workers of a live run of the command write."""
     if len(files) != files[0]["n"]:
         log.warning("The export is the average of %d of the run's %d workers.", len(files), files[0]["n"])
@@ -83,7 +84,7 @@ def _of_live_workers(files: list[dict[str, Any]]) -> dict[str, Any]:
     return files[0] | {"leaves": leaves, "buffers": [file.get("buffers", [{}])[0] for file in files]}
 
 
-def _state_dict(tables: list[dict[str, Any]], model: nn.Module | None = None) -> dict[str, Tensor]:
+def _build_state_dict(tables: list[dict[str, Any]], model: nn.Module | None = None) -> dict[str, Tensor]:
     """The averaged model of the tables of all its shards."""
     shards = [table.get("shard") for table in tables]
     if len({table.get("steps") for table in tables}) != 1 or len(set(map(str, shards))) < len(shards):
@@ -95,25 +96,29 @@ def _state_dict(tables: list[dict[str, Any]], model: nn.Module | None = None) ->
     blocks: dict[str, dict[tuple[int, ...], int]] = {}  # of sharded parameters: offset → number of values
     for table in tables:
         row = average_row(table)
-        layout = _layout(table, row, model)
+        layout = _find_description(table, row, model)
         for entry, view in zip(layout["parameters"], views(row, layout["parameters"])):
-            _place(weights, blocks, entry, view)
-        for name, buffer in average_buffers(_buffers(table, list(layout["buffers"]))).items():
+            _copy_parameter(weights, blocks, entry, view)
+        for name, buffer in average_buffers(_collect_buffers(table, list(layout["buffers"]))).items():
             weights |= {key: buffer for key in layout["buffers"].get(name, ()) if key not in weights}
     if missing := [key for key, sizes in blocks.items() if sum(sizes.values()) != weights[key].numel()]:
         raise CheckpointError(
             f"The checkpoint holds only some shards of {missing[0]}. Each group of ranks saved its own file. Give all of them."
         )
     if model is not None:
-        return _completed(weights, model)
+        return _complete_state_dict(weights, model)
     first = tables[0].get("workers", tables)[0]
-    lacking = set(first["layout"].get("keys", ())) - weights.keys() if first.get("layout") else first.get("buffers")
+    if first.get("layout"):
+        model_keys = set(first["layout"].get("keys", ()))
+        lacking = model_keys - weights.keys()
+    else:  # earlier versions do not name their buffers
+        lacking = first.get("buffers")
     if lacking or any(first.get("frozen", ())):
         log.warning("The export lacks frozen parameters or some buffers. Load it with strict=False, or pass the model.")
     return weights
 
 
-def _place(weights: dict[str, Tensor], blocks: dict[str, dict], entry: dict[str, Any], view: Tensor) -> None:
+def _copy_parameter(weights: dict[str, Tensor], blocks: dict[str, dict], entry: dict[str, Any], view: Tensor) -> None:
     """Copy a parameter, or a shard of it, into the state dict."""
     key, offset = entry["keys"][0], entry.get("offset", [0] * view.ndim)
     if offset is None:
@@ -128,7 +133,7 @@ def _place(weights: dict[str, Tensor], blocks: dict[str, dict], entry: dict[str,
         blocks.setdefault(key, {})[tuple(offset)] = view.numel()
 
 
-def _layout(table: dict[str, Any], row: Tensor, model: nn.Module | None) -> dict[str, Any]:
+def _find_description(table: dict[str, Any], row: Tensor, model: nn.Module | None) -> dict[str, Any]:
     """The saved description of the model; if it is missing or has no names, that of `model`."""
     first = table.get("workers", [table])[0]
     layout = first.get("layout")
@@ -157,18 +162,18 @@ def _layout(table: dict[str, Any], row: Tensor, model: nn.Module | None) -> dict
     return describe(pairs, strides, model, [name for name, b in model.named_buffers() if b.layout == torch.strided])
 
 
-def _buffers(table: dict[str, Any], names: list[str]) -> dict[str, Any]:
+def _collect_buffers(table: dict[str, Any], names: list[str]) -> dict[str, Any]:
     """Each buffer by its name, with a value for each worker."""
     if "workers" in table:
         return dict(zip(names, zip(*(worker["buffers"] for worker in table["workers"]))))
-    workers = (
-        list(honest(table, table["buffers"])) if "buffers" in table else [{}]
-    )  # a simulation saves those that the forward pass writes
+    if "buffers" not in table:
+        return {}
+    workers = list(drop_attackers(table, table["buffers"]))  # a simulation saves those that the forward pass writes
     shared = [name for name in workers[0] if all(isinstance(worker.get(name), Tensor) for worker in workers)]
     return {name: [worker[name] for worker in workers] for name in shared}
 
 
-def _completed(weights: dict[str, Tensor], model: nn.Module) -> dict[str, Any]:
+def _complete_state_dict(weights: dict[str, Tensor], model: nn.Module) -> dict[str, Any]:
     """The state dict of a model with the exported tensors in place of its own."""
     own = model.state_dict(keep_vars=True)
     by_name = {plain_name(key): value for key, value in own.items()}

@@ -1,4 +1,4 @@
-"""Tensors that are fetched in chunks when they are needed: from a file, a device or another rank."""
+"""Tensors that are fetched in chunks when they are needed: from a file, a device or another rank. And tables of them."""
 
 import bisect
 import itertools
@@ -43,7 +43,7 @@ class LazyTensor:
         tensor = tensor.detach().resolve_conj().resolve_neg()
         tensor = tensor if is_dense(tensor) else tensor.contiguous()
         data = tensor.as_strided((tensor.numel(),), (1,)).view(torch.uint8)
-        strides = row_major(tensor.shape) if tensor.is_contiguous() else tensor.stride()
+        strides = compute_contiguous_strides(tensor.shape) if tensor.is_contiguous() else tensor.stride()
         return cls(tuple(tensor.shape), strides, tensor.dtype, lambda start, stop: data[start:stop].cpu())
 
     @classmethod
@@ -52,7 +52,7 @@ class LazyTensor:
         if len(kinds := {(part.shape[1:], part.dtype) for part in parts}) > 1:
             raise ValueError(f"The workers have rows of several kinds: {kinds}. All must run one model and algorithm.")
         shape = (sum(map(len, parts)), *parts[0].shape[1:])
-        return cls(shape, row_major(shape), parts[0].dtype, chained(parts))
+        return cls(shape, compute_contiguous_strides(shape), parts[0].dtype, chain_reads(parts))
 
     @classmethod
     def at(cls, read: Read, offset: int, shape: Sequence[int], strides: Sequence[int], dtype: Any) -> "LazyTensor":
@@ -68,7 +68,7 @@ class LazyTensor:
         return math.prod(self.shape) * self.dtype.itemsize
 
     def is_contiguous(self) -> bool:
-        return self.strides == row_major(self.shape)
+        return self.strides == compute_contiguous_strides(self.shape)
 
     def chunks(self) -> Iterator[Tensor]:
         """All bytes, in their order in memory."""
@@ -96,7 +96,7 @@ class LazyTensor:
         return self.cat([self.row(i) for i in torch.arange(len(self))[rows].tolist()]).load()
 
 
-def chained(tensors: Sequence[LazyTensor]) -> Read:
+def chain_reads(tensors: Sequence[LazyTensor]) -> Read:
     """Reads the bytes of several tensors as if they followed each other in memory."""
     offsets = [0, *itertools.accumulate(tensor.nbytes for tensor in tensors)]
 
@@ -107,22 +107,22 @@ def chained(tensors: Sequence[LazyTensor]) -> Read:
             end = min(stop, offsets[i + 1])
             pieces.append(tensors[i].read(start - offsets[i], end - offsets[i]))
             start = end
-        return joined(pieces)
+        return join_chunks(pieces)
 
     return read
 
 
-def new_chunk(size: int) -> Tensor:
-    """Room for so many bytes. It comes from NumPy, as glibc does not reuse torch's aligned blocks well."""
+def allocate_chunk(size: int) -> Tensor:
+    """A buffer of so many bytes. It comes from NumPy, as glibc does not reuse torch's aligned blocks well."""
     return torch.from_numpy(numpy.empty(size, numpy.uint8))
 
 
-def joined(pieces: list[Tensor]) -> Tensor:
+def join_chunks(pieces: list[Tensor]) -> Tensor:
     """Ranges of bytes as one."""
-    return pieces[0] if len(pieces) == 1 else torch.cat(pieces, out=new_chunk(sum(map(len, pieces))))
+    return pieces[0] if len(pieces) == 1 else torch.cat(pieces, out=allocate_chunk(sum(map(len, pieces))))
 
 
-def row_major(shape: Sequence[int]) -> tuple[int, ...]:
+def compute_contiguous_strides(shape: Sequence[int]) -> tuple[int, ...]:
     """The strides of a contiguous tensor."""
     return tuple(math.prod(max(1, size) for size in shape[axis + 1 :]) for axis in range(len(shape)))
 
@@ -158,3 +158,31 @@ def mapped(change: Callable[[Any], Any], value: Any, where: Callable[[Any], bool
 def loaded(value: Any) -> Any:
     """A nested value with all its lazy tensors loaded."""
     return mapped(LazyTensor.load, value, lambda item: isinstance(item, LazyTensor))
+
+
+def merge_parts(parts: list[dict[str, Any]]) -> dict[str, Any]:
+    """The table of all workers, with lazy rows. Fields that all workers share are taken from the first part.
+
+    A part is the table of the workers of one process, with their places in the whole under "rows".
+    """
+    first = parts[0]
+    places = sorted((row, p, i) for p, part in enumerate(parts) for i, row in enumerate(part["rows"]))
+    in_order = [row for part in parts for row in part["rows"]] == list(range(len(places)))
+
+    def join_leaf(name: str) -> Any:
+        blocks = [LazyTensor.of(part["leaves"][name]) for part in parts]
+        if not blocks[0].ndim:
+            return blocks[0].load()
+        return LazyTensor.cat(blocks if in_order else [blocks[p].row(i) for _, p, i in places])
+
+    table = {key: value for key, value in first.items() if key != "rows"}
+    table["leaves"] = {name: join_leaf(name) for name in first["leaves"]}
+    meters = loaded([part["meter"] for part in parts])
+    table["meter"] = {
+        "codes": torch.cat([meter["codes"] for meter in meters]),
+        "counts": torch.cat([meter["counts"] for meter in meters], 1),
+        "wire_bytes": sum(meter["wire_bytes"] for meter in meters),
+    }
+    if "workers" in first:
+        table["workers"] = [parts[p]["workers"][i] for _, p, i in places]
+    return table

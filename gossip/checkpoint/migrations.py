@@ -1,7 +1,7 @@
 """Converts the checkpoints and state dicts of earlier versions.
 
-Version 1 has no seal and does not name its algorithm. Four algorithms have gained state since (see `_complete`), the memory of
-WarmUp has new names, and CHOCO-SGD no longer stores its temporary x − x̂. Version 2 does not describe the model.
+Version 1 has no seal and does not name its algorithm. Four algorithms have gained state since (see `_add_new_leaves`), the
+memory of WarmUp has new names, and CHOCO-SGD no longer stores its temporary x − x̂. Version 2 does not describe the model.
 """
 
 import math
@@ -12,8 +12,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from gossip.checkpoint.lazy import mapped, row_major
-from gossip.checkpoint.schema import without_room
+from gossip.checkpoint.lazy import compute_contiguous_strides, mapped
+from gossip.checkpoint.schema import drop_former_scratch
 
 VERSION = 3
 
@@ -28,16 +28,16 @@ def upgrade_table(table: dict[str, Any]) -> dict[str, Any]:
     if table["version"] == 1 and "trace" in table:
         new["trace"] = table["trace"] | {"_since": [math.inf] * len(table["trace"]["steps"])}
     if table["version"] == 2 and "workers" in table:
-        new["workers"] = mapped(_with_own_axes, table["workers"])
+        new["workers"] = mapped(_restore_axes, table["workers"])
     return new
 
 
-def _with_own_axes(tensor: Tensor) -> Tensor:
+def _restore_axes(tensor: Tensor) -> Tensor:
     """Version 2 stored channels-last tensors with the right memory, but with their axes rotated twice."""
-    if tensor.ndim not in (4, 5) or tensor.stride() == row_major(tensor.shape):
+    if tensor.ndim not in (4, 5) or tensor.stride() == compute_contiguous_strides(tensor.shape):
         return tensor
     in_memory = tensor.movedim(-1, 1)
-    return in_memory.movedim(-1, 1) if in_memory.stride() == row_major(in_memory.shape) else tensor
+    return in_memory.movedim(-1, 1) if in_memory.stride() == compute_contiguous_strides(in_memory.shape) else tensor
 
 
 def upgrade_state_dict(saved: Mapping[str, Any]) -> dict[str, Any]:
@@ -54,7 +54,7 @@ def upgrade_leaves(
     saved: Mapping[str, Any], needed: Mapping[str, Any], version: int, steps: int = 0, local_steps: int = 1
 ) -> dict[str, Any]:
     """The leaves that a `version` saved after so many local `steps`, as a state with the `needed` leaves holds them."""
-    leaves = without_room(saved, needed)
+    leaves = drop_former_scratch(saved, needed)
     if version > 1:
         return leaves
     for name in needed:  # the memory of WarmUp was a plain tuple
@@ -64,11 +64,11 @@ def upgrade_leaves(
     prefix = "state." if "state.x" in leaves else ""  # under the asynchronous clock
     state = {name.removeprefix(prefix): leaves.pop(name) for name in list(leaves) if name.startswith(prefix)}
     missing = {name.removeprefix(prefix) for name in needed if name.startswith(prefix)} - state.keys()
-    _complete(state, missing, steps, local_steps)
+    _add_new_leaves(state, missing, steps, local_steps)
     return leaves | {prefix + name: leaf for name, leaf in state.items()}
 
 
-def _complete(state: dict[str, Tensor], missing: set[str], steps: int, local_steps: int) -> None:
+def _add_new_leaves(state: dict[str, Tensor], missing: set[str], steps: int, local_steps: int) -> None:
     """Add the leaves that an algorithm has gained since version 1, so that it continues on the same trajectory."""
     if missing == {"c"} and "e" in state:  # DeepSqueeze compressed x itself, and now x − c
         state["c"] = torch.zeros_like(state["x"])

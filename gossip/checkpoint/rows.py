@@ -9,9 +9,8 @@ from torch import Tensor
 
 from gossip.algorithm import Algorithm, State
 from gossip.checkpoint.average import mean
-from gossip.checkpoint.lazy import loaded
+from gossip.checkpoint.lazy import loaded, merge_parts
 from gossip.checkpoint.migrations import VERSION, upgrade_leaves
-from gossip.checkpoint.parts import merged
 from gossip.checkpoint.schema import CheckpointError, readable, refuse_malformed
 from gossip.network.network import Network
 from gossip.state import tree
@@ -48,7 +47,7 @@ def gathered(own: dict[str, Any], net: Network) -> dict[str, Any]:
     """The table of all workers, from the part of each process. Every process must call it."""
     rows = {key: own[key] for key in ("rows", "leaves", "meter")}
     parts = [rows] if net.transport is None else net.transport.gather(rows, "collect a checkpoint")
-    return loaded(merged([own | each for each in parts]))
+    return loaded(merge_parts([own | each for each in parts]))
 
 
 def models_leaf(algorithm: Algorithm, state: State) -> str | None:
@@ -72,25 +71,35 @@ def restore(table: dict[str, Any], state: State, net: Network) -> int:
             "start at the average model, by resume_average=true of the command or average=True of gossip.load."
         )
     nodes = tree.nodes(state)
-    table = _upgraded(stacked(table), nodes)
+    table = _upgrade_for_state(stacked(table), nodes)
     _refuse_unless_fitting(table, nodes)
 
     for name, node in nodes.items():
         if isinstance(node, RowOptimizer):
-            saved = {k.removeprefix(f"{name}."): v for k, v in table["leaves"].items() if k.startswith(f"{name}.")}
-            stepped = node.optimizer.param_groups[0]["params"] if type(node) is LocalOptimizer else nodes.values()
-            device = next(rows.device for rows in stepped if isinstance(rows, Tensor))
-            rows = {k: v[net.workers].to(device) if v.ndim else v.clone() for k, v in saved.items()}
-            with readable(name):
-                node.load(rows, table["plain"][name])
-        else:
-            node.copy_(table["leaves"][name][net.workers] if node.ndim else table["leaves"][name])
+            _restore_optimizer(table, name, nodes, net.workers)
+        elif node.ndim:
+            node.copy_(table["leaves"][name][net.workers])
+        else:  # all rows share it
+            node.copy_(table["leaves"][name])
     net.meter.load_state_dict(table["meter"], net.workers)
     net.meter.wire_bytes = table["meter"]["wire_bytes"] if net.placement.rank == 0 else 0
     return table["round"]
 
 
-def _upgraded(table: dict[str, Any], nodes: Mapping[str, Any]) -> dict[str, Any]:
+def _restore_optimizer(table: dict[str, Any], name: str, nodes: Mapping[str, Any], workers: Tensor) -> None:
+    """Load the options of the optimizer of this name, and the buffers of the hosted workers."""
+    optimizer, prefix = nodes[name], f"{name}."
+    if type(optimizer) is LocalOptimizer:
+        device = optimizer.optimizer.param_groups[0]["params"][0].device
+    else:
+        device = next(node.device for node in nodes.values() if isinstance(node, Tensor))
+    saved = {key.removeprefix(prefix): leaf for key, leaf in table["leaves"].items() if key.startswith(prefix)}
+    buffers = {key: leaf[workers].to(device) if leaf.ndim else leaf.clone() for key, leaf in saved.items()}
+    with readable(name):
+        optimizer.load(buffers, table["plain"][name])
+
+
+def _upgrade_for_state(table: dict[str, Any], nodes: Mapping[str, Any]) -> dict[str, Any]:
     """A table whose leaves are converted for a state with these nodes."""
     needed = {name: node for name, node in nodes.items() if isinstance(node, Tensor)}
     with readable("leaves"):
@@ -132,7 +141,7 @@ def reshard(table: dict[str, Any], algorithm: Algorithm, schedule: Schedule) -> 
     no_edges = Network(static(torch.eye(len(x), dtype=torch.float64)))
     state = algorithm.init(torch.zeros_like(x), no_edges)
     nodes = {name: node for name, node in tree.nodes(state).items() if isinstance(node, Tensor)}
-    table = _upgraded(table, nodes)
+    table = _upgrade_for_state(table, nodes)
     optimizers = [f"{name}." for name in tree.optimizers(state)]
     buffers = {k: v for k, v in table["leaves"].items() if k.startswith(tuple(optimizers))}
     saved = {k: v for k, v in table["leaves"].items() if k not in buffers}
@@ -205,7 +214,9 @@ def stacked(table: dict[str, Any]) -> dict[str, Any]:
         if value is None:
             continue
         if value.ndim:
-            leaves[f"{local}.{key}"] = torch.stack([torch.cat([_in_memory_order(p) for p in row]) for row in rows])
+            leaves[f"{local}.{key}"] = torch.stack(
+                [torch.cat([_flatten_in_memory_order(p) for p in row]) for row in rows]
+            )
         elif any(not torch.equal(p, value) for row in rows for p in row):
             raise refuse(f"its optimizers' {key} differ")
         else:
@@ -216,7 +227,7 @@ def stacked(table: dict[str, Any]) -> dict[str, Any]:
     return {k: v for k, v in table.items() if k != "workers"} | {"leaves": leaves, "plain": plain, "reset": reset}
 
 
-def _in_memory_order(p: Tensor) -> Tensor:
+def _flatten_in_memory_order(p: Tensor) -> Tensor:
     """The numbers of a dense tensor in their order in memory, which is also their order in the row."""
     return p.as_strided((p.numel(),), (1,))
 
@@ -235,7 +246,9 @@ def _refuse_unless_fitting(table: dict[str, Any], nodes: dict[str, Tensor | RowO
         {k: v for k, v in table["leaves"].items() if not k.startswith(tuple(f"{name}." for name in needed_kinds))},
         {k: v for k, v in nodes.items() if isinstance(v, Tensor)},
     )
-    for name, node in nodes.items() if table["round"] else ():
+    if table["round"] == 0:  # no optimizer has made its buffers yet
+        return
+    for name, node in nodes.items():
         if type(node) is LocalOptimizer:
             saved_buffers = {k: v for k, v in table["leaves"].items() if k.startswith(f"{name}.")}
             with readable(name):

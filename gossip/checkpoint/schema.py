@@ -15,7 +15,7 @@ class CheckpointError(ValueError):
     """A file is not a checkpoint, is damaged, or belongs to another run. The message names the field and both values."""
 
 
-def without_room(saved: Mapping[str, Any], needed: Container[str]) -> dict[str, Any]:
+def drop_former_scratch(saved: Mapping[str, Any], needed: Container[str]) -> dict[str, Any]:
     """Saved leaves without r, if the state does not need it: former versions also saved CHOCO's temporary x − x̂."""
     return {name: leaf for name, leaf in saved.items() if name not in ("r", "state.r") or name in needed}
 
@@ -49,13 +49,13 @@ def seal(value: Any, name: str = "") -> dict[str, str]:
     {'x': 'float32 (2, 3) 9d908ecfb6b2'}
     """
     if isinstance(value, dict) and value:
-        return {k: v for key, part in value.items() for k, v in seal(part, _dotted(name, key)).items()}
+        return {k: v for key, part in value.items() for k, v in seal(part, _join_name(name, key)).items()}
     if isinstance(value, list | tuple) and any(
         isinstance(part, dict | list | tuple | Tensor | LazyTensor) for part in value
     ):
-        return {k: v for i, part in enumerate(value) for k, v in seal(part, _dotted(name, i)).items()}
+        return {k: v for i, part in enumerate(value) for k, v in seal(part, _join_name(name, i)).items()}
     if isinstance(value, Tensor | LazyTensor):
-        return {name: f"{_kind(value)} {digest(value)[:12]}"}
+        return {name: f"{_describe_tensor(value)} {digest(value)[:12]}"}
     text = repr(value)
     return {
         name: text if len(text) < 60 else f"{type(value).__name__} {hashlib.sha256(text.encode()).hexdigest()[:12]}"
@@ -67,7 +67,8 @@ def digest(tensor: Tensor | LazyTensor) -> str:
     lazy = LazyTensor.of(tensor)
     if lazy.digest is None:
         checksum = hashlib.sha256()
-        for chunk in (lazy if lazy.is_contiguous() else LazyTensor.of(lazy.load().contiguous())).chunks():
+        contiguous = lazy if lazy.is_contiguous() else LazyTensor.of(lazy.load().contiguous())
+        for chunk in contiguous.chunks():
             checksum.update(chunk.clone().numpy().data)  # numpy() would forbid resizing the tensor from then on
         lazy.digest = checksum.hexdigest()
     return lazy.digest
@@ -111,7 +112,7 @@ def refuse_malformed(table: Mapping[str, Any], **more: Callable[[Any], bool]) ->
     fields |= {name: (is_valid, "a valid value of this field") for name, is_valid in more.items()}
     for name, (is_valid, rule) in fields.items():
         if name not in table or not is_valid(table[name]):
-            description = f"{name}={_short(table[name])}" if name in table else f"no {name}"
+            description = f"{name}={_abbreviate(table[name])}" if name in table else f"no {name}"
             raise CheckpointError(f"The checkpoint has {description}. It must be {rule}. Resume from another file.")
     rows = table.get("rows", range(table["n"]))  # a part has only some
     for name, leaf in table["leaves"].items():
@@ -120,15 +121,18 @@ def refuse_malformed(table: Mapping[str, Any], **more: Callable[[Any], bool]) ->
                 f"The checkpoint has {len(leaf)} rows of {name}, and n={n}. There must be a row for each worker. Resume from "
                 "another file."
             )
-        models = leaf if name.rpartition(".")[2] == "x" and leaf.ndim and leaf.dtype.is_floating_point else ()
-        if (bad := next((row for row, x in zip(rows, models) if not _finite(x)), None)) is not None:
+        holds_models = name.rpartition(".")[2] == "x" and leaf.ndim and leaf.dtype.is_floating_point
+        if not holds_models:
+            continue
+        bad = next((row for row, x in zip(rows, leaf) if not _is_finite(x)), None)
+        if bad is not None:
             raise CheckpointError(
                 f"The checkpoint has NaN or an infinity in {name} of worker {bad}. Such a run cannot go on. Resume from a former "
                 "file."
             )
 
 
-def _finite(x: Tensor) -> bool:
+def _is_finite(x: Tensor) -> bool:
     return not x.numel() or all(bound.isfinite() for bound in x.aminmax())
 
 
@@ -141,12 +145,12 @@ def _is_meter(meter: Any, n: Any) -> bool:
         integers
         and codes.ndim == 1
         and counts.shape == (2, len(codes))
-        and _all_below(codes, n * n)
+        and _are_below(codes, n * n)
         and bool((counts >= 0).all())
     )
 
 
-def _all_below(codes: Tensor, end: int) -> bool:
+def _are_below(codes: Tensor, end: int) -> bool:
     return bool(((codes >= 0) & (codes < end)).all())
 
 
@@ -158,15 +162,15 @@ def _is_dict_of(value: Any, class_: Any) -> bool:
     return isinstance(value, dict) and all(isinstance(k, str) and isinstance(v, class_) for k, v in value.items())
 
 
-def _dotted(name: str, key: object) -> str:
+def _join_name(name: str, key: object) -> str:
     text = key if isinstance(key, str) else repr(key)
     return f"{name}.{text}" if name else text
 
 
-def _kind(value: Tensor | LazyTensor) -> str:
+def _describe_tensor(value: Tensor | LazyTensor) -> str:
     return f"{str(value.dtype).removeprefix('torch.')} {tuple(value.shape)}"
 
 
-def _short(value: Any) -> str:
-    text = _kind(value) if isinstance(value, Tensor) else repr(value)
+def _abbreviate(value: Any) -> str:
+    text = _describe_tensor(value) if isinstance(value, Tensor) else repr(value)
     return text if len(text) < 60 else f"{text[:57]}..."

@@ -16,7 +16,7 @@ from gossip.checkpoint.migrations import VERSION, upgrade_state_dict
 from gossip.checkpoint.schema import CheckpointError
 
 _KEYS = {"leaves": "gossip", "version": "gossip_version"}  # fields whose key in a state dict is not their name
-_BESIDE = {"live", "shadowed", "random", "extra", "wire_bytes"}  # other keys that are not the inner optimizer's
+_OTHER_KEYS = {"live", "shadowed", "random", "extra", "wire_bytes"}  # other keys that are not the inner optimizer's
 
 
 @dataclass(frozen=True, eq=False)
@@ -119,7 +119,7 @@ class WorkerState:
         inner = {key: value for key, value in flat.items() if key not in OWN} | flat.get("shadowed", {})
         return cls(inner=inner, **{name: flat[key] for key, name in _FIELDS.items() if key in flat})
 
-    def to_part(self, row: int, wire_bytes: int, **beside: Any) -> dict[str, Any]:
+    def to_part(self, row: int, wire_bytes: int, **other_fields: Any) -> dict[str, Any]:
         """This worker's fields of a checkpoint's table, in which it is the given row."""
         own = {key: value for key, value in self._flat().items() if key not in ("gossip", "meter")}
         return {
@@ -130,12 +130,12 @@ class WorkerState:
             "leaves": {name: leaf.contiguous() for name, leaf in self.leaves.items()},
             "plain": {},
             "meter": {**(self.meter or {}), "wire_bytes": wire_bytes},
-            "workers": [own | beside | {"wire_bytes": wire_bytes}],
+            "workers": [own | other_fields | {"wire_bytes": wire_bytes}],
         }
 
 
 _FIELDS = {_KEYS.get(each.name, each.name): each.name for each in fields(WorkerState) if each.name != "inner"}
-OWN = {*_FIELDS, *_BESIDE}
+OWN = {*_FIELDS, *_OTHER_KEYS}
 
 
 def worker_of(table: Mapping[str, Any], i: int) -> dict[str, Any]:

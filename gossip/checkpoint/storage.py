@@ -7,9 +7,8 @@ from typing import Any
 
 from gossip.checkpoint import archive
 from gossip.checkpoint.draft import remove_abandoned_drafts, replacing
-from gossip.checkpoint.lazy import loaded
+from gossip.checkpoint.lazy import loaded, merge_parts
 from gossip.checkpoint.migrations import VERSION, upgrade_table
-from gossip.checkpoint.parts import merged
 from gossip.checkpoint.schema import CheckpointError, readable, refuse_unless_sealed
 from gossip.checkpoint.writer import Writer
 
@@ -44,7 +43,7 @@ def read(path: str | Path, lazy: bool = False) -> dict[str, Any]:
     table = read_file(path, lazy)
     if "parts" not in table:
         return table
-    if len(shards := _shards(table)) > 1:
+    if len(shards := _list_model_shards(table)) > 1:
         raise CheckpointError(
             f"{path} holds a model in {len(shards)} shards. A table has whole models. Open it by gossip.load or gossip.export."
         )
@@ -55,13 +54,13 @@ def read(path: str | Path, lazy: bool = False) -> dict[str, Any]:
 def read_shards(path: str | Path) -> list[dict[str, Any]]:
     """A lazy table for each shard of the model; just one if the model is not sharded."""
     table = read_file(path, lazy=True)
-    return [read_parts(path, table, shard) for shard in _shards(table)] if "parts" in table else [table]
+    return [read_parts(path, table, shard) for shard in _list_model_shards(table)] if "parts" in table else [table]
 
 
 def read_parts(path: str | Path, index: dict[str, Any], shard: list[int] | None) -> dict[str, Any]:
     """The lazy table of one shard of the model, from the parts that an index lists."""
     with readable("parts"):
-        return merged([read_part(path, entry["file"]) for entry in index["parts"] if entry["shard"] == shard])
+        return merge_parts([read_part(path, entry["file"]) for entry in index["parts"] if entry["shard"] == shard])
 
 
 def read_part(path: str | Path, name: str) -> dict[str, Any]:
@@ -77,7 +76,7 @@ def read_part(path: str | Path, name: str) -> dict[str, Any]:
     )
 
 
-def _shards(index: dict[str, Any]) -> list[Any]:
+def _list_model_shards(index: dict[str, Any]) -> list[Any]:
     with readable("parts"):
         return list({str(entry["shard"]): entry["shard"] for entry in index["parts"]}.values())
 

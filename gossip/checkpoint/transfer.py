@@ -1,12 +1,12 @@
 """Moves nested state between ranks in chunks, without a serialised copy at either end."""
 
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any, Protocol, TypeVar
 
 import torch
 from torch import Tensor
 
-from gossip.checkpoint.lazy import CHUNK, LazyTensor, Read, chained, joined, loaded, mapped, new_chunk
+from gossip.checkpoint.lazy import CHUNK, LazyTensor, Read, allocate_chunk, chain_reads, join_chunks, loaded, mapped
 from gossip.checkpoint.schema import CheckpointError
 from gossip.checkpoint.writer import GivenUp
 from gossip.network.plain import decode, encode
@@ -18,7 +18,16 @@ _MARK = "gossip: lazy tensor"
 _ERRORS = (GivenUp, FileNotFoundError, OSError, TypeError, Incompatible, CheckpointError, ValueError, RuntimeError)
 
 
-class Packed:
+class Group(Protocol):
+    """The ranks that save or load together, such as a `Transport` or a `StoreGroup`."""
+
+    @property
+    def rank(self) -> int: ...
+
+    def gather(self, item: Any, what: str, /) -> list[Any]: ...
+
+
+class PackedValue:
     """A nested value as a small `skeleton` of plain types, and the `size` bytes of its tensors, which `read` returns."""
 
     def __init__(self, value: Any) -> None:
@@ -28,15 +37,16 @@ class Packed:
         def describe(tensor: Tensor | LazyTensor) -> Any:
             if not tensor.ndim:
                 return loaded(tensor)
-            tensors.append(lazy := LazyTensor.of(tensor))
+            lazy, offset = LazyTensor.of(tensor), self.size
+            tensors.append(lazy)
             self.size += lazy.nbytes
-            return _MARK, self.size - lazy.nbytes, lazy.shape, lazy.strides, lazy.dtype
+            return _MARK, offset, lazy.shape, lazy.strides, lazy.dtype
 
         self.skeleton = mapped(describe, value)
-        self.read = chained(tensors)
+        self.read = chain_reads(tensors)
 
 
-def unpacked(skeleton: Any, read: Read) -> Any:
+def unpack(skeleton: Any, read: Read) -> Any:
     """The value of a skeleton, with lazy tensors."""
 
     def is_mark(value: Any) -> bool:
@@ -47,16 +57,16 @@ def unpacked(skeleton: Any, read: Read) -> Any:
 
 def normalised(value: Any) -> Any:
     """A value in the types that files and messages hold, with lazy views of its tensors. Other types raise a TypeError."""
-    packed = Packed(value)
-    return unpacked(decode(encode(packed.skeleton)), packed.read)
+    packed = PackedValue(value)
+    return unpack(decode(encode(packed.skeleton)), packed.read)
 
 
-class Pages:
+class ChunkCache:
     """Reads ranges of bytes from sources that deliver whole chunks, and keeps the last chunk only."""
 
     def __init__(self) -> None:
         self._key: Any = None
-        self._page = torch.empty(0, dtype=torch.uint8)
+        self._chunk = torch.empty(0, dtype=torch.uint8)
 
     def reader(self, fetch: Read, size: int) -> Read:
         """Reads from a source of `size` bytes. If it is read from start to end, each chunk is fetched once."""
@@ -65,9 +75,9 @@ class Pages:
             pieces = []
             for first in range(start // CHUNK * CHUNK, stop, CHUNK):
                 if self._key != (fetch, first):
-                    self._key, self._page = (fetch, first), fetch(first, min(first + CHUNK, size))
-                pieces.append(self._page[max(0, start - first) : stop - first])
-            return joined(pieces)
+                    self._key, self._chunk = (fetch, first), fetch(first, min(first + CHUNK, size))
+                pieces.append(self._chunk[max(0, start - first) : stop - first])
+            return join_chunks(pieces)
 
         return read
 
@@ -80,15 +90,16 @@ def send(
     Only these two ranks take part; at others the call returns at once. If `relayed`, the two need no connection to each other:
     all ranks make the call, and those between them pass the chunks on.
     """
-    route, move = (
-        (transport.route(source, target), transport.relay_) if relayed else ((source, target), transport.pass_)
-    )
+    if relayed:
+        route, move = transport.route(source, target), transport.relay_
+    else:
+        route, move = [source, target], transport.pass_
     if transport.rank not in route:
         return None
     if source == target:
         return loaded(normalised(value))
     if transport.rank == source:
-        packed = Packed(value)
+        packed = PackedValue(value)
         head = torch.frombuffer(encode(packed.skeleton), dtype=torch.uint8)
         move(torch.tensor([len(head), packed.size]), source, target, what)
         move(head, source, target, what)
@@ -97,46 +108,49 @@ def send(
         return None
 
     def receive(start: int, stop: int) -> Tensor:
-        return move(new_chunk(stop - start), source, target, what)
+        return move(allocate_chunk(stop - start), source, target, what)
 
     length, size = move(torch.zeros(2, dtype=torch.int64), source, target, what).tolist()
     head = receive(0, length)
     if transport.rank == target:
-        return loaded(unpacked(decode(head.numpy().data), Pages().reader(receive, size)))
+        return loaded(unpack(decode(head.numpy().data), ChunkCache().reader(receive, size)))
     for start in range(0, size, CHUNK):
         receive(start, min(start + CHUNK, size))
     return None
 
 
-def pull(transport: Transport, values: list[Any], use: Callable[[list[list[Any]]], None], what: str) -> None:
+def stream_to_rank_0(
+    transport: Transport, values: list[Any], use: Callable[[list[list[Any]]], None], what: str
+) -> None:
     """Call `use` at rank 0 with the values of all ranks, whose tensors are fetched when they are read. Collective.
 
     Every rank sees every request, so none waits longer than one chunk takes. An error of `use` is raised at all ranks.
     """
-    packed = [Packed(value) for value in values]
+    packed = [PackedValue(value) for value in values]
     heads = transport.collect([(each.skeleton, each.size) for each in packed], what)
-    pages = Pages()
+    cache = ChunkCache()
 
     def reader(rank: int, index: int, size: int) -> Read:
         def fetch(start: int, stop: int) -> Tensor:
             transport.deal([(rank, index, start, stop)] * transport.size, what)
-            return transport.relay_(new_chunk(stop - start), rank, 0, what)
+            return transport.relay_(allocate_chunk(stop - start), rank, 0, what)
 
-        return pages.reader(fetch, size) if rank else packed[index].read
+        return cache.reader(fetch, size) if rank else packed[index].read
 
     error = None
     if transport.rank == 0:
         remote = [
-            [unpacked(skeleton, reader(rank, index, size)) for index, (skeleton, size) in enumerate(head)]
+            [unpack(skeleton, reader(rank, index, size)) for index, (skeleton, size) in enumerate(head)]
             for rank, head in enumerate(heads)
         ]
         _, error = attempt(lambda: use(remote))
+    # The other ranks serve the requests of `fetch` here. Rank 0 arrives when `use` has ended, and its None ends the loop for all.
     while request := transport.deal([None] * transport.size, what):
         rank, index, start, stop = request
         if rank == transport.rank:
             transport.relay_(packed[index].read(start, stop), rank, 0, what)
         elif transport.rank in transport.route(rank, 0):
-            transport.relay_(new_chunk(stop - start), rank, 0, what)
+            transport.relay_(allocate_chunk(stop - start), rank, 0, what)
     raise_together(transport, error, what)
 
 
@@ -152,7 +166,7 @@ def attempt(act: Callable[[], T]) -> tuple[T | None, Exception | None]:
         return None, error
 
 
-def raise_together(group: Any, error: Exception | None, what: str) -> None:
+def raise_together(group: Group, error: Exception | None, what: str) -> None:
     """If any rank of a group has an error, raise it at all. Collective."""
     kind = next((i for i, kind in enumerate(_ERRORS) if isinstance(error, kind)), -1)
     reports = group.gather(None if error is None else (kind, str(error)), what)

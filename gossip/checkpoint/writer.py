@@ -52,8 +52,8 @@ class Writer:
             OSError: another run, which is alive, writes it.
         """
         self.verify()
-        note, deadline = _note_of(path), time.monotonic() + PATIENCE
-        while (holder := _holder(note)) and holder["run"] != self.run and holder["locked"]:
+        note, deadline = _get_note_path(path), time.monotonic() + PATIENCE
+        while (holder := _read_holder(note)) and holder["run"] != self.run and holder["locked"]:
             if time.monotonic() > deadline:
                 raise OSError(
                     f"{path} is the checkpoint of another run, which is alive ({holder['process']}). A checkpoint has one "
@@ -67,7 +67,7 @@ class Writer:
         json.dump({"version": 1, "run": self.run, "generation": self.generation, "process": process}, file)
         file.flush()
         _is_locked(file)
-        self._refuse_later(path, _holder(note))
+        self._refuse_later(path, _read_holder(note))
         unfinished.replace(note)
         if former := _locks.pop(note, None):
             former.close()
@@ -81,13 +81,13 @@ class Writer:
     def check(self, path: Path) -> None:
         """Raise `GivenUp` unless this is still the writer."""
         self.verify()
-        holder = _holder(_note_of(path))
+        holder = _read_holder(_get_note_path(path))
         if holder and (holder["run"], holder["generation"]) != (self.run, self.generation):
-            raise _replaced(path, holder)
+            raise _make_given_up_error(path, holder)
 
     def _refuse_later(self, path: Path, holder: dict | None) -> None:
         if holder and holder["run"] == self.run and holder["generation"] > self.generation:
-            raise _replaced(path, holder)
+            raise _make_given_up_error(path, holder)
 
 
 def release() -> None:
@@ -96,18 +96,18 @@ def release() -> None:
         _locks.popitem()[1].close()
 
 
-def _replaced(path: Path, holder: dict) -> GivenUp:
+def _make_given_up_error(path: Path, holder: dict) -> GivenUp:
     return GivenUp(
         f"These workers were given up, and {holder['process']} writes {path} now. An older state never replaces a newer one. "
         "Start them again, and they join the run."
     )
 
 
-def _note_of(path: Path) -> Path:
+def _get_note_path(path: Path) -> Path:
     return path.parent.resolve() / f".{path.name}.writer"
 
 
-def _holder(note: Path) -> dict | None:
+def _read_holder(note: Path) -> dict | None:
     """The writer that a note names, and whether another process has it "locked"; None if it is missing or damaged."""
     with contextlib.suppress(FileNotFoundError, ValueError, KeyError, TypeError), contextlib.ExitStack() as stack:
         file = _locks.get(note)

@@ -11,10 +11,9 @@ from typing import Any
 
 from gossip.checkpoint import archive, storage
 from gossip.checkpoint.draft import Draft
-from gossip.checkpoint.lazy import LazyTensor, mapped
-from gossip.checkpoint.parts import merged
+from gossip.checkpoint.lazy import LazyTensor, mapped, merge_parts
 from gossip.checkpoint.store_group import StoreGroup
-from gossip.checkpoint.transfer import attempt, normalised, pull, raise_together
+from gossip.checkpoint.transfer import Group, attempt, normalised, raise_together, stream_to_rank_0
 from gossip.checkpoint.writer import GivenUp, Writer
 from gossip.network.transports.connecting import BEFORE_DISCONNECT
 from gossip.network.transports.transport import PeerError, Transport
@@ -110,19 +109,20 @@ def save(
             "background=True needs sharded=True. A single file is streamed over the connections that training uses. Pass both."
         )
     wait()
-    path, group = Path(path), transport or _Alone()
+    path, group = Path(path), transport or _SingleProcessGroup()
     if transport is not None and sharded and (background or ranks):
         group = StoreGroup(transport, ranks, store)
-    prepared, error = attempt(lambda: _prepared(part, group.rank, copy=background))
+    prepared, error = attempt(lambda: _prepare_part(part, group.rank, copy=background))
 
     def write() -> None:
+        # Each step is collective. A rank that fails reports that at the next one, so that no other rank waits for it in vain.
         raise_together(group, error, "save: check the state")
         assert prepared is not None
         if writer is not None:  # before any rank writes
-            raise_together(group, None if group.rank else attempt(lambda: writer.take(path))[1], "save: take the file")
-        _refuse_other_steps(
-            group.gather(None if part.get("clock") == "live" else part.get("steps"), "save: compare steps")
-        )
+            refusal = attempt(lambda: writer.take(path))[1] if group.rank == 0 else None
+            raise_together(group, refusal, "save: take the file")
+        steps = None if part.get("clock") == "live" else part.get("steps")  # live workers are at different steps
+        _refuse_other_steps(group.gather(steps, "save: compare steps"))
         if sharded:
             _write_sharded(path, prepared, group, keep, writer)
         else:
@@ -130,10 +130,13 @@ def save(
         if isinstance(group, StoreGroup):
             group.linger()
 
-    return BackgroundSave(write, transport, survives) if background else write()
+    if background:
+        return BackgroundSave(write, transport, survives)
+    write()
+    return None
 
 
-class _Alone:
+class _SingleProcessGroup:
     """The group of a process that hosts all workers."""
 
     rank = 0
@@ -142,7 +145,8 @@ class _Alone:
         return [item]
 
 
-def _prepared(part: dict[str, Any], rank: int, copy: bool) -> dict[str, Any]:
+def _prepare_part(part: dict[str, Any], rank: int, copy: bool) -> dict[str, Any]:
+    """The part in the types that a file holds. With `copy` its tensors are in main memory, and training may go on."""
     for worker in part.get("workers", ()):
         for name, value in worker["extra"].items():
             if attempt(lambda value=value: normalised(value))[1] is not None:
@@ -151,7 +155,9 @@ def _prepared(part: dict[str, Any], rank: int, copy: bool) -> dict[str, Any]:
                     "tensors and plain Python types only. Give its state_dict(), .item() or .tolist()."
                 )
     part = normalised(part)
-    return mapped(lambda tensor: LazyTensor.of(LazyTensor.of(tensor).load()), part) if copy else part
+    if not copy:
+        return part
+    return mapped(lambda tensor: LazyTensor.of(LazyTensor.of(tensor).load()), part)
 
 
 def _refuse_other_steps(steps: list[int | None]) -> None:
@@ -171,16 +177,16 @@ def _write_single(
     def write(ranks: list[list[Any]]) -> None:
         parts = [rest | {"meter": meter, "leaves": dict(leaves)} for rest, meter, *leaves in ranks]
         former = storage.list_shards(path)
-        storage.write(path, merged(parts), keep, writer)
+        storage.write(path, merge_parts(parts), keep, writer)
         storage.remove_shards(former, storage.shards_in_use(path))
 
     if transport is None:
         write([values])
     else:
-        pull(transport, values, write, "save: collect the workers' state")
+        stream_to_rank_0(transport, values, write, "save: collect the workers' state")
 
 
-def _write_sharded(path: Path, part: dict[str, Any], group: Any, keep: int, writer: Writer | None) -> None:
+def _write_sharded(path: Path, part: dict[str, Any], group: Group, keep: int, writer: Writer | None) -> None:
     """Parts get new names, and replacing the index commits them all at once. Until then the former checkpoint stands.
 
     The draft of the index exists before any part. It keeps another run that saves here from removing the parts as leftovers.
@@ -195,15 +201,17 @@ def _write_sharded(path: Path, part: dict[str, Any], group: Any, keep: int, writ
         def commit(draft: Draft) -> list[str] | None:
             with draft.committing(keep) as file:
                 archive.dump(index, file)
-            storage.remove_shards(former, used := storage.shards_in_use(path))
+            used = storage.shards_in_use(path)
+            storage.remove_shards(former, used)
             return used
 
         used, error = (None, None) if draft is None else attempt(partial(commit, draft))
     raise_together(group, error, "save: write the index")
-    storage.remove_shards(former, group.gather(used, "save: remove former parts")[0])  # on a disk of its own
+    used = group.gather(used, "save: remove former parts")[0]
+    storage.remove_shards(former, used)  # at every rank, as it may have a disk of its own
 
 
-def _write_parts(path: Path, part: dict[str, Any], group: Any) -> list[dict[str, Any]]:
+def _write_parts(path: Path, part: dict[str, Any], group: Group) -> list[dict[str, Any]]:
     """Write this rank's part; returns the entries of the index. Collective."""
     file = storage.shards_folder(path) / f"rank-{group.rank}-{uuid.uuid4().hex[:12]}.pt"
     try:

@@ -73,8 +73,13 @@ def written(b: Tensor) -> Tensor:
     >>> written(torch.ones(1).expand(3)).shape
     torch.Size([1])
     """
-    b = b.conj() if b.is_conj() else b._neg_view() if b.is_neg() else b
-    return b[tuple(slice(1 if s == 0 else None) for s in b.stride())] if 0 in b.stride() else b
+    if b.is_conj():
+        b = b.conj()
+    elif b.is_neg():
+        b = b._neg_view()
+    if 0 not in b.stride():
+        return b
+    return b[tuple(slice(1 if stride == 0 else None) for stride in b.stride())]
 
 
 def renew(model: nn.Module) -> None:

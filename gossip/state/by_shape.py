@@ -10,9 +10,8 @@ from typing import Any, cast
 import torch
 from torch import Tensor
 
-from gossip.state import unwrapped
 from gossip.state.layout import Layout
-from gossip.state.optimizer import OptimizerFactory
+from gossip.state.optimizer import OptimizerFactory, step_without_wrappers
 
 
 @dataclass(frozen=True)
@@ -72,7 +71,8 @@ class RowsByShape(torch.optim.Optimizer):
         optimizers: list[Any] = [make(part) for make, part in zip((factory.matrices, factory.others), groups) if part]
         self._inner = [(optimizer, [group["lr"] for group in optimizer.param_groups]) for optimizer in optimizers]
         for group in (group for optimizer in optimizers for group in optimizer.param_groups):
-            group |= {"foreach": False} if "foreach" in group else {}  # foreach SGD would write to the gradient
+            if "foreach" in group:  # foreach SGD would write to the gradient
+                group["foreach"] = False
         self._shared: Any = None  # the buffers of which both optimizers hold views
 
     def _views(self, rows: Tensor) -> list[Tensor]:
@@ -90,7 +90,7 @@ class RowsByShape(torch.optim.Optimizer):
         for optimizer, lrs in self._inner:
             for group, lr in zip(optimizer.param_groups, lrs):
                 group["lr"] = lr * factor
-            unwrapped.step(optimizer)
+            step_without_wrappers(optimizer)
         if self._shared is None:
             self._buffers_to_rows()
 

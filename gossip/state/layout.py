@@ -39,7 +39,7 @@ class Layout:
     @classmethod
     def of(cls, model: nn.Module | Iterable[tuple[str, Tensor]]) -> "Layout":
         """The layout of a module's parameters, or of (name, tensor) pairs, in their order."""
-        named = _named(model)
+        named = _list_parameters(model)
         if lazy := [name for name, p in named if nn.parameter.is_lazy(p)]:
             raise ValueError(
                 f"Parameter {lazy[0]!r} has no shape yet. A lazy model gets its shapes from its first batch. Call it on one "
@@ -59,7 +59,9 @@ class Layout:
             )
         (dtype, device), _ = next(iter(examples.items()))
         names, tensors = zip(*named)
-        layout = cls(names, tuple(p.shape for p in tensors), tuple(_strides(p) for p in tensors), dtype, device)
+        layout = cls(
+            names, tuple(p.shape for p in tensors), tuple(_get_dense_strides(p) for p in tensors), dtype, device
+        )
         return layout.with_roles_of(model) if isinstance(model, nn.Module) else layout
 
     def with_roles_of(self, model: nn.Module) -> "Layout":
@@ -116,7 +118,7 @@ class Layout:
 
     def flatten(self, model: nn.Module | Iterable[tuple[str, Tensor]], out: Tensor | None = None) -> Tensor:
         """The parameters as one (d,) row, written into `out` if that is given."""
-        tensors = [p for _, p in _named(model)]
+        tensors = [p for _, p in _list_parameters(model)]
         if (shapes := tuple(p.shape for p in tensors)) != self.shapes:  # some would be broadcast
             raise ValueError(
                 f"Parameters of the shapes {[*map(tuple, shapes)]} do not fit this layout of {[*map(tuple, self.shapes)]}. Both "
@@ -171,15 +173,13 @@ def matrices(layout: Layout | Sequence[Sequence[int]] | None, d: int) -> list[tu
     return [(s[0], math.prod(s[1:])) if len(s) > 1 and math.prod(s) else (math.prod(s), 0) for s in shapes]
 
 
-def _named(model: nn.Module | Iterable[tuple[str, Tensor]]) -> list[tuple[str, Tensor]]:
-    return (
-        [(k, p) for k, p in model.named_parameters() if p.requires_grad]
-        if isinstance(model, nn.Module)
-        else list(model)
-    )
+def _list_parameters(model: nn.Module | Iterable[tuple[str, Tensor]]) -> list[tuple[str, Tensor]]:
+    if isinstance(model, nn.Module):
+        return [(name, p) for name, p in model.named_parameters() if p.requires_grad]
+    return list(model)
 
 
-def _strides(p: Tensor) -> tuple[int, ...]:
+def _get_dense_strides(p: Tensor) -> tuple[int, ...]:
     """Its own if it fills its storage without gaps, else those of a contiguous tensor."""
     packed = torch.empty_like(p, device="meta")  # keeps the order of dimensions of a dense tensor
     return packed.stride() if packed.stride() == p.stride() else torch.empty(p.shape, device="meta").stride()

@@ -1,24 +1,29 @@
 """The local optimizer of the workers: any element-wise `torch.optim` optimizer, applied to a stack of rows."""
 
 import copy
+import inspect
 import math
 import warnings
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator
-from functools import partial
+from functools import lru_cache, partial
 from typing import Any
 
 import torch
 from torch import Tensor
 from torch.optim.lr_scheduler import ChainedScheduler, CosineAnnealingLR, OneCycleLR, SequentialLR
 
-from gossip.state import unwrapped
 from gossip.state.layout import Layout
 
 OptimizerFactory = Callable[[Iterable[Tensor]], Any]  # parameters → torch optimizer, or (optimizer, LR scheduler)
 
 sgd: OptimizerFactory = partial(torch.optim.SGD, lr=0.1)
 BEGINS_AT = {"sum": "initial_accumulator_value", "step_size": "lr"}  # buffers of Adagrad and Rprop; others begin at 0
+# torch's registries of hooks for all optimizers. If it does not show one, True stands for it, and the public `step` is called.
+_GLOBAL_HOOKS = [
+    getattr(inspect.getmodule(torch.optim.Optimizer), f"_global_optimizer_{when}_hooks", True)
+    for when in ("pre", "post")
+]
 
 
 def scheduled(optimizer: OptimizerFactory, scheduler: Callable[[torch.optim.Optimizer], Any]) -> OptimizerFactory:
@@ -53,7 +58,9 @@ def end_of(scheduler: Any) -> float:
         return min(map(end_of, scheduler._schedulers))
     if isinstance(scheduler, OneCycleLR):
         return scheduler.total_steps - 1
-    return scheduler.T_max if isinstance(scheduler, CosineAnnealingLR) else getattr(scheduler, "final_step", math.inf)
+    if isinstance(scheduler, CosineAnnealingLR):
+        return scheduler.T_max
+    return getattr(scheduler, "final_step", math.inf)
 
 
 def steps_of(scheduler: Any) -> int:
@@ -230,12 +237,12 @@ class LocalOptimizer(RowOptimizer):
     def step(self, x: Tensor, g: Tensor) -> None:
         """One step of the rows x along their gradients g, in place."""
         self._param.data, self._param.grad = x, g
-        if unwrapped.only_subtracts(self.optimizer):
+        if _only_subtracts(self.optimizer):
             x.add_(g, alpha=-self.optimizer.param_groups[0]["lr"])
         elif (layout := getattr(self.optimizer, "row_layout", None)) and layout.unused and x.shape[1] == layout.d:
             self._step_used(x, g, layout)
         else:
-            unwrapped.step(self.optimizer)
+            step_without_wrappers(self.optimizer)
         if self.scheduler is not None:
             vars(self.optimizer)["_opt_called"] = True  # a scheduler warns unless the optimizer has stepped first
             if self.progress is not None:
@@ -246,19 +253,21 @@ class LocalOptimizer(RowOptimizer):
     def _step_used(self, x: Tensor, g: Tensor, layout: Layout) -> None:
         """Step, and then restore the numbers and buffers of each parameter in the rows that have no gradient for it."""
 
-        def pieces(rows: Tensor) -> list[Tensor]:
+        def get_unused_pieces(rows: Tensor) -> list[Tensor]:
             return [piece for i, piece in enumerate(rows.split(layout.sizes, 1)) if i in (layout.unused or ())]
 
-        def stepped() -> dict[str, Tensor]:
+        def get_stepped_rows() -> dict[str, Tensor]:
             buffers = self.optimizer.state.get(self._param, {}).items()
             return {"": x} | {name: b for name, b in buffers if isinstance(b, Tensor) and b.shape == x.shape}
 
-        used = [piece.any(1, keepdim=True) for piece in pieces(g)]
-        before = {name: [piece.clone() for piece in pieces(rows)] for name, rows in stepped().items()}
-        unwrapped.step(self.optimizer)
-        for name, rows in stepped().items():
+        used = [piece.any(1, keepdim=True) for piece in get_unused_pieces(g)]
+        before = {
+            name: [piece.clone() for piece in get_unused_pieces(rows)] for name, rows in get_stepped_rows().items()
+        }
+        step_without_wrappers(self.optimizer)
+        for name, rows in get_stepped_rows().items():
             start = float(self.optimizer.param_groups[0].get(BEGINS_AT.get(name, ""), 0))
-            for i, piece in enumerate(pieces(rows)):
+            for i, piece in enumerate(get_unused_pieces(rows)):
                 piece.copy_(torch.where(used[i], piece, before[name][i] if name in before else start))
 
     @property
@@ -315,6 +324,46 @@ class LocalOptimizer(RowOptimizer):
         return new
 
 
+def step_without_wrappers(optimizer: torch.optim.Optimizer) -> None:
+    """`optimizer.step()`, but without torch's wrappers if they have nothing to do. They take longer than a small model's step."""
+    optimizer_class: Any = type(optimizer)
+    if not _has_plain_step(optimizer):
+        optimizer.step()
+    elif optimizer_class.__module__.startswith("torch.optim."):
+        _unwrap_step(optimizer_class.step)(optimizer)
+    else:
+        optimizer_class.step.__wrapped__(optimizer)
+
+
+@lru_cache
+def _unwrap_step(step: Callable[..., Any]) -> Callable[..., Any]:
+    return torch.no_grad()(inspect.unwrap(step))
+
+
+def _only_subtracts(optimizer: torch.optim.Optimizer) -> bool:
+    """Whether a step is x − η g and nothing else."""
+    return is_plain_sgd(optimizer) and not optimizer.param_groups[0]["momentum"]
+
+
+def is_plain_sgd(optimizer: torch.optim.Optimizer) -> bool:
+    """Whether a step is one of SGD, perhaps with momentum, and nothing else."""
+    if type(optimizer) is not torch.optim.SGD or not _has_plain_step(optimizer):
+        return False
+    (group,) = optimizer.param_groups
+    return isinstance(group["lr"], float) and not (group["weight_decay"] or group["maximize"])
+
+
+def _has_plain_step(optimizer: torch.optim.Optimizer) -> bool:
+    """Whether a step calls the method of the class, perhaps through a learning-rate scheduler, and no functions of the user."""
+    pre_hooks = getattr(optimizer, "_optimizer_step_pre_hooks", True)
+    post_hooks = getattr(optimizer, "_optimizer_step_post_hooks", True)
+    if pre_hooks or post_hooks or any(_GLOBAL_HOOKS):
+        return False
+    class_step = type(optimizer).step
+    own_step = vars(optimizer).get("step", class_step)
+    return class_step in (own_step, getattr(own_step, "__wrapped__", None)) and hasattr(class_step, "hooked")
+
+
 def refuse_momentum(optimizer: torch.optim.Optimizer) -> None:
     """Raise `ValueError` if the optimizer has momentum, for algorithms that add momentum themselves."""
     for group in optimizer.param_groups:
@@ -331,12 +380,12 @@ def refuse_unless_row_wise(factory: OptimizerFactory, like: Tensor) -> None:
 
     The result for torch's optimizers is cached, by their options.
     """
-    innermost, cache_key = _innermost(factory), f"{factory} {like.dtype} {like.device}"
+    innermost, cache_key = _unwrap_factory(factory), f"{factory} {like.dtype} {like.device}"
     if getattr(innermost, "row_wise", False) or cache_key in _known_row_wise:
         return
     start = torch.tensor([[1.0, -2.0, 3.0], [30.0, 10.0, -20.0]], dtype=like.dtype, device=like.device)
 
-    def stepped(x: Tensor) -> Tensor:
+    def step_twice(x: Tensor) -> Tensor:
         x = x.clone()
         local = LocalOptimizer(factory, x, probe=False)
         for scale in (0.5, -2.0):
@@ -344,20 +393,23 @@ def refuse_unless_row_wise(factory: OptimizerFactory, like: Tensor) -> None:
         return x
 
     try:
-        both = stepped(start)
-        row_wise = all(torch.allclose(both[i : i + 1], stepped(start[i : i + 1]), equal_nan=True) for i in range(2))
+        both = step_twice(start)
+        row_wise = all(torch.allclose(both[i : i + 1], step_twice(start[i : i + 1]), equal_nan=True) for i in range(2))
     except (RuntimeError, ValueError, TypeError, AttributeError) as error:
         if str(error).startswith("Invalid "):  # torch.optim's refusal of an option
-            raise ValueError(f"{_name(factory)} refuses an option. {error}. Give it a valid one.") from error
+            raise ValueError(
+                f"{_get_factory_name(factory)} refuses an option. {error}. Give it a valid one."
+            ) from error
         raise ValueError(
-            f"{_name(factory)} could not step a stack of rows: {error}. `optimizer` is a function that makes the "
+            f"{_get_factory_name(factory)} could not step a stack of rows: {error}. `optimizer` is a function that makes the "
             "optimizer from parameters. Use an element-wise torch.optim optimizer, such as "
             "functools.partial(torch.optim.SGD, lr=0.1)."
         ) from error
     if not row_wise:
         raise ValueError(
-            f"{_name(factory)} is not element-wise. Stepping two workers' rows together differs from stepping each alone, "
-            "so one would change the other. Use an element-wise torch.optim optimizer (SGD, Adam, AdamW, …)."
+            f"{_get_factory_name(factory)} is not element-wise. Stepping two workers' rows together differs from "
+            "stepping each alone, so one would change the other. Use an element-wise torch.optim optimizer (SGD, Adam, "
+            "AdamW, …)."
         )
     if getattr(innermost, "__module__", "").startswith("torch.optim."):
         _known_row_wise.add(cache_key)
@@ -366,13 +418,13 @@ def refuse_unless_row_wise(factory: OptimizerFactory, like: Tensor) -> None:
 _known_row_wise: set[str] = set()
 
 
-def _innermost(factory: OptimizerFactory) -> Any:
+def _unwrap_factory(factory: OptimizerFactory) -> Any:
     inner: Any = factory
     while isinstance(inner, partial):
         inner = inner.args[0] if inner.func in (_pair, _clip, _with_layout) else inner.func
     return inner
 
 
-def _name(factory: OptimizerFactory) -> str:
-    inner = _innermost(factory)
+def _get_factory_name(factory: OptimizerFactory) -> str:
+    inner = _unwrap_factory(factory)
     return getattr(inner, "__name__", repr(inner))

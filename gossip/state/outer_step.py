@@ -8,8 +8,7 @@ from torch import Tensor
 from torch.autograd.graph import increment_version
 
 from gossip.native import OptionalLibrary, Rows, is_addressable
-from gossip.state import unwrapped
-from gossip.state.optimizer import LocalOptimizer, RowOptimizer
+from gossip.state.optimizer import LocalOptimizer, RowOptimizer, is_plain_sgd
 
 LIBRARY = OptionalLibrary(
     Path(__file__).with_suffix(".cpp"),
@@ -21,7 +20,7 @@ SMALLEST = 1 << 16  # numbers; for fewer, the kernel would not earn back its com
 
 def add_change(e: Tensor, phi: Tensor, x: Tensor, beta: float) -> None:
     """e ← β e + φ − x for rows (m, d), in place."""
-    if _fit(e, phi, x) and (library := LIBRARY.load()):
+    if _fits_kernel(e, phi, x) and (library := LIBRARY.load()):
         library.add_change(*e.shape, Rows.of(e), Rows.of(phi), Rows.of(x), beta, torch.get_num_threads())
         increment_version(e)
     else:
@@ -64,7 +63,7 @@ def _step_compiled(outer: RowOptimizer, phi: Tensor, gradient: Tensor, x: Tensor
     """Do it all in the kernel, if the optimizer is SGD with Nesterov's momentum or none. Returns whether it was done."""
     if type(outer) is not LocalOptimizer or outer.scheduler is not None or hasattr(outer.optimizer, "row_layout"):
         return False
-    if not unwrapped.is_plain_sgd(outer.optimizer):
+    if not is_plain_sgd(outer.optimizer):
         return False
     group, velocity = outer.optimizer.param_groups[0], outer.tensors.get("momentum_buffer")
     if not group["momentum"]:
@@ -72,7 +71,7 @@ def _step_compiled(outer: RowOptimizer, phi: Tensor, gradient: Tensor, x: Tensor
     elif not group["nesterov"] or group["dampening"] or velocity is None:  # the first step makes the buffer
         return False
     written = [phi, x] if velocity is None else [phi, x, velocity]
-    if not (_fit(gradient, *written) and (library := LIBRARY.load())):
+    if not (_fits_kernel(gradient, *written) and (library := LIBRARY.load())):
         return False
     rows = (Rows.of(part) for part in (phi, gradient, velocity, x))
     library.step_outer(*phi.shape, *rows, group["lr"], group["momentum"], keeps, torch.get_num_threads())
@@ -80,5 +79,5 @@ def _step_compiled(outer: RowOptimizer, phi: Tensor, gradient: Tensor, x: Tensor
     return True
 
 
-def _fit(*rows: Tensor) -> bool:
+def _fits_kernel(*rows: Tensor) -> bool:
     return rows[0].numel() >= SMALLEST and all(is_addressable(part) and part.shape == rows[0].shape for part in rows)

@@ -14,7 +14,7 @@ from torch import Tensor
 from gossip import rng
 from gossip.algorithm import Algorithm, Gradient, State, refuse_to_skip
 from gossip.checkpoint.newcomer import Handover, load_optimizers
-from gossip.checkpoint.schema import without_room
+from gossip.checkpoint.schema import drop_former_scratch
 from gossip.clocks.asynchronous.subset_state import changed
 from gossip.clocks.finite import WorkerNotFinite, finite
 from gossip.clocks.live.checks import refuse
@@ -598,7 +598,7 @@ class Live:
         with self.hold(), torch.no_grad():
             kept, optimizers = self.saved_parts()
             kinds = _kinds(kept) | {name: own.plain["kind"] for name, own in optimizers.items()}
-            saved_kinds = _kinds(without_room(saved["leaves"], kept)) | {
+            saved_kinds = _kinds(drop_former_scratch(saved["leaves"], kept)) | {
                 name: plain["kind"] for name, (_, plain) in saved["optimizers"].items()
             }
             for name in kinds | saved_kinds:
