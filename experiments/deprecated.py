@@ -53,6 +53,11 @@ QUIET = ["experiments.data.tasks.supervised", "experiments.data.tasks.sources"]
 # A function, class or constant: its present name. A `_target_` that has left a module which still exists belongs here, too.
 RENAMED: dict[str, str] = {
     "experiments.tasks.classification.Classification": "experiments.data.supervised.task.Supervised",
+    "experiments.launch.threads": "experiments.runners.launch.count_threads",
+    "experiments.launch.world": "experiments.runners.launch.count_processes",
+    "experiments.runners.trainer.hosted": "experiments.runners.trainer.run_rank",
+    "experiments.runners.trainer.started": "experiments.runners.trainer.start_run",
+    "experiments.trainer.hosted": "experiments.runners.trainer.run_rank",
     "experiments.train.message": "experiments.config.command_line.message",
 }
 

@@ -63,7 +63,7 @@ def _export(paths: list[str], out: str, options: Sequence[str]) -> None:
     import gossip
     from experiments.data.building import task_of
     from experiments.data.protocols import model_of
-    from experiments.runners.saving import with_estimated_statistics
+    from experiments.runners.checkpointing import with_estimated_statistics
     from gossip.checkpoint.draft import replacing
     from gossip.checkpoint.exporting import find_files
     from gossip.checkpoint.storage import read_shards

@@ -29,7 +29,7 @@ from experiments.record.keys import tuning_metric, value
 from experiments.record.settings import word
 from experiments.runners.building import build
 from experiments.runners.pool import parallel_map
-from experiments.runners.trainer import started
+from experiments.runners.trainer import start_run
 from experiments.train import CONF
 from experiments.tuning import ranges, sampling
 from experiments.tuning.halving import Trial, Tuner, run_trial, words
@@ -148,7 +148,7 @@ def _start_first_trial(
     for point in points[:: math.ceil(len(points) / PROBES)]:
         try:
             first = config([*options, *words(normalise_point(options, space, point))])
-            return first, started(first, build(first)).setup.task
+            return first, start_run(first, build(first)).setup.task
         except BAD_OPTIONS as error:
             errors.append(error)
     raise errors[0]

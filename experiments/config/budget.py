@@ -167,8 +167,8 @@ def _start_run(config: dict[str, Any], objects: Mapping[str, Any]) -> AnyRun:
     if (folder := resuming.source(config)) is not None:
         if config["algorithm"].get("gamma") == "auto":  # the checkpoint has the number
             config["algorithm"] = config["algorithm"] | {"gamma": cast("Any", setup.algorithm).gamma}
-        table = trainer.saved(config | {"resume": str(folder)}, setup.algorithm, setup.schedule)
-    run = trainer.started(config, setup, resumed=table)
+        table = trainer.read_checkpoint(config | {"resume": str(folder)}, setup.algorithm, setup.schedule)
+    run = trainer.start_run(config, setup, resumed=table)
     if table is not None:
         run.restore(table)
     return run.events if isinstance(run, EventRun) else run

@@ -16,7 +16,7 @@ from experiments.record.files import printable
 from experiments.record.latest import located
 from experiments.record.settings import FREE, differences, option_for, word
 from experiments.runners.loop import CHECKPOINT
-from experiments.runners.trainer import Setup, resumable
+from experiments.runners.trainer import Setup, find_resume_round
 from gossip import CheckpointError
 from gossip.checkpoint import read as read_checkpoint
 
@@ -98,7 +98,7 @@ def former_rows(
         )
     record = records.read(former) if (former / records.METRICS).exists() else None
     cut = record is not None and record.status["status"] not in records.RESULTS
-    round = resumable(config, setup, closing=cut or restarts.is_restart())
+    round = find_resume_round(config, setup, closing=cut or restarts.is_restart())
     if record is None:
         return []
     _refuse_other_options(record, config, say)

@@ -17,7 +17,7 @@ import graphs
 from experiments.record import metrics
 from experiments.record.keys import higher_is_better, value
 from experiments.runners.building import Setup, build
-from experiments.runners.trainer import started
+from experiments.runners.trainer import start_run
 from gossip.devices import as_double
 
 AROUND = 0.25  # of a round's number: so far before and after it evaluations count for it
@@ -110,11 +110,11 @@ def pilot(config: Mapping[str, Any], target: Target, cost: gossip.Cost | None = 
     setup = built(config)
     rows: list[dict[str, float]] = []
     with torch.no_grad(), _without_advice(), suppress(gossip.NotFinite):  # one that diverges never gets there
-        run = started(config, setup._replace(cost=cost if setup.clock else None))
+        run = start_run(config, setup._replace(cost=cost if setup.clock else None))
         while True:
             rows.append(_row(run, target.metric))
             found = reached(rows, target)
-            if found.rounds < math.inf or run.over or hopeless(rows, target, config["rounds"] / (1 + AROUND)):
+            if found.rounds < math.inf or run.finished or hopeless(rows, target, config["rounds"] / (1 + AROUND)):
                 return found
             run.advance()
     return Reached()

@@ -15,7 +15,7 @@ from torch import Tensor
 
 import gossip
 from experiments.record import metrics
-from experiments.runners.buffers import restore_buffers, saved_buffers
+from experiments.runners.checkpointing import gather_buffers, restore_buffers
 from experiments.runners.setup import Setup
 from gossip import checkpoint
 from gossip.membership.sigterm import Poll
@@ -25,7 +25,7 @@ log = logging.getLogger(__name__)
 
 
 class EventRun:
-    """An asynchronous run, see `Run` in `experiments.runners.loop`."""
+    """An asynchronous run, see `TrainingRun` in `experiments.runners.loop`."""
 
     def __init__(
         self,
@@ -36,7 +36,7 @@ class EventRun:
     ) -> None:
         clock: Any = setup.clock
         hosted = config["n"] if placement is None else len(placement.rows)
-        self.config, self.setup, self.grid = config, setup, getattr(clock, "every_seconds", None)
+        self.config, self.setup, self.every_seconds = config, setup, getattr(clock, "every_seconds", None)
         self.buffers = buffers_of(setup.task)
         self.buffers.reset()
         self.events = clock.start(
@@ -51,13 +51,13 @@ class EventRun:
             transport=transport,
         )
         self.net, self.queue = self.events.net, self.events.queue
-        self.work = self.net.n * config["local_steps"]
+        self.updates_per_round = self.net.n * config["local_steps"]
 
     @property
     def round(self) -> float:
         """Rounds done; a fraction if evaluations are at virtual seconds, as a record has one row per round."""
         updates = self.queue.updates
-        return updates // self.work if self.grid is None else updates / self.work
+        return updates // self.updates_per_round if self.every_seconds is None else updates / self.updates_per_round
 
     @property
     def mean_steps(self) -> float:
@@ -70,9 +70,9 @@ class EventRun:
         return list(self.queue.steps)
 
     @property
-    def over(self) -> bool:
+    def finished(self) -> bool:
         """Whether all gradients are applied."""
-        return self.queue.updates >= self.config["rounds"] * self.work
+        return self.queue.updates >= self.config["rounds"] * self.updates_per_round
 
     @property
     def models(self) -> Tensor:
@@ -106,7 +106,7 @@ class EventRun:
 
     def advance(self) -> bool:
         """Run until an evaluation or a checkpoint is due; returns whether it is an evaluation."""
-        queue, work, grid = self.queue, self.work, self.grid
+        queue, work, grid = self.queue, self.updates_per_round, self.every_seconds
         every, saving, rounds = (self.config[key] for key in ("evaluate_every", "checkpoint_every", "rounds"))
         done = queue.updates // work
         stop = min([rounds] + [(done // step + 1) * step for step in (every if grid is None else 0, saving) if step])
@@ -120,22 +120,22 @@ class EventRun:
         ticked = queue.updates < stop * work
         if ticked:
             queue.time = tick  # nothing else happens before
-        return self.over or (ticked if grid is not None else queue.updates // work // every > done // every)
+        return self.finished or (ticked if grid is not None else queue.updates // work // every > done // every)
 
-    def metrics(self) -> dict[str, float]:
+    def collect_metrics(self) -> dict[str, float]:
         """The loss, over the workers that have done a step, idle shares and staleness."""
         row = {"train/loss": float(self.net.gather(self.losses).nanmean())}
         row |= metrics.idleness(torch.tensor(self.queue.idle, dtype=torch.float64), self.queue.time)
         return row | metrics.staleness(self.queue.staleness)
 
-    def table(self) -> dict[str, Any]:
+    def gather_checkpoint(self) -> dict[str, Any]:
         """A copy of the whole checkpoint; every process must call it."""
-        return checkpoint.gathered(self.part(), self.net)
+        return checkpoint.gathered(self.capture_checkpoint(), self.net)
 
-    def part(self) -> dict[str, Any]:
+    def capture_checkpoint(self) -> dict[str, Any]:
         """This process's part of a checkpoint; every process must call it."""
-        table = self.events.part(self.queue.updates // self.work)
-        return table | saved_buffers(self.buffers, self.net, self.events.workers)
+        table = self.events.part(self.queue.updates // self.updates_per_round)
+        return table | gather_buffers(self.buffers, self.net, self.events.workers)
 
     def restore(self, table: dict[str, Any]) -> int:
         """Go on from a checkpoint; returns its round."""
@@ -143,10 +143,10 @@ class EventRun:
         restore_buffers(self.buffers, table, self.events.workers, self.events.workers)
         return round
 
-    def end(self) -> None:
+    def disconnect(self) -> None:
         """Nothing to do: the launcher disconnects this process."""
 
-    def report(self, folder: Path | None) -> None:
+    def write_reports(self, folder: Path | None) -> None:
         """Log the staleness and the steps of each worker."""
         staleness = dict(sorted(self.queue.staleness.items()))
         log.info("staleness (gradients applied by others meanwhile: how often): %s", staleness)

@@ -24,10 +24,9 @@ from experiments.data.protocols import (
 )
 from experiments.runners import live
 from experiments.runners.devices import select_device
-from experiments.runners.launch import under_torchrun
+from experiments.runners.outcome import under_torchrun
 from experiments.runners.protocol import with_protocol
 from experiments.runners.setup import Setup
-from experiments.runners.support import refuse_conflicts
 from gossip.accumulation import batches_per_step, scale_private_batch
 from gossip.attacks import Attack, LabelFlip
 from gossip.clocks.live.pair import PAIR
@@ -37,6 +36,7 @@ from gossip.preparation import check_run, prepare_run
 from gossip.privacy import clipped_batch
 from gossip.runs import RunOptions
 from gossip.simulation import check_rows
+from gossip.support import check_support
 from graphs import delimited
 
 
@@ -50,7 +50,7 @@ def clock_of(config: Mapping[str, Any]) -> gossip.Asynchronous | Literal["live"]
     return instantiate(node) if "_target_" in node else "live" if node.get("kind") == "live" else None
 
 
-def _part(nodes: Any, objects: Mapping[str, Any], name: str) -> Any:
+def _get_or_instantiate(nodes: Any, objects: Mapping[str, Any], name: str) -> Any:
     return objects[name] if name in objects else instantiate(nodes[name])
 
 
@@ -61,7 +61,7 @@ def build(config: Mapping[str, Any], objects: Mapping[str, Any] | None = None) -
     """
     select_device(config)
     with delimited.reports() as read:
-        setup = _build(config, objects)
+        setup = _build_with_task(config, objects)
     if (config["task"] or {}).get("path") and supports(setup.task, HasAbout):
         read += setup.task.about.splitlines()
     return setup._replace(read=tuple(dict.fromkeys(read)))
@@ -70,15 +70,15 @@ def build(config: Mapping[str, Any], objects: Mapping[str, Any] | None = None) -
 def check_parts(config: Mapping[str, Any], objects: Mapping[str, Any] | None = None) -> Setup:
     """Instantiate and check the parts that need no data. The result has no task, no cost and an unprepared algorithm."""
     nodes = OmegaConf.create(dict(config))
-    part = partial(_part, nodes, objects or {})
+    part = partial(_get_or_instantiate, nodes, objects or {})
     clock, topology, schedule, algorithm = clock_of(config), part("topology"), part("schedule"), part("algorithm")
     topology = topology if isinstance(topology, graphs.Topology) else None
     faults = instantiate(nodes.faults) if nodes.faults else None
     if faults is not None and not isinstance(faults, gossip.Faults):
         faults = gossip.Faults(faults)
     if faults is not None:
-        faults = _timed(faults, config["rounds"])
-    refuse_conflicts(config, clock, faults)
+        faults = _set_default_times(faults, config["rounds"])
+    _refuse_conflicts(config, clock, faults)
     if schedule.n != config["n"]:
         raise ValueError(
             f"n={config['n']}, but the schedule connects {schedule.n} workers. Both must be the same. Choose a topology "
@@ -103,7 +103,32 @@ def check_parts(config: Mapping[str, Any], objects: Mapping[str, Any] | None = N
     return Setup(cast("Task", None), algorithm, lossy, topology, None, faults, attack, clock, lossless=lossless)
 
 
-def _build(config: Mapping[str, Any], objects: Mapping[str, Any] | None) -> Setup:
+def _refuse_conflicts(
+    config: Mapping[str, Any], clock: gossip.Asynchronous | Literal["live"] | None, faults: gossip.Faults | None
+) -> None:
+    """Raise `gossip.Incompatible` or `ValueError` for the first two options of a config that conflict."""
+    clock_name = "lockstep" if clock is None else "live" if clock == "live" else "asynchronous"
+    launch = config["launch"]["kind"]
+    timed = faults is not None and any(kill.seconds is not None for kill in faults.kills)
+    settings = {
+        clock_name: f"clock={clock_name}",
+        launch: f"launch={launch}",
+        "torchrun": "torchrun" if under_torchrun() else None,
+        "interval": f"interval={config['interval']}" if config.get("interval") else None,
+        "local_steps": f"local_steps={config['local_steps']}" if config["local_steps"] != 1 else None,
+        "overlap": f"overlap={config['overlap']}".lower() if config["overlap"] else None,
+        "buffers": "buffers=mix" if config.get("buffers") == "mix" else None,
+        "nonfinite": "nonfinite=skip" if config["nonfinite"] == "skip" else None,
+        "faults": "faults" if faults is not None else None,
+        "timed_death": "a death at seconds of real time" if timed else None,
+        "attack": "an attack" if config["attack"] else None,
+        "cost": "a cost" if config["cost"] else None,
+        "resume_average": "resume_average=true" if config["resume"] is not None and config["resume_average"] else None,
+    }
+    check_support("command", settings)
+
+
+def _build_with_task(config: Mapping[str, Any], objects: Mapping[str, Any] | None) -> Setup:
     setup = check_parts(config, objects)
     schedule, clock = setup.schedule, setup.clock
     task = task_of(config, (objects or {}).get("task"))
@@ -114,7 +139,7 @@ def _build(config: Mapping[str, Any], objects: Mapping[str, Any] | None) -> Setu
     _require_clipping(task, algorithm)
     smoothing = config.get("label_smoothing", 0.0)
     task, algorithm = prepare_run(task, algorithm, schedule, len(start), attack=setup.attack, label_smoothing=smoothing)
-    _adapt(task, config)
+    _configure_task(task, config)
     trial = PAIR if clock == "live" else schedule  # live exchanges are on networks of two
     try:
         # This checks the optimizer's options; on the CPU, as the rows of all workers may not fit one GPU.
@@ -129,7 +154,7 @@ def _build(config: Mapping[str, Any], objects: Mapping[str, Any] | None) -> Setu
         gossip.Timeline(cost, config["n"])  # refuses tables of fewer workers
     setup = setup._replace(task=task, algorithm=algorithm, cost=cost)
     if clock == "live":
-        live.check(config, setup)
+        live.check_config(config, setup)
     return setup
 
 
@@ -142,13 +167,13 @@ def _build_cost(node: Any, topology: Any) -> gossip.Cost:
     return instantiate(node, links=None, _partial_=True)(links=links)
 
 
-def _adapt(task: Task, config: Mapping[str, Any]) -> None:
+def _configure_task(task: Task, config: Mapping[str, Any]) -> None:
     """Let the task weigh its workers and compile its gradients, if the config asks for it."""
     if config["objective"] == "samples":
-        _weigh(task)
+        _weigh_workers(task)
     _set_precision(task, config.get("precision", "full"))
     buffers_of(task).pools = config.get("batchnorm") == "pool"
-    _compile(task, config)
+    _compile_gradients(task, config)
 
 
 def _require_clipping(task: Task, algorithm: Any) -> None:
@@ -165,7 +190,7 @@ def _require_clipping(task: Task, algorithm: Any) -> None:
     task.oracle.clip = algorithm.clip
 
 
-def _weigh(task: Task) -> None:
+def _weigh_workers(task: Task) -> None:
     """Let the task weigh each worker by its number of samples."""
     if not supports(task, WeighsWorkers):
         raise ValueError(
@@ -189,7 +214,7 @@ def _set_precision(task: Task, precision: str) -> None:
         )
 
 
-def _compile(task: Task, config: Mapping[str, Any]) -> None:
+def _compile_gradients(task: Task, config: Mapping[str, Any]) -> None:
     """Let the task compile its gradients if the config asks for it; "auto" passes over tasks without a model."""
     if config["compile"] and supports(task, HasOracle):
         task.oracle.compile(config["compile"], count_steps(config) * task.oracle.accumulate)
@@ -209,11 +234,11 @@ def _require_labels(task: Task, attack: Attack | None) -> None:
         )
 
 
-def _timed(faults: gossip.Faults, rounds: int) -> gossip.Faults:
+def _set_default_times(faults: gossip.Faults, rounds: int) -> gossip.Faults:
     """Put deaths and pauses without a time in the middle of the run."""
 
-    def timed(event: Any) -> Any:
+    def set_time(event: Any) -> Any:
         untimed = isinstance(event, Kill | Pause) and event.round is None and event.seconds is None
         return dataclasses.replace(event, round=rounds // 2) if untimed else event
 
-    return gossip.Faults(tuple(map(timed, faults.events)))
+    return gossip.Faults(tuple(map(set_time, faults.events)))

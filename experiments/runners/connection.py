@@ -63,7 +63,7 @@ class Connection:
         self._sending: _Outgoing | None = None
         self._closed = False
         self._threads = [
-            threading.Thread(target=self._guard, args=(loop,), name="gossip record", daemon=True)
+            threading.Thread(target=self._run_and_report_error, args=(loop,), name="gossip record", daemon=True)
             for loop in (self._receive_all, self._send_all)
         ]
 
@@ -114,7 +114,7 @@ class Connection:
             self._socket.shutdown(socket.SHUT_RDWR)
         return was_open
 
-    def _guard(self, loop: Callable[[], None]) -> None:
+    def _run_and_report_error(self, loop: Callable[[], None]) -> None:
         try:
             loop()
         except Exception as error:
@@ -147,13 +147,13 @@ class Connection:
 
     def _send_block(self, block: memoryview) -> None:
         rest = memoryview(_LENGTH.pack(len(block)) + block)
-        with _as_loss():
+        with _raise_connection_lost():
             while rest:  # not `sendall`, whose timeout would also end a slow transfer that makes progress
                 rest = rest[self._socket.send(rest) :]
 
     def _receive_all(self) -> None:
         while True:
-            with _as_loss():
+            with _raise_connection_lost():
                 message = decode(self._receive_block())
             body = iter(self._receive_block, b"")
             if message["kind"] != "heartbeat":
@@ -189,7 +189,7 @@ def receive_exactly(sock: socket.socket, length: int) -> bytearray:
     """The next `length` bytes of a socket; raises `ConnectionLost` if they do not come."""
     data = bytearray(length)
     rest = memoryview(data)
-    with _as_loss():
+    with _raise_connection_lost():
         while rest:
             count = sock.recv_into(rest)
             if count == 0:
@@ -199,7 +199,7 @@ def receive_exactly(sock: socket.socket, length: int) -> bytearray:
 
 
 @contextlib.contextmanager
-def _as_loss() -> Iterator[None]:
+def _raise_connection_lost() -> Iterator[None]:
     """Errors of the network must not be taken for errors of the disk, which are OSErrors too."""
     try:
         yield

@@ -34,7 +34,7 @@ from experiments.runners import live, preemption
 from experiments.runners.connection import Connection, ConnectionLost, Message, receive_exactly
 from experiments.runners.outcome import WorkerError
 from experiments.runners.setup import Setup
-from experiments.runners.snapshots import Measures, PendingEvaluations, Snapshot, Spool, evaluate_snapshots
+from experiments.runners.snapshots import PendingEvaluations, Snapshot, Spool, WorkerStats, evaluate_snapshots
 from experiments.runners.uplink import HELLO, Address
 from gossip.checkpoint.storage import replacing
 from gossip.clocks.live.checks import edges_of
@@ -57,7 +57,7 @@ class Coordinator:
         config: resolved; `resume` is a folder on this host.
         folder: of the run.
         host: the address to listen at.
-        children: the workers whose processes this one starts. The caller reports their deaths by `lose`, and their end by
+        children: the workers whose processes this one starts. The caller reports their deaths by `drop_worker`, and their end by
             `children_ended`. Any other worker is lost when its connection is.
         recorded: the last round that the record has already, or -1.
     """
@@ -73,11 +73,11 @@ class Coordinator:
     ) -> None:
         self._config, self._setup, self._folder, self._children = config, setup, folder, set(children)
         self._timeout, self._recorded = config["launch"]["timeout"], recorded
-        self._saved_steps = None if config["resume"] is None else live.saved_steps(config)
+        self._saved_steps = None if config["resume"] is None else live.read_saved_steps(config)
         self._server = listen_at(host, config["n"] + 16)
         self._server.settimeout(TICK)
         self.address = Address(host, self._server.getsockname()[1], secrets.token_bytes(16))
-        self._listener = threading.Thread(target=self._listen, name="gossip coordinator", daemon=True)
+        self._listener = threading.Thread(target=self._accept_workers, name="gossip coordinator", daemon=True)
         self._spool: Spool | None = None
         self._tasks: queue.SimpleQueue[Callable[[], None]] = queue.SimpleQueue()
         # Shared by all threads, under the lock:
@@ -108,7 +108,7 @@ class Coordinator:
         while True:
             # In this order: a worker's snapshots are in the queue before it counts as gone.
             over = self._all_gone() or time.monotonic() > self._failed_at + RECEIVE_AFTER_FAILURE
-            self._do_tasks()
+            self._run_queued_tasks()
             if not self._evaluate_next():
                 if over:
                     break
@@ -146,7 +146,7 @@ class Coordinator:
             others = set(range(self._config["n"])) - self._children
             return not self._children_run and others <= {*self._left, *self._lost}
 
-    def _do_tasks(self) -> None:
+    def _run_queued_tasks(self) -> None:
         for _ in range(self._tasks.qsize()):
             self._tasks.get()()
 
@@ -166,7 +166,7 @@ class Coordinator:
         self._last_rounds[snapshot.worker] = snapshot.rounds[-1]
         self._pending.add(snapshot)
 
-    def _skip(self, rounds: list[int], reason: str) -> None:
+    def _skip_evaluations(self, rounds: list[int], reason: str) -> None:
         for round in rounds:
             self._pending.skip(round)
         if not self._has_skipped:
@@ -193,7 +193,7 @@ class Coordinator:
 
     # -- any thread ------------------------------------------------------------------------------------------------
 
-    def lose(self, worker: int) -> None:
+    def drop_worker(self, worker: int) -> None:
         """Go on without a worker, unless it has done its part."""
         with self._lock:
             if worker not in self._left:
@@ -206,15 +206,15 @@ class Coordinator:
         with self._lock:
             self._children_run = False
             if error is not None:
-                self._fail(error)
+                self._set_failure(error)
 
-    def _fail(self, error: BaseException) -> None:
+    def _set_failure(self, error: BaseException) -> None:
         """End the run with the first error, once the evaluations before it are in the record."""
         with self._lock:
             if self._failure is None:
                 self._failure, self._failed_at = error, time.monotonic()
 
-    def _stop(self) -> None:
+    def _request_stop(self) -> None:
         with self._lock:
             if self._stopped_at == math.inf:
                 self._stopped_at = time.monotonic()
@@ -223,21 +223,21 @@ class Coordinator:
     def _broadcast_state(self) -> None:
         """Hold the lock."""
         for connection in self._connections:
-            connection.send(self._state())
+            connection.send(self._make_state_message())
 
-    def _state(self) -> Message:
+    def _make_state_message(self) -> Message:
         stop = self._stopped_at < math.inf
         return {"kind": "state", "started": self._started, "stop": stop, "lost": list(self._lost)}
 
     # -- the listening thread --------------------------------------------------------------------------------------
 
-    def _listen(self) -> None:
+    def _accept_workers(self) -> None:
         deadline, allowed = time.monotonic() + self._timeout, False
         while not self._closed:
             if preemption.requested() and not allowed:
                 allowed = True
-                preemption.allow(self._timeout)
-                self._stop()
+                preemption.extend_deadline(self._timeout)
+                self._request_stop()
             if not self._started:
                 self._start_if_ready(overdue=time.monotonic() > deadline)
             try:
@@ -245,9 +245,9 @@ class Coordinator:
             except (TimeoutError, ConnectionAbortedError):
                 continue
             except OSError as error:  # such as too many open files
-                self._fail(error)
+                self._set_failure(error)
                 return
-            threading.Thread(target=self._admit, args=(sock,), name="gossip greeting", daemon=True).start()
+            threading.Thread(target=self._admit_worker, args=(sock,), name="gossip greeting", daemon=True).start()
 
     def _start_if_ready(self, overdue: bool) -> None:
         """Start all workers together. One that has connected may take any time to receive its checkpoint."""
@@ -256,14 +256,14 @@ class Coordinator:
             absent = missing - self._children - self._connected
             if overdue:
                 for worker in sorted(absent):
-                    self._lose_connection(worker, ConnectionLost("it did not connect within launch.timeout"))
+                    self._handle_connection_error(worker, ConnectionLost("it did not connect within launch.timeout"))
             if not missing:
                 self._started = True
                 self._broadcast_state()
 
     # -- the threads of the connections ----------------------------------------------------------------------------
 
-    def _admit(self, sock: socket.socket) -> None:
+    def _admit_worker(self, sock: socket.socket) -> None:
         sock.settimeout(self._timeout)
         try:
             token, worker, restarts = HELLO.unpack(receive_exactly(sock, HELLO.size))
@@ -279,27 +279,27 @@ class Coordinator:
             connection = Connection(
                 sock,
                 None if is_child else self._timeout,
-                lambda message, body: self._receive(worker, connection, message, body),
-                partial(self._lose_connection, worker),
+                lambda message, body: self._handle_message(worker, connection, message, body),
+                partial(self._handle_connection_error, worker),
             )
             if self._saved_steps is None or restarts:  # a restarted worker gets its state from a neighbour
                 connection.send({"kind": "welcome", "steps": None})
             else:
                 saved = live.checkpoint_file(self._config["resume"], worker)
                 connection.send({"kind": "welcome", "steps": self._saved_steps}, partial(_copy_file, saved))
-            connection.send(self._state())
+            connection.send(self._make_state_message())
             self._connected.add(worker)
             self._connections.append(connection)
             connection.start()
 
-    def _lose_connection(self, worker: int, error: Exception) -> None:
+    def _handle_connection_error(self, worker: int, error: Exception) -> None:
         if not isinstance(error, ConnectionLost):
-            self._fail(error)
+            self._set_failure(error)
         elif worker not in self._children and worker not in self._left:
             log.warning("Worker %d is lost: %s. The others go on.", worker, error)
-            self.lose(worker)
+            self.drop_worker(worker)
 
-    def _receive(self, worker: int, connection: Connection, message: Message, body: Iterator[bytearray]) -> None:
+    def _handle_message(self, worker: int, connection: Connection, message: Message, body: Iterator[bytearray]) -> None:
         kind = message["kind"]
         if kind == "snapshot":
             self._receive_snapshot(worker, message, body)
@@ -316,23 +316,23 @@ class Coordinator:
                 self._left.add(worker)
         elif kind == "skip":
             reason = f"the network is too slow for the models of worker {worker}"
-            self._tasks.put(partial(self._skip, message["rounds"], reason))
+            self._tasks.put(partial(self._skip_evaluations, message["rounds"], reason))
         elif kind == "event":
             self._tasks.put(partial(self._emit, {"event": message["text"]}))
         elif kind == "return":
             self._tasks.put(partial(self._report_return, worker, message["round"], message["first_snapshot"]))
         elif kind == "stop":
-            self._stop()
+            self._request_stop()
         elif kind == "failure":
-            self._fail(WorkerError(f"rank {worker} failed, and the run was ended:\n{message['text']}"))
+            self._set_failure(WorkerError(f"rank {worker} failed, and the run was ended:\n{message['text']}"))
 
     def _receive_snapshot(self, worker: int, message: Message, body: Iterator[bytearray]) -> None:
         assert self._spool is not None
         rounds = message["rounds"]
         if rounds[-1] < self._config["rounds"] and not self._spool.has_room(message["bytes"]):
-            self._tasks.put(partial(self._skip, rounds, "the disk has no room for the models that wait"))
+            self._tasks.put(partial(self._skip_evaluations, rounds, "the disk has no room for the models that wait"))
             return
-        snapshot = Snapshot(worker, rounds, Measures(*message["measures"]), self._spool.add(body))
+        snapshot = Snapshot(worker, rounds, WorkerStats(*message["stats"]), self._spool.add(body))
         self._tasks.put(partial(self._add_snapshot, snapshot))
 
 

@@ -75,18 +75,20 @@ def backend_for(config: Mapping[str, Any], setup: Setup, devices: list[torch.dev
         return Backend("gloo", obstacle)
     if setup.clock == "live" or setup.faults is not None:
         return Backend("gloo", "NCCL cannot go on without a lost worker")
-    if _varies(getattr(setup.algorithm, "compressor", None)):
+    if _has_variable_length(getattr(setup.algorithm, "compressor", None)):
         return Backend("gloo", "the length of these messages varies")
     return Backend(wanted if devices is None else "nccl", SHARED)
 
 
-def _varies(compressor: Any) -> bool:
+def _has_variable_length(compressor: Any) -> bool:
     """Whether a built-in compressor has messages of variable length. The transport notices it for all others."""
-    return isinstance(compressor, gossip.Threshold | gossip.RangeCoded) or any(map(_varies, made_of(compressor)))
+    return isinstance(compressor, gossip.Threshold | gossip.RangeCoded) or any(
+        map(_has_variable_length, made_of(compressor))
+    )
 
 
 @contextlib.contextmanager
-def spread(device: str, processes: int, sweep: Path, number: int) -> Iterator[None]:
+def reserve_gpus(device: str, processes: int, sweep: Path, number: int) -> Iterator[None]:
     """Move job `number` of a sweep to other GPUs than those of the jobs that run beside it on this host.
 
     Slot s stands for GPU s modulo their number. A job holds the first free ones in a row, one for each of its processes, so

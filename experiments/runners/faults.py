@@ -24,9 +24,9 @@ class FaultyRun(SynchronousRun):
         self.emit, self.resumed = emit, resumed
         super().__init__(config, setup)
 
-    def metrics(self) -> dict[str, float]:
+    def collect_metrics(self) -> dict[str, float]:
         """How many workers are left."""
-        return super().metrics() | {"workers": len(self.alive)}
+        return super().collect_metrics() | {"workers": len(self.alive)}
 
     def apply_changes(self) -> bool:
         """The faults before a checkpoint are part of it."""
@@ -38,9 +38,9 @@ class FaultyRun(SynchronousRun):
     def announce(self, event: str, lost: list[int]) -> None:
         self.emit({"event": event} | ({"lost": lost} if lost else {}))
 
-    def part(self) -> dict[str, Any]:
+    def capture_checkpoint(self) -> dict[str, Any]:
         """A checkpoint of the workers that are left."""
-        return super().part() | {"alive": list(self.alive), "sent": self.retired[:, BITS].clone()}
+        return super().capture_checkpoint() | {"alive": list(self.alive), "sent": self.retired[:, BITS].clone()}
 
     def restore(self, table: dict[str, Any]) -> int:
         """Go on from a checkpoint, with the workers that were alive then; returns its round."""
@@ -49,14 +49,14 @@ class FaultyRun(SynchronousRun):
         self.retired[:, BITS] = table.get("sent", 0)
         left = self.restrict(alive, round - 1 if "alive" in table else -1)
         saved = self._network_of_earlier_releases(table, alive, left) or left
-        self.load_rows(table, saved)
+        self.load_state(table, saved)
         self.restored_schedule = saved.schedule
         if self.net.schedule is not left.schedule and self.alive == alive:
             self.restart(left)
         self.check_plan_again()
         return round
 
-    def load_rows(self, table: dict[str, Any], saved: Remains) -> None:
+    def load_state(self, table: dict[str, Any], saved: Remains) -> None:
         """Load the state of the workers here, on the network on which it was saved."""
         net = self.connect(saved.workers, saved.schedule)
         self.engine.net = net

@@ -26,9 +26,9 @@ from experiments.record.keys import higher_is_better, tuning_metric
 from experiments.record.latest import link_latest
 from experiments.record.recording import recorded
 from experiments.runners import launch, live_job, pool
-from experiments.runners.devices import Backend, backend_for, devices_of, spread
-from experiments.runners.supervisor import Losses
-from experiments.runners.trainer import Setup, build, hosted, train
+from experiments.runners.devices import Backend, backend_for, devices_of, reserve_gpus
+from experiments.runners.supervisor import DeathReporter
+from experiments.runners.trainer import Setup, build, run_rank, train
 from gossip.compress.compressor import lossless
 from gossip.network.transports.connecting import ready
 
@@ -60,8 +60,8 @@ def run(
         OSError: the record cannot be written.
     """
     schema.check(config)
-    processes = launch.world(config)
-    threads = launch.threads(config, processes)
+    processes = launch.count_processes(config)
+    threads = launch.count_threads(config, processes)
     log.info("%d process(es), %d thread(s) each", processes, threads)
     torch.set_num_threads(threads)
     if setup is None:
@@ -69,29 +69,29 @@ def run(
         setup = build(config, objects)
     for note in unused.notes(config, options.get("overrides", ())):
         say(f"note: {note}")
-    config = _with_gamma(config, setup, say)
+    config = _resolve_gamma(config, setup, say)
     prepare = partial(_prepare_record, config, setup, folder, say, progress=progress, **options)
     if setup.clock == "live":
         devices = None if launch.under_torchrun() else devices_of(config["device"], processes)
-        _announce(backend_for(config, setup, devices), config, say)
+        _announce_backend(backend_for(config, setup, devices), config, say)
         live_job.run(config, setup, folder, threads, prepare)
         return None
     config, _, write = prepare()
     if launch.under_torchrun():
-        return _at_rank(config, folder, keep, write, backend_for(config, setup), say)
+        return _run_under_torchrun(config, folder, keep, write, backend_for(config, setup), say)
     restarts.remember(folder.resolve())
     if config["launch"]["kind"] == "here":
         return write(lambda emit: train(config, setup, emit, folder=folder, keep=keep))
     devices = devices_of(config["device"], processes)
     backend = backend_for(config, setup, devices)
-    _announce(backend, config, say)
+    _announce_backend(backend, config, say)
 
     def started(emit: Callable[[Any], None]) -> Any:
-        losses = Losses(emit, config["rounds"])
+        losses = DeathReporter(emit, config["rounds"])
         options: dict[str, Any] = {"timeout": config["launch"]["timeout"], "threads": threads, "logs": folder}
         options |= {"receive": losses, "on_loss": losses.add, "faults": setup.faults}
         options |= {"devices": devices, "backend": backend.name, "saves": bool(config["checkpoint_every"])}
-        result = launch.run_processes(hosted, (config, str(folder), keep), processes, **options)[0]
+        result = launch.run_processes(run_rank, (config, str(folder), keep), processes, **options)[0]
         losses.end()
         return result
 
@@ -100,23 +100,23 @@ def run(
 
 def _prepare_record(
     config: dict[str, Any], setup: Setup, folder: Path, say: Callable[[str], object], **options: Any
-) -> live_job.Record:
+) -> live_job.PreparedRecord:
     """Find and check the run to resume, if there is one. `options` are those of `recorded`."""
     if (source := resuming.source(config)) is not None:
         config = config | {"resume": str(source)}
     begun = resuming.former_rows(config, setup, folder, say)
     write = partial(recorded, config=config, setup=setup, folder=folder, begun=begun, say=say, **options)
-    return live_job.Record(config, begun, write)
+    return live_job.PreparedRecord(config, begun, write)
 
 
-def _announce(backend: Backend, config: dict[str, Any], say: Callable[[str], object]) -> None:
+def _announce_backend(backend: Backend, config: dict[str, Any], say: Callable[[str], object]) -> None:
     """Say which backend a run on accelerators has. On CPUs there is no choice."""
     if config["device"] != "cpu":
         log.info("%s", backend)
         say(str(backend))
 
 
-def _at_rank(
+def _run_under_torchrun(
     config: dict[str, Any],
     folder: Path,
     keep: bool | int,
@@ -132,18 +132,18 @@ def _at_rank(
         raise launch.WorkerError(str(error)) from error
     rank, failures = transport.rank, transport.store("failure", timeout=2.0)
     if rank == 0:
-        _announce(backend._replace(name=transport.backend), config, say)
+        _announce_backend(backend._replace(name=transport.backend), config, say)
 
     def share(emit: Callable[[Any], None]) -> Any:
         try:
-            return hosted(rank, transport, emit, config, str(folder), keep)
+            return run_rank(rank, transport, emit, config, str(folder), keep)
         except gossip.PeerError as error:  # a consequence; the record names the cause as well
-            raise launch.WorkerError(f"{error}{_first(failures)}") from None
+            raise launch.WorkerError(f"{error}{_read_first_failure(failures)}") from None
         except KeyboardInterrupt as stop:
             if not stop.args:
                 raise
             raise launch.WorkerError(
-                f"This process was {stop}. Another rank has failed, or the job was cancelled{_first(failures)}"
+                f"This process was {stop}. Another rank has failed, or the job was cancelled{_read_first_failure(failures)}"
             ) from None
         except Exception:
             text = f"rank {rank} failed:\n{traceback.format_exc()}"
@@ -161,7 +161,7 @@ def _at_rank(
     return result
 
 
-def _first(failures: Any) -> str:
+def _read_first_failure(failures: Any) -> str:
     """The failure that another rank has written into the store, or an empty string."""
     try:
         return f"\n{failures.get('first').decode()}" if failures.check(["first"]) else ""
@@ -169,7 +169,7 @@ def _first(failures: Any) -> str:
         return ""
 
 
-def _with_gamma(config: dict[str, Any], setup: Setup, say: Callable[[str], object]) -> dict[str, Any]:
+def _resolve_gamma(config: dict[str, Any], setup: Setup, say: Callable[[str], object]) -> dict[str, Any]:
     """The config with the γ found for "auto"; warns of a given γ if gossip alone is unstable with it."""
     algorithm: Any = setup.algorithm
     gamma = config["algorithm"].get("gamma")
@@ -179,7 +179,7 @@ def _with_gamma(config: dict[str, Any], setup: Setup, say: Callable[[str], objec
         say(text)
         return config | {"algorithm": config["algorithm"] | {"gamma": algorithm.gamma}}
     has_both = {"gamma", "compressor"} <= config["algorithm"].keys()
-    if has_both and not lossless(algorithm.compressor) and _unstable(setup):
+    if has_both and not lossless(algorithm.compressor) and _is_gamma_unstable(setup):
         value = f"{gamma:g}" if gamma is not None else f"null, {algorithm.gamma:g} from the compressor,"
         name = re.sub(r", layout=Layout\(.*", ")", str(algorithm.compressor))  # which lists every layer
         warning = (
@@ -191,7 +191,7 @@ def _with_gamma(config: dict[str, Any], setup: Setup, say: Callable[[str], objec
     return config
 
 
-def _unstable(setup: Setup) -> bool:
+def _is_gamma_unstable(setup: Setup) -> bool:
     """Whether gossip alone is unstable; False for algorithms that the probe cannot run, such as one for a fixed model size."""
     try:
         return gossip.gamma_is_unstable(setup.algorithm, setup.schedule, len(setup.task.initial()))
@@ -224,7 +224,7 @@ def main(cfg: DictConfig, conf: Path) -> float | None:
             except (ValueError, OSError) as error:
                 sys.exit(f"error: {message(error)}")
         try:
-            code = _job(cfg, conf, folder, swept, rank)
+            code = _run_job(cfg, conf, folder, swept, rank)
         except KeyboardInterrupt as stop:
             stop.add_note(resuming.advice(folder))
             raise
@@ -273,7 +273,7 @@ def objective(folder: Path) -> float | None:
     return -math.inf if higher_is_better(metric) else math.inf
 
 
-def _job(cfg: DictConfig, conf: Path, folder: Path, swept: bool, rank: int) -> int:
+def _run_job(cfg: DictConfig, conf: Path, folder: Path, swept: bool, rank: int) -> int:
     """Run the job, unless its sweep has the result already; returns the exit code."""
     hydra_config: Any = HydraConfig.get()
     trimmed = schema.trim(cfg, conf) if swept else []
@@ -299,7 +299,9 @@ def _job(cfg: DictConfig, conf: Path, folder: Path, swept: bool, rank: int) -> i
         if swept and config.get("device", "cpu") != "cpu":
             schema.check(config)
             stack.enter_context(
-                spread(config["device"], launch.world(config), Path(hydra_config.sweep.dir), hydra_config.job.num)
+                reserve_gpus(
+                    config["device"], launch.count_processes(config), Path(hydra_config.sweep.dir), hydra_config.job.num
+                )
             )
         varied = sweep.varied(Path(hydra_config.sweep.dir), overrides) if swept else []
         run(config, folder, objects=objects, **output, choices=choices, overrides=overrides, varied=varied)

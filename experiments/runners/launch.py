@@ -26,7 +26,7 @@ from experiments.runners import preemption
 from experiments.runners.outcome import WorkerError, under_torchrun
 from experiments.runners.pool import cores, set_environment, start_context, start_method
 from experiments.runners.replies import GRACE, Replies
-from experiments.runners.supervisor import Member, Supervisor
+from experiments.runners.supervisor import SupervisedWorker, Supervisor
 from gossip.network.transports.connecting import refuse_few_files
 from gossip.step_size import lag
 
@@ -52,7 +52,7 @@ class ChildSettings(NamedTuple):
     request: Path | None = None  # see `preemption.follow_launcher`
 
 
-def world(config: Mapping[str, Any]) -> int:
+def count_processes(config: Mapping[str, Any]) -> int:
     """How many processes a run needs; refuses wrong options before any process starts."""
     launch, n = config["launch"], config["n"]
     kind = launch["kind"]
@@ -102,7 +102,7 @@ def world(config: Mapping[str, Any]) -> int:
     return size
 
 
-def threads(config: Mapping[str, Any], processes: int) -> int:
+def count_threads(config: Mapping[str, Any], processes: int) -> int:
     """torch threads per process: from the config or OMP_NUM_THREADS, else cores // processes."""
     wanted = config["launch"].get("threads") or os.environ.get("OMP_NUM_THREADS", "").partition(",")[0]
     if wanted and not (str(wanted).isdecimal() and int(wanted) >= 1):
@@ -135,8 +135,8 @@ def run_processes(
     within seconds and is raised here as `WorkerError` with the worker's traceback. The processes end when this one does, even if
     it is killed. `devices` has the device of each process, and `backend` is that of `gossip.connect`.
 
-    With `faults`, the transport is None and targets get `member=Member(…)`, which connects the processes, after each loss anew.
-    A killed process is no failure then: `on_loss` is called with its rank, and its result is None.
+    With `faults`, the transport is None and targets get `supervised=SupervisedWorker(…)`, which connects the processes again
+    after each death. A killed process is no failure then: `on_loss` is called with its rank, and its result is None.
 
     If the target `saves`, SIGTERM to this process asks all to do so, and takes effect when they have. Another thread
     can end the processes by setting `cancelled`.
@@ -177,7 +177,7 @@ def run_processes(
                 with start_method(context.get_start_method()):
                     child.start()
             except (AttributeError, TypeError, pickle.PicklingError) as error:
-                _terminate([child for _, child in children.values()], 0.0)
+                _terminate_children([child for _, child in children.values()], 0.0)
                 raise ValueError(
                     f"The run's parts cannot be sent to its processes ({error}). Functions and classes are found there by their "
                     "module. Give such, and no lambdas or local functions."
@@ -192,14 +192,14 @@ def run_processes(
             start(rank)
         grace = 0.0
         try:
-            _collect(children, results, receive, supervisor, request, timeout, cancelled)
+            _collect_results(children, results, receive, supervisor, request, timeout, cancelled)
             grace = 0.0 if cancelled is not None and cancelled.is_set() else GRACE
         finally:
-            _terminate([child for _, child in children.values()], grace)
+            _terminate_children([child for _, child in children.values()], grace)
     return results
 
 
-def _collect(
+def _collect_results(
     children: dict,
     results: list[Any],
     receive: Callable[[Any], None],
@@ -216,9 +216,9 @@ def _collect(
         wait = max(0.0, min(1.0 if request is None and cancelled is None else 0.1, deadline - time.monotonic()))
         if request is not None and preemption.requested() and not request.exists():
             request.touch()
-            preemption.allow(timeout)
+            preemption.extend_deadline(timeout)
         if supervisor is not None:
-            wait = min(wait, supervisor.tick(running))
+            wait = min(wait, supervisor.send_due_signals(running))
         reply = replies.next(wait)
         if reply is None:
             continue
@@ -239,14 +239,14 @@ def _collect(
             if failure is None or "PeerError" in failure[1]:
                 failure = (rank, item)
             deadline = min(deadline, time.monotonic() + (GRACE if "PeerError" in failure[1] else 1.0))
-        elif supervisor is None or not supervisor.handle(rank, kind, item):
+        elif supervisor is None or not supervisor.handle_message(rank, kind, item):
             receive(item)
     if failure is not None:
         rank, text = failure
         raise WorkerError(f"rank {rank} failed, and the run was ended:\n{text}")
 
 
-def _terminate(children: Iterable[multiprocessing.process.BaseProcess], grace: float) -> None:
+def _terminate_children(children: Iterable[multiprocessing.process.BaseProcess], grace: float) -> None:
     """Wait `grace` seconds for all children, then end those that still run or are stopped."""
     deadline = time.monotonic() + grace
     for child in children:
@@ -278,7 +278,7 @@ def _run_child(settings: ChildSettings, pipe: Any, target: Callable[..., Any], a
             pipe.send_bytes(
                 pickle.dumps((kind, item))
             )  # a copy: memory that multiprocessing shares ends with its sender
-            if kind == "row":
+            if kind == "record":
                 pipe.recv_bytes()
 
     try:
@@ -296,15 +296,15 @@ def _run_child(settings: ChildSettings, pipe: Any, target: Callable[..., Any], a
         gossip.local_device(device)
         if membership is None:
             transport = gossip.connect(rank, size, store, backend, timeout, device=device)
-            result = target(rank, transport, partial(send, "row"), *args)
+            result = target(rank, transport, partial(send, "record"), *args)
             gossip.disconnect()
         else:
             folder, restarts = membership
-            member = Member(folder, rank, restarts, timeout, partial(send, "item"))
+            member = SupervisedWorker(folder, rank, restarts, timeout, partial(send, "item"))
             if not restarts:
                 member.membership.await_start(range(size))
                 send("begun", None)
-            result = target(rank, None, partial(send, "row"), *args, member=member)
+            result = target(rank, None, partial(send, "record"), *args, supervised=member)
         send("result", result)
     except preemption.Preempted:
         send("result", None)

@@ -14,11 +14,10 @@ import torch
 
 from experiments.record.settings import refuse_another_run
 from experiments.runners import preemption
-from experiments.runners.buffers import restore_buffers
-from experiments.runners.saving import run_fields
+from experiments.runners.checkpointing import describe_run, restore_buffers
 from experiments.runners.setup import Setup
-from experiments.runners.snapshots import Measures
-from experiments.runners.supervisor import Member
+from experiments.runners.snapshots import WorkerStats
+from experiments.runners.supervisor import SupervisedWorker
 from experiments.runners.uplink import Uplink
 from gossip import checkpoint
 from gossip.checkpoint.lazy import loaded
@@ -37,21 +36,21 @@ SEND_AFTER_STOP = 5.0  # seconds for which a worker still sends its waiting snap
 SAVE_ALONE_AFTER = 10.0  # seconds for which a worker waits for the others after SIGTERM; torchrun allows 30
 
 
-def check(config: Mapping[str, Any], setup: Setup) -> None:
+def check_config(config: Mapping[str, Any], setup: Setup) -> None:
     """Refuse an algorithm, a schedule or a pace that the live clock cannot run."""
     refuse_unless_pairwise(setup.algorithm)
     edges_of(setup.schedule)
-    _paces(config)
+    _read_paces(config)
 
 
-def resumable(config: Mapping[str, Any], setup: Setup) -> int:
+def find_resume_round(config: Mapping[str, Any], setup: Setup) -> int:
     """The round to resume from, by the steps in all workers' checkpoints; refuses those of another algorithm or model."""
     steps, planned = 0, None
     with tempfile.TemporaryDirectory(prefix="gossip-") as folder:
         topology, x = complete(1), setup.task.initial()[None].clone()
         trial = Live(setup.algorithm, x, topology, 0, str(Path(folder, "store")), answers=False)
         for worker in range(config["n"]):
-            trial.load_state_dict(table := loaded(_saved(config, worker)))
+            trial.load_state_dict(table := loaded(_read_checkpoint(config, worker)))
             steps, planned = steps + table["steps"], table.get("run", {}).get("rounds")
     done = steps // (config["n"] * config["local_steps"])
     if planned == config["rounds"]:  # workers pass the end of a run by some steps, before they learn of it
@@ -59,9 +58,9 @@ def resumable(config: Mapping[str, Any], setup: Setup) -> int:
     return done
 
 
-def saved_steps(config: Mapping[str, Any]) -> list[int]:
+def read_saved_steps(config: Mapping[str, Any]) -> list[int]:
     """The local steps of each worker in the checkpoints to resume from."""
-    return [_saved(config, worker)["steps"] for worker in range(config["n"])]
+    return [_read_checkpoint(config, worker)["steps"] for worker in range(config["n"])]
 
 
 def checkpoint_file(folder: str | Path, worker: int) -> Path:
@@ -69,7 +68,7 @@ def checkpoint_file(folder: str | Path, worker: int) -> Path:
     return Path(folder, f"live-{worker}.pt")
 
 
-def _saved(config: Mapping[str, Any], worker: int) -> dict[str, Any]:
+def _read_checkpoint(config: Mapping[str, Any], worker: int) -> dict[str, Any]:
     table = checkpoint.read(checkpoint_file(config["resume"], worker), lazy=True)
     if table["n"] != config["n"]:
         raise ValueError(
@@ -80,25 +79,30 @@ def _saved(config: Mapping[str, Any], worker: int) -> dict[str, Any]:
     return table
 
 
-def work(
-    config: Mapping[str, Any], setup: Setup, rank: int, uplink: Uplink, store: Any, member: Member | None = None
+def train_worker(
+    config: Mapping[str, Any],
+    setup: Setup,
+    rank: int,
+    uplink: Uplink,
+    store: Any,
+    supervised: SupervisedWorker | None = None,
 ) -> None:
     """Train one worker until the sum of all workers' steps reaches rounds · n · local_steps.
 
     Args:
         store: in which the neighbours find each other, see `Live`.
-        member: injects the run's faults; None under torchrun.
+        supervised: injects the run's faults; None under torchrun.
     """
     torch.manual_seed(config["seed"])
-    faults, restarts = setup.faults or Faults(), 0 if member is None else member.restarts
+    faults, restarts = setup.faults or Faults(), 0 if supervised is None else supervised.restarts
     too_late = f"worker {rank} came back too late"
-    if member is not None and restarts and member.await_invitation() is None:
+    if supervised is not None and restarts and supervised.await_invitation() is None:
         uplink.send_event(too_late)
         uplink.leave()
         return
     resumed = uplink.await_checkpoint()
     uplink.await_start()
-    row = Live(
+    clock = Live(
         setup.algorithm,
         setup.task.initial()[None].clone(),
         edges_of(setup.schedule),
@@ -106,20 +110,20 @@ def work(
         store,
         seed=config["seed"],
         drop=faults.loss,
-        cut=lambda: faults.cut(worker.done),
+        cut=lambda: faults.cut(worker.round),
         restarts=restarts,
         returning=frozenset(k.worker for k in faults.kills if k.back is not None),
         timeout=config["launch"]["timeout"],
         answers=bool(restarts),  # others first load their checkpoint, or report their model of round 0
         common_start=True,
-        incidents=partial(uplink.incidents, config["n"]) if member is None else member.incidents,
+        incidents=partial(uplink.incidents, config["n"]) if supervised is None else supervised.incidents,
         nonfinite=config["nonfinite"],
     )
-    if restarts and not row.received_model:
+    if restarts and not clock.received_model:
         uplink.send_event(too_late)
         uplink.leave()
         return
-    worker = Worker(config, setup, uplink, member, row)
+    worker = WorkerLoop(config, setup, uplink, supervised, clock)
     if resumed is not None:
         worker.restore(*resumed)
         del resumed
@@ -131,14 +135,14 @@ def work(
         raise
 
 
-class Worker:
+class WorkerLoop:
     """The training loop of one worker."""
 
     def __init__(
-        self, config: Mapping[str, Any], setup: Setup, uplink: Uplink, member: Member | None, row: Live
+        self, config: Mapping[str, Any], setup: Setup, uplink: Uplink, supervised: SupervisedWorker | None, clock: Live
     ) -> None:
         self.config, self.setup, self.uplink = config, setup, uplink
-        self.member, self.worker, self.row = member, row.rank, row
+        self.supervised, self.worker, self.clock = supervised, clock.rank, clock
         self._paused: set[int] = set()  # the numbers of the pauses that have taken place
         self._invited: set[int] = set()  # restarted workers
         self.loss, self.began = math.nan, time.perf_counter()
@@ -148,132 +152,132 @@ class Worker:
             0  # exchanges that have replaced a model that was not finite, and after which the buffers were renewed
         )
         self.saved = 0  # the round of the last checkpoint
-        if "buffers" in row.extra:
-            self.buffers.load([self.worker], [row.extra["buffers"]])
-        row.capture_extra = lambda: {"buffers": portable(self.buffers[self.worker])}
+        if "buffers" in clock.extra:
+            self.buffers.load([self.worker], [clock.extra["buffers"]])
+        clock.capture_extra = lambda: {"buffers": portable(self.buffers[self.worker])}
         # The learning rate follows the run's progress, as the end of the run does. By its own steps, a worker that is fast or
         # makes up for a lost one would pass the end of its schedule. The step that asks is not counted yet.
-        for optimizer in row.saved_parts()[1].values():
-            optimizer.progress = lambda: (row.total + 1) // config["n"]
+        for optimizer in clock.saved_parts()[1].values():
+            optimizer.progress = lambda: (clock.total + 1) // config["n"]
 
     @property
-    def done(self) -> float:
+    def round(self) -> float:
         """The sum of all workers' steps, as far as this one knows, in rounds of n · local_steps steps."""
-        return self.row.total / (self.config["n"] * self.config["local_steps"])
+        return self.clock.total / (self.config["n"] * self.config["local_steps"])
 
     def run(self) -> None:
         """Step and exchange until the end of the run."""
-        row, config, worker = self.row, self.config, self.worker
+        clock, config, worker = self.clock, self.config, self.worker
         steps, rows = config["local_steps"], torch.tensor([worker])
-        pace, reweight = _paces(config)[worker], bool(config["clock"].get("reweight"))
-        if row.restarts:
-            self.snapshots = int(self.done) // config["evaluate_every"] + 1
-            self.uplink.send_return(int(self.done), min(self.snapshots * config["evaluate_every"], config["rounds"]))
-        with row.hold() as x:
+        pace, reweight = _read_paces(config)[worker], bool(config["clock"].get("reweight"))
+        if clock.restarts:
+            self.snapshots = int(self.round) // config["evaluate_every"] + 1
+            self.uplink.send_return(int(self.round), min(self.snapshots * config["evaluate_every"], config["rounds"]))
+        with clock.hold() as x:
             z = x.clone()
         interval, last_exchange = config.get("interval") or 0.0, time.perf_counter()
-        while self.done < config["rounds"]:
-            self.uplink.check()
+        while self.round < config["rounds"]:
+            self.uplink.raise_if_ended()
             self._send_due_snapshots()
             if preemption.requested() or self.uplink.stop_requested:
-                self._stop()
-            if self.member is not None:
-                self._inject_faults(self.member)
+                self._save_and_stop()
+            if self.supervised is not None:
+                self._inject_faults(self.supervised)
             started = time.perf_counter()
-            g, losses = self.setup.task.gradient(z, rows, int(row.step_counts[worker]))
+            g, losses = self.setup.task.gradient(z, rows, int(clock.step_counts[worker]))
             self.loss = float(losses[0])
             if pace is not None:
                 time.sleep(max(0.0, pace - (time.perf_counter() - started)))
-            with row.hold() as x:
-                row.step(StaleGradient(g, x, row.algorithm), z, row.scale() if reweight else 1.0)
-            if (repairs := row.left_out) > self.repairs and finite(z):
+            with clock.hold() as x:
+                clock.step(StaleGradient(g, x, clock.algorithm), z, clock.scale() if reweight else 1.0)
+            if (repairs := clock.left_out) > self.repairs and finite(z):
                 self.repairs = repairs
                 self.buffers.renew(rows)
-            is_due = int(row.step_counts[worker]) % steps == 0 and time.perf_counter() - last_exchange >= interval
-            if is_due and row.exchange():
+            is_due = int(clock.step_counts[worker]) % steps == 0 and time.perf_counter() - last_exchange >= interval
+            if is_due and clock.exchange():
                 last_exchange = time.perf_counter()
-            self._save()
+            self._send_checkpoint()
         self._send_due_snapshots()  # of the rounds that have passed during the last step
-        report = row.finish(rounds=config["clock"].get("consensus"))
-        if row.left_out:
+        report = clock.finish(rounds=config["clock"].get("consensus"))
+        if clock.left_out:
             self.buffers.renew(rows)
-        self._save(last=True)
+        self._send_checkpoint(last=True)
         self._send_snapshot([config["rounds"]], report)
         self.uplink.leave()
 
-    def _stop(self) -> None:
+    def _save_and_stop(self) -> None:
         """Save and end, together with all other workers."""
-        preemption.allow(self.config["launch"]["timeout"])
+        preemption.extend_deadline(self.config["launch"]["timeout"])
         self.uplink.request_stop()
         # Once all have finished, no exchange is in flight, and the checkpoints fit together. But a worker that is slow or
         # silent may keep the others waiting until they are killed.
-        save_alone = threading.Timer(SAVE_ALONE_AFTER, self._save, kwargs={"last": True})
+        save_alone = threading.Timer(SAVE_ALONE_AFTER, self._send_checkpoint, kwargs={"last": True})
         save_alone.daemon = True
         save_alone.start()
         try:
-            self.row.finish(rounds=0)
+            self.clock.finish(rounds=0)
         finally:
             save_alone.cancel()
         save_alone.join()
-        self._save(last=True)
+        self._send_checkpoint(last=True)
         self.uplink.leave(SEND_AFTER_STOP)
         raise preemption.Preempted
 
-    def _inject_faults(self, member: Member) -> None:
+    def _inject_faults(self, supervised: SupervisedWorker) -> None:
         """Die, pause or invite restarted workers, if that is due."""
         faults = self.setup.faults or Faults()
         deaths = [kill.round for kill in faults.kills if kill.worker == self.worker and kill.round is not None]
-        if not member.restarts and any(death <= self.done for death in deaths):
+        if not supervised.restarts and any(death <= self.round for death in deaths):
             self.uplink.flush()
-            member.die()
-        member.pause_if_due(faults, self.done, self._paused)
-        if due := {k.worker for k in faults.kills if k.back is not None and k.back <= self.done} - self._invited:
+            supervised.die()
+        supervised.pause_if_due(faults, self.round, self._paused)
+        if due := {k.worker for k in faults.kills if k.back is not None and k.back <= self.round} - self._invited:
             self._invited |= due
-            member.membership.invite(due)
+            supervised.membership.invite(due)
 
     def _send_due_snapshots(self) -> None:
         """Send the model for the evaluations that are due, other than the last one."""
-        every, reached = self.config["evaluate_every"], min(int(self.done), self.config["rounds"] - 1)
+        every, reached = self.config["evaluate_every"], min(int(self.round), self.config["rounds"] - 1)
         due = list(range(self.snapshots * every, reached + 1, every))
-        if not due or (self.config["nonfinite"] == "skip" and not finite(self.row.x)):  # until an exchange repairs it
+        if not due or (self.config["nonfinite"] == "skip" and not finite(self.clock.x)):  # until an exchange repairs it
             return
         self._send_snapshot(due)
         self.snapshots += len(due)
 
     def _send_snapshot(self, rounds: list[int], report: dict[str, Any] | None = None) -> None:
-        with self.row.hold() as x:
-            model, bits, messages = x.to("cpu", copy=True), self.row.bits, int(self.row.meter.messages.sum())
-        measures = Measures(self.loss, bits, messages, time.perf_counter() - self.began, report)
-        self.uplink.send_snapshot(rounds, model, portable(self.buffers[self.worker]), measures)
+        with self.clock.hold() as x:
+            model, bits, messages = x.to("cpu", copy=True), self.clock.bits, int(self.clock.meter.messages.sum())
+        stats = WorkerStats(self.loss, bits, messages, time.perf_counter() - self.began, report)
+        self.uplink.send_snapshot(rounds, model, portable(self.buffers[self.worker]), stats)
 
-    def _save(self, last: bool = False) -> None:
+    def _send_checkpoint(self, last: bool = False) -> None:
         """Send this worker's checkpoint if it is due."""
         every = self.config["checkpoint_every"]
-        if not every or not (last or self.done >= self.saved + every):
+        if not every or not (last or self.round >= self.saved + every):
             return
-        self.saved = int(self.done) // every * every
-        table = {"version": checkpoint.VERSION, "n": self.config["n"]} | run_fields(self.config, self.setup)
+        self.saved = int(self.round) // every * every
+        table = {"version": checkpoint.VERSION, "n": self.config["n"]} | describe_run(self.config, self.setup)
         table["seconds"] = time.perf_counter() - self.began
         if own := self.buffers[self.worker]:
             table["buffers"] = [portable(own)]
         self.uplink.await_confirmation()  # of the former one, so that there is one copy of the state at most
-        self.uplink.send_checkpoint(normalised(table | self.row.state_dict()))
+        self.uplink.send_checkpoint(normalised(table | self.clock.state_dict()))
         if last or not self.config.get("checkpoint_background"):
             self.uplink.await_confirmation()
 
     def restore(self, table: dict[str, Any], steps: list[int]) -> None:
         """Load this worker's checkpoint, and the step counts of all workers."""
-        self.row.load_state_dict(table)
+        self.clock.load_state_dict(table)
         restore_buffers(self.buffers, table, torch.tensor([0]), torch.tensor([self.worker]))
         self.began -= table.get("seconds", 0.0)
-        with self.row.lock:
-            self.row.step_counts.copy_(torch.tensor(steps))
-        self.saved = int(self.done)
+        with self.clock.lock:
+            self.clock.step_counts.copy_(torch.tensor(steps))
+        self.saved = int(self.round)
         self.snapshots = self.saved // self.config["evaluate_every"] + 1
         log.info("worker %d resumed at round %d", self.worker, self.saved)
 
 
-def _paces(config: Mapping[str, Any]) -> list[float | None]:
+def _read_paces(config: Mapping[str, Any]) -> list[float | None]:
     """The least seconds of a step, for each worker."""
     pace, n = config["clock"].get("pace"), config["n"]
     paces = list(pace) if isinstance(pace, list | tuple) else [pace] * n

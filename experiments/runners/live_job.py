@@ -18,7 +18,7 @@ from experiments.runners import launch, live, preemption
 from experiments.runners.coordinator import Coordinator, Emit
 from experiments.runners.devices import devices_of
 from experiments.runners.outcome import WorkerError, under_torchrun
-from experiments.runners.supervisor import Member
+from experiments.runners.supervisor import SupervisedWorker
 from experiments.runners.trainer import Setup, agree_on_run, build
 from experiments.runners.uplink import Address, RunEnded, Uplink
 from gossip.membership.store import serve
@@ -27,50 +27,54 @@ from gossip.network.transports.connecting import ready
 from gossip.network.transports.lasting import LastingStore
 
 
-class Record(NamedTuple):
+class PreparedRecord(NamedTuple):
     """A record that is about to be written.
 
     Attributes:
         config: with the folder of the run that it resumes.
-        begun: the rows of that run.
+        former_evaluations: the rows of that run.
         write: calls a training with the function that records its rows.
     """
 
     config: dict[str, Any]
-    begun: list[dict[str, Any]]
+    former_evaluations: list[dict[str, Any]]
     write: Callable[[Callable[[Emit], Any]], Any]
 
 
-def run(config: dict[str, Any], setup: Setup, folder: Path, threads: int, prepare: Callable[[], Record]) -> None:
+def run(
+    config: dict[str, Any], setup: Setup, folder: Path, threads: int, prepare: Callable[[], PreparedRecord]
+) -> None:
     """Do this process's part of a live run. Only the coordinator calls `prepare`, as only it needs the run's files."""
     if not under_torchrun():
         record = prepare()
         restarts.remember(folder.resolve())
-        with _coordinating(record, setup, folder, "127.0.0.1", config["n"]) as coordinator:
-            record.write(lambda emit: _coordinate(coordinator, record.config, setup, folder, threads, None, emit))
+        with _open_coordinator(record, setup, folder, "127.0.0.1", config["n"]) as coordinator:
+            record.write(lambda emit: _run_coordinator(coordinator, record.config, setup, folder, threads, None, emit))
         return
-    transport = _connect(config, setup)
+    transport = _connect_ranks(config, setup)
     rank = transport.rank
     if rank != 0:
-        failure, coordinator_address, store_port = _share(transport, None)
+        failure, coordinator_address, store_port = _broadcast_and_disconnect(transport, None)
         if failure:
             raise WorkerError(failure)
-        _work_at_rank(config, setup, rank, Address(*coordinator_address), store_port)
+        _run_torchrun_worker(config, setup, rank, Address(*coordinator_address), store_port)
         return
     with contextlib.ExitStack() as stack:
         try:
             record, host = prepare(), address()
             store = serve(f"[{host}]:0" if ":" in host else f"{host}:0")  # in which neighbours find each other
-            coordinator = stack.enter_context(_coordinating(record, setup, folder, host, 1))
+            coordinator = stack.enter_context(_open_coordinator(record, setup, folder, host, 1))
         except Exception as error:
-            _share(transport, (f"rank 0 failed: {message(error)}", None, None))
+            _broadcast_and_disconnect(transport, (f"rank 0 failed: {message(error)}", None, None))
             raise
         restarts.remember(folder.resolve())
-        _share(transport, ("", tuple(coordinator.address), store.port))
-        record.write(lambda emit: _coordinate(coordinator, record.config, setup, folder, threads, store.port, emit))
+        _broadcast_and_disconnect(transport, ("", tuple(coordinator.address), store.port))
+        record.write(
+            lambda emit: _run_coordinator(coordinator, record.config, setup, folder, threads, store.port, emit)
+        )
 
 
-def _connect(config: Mapping[str, Any], setup: Setup) -> gossip.Transport:
+def _connect_ranks(config: Mapping[str, Any], setup: Setup) -> gossip.Transport:
     """Connect all ranks, and refuse to start if they differ in their options or data."""
     timeout = config["launch"]["timeout"]
     try:
@@ -82,7 +86,7 @@ def _connect(config: Mapping[str, Any], setup: Setup) -> gossip.Transport:
     return transport
 
 
-def _share(transport: gossip.Transport, value: Any) -> Any:
+def _broadcast_and_disconnect(transport: gossip.Transport, value: Any) -> Any:
     """The value of rank 0. Then the process group ends, as it could not outlive the loss of a rank."""
     try:
         value = transport.gather(value, "share the address of the coordinator")[0]
@@ -95,9 +99,11 @@ def _share(transport: gossip.Transport, value: Any) -> Any:
 
 
 @contextlib.contextmanager
-def _coordinating(record: Record, setup: Setup, folder: Path, host: str, children: int) -> Iterator[Coordinator]:
+def _open_coordinator(
+    record: PreparedRecord, setup: Setup, folder: Path, host: str, children: int
+) -> Iterator[Coordinator]:
     """A coordinator that is closed after the record: launchers kill rank 0 soon after another rank has ended with an error."""
-    recorded = int(record.begun[-1]["round"]) if record.begun else -1
+    recorded = int(record.former_evaluations[-1]["round"]) if record.former_evaluations else -1
     coordinator = Coordinator(record.config, setup, folder, host, range(children), recorded)
     failure = ""
     try:
@@ -114,7 +120,7 @@ def _coordinating(record: Record, setup: Setup, folder: Path, host: str, childre
         coordinator.close(failure)
 
 
-def _coordinate(
+def _run_coordinator(
     coordinator: Coordinator,
     config: Mapping[str, Any],
     setup: Setup,
@@ -131,14 +137,14 @@ def _coordinate(
     def supervise() -> None:
         try:
             launch.run_processes(
-                _work_as_child,
+                _run_child_worker,
                 (config, coordinator.address, store_port),
                 children,
                 timeout=config["launch"]["timeout"],
                 threads=threads,
                 logs=folder,
                 faults=setup.faults or gossip.Faults(),
-                on_loss=coordinator.lose,
+                on_loss=coordinator.drop_worker,
                 devices=devices,
                 saves=saves,
                 cancelled=cancelled,
@@ -158,34 +164,36 @@ def _coordinate(
             supervisor.join()
 
 
-def _work_as_child(
+def _run_child_worker(
     rank: int,
     transport: None,
     send: Callable[[Any], None],
     config: Mapping[str, Any],
     coordinator: Address,
     store_port: int | None,
-    member: Member,
+    supervised: SupervisedWorker,
 ) -> None:
     """A worker that the coordinator has started. Its launcher reports its errors and its death."""
     setup = build(config)
-    with contextlib.closing(Uplink(coordinator, rank, member.restarts, timeout=None)) as uplink:
+    with contextlib.closing(Uplink(coordinator, rank, supervised.restarts, timeout=None)) as uplink:
         if store_port is None:
-            live.work(config, setup, rank, uplink, str(Path(member.folder, "live")), member)
+            live.train_worker(config, setup, rank, uplink, str(Path(supervised.folder, "live")), supervised)
         else:
             store = LastingStore(coordinator.host, store_port, config["launch"]["timeout"])
-            live.work(config, setup, rank, uplink, store)
+            live.train_worker(config, setup, rank, uplink, store)
 
 
-def _work_at_rank(config: Mapping[str, Any], setup: Setup, rank: int, coordinator: Address, store_port: int) -> None:
-    """A worker that torchrun has started. It ends only when the record is closed, see `_coordinating`."""
+def _run_torchrun_worker(
+    config: Mapping[str, Any], setup: Setup, rank: int, coordinator: Address, store_port: int
+) -> None:
+    """A worker that torchrun has started. It ends only when the record is closed, see `_open_coordinator`."""
     with (
         preemption.deferred(bool(config["checkpoint_every"])),
         contextlib.closing(Uplink(coordinator, rank, 0, config["launch"]["timeout"])) as uplink,
     ):
         try:
             store = LastingStore(coordinator.host, store_port, config["launch"]["timeout"])
-            live.work(config, setup, rank, uplink, store)
+            live.train_worker(config, setup, rank, uplink, store)
         except RunEnded:
             return
         except preemption.Preempted:

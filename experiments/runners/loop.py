@@ -18,9 +18,9 @@ from experiments.data.progress import read_progress
 from experiments.record import metrics, privacy
 from experiments.record.divergence import Divergence
 from experiments.runners import preemption
+from experiments.runners.checkpointing import describe_run
+from experiments.runners.evaluation import EvaluationPoint, evaluate_models
 from experiments.runners.outcome import WorkerError
-from experiments.runners.rows import Moment, evaluate_row
-from experiments.runners.saving import run_fields
 from experiments.runners.setup import Setup
 from gossip import checkpoint
 from gossip.membership.sigterm import Poll
@@ -30,7 +30,7 @@ CHECKPOINT = "checkpoint.pt"
 TRIES = 3  # recoveries of the same workers without a completed exchange
 
 
-class Run(Protocol):
+class TrainingRun(Protocol):
     """What the loop needs of a run, under any clock."""
 
     net: Any  # its `mean` and `gather` reach all processes; None for a worker that has left the run
@@ -57,7 +57,7 @@ class Run(Protocol):
         ...
 
     @property
-    def over(self) -> bool:
+    def finished(self) -> bool:
         """Whether there is nothing left to do here."""
         ...
 
@@ -90,11 +90,11 @@ class Run(Protocol):
         """Run until an evaluation or a checkpoint is due; returns whether it is an evaluation."""
         ...
 
-    def metrics(self) -> dict[str, float]:
+    def collect_metrics(self) -> dict[str, float]:
         """Further metrics of this kind of run."""
         ...
 
-    def part(self) -> dict[str, Any]:
+    def capture_checkpoint(self) -> dict[str, Any]:
         """This process's part of a checkpoint."""
         ...
 
@@ -102,12 +102,12 @@ class Run(Protocol):
         """Load a checkpoint; returns its round."""
         ...
 
-    def end(self) -> None:
+    def disconnect(self) -> None:
         """Disconnect from the others after the last round."""
         ...
 
 
-class Loop:
+class TrainingLoop:
     """Trains a run to its end.
 
     Args:
@@ -123,7 +123,7 @@ class Loop:
 
     def __init__(
         self,
-        run: Run,
+        run: TrainingRun,
         config: Mapping[str, Any],
         emit: Callable[[dict[str, float]], None],
         *,
@@ -162,7 +162,7 @@ class Loop:
             self._more = progress.surplus | self._more
 
     @torch.no_grad()
-    def __call__(self, begun: bool = False) -> None:
+    def train(self, begun: bool = False) -> None:
         """Train until the run is over; `begun` skips the evaluation at its start."""
         run, lost = self.run, ""  # lost: the reason, after the loss of a worker
         todo: list[Callable[[], bool]] = [] if begun or run.net is None else [self.evaluate]
@@ -173,15 +173,15 @@ class Loop:
                     self._refuse_standstill(lost)
                     lost = ""
                     run.poll.next = (math.floor(run.round) + 1) * self._saves(True)
-                    todo = [self.evaluate, *[self.save] * self._saves(run.over)] if run.net is not None else []
+                    todo = [self.evaluate, *[self.save] * self._saves(run.finished)] if run.net is not None else []
                 elif todo:
                     if not todo[0]():
                         checkpoint.wait()
                         return
                     todo.pop(0)
-                elif run.over:
+                elif run.finished:
                     checkpoint.wait()
-                    run.end()
+                    run.disconnect()
                     return
                 else:
                     todo = self._advance()
@@ -214,9 +214,9 @@ class Loop:
         if self.run.net is None:
             return []
         crossed = bool(every) and self.run.round // every > before // every
-        if self._saves(not self.run.over) and self._preempted():
+        if self._saves(not self.run.finished) and self._preempted():
             return [self.evaluate] * bool(evaluates) + [self.save, self._stop]
-        return [self.evaluate] * bool(evaluates) + [self.save] * self._saves(self.run.over or crossed)
+        return [self.evaluate] * bool(evaluates) + [self.save] * self._saves(self.run.finished or crossed)
 
     def _preempted(self) -> bool:
         """Whether any process has got SIGTERM, if it is time to ask."""
@@ -224,7 +224,7 @@ class Loop:
         transport = None if run.net.placement.alone else run.net.transport
         if round < run.poll.next or not run.poll.count(transport, round, preemption.requested())[0]:
             return False
-        preemption.allow(self.config["launch"].get("timeout", 300.0))
+        preemption.extend_deadline(self.config["launch"].get("timeout", 300.0))
         return True
 
     def _stop(self) -> bool:
@@ -240,7 +240,7 @@ class Loop:
     def evaluate(self) -> bool:
         """Emit a row of metrics; returns False if the run has diverged."""
         run, net = self.run, self.run.net
-        now = Moment(
+        now = EvaluationPoint(
             x=run.models,
             losses=run.losses,
             workers=run.alive,
@@ -250,10 +250,10 @@ class Loop:
             simulated=run.simulated,
             worked=self._worked(),
             traffic=metrics.traffic(net),
-            last=run.over,
+            last=run.finished,
         )
-        row, x = evaluate_row(self.config, run.setup, net, now)
-        row |= run.metrics()
+        row, x = evaluate_models(self.config, run.setup, net, now)
+        row |= run.collect_metrics()
         gathered = net.gather(x) if self.keep else None
         if net.placement.rank == 0:
             self.emit(row)
@@ -280,7 +280,11 @@ class Loop:
         folder = (
             str(self.folder) if transport is None else transport.gather(str(self.folder), "save: name the folder")[0]
         )
-        part = run.part() | run_fields(self.config, run.setup) | {"seconds": self.seconds, "worked": self._worked()}
+        part = (
+            run.capture_checkpoint()
+            | describe_run(self.config, run.setup)
+            | {"seconds": self.seconds, "worked": self._worked()}
+        )
         sharded = background or self.config.get("checkpoint_sharded", False)
         checkpoint.save(Path(folder, CHECKPOINT), part, transport, keep=2, sharded=sharded, background=background)
         return True

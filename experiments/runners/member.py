@@ -10,10 +10,10 @@ from torch import Tensor
 
 import gossip
 import graphs
-from experiments.runners import supervisor
-from experiments.runners.buffers import restore_buffers
+from experiments.runners.checkpointing import restore_buffers
 from experiments.runners.faults import Emit, FaultyRun
 from experiments.runners.setup import Setup
+from experiments.runners.supervisor import SupervisedWorker
 from gossip.checkpoint.newcomer import Handover, load_optimizers
 from gossip.faults import Remains
 from gossip.membership.group import Statuses, View
@@ -32,7 +32,7 @@ class MemberRun(FaultyRun):
 
     Args:
         emit: see `FaultyRun`; every process reports what it notices.
-        process: the link to the launcher, which detects deaths.
+        supervised: the link to the launcher, which detects deaths.
         resumed: the checkpoint that is about to be loaded.
 
     Attributes:
@@ -44,59 +44,59 @@ class MemberRun(FaultyRun):
         config: Mapping[str, Any],
         setup: Setup,
         emit: Emit,
-        process: supervisor.Member,
+        supervised: SupervisedWorker,
         resumed: Mapping[str, Any] | None = None,
     ) -> None:
-        self.process, self.active = process, True
-        self._founders = tuple((resumed or {}).get("alive", range(config["n"])))
+        self.supervised, self.active = supervised, True
+        self._initial_workers = tuple((resumed or {}).get("alive", range(config["n"])))
         self._paused: set[int] = set()  # numbers of the pauses that have taken place
         self._scheduler_lags: dict[str, int] = {}  # local steps minus those of each scheduler, between two rounds
-        self._owes_recovery = False  # whether it has regrouped with processes that are in `recover`
+        self._recovery_pending = False  # whether it has regrouped with processes that are in `recover`
         super().__init__(config, setup, emit, resumed["round"] if resumed else 0)
 
     def start(self, x: Tensor, placement: gossip.Placement | None) -> None:
         """Connect to the other founders. A worker that was restarted, or is dead in the checkpoint, waits for its return."""
-        own, membership = self.process.worker, self.process.membership
+        own, membership = self.supervised.worker, self.supervised.membership
         self.engine = self.make_engine(x, gossip.Network(graphs.static(torch.ones(1, 1))))
         self.member, self.losses = _LaunchedMember(self), torch.full((1,), math.nan)
         self._first_round = self.resumed  # pauses before it are over
-        if self.process.restarts or own not in self._founders:
+        if self.supervised.restarts or own not in self._initial_workers:
             self._await_return()
             return
-        membership.members = self._founders
-        self._follow(self.member.enter(membership, founds=True))
+        membership.members = self._initial_workers
+        self._enter_view(self.member.enter(membership, founds=True))
         if self.active:
             self.apply_changes()
-        self._owes_recovery = False  # all evaluate or load next, wherever a loss has found them
+        self._recovery_pending = False  # all evaluate or load next, wherever a loss has found them
 
-    def hosted_rows(self, placement: gossip.Placement | None) -> int:
+    def count_local_workers(self, placement: gossip.Placement | None) -> int:
         return 1
 
     @property
-    def over(self) -> bool:
+    def finished(self) -> bool:
         """Whether all rounds are done, or this worker is cut off."""
-        return not self.active or (super().over and not self._owes_recovery)
+        return not self.active or (super().finished and not self._recovery_pending)
 
     def advance(self) -> bool:
-        if not self._owes_recovery:
+        if not self._recovery_pending:
             self._scheduler_lags = {name: self.steps - own.ticks for name, own in self._local_optimizers().items()}
-        evaluates = not self._owes_recovery and super().advance()
-        if self._owes_recovery:
+        evaluates = not self._recovery_pending and super().advance()
+        if self._recovery_pending:
             raise gossip.PeerError("A worker was lost while the members changed.")
         return evaluates
 
     def run_round(self) -> None:
-        self.process.pause_if_due(self.faults, self.round, self._paused, self._first_round)
+        self.supervised.pause_if_due(self.faults, self.round, self._paused, self._first_round)
         super().run_round()
 
     def exchange(self) -> None:
         self.member.with_backup(super().exchange)
 
-    def end(self) -> None:
+    def disconnect(self) -> None:
         """Disconnect, together with the others; a later death is no loss any more."""
         if self.active:
             gossip.disconnect()
-            self.process.membership.rendezvous.finish()
+            self.supervised.membership.rendezvous.finish()
 
     # -- changes of the members ------------------------------------------------------------------------------------
 
@@ -107,17 +107,17 @@ class MemberRun(FaultyRun):
             self.retire(dying)
             _ = self.simulated  # reads the meters of all workers
             cast("gossip.Transport", self.transport).barrier("change the members")
-        if self.process.worker in dying:
-            self.process.die()
-        self.process.membership.invite(returning)
-        self._follow(self.member.try_regroup("", "paused"), "paused")
-        return self.active and not self._owes_recovery
+        if self.supervised.worker in dying:
+            self.supervised.die()
+        self.supervised.membership.invite(returning)
+        self._enter_view(self.member.try_regroup("", "paused"), "paused")
+        return self.active and not self._recovery_pending
 
     def recover(self, reason: str) -> None:
         """Regroup after a loss, and take the local steps that the furthest worker has taken, without exchanges."""
-        if not self._owes_recovery:
-            self._follow(self.member.try_regroup(reason))
-        self._owes_recovery = False
+        if not self._recovery_pending:
+            self._enter_view(self.member.try_regroup(reason))
+        self._recovery_pending = False
         if not self.active:
             return
         engine = self.engine
@@ -137,19 +137,19 @@ class MemberRun(FaultyRun):
 
     def _await_return(self) -> None:
         """Wait until the others admit this worker, if the faults let it return."""
-        own, view = self.process.worker, None
+        own, view = self.supervised.worker, None
         while view is None and any(kill.worker == own and kill.back is not None for kill in self.faults.kills):
-            if self.process.await_invitation() is None:
+            if self.supervised.await_invitation() is None:
                 self.announce(f"worker {own} came back too late", [])
                 break
-            view = self.member.enter(self.process.membership, founds=False)
-        self._follow(view, "paused")
+            view = self.member.enter(self.supervised.membership, founds=False)
+        self._enter_view(view, "paused")
         self._first_round = self.round
 
-    def _follow(self, view: View | None, expected: str | None = None) -> None:
+    def _enter_view(self, view: View | None, expected: str | None = None) -> None:
         """Go on in a view, or end without one. Members that were not in the `expected` phase have come from `recover`."""
         self.active = view is not None
-        self._owes_recovery = view is not None and expected is not None and not view.all_in(expected)
+        self._recovery_pending = view is not None and expected is not None and not view.all_in(expected)
         if view is None:
             self.net = cast("Any", None)
             hang_up()
@@ -168,7 +168,7 @@ class MemberRun(FaultyRun):
             self.models,
             tree.optimizers(self.engine.state),
             self.steps,
-            buffers=portable(self.buffers[self.process.worker]),
+            buffers=portable(self.buffers[self.supervised.worker]),
             retired=self.retired,
             poll=self.poll.next,
             returned=[kill in self.returned for kill in self.faults.kills],
@@ -180,7 +180,7 @@ class MemberRun(FaultyRun):
         load_optimizers(tree.optimizers(self.engine.state), state)
         self.engine.steps, self.retired = state.steps, extra["retired"].clone()
         self.poll.next = extra["poll"]
-        self.buffers.load([self.process.worker], [extra["buffers"]])
+        self.buffers.load([self.supervised.worker], [extra["buffers"]])
         self.returned = {kill for kill, returned in zip(self.faults.kills, extra["returned"]) if returned}
         if self.timeline is not None:
             self.timeline.load_state_dict(extra["timeline"])
@@ -192,7 +192,7 @@ class MemberRun(FaultyRun):
 
     def restore(self, table: dict[str, Any]) -> int:
         """Go on from a checkpoint; returns its round. A worker that has returned since has a neighbour's state already."""
-        while self.active and not self.member.joined and not self._owes_recovery:
+        while self.active and not self.member.joined and not self._recovery_pending:
             try:
                 super().restore(table)
                 # whoever passes this barrier knows that all have loaded, so no later recovery meets a worker at round 0
@@ -200,15 +200,15 @@ class MemberRun(FaultyRun):
                 break
             except gossip.PeerError as error:
                 reason = str(error)  # not the error itself, whose traceback would keep the connections open
-            self._follow(self.member.try_regroup(reason, "starting"), "starting")
+            self._enter_view(self.member.try_regroup(reason, "starting"), "starting")
         return table["round"]
 
-    def load_rows(self, table: dict[str, Any], saved: Remains) -> None:
+    def load_state(self, table: dict[str, Any], saved: Remains) -> None:
         """If others have died since the checkpoint, this worker restarts from its row of it."""
         if saved.workers == self.alive:
-            super().load_rows(table, saved)
+            super().load_state(table, saved)
             return
-        net, row = gossip.Network(saved.schedule), torch.tensor([saved.workers.index(self.process.worker)])
+        net, row = gossip.Network(saved.schedule), torch.tensor([saved.workers.index(self.supervised.worker)])
         state = self.make_state(self.task.initial().expand(net.n, -1).clone(), net)
         self.engine.steps = gossip.checkpoint.restore(table, state, net) * self.local_steps
         self.engine.state = state
@@ -221,7 +221,7 @@ class _LaunchedMember(LockstepMember):
     """A member whose schedule has the run's cut links and lost messages, and whose changes go into the record."""
 
     def __init__(self, run: MemberRun) -> None:
-        super().__init__(run, run.process.worker, run.engine, run.schedule, None, run.connect_view)
+        super().__init__(run, run.supervised.worker, run.engine, run.schedule, None, run.connect_view)
         self._owner = run
 
     def restrict(self, workers: tuple[int, ...], statuses: Statuses) -> Remains:

@@ -23,7 +23,7 @@ def requested() -> bool:
     return _request.exists() if _request is not None else _sigterm is not None and _sigterm.received is not None
 
 
-def allow(seconds: float) -> None:
+def extend_deadline(seconds: float) -> None:
     """A save begins, which may take so long."""
     if _sigterm is not None:
         _sigterm.postpone(seconds)

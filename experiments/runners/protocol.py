@@ -24,8 +24,10 @@ def with_protocol(algorithm: Any, config: Mapping[str, Any], task: Task) -> goss
     if config["clip"] is not None:  # first, so that the weight decay is not clipped
         algorithm = dataclasses.replace(algorithm, optimizer=clipped(algorithm.optimizer, config["clip"]))
     if not (config["decay_norms"] and config["decay_biases"]):
-        algorithm = dataclasses.replace(algorithm, optimizer=WithoutDecay(algorithm.optimizer, _exempt(config, task)))
-    if (scheduler := _scheduler(config, task)) is not None:
+        algorithm = dataclasses.replace(
+            algorithm, optimizer=WithoutDecay(algorithm.optimizer, _find_undecayed_names(config, task))
+        )
+    if (scheduler := _build_scheduler(config, task)) is not None:
         algorithm = dataclasses.replace(algorithm, optimizer=gossip.scheduled(algorithm.optimizer, scheduler))
     compressor = getattr(algorithm, "compressor", None)
     if config["per_layer"] and not isinstance(compressor, gossip.PerLayer | gossip.Identity | None):
@@ -38,7 +40,7 @@ def with_protocol(algorithm: Any, config: Mapping[str, Any], task: Task) -> goss
     return algorithm
 
 
-def _exempt(config: Mapping[str, Any], task: Task) -> frozenset[str]:
+def _find_undecayed_names(config: Mapping[str, Any], task: Task) -> frozenset[str]:
     model = model_of(task)
     if model is None or layout_of(task) is None:
         raise ValueError(
@@ -49,7 +51,7 @@ def _exempt(config: Mapping[str, Any], task: Task) -> frozenset[str]:
     return frozenset(name for name in names if not fnmatchcase(name, config.get("decay_also") or ""))
 
 
-def _scheduler(config: Mapping[str, Any], task: Task) -> Callable[..., Any] | None:
+def _build_scheduler(config: Mapping[str, Any], task: Task) -> Callable[..., Any] | None:
     scheduler: Any = instantiate(config["scheduler"])
     kind = getattr(scheduler, "func", None)
     if kind is not None and has_simulated_interval(config):

@@ -22,7 +22,7 @@ class Replies:
     """Messages of all processes, in the order of their arrival.
 
     A process may stop in the middle of a message that is larger than the pipe's buffer, and whoever reads it then waits for the
-    rest. A process that sends a "row" waits until the launcher has handled it, that is, until the next reply is asked for. So
+    rest. A process that sends a "record" waits until the launcher has handled it, that is, until the next reply is asked for. So
     what it writes afterwards, such as a checkpoint, is never ahead of the record.
 
     Args:
@@ -69,7 +69,7 @@ class Replies:
         rank, (kind, item) = self._open[pipe][0], pickle.loads(data)
         if kind in ("result", "error"):
             del self._open[pipe]
-        elif kind == "row":
+        elif kind == "record":
             self._waiting = pipe
         return Reply(rank, kind, item)
 

@@ -12,12 +12,12 @@ from torch import Tensor
 from experiments.data.progress import add_surplus
 from experiments.record import metrics
 from experiments.record.workers import Evaluation
-from experiments.runners.rows import Moment, evaluate_row_in_turn
+from experiments.runners.evaluation import EvaluationPoint, evaluate_models_in_turn
 from experiments.runners.setup import Setup
 from gossip.network.plain import decode
 
 
-class Measures(NamedTuple):
+class WorkerStats(NamedTuple):
     """What a worker has measured until a snapshot. `report` is that of its clock, in the last snapshot only."""
 
     loss: float
@@ -32,7 +32,7 @@ class Snapshot(NamedTuple):
 
     worker: int
     rounds: list[int]
-    measures: Measures
+    stats: WorkerStats
     file: Path
 
 
@@ -135,23 +135,23 @@ def evaluate_snapshots(config: Mapping[str, Any], setup: Setup, round: int, snap
         return x.to(config["device"]), buffers
 
     count, steps = len(snapshots), round * config["local_steps"]
-    measures = [snapshot.measures for snapshot in snapshots]
-    bits = sum(each.bits for each in measures)
-    now = Moment(
+    stats = [snapshot.stats for snapshot in snapshots]
+    bits = sum(each.bits for each in stats)
+    now = EvaluationPoint(
         x=setup.task.initial()[None],
-        losses=torch.tensor([each.loss for each in measures]),
+        losses=torch.tensor([each.loss for each in stats]),
         workers=[snapshot.worker for snapshot in snapshots],
         round=round,
         bits=bits / count,
-        seconds=sum(each.seconds for each in measures) / count,
+        seconds=sum(each.seconds for each in stats) / count,
         simulated=None,
         worked={"steps": steps} | add_surplus(setup.task, metrics.work(setup.task, steps, config["n"])),
-        traffic=(sum(each.messages for each in measures), bits),
+        traffic=(sum(each.messages for each in stats), bits),
         last=round >= config["rounds"],
     )
-    row = evaluate_row_in_turn(config, setup, load, now)
+    row = evaluate_models_in_turn(config, setup, load, now)
     row["workers"] = count
-    if reports := [each.report for each in measures if each.report is not None]:
+    if reports := [each.report for each in stats if each.report is not None]:
         row |= _summarise_reports(reports, config["nonfinite"] == "skip")
     return row
 

@@ -1,4 +1,9 @@
-"""Processes that may die: the worker's side (`Member`) and the launcher's (`Supervisor`), which share files in a folder."""
+"""Processes that may die: the worker's side (`SupervisedWorker`) and the launcher's (`Supervisor`).
+
+A worker writes to the launcher through its pipe. The launcher answers through files in a shared folder, which any thread of
+any worker can poll without blocking, and which a restarted worker finds too: `incidents.json` lists who has died or was
+restarted, and `over.json` says that the run has ended. Both are replaced atomically.
+"""
 
 import contextlib
 import json
@@ -16,7 +21,7 @@ from gossip.membership.group import Membership, listed
 from gossip.membership.rendezvous import Incidents, Rendezvous
 
 
-class Member:
+class SupervisedWorker:
     """A worker process in a run with faults: it injects its own faults, and learns of deaths from the launcher.
 
     Args:
@@ -51,7 +56,7 @@ class Member:
 
     def incidents(self) -> Incidents:
         """The workers that have died so far, and those that were restarted."""
-        return _read(Path(self.folder, "incidents.json")) or ([], [])
+        return _read_json(Path(self.folder, "incidents.json")) or ([], [])
 
     def await_invitation(self) -> list[int] | None:
         """Block a restarted worker until the others invite it; returns who they are, or None if the run ends without it."""
@@ -86,18 +91,18 @@ class Supervisor:
         self._stopped: dict[int, float] = {}  # worker → when it was first seen stopped
         self._begun = False
 
-    def handle(self, worker: int, kind: str, item: Any) -> bool:
+    def handle_message(self, worker: int, kind: str, item: Any) -> bool:
         """Handle a message of a process; False if it is not for the supervisor."""
         if kind == "begun":
-            self._begin()
+            self._schedule_faults()
         elif isinstance(item, gossip.faults.Pause):
-            self._pause(worker, time.monotonic(), item.lasting)
-            self.tick()
+            self._schedule_pause(worker, time.monotonic(), item.lasting)
+            self.send_due_signals()
         else:
             return False
         return True
 
-    def _begin(self) -> None:
+    def _schedule_faults(self) -> None:
         """Schedule the faults given in seconds; they count from the first worker's start, as all start together."""
         if self._begun:
             return
@@ -107,17 +112,17 @@ class Supervisor:
                 self._signals.append((now + kill.seconds, kill.worker, signal.SIGKILL))
         for pause in self.faults.pauses:
             if pause.seconds is not None:
-                self._pause(pause.worker, now + pause.seconds, pause.lasting)
+                self._schedule_pause(pause.worker, now + pause.seconds, pause.lasting)
 
-    def _pause(self, worker: int, when: float, lasting: float) -> None:
+    def _schedule_pause(self, worker: int, when: float, lasting: float) -> None:
         self._signals += [(when, worker, signal.SIGSTOP), (when + lasting, worker, signal.SIGCONT)]
 
-    def tick(self, running: Collection[int] = ()) -> float:
+    def send_due_signals(self, running: Collection[int] = ()) -> float:
         """Send the signals that are due; returns the seconds until the next one. `running` workers have not ended yet."""
         now = time.monotonic()
         over = self.folder / "over.json"
         if running and self.restarted.issuperset(running) and not over.exists():  # nobody is left to invite them
-            _write(over, True)
+            _write_json(over, True)
         self._kill_stopped(running, now)
         due = sorted(entry for entry in self._signals if entry[0] <= now)
         for _, worker, number in due:
@@ -141,7 +146,7 @@ class Supervisor:
             k.worker == worker and k.back is not None for k in self.faults.kills
         )
         self.restarted |= {worker} if returns else set()
-        _write(self.folder / "incidents.json", (self.dead, sorted(self.restarted)))
+        _write_json(self.folder / "incidents.json", (self.dead, sorted(self.restarted)))
         self.on_loss(worker)
         if returns:
             self.start(worker, 1)
@@ -157,7 +162,7 @@ class Supervisor:
                 self.processes[worker].kill()
 
 
-class Losses:
+class DeathReporter:
     """Makes sure that every loss is reported: survivors report those they notice, and this class the ones that nobody noticed.
 
     Args:
@@ -199,11 +204,11 @@ def _is_stopped(pid: int | None) -> bool:
         return False
 
 
-def _write(path: Path, value: Any) -> None:
+def _write_json(path: Path, value: Any) -> None:
     temporary = path.with_suffix(f".{os.getpid()}")
     temporary.write_text(json.dumps(value))
     temporary.replace(path)
 
 
-def _read(path: Path) -> Any:
+def _read_json(path: Path) -> Any:
     return json.loads(path.read_text()) if path.exists() else None

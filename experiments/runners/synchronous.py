@@ -9,7 +9,7 @@ import torch
 
 import gossip
 from experiments.record import metrics
-from experiments.runners.buffers import restore_buffers, saved_buffers
+from experiments.runners.checkpointing import gather_buffers, restore_buffers
 from experiments.runners.setup import Setup
 from gossip import checkpoint
 from gossip.checkpoint.rows import models_leaf
@@ -18,7 +18,7 @@ from gossip.runs import LEFT_OUT, LockstepRun, RunOptions
 
 
 class SynchronousRun(LockstepRun):
-    """The driver of rounds with what the command adds: its end, metrics and files. See `Run` in `experiments.runners.loop`.
+    """`LockstepRun` with what the command adds: its end, metrics and files. It is a `TrainingRun`.
 
     Args:
         config: resolved.
@@ -45,17 +45,17 @@ class SynchronousRun(LockstepRun):
             attack=setup.attack,
             faults=setup.faults,
         )
-        x = setup.task.initial().expand(self.hosted_rows(placement), -1).clone()
+        x = setup.task.initial().expand(self.count_local_workers(placement), -1).clone()
         super().__init__(
             setup.task, setup.algorithm, setup.lossless or setup.schedule, x, options, placement, transport
         )
 
-    def hosted_rows(self, placement: gossip.Placement | None) -> int:
+    def count_local_workers(self, placement: gossip.Placement | None) -> int:
         """The number of workers that begin in this process."""
         return self.setup.schedule.n if placement is None else len(placement.rows)
 
     @property
-    def over(self) -> bool:
+    def finished(self) -> bool:
         """Whether all rounds are done."""
         return self.round >= self.config["rounds"]
 
@@ -70,9 +70,9 @@ class SynchronousRun(LockstepRun):
         stops = [(self.round // step + 1) * step for step in (every, saving) if step]
         stops += [self.poll.next] * (self.poll.next > self.round)
         self.advance_to(min([rounds, *stops]))
-        return self.round % every == 0 or self.over
+        return self.round % every == 0 or self.finished
 
-    def metrics(self) -> dict[str, float]:
+    def collect_metrics(self) -> dict[str, float]:
         """Idle shares if seconds are simulated, and how often workers were left out because their rows were not finite."""
         row: dict[str, float] = (
             {} if self.watch is None else metrics.idleness(self.watch.timeline.idle, self.watch.timeline.seconds)
@@ -81,15 +81,15 @@ class SynchronousRun(LockstepRun):
             row["nonfinite/left_out"] = int(torch.cat((self.net.gather(self.counts), self.retired))[:, LEFT_OUT].sum())
         return row
 
-    def table(self) -> dict[str, Any]:
+    def gather_checkpoint(self) -> dict[str, Any]:
         """A copy of the whole checkpoint; every process must call it."""
-        return checkpoint.gathered(self.part(), self.net)
+        return checkpoint.gathered(self.capture_checkpoint(), self.net)
 
-    def part(self) -> dict[str, Any]:
+    def capture_checkpoint(self) -> dict[str, Any]:
         """This process's part of a checkpoint; every process must call it."""
         table = checkpoint.part(self.engine.state, self.net, self.round)
         table["models"] = models_leaf(self.algorithm, self.engine.state)
-        table |= saved_buffers(self.buffers, self.net, self.workers)
+        table |= gather_buffers(self.buffers, self.net, self.workers)
         if self.intervals is not None:
             table["worker_steps"] = self.step_counts
         return table if self.watch is None else table | {"timeline": self.watch.timeline.state_dict()}
@@ -108,10 +108,10 @@ class SynchronousRun(LockstepRun):
             self.watch.timeline.load_state_dict(table["timeline"])
         return round
 
-    def end(self) -> None:
+    def disconnect(self) -> None:
         """Nothing to do: the launcher disconnects this process."""
 
-    def report(self, folder: Path | None) -> None:
+    def write_reports(self, folder: Path | None) -> None:
         """Write files on idle times and on who waited for whom, at rank 0."""
         writes = self.net.placement.rank == 0 and folder is not None
         if self.watch is not None and writes:

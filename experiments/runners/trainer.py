@@ -14,9 +14,9 @@ from experiments.runners import live, preemption
 from experiments.runners.asynchronous import EventRun
 from experiments.runners.building import Setup, build
 from experiments.runners.faults import FaultyRun
-from experiments.runners.loop import CHECKPOINT, Loop
+from experiments.runners.loop import CHECKPOINT, TrainingLoop
 from experiments.runners.member import MemberRun
-from experiments.runners.supervisor import Member
+from experiments.runners.supervisor import SupervisedWorker
 from experiments.runners.synchronous import SynchronousRun
 from gossip import checkpoint
 from gossip.checkpoint.schema import refuse_malformed
@@ -26,13 +26,13 @@ log = logging.getLogger(__name__)
 LARGEST_TRIAL = 1 << 28  # bytes; a larger checkpoint is not tried in the launcher, and each process checks its own rows
 
 
-def started(
+def start_run(
     config: Mapping[str, Any],
     setup: Setup,
     emit: Callable[[dict[str, Any]], None] = lambda row: None,
     placement: gossip.Placement | None = None,
     transport: gossip.Transport | None = None,
-    member: Member | None = None,
+    supervised: SupervisedWorker | None = None,
     resumed: Mapping[str, Any] | None = None,
 ) -> SynchronousRun | EventRun:
     """The run of a config at its start, with faults or without, under any clock but the live one, which needs processes."""
@@ -43,27 +43,27 @@ def started(
         )
     if isinstance(setup.clock, gossip.Asynchronous):
         return EventRun(config, setup, placement, transport)
-    if member is not None:
-        return MemberRun(config, setup, emit, member, resumed)
+    if supervised is not None:
+        return MemberRun(config, setup, emit, supervised, resumed)
     if setup.faults is not None:
         return FaultyRun(config, setup, emit, resumed["round"] if resumed else 0)
     return SynchronousRun(config, setup, placement, transport)
 
 
-def resumable(config: Mapping[str, Any], setup: Setup, closing: bool = False) -> int:
+def find_resume_round(config: Mapping[str, Any], setup: Setup, closing: bool = False) -> int:
     """The round to resume from; refuses a file that is no checkpoint, one of another run, and one with no rounds left to do.
 
     With `closing`, the last round is accepted: the run was killed after its final checkpoint, and only has to end its record.
     """
     if setup.clock == "live":
-        return _refuse_finished(config, live.resumable(config, setup), closing)
-    table = saved(config, setup.algorithm, setup.schedule)
+        return _refuse_finished(config, live.find_resume_round(config, setup), closing)
+    table = read_checkpoint(config, setup.algorithm, setup.schedule)
     refuse_malformed(table)
     large = sum(leaf.nbytes for leaf in table["leaves"].values()) > LARGEST_TRIAL
     if large and setup.faults is None and table["n"] == config["n"]:
         checkpoint.compare_graphs(table, setup.schedule, setup.algorithm)
         return _refuse_finished(config, table["round"], closing)
-    run = started(config, setup, resumed=table)
+    run = start_run(config, setup, resumed=table)
     done = run.restore(table)
     schedule = run.restored_schedule if isinstance(run, SynchronousRun) else setup.schedule
     checkpoint.compare_graphs(table, schedule, setup.algorithm)
@@ -79,7 +79,7 @@ def _refuse_finished(config: Mapping[str, Any], done: int, closing: bool = False
     return done
 
 
-def saved(config: Mapping[str, Any], algorithm: gossip.Algorithm, schedule: Schedule) -> dict[str, Any]:
+def read_checkpoint(config: Mapping[str, Any], algorithm: gossip.Algorithm, schedule: Schedule) -> dict[str, Any]:
     """The checkpoint to resume from; with `resume_average`, this run's workers at the average of the saved ones."""
     table = checkpoint.read(Path(config["resume"]) / CHECKPOINT, lazy=True)
     table.setdefault("local_steps", config["local_steps"])
@@ -104,7 +104,7 @@ def train(
     transport: gossip.Transport | None = None,
     folder: str | Path | None = None,
     keep: bool | int = False,
-    member: Member | None = None,
+    supervised: SupervisedWorker | None = None,
 ) -> torch.Tensor | None:
     """Run all rounds of a config.
 
@@ -114,24 +114,24 @@ def train(
         placement, transport: which rows are here, and the other processes; None if all rows are here.
         folder: for checkpoints.
         keep: return the trajectory (evaluations, n, d) of all models, at rank 0; a number: only the last evaluations.
-        member: this worker, if processes may die.
+        supervised: this worker, if processes may die.
     """
     with torch.no_grad():
-        seconds, restarted = 0.0, member is not None and member.restarts > 0
+        seconds, restarted = 0.0, supervised is not None and supervised.restarts > 0
         resumes = config["resume"] is not None and not restarted
-        table = saved(config, setup.algorithm, setup.schedule) if resumes else {}
-        run = started(config, setup, emit, placement, transport, member, table)
+        table = read_checkpoint(config, setup.algorithm, setup.schedule) if resumes else {}
+        run = start_run(config, setup, emit, placement, transport, supervised, table)
         if resumes:
             done, seconds = run.restore(table), table.get("seconds", 0.0)
             log.info("resumed from %s at round %d", config["resume"], done)
         folder = None if folder is None else Path(folder)
         recover = run.recover if isinstance(run, MemberRun) else None
         more = {"seconds": seconds, "worked": table.get("worked"), "recover": recover}
-        loop = Loop(run, config, emit, folder=folder, keep=keep, **more)
+        loop = TrainingLoop(run, config, emit, folder=folder, keep=keep, **more)
         with preemption.deferred(bool(config["checkpoint_every"]) and folder is not None):
-            loop(begun=resumes or restarted)
+            loop.train(begun=resumes or restarted)
         if setup.faults is None:
-            run.report(folder)
+            run.write_reports(folder)
     return torch.stack(tuple(loop.trajectory)) if loop.trajectory else None
 
 
@@ -141,20 +141,20 @@ def agree_on_run(transport: gossip.Transport, config: Mapping[str, Any], setup: 
     transport.agree({**options, "data": setup.task.digest if supports(setup.task, HasDigest) else ""})
 
 
-def hosted(
+def run_rank(
     rank: int,
     transport: gossip.Transport,
     send: Callable[[Any], None],
     config: Mapping[str, Any],
     folder: str | None,
     keep: bool | int,
-    member: Member | None = None,
+    supervised: SupervisedWorker | None = None,
 ) -> torch.Tensor | None:
     """One process's share of a run. It builds its parts from the config, so that only plain data is sent to it."""
     setup = build(config)
     placement = None
-    if member is None:
+    if supervised is None:
         placement = gossip.Placement.even(config["n"], transport.size, rank)
         agree_on_run(transport, config, setup)
-    trajectory = train(config, setup, send, placement, transport, folder, keep, member)
+    trajectory = train(config, setup, send, placement, transport, folder, keep, supervised)
     return None if trajectory is None else trajectory.cpu()  # the launcher may have another GPU

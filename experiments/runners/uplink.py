@@ -13,7 +13,7 @@ from torch import Tensor
 
 from experiments.runners.connection import Connection, ConnectionLost, Message
 from experiments.runners.outcome import WorkerError
-from experiments.runners.snapshots import Measures
+from experiments.runners.snapshots import WorkerStats
 from gossip import checkpoint
 from gossip.checkpoint import archive
 from gossip.network.plain import encode
@@ -61,12 +61,12 @@ class Uplink:
                 f"Worker {worker} cannot reach rank 0 at {address.host}:{address.port} ({error}). Rank 0 records the run. See "
                 "whether it has failed, and open the ports above 1024 between the hosts."
             ) from error
-        self._connection = Connection(sock, timeout, self._receive, self._fail)
+        self._connection = Connection(sock, timeout, self._handle_message, self._set_error)
         self._connection.start()
 
     def await_checkpoint(self) -> tuple[dict[str, Any], list[int]] | None:
         """This worker's checkpoint and the steps of all workers in theirs, if the run is resumed."""
-        self._await(lambda: self._welcome is not None)
+        self._wait_until(lambda: self._welcome is not None)
         assert self._welcome is not None
         if self._welcome["steps"] is None:
             return None
@@ -75,7 +75,7 @@ class Uplink:
     def await_start(self) -> None:
         """Report that this worker is ready, and wait until all are."""
         self._connection.send({"kind": "ready"})
-        self._await(lambda: self._started)
+        self._wait_until(lambda: self._started)
 
     def incidents(self, n: int) -> Incidents:
         """Those of the n workers that nobody needs to wait for: the lost ones, or all if the run has ended."""
@@ -89,13 +89,13 @@ class Uplink:
         """Report that this worker was restarted at a round, and from which round on it sends snapshots."""
         self._connection.send({"kind": "return", "round": round, "first_snapshot": first_snapshot})
 
-    def send_snapshot(self, rounds: list[int], x: Tensor, buffers: Any, measures: Measures) -> None:
+    def send_snapshot(self, rounds: list[int], x: Tensor, buffers: Any, stats: WorkerStats) -> None:
         """Queue a model for the evaluations of these rounds. They are skipped if too many wait for the network."""
-        queued, last = self._connection.queued_bytes, measures.report is not None
+        queued, last = self._connection.queued_bytes, stats.report is not None
         if queued and queued + x.nbytes > MAX_QUEUED_BYTES and not last:
             self._connection.send({"kind": "skip", "rounds": rounds})
             return
-        message = {"kind": "snapshot", "rounds": rounds, "measures": measures, "bytes": x.nbytes}
+        message = {"kind": "snapshot", "rounds": rounds, "stats": stats, "bytes": x.nbytes}
         self._connection.send_bulk(message, lambda stream: stream.write(encode((x, buffers))), x.nbytes)
 
     def send_checkpoint(self, table: dict[str, Any]) -> None:
@@ -105,7 +105,7 @@ class Uplink:
 
     def await_confirmation(self) -> None:
         """Wait until the checkpoints that were sent are on the coordinator's disk."""
-        self._await(lambda: self._unconfirmed == 0)
+        self._wait_until(lambda: self._unconfirmed == 0)
 
     def request_stop(self) -> None:
         """Ask all workers to save and end."""
@@ -131,9 +131,9 @@ class Uplink:
         with self._changed:
             self._changed.wait_for(lambda: self._error is not None)
         if not isinstance(self._error, RunEnded):
-            self.check()
+            self.raise_if_ended()
 
-    def check(self) -> None:
+    def raise_if_ended(self) -> None:
         """Raise `RunEnded` or `WorkerError` if the coordinator has ended."""
         if self._error is not None:
             raise self._error
@@ -146,14 +146,14 @@ class Uplink:
         with self._changed:
             self._unconfirmed += 1
 
-    def _await(self, condition: Callable[[], bool]) -> None:
+    def _wait_until(self, condition: Callable[[], bool]) -> None:
         """The connection's timeout bounds this wait: without the coordinator's heartbeats, there is an error."""
         with self._changed:
             self._changed.wait_for(lambda: condition() or self._error is not None)
             if not condition():
-                self.check()
+                self.raise_if_ended()
 
-    def _receive(self, message: Message, body: Iterator[bytearray]) -> None:
+    def _handle_message(self, message: Message, body: Iterator[bytearray]) -> None:
         kind = message["kind"]
         if kind == "welcome" and message["steps"] is not None:
             message["table"] = _read_checkpoint(body)
@@ -165,10 +165,10 @@ class Uplink:
             elif kind == "confirm":
                 self._unconfirmed -= 1
             elif kind == "end":
-                self._fail(WorkerError(message["failure"]) if message["failure"] else RunEnded())
+                self._set_error(WorkerError(message["failure"]) if message["failure"] else RunEnded())
             self._changed.notify_all()
 
-    def _fail(self, error: Exception) -> None:
+    def _set_error(self, error: Exception) -> None:
         if isinstance(error, ConnectionLost):
             error = WorkerError(
                 f"The connection to rank 0 is lost: {error}. Rank 0 holds the record and the checkpoints, so this worker ends. "

@@ -253,12 +253,12 @@ def test_an_attack_breaks_the_mean_and_not_the_rules(attack):
 def trained(*overrides) -> dict:
     """The last row of metrics of a run on digits, twelve workers, the data dealt at random."""
     from experiments.runners import building, trainer
-    from experiments.runners.loop import Loop
+    from experiments.runners.loop import TrainingLoop
 
     common = ["n=12", "task=digits", "partition=iid", "rounds=60", "evaluate_every=60", "track=off", "progress=false"]
     config = configs.config(*common, *overrides)
     rows: list[dict] = []
-    Loop(trainer.started(config, building.build(config)), config, rows.append)()
+    TrainingLoop(trainer.start_run(config, building.build(config)), config, rows.append).train()
     return rows[-1]
 
 

@@ -198,7 +198,7 @@ def test_the_command_says_that_it_could_not_probe_and_goes_on(algorithm, caplog)
     setup: Any = SimpleNamespace(algorithm=algorithm, schedule=RING, task=Task())
     said: list[str] = []
     config = {"algorithm": {"gamma": algorithm.gamma, "compressor": {}}}
-    assert job._with_gamma(config, setup, said.append) == config
+    assert job._resolve_gamma(config, setup, said.append) == config
     assert f"γ of {type(algorithm).__name__} is not checked: " in caplog.text
     assert said == []
 

@@ -14,10 +14,10 @@ from experiments.runners import coordinator, live, snapshots, uplink
 from experiments.runners.building import build
 from experiments.runners.connection import Connection
 from experiments.runners.coordinator import Coordinator
+from experiments.runners.evaluation import EvaluationPoint, evaluate_models, evaluate_models_in_turn
 from experiments.runners.outcome import WorkerError
 from experiments.runners.preemption import Preempted
-from experiments.runners.rows import Moment, evaluate_row, evaluate_row_in_turn
-from experiments.runners.snapshots import Measures
+from experiments.runners.snapshots import WorkerStats
 from experiments.runners.uplink import HELLO, Uplink
 from gossip import checkpoint
 from gossip.checkpoint.transfer import normalised
@@ -71,7 +71,7 @@ def start(tmp_path):
 
 def send(link, rounds, value=0.0):
     report = REPORT if rounds == [10] else None
-    link.send_snapshot(rounds, torch.full((1, 10), float(value)), {}, Measures(0.0, 0, 0, 0.0, report))
+    link.send_snapshot(rounds, torch.full((1, 10), float(value)), {}, WorkerStats(0.0, 0, 0, 0.0, report))
 
 
 def finish(*links):
@@ -183,7 +183,9 @@ def test_after_sigterm_a_worker_saves_even_if_its_neighbour_is_stuck_in_a_step(s
     monkeypatch.setattr(setups[1].task, "gradient", stuck_gradient)
     links = [run.join(0), run.join(1)]
     with ThreadPoolExecutor(2) as pool:
-        workers = [pool.submit(live.work, config, setups[i], i, links[i], str(tmp_path / "store")) for i in range(2)]
+        workers = [
+            pool.submit(live.train_worker, config, setups[i], i, links[i], str(tmp_path / "store")) for i in range(2)
+        ]
         try:
             assert stuck.wait(60)
             links[0].request_stop()
@@ -251,11 +253,11 @@ def test_models_in_turn_give_the_row_of_models_together(tmp_path, case):
     buffers = buffers_of(setup.task).of(workers)
     if case == "not finite":
         x[1, 0] = torch.nan
-    now = Moment(x, losses, workers, 5, 100.0, 1.0, None, {"steps": 5}, (3, 300), last=case == "final average")
+    now = EvaluationPoint(x, losses, workers, 5, 100.0, 1.0, None, {"steps": 5}, (3, 300), last=case == "final average")
     with torch.no_grad():
-        together, _ = evaluate_row(config, setup, metrics.Here(), now)
+        together, _ = evaluate_models(config, setup, metrics.Here(), now)
         buffers_of(setup.task).reset()
-        in_turn = evaluate_row_in_turn(config, setup, lambda i: (x[i : i + 1], buffers[i]), now._replace(x=x[:1]))
+        in_turn = evaluate_models_in_turn(config, setup, lambda i: (x[i : i + 1], buffers[i]), now._replace(x=x[:1]))
     assert {"eval/average/local_loss", "eval/average/val_loss"} <= together.keys()
     assert list(in_turn) == list(together)
     assert in_turn == pytest.approx(together, abs=1e-12, nan_ok=True)

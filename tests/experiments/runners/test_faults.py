@@ -320,11 +320,11 @@ def test_faults_overlap_cost_time_and_are_saved(tmp_path):
         torn = tmp_path / f"torn-{stop}"
         torn.mkdir()
         setup, rows = build(cut_off), []
-        run = trainer.started(cut_off, setup)
+        run = trainer.start_run(cut_off, setup)
         with torch.no_grad():
             while run.round < stop:
                 run.advance()
-            gossip.checkpoint.write(torn / "checkpoint.pt", run.table())
+            gossip.checkpoint.write(torn / "checkpoint.pt", run.gather_checkpoint())
         trainer.train(cut_off | {"resume": str(torn)}, setup, rows.append)
         rows = [row for row in rows if "event" not in row]
         assert rows

@@ -22,7 +22,7 @@ import gossip
 import graphs
 from experiments import train
 from experiments.runners import launch
-from experiments.runners.supervisor import Losses
+from experiments.runners.supervisor import DeathReporter
 
 SOON = 60.0  # seconds; the bound of waits is 300, so nothing that ends sooner has waited for it
 
@@ -162,18 +162,18 @@ def test_a_consequence_that_arrives_first_gives_way_to_the_cause():
 
     pipes = [Pipe(("error", "gossip.network.transports.transport.PeerError: rank 0 could not …")), Pipe()]
     with pytest.raises(launch.WorkerError, match=r"rank 1 failed.*\n.*exit code -9"):
-        launch._collect({pipe: (rank, Child()) for rank, pipe in enumerate(pipes)}, [None, None], print)
+        launch._collect_results({pipe: (rank, Child()) for rank, pipe in enumerate(pipes)}, [None, None], print)
 
 
 def test_a_process_that_stops_amid_a_message_blocks_nobody():
     pipes = [Pipe(ends=False), Pipe(("error", "of its own"), ends=False)]
     with pytest.raises(launch.WorkerError, match="rank 1 failed.*\nof its own"):
-        launch._collect({pipe: (rank, None) for rank, pipe in enumerate(pipes)}, [None, None], print)
+        launch._collect_results({pipe: (rank, None) for rank, pipe in enumerate(pipes)}, [None, None], print)
 
 
 def test_a_death_that_no_survivor_misses_is_told_as_well():
     said = []
-    losses = Losses(said.append, rounds=6)
+    losses = DeathReporter(said.append, rounds=6)
     for worker in (2, 0, 11):
         losses.add(worker)
     losses({"event": "two are lost at round 5", "lost": [0, 2]})
@@ -183,7 +183,7 @@ def test_a_death_that_no_survivor_misses_is_told_as_well():
 
 
 def test_a_run_whose_last_worker_is_lost_has_failed():
-    losses = Losses(lambda row: None, rounds=6)
+    losses = DeathReporter(lambda row: None, rounds=6)
     losses({"event": "the hub of a star is lost at round 5; 1 of 3 go on", "lost": [0]})
     losses({"round": 5})
     losses.add(1)
@@ -191,7 +191,7 @@ def test_a_run_whose_last_worker_is_lost_has_failed():
         losses.end()
 
 
-def _stops(rank, transport, send, member):
+def _stops(rank, transport, send, supervised):
     if rank:
         os.kill(os.getpid(), signal.SIGSTOP)
     return rank
@@ -351,22 +351,22 @@ def _config(kind, n=4, **more):
 def test_threads(monkeypatch):
     cores = len(os.sched_getaffinity(0))
     monkeypatch.delenv("OMP_NUM_THREADS", raising=False)
-    assert launch.threads(_config("workers"), 1) == cores
-    assert launch.threads(_config("workers"), 64 * cores) == 1
+    assert launch.count_threads(_config("workers"), 1) == cores
+    assert launch.count_threads(_config("workers"), 64 * cores) == 1
     monkeypatch.setenv("OMP_NUM_THREADS", "3,1")  # of nested regions
-    assert launch.threads(_config("workers"), 1) == 3
-    assert launch.threads(_config("workers", threads=5), 1) == 5
+    assert launch.count_threads(_config("workers"), 1) == 3
+    assert launch.count_threads(_config("workers", threads=5), 1) == 5
     for wrong in ("many", "0", "-1"):
         monkeypatch.setenv("OMP_NUM_THREADS", wrong)
         with pytest.raises(ValueError, match=f"OMP_NUM_THREADS='{wrong}' is no whole number.*launch.threads"):
-            launch.threads(_config("workers"), 1)
+            launch.count_threads(_config("workers"), 1)
 
 
 def test_world():
-    assert launch.world(_config("here")) == 1
-    assert launch.world(_config("workers")) == 4
-    assert launch.world(_config("blocks", processes=2)) == 2
-    assert launch.world(_config("workers", n=64)) == 64
+    assert launch.count_processes(_config("here")) == 1
+    assert launch.count_processes(_config("workers")) == 4
+    assert launch.count_processes(_config("blocks", processes=2)) == 2
+    assert launch.count_processes(_config("workers", n=64)) == 64
 
 
 @pytest.mark.parametrize(
@@ -387,7 +387,7 @@ def test_world():
 )
 def test_world_refuses(config, says):
     with pytest.raises(ValueError, match=says):
-        launch.world(config)
+        launch.count_processes(config)
 
 
 def test_a_low_limit_of_open_files_is_refused_before_any_process_starts():
@@ -395,26 +395,26 @@ def test_a_low_limit_of_open_files_is_refused_before_any_process_starts():
     resource.setrlimit(resource.RLIMIT_NOFILE, (len(os.listdir("/proc/self/fd")) + 100, limits[1]))
     try:
         with pytest.raises(OSError, match="60 processes needs about .* open files.*Raise the limit by `ulimit -n"):
-            launch.world(_config("workers", n=60))
+            launch.count_processes(_config("workers", n=60))
     finally:
         resource.setrlimit(resource.RLIMIT_NOFILE, limits)
 
 
 def test_world_under_torchrun(monkeypatch):
     monkeypatch.setenv("RANK", "0")
-    assert launch.world(_config("here")) == 1  # somebody's leftover, without a world
+    assert launch.count_processes(_config("here")) == 1  # somebody's leftover, without a world
     for alone in ("", "1"):
         monkeypatch.setenv("WORLD_SIZE", alone)
-        assert launch.world(_config("here")) == 1
+        assert launch.count_processes(_config("here")) == 1
     monkeypatch.setenv("WORLD_SIZE", "4")
-    assert launch.world(_config("blocks", n=16, processes=2)) == 4
-    assert launch.world(_config("workers")) == 4
+    assert launch.count_processes(_config("blocks", n=16, processes=2)) == 4
+    assert launch.count_processes(_config("workers")) == 4
     with pytest.raises(ValueError, match="launch=here under torchrun, which started 4.*launch=blocks"):
-        launch.world(_config("here"))
+        launch.count_processes(_config("here"))
     with pytest.raises(ValueError, match="n=8, and torchrun started 4.*nproc-per-node 8"):
-        launch.world(_config("workers", n=8))
+        launch.count_processes(_config("workers", n=8))
     with pytest.raises(ValueError, match="4 processes for n=3"):
-        launch.world(_config("blocks", n=3))
+        launch.count_processes(_config("blocks", n=3))
 
 
 def _crowd(rank, transport, send):

@@ -12,7 +12,7 @@ from experiments.config.command_line import message
 from experiments.data.tasks.quadratic import Quadratic
 from experiments.record import records, tracking, writing
 from experiments.runners import building, launch, trainer
-from experiments.runners.loop import Loop
+from experiments.runners.loop import TrainingLoop
 from experiments.train import CONF, run
 from tests.support import configs
 
@@ -184,7 +184,7 @@ def test_the_same_n_starts_at_the_average_on_request_too_and_on_another_graph(tm
     again = config(*CHOCO, "topology=complete", f"resume={tmp_path}", "resume_average=true")
     setup = building.build(again)
     with pytest.warns(UserWarning, match="Every worker starts at their average model"):
-        x = trainer.saved(again, setup.algorithm, setup.schedule)["leaves"]["x"]
+        x = trainer.read_checkpoint(again, setup.algorithm, setup.schedule)["leaves"]["x"]
     assert torch.equal(x, x[:1].expand(4, -1))
     lines = (tmp_path / records.METRICS).read_text().splitlines(keepends=True)
     (tmp_path / records.METRICS).write_text("".join(lines[:3]))  # as if it had been interrupted
@@ -365,17 +365,17 @@ def test_a_lost_worker_ends_a_run_that_needs_all_workers(clock, monkeypatch):
         raise gossip.PeerError("no answer from rank 1")
 
     settings = config(f"clock={clock}")
-    started = trainer.started(settings, building.build(settings))
+    started = trainer.start_run(settings, building.build(settings))
     monkeypatch.setattr(type(started), "advance", lose)
     with pytest.raises(gossip.PeerError, match="no answer from rank 1"):
-        Loop(started, settings, lambda row: None)()
+        TrainingLoop(started, settings, lambda row: None).train()
     assert calls == ["advance"]
 
 
 def test_a_run_that_only_recovers_ends(monkeypatch):
     """With a worker that was slower than the timeout, the others once repeated the same round for ever."""
     settings, recovered = config(), []
-    started = trainer.started(settings, building.build(settings))
+    started = trainer.start_run(settings, building.build(settings))
 
     def lose():
         assert len(recovered) < 10
@@ -383,7 +383,7 @@ def test_a_run_that_only_recovers_ends(monkeypatch):
 
     monkeypatch.setattr(started, "advance", lose)
     with pytest.raises(launch.WorkerError, match="Round 0 has failed 3 times.*Raise launch.timeout. no answer from"):
-        Loop(started, settings, lambda row: None, recover=recovered.append)()
+        TrainingLoop(started, settings, lambda row: None, recover=recovered.append).train()
 
 
 def test_a_run_whose_models_are_not_finite_stops_and_says_so(tmp_path, monkeypatch):

@@ -44,7 +44,7 @@ def test_an_elastic_run_without_changes_has_the_same_bits(tmp_path):
     assert plain == elastic
 
 
-def _misses_an_average(rank, transport, send, config, member):
+def _misses_an_average(rank, transport, send, config, supervised):
     finish = gossip.Network.finish_average
 
     def broken(net, into):
@@ -53,7 +53,7 @@ def _misses_an_average(rank, transport, send, config, member):
             raise gossip.PeerError("the last part did not come")
 
     gossip.Network.finish_average = broken
-    trainer.hosted(rank, transport, send, config, None, False, member)
+    trainer.run_rank(rank, transport, send, config, None, False, supervised)
 
 
 def test_the_command_keeps_one_model_although_a_worker_missed_the_last_average():

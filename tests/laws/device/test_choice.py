@@ -15,7 +15,7 @@ import gossip
 from experiments import doctor, train
 from experiments.record import records
 from experiments.runners import launch as launcher
-from experiments.runners.devices import devices_of, spread
+from experiments.runners.devices import devices_of, reserve_gpus
 from tests.support import under_torchrun, until, values
 from tests.support.accelerator import assert_equal, attach, emulated_only, launch_on_accelerator, require
 from tests.support.configs import config
@@ -76,7 +76,7 @@ def sweeps(job, size, store, kind, folder):
             (folder / "3 may start").touch()
         assert records.read(folder / "sweep" / "0").complete
         return [gossip.local_device().index]
-    with spread(kind, 2, folder / "sweep", job):
+    with reserve_gpus(kind, 2, folder / "sweep", job):
         taken = [device.index for device in devices_of(kind, 2)]
         if job == 0:
             (folder / "1 may start").touch()

@@ -10,7 +10,7 @@ from experiments.record.workers import Evaluation
 from experiments.runners.setup import Setup
 
 
-class Moment(NamedTuple):
+class EvaluationPoint(NamedTuple):
     """A run at the time of an evaluation.
 
     Attributes:
@@ -34,7 +34,9 @@ class Moment(NamedTuple):
     last: bool
 
 
-def evaluate_row(config: Mapping[str, Any], setup: Setup, net: Any, now: Moment) -> tuple[Evaluation, Tensor]:
+def evaluate_models(
+    config: Mapping[str, Any], setup: Setup, net: Any, now: EvaluationPoint
+) -> tuple[Evaluation, Tensor]:
     """The row, and the models (m, d) that it is of, which may be a final average. Every process of `net` must call it."""
     task, x, bits = setup.task, now.x, now.bits
     if merged := now.last and config["final_average"]:
@@ -45,8 +47,8 @@ def evaluate_row(config: Mapping[str, Any], setup: Setup, net: Any, now: Moment)
     return _with_axes(row, setup, now, bits), x
 
 
-def evaluate_row_in_turn(
-    config: Mapping[str, Any], setup: Setup, load: Callable[[int], tuple[Tensor, Any]], now: Moment
+def evaluate_models_in_turn(
+    config: Mapping[str, Any], setup: Setup, load: Callable[[int], tuple[Tensor, Any]], now: EvaluationPoint
 ) -> Evaluation:
     """The row of models that are not in memory together, see `metrics.measure_in_turn`. `now.x` is any one model (1, d)."""
     merged = now.last and config["final_average"]
@@ -56,7 +58,7 @@ def evaluate_row_in_turn(
     return _with_axes(row, setup, now, now.bits + sent)
 
 
-def _with_axes(row: Evaluation, setup: Setup, now: Moment, bits: float) -> Evaluation:
+def _with_axes(row: Evaluation, setup: Setup, now: EvaluationPoint, bits: float) -> Evaluation:
     row |= metrics.axes(now.round, bits, now.seconds, now.simulated) | dict(now.worked)
     row.steps = row.pop("steps")
     if "releases" in row:

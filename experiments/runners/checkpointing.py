@@ -10,9 +10,28 @@ from experiments.data.protocols import Task, layout_of, model_of
 from experiments.record.settings import identity
 from experiments.runners.setup import Setup
 from gossip.checkpoint.description import describe
+from gossip.checkpoint.lazy import loaded
+from gossip.checkpoint.schema import readable
 from gossip.oracle.average_model import EstimatesStatistics, average_buffers
+from gossip.oracle.buffers import WorkerBuffers, portable
 from gossip.oracle.replica import copied
 from gossip.state.layout import Layout
+
+
+def gather_buffers(buffers: WorkerBuffers, net: Any, workers: Tensor) -> dict[str, Any]:
+    """The entry of a checkpoint, if the model writes buffers. Every process must call it, with the workers that it hosts."""
+    each = buffers.gather(net, workers) if buffers else []
+    return {"buffers": portable(each)} if any(each) else {}
+
+
+def restore_buffers(
+    buffers: WorkerBuffers, table: Mapping[str, Any], rows: Tensor, workers: Tensor, average: bool = False
+) -> None:
+    """Give the hosted workers the buffers in these rows of a checkpoint, or the average of all its rows."""
+    with readable("buffers"):
+        if each := loaded(table.get("buffers", [])):
+            own = [buffers.average(each)] * len(rows) if average else [each[row] for row in rows.tolist()]
+            buffers.load(workers, own)
 
 
 def with_estimated_statistics(task: Task, weights: dict[str, Tensor]) -> dict[str, Tensor]:
@@ -30,18 +49,18 @@ def with_estimated_statistics(task: Task, weights: dict[str, Tensor]) -> dict[st
     }
 
 
-def run_fields(config: Mapping[str, Any], setup: Setup) -> dict[str, Any]:
+def describe_run(config: Mapping[str, Any], setup: Setup) -> dict[str, Any]:
     """The settings that a resume compares, and what an export needs to know."""
     attackers = [] if setup.attack is None else list(setup.attack.workers)
     return {
         "run": identity(config),
-        "layout": _described(setup.task),
+        "layout": _describe_layout(setup.task),
         "attackers": attackers,
         "personalized": setup.algorithm.personalizes,
     } | saved_stages(setup.task)
 
 
-def _described(task: Task) -> dict[str, Any]:
+def _describe_layout(task: Task) -> dict[str, Any]:
     """The parameters of a task by name; without a layout, the whole row as "x"."""
     layout, model = layout_of(task), model_of(task)
     if layout is None:
