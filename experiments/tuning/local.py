@@ -4,14 +4,15 @@ With few trials and many options, it makes better use of a sensible start than p
 """
 
 import math
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 
-from experiments.tuning.halving import Point
+from experiments.tuning.halving import Point, Trial
 from experiments.tuning.ranges import Values, is_number
 
 FACTOR = 1.5  # of the first steps in a logarithmic range
 SHARE = 0.2  # of a uniform range, for the first steps
 REFINEMENTS = 3  # how often the steps are halved
+MARGIN = 1.25  # the factor that a chosen step size keeps from one that broke down
 
 
 def search_locally(
@@ -42,6 +43,37 @@ def search_locally(
     for refinement in range(REFINEMENTS + 1):
         while search.improve(scale=0.5**refinement):
             pass
+
+
+def choose_with_margin(trials: Sequence[Trial], space: Mapping[str, Values], higher_is_better: bool) -> Trial:
+    """The best of these sorted trials, unless a slightly larger step size broke down. Then the best that keeps a distance.
+
+    The best learning rate of a few seeds often lies at the edge of stability, and diverges on other seeds. A trial broke down if
+    it diverged, lost a tenth of the best accuracy, or has twice the best loss. Step sizes are the logarithmic ranges.
+
+    >>> from experiments.tuning.local import Trial, choose_with_margin
+    >>> trials = [Trial((), {"lr": lr}, 9, value) for lr, value in ((0.32, 0.83), (0.3, 0.82), (0.2, 0.81), (0.34, 0.5))]
+    >>> choose_with_margin(trials, {"lr": (0.01, 1, True)}, higher_is_better=True).point
+    {'lr': 0.2}
+    """
+    best = trials[0]
+
+    def broke_down(trial: Trial) -> bool:
+        if higher_is_better:
+            return not trial.value >= best.value - 0.1 * abs(best.value)
+        return not trial.value <= best.value + abs(best.value)
+
+    for key, value in best.point.items():
+        values = space[key]
+        if isinstance(values, list) or not values[2]:
+            continue
+        line = [trial for trial in trials if {**trial.point, key: value} == best.point]
+        broken = [trial.point[key] for trial in line if broke_down(trial) and trial.point[key] > value]
+        limit = min(broken, default=math.inf) / MARGIN
+        safe = [trial for trial in line if trial.point[key] <= limit and not broke_down(trial)]
+        if value > limit and safe:
+            return safe[0]
+    return best
 
 
 class _Search:

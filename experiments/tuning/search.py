@@ -11,10 +11,11 @@ from omegaconf.errors import OmegaConfBaseException
 from experiments.config.options import config, kept
 from experiments.config.schema import GROUPS
 from experiments.config.swept_options import has_option
+from experiments.record.keys import higher_is_better
 from experiments.runners.building import check_parts
 from experiments.tuning import ranges, sampling
 from experiments.tuning.halving import Point, Trial, Tuner, lengths, words
-from experiments.tuning.local import search_locally
+from experiments.tuning.local import choose_with_margin, search_locally
 from experiments.tuning.ranges import Values, is_number
 from gossip import Budget
 
@@ -32,7 +33,7 @@ def search(
     sampler: str = "even",
     halving: bool = True,
 ) -> list[Trial]:
-    """Tune a method: all its trials, the best of the longest first. Raises ValueError if every point is refused.
+    """Tune a method: all its trials, the chosen one first. Raises ValueError if every point is refused.
 
     Args:
         method: options of `gossip-sgd train`.
@@ -53,6 +54,9 @@ def search(
 
         search_locally(space, find_start(method, space), trials, cost, normalise)
         found.sort(key=lambda trial: tuner.rank(trial.value))
+        if found:
+            chosen = choose_with_margin(found, space, higher_is_better(tuner.metric))
+            found.sort(key=lambda trial: trial is not chosen)
     else:
         if sampler == "optuna" and space:
             shortest = lengths(trials, rounds)[0] if halving else rounds
@@ -109,7 +113,8 @@ def find_start(method: Sequence[str], space: Mapping[str, Values]) -> dict[str, 
         given = chosen.get(key) if _is_group(key) else OmegaConf.select(kept(tuple(method)), key, default=None)
         if isinstance(values, list):
             if is_number(given) and all(map(is_number, values)):
-                start[key] = min(values, key=lambda value: abs(value - given))
+                distances = [abs(value - given) for value in values]
+                start[key] = values[distances.index(min(distances))]
             else:
                 start[key] = next((value for value in values if value == given), values[0])
         elif is_number(given):

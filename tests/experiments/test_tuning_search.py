@@ -68,6 +68,18 @@ def test_local_search_leaves_a_start_that_diverges_and_a_refused_point_costs_no_
     assert [(point["steps"], point["lr"]) for point in tried] == [(2, 1), (1, 1), (2, 0.667), (2, 0.445), (2, 0.297)]
 
 
+@pytest.mark.parametrize(("beyond", "chosen"), [(0.1, 0.1), (math.nan, 0.1), (0.78, 0.15)])
+def test_local_search_keeps_a_distance_from_a_learning_rate_that_broke_down(beyond, chosen, tmp_path):
+    def run(jobs):
+        rates = [float(options[-1].partition("=")[2]) for options, *_ in jobs]
+        return [0.7 + rate if rate < 0.16 else beyond for rate in rates]
+
+    tuner = Tuner(tmp_path / "trials.jsonl", run=run)
+    trials = search(tuner, [*QUADRATIC, "optimizer.lr=0.1"], {"optimizer.lr": (0.01, 1, True)}, 4, "local")
+    assert sorted(trial.point["optimizer.lr"] for trial in trials) == [0.1, 0.15, 0.184, 0.225]
+    assert trials[0].point == {"optimizer.lr": chosen}
+
+
 def test_local_search_begins_at_the_options_given_or_the_nearest_allowed():
     space = (
         "{optimizer.lr: loguniform(1e-3, 0.2), local_steps: [1, 4, 8], topology: [ring, torus], clip: uniform(1, 3)}"

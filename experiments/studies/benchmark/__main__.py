@@ -90,7 +90,9 @@ def main(words: list[str]) -> None:
 
 def run_scenario(name: str, request: Request) -> list[Result]:
     """The results of the requested entries, which are also added to the scenario's file in the folder."""
-    scenario = SCENARIOS[name]._replace(**request.counts)
+    scenario = SCENARIOS[name]
+    trials, seeds = request.counts.get("trials", scenario.trials), request.counts.get("seeds", scenario.seeds)
+    scenario = scenario._replace(trials=trials, seeds=seeds)
     entries = _select_entries(scenario, request)
     starts = _find_starts(scenario, entries, request)
     todo = [
