@@ -49,6 +49,7 @@ FEATURES = {
     "timed_death": Feature("`faults.seconds`", None, None, "faults.seconds=null"),
     "attack": Feature("`attack`", "attack=None", None, "attack=none"),
     "cost": Feature("`cost`", "cost=None", None, "cost=none"),
+    "budget": Feature("`budget`", "budget=None", None, "budget=null"),
     "resume_average": Feature("`resume_average`", None, None, "resume_average=false"),
     "here": Feature("`launch=here`", None, None, "launch=workers"),
     "blocks": Feature("`launch=blocks`", None, None, "launch=workers"),
@@ -56,6 +57,7 @@ FEATURES = {
     "torchrun": Feature("the command under torchrun", None, None, "launch=workers"),
 }
 _WITHOUT_TORCHRUN = "Start the run without torchrun, by launch=workers."
+_WITHOUT_REAL_TIME = "Give rounds or epochs, or use clock=asynchronous."
 _SIMULATE_ATTACKS = "Use launch=here, without torchrun."
 _OMNISCIENT = "attackers know all messages of a round, which only a simulation has"
 CONFLICTS = (
@@ -97,6 +99,7 @@ CONFLICTS = (
     Conflict("live", "buffers", "threads mix at any time, also while a forward pass writes the buffers"),
     Conflict("live", "attack", "attackers know all messages of a round, and this clock has none"),
     Conflict("live", "cost", "its seconds are real"),
+    Conflict("live", "budget", "workers go at their real pace, so no cost is known in advance", _WITHOUT_REAL_TIME),
     Conflict("live", "resume_average", "each worker continues from a checkpoint of its own", "", ValueError),
     # rounds
     Conflict("interval", "local_steps", "both define when to exchange"),
@@ -119,6 +122,9 @@ CONFLICTS = (
         "timed_death",
         "cost",
         "simulated seconds need the bytes that each worker sent, and a dead one cannot report them",
+    ),
+    Conflict(
+        "timed_death", "budget", "the cost depends on the round in which the worker dies", "Give the fault a round."
     ),
     Conflict("attack", "torchrun", _OMNISCIENT, _SIMULATE_ATTACKS),
     Conflict("attack", "blocks", _OMNISCIENT, _SIMULATE_ATTACKS),

@@ -8,7 +8,6 @@ from typing import Any, cast
 
 from omegaconf import DictConfig, OmegaConf, flag_override
 
-import gossip
 from experiments.config import epochs, optional_compressor, resuming
 from experiments.config.interval import count_steps
 from experiments.data.protocols import Task
@@ -20,6 +19,7 @@ from experiments.runners import trainer
 from experiments.runners.asynchronous import EventRun
 from experiments.runners.building import build
 from gossip.budget import AnyRun, Budget, find_rounds
+from gossip.support import check_support
 
 # Keys that follow the length of a run, and do not change what a round without gradients costs.
 _OF_LEARNING_RATE = {"rounds", "warmup_steps", "scheduler", "optimizer", "outer", "evaluate_every", "checkpoint_every"}
@@ -129,18 +129,15 @@ class _Lengths:
 
 def _refuse_real_time(config: Mapping[str, Any], budget: Budget) -> None:
     """Refuse runs whose cost depends on how fast their processes are."""
-    if (config["clock"] or {}).get("kind") == "live":
-        raise gossip.Incompatible(
-            f"budget={budget} with clock=live. Its workers go at their real pace, so no cost is known in advance. Give rounds or "
-            "epochs, or clock=asynchronous for virtual time."
-        )
     faults = config["faults"] or []
     events = faults.get("events", [faults]) if isinstance(faults, Mapping) else faults
-    if any(class_of(event) == "Kill" and event.get("seconds") is not None for event in events):
-        raise gossip.Incompatible(
-            f"budget={budget} with a worker that is killed at seconds of real time. The cost of the run depends on the round in "
-            "which it dies. Give the fault a round."
-        )
+    is_timed = any(class_of(event) == "Kill" and event.get("seconds") is not None for event in events)
+    settings = {
+        "budget": f"budget={budget}",
+        "live": "clock=live" if class_of(config["clock"]) == "live" else None,
+        "timed_death": "a death at seconds of real time" if is_timed else None,
+    }
+    check_support("command", settings)
 
 
 def _find_former_rounds(lengths: _Lengths) -> int | None:

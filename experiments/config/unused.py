@@ -32,6 +32,8 @@ def notes(config: Mapping[str, Any], overrides: Sequence[str]) -> Iterator[str]:
     if config.get("cosine_floor") and not (config["scheduler"] or {}).get("_target_", "").endswith("CosineAnnealingLR"):
         yield "cosine_floor=… has no effect without scheduler=cosine"
     given = {re.split("[./=]", override.lstrip("+"))[0] for override in overrides}
+    if config.get("budget") is None and any(re.match(r"\+*budget=(?!null)", override) for override in overrides):
+        yield "budget=… has no effect, as rounds, epochs or tokens is given after it, and the last length counts"
     for name, part in USERS.items():
         node = config[part]
         if name in given and name not in node and config[name] not in _values(node):

@@ -9,7 +9,7 @@ import torch
 import experiments
 from experiments import train
 from experiments.comparison.comparison import compare
-from experiments.config import options
+from experiments.config import options, unused
 from experiments.record import names, records
 from experiments.runners import trainer
 from experiments.runners.building import build
@@ -87,6 +87,7 @@ def test_the_last_length_on_the_command_line_counts():
     words = ["task=random_quadratic", "n=4", "cost=wan"]
     first = options.config([*words, "budget=simulated:1", "rounds=7"])
     assert (first["rounds"], first["budget"], first["fitted"]) == (7, None, None)
+    assert "budget=… has no effect" in next(unused.notes(first, ["budget=simulated:1", "rounds=7"]))
     assert options.config([*words, "budget=simulated:1", "rounds=7"], budget="simulated:1.0")["rounds"] == 49
 
 
@@ -97,8 +98,8 @@ def test_the_last_length_on_the_command_line_counts():
         ("budget=seconds:10", "counts 'seconds'. .* Write simulated:7.5"),
         ("budget=simulated:0.001", r"is spent before round 1 ends, at simulated:0.02"),
         ("budget=simulated:1 cost=none", "without a cost. .*cost=wan"),
-        ("budget=megabytes:1 clock=live launch=workers", "with clock=live. .*clock=asynchronous"),
-        ("budget=megabytes:1 faults=kill faults.seconds=2 launch=workers", "killed at seconds of real time"),
+        ("budget=megabytes:1 clock=live launch=workers", "clock=live cannot be used with budget.*clock=asynchronous"),
+        ("budget=megabytes:1 faults=kill faults.seconds=2 launch=workers", "Give the fault a round"),
     ],
 )
 def test_a_budget_that_cannot_be_kept_is_refused(words, message):
