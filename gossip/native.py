@@ -6,6 +6,7 @@ import hashlib
 import logging
 import os
 import platform
+import re
 import shutil
 import subprocess
 import tempfile
@@ -40,7 +41,7 @@ def load_library(source: Path, options: Sequence[str] = ()) -> ctypes.CDLL:
     """
     vectors = ("-mavx2", "-mfma") if torch.backends.cpu.get_cpu_capability().startswith("AVX") else ()
     options = (*OPTIONS, *vectors, *options)
-    digest = hashlib.blake2b(repr((platform.machine(), options)).encode() + source.read_bytes(), digest_size=8)
+    digest = hashlib.blake2b(repr((platform.machine(), options)).encode() + _read_with_headers(source), digest_size=8)
     file = cache_folder() / "compiled" / f"{digest.hexdigest()}.so"
     if library := _load_cached(file):
         return library
@@ -92,6 +93,13 @@ def is_addressable(rows: Tensor, dtype: torch.dtype = torch.float32) -> bool:
         return False
     m, d = rows.shape
     return (d == 1 or rows.stride(1) == 1) and (m == 1 or rows.stride(0) >= d)
+
+
+def _read_with_headers(source: Path) -> bytes:
+    """The text of a C++ file, followed by that of the package's headers which it includes."""
+    text = source.read_bytes()
+    headers = re.findall(rb'^#include "(.+)"', text, re.MULTILINE)
+    return text + b"".join(_read_with_headers(source.parent / name.decode()) for name in headers)
 
 
 def _load_cached(file: Path) -> ctypes.CDLL | None:

@@ -2,6 +2,8 @@
 
 #include <cstdint>
 
+#include "../multiply_add.h"
+
 struct Rows {
     float* data;  // may be null where the rows are optional
     int64_t stride;
@@ -10,15 +12,6 @@ struct Rows {
 namespace {
 
 constexpr int64_t TASK = 1 << 15;  // numbers that a thread takes at a time
-
-// a * b + c, rounded once where the processor can, as in torch's kernels
-inline float multiply_add(float a, float b, float c) {
-#if defined(__FMA__) || defined(__ARM_FEATURE_FMA)
-    return __builtin_fmaf(a, b, c);
-#else
-    return a * b + c;
-#endif
-}
 
 // Calls `task(at, count)` for consecutive parts of the rows, where `at(rows)` is the address of the part.
 template <class Task>

@@ -11,6 +11,8 @@
 #include <immintrin.h>
 #endif
 
+#include "../../multiply_add.h"
+
 static_assert(__BYTE_ORDER__ == __ORDER_LITTLE_ENDIAN__, "several bytes of codes are read as one word");
 
 #define INLINE inline __attribute__((always_inline))
@@ -73,14 +75,7 @@ INLINE int64_t least(int64_t a, int64_t b) { return a < b ? a : b; }
 INLINE Floats splat(float a) { return Floats{a, a, a, a, a, a, a, a}; }
 INLINE Floats magnitude(Floats v) { return (Floats)((Ints)v & INT32_MAX); }
 
-// a * b + c, rounded once where the processor can, as in torch's kernels
-INLINE float multiply_add(float a, float b, float c) {
-#if defined(__FMA__) || defined(__ARM_FEATURE_FMA)
-    return __builtin_fmaf(a, b, c);
-#else
-    return a * b + c;
-#endif
-}
+using ::multiply_add;  // which its overload for vectors would hide
 INLINE Floats multiply_add(Floats a, Floats b, Floats c) {
 #ifdef __AVX2__
     return _mm256_fmadd_ps(a, b, c);

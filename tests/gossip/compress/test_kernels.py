@@ -201,6 +201,15 @@ def test_parts_of_another_shape_never_reach_the_kernel():
         assert not quantize.add(into, [(q, None, 1.0)])
 
 
+def test_a_changed_header_is_compiled_anew(monkeypatch, tmp_path):
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
+    source = tmp_path / "answer.cpp"
+    source.write_text('#include "answer.h"\nextern "C" int answer() { return ANSWER; }\n')
+    for answer in (1, 2):
+        source.with_suffix(".h").write_text(f"#define ANSWER {answer}\n")
+        assert native.load_library(source).answer() == answer
+
+
 def test_without_a_compiler_the_torch_code_runs(monkeypatch, tmp_path, caplog):
     caplog.set_level(logging.INFO, "gossip.native")
     x = rows(2, 600)
