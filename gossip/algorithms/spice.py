@@ -80,7 +80,6 @@ class SPICE(Algorithm):
     overlaps = True
     reads_gradient = False
     unites = False
-    conserves_without_rounds = False
     anchors = ("phi", "sent")
     momenta = ()
 

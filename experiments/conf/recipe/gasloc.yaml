@@ -10,7 +10,7 @@ defaults:
 recipe: gasloc
 local_steps: 30
 optimizer:
-  lr: 0.016
+  lr: 0.004
 algorithm:
   outer:
     lr: 0.8
