@@ -8,6 +8,9 @@ from typing import Any
 
 ROOT = Path(__file__).parent.parent
 
+# A built-in algorithm that averages over all workers has the option `by`. Stored configs of these classes may lack it.
+AVERAGED_ALL_WITHOUT_BY = {"AllReduce", "DeMo", "DiLoCo", "PowerSGD", "SlowMo", "SparseLoCo"}
+
 # A module that was moved, merged or split: the modules that now define its names. `python -m` runs the first.
 MOVED: dict[str, list[str]] = {
     "experiments.asynchronous": [

@@ -129,7 +129,7 @@ def run(
         elif optimizer is not None or lr is not None:  # the learning rate alone leaves the algorithm its optimizer
             factory = optimizer or made.optimizer
             made = dataclasses.replace(made, optimizer=factory if lr is None else partial(factory, lr=lr))
-        if "compressor" in options and hasattr(made, "compressor"):
+        if "compressor" in options and made.get_compressor() is not None:
             made = dataclasses.replace(made, compressor=instantiate(config["compressor"]))
         given["algorithm"], config["algorithm"] = made, described(made)
     if "topology" in given:

@@ -1,20 +1,27 @@
-"""An algorithm is four maps on rows: init, compute, communicate (send, then receive), params."""
+"""The base class of all algorithms, and the checks of an algorithm against a schedule and the options of a run."""
 
 import inspect
+import math
 import warnings
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple, Protocol, Self
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING, Any, ClassVar, Generic, NamedTuple, Protocol, Self, TypeVar, cast
 
 import torch
 from torch import Tensor
 
-from gossip.compress.rounding import rounded
+from gossip.compress.compressor import Compressor, lossless
+from gossip.compress.rounding import BLOCK, MessageDtype, dtype_of, rounded
+from gossip.network.collectives import WAYS
 from gossip.network.network import Network
 from gossip.state import tree
+from gossip.state.layout import Layout
+from gossip.state.optimizer import OptimizerFactory
 from graphs import Incompatible, Schedule, slem
 from graphs.numbers import WHOLE
 
+T = TypeVar("T")
 Gradient = Callable[[Tensor], Tensor]  # rows (m, d) → their stochastic gradients (m, d), borrowed until the next call
 State = Any  # a NamedTuple of tensors (m, …), None, or a LocalOptimizer; the algorithm's own, updated in place
 
@@ -39,6 +46,45 @@ class GradientWithLoss(Protocol):
     def loss(self, x: Tensor, /) -> Tensor:
         """The losses (m,) at rows x (m, d), such as the models of neighbours."""
         ...
+
+
+class Privacy(NamedTuple):
+    """The noise of a differentially private algorithm; see `PrivateSGD`.
+
+    Attributes:
+        clip: the norm to which gradients are clipped.
+        sigma: the standard deviation of each worker's own noise, in units of `clip`.
+        batch: if it is above 1, the task clips the gradient of each of so many examples.
+        secret: whether the noise comes from the operating system, and not from the seed.
+    """
+
+    clip: float | None
+    sigma: float | None
+    batch: int
+    secret: bool
+
+
+@dataclass(frozen=True)
+class _ConditionalFlag(Generic[T]):
+    """See `conditional_flag`."""
+
+    declared: T
+    rule: Callable[[Any, T], T]
+
+    def __get__(self, algorithm: "Algorithm | None", owner: type | None = None) -> T:
+        return self.declared if algorithm is None else self.rule(algorithm, self.declared)
+
+
+def conditional_flag(declared: T) -> Callable[[Callable[[Any, T], T]], T]:
+    """Decorate a method `(self, declared)` that gives the value of a flag for the options of an instance.
+
+    Unlike a property, the flag is `declared` on the class. A subclass that sets the flag replaces `declared`, and keeps the rule.
+
+    >>> import gossip
+    >>> gossip.DiLoCo.exact, gossip.DiLoCo(compressor=gossip.Sign()).exact
+    (True, False)
+    """
+    return lambda rule: cast("T", _ConditionalFlag(declared, rule))
 
 
 class _InitSignature:
@@ -75,86 +121,101 @@ class Algorithm(ABC):
     gradients are computed. `init` allocates the tensors of a state, and the other maps update them in place. The first axis of
     each tensor is the hosted workers. Gradients are borrowed, so an algorithm never writes to them.
 
-    If the exchange of an algorithm is x ← W x for some leaves of the state, it names them in `mixes` and defines neither `send`
-    nor `receive`. An algorithm with compression has the fields `compressor` and `gamma`, the consensus step size. The probe
-    of γ uses these names. The library also uses these attributes if a class has them:
+    If the exchange of an algorithm is x ← W x for some fields of the state, it names them in `mixes` and defines neither `send`
+    nor `receive`.
 
-    - `outer`: the factory of an outer optimizer, which is given the parameter shapes.
-    - `message_dtype`: the 16-bit dtype in which the first leaf of `mixes` is sent.
-    - `bind(layout)`: returns the algorithm specialized to the names and shapes of the parameters.
-    - `safe_gamma(schedule)`: an upper limit for the default of `gamma`.
-    - `alpha`: the step size of the public copies, which a warning about instability may suggest lowering.
+    The library never tests the class of an algorithm. It reads the flags below, and calls the `get_…` methods. By default these
+    return the attributes with the usual names, if the class has them:
+
+    - `optimizer`, `outer`: the factories of the local and of an outer optimizer, which are given the parameter shapes.
+    - `compressor`, `gamma`, `alpha`: the compressor, the consensus step size, and the step size of the public copies.
+    - `message_dtype`: the 16-bit dtype in which the first field of `mixes` is sent.
     - `lag_watch`: gets an object that warns when compression leaves a tensor behind, as in `Choco`.
-    - `gossip_steps`: the exchanges per round. A subclass of `gossip.MultiGossip` has it, and `accelerated`.
-    - `batch`: if it is above 1 and the flag `adds_noise` is set, the task clips the gradient of each example.
-    - `secret`: true if privacy noise comes from the operating system. Otherwise `wrap` warns that the noise is public.
-    - `rank`: the rank of PowerSGD's factors, from which the planner takes the size of a message.
-    - `by`: how all workers are reached, as in `AllReduce`. The asynchronous clock refuses "neighbours".
+    - `gossip_steps`: the exchanges per round, as in a subclass of `gossip.MultiGossip`.
+    - `by`, only with the flag `averages_all` or `averages_gradients`: how all workers are reached, as in `AllReduce`.
+    - `clip`, `sigma`, `batch` and `secret`, only with the flag `adds_noise`: as in `PrivateSGD`.
+
+    A flag that depends on the options is a property, or a `gossip.algorithm.conditional_flag`.
 
     Attributes:
         requires: properties that the schedule must have (see `graphs.Schedule`).
-        mixes: leaves of the state whose exchange is only x ← W x; they are sent as one message.
-        lends: whether the rows that `send` gives to the network stay unchanged until `receive` has called `net.receive`, if
-            `receive` directly follows `send`. A simulation then does not copy them.
         overlaps: whether `overlap` is allowed. The docstring then states the overlapped formula and its stability limit.
-        steps_locally: whether several local steps between exchanges are defined.
-        one_step: if they are not, the reason: what the algorithm does in every step.
-        reads_gradient: whether `compute` uses the gradient itself, and not only by the optimizer. Otherwise `wrap` copies none.
-        reevaluates: whether `compute` calls `grad` at other rows than the models, or calls `grad.loss`. This needs the lockstep
-            clock, and under `wrap` a closure.
+        steps_locally: whether several local steps between exchanges are defined. False if the class sets `one_step`.
+        one_step: the reason why they are not: what the algorithm does in every step.
         needs_progress: whether an exchange is only correct after a local step. The asynchronous clock then refuses groups.
-        averages_gradients: whether it is the optimizer's step along the average gradient, and nothing else. The asynchronous
-            clock then runs a parameter server.
-        adapts_gamma: whether it scales `gamma` during the run, so that there is no stability limit to probe.
-        adds_noise: whether it is a method of differential privacy, with the fields `clip` and `sigma` of `PrivateSGD`.
-        compression_is_optional: whether its `compressor` is an addition to a method that has none. Where the algorithm or the
-            clock refuses the run's compressor, the command then runs without it.
-        personalizes: whether it keeps some parameters out of its messages, with the field `private` of `PrivateHeads`.
-        exact: whether a constant learning rate reaches the exact optimum even if the workers' data differ.
-        errors_vanish: whether compression errors vanish near a fixed point, because differences are compressed, not models.
-        averages_all: whether it averages over all workers (`net.average`), so all must exchange at the same time.
-        unites: whether models that start at different points converge to each other. If not, all workers must start equal.
         restarts: whether a run can continue after the loss of a worker or a link, by `restart`.
         may_be_left_out: whether an exchange can leave out a worker with rows that are not finite, which then continues from its
             neighbours' average (`nonfinite="skip"`). This is impossible if others remember its messages.
-        accepts_writes: whether a large write to the weights under `wrap` needs no warning although `init` copies the model into
-            another leaf. True if that copy only serves compression; False if its distance from x counts as progress.
-        anchors: leaves of the state with this worker's earlier weights, which no neighbour keeps a copy of. When a loop under
-            `wrap` loads other weights, they are replaced too, so that the change does not enter the momentum.
-        momenta: leaves of the state that move the model past the optimizer, such as a momentum or a drift correction. `wrap`
-            clears them, and the buffers of outer optimizers, for frozen parameters. If None and there are `anchors`, they are
-            all other leaves of the model's shape that are not in `memory`.
-        memory: leaves of the state that remember earlier messages of a link. The asynchronous and the live clock keep one for
+        mixes: fields of the state whose exchange is only x ← W x; they are sent as one message.
+        lends: whether the rows that `send` gives to the network stay unchanged until `receive` has called `net.receive`, if
+            `receive` directly follows `send`. A simulation then does not copy them.
+        averages_all: whether it averages over all workers (`net.average`), so all must exchange at the same time.
+        averages_gradients: whether it is the optimizer's step along the average gradient, and nothing else. The asynchronous
+            clock then runs a parameter server.
+        personalizes: whether it keeps some parameters out of its messages, with the field `private` of `PrivateHeads`.
+        adapts_gamma: whether it scales `gamma` during the run, so that there is no stability limit to probe.
+        compression_is_optional: whether its `compressor` is an addition to a method that has none. Where the algorithm or the
+            clock refuses the run's compressor, the command then runs without it.
+        reads_gradient: whether `compute` uses the gradient itself, and not only by the optimizer. Otherwise `wrap` copies none.
+        reevaluates: whether `compute` calls `grad` at other rows than the models, or calls `grad.loss`. This needs the lockstep
+            clock, and under `wrap` a closure.
+        adds_noise: whether it is a method of differential privacy, see `get_privacy`.
+        memory: fields of the state that remember earlier messages of a link. The asynchronous and the live clock keep one for
             each neighbour.
+        anchors: fields of the state with this worker's earlier weights, which no neighbour keeps a copy of. When a loop under
+            `wrap` loads other weights, they are replaced too, so that the change does not enter the momentum.
+        momenta: fields of the state that move the model past the optimizer, such as a momentum or a drift correction. `wrap`
+            clears them, and the buffers of outer optimizers, for frozen parameters. If None and there are `anchors`, they are
+            all other fields of the model's shape that are not in `memory`.
+        accepts_writes: whether a large write to the weights under `wrap` needs no warning although `init` copies the model into
+            another field. True if that copy only serves compression; False if its distance from x counts as progress.
+        exact: whether a constant learning rate reaches the exact optimum even if the workers' data differ.
+        errors_vanish: whether compression errors vanish near a fixed point, because differences are compressed, not models.
+        unites: whether models that start at different points converge to each other. If not, all workers must start equal.
         conserves_without_rounds: whether the sums of `invariant` also stay constant under the asynchronous and the live clock.
             False if momentum comes from past exchanges: workers apply it at different times, which moves the mean.
     """
 
+    # The runs that it accepts
     requires: ClassVar[frozenset[str]] = frozenset({"doubly_stochastic", "contractive"})
-    mixes: ClassVar[tuple[str, ...]] = ()
-    lends: ClassVar[bool] = False
     overlaps: ClassVar[bool] = False
     steps_locally: ClassVar[bool] = True
     one_step: ClassVar[str] = "exchanges after every step"
-    reads_gradient: ClassVar[bool] = True
-    reevaluates: ClassVar[bool] = False
     needs_progress: ClassVar[bool] = False
-    averages_gradients: ClassVar[bool] = False
-    adapts_gamma: ClassVar[bool] = False
-    adds_noise: ClassVar[bool] = False
-    compression_is_optional: ClassVar[bool] = False
-    personalizes: ClassVar[bool] = False
-    exact: ClassVar[bool] = False
-    errors_vanish: ClassVar[bool] = True
-    averages_all: ClassVar[bool] = False
-    unites: ClassVar[bool] = True
     restarts: ClassVar[bool] = True
     may_be_left_out: ClassVar[bool] = False
-    accepts_writes: ClassVar[bool] = False
+
+    # Its exchange
+    mixes: ClassVar[tuple[str, ...]] = ()
+    lends: ClassVar[bool] = False
+    averages_all: ClassVar[bool] = False
+    averages_gradients: ClassVar[bool] = False
+    personalizes: ClassVar[bool] = False
+    adapts_gamma: ClassVar[bool] = False
+    compression_is_optional: ClassVar[bool] = False
+
+    # Its local step
+    reads_gradient: ClassVar[bool] = True
+    reevaluates: ClassVar[bool] = False
+    adds_noise: ClassVar[bool] = False
+
+    # The fields of its state
+    memory: ClassVar[frozenset[str]] = frozenset()
     anchors: ClassVar[tuple[str, ...]] = ()
     momenta: ClassVar[tuple[str, ...] | None] = None
-    memory: ClassVar[frozenset[str]] = frozenset()
+    accepts_writes: ClassVar[bool] = False
+
+    # Its claims, which `gossip.testing.check_algorithm` tests
+    exact: ClassVar[bool] = False
+    errors_vanish: ClassVar[bool] = True
+    unites: ClassVar[bool] = True
     conserves_without_rounds: ClassVar[bool] = True
+
+    def __init_subclass__(cls, **options: Any) -> None:
+        super().__init_subclass__(**options)
+        if "one_step" in vars(cls) and "steps_locally" not in vars(cls):
+            cls.steps_locally = False
+        _inherit_conditional_flags(cls)
 
     if not TYPE_CHECKING:  # type checkers, like `inspect`, keep the signature of __init__
         __signature__ = _InitSignature()
@@ -177,6 +238,8 @@ class Algorithm(ABC):
         """After how many rounds the sizes of its messages repeat; None if they may never. A budget rehearses two periods."""
         return None if self.follows_rounds else 1
 
+    # -- a round -----------------------------------------------------------------------------------------------------
+
     @abstractmethod
     def init(self, x: Tensor, net: Network) -> State:
         """The state of hosted workers that start at x (m, d). The state owns x from now on; `net` knows the neighbours."""
@@ -198,8 +261,9 @@ class Algorithm(ABC):
         """
         net.goes_on = True
         optimizers = {name: optimizer.take(rows) for name, optimizer in tree.optimizers(state).items()}
-        # a common model must be equal again
-        new = tree.replaced(self.init(net.common(x) if self.averages_all else x, net), optimizers)
+        if self.averages_all:
+            x = net.common(x)  # a common model must be equal again
+        new = tree.replaced(self.init(x, net), optimizers)
         for old_count, new_count in zip(tree.counters(state), tree.counters(new)):
             new_count.messages.fill_(net.gather(old_count.messages[rows]).max())
         return new
@@ -207,7 +271,7 @@ class Algorithm(ABC):
     def send(self, state: State, net: Network) -> None:
         """Give the message of this round to the network."""
         first, *others = self._mixed(state)
-        net.send(rounded(first, getattr(self, "message_dtype", None)), *others)
+        net.send(rounded(first, self.get_message_dtype()), *others)
 
     def start_relay(self, state: State, net: Network) -> None:  # noqa: B027
         """Follows `send` with overlap. An exchange of several hops continues here in the background, see `net.start_relay`."""
@@ -219,8 +283,7 @@ class Algorithm(ABC):
 
     def communicate(self, state: State, net: Network) -> State:
         """Send, then receive. If neither is overridden, the rows are mixed in place, without a copy if possible."""
-        exact = getattr(self, "message_dtype", None) is None
-        if exact and self._only_mixes:
+        if self._only_mixes and self.get_message_dtype() is None:
             net.mix(*self._mixed(state))
             return state
         net.at_once = self.lends
@@ -239,9 +302,9 @@ class Algorithm(ABC):
                 f"{type(self).__name__} defines no exchange. An algorithm names the leaves that are mixed, "
                 'mixes = ("x",), or defines send and receive. Add one of the two.'
             )
-        return tuple(self._leaf(state, name) for name in self.mixes)
+        return tuple(self._get_field(state, name) for name in self.mixes)
 
-    def _leaf(self, state: State, name: str) -> Tensor:
+    def _get_field(self, state: State, name: str) -> Tensor:
         if not hasattr(state, name):
             raise TypeError(
                 f"The state of {type(self).__name__} is a {type(state).__name__} without {name!r}. A state is a NamedTuple with "
@@ -249,13 +312,15 @@ class Algorithm(ABC):
             )
         return getattr(state, name)
 
+    # -- its state and its theory ------------------------------------------------------------------------------------
+
     def invariant(self, state: State) -> tuple[Tensor, ...]:
-        """Rows (m, …) whose sums over all workers stay constant if gradients are zero; by default the leaves in `mixes`."""
+        """Rows (m, …) whose sums over all workers stay constant if gradients are zero; by default the fields in `mixes`."""
         return self._mixed(state) if self.mixes else ()
 
     def params(self, state: State) -> Tensor:
         """The rows (m, d) at which gradients are taken and the model is evaluated; the same tensor at every call."""
-        return self._leaf(state, "x")
+        return self._get_field(state, "x")
 
     def unsent(self, state: State) -> Tensor | None:
         """Rows (m, d) that compression has not sent yet, which the probe of γ observes; None if unknown."""
@@ -267,7 +332,128 @@ class Algorithm(ABC):
         By default the SLEM of W. A rate of 0 for W = 11ᵀ/n means that the algorithm is mini-batch SGD for this W. With
         a `message_dtype` it is None, as disagreement then shrinks only to the level of the rounding errors.
         """
-        return slem(W) if getattr(self, "message_dtype", None) is None else None
+        if self.get_message_dtype() is not None:
+            return None
+        return slem(W)
+
+    def list_outer_optimizers(self, state: State) -> list[str]:
+        """The names, as in `tree.optimizers`, of the optimizers that step once a round and not with every gradient.
+
+        By default they are those in the state's field `outer`, and those that another option than `optimizer` has made.
+        """
+        other_options = [option for option in vars(self).values() if option is not self.get_optimizer()]
+        return [
+            name
+            for name, optimizer in tree.optimizers(state).items()
+            if name.partition(".")[0] == "outer" or any(optimizer.factory is option for option in other_options)
+        ]
+
+    def adopt_gradient_buffer(self, state: State, buffer: Tensor) -> State:
+        """The state, which may from now on work in the buffer (1, d) where `wrap` collects the gradients, to save copies."""
+        return state
+
+    # -- its options -------------------------------------------------------------------------------------------------
+    # The base class has no attributes with the options' names, because dataclasses would take them for defaults.
+
+    def get_optimizer(self) -> OptimizerFactory | None:
+        """The factory of the local optimizer, if it has one."""
+        return getattr(self, "optimizer", None)
+
+    def get_outer_optimizer(self) -> OptimizerFactory | None:
+        """The factory of the optimizer that steps once a round, if it has one."""
+        return getattr(self, "outer", None)
+
+    def get_compressor(self) -> Compressor | None:
+        """Its compressor, which may be the identity; None if it takes none."""
+        return getattr(self, "compressor", None)
+
+    def has_lossy_compressor(self) -> bool:
+        """Whether it has a compressor that changes messages."""
+        compressor = self.get_compressor()
+        return compressor is not None and not lossless(compressor)
+
+    @classmethod
+    def compresses_by_default(cls) -> bool:
+        """Whether the default of its option `compressor` changes messages."""
+        compressor = getattr(cls, "compressor", None)
+        return compressor is not None and not lossless(compressor)
+
+    def get_gamma(self) -> float | str | None:
+        """The option for the consensus step size γ, which `gossip.prepare` resolves to a number; None without one."""
+        return getattr(self, "gamma", None)
+
+    def get_copy_step_size(self) -> float | None:
+        """The step size α of the public copies, if it has one. A warning about instability may suggest lowering it."""
+        return getattr(self, "alpha", None)
+
+    def needs_lag_watch(self) -> bool:
+        """Whether `gossip.prepare` is to set its attribute `lag_watch`."""
+        return hasattr(self, "lag_watch") and not lossless(self.get_compressor())
+
+    def get_message_dtype(self) -> MessageDtype:
+        """The dtype, or its name, to which messages are rounded; None if they are not."""
+        return getattr(self, "message_dtype", None)
+
+    def get_gossip_steps(self) -> int:
+        """The number of exchanges in a round."""
+        return getattr(self, "gossip_steps", 1)
+
+    def get_collective(self) -> str | None:
+        """How it reaches all workers, such as "ring" or "direct"; None if it only sends to neighbours."""
+        if not (self.averages_all or self.averages_gradients):
+            return None
+        by = getattr(self, "by", None)
+        return by if by in (*WAYS, "server", "neighbours") else "ring"
+
+    def get_privacy(self) -> Privacy | None:
+        """Its clipping and noise; None unless it sets `adds_noise`."""
+        if not self.adds_noise:
+            return None
+        clip, sigma = getattr(self, "clip", None), getattr(self, "sigma", None)
+        return Privacy(clip, sigma, getattr(self, "batch", 1), bool(getattr(self, "secret", False)))
+
+    def estimate_message_bytes(
+        self, n: int, model_bytes: float, itemsize: int = 4, shapes: Sequence[Sequence[int]] | None = None
+    ) -> list[float]:
+        """The bytes of a round's successive messages, to each neighbour or of each tensor that is averaged; for the planner.
+
+        The default is one model, rounded or compressed as the options say. Such an average over n workers takes two messages,
+        a reduce-scatter and an all-gather, of 1/n of the model each.
+
+        Args:
+            n: the number of workers.
+            model_bytes, itemsize: the bytes of the model, and of one of its numbers.
+            shapes: of the parameters; None for a square matrix.
+
+        >>> import gossip
+        >>> gossip.DPSGD(message_dtype="bfloat16").estimate_message_bytes(8, 4000)
+        [2000.0]
+        """
+        d = model_bytes / itemsize
+        dtype = dtype_of(self.get_message_dtype(), ("bfloat16", "float16", "int8"))
+        compressor = self.get_compressor()
+        if compressor is not None and not lossless(compressor):
+            sample = torch.ones(1, max(1, min(math.ceil(d), 4096)))
+            size = compressor(sample).bits / 8 * d / sample.shape[1]
+        elif dtype is not None:
+            scale_bytes = 0 if dtype.is_floating_point else 4 / BLOCK
+            size = d * (dtype.itemsize + scale_bytes)
+        else:
+            return [model_bytes]
+        return [size / n] * 2 if self.averages_all else [size]
+
+    # -- before a run ------------------------------------------------------------------------------------------------
+    # `bind` and `safe_gamma` defer to a mixin that follows `Algorithm` among the bases of a class.
+
+    def bind(self, layout: Layout) -> "Algorithm":
+        """The algorithm specialized to the names and shapes of the parameters; by default itself."""
+        bind = getattr(super(), "bind", None)
+        return self if bind is None else bind(layout)
+
+    def safe_gamma(self, schedule: Schedule) -> float:
+        """An upper limit for the default of `gamma` on this schedule; by default ∞."""
+        safe_gamma = getattr(super(), "safe_gamma", None)
+        return math.inf if safe_gamma is None else safe_gamma(schedule)
 
     def check(self, schedule: Schedule) -> None:
         """Raise `Incompatible` unless the schedule has every property that the algorithm requires."""
@@ -276,6 +462,16 @@ class Algorithm(ABC):
 
     def _check_options(self, schedule: Schedule) -> None:  # noqa: B027
         """Raise `Incompatible` if an option does not suit a schedule that has the required properties."""
+
+
+def _inherit_conditional_flags(cls: type[Algorithm]) -> None:
+    """Where a class sets a plain value for a conditional flag of a base class, make that value the declared one of the rule."""
+    for base in cls.__mro__[1:]:
+        for name, flag in vars(base).items():
+            if isinstance(flag, _ConditionalFlag):
+                value = inspect.getattr_static(cls, name)
+                if isinstance(value, bool | frozenset | set | tuple):
+                    setattr(cls, name, replace(flag, declared=value))
 
 
 def require(algorithm: Algorithm, schedule: Schedule, *properties: str) -> None:
@@ -314,10 +510,12 @@ def check(
             "message is in flight. Give no more than there are."
         )
     if overlap and not algorithm.overlaps:
-        name += " with these options" if type(algorithm).overlaps else ""
+        if type(algorithm).overlaps:
+            name += " with these options"
+        instead = "EXTRA or DIGing, which are exact too" if algorithm.exact else "DPSGD, Choco or SGP"
         raise Incompatible(
             f"overlap={overlap}, but {name} has no overlapped form. Only an algorithm that states one can overlap. Set "
-            f"overlap=False, or use {'EXTRA or DIGing, which are exact too' if algorithm.exact else 'DPSGD, Choco or SGP'}."
+            f"overlap=False, or use {instead}."
         )
     try:
         algorithm.check(schedule)

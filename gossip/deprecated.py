@@ -137,16 +137,17 @@ ATTRIBUTES: dict[type, dict[str, str]] = {
 # The methods of an algorithm that had no `net`, with their other parameters; and the algorithms of that time.
 WITHOUT_NET = {"init": ("x",), "restart": ("state", "x", "rows")}
 FIRST_ALGORITHMS = (
-    "AllReduce",
-    "Choco",
-    "DeepSqueeze",
-    "DPSGD",
-    "EFDPSGD",
-    "ExactDiffusion",
-    "GradientTracking",
-    "MoniquaSGD",
-    "SGP",
+    algorithms.AllReduce,
+    algorithms.Choco,
+    algorithms.DeepSqueeze,
+    algorithms.DPSGD,
+    algorithms.EFDPSGD,
+    algorithms.ExactDiffusion,
+    algorithms.GradientTracking,
+    algorithms.MoniquaSGD,
+    algorithms.SGP,
 )
+_init_subclass = vars(Algorithm)["__init_subclass__"].__func__
 
 # The network that the engine gave to a method without `net`, for that method's calls of `super()`.
 _network: ContextVar[Any] = ContextVar("network", default=None)
@@ -157,7 +158,7 @@ def install() -> None:
     Aliases(MOVED, RENAMED, QUIET).install()
     for cls, names in ATTRIBUTES.items():
         _extend(cls, **{former: _Attribute(former, name, attrgetter(name)) for former, name in names.items()})
-    for cls in (Algorithm, *(getattr(algorithms, name) for name in FIRST_ALGORITHMS)):
+    for cls in (Algorithm, *FIRST_ALGORITHMS):
         _extend(cls, **{name: _net_optional(vars(cls)[name], name) for name in WITHOUT_NET if name in vars(cls)})
     columnwise = _Attribute("columnwise", "mixes", lambda algorithm: bool(algorithm.mixes), of_class=True)
     _extend(Algorithm, __init_subclass__=classmethod(_adapt_subclass), columnwise=columnwise, resend=_resend)
@@ -248,7 +249,7 @@ def _net_ignored(method: Callable[..., State], name: str) -> Callable[..., State
 
 def _adapt_subclass(cls: Any, **kwargs: Any) -> None:
     """Adapt an algorithm that defines `init(x)`, `restart(state, x, rows)` or `columnwise`."""
-    super(Algorithm, cls).__init_subclass__(**kwargs)
+    _init_subclass(cls, **kwargs)
     for name, former in WITHOUT_NET.items():
         method = inspect.getattr_static(cls, name)
         if not inspect.isfunction(method):

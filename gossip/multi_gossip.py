@@ -6,7 +6,7 @@ from functools import lru_cache
 
 from torch import Tensor
 
-from gossip.algorithm import Algorithm, State
+from gossip.algorithm import Algorithm, State, conditional_flag
 from gossip.network.network import Network
 from graphs import Incompatible, Schedule, accelerated_contraction, gossip_momentum, mixing_time, slem
 from graphs.numbers import whole
@@ -51,10 +51,21 @@ class MultiGossip(Algorithm):
 
     def __post_init__(self) -> None:
         whole("gossip_steps", self.gossip_steps, 1)
-        if not self._single:
-            vars(self).update(overlaps=False, may_be_left_out=False)
-        if self.accelerated:
-            vars(self).update(requires=self.requires | {"static", "symmetric"})
+
+    @conditional_flag(Algorithm.overlaps)
+    def overlaps(self, declared: bool) -> bool:  # type: ignore[bad-override]
+        """Only a single exchange can be in flight during the local steps."""
+        return declared and self._single
+
+    @conditional_flag(Algorithm.may_be_left_out)
+    def may_be_left_out(self, declared: bool) -> bool:  # type: ignore[bad-override]
+        """Only a single exchange can leave out a worker."""
+        return declared and self._single
+
+    @conditional_flag(Algorithm.requires)
+    def requires(self, declared: frozenset[str]) -> frozenset[str]:  # type: ignore[bad-override]
+        """The momentum of `accelerated` is computed from one symmetric W."""
+        return declared | {"static", "symmetric"} if self.accelerated else declared
 
     @property
     def _single(self) -> bool:
@@ -73,7 +84,7 @@ class MultiGossip(Algorithm):
             )
 
     def rate(self, W: Tensor) -> float | None:
-        if getattr(self, "message_dtype", None) is not None:
+        if self.get_message_dtype() is not None:
             return None
         return accelerated_contraction(W, self.gossip_steps) if self.accelerated else slem(W) ** self.gossip_steps
 

@@ -9,6 +9,7 @@ import torch
 from torch import Tensor
 
 from gossip import devices, rng
+from gossip.algorithm import Algorithm
 from graphs import Schedule, Topology, as_schedule
 from graphs.numbers import NUMBER
 
@@ -119,9 +120,10 @@ def _secret_normal(like: Tensor) -> Tensor:
     return devices.upload(torch.special.ndtri(uniform).view(like.shape), like.device, like.dtype)
 
 
-def clipped_batch(algorithm: Any) -> int:
+def clipped_batch(algorithm: Algorithm) -> int:
     """The number of examples in a step that a private algorithm needs clipped one by one; 1 for any other algorithm."""
-    return getattr(algorithm, "batch", 1) if algorithm.adds_noise else 1
+    privacy = algorithm.get_privacy()
+    return 1 if privacy is None else privacy.batch
 
 
 def with_clipped_examples(task: Any, clip: float, batch: int) -> Any:

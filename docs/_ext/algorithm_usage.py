@@ -44,28 +44,32 @@ TREE = Setup(overrides="topology=relay_tree", graph="graphs.relay_tree(n)")
 LOCAL = Setup(local_steps=5)
 HYPERCUBE = "graphs.hypercube(n.bit_length() - 1)"
 SETUPS = {
-    **dict.fromkeys(("AdaGossip", "BEER", "CompressedPushSum", "DeepSqueeze", "EFDPSGD"), SIGNS),
-    **dict.fromkeys(("ECDPSGD", "LEAD"), UNBIASED),
-    **dict.fromkeys(("RelayGrad", "RelaySGD"), TREE),
-    **dict.fromkeys(("DiLoCo", "GASLoC", "KGT", "NoLoCo", "SlowMo", "SparseLoCo"), LOCAL),
-    "CECA": Setup(overrides="schedule=one_peer_ceca", graph="graphs.one_peer_ceca(n)"),
-    "Choco": Setup(SIGNS.arguments, f"{SIGNS.overrides} topology=hypercube", HYPERCUBE),
-    "CorrectedChoco": Setup(
+    **dict.fromkeys(
+        (gossip.AdaGossip, gossip.BEER, gossip.CompressedPushSum, gossip.DeepSqueeze, gossip.EFDPSGD), SIGNS
+    ),
+    **dict.fromkeys((gossip.ECDPSGD, gossip.LEAD), UNBIASED),
+    **dict.fromkeys((gossip.RelayGrad, gossip.RelaySGD), TREE),
+    **dict.fromkeys((gossip.DiLoCo, gossip.GASLoC, gossip.KGT, gossip.NoLoCo, gossip.SlowMo, gossip.SparseLoCo), LOCAL),
+    gossip.CECA: Setup(overrides="schedule=one_peer_ceca", graph="graphs.one_peer_ceca(n)"),
+    gossip.Choco: Setup(SIGNS.arguments, f"{SIGNS.overrides} topology=hypercube", HYPERCUBE),
+    gossip.CorrectedChoco: Setup(
         "compressor=gossip.NearestRounding(bits=3)",
         "compressor=nearest compressor.bits=3 topology=hypercube",
         HYPERCUBE,
     ),
-    "Decor": NOISE,
-    "MoniquaSGD": Setup("theta=2.0", "algorithm.theta=2.0"),
-    "PrivateSGD": Setup(f"{NOISE.arguments}, secret=True", f"{NOISE.overrides} algorithm.secret=true"),
-    "RobustGossip": Setup(overrides="topology=complete", graph="graphs.complete(n)"),
-    "SPICE": Setup(overrides="schedule=random_circle schedule.peers=8", graph="graphs.random_circle(n, peers=n // 2)"),
+    gossip.Decor: NOISE,
+    gossip.MoniquaSGD: Setup("theta=2.0", "algorithm.theta=2.0"),
+    gossip.PrivateSGD: Setup(f"{NOISE.arguments}, secret=True", f"{NOISE.overrides} algorithm.secret=true"),
+    gossip.RobustGossip: Setup(overrides="topology=complete", graph="graphs.complete(n)"),
+    gossip.SPICE: Setup(
+        overrides="schedule=random_circle schedule.peers=8", graph="graphs.random_circle(n, peers=n // 2)"
+    ),
 }
 
 
 def write_script(cls: type[gossip.Algorithm]) -> str:
     """A training script for `torchrun`."""
-    setup = SETUPS.get(cls.__name__, Setup())
+    setup = SETUPS.get(cls, Setup())
     local_steps = f", local_steps={setup.local_steps}" if setup.local_steps > 1 else ""
     step = STEP_WITH_CLOSURE if cls.reevaluates else STEP
     return f"""# torchrun --nproc-per-node {PROCESSES} train.py
@@ -88,7 +92,7 @@ gossip.disconnect()
 
 def write_command(cls: type[gossip.Algorithm]) -> str:
     """The command that trains with the algorithm on the default task."""
-    setup = SETUPS.get(cls.__name__, Setup())
+    setup = SETUPS.get(cls, Setup())
     local_steps = f"local_steps={setup.local_steps}" if setup.local_steps > 1 else ""
     words = ("gossip-sgd train", f"algorithm={find_configs(cls)[0]}", setup.overrides, local_steps)
     return " ".join(filter(None, words))

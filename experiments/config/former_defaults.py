@@ -8,7 +8,7 @@ import contextlib
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from experiments.config import optional_compressor
+from experiments.config import optional_compressor, own_files
 from experiments.record.effective import IDENTITY, class_of
 from experiments.record.upgrade import may_have_batchnorm, pooled_batchnorm
 
@@ -38,7 +38,9 @@ def _seed_schedule_by_0(config: Config) -> Config:
 
 
 def _drop_paper_compressor(config: Config) -> Config:
-    if config["algorithm"].get("_target_") not in ("gossip.DeMo", "gossip.SparseLoCo"):
+    is_built_in = config["algorithm"].get("_target_", "").startswith("gossip.")
+    cls = own_files.find_algorithm_class(config["algorithm"]) if is_built_in else None
+    if cls is None or not cls.compresses_by_default():
         return config
     return optional_compressor.with_compressor(config, IDENTITY) | {"compressor": dict(IDENTITY)}
 

@@ -19,7 +19,8 @@ def applies_to(config: Mapping[str, Any]) -> bool:
     node = config.get("algorithm")
     if not isinstance(node, Mapping) or "compressor" not in node:
         return False
-    return getattr(own_files.find_target(node), "compression_is_optional", False) is True
+    cls = own_files.find_algorithm_class(node)
+    return cls is not None and cls.compression_is_optional is True
 
 
 def with_compressor(config: Mapping[str, Any], compressor: Any) -> dict[str, Any]:

@@ -12,10 +12,13 @@ import tokenize
 from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from hydra.core.config_store import ConfigStore
 from hydra.core.override_parser.overrides_parser import OverridesParser
+
+if TYPE_CHECKING:
+    from gossip.algorithm import Algorithm
 
 # group → the arguments that come from the rest of the config
 LINKED = {
@@ -72,6 +75,14 @@ def find_target(node: Any) -> Any:
         return target if callable(target) else pkgutil.resolve_name(target)
     except Exception:
         return None
+
+
+def find_algorithm_class(node: Any) -> "type[Algorithm] | None":
+    """The class of a config's algorithm; None if a function makes the algorithm, or if there is none."""
+    from gossip.algorithm import Algorithm  # here, as --help does not need torch
+
+    target = find_target(node)
+    return target if isinstance(target, type) and issubclass(target, Algorithm) else None
 
 
 def sources(config: Mapping[str, Any]) -> dict[str, str]:

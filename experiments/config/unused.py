@@ -4,12 +4,15 @@ import re
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
+from hydra.errors import InstantiationException
+from hydra.utils import instantiate
+
 from experiments.config import optional_compressor, own_files
 from gossip.network.transports.launchers import launched
 
 # an option, and the part that uses it: the part has a copy of its value, or a key of its name
 USERS = {"topology": "schedule", "weights": "schedule", "partition": "task", "batch": "task"}
-_UNBIASED = {"LEAD": "linf compressor.bucket=512", "ECDPSGD": "stochastic"}  # these refuse signs
+_SIGNS = {"_target_": "gossip.Sign"}
 
 
 def notes(config: Mapping[str, Any], overrides: Sequence[str]) -> Iterator[str]:
@@ -44,7 +47,8 @@ def _asks_for_clipping_without_flag(algorithm: Mapping[str, Any]) -> bool:
     """Before 0.4.0, the options `batch` and `clip` were enough for that, and nobody should lose their privacy unnoticed."""
     if algorithm.get("batch") in (None, 1) or not algorithm.get("clip"):
         return False
-    return getattr(own_files.find_target(algorithm), "adds_noise", True) is False
+    cls = own_files.find_algorithm_class(algorithm)
+    return cls is not None and cls.adds_noise is False
 
 
 def _values(node: Any) -> list[Any]:
@@ -63,6 +67,15 @@ def _of_compressor(config: Mapping[str, Any]) -> str:
     if "compressor" not in config["algorithm"]:
         return f"{name} takes no compressor, so {chosen} is not used" if chosen != "gossip.Identity" else ""
     if (config["algorithm"]["compressor"] or {}).get("_target_") == "gossip.Identity":
-        advice = _UNBIASED.get(name, "block_sign")
+        advice = "block_sign" if _accepts_compressor(config, _SIGNS) else "stochastic"  # which is unbiased
         return f"{name} can compress its messages, but has no compressor here, so it sends whole models. Try compressor={advice}"
     return ""
+
+
+def _accepts_compressor(config: Mapping[str, Any], compressor: Mapping[str, Any]) -> bool:
+    """Whether the algorithm of a config can be made with this compressor."""
+    try:
+        instantiate(optional_compressor.with_compressor(config, compressor)["algorithm"])
+    except InstantiationException:
+        return False
+    return True

@@ -21,6 +21,7 @@ METHODS = {
     "CHOCO, top-k 5 %": ("recipe=choco_topk",),
     "corrected CHOCO, 3 bits": ("recipe=choco_nearest", "algorithm=corrected_choco", "compressor.bits=3"),
 }
+UNCOMPRESSED_FORMS = {"CHOCO": "D-PSGD"}  # of the methods that have another name without compression
 # where some workers are slower than others; real workers do not wait for the answer of a neighbour either
 LOOSE_METHODS = {"AD-PSGD": ("recipe=dpsgd", "clock=asynchronous", "clock.wait=false")}
 # exact averages after any number of local steps
@@ -98,7 +99,7 @@ class Candidate:
         ['D-PSGD', 'DiLoCo']
         """
         algorithm = self.method.partition(",")[0]
-        return "D-PSGD" if self.graph and not self.asynchronous and algorithm != "corrected CHOCO" else algorithm
+        return UNCOMPRESSED_FORMS.get(algorithm, algorithm)
 
     @property
     def asynchronous(self) -> bool:

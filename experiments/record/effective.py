@@ -4,10 +4,10 @@ import re
 from collections.abc import Mapping
 from typing import Any
 
+from experiments.deprecated import AVERAGED_ALL_WITHOUT_BY
+
 IDENTITY = {"_target_": "gossip.Identity"}
 GRAPH = ("topology", "weights", "schedule")
-# By name, as records are read without importing torch.
-_AVERAGE_ALL = {"AllReduce", "DeMo", "DiLoCo", "PowerSGD", "SlowMo", "SparseLoCo"}
 
 
 def effective(config: Mapping[str, Any]) -> dict[str, Any]:
@@ -80,7 +80,9 @@ def uses_graph(config: Mapping[str, Any]) -> bool:
         return True
     built_in = str(algorithm.get("_target_", algorithm.get("kind"))).startswith("gossip.")
     gossips_too = algorithm.get("by") == "neighbours" or algorithm.get("period", 1) != 1
-    return not built_in or class_of(algorithm) not in _AVERAGE_ALL or gossips_too
+    # The config must tell, as records are read without importing torch.
+    reaches_all = "by" in algorithm or class_of(algorithm) in AVERAGED_ALL_WITHOUT_BY
+    return not built_in or not reaches_all or gossips_too
 
 
 def is_derived(config: Mapping[str, Any]) -> bool:

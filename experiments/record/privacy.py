@@ -25,7 +25,8 @@ DELTA = 1e-5
 
 def is_private(algorithm: Any) -> bool:
     """Whether each worker adds noise of its own to clipped gradients."""
-    return algorithm.adds_noise and bool(algorithm.sigma)
+    privacy = algorithm.get_privacy()
+    return privacy is not None and bool(privacy.sigma)
 
 
 def releases(task: Task, steps: Sequence[int], start: Sequence[int] | None = None) -> int:

@@ -112,7 +112,7 @@ def _watched(
 
 def mixing_fields(config: Mapping[str, Any], algorithm: Any, schedule: Any) -> dict[str, Any]:
     """The header's `gamma` of a prepared algorithm, and its `mixing` and `spectral_gap`, which are None without a graph."""
-    fields: dict[str, Any] = {"gamma": getattr(algorithm, "gamma", None), "mixing": None, "spectral_gap": None}
+    fields: dict[str, Any] = {"gamma": algorithm.get_gamma(), "mixing": None, "spectral_gap": None}
     if not uses_graph(config):
         return fields
     fields["mixing"] = mixing = mixing_of(schedule)
@@ -167,7 +167,7 @@ class _Watch:
 
 def _rate(algorithm: Any, clock: Any) -> Callable[[float], float] | None:
     """Local steps done → the learning rate of the next one; None for an algorithm without a local optimizer."""
-    if (factory := getattr(algorithm, "optimizer", None)) is None:
+    if (factory := algorithm.get_optimizer()) is None:
         return None
     x, done = torch.zeros(1, 1), 0
     local = gossip.LocalOptimizer(bound(factory, None), x, probe=False)  # of one number instead of a model

@@ -75,7 +75,7 @@ def backend_for(config: Mapping[str, Any], setup: Setup, devices: list[torch.dev
         return Backend("gloo", obstacle)
     if setup.clock == "live" or setup.faults is not None:
         return Backend("gloo", "NCCL cannot go on without a lost worker")
-    if _has_variable_length(getattr(setup.algorithm, "compressor", None)):
+    if _has_variable_length(setup.algorithm.get_compressor()):
         return Backend("gloo", "the length of these messages varies")
     return Backend(wanted if devices is None else "nccl", SHARED)
 

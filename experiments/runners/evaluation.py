@@ -63,6 +63,6 @@ def _with_axes(row: Evaluation, setup: Setup, now: EvaluationPoint, bits: float)
     row.steps = row.pop("steps")
     if "releases" in row:
         row |= privacy.metrics(setup.task, setup.algorithm, row.pop("releases"))
-    if getattr(setup.algorithm, "compressor", None) is not None:
+    if setup.algorithm.get_compressor() is not None:
         row |= metrics.compression_ratio(now.x, *now.traffic)
     return row

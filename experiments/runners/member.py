@@ -132,7 +132,7 @@ class MemberRun(FaultyRun):
         """The optimizers that the config's scheduler belongs to, without outer ones."""
         if self.intervals is not None:  # their learning rates are set before each step
             return {}
-        factory, found = getattr(self.algorithm, "optimizer", None), tree.optimizers(self.engine.state)
+        factory, found = self.algorithm.get_optimizer(), tree.optimizers(self.engine.state)
         return {name: own for name, own in found.items() if isinstance(own, LocalOptimizer) and own.factory is factory}
 
     def _await_return(self) -> None:

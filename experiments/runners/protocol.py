@@ -29,7 +29,7 @@ def with_protocol(algorithm: Any, config: Mapping[str, Any], task: Task) -> goss
         )
     if (scheduler := _build_scheduler(config, task)) is not None:
         algorithm = dataclasses.replace(algorithm, optimizer=gossip.scheduled(algorithm.optimizer, scheduler))
-    compressor = getattr(algorithm, "compressor", None)
+    compressor = algorithm.get_compressor()
     if config["per_layer"] and not isinstance(compressor, gossip.PerLayer | gossip.Identity | None):
         is_built_in = type(algorithm).__module__.startswith("gossip.")  # the names of a user's options mean nothing
         if is_built_in and (chunk := config["algorithm"].get("chunk")):

@@ -75,38 +75,45 @@ class Search:
     sparing: Mapping[str, float] = dataclasses.field(default_factory=dict)
 
 
-SEARCHES = {
-    "APIBCD": Search({"pull": 0.5}, gradients=1),
-    "AdaGossip": Search({"gamma": 0.04}),
-    "DAMSGrad": Search({"lr": 0.05}, momentum="beta1"),
-    "DFedSAM": Search({"rho": 0.0125}, gradients=2 * N),
-    "DPSGD-accelerated": Search({"gossip_steps": 8}, sparing={"gossip_steps": 2}),
-    "DeMo": Search({"lr": 0.05}, {"compressor": ("top 1/128", "sign")}),
-    "DecentLaM": Search(momentum="beta"),
-    "DeepSqueeze": Search({"gamma": 0.25}),
-    "DiLoCo": Search({"lr": 0.8, "outer": 0.7}, {"message_dtype": ("int8", "float32")}, local_steps=5),
-    "ECDPSGD": Search(choices={"compressor": ("8 bits",)}),  # diverges with fewer
-    "GTHSGD": Search({"beta": 0.5}, gradients=2 * N),
-    "GradientTracking-accelerated": Search({"gossip_steps": 8}, sparing={"gossip_steps": 2}),
-    "KGT": Search({"lr": 0.8}, local_steps=5),
-    "LEAD": Search({"lr": 0.8}, {"compressor": ("4 bits", "2 bits")}),
-    "MomentumTracking": Search(momentum="beta"),
-    "MoniquaSGD": Search({"theta": 16.0}),
-    "NoLoCo": Search({"lr": 0.8, "outer": 0.7}, local_steps=5),
-    "PowerGossip": Search({"rank": 4}, sparing={"rank": 2}),
-    "PowerSGD": Search({"rank": 4}, sparing={"rank": 2}),
-    "ProxSkip": Search({"lr": 0.8, "p": 1.0}, sparing={"p": 1 / 16}),
-    "QGAdam": Search({"lr": 0.05}, momentum="beta1"),
-    "QGDSGDm": Search(momentum="beta"),
-    "RandomWalk": Search({"lr": 0.4}, gradients=1),
-    "SparseLoCo": Search({"lr": 0.8, "outer": 1.0}, {"compressor": ("top 1/32", "sign")}, local_steps=5),
-    "Walkman": Search({"lr": 0.2}, gradients=1),
+SEARCHES: dict[type[gossip.Algorithm], Search] = {
+    gossip.APIBCD: Search({"pull": 0.5}, gradients=1),
+    gossip.AdaGossip: Search({"gamma": 0.04}),
+    gossip.DAMSGrad: Search({"lr": 0.05}, momentum="beta1"),
+    gossip.DFedSAM: Search({"rho": 0.0125}, gradients=2 * N),
+    gossip.DeMo: Search({"lr": 0.05}, {"compressor": ("top 1/128", "sign")}),
+    gossip.DecentLaM: Search(momentum="beta"),
+    gossip.DeepSqueeze: Search({"gamma": 0.25}),
+    gossip.DiLoCo: Search({"lr": 0.8, "outer": 0.7}, {"message_dtype": ("int8", "float32")}, local_steps=5),
+    gossip.ECDPSGD: Search(choices={"compressor": ("8 bits",)}),  # diverges with fewer
+    gossip.GTHSGD: Search({"beta": 0.5}, gradients=2 * N),
+    gossip.KGT: Search({"lr": 0.8}, local_steps=5),
+    gossip.LEAD: Search({"lr": 0.8}, {"compressor": ("4 bits", "2 bits")}),
+    gossip.MomentumTracking: Search(momentum="beta"),
+    gossip.MoniquaSGD: Search({"theta": 16.0}),
+    gossip.NoLoCo: Search({"lr": 0.8, "outer": 0.7}, local_steps=5),
+    gossip.PowerGossip: Search({"rank": 4}, sparing={"rank": 2}),
+    gossip.PowerSGD: Search({"rank": 4}, sparing={"rank": 2}),
+    gossip.ProxSkip: Search({"lr": 0.8, "p": 1.0}, sparing={"p": 1 / 16}),
+    gossip.QGAdam: Search({"lr": 0.05}, momentum="beta1"),
+    gossip.QGDSGDm: Search(momentum="beta"),
+    gossip.RandomWalk: Search({"lr": 0.4}, gradients=1),
+    gossip.SparseLoCo: Search({"lr": 0.8, "outer": 1.0}, {"compressor": ("top 1/32", "sign")}, local_steps=5),
+    gossip.Walkman: Search({"lr": 0.2}, gradients=1),
 }
-ELSEWHERE = {"PrivateSGD", "Decor", "RobustGossip"}  # their accuracy depends on their noise or their rule
-ALSO_ONE_PEER = {"DPSGD", "MomentumTracking", "MoniquaSGD", "NoLoCo"}  # one of each kind that accepts that graph
-UNTUNED = {"CorrectedChoco", "GASLoC", "SPICE"}
-UNCOMPRESSED = {"DiLoCo", "NoLoCo"}  # as in their papers
-NAMES = sorted({*gossip.algorithms.__all__, *SEARCHES} - ELSEWHERE - UNTUNED)
+ELSEWHERE = {
+    gossip.PrivateSGD,
+    gossip.Decor,
+    gossip.RobustGossip,
+}  # their accuracy depends on their noise or their rule
+# one of each kind that accepts that graph
+ALSO_ONE_PEER = {gossip.DPSGD, gossip.MomentumTracking, gossip.MoniquaSGD, gossip.NoLoCo}
+UNTUNED = {gossip.CorrectedChoco, gossip.GASLoC, gossip.SPICE}
+ALSO_ACCELERATED = (gossip.DPSGD, gossip.GradientTracking)
+ACCELERATED = Search({"gossip_steps": 8}, sparing={"gossip_steps": 2})
+NAMES = sorted(
+    [name for name in gossip.algorithms.__all__ if getattr(gossip, name) not in ELSEWHERE | UNTUNED]
+    + [f"{cls.__name__}-accelerated" for cls in ALSO_ACCELERATED]
+)
 
 
 class Method(NamedTuple):
@@ -124,13 +131,16 @@ class Method(NamedTuple):
     @property
     def search(self) -> Search:
         """How it is run and tuned."""
-        return SEARCHES.get(self.name, Search())
+        if self.name.endswith("-accelerated"):
+            return ACCELERATED
+        return SEARCHES.get(self.algorithm, Search())
 
     def starts(self, budget: str = "gradients") -> list[Options]:
         """The first trials, one for each momentum."""
         fields = {field.name for field in dataclasses.fields(self.algorithm)}
         start: Options = {"lr": 1.6, "momentum": 0.0}
-        fields -= {"gamma", "compressor"} if self.name in UNCOMPRESSED else set()
+        if self.algorithm.compression_is_optional:  # their papers have none
+            fields -= {"gamma", "compressor"}
         start |= {key: value for key, value in (("gamma", 1.0), ("compressor", "sign")) if key in fields}
         start |= {key: first for key, (first, *_) in self.search.choices.items()}
         start |= {**self.search.start, **(self.search.sparing if budget == "bytes" else {})}
@@ -262,7 +272,10 @@ def methods(name: str, data: str) -> list[Method]:
     if Method(name, "none", data).algorithm.averages_all:
         return [Method(name, "none", data)]
     first = next(filter(fits, ("ring", "one-peer", "tree", "CECA")))
-    return [Method(name, graph, data) for graph in (first, *["one-peer"] * (name in ALSO_ONE_PEER))]
+    found = [Method(name, first, data)]
+    if name in {cls.__name__ for cls in ALSO_ONE_PEER}:
+        found.append(Method(name, "one-peer", data))
+    return found
 
 
 def scores(name: str, data: str) -> list[Score]:

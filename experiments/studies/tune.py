@@ -14,7 +14,8 @@ from typing import Any
 
 import torch
 
-from experiments.config import options
+from experiments.config import optional_compressor, options
+from experiments.record.effective import IDENTITY
 from experiments.studies import climbed, command, remembered
 from experiments.tune import methods
 from experiments.tuning.halving import measured
@@ -46,11 +47,9 @@ def tuned(overrides: Sequence[str]) -> dict[str, float]:
     """The best value of each option, printed as they are tried."""
     start = config(overrides)
     found = {"optimizer.lr": float(start["optimizer"]["lr"])}
-    plain_noloco = (start["algorithm"]["_target_"], start["compressor"]["_target_"]) == (
-        "gossip.NoLoCo",
-        "gossip.Identity",
-    )
-    if "gamma" in start["algorithm"] and not plain_noloco:  # whose pull has the same effect
+    # without its optional compressor, an algorithm has no use for γ
+    is_plain = optional_compressor.applies_to(start) and start["compressor"] == IDENTITY
+    if "gamma" in start["algorithm"] and not is_plain:
         found["algorithm.gamma"] = start["algorithm"]["gamma"] or 0.5
     for key, begin in list(found.items()):
 

@@ -12,7 +12,9 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
+import gossip
 from experiments.compare import find
+from experiments.config.own_files import find_algorithm_class
 from experiments.studies import command, sweep
 
 if TYPE_CHECKING:
@@ -25,7 +27,7 @@ LATENCIES, RATES = np.logspace(-5, 0, 101), np.logspace(4, 10, 121)  # seconds; 
 PLACES = {"data centre": (2e-5, 3.125e9), "LAN": (1e-4, 1.25e8), "WAN": (1e-2, 1.25e7), "radio": (5e-2, 1e5)}
 GOSSIP = ("D-PSGD, ring", "D-PSGD, one-peer", "CHOCO, ring")
 AVERAGES = {"all-reduce": 1, "PowerSGD": 2}  # exact averages in a round
-_NAMES = {"gossip.AllReduce": "all-reduce", "gossip.PowerSGD": "PowerSGD", "gossip.Choco": "CHOCO, ring"}
+_NAMES: dict[object, str] = {gossip.AllReduce: "all-reduce", gossip.PowerSGD: "PowerSGD", gossip.Choco: "CHOCO, ring"}
 
 
 class Need(NamedTuple):
@@ -45,7 +47,7 @@ def read_needs(folder: Path) -> tuple[dict[str, Need], int]:
     for run in find(folder)[0]:
         n, last = run.config["n"], run.rows[-1]
         graph = "ring" if run.config["schedule"]["_target_"] == "graphs.as_schedule" else "one-peer"
-        name = _NAMES.get(run.config["algorithm"]["_target_"], f"D-PSGD, {graph}")
+        name = _NAMES.get(find_algorithm_class(run.config["algorithm"]), f"D-PSGD, {graph}")
         reached = next((row["round"] for row in run.rows if row[KEY] >= TARGET), None)
         if reached is None:
             raise ValueError(f"{run.folder}: {name} has not reached {KEY}={TARGET:g} by its end. Give it more rounds.")

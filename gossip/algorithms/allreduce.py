@@ -69,7 +69,6 @@ class AllReduce(Algorithm):
     may_be_left_out = True
     accepts_writes = True  # at a model of zeros, the initial gradient looks like a copy of it
     exact = True
-    steps_locally = False
     one_step = "averages every gradient"
 
     def __post_init__(self) -> None:
@@ -86,6 +85,10 @@ class AllReduce(Algorithm):
 
     def init(self, x: Tensor, net: Network) -> State:
         return State(x, torch.zeros_like(x), LocalOptimizer(self.optimizer, x))
+
+    def adopt_gradient_buffer(self, state: State, buffer: Tensor) -> State:
+        """Average in that buffer, which saves two copies in each step. A subclass may need its gradient for longer."""
+        return state._replace(g=buffer) if type(self) is AllReduce else state
 
     def compute(self, state: State, grad: Gradient) -> State:
         state.g.copy_(grad(state.x))

@@ -47,7 +47,6 @@ class AugDGM(Algorithm):
 
     lends = True
     exact = True
-    steps_locally = False
     one_step = "steps when the neighbours' gradients have arrived"
 
     def invariant(self, state: State) -> tuple[Tensor, ...]:

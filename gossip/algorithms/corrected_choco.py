@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from gossip.algorithm import Gradient
+from gossip.algorithm import Gradient, conditional_flag
 from gossip.algorithms.choco import Choco
 from gossip.network.network import Network
 from gossip.network.payload import Update
@@ -73,7 +73,6 @@ class CorrectedChoco(Choco):
     share: float | None = None
     beta: float = 0.9
 
-    exact = True
     momenta = ("e", "p")
     memory = frozenset()  # e sums to zero only if all workers exchange together, so the clocks without rounds refuse it
 
@@ -82,6 +81,11 @@ class CorrectedChoco(Choco):
         within("correction", self.correction or 0, 0, 1)
         within("share", self.share or 0, 0, 2)
         within("beta", self.beta, 0, 1)
+
+    @conditional_flag(True)
+    def exact(self, declared: bool) -> bool:  # type: ignore[bad-override]
+        """Not with `correction=0`: the other term decays by β, so it only reduces the bias."""
+        return declared and self.correction != 0
 
     def rate(self, W: Tensor) -> None:
         """None: it depends on strengths that are derived when a run starts."""

@@ -50,7 +50,6 @@ class DIGing(Algorithm):
     mixes = ("x", "y")
     overlaps = True
     exact = True
-    steps_locally = False
     one_step = "steps when the neighbours' gradients have arrived"
 
     def rate(self, W: Tensor) -> None:

@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from gossip.algorithm import Algorithm, Gradient
+from gossip.algorithm import Algorithm, Gradient, conditional_flag
 from gossip.compress import Compressor, Identity, rounding
 from gossip.compress.all_reduce import CompressedAverage, Memory, make_average
 from gossip.compress.compressor import lossless, refuse_classes
@@ -132,7 +132,6 @@ class DiLoCo(Algorithm):
     compression_is_optional = True
     lends = True
     averages_all = True
-    exact = True
     overlaps = True
     reads_gradient = False
     anchors = ("phi",)
@@ -147,8 +146,16 @@ class DiLoCo(Algorithm):
         if self.beta != 1:
             within("beta", self.beta, 0, 1)
         check_compressor(self.compressor, self.message_dtype)
-        if not lossless(self.compressor):
-            vars(self).update(exact=False, errors_vanish=False)
+
+    @conditional_flag(True)
+    def exact(self, declared: bool) -> bool:  # type: ignore[bad-override]
+        """Not with a compressor, whose errors decay by β."""
+        return declared and not self.has_lossy_compressor()
+
+    @conditional_flag(True)
+    def errors_vanish(self, declared: bool) -> bool:  # type: ignore[bad-override]
+        """Not with a compressor: on different data, each worker's pseudo-gradient stays away from 0."""
+        return declared and not self.has_lossy_compressor()
 
     @property
     def traffic_period(self) -> int:

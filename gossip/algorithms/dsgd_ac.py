@@ -52,7 +52,6 @@ class DSGDAC(Algorithm):
 
     lends = True
     overlaps = True
-    steps_locally = False
     one_step = "steps after the models are mixed"
 
     def __post_init__(self) -> None:

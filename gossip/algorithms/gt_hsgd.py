@@ -53,7 +53,6 @@ class GTHSGD(Algorithm):
     exact = True
     reevaluates = True
     accepts_writes = True
-    steps_locally = False
     one_step = "steps when the neighbours' gradients have arrived"
 
     def __post_init__(self) -> None:

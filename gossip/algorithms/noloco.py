@@ -8,7 +8,7 @@ from math import gcd
 import torch
 from torch import Tensor
 
-from gossip.algorithm import Algorithm, Gradient
+from gossip.algorithm import Algorithm, Gradient, conditional_flag
 from gossip.algorithms.choco import Choco
 from gossip.algorithms.diloco import State, check_compressor
 from gossip.compress import Compressor, Identity
@@ -96,8 +96,16 @@ class NoLoCo(Algorithm):
             )
         check_compressor(self.compressor, self.message_dtype)
         check_gamma(self.gamma, self.compressor)
-        if not lossless(self.compressor):
-            vars(self).update(requires=Choco.requires, memory=Choco.memory)
+
+    @conditional_flag(Algorithm.requires)
+    def requires(self, declared: frozenset[str]) -> frozenset[str]:  # type: ignore[bad-override]
+        """With a compressor, what the public copies of `Choco` need."""
+        return Choco.requires if self.has_lossy_compressor() else declared
+
+    @conditional_flag(Algorithm.memory)
+    def memory(self, declared: frozenset[str]) -> frozenset[str]:  # type: ignore[bad-override]
+        """With a compressor, the public copies."""
+        return Choco.memory if self.has_lossy_compressor() else declared
 
     @property
     def step(self) -> float:

@@ -66,7 +66,6 @@ class PowerSGD(Algorithm):
     averages_all = True
     accepts_writes = True  # at a model of zeros, the initial error looks like a copy of it
     exact = True
-    steps_locally = False
     one_step = "averages every gradient"
 
     def __post_init__(self) -> None:
@@ -76,6 +75,18 @@ class PowerSGD(Algorithm):
     def bind(self, layout: Layout) -> "PowerSGD":
         """The same for the parameters of a model, unless it has a layout of its own."""
         return self if self.layout is not None else replace(self, layout=layout)
+
+    def estimate_message_bytes(
+        self, n: int, model_bytes: float, itemsize: int = 4, shapes: Sequence[Sequence[int]] | None = None
+    ) -> list[float]:
+        """The left factors with the tensors that are not compressed, then the right factors."""
+        left = right = 0
+        for rows, columns in matrices(shapes, round(model_bytes / itemsize)):
+            if self.rank * (rows + columns) < rows * columns:
+                left, right = left + self.rank * rows, right + self.rank * columns
+            else:
+                left += rows * (columns or 1)
+        return [itemsize * count for count in (left, right) if count] or [0.0]
 
     def rate(self, W: Tensor) -> None:
         """None: models that are equal at the start stay equal, and others never become equal."""

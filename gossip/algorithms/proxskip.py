@@ -52,7 +52,6 @@ class ProxSkip(Algorithm):
     exact = True
     reads_gradient = False
     momenta = ("y",)
-    steps_locally = False
     one_step = "tosses a coin for an exchange after every step"
 
     def __post_init__(self) -> None:

@@ -1,6 +1,6 @@
 """SPICE: gossip of sparse parameter values with error feedback, over changing peers (Cagnasso et al. 2026, arXiv 2611.23053)."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import NamedTuple
@@ -96,6 +96,13 @@ class SPICE(Algorithm):
             raise ValueError(
                 f"beta={self.beta!r} is not in [0, 1]. It is the share of what was not sent that is kept. Start at 0.95."
             )
+
+    def estimate_message_bytes(
+        self, n: int, model_bytes: float, itemsize: int = 4, shapes: Sequence[Sequence[int]] | None = None
+    ) -> list[float]:
+        """The chosen values, and 1.5 bytes for the index of each."""
+        count = TopK(self.density, chunk=self.block).kept(round(model_bytes / itemsize))
+        return [count * (itemsize + 1.5)]
 
     def rate(self, W: Tensor) -> None:
         """None: which numbers are mixed depends on the gradients."""

@@ -90,7 +90,7 @@ class Training:
                     f"{name}={options[name]!r} cannot be used in a framework. Its data split and metrics need all ranks, with "
                     "equally many steps. Leave it out, or use gossip.wrap in your own loop."
                 )
-        if getattr(algorithm, "personalizes", False):
+        if isinstance(algorithm, Algorithm) and algorithm.personalizes:
             logging.getLogger("gossip").warning(
                 "%s keeps private parameters, but an integration evaluates, exports and ends with the average of all "
                 "parameters. To keep each worker's own model, use gossip.wrap in your own loop.",

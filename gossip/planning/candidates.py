@@ -14,7 +14,7 @@ from gossip.algorithms import DPSGD, AllReduce, Choco, CorrectedChoco, DiLoCo, P
 from gossip.compress import NearestRounding, Sign
 from gossip.cost.collectives import fastest_average
 from gossip.cost.model import Cost
-from gossip.planning.seconds import Profile, averages_whole, compresses, message_sizes, time_round
+from gossip.planning.seconds import Profile, averages_whole, message_sizes, time_round
 from gossip.planning.slowdown import LAW, UNKNOWN, Lags, Law, lag
 from graphs import Schedule, Topology
 
@@ -45,13 +45,15 @@ class Method(NamedTuple):
         if self.algorithm.averages_all:
             return Lags()
         exact = lag(mixing)
-        return Lags(exact, lag(mixing, vars(self.algorithm)["compressor"]) if compresses(self.algorithm) else exact)
+        if not self.algorithm.has_lossy_compressor():
+            return Lags(exact, exact)
+        return Lags(exact, lag(mixing, self.algorithm.get_compressor()))
 
     def slowdown(
         self, lags: Lags, local_steps: int, overlap: bool, heterogeneity: float, *, adaptive: bool, law: Law = LAW
     ) -> float:
         """By the law; `adaptive` for Adam and the like, which does no harm where gradients are averaged first."""
-        age = law.age(lags, local_steps, overlap, outer=hasattr(self.algorithm, "outer"))
+        age = law.age(lags, local_steps, overlap, outer=self.algorithm.get_outer_optimizer() is not None)
         adaptive = adaptive and self.algorithm.steps_locally
         return self.factor * law.slowdown(age, heterogeneity * self.drift[adaptive], adaptive)
 

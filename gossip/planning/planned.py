@@ -246,7 +246,7 @@ def _busy(d: int, device: torch.device, transport: Transport) -> dict[str, float
 
 def _agreed(found: list[Choice], transport: Transport) -> tuple[Choice, ...]:
     """Rank 0's order, numbers, graphs and averages: another processor rounds otherwise, and its searches may end elsewhere."""
-    facts = [(c.name, c.seconds, c.slowdown, c.adaptive_slowdown, getattr(c.algorithm, "by", None)) for c in found]
+    facts = [(c.name, c.seconds, c.slowdown, c.adaptive_slowdown, c.algorithm.get_collective()) for c in found]
     edges = {c.graph: c.mixing.edge_index for c in found if c.graph and isinstance(c.mixing, Topology)}
     facts, edges = transport.deal([(facts, edges)] * transport.size, "plan: agree on the choices")
     own, mixings = {c.name: c for c in found}, {graph: Topology(transport.size, e) for graph, e in edges.items()}

@@ -71,7 +71,7 @@ def measure_processing(
 
     task.began.clear()
     x = torch.zeros_like(task.noise)
-    optimizer = LocalOptimizer(getattr(algorithm, "optimizer", sgd), x)
+    optimizer = LocalOptimizer(algorithm.get_optimizer() or sgd, x)
     for step in range(steps):
         optimizer.step(x, task.gradient(x, torch.arange(n), step)[0])
     return max(0.0, with_exchange - task.seconds_per_step()) / n

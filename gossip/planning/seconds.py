@@ -1,19 +1,13 @@
 """The seconds of a round of an algorithm, from the bytes of its messages and the cost model."""
 
-import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
-import torch
-
-from gossip.compress.compressor import lossless
-from gossip.compress.identity import Identity
-from gossip.compress.rounding import BLOCK, dtype_of
+from gossip.algorithm import Algorithm
 from gossip.cost.compute import Constant
 from gossip.cost.model import Cost
 from gossip.cost.timeline import seconds_per_round
-from gossip.state.layout import matrices
 from graphs import Schedule, Topology, as_schedule
 
 ROUNDS = 12  # of the timeline
@@ -63,41 +57,25 @@ class Timing(NamedTuple):
         return (local_steps - 1) * self.step + self.first + self.rest
 
 
-def compresses(algorithm: Any) -> bool:
-    """Whether it has a compressor other than the identity."""
-    return not lossless(getattr(algorithm, "compressor", Identity()))
-
-
-def averages_whole(algorithm: Any) -> bool:
+def averages_whole(algorithm: Algorithm) -> bool:
     """Whether it takes an all-reduce. Rounded or compressed averages are a reduce-scatter and an all-gather instead."""
-    return algorithm.averages_all and getattr(algorithm, "message_dtype", None) is None and not compresses(algorithm)
+    return algorithm.averages_all and algorithm.get_message_dtype() is None and not algorithm.has_lossy_compressor()
 
 
-def message_sizes(algorithm: Any, n: int, bytes: float, profile: Profile) -> list[float]:
+def message_sizes(algorithm: Algorithm, n: int, bytes: float, profile: Profile) -> list[float]:
     """Bytes of the messages of a round, one after the other: to each neighbour, or of each tensor that is averaged."""
-    d = bytes / profile.itemsize
-    if hasattr(algorithm, "rank"):
-        r, sides = algorithm.rank, matrices(profile.shapes, round(d))
-        factors = [(r * a, r * b) if r * (a + b) < a * b else (a * (b or 1), 0) for a, b in sides]
-        return [profile.itemsize * sum(side) for side in zip(*factors) if sum(side)] or [0.0]
-    dtype = dtype_of(getattr(algorithm, "message_dtype", None), ("bfloat16", "float16", "int8"))
-    if compresses(algorithm):
-        row = torch.ones(1, max(1, min(math.ceil(d), 4096)))
-        size = algorithm.compressor(row).bits / 8 * d / row.shape[1]
-    elif dtype is not None:
-        size = d * (dtype.itemsize + (0 if dtype.is_floating_point else 4 / BLOCK))
-    else:
-        return [bytes]
-    return [size / n] * 2 if algorithm.averages_all else [size]
+    return algorithm.estimate_message_bytes(n, bytes, profile.itemsize, profile.shapes)
 
 
-def time_round(algorithm: Any, mixing: Schedule | Topology, cost: Cost, sizes: Sequence[float], busy: float) -> Timing:
+def time_round(
+    algorithm: Algorithm, mixing: Schedule | Topology, cost: Cost, sizes: Sequence[float], busy: float
+) -> Timing:
     """The `Timing` of an algorithm with these `message_sizes`; `busy`: see `Profile`."""
     processing, cost = cost.processing, replace(cost, processing=0.0)  # once in a round, and not for each message
     schedule, idle = as_schedule(mixing), replace(cost, work=Constant(0.0))
-    by = algorithm.by if averages_whole(algorithm) else False
+    by = (algorithm.get_collective() or False) if averages_whole(algorithm) else False
     flights = {size: seconds_per_round(idle, schedule, size, ROUNDS, by) for size in set(sizes)}
-    if compresses(algorithm) and not algorithm.averages_all:
+    if algorithm.has_lossy_compressor() and not algorithm.averages_all:
         # It encodes one message, and decodes those of all neighbours.
         busy *= int((schedule(0).to_dense() != 0).sum(1).max()) / 2
     hidden = 2 if algorithm.averages_all and not averages_whole(algorithm) else 1  # the all-gather is relayed

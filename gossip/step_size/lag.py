@@ -13,7 +13,7 @@ from typing import Any, TypeVar
 import torch
 from torch import Tensor
 
-from gossip.compress.compressor import lossless
+from gossip.algorithm import Algorithm
 from gossip.compress.nearest import NearestRounding
 from gossip.compress.sign import Sign
 from gossip.devices import upload
@@ -21,7 +21,7 @@ from gossip.network.network import Network
 from gossip.state.layout import Layout
 
 log = logging.getLogger(__name__)
-A = TypeVar("A")
+A = TypeVar("A", bound=Algorithm)
 
 EVERY = 20  # exchanges between two looks
 LOOKS = 4  # successive looks at which a part must be behind
@@ -104,7 +104,7 @@ def attach_watch(algorithm: A, layout: Layout | None, d: int) -> A:
 
     The watch is no field, so the copy is equal to the algorithm, and `dataclasses.replace` drops the watch.
     """
-    if not hasattr(algorithm, "lag_watch") or lossless(getattr(algorithm, "compressor", None)):
+    if not algorithm.needs_lag_watch():
         return algorithm
     watched = copy.copy(algorithm)
     object.__setattr__(watched, "lag_watch", LagWatch(layout, d))

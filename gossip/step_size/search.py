@@ -90,10 +90,10 @@ def probe(algorithm: Algorithm, mixing: Schedule | Tensor | Topology, d: int) ->
 
 def _remedy(algorithm: Any, d: int) -> str:
     """What makes gossip stable if no γ does."""
-    compressor = algorithm.compressor
-    if hasattr(algorithm, "alpha") and unbiased(compressor) and hasattr(compressor, "omega"):
+    compressor, alpha = algorithm.compressor, algorithm.get_copy_step_size()
+    if alpha is not None and unbiased(compressor) and hasattr(compressor, "omega"):
         largest = 1 / (1 + compressor.omega(d))
-        if algorithm.alpha > largest:
+        if alpha > largest:
             return (
                 f"Such errors need an alpha of at most 1/(1 + ω). Set alpha={largest:.2g}, or use a finer compressor."
             )
@@ -218,8 +218,8 @@ def prepare(
     """
     options = _fields(algorithm)
     compressor = options.get("compressor")
-    if layout is not None and hasattr(algorithm, "bind"):
-        algorithm = algorithm.bind(named or layout)  # type: ignore[operator]
+    if layout is not None:
+        algorithm = algorithm.bind(named or layout)
     if layout is not None and hasattr(compressor, "bind"):
         algorithm = dataclasses.replace(algorithm, compressor=compressor.bind(layout))  # type: ignore[type-var]
     for name in {"optimizer", "outer"} & options.keys() if layout is not None else ():
@@ -231,8 +231,7 @@ def prepare(
         algorithm = dataclasses.replace(algorithm, gamma=probe(algorithm, mixing, d).gamma)  # type: ignore[type-var]
     elif options.get("gamma", 0) is None and hasattr(compressor, "gamma"):
         gamma = step_size(None, _fields(algorithm)["compressor"], d)
-        if hasattr(algorithm, "safe_gamma"):
-            gamma = min(gamma, algorithm.safe_gamma(as_schedule(mixing)))  # type: ignore[operator]
+        gamma = min(gamma, algorithm.safe_gamma(as_schedule(mixing)))
         algorithm = dataclasses.replace(algorithm, gamma=gamma)  # type: ignore[type-var]
     return attach_watch(algorithm, named or layout, d)
 

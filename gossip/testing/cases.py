@@ -114,7 +114,8 @@ class Case:
     def with_sgd(self, lr: float) -> "Case":
         """With plain SGD as the local optimizer, for laws that weight decay or Adam would break."""
         algorithm: Any = self.algorithm
-        if not dataclasses.is_dataclass(algorithm) or "optimizer" not in vars(algorithm):
+        options = dataclasses.fields(algorithm) if dataclasses.is_dataclass(algorithm) else ()
+        if not any(option.name == "optimizer" for option in options):
             return self
         plain: Any = dataclasses.replace(algorithm, optimizer=functools.partial(torch.optim.SGD, lr=lr))
         return dataclasses.replace(self, algorithm=plain)

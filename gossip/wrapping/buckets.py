@@ -296,7 +296,7 @@ def refuse_whole_rows(algorithm: Algorithm) -> None:
     Traceback (most recent call last):
     graphs.properties.Incompatible: buckets cannot be used with Decor. ...
     """
-    mixes_once = algorithm.mixes and getattr(algorithm, "gossip_steps", 1) == 1 and not algorithm.reevaluates
+    mixes_once = algorithm.mixes and algorithm.get_gossip_steps() == 1 and not algorithm.reevaluates
     if not (mixes_once and _treats_columns_separately(algorithm)):
         raise Incompatible(
             f"buckets cannot be used with {type(algorithm).__name__}. They need an exchange that is x ← W x once, and a "

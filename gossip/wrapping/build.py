@@ -182,13 +182,14 @@ def _name_private_layer(algorithm: Any, optimizer: torch.optim.Optimizer, model:
 _NOISE_SEEDS = WeakIdKeyDictionary()  # parameter → the seed of the public noise that it was last wrapped with
 
 
-def _warn_of_weak_noise(algorithm: Any, optimizer: torch.optim.Optimizer, seed: int) -> None:
+def _warn_of_weak_noise(algorithm: Algorithm, optimizer: torch.optim.Optimizer, seed: int) -> None:
     """Say where the noise of a private algorithm protects less than it seems to."""
-    if not algorithm.adds_noise or not algorithm.sigma:
+    privacy = algorithm.get_privacy()
+    if privacy is None or not privacy.sigma:
         return
-    if getattr(algorithm, "batch", 1) > 1 and algorithm.clip:
-        with_clipped_examples(None, algorithm.clip, algorithm.batch)  # warns, as the gradients are the user's
-    if getattr(algorithm, "secret", False):
+    if privacy.batch > 1 and privacy.clip:
+        with_clipped_examples(None, privacy.clip, privacy.batch)  # warns, as the gradients are the user's
+    if privacy.secret:
         return
     remedy = "To protect real data, use PrivateSGD(secret=True)."
     logging.getLogger(__name__).warning("The noise follows from the seed, so every worker can subtract it. %s", remedy)
@@ -236,7 +237,7 @@ def _check_types(optimizer: object, algorithm: object, model: object) -> None:
             "follows one. Wrap the optimizer inside it, and move the parameters in your loop: add ρ g/‖g‖, call backward "
             "again, take it off, then call step()."
         )
-    if isinstance(optimizer, torch.optim.SparseAdam) and getattr(algorithm, "reads_gradient", False):
+    if isinstance(optimizer, torch.optim.SparseAdam) and isinstance(algorithm, Algorithm) and algorithm.reads_gradient:
         raise Incompatible(
             f"SparseAdam takes sparse gradients, and {type(algorithm).__name__} makes dense ones of them. "
             "Use DPSGD or Choco, or Adam."

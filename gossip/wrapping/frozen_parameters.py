@@ -24,7 +24,6 @@ from torch import Tensor
 from gossip.algorithm import Algorithm, Gradient, State
 from gossip.checkpoint.schema import digest
 from gossip.clocks.rounds import Rounds
-from gossip.compress.compressor import lossless
 from gossip.devices import CPU
 from gossip.network.network import Network
 from gossip.network.transports.collectives import start_sum
@@ -93,7 +92,7 @@ class ModelRounds(Rounds):
                 yield
         else:
             self._clear_momenta(self._find_frozen())
-            if _compresses(self.algorithm):
+            if self.algorithm.has_lossy_compressor():
                 with self._hold_agreed():
                     yield
             else:
@@ -112,8 +111,8 @@ class ModelRounds(Rounds):
         algorithm = self.algorithm
         if not (algorithm.averages_all and algorithm.anchors) or algorithm.follows_rounds:
             return False
-        rounds = getattr(algorithm, "message_dtype", None) is not None
-        return not self.overlap or rounds or _compresses(algorithm)
+        rounds = algorithm.get_message_dtype() is not None
+        return not self.overlap or rounds or algorithm.has_lossy_compressor()
 
     @contextlib.contextmanager
     def _step_only_used(self) -> Iterator[None]:
@@ -186,7 +185,7 @@ class ModelRounds(Rounds):
 
         The sum travels beside the algorithm's messages, and is not metered.
         """
-        transport, by = self.net.transport, getattr(self.algorithm, "by", "ring")
+        transport, by = self.net.transport, self.algorithm.get_collective()
         if transport is None or self.net.n == 1:
             return lambda: list(sets)
         flags = [[i in indices for i in range(len(self.row.params))] for indices in sets]
@@ -283,11 +282,6 @@ class ModelRounds(Rounds):
         firsts = sorted(i for i in indices if i - 1 not in indices)
         lasts = sorted(i for i in indices if i + 1 not in indices)
         return [slice(starts[first], starts[last + 1]) for first, last in zip(firsts, lasts)]
-
-
-def _compresses(algorithm: Algorithm) -> bool:
-    compressor = getattr(algorithm, "compressor", None)
-    return compressor is not None and not lossless(compressor)
 
 
 def _has_gradient(p: Tensor) -> bool:

@@ -10,7 +10,6 @@ import torch
 from torch import Tensor
 
 from gossip.algorithm import Algorithm, State
-from gossip.algorithms.allreduce import AllReduce
 from gossip.devices import host_as_default
 from gossip.membership.group import View
 from gossip.membership.lockstep import LockstepMember
@@ -177,7 +176,7 @@ class LockstepManager(Manager):
         if not (self._broadcasts and algorithm.averages_all):
             return
         # Rounding and error feedback apply to changes. An average of whole models removes the difference by itself.
-        rounds_messages = getattr(algorithm, "message_dtype", None) is not None
+        rounds_messages = algorithm.get_message_dtype() is not None
         if not rounds_messages and algorithm.unsent(run.state) is None:
             return
         for name in algorithm.anchors:
@@ -424,10 +423,9 @@ def _connect_view(network_class: Callable[..., Network], options: LockstepKeywor
 def _start_rounds(row: ModelRow, algorithm: Algorithm, net: Network, options: LockstepKeywords) -> ModelRounds:
     """The rounds of an algorithm that begins at the row."""
     state = row.init_state(algorithm, net)
-    if type(algorithm) is AllReduce and options["on_loss"] == "stop":
-        # It averages in the buffer into which the gradients are gathered, which saves two copies in each step. A run
-        # that outlives a failed all-reduce cannot, as that may still write to its buffer.
-        state = state._replace(g=row.g)
+    # A run that outlives a failed exchange cannot lend its buffer, as that exchange may still write to it.
+    if options["on_loss"] == "stop":
+        state = algorithm.adopt_gradient_buffer(state, row.g)
     timing = {"local_steps": options["local_steps"], "overlap": options["overlap"], "where": row.describe_nonfinite}
     if options["buckets"] > 1:
         return BucketRounds(

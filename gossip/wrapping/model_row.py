@@ -178,7 +178,7 @@ class ModelRow(RowOptimizer):
 
     def init_state(self, algorithm: Any, net: Network) -> State:
         """The algorithm's initial state at this row, with the user's optimizer in place of the algorithm's `optimizer`."""
-        factory = getattr(algorithm, "optimizer", None)
+        factory = algorithm.get_optimizer()
         if factory is None:
             raise TypeError(
                 f"{type(algorithm).__name__} has no field `optimizer`. wrap replaces the optimizer that this field makes by the "

@@ -257,7 +257,7 @@ def _describe_identity(manager: Manager) -> dict[str, str]:
     run = manager.describe_run()
     return {
         "algorithm": type(run.algorithm).__name__,
-        "compressor": re.sub(r" at 0x\w+|device\(.*?\)", "", repr(getattr(run.algorithm, "compressor", None))),
+        "compressor": re.sub(r" at 0x\w+|device\(.*?\)", "", repr(run.algorithm.get_compressor())),
         "seed": str(run.seed),
         "dtype": str(manager.row.x.dtype),
         "shard": str(mesh_coordinates(manager.row.params)),

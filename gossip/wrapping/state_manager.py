@@ -78,7 +78,7 @@ class StateManager(ABC, Generic[ClockManager]):
     @property
     def _message_dtype(self) -> str:
         algorithm = self._manager.describe_run().algorithm
-        return str(getattr(algorithm, "message_dtype", None)).removeprefix("torch.")
+        return str(algorithm.get_message_dtype()).removeprefix("torch.")
 
     # -- capture -----------------------------------------------------------------------------------------------------
 

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from experiments.comparison.statistics import Stat
+from gossip import DPSGD
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
@@ -97,7 +98,7 @@ def table(scores: Sequence[Score], brief: bool = False) -> str:
     by_bytes = sorted((score for score in at_bytes.values() if any(score.runs)), key=Score.mean, reverse=True)
     for place, a in enumerate(_ranked(scores)):
         b = at_bytes[a.algorithm, a.graph]
-        if brief and place >= 7 and b not in by_bytes[:7] and a.algorithm != "DPSGD":
+        if brief and place >= 7 and b not in by_bytes[:7] and a.algorithm != DPSGD.__name__:
             continue
         rows.append(
             [a.algorithm, a.graph, a.cell(), a.settings(), b.cell(), f"{b.mean('gradients'):.0f}", b.settings()]
