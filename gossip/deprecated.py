@@ -32,11 +32,16 @@ from graphs.aliases import Aliases, add_attributes, warn
 # A module that was moved, merged or split: the modules that now define its names.
 MOVED: dict[str, list[str]] = {
     "gossip.asynchronous": ["gossip.clocks.asynchronous.options"],
-    "gossip.asynchronous_run": ["gossip.clocks.asynchronous.run", "gossip.clocks.asynchronous.server"],
+    "gossip.asynchronous_run": ["gossip.clocks.asynchronous.run"],
     "gossip.buckets": ["gossip.wrapping.buckets"],
     "gossip.buffers": ["gossip.state.buffers"],
     "gossip.checkpoint_file": ["gossip.checkpoint.storage", "gossip.checkpoint.migrations"],
+    "gossip.clocks.asynchronous.event": ["gossip.clocks.asynchronous.events"],
+    "gossip.clocks.asynchronous.server": ["gossip.clocks.asynchronous.run"],
+    "gossip.clocks.asynchronous.timing": ["gossip.clocks.asynchronous.events"],
+    "gossip.clocks.asynchronous.waves": ["gossip.clocks.asynchronous.run"],
     "gossip.clocks.live.exchanges": ["gossip.clocks.live.clock"],
+    "gossip.clocks.live.last_rounds": ["gossip.clocks.live.edge"],
     "gossip.compress.codes": ["gossip.compress.coding.codes"],
     "gossip.compress.entropy": ["gossip.compress.range_coded", "gossip.compress.coding.range_coder"],
     "gossip.compress.index": ["gossip.compress.coding.index"],

@@ -97,7 +97,7 @@ class LockstepRun:
     ) -> None:
         self.task, self.algorithm, self.schedule, self.options = task, algorithm, schedule, options
         self.transport, self.faults = transport, options.faults or Faults()
-        self.gradient: Callable[[Tensor, Tensor, int], Any] = getattr(task, "gradient", task)
+        self.gradient: Callable[[Tensor, Tensor, Any], Any] = getattr(task, "gradient", task)
         self.buffers = buffers_of(task)
         self.buffers.reset()
         # If a function chooses the local steps, only the last one of a round counts for the engine.
@@ -116,15 +116,15 @@ class LockstepRun:
         self.retired = torch.zeros(schedule.n, 3, dtype=torch.int64)
         self.cut: frozenset[tuple[int, int]] = frozenset()  # the links that the present network lacks
         self.returned: set[Kill] = set()  # deaths whose return has taken place
-        self._changes = set(self.faults.changes(math.inf))  # rounds at whose beginning the plan is still to be compared
+        self._rounds_with_faults = set(self.faults.changes(math.inf))  # those that have not begun yet
         self.start(x, placement)
 
     def start(self, x: Tensor, placement: Placement | None) -> None:
         """Build the network and the state, and apply the faults of round 0."""
-        left = self.restrict(self.alive, -1)
+        remaining = self.restrict(self.alive, -1)
         if placement is not None and self.transport is not None:
-            verify(left.schedule, placement.blocks, plans=64)
-        self.connect(left.workers, left.schedule, placement)
+            verify(remaining.schedule, placement.blocks, plans=64)
+        self.connect(remaining.workers, remaining.schedule, placement)
         self.engine = self.make_engine(x, self.net)
         self.apply_changes()
 
@@ -156,8 +156,10 @@ class LockstepRun:
             net = network(options.nonfinite, self.algorithm)(schedule, placement, transport, options.seed)
         else:
             net = AttackedNetwork(schedule, options.attack, options.seed)
-        net.background, net.meter.ids = bool(options.overlap) and transport is not None, workers
-        self.net, self.alive, self.workers = net, workers, torch.tensor(workers)[net.workers]
+        net.background = bool(options.overlap) and transport is not None
+        net.meter.ids = workers
+        self.net, self.alive = net, workers
+        self.workers = torch.tensor(workers)[net.workers]
         self.losses: Any = torch.full((len(net.workers),), math.nan)
         self.watch = None if self.timeline is None else Watch(self.timeline, net, workers)
         return net
@@ -215,22 +217,23 @@ class LockstepRun:
     def advance_to(self, stop: int) -> None:
         """Run rounds until `stop` are done."""
         while (round := self.engine.rounds) < stop:
-            if round in self._changes:
-                self._changes.remove(round)
+            if round in self._rounds_with_faults:
+                self._rounds_with_faults.remove(round)
                 if not self.apply_changes():
                     return
             self.run_round()
 
     def run_round(self) -> None:
         """The local steps of one round, and its exchange."""
-        round, first, count = self.engine.rounds, self.steps, self.options.local_steps
+        round, first_step = self.engine.rounds, self.steps
+        count = self.options.local_steps
         if callable(count):
             count = whole("local_steps", count(round, self.models), 1)
-        for left in reversed(range(count)):
-            self.compute(counts=left < self.local_steps)
+        for steps_to_follow in reversed(range(count)):
+            self.compute(counts=steps_to_follow < self.local_steps)
         self.exchange()
         if self.watch is not None:
-            self.watch.round(round, range(first, first + count))
+            self.watch.round(round, range(first_step, first_step + count))
 
     def compute(self, counts: bool = True) -> None:
         """One local step; with an `interval`, all local steps of a round."""
@@ -238,8 +241,10 @@ class LockstepRun:
             compute_interval(self.engine, self.intervals, self.workers, self._make_gradient)
             return
         step = self.steps
-        self.engine.compute(BatchGradient(lambda x: checked_gradient(self._evaluate, x, step), self._aside), counts)
-        self._uncounted_steps += not counts
+        grad = BatchGradient(lambda x: checked_gradient(self._evaluate, x, step), self._without_side_effects)
+        self.engine.compute(grad, counts)
+        if not counts:
+            self._uncounted_steps += 1
 
     def exchange(self) -> None:
         """The exchange of the models, and then of the buffers."""
@@ -264,10 +269,10 @@ class LockstepRun:
                 self.losses[rows] = losses
             return result
 
-        return BatchGradient(evaluate, self._aside)
+        return BatchGradient(evaluate, self._without_side_effects)
 
     @contextlib.contextmanager
-    def _aside(self) -> Iterator[None]:
+    def _without_side_effects(self) -> Iterator[None]:
         """Evaluations inside change neither the buffers nor the recorded loss."""
         losses = self.losses.clone() if isinstance(self.losses, Tensor) else self.losses
         with self.buffers.unchanged():
@@ -283,14 +288,17 @@ class LockstepRun:
 
     def check_plan_again(self) -> None:
         """Compare the workers and links with the plan before the next round, as after a resume."""
-        self._changes.add(self.round)
+        self._rounds_with_faults.add(self.round)
 
     def apply_changes(self) -> bool:
         """Apply the deaths, returns and cuts that are due; False if the rounds cannot go on here."""
         round, alive = self.round, set(self.alive)
         planned = set(self.faults.alive(self.schedule.n, round))
-        due = {kill for kill in self.faults.kills if kill.back is not None and kill.back <= round} - self.returned
-        dying, returning = sorted(alive - planned), sorted({kill.worker for kill in due} & planned - alive)
+        due_returns = {
+            kill for kill in self.faults.kills if kill.back is not None and kill.back <= round
+        } - self.returned
+        dying = sorted(alive - planned)
+        returning = sorted({kill.worker for kill in due_returns} & (planned - alive))
         if dying or returning:
             return self.change_members(dying, returning)
         if self.faults.cut(round) != self.cut:
@@ -299,13 +307,13 @@ class LockstepRun:
 
     def change_members(self, dying: list[int], returning: list[int]) -> bool:
         """Go on without some workers and with others; returns as `apply_changes`."""
-        left = self.restrict(tuple(sorted({*self.alive, *returning} - {*dying})), self.round)
+        remaining = self.restrict(tuple(sorted({*self.alive, *returning} - {*dying})), self.round)
         if dying:
-            self.report_loss(dying, left, self.round)
+            self.report_loss(dying, remaining, self.round)
         if returning:
             self.report_return(returning, self.round)
-        self.retire(set(self.alive) - set(left.workers))
-        self.restart(left)
+        self.retire(set(self.alive) - set(remaining.workers))
+        self.restart(remaining)
         return True
 
     def retire(self, workers: Collection[int]) -> None:
@@ -313,23 +321,26 @@ class LockstepRun:
         leaving = [row for row, worker in enumerate(self.alive) if worker in workers]
         self.retired[torch.tensor(self.alive)[leaving]] += self.net.gather(self.counts)[leaving]
 
-    def restart(self, left: Remains) -> None:
+    def restart(self, remaining: Remains) -> None:
         """Restart the algorithm on the workers that are left: each from its own model, a returning one from a neighbour's."""
-        before = {worker: row for row, worker in enumerate(self.alive)}
-        statuses = {w: Status(self.engine.steps, phase="paused") for w in left.workers if w in before}
-        newcomers = tuple(w for w in left.workers if w not in before)
-        view = View(0, left.workers, left.schedule, self.transport, statuses, newcomers)
-        donors = choose_donors(view, statuses or before)
-        rows = torch.tensor([before[donors.get(w, w)] for w in left.workers] if self.transport is None else [0])
+        row_of = {worker: row for row, worker in enumerate(self.alive)}
+        statuses = {w: Status(self.engine.steps, phase="paused") for w in remaining.workers if w in row_of}
+        newcomers = tuple(w for w in remaining.workers if w not in row_of)
+        view = View(0, remaining.workers, remaining.schedule, self.transport, statuses, newcomers)
+        donors = choose_donors(view, statuses or row_of)
+        if self.transport is None:
+            rows = torch.tensor([row_of[donors.get(w, w)] for w in remaining.workers])
+        else:  # a process hosts one worker
+            rows = torch.tensor([0])
         self.buffers.update(donors, self.buffers.of(donors.values()))
-        recover(self.engine, view, self.connect(left.workers, left.schedule), self.models[rows], rows)
+        recover(self.engine, view, self.connect(remaining.workers, remaining.schedule), self.models[rows], rows)
 
-    def report_loss(self, lost: list[int], left: Remains, round: int) -> None:
+    def report_loss(self, lost: list[int], remaining: Remains, round: int) -> None:
         """Announce deaths, and the workers that they have cut off."""
-        text = f"{listed(lost)} lost at round {round}; {len(left.workers)} of {self.schedule.n} go on"
-        if len(left.parts) > 1:
-            off = sorted({w for part in left.parts for w in part} - set(left.workers))
-            text += f"; the graph fell into {len(left.parts)} parts, and {listed(off, verb=True)} cut off"
+        text = f"{listed(lost)} lost at round {round}; {len(remaining.workers)} of {self.schedule.n} go on"
+        if len(remaining.parts) > 1:
+            isolated = sorted({w for part in remaining.parts for w in part} - set(remaining.workers))
+            text += f"; the graph fell into {len(remaining.parts)} parts, and {listed(isolated, verb=True)} cut off"
         self.announce(text, lost)
 
     def report_return(self, workers: list[int], round: int) -> None:

@@ -1,4 +1,4 @@
-"""A run in a notebook: gossip averaging alone, or an algorithm on a task, all rows here."""
+"""Simulations with all workers in this process: an algorithm on a task, or gossip averaging alone."""
 
 import dataclasses
 import functools
@@ -185,11 +185,11 @@ def simulate(
         algorithm = _make_algorithm(algorithm, rounds)
     rounds = whole("rounds", rounds, 0)
     run, worker_buffers = _start_run(task, algorithm, mixing, rounds, **options)
-    stops = chain(range(every, rounds, every), [rounds])
+    recorded_rounds = chain(range(every, rounds, every), [rounds])
     if isinstance(run, LockstepRun):
-        yield from _in_lockstep(run, stops)
+        yield from _record_lockstep(run, recorded_rounds)
     else:
-        yield from _in_virtual_time(run, stops, worker_buffers)
+        yield from _record_asynchronous(run, worker_buffers, recorded_rounds)
 
 
 def fit_rounds(
@@ -234,7 +234,7 @@ def fit_rounds(
 
 
 def _make_algorithm(algorithm: Any, rounds: int) -> Any:
-    """The algorithm that a function makes for a run of so many rounds. Anything else is left to `_refuse_kinds`."""
+    """The algorithm that a function makes for a run of so many rounds. Anything else is left to `_check_types`."""
     is_function = callable(algorithm) and not isinstance(algorithm, type | Algorithm)
     return algorithm(rounds) if is_function else algorithm
 
@@ -262,9 +262,10 @@ def _start_run(
 ) -> tuple[LockstepRun | AsynchronousRun, WorkerBuffers]:
     """Check the arguments of `simulate`; returns the run before its first round, and the buffers of its task."""
     keep_freed_memory()
-    schedule = as_schedule(mixing)
-    faults, lossless = faults if isinstance(faults, Faults | None) else Faults(faults), schedule
-    _refuse_kinds(algorithm, clock, cost, attack)
+    lossless = as_schedule(mixing)  # without the messages that the faults drop
+    if not isinstance(faults, Faults | None):
+        faults = Faults(faults)
+    _check_types(algorithm, clock, cost, attack)
     mix = mixes(buffers)
     settings = {
         "asynchronous": None if clock is None else "clock=gossip.Asynchronous(…)",
@@ -290,58 +291,73 @@ def _start_run(
         faults=faults,
     )
     schedule = check_run(algorithm, lossless, options, clock, rounds=rounds, force=force)
-    x = _start(task, x0, schedule.n)
+    x = _make_start_rows(task, x0, schedule.n)
     task = with_accumulation(task, accumulate)
     task, algorithm = prepare_run(task, algorithm, schedule, x.shape[1], attack=attack, label_smoothing=label_smoothing)
     if cost is not None and accumulate > 1:
         cost = cost.with_batches(batches_per_step(task))
-    function: Any = getattr(task, "gradient", task)
-    kept = buffers_of(task)
-    if mix and not (kept or hasattr(task, "oracle")):
+    if mix and not (buffers_of(task) or hasattr(task, "oracle")):
         raise ValueError(
             'buffers="mix" for a task without an `oracle`. The buffers of its gossip.Oracle are mixed after each round. Use '
             'buffers="local".'
         )
     if clock is None:
-        return LockstepRun(task, algorithm, lossless, x, dataclasses.replace(options, cost=cost)), kept
-    kept.reset()
-    run = clock.start(algorithm, function, schedule, x, cost=cost, seed=seed, local_steps=cast("int", local_steps))
-    return run, kept
+        return LockstepRun(task, algorithm, lossless, x, dataclasses.replace(options, cost=cost)), buffers_of(task)
+    worker_buffers = buffers_of(task)
+    worker_buffers.reset()
+    gradient: Any = getattr(task, "gradient", task)
+    run = clock.start(algorithm, gradient, schedule, x, cost=cost, seed=seed, local_steps=cast("int", local_steps))
+    return run, worker_buffers
 
 
-def _in_virtual_time(run: AsynchronousRun, stops: Iterable[int], buffers: WorkerBuffers) -> Iterator[Record]:
-    held = buffers.held
-    for k in stops:
-        run.advance(updates=k * run.graph.n * run.queue.local_steps)
-        if buffers:
-            run.evaluate_begun()
-        bits, messages, loss = run.net.meter.bits, run.net.meter.messages, float(run.progress.losses.nanmean())
-        distance = consensus_distance(run.models)
-        yield Record(k, run.models.clone(), loss, distance, int(bits.sum()), int(messages.sum()), run.queue.time)
-        buffers.held = held  # another simulation may have used the task meanwhile
+def _record_lockstep(run: LockstepRun, recorded_rounds: Iterable[int]) -> Iterator[Record]:
+    gradient, own_buffers = run.gradient, run.buffers.held
 
-
-def _in_lockstep(run: LockstepRun, stops: Iterable[int]) -> Iterator[Record]:
-    gradient, held = run.gradient, run.buffers.held
-
-    def with_autograd(x: Tensor, workers: Tensor, step: int) -> Any:
+    def with_autograd(x: Tensor, workers: Tensor, step: int | Tensor) -> Any:
         with torch.enable_grad():
             return gradient(x, workers, step)
 
     run.gradient = with_autograd
-    for k in stops:
-        run.advance_to(k)
+    for round in recorded_rounds:
+        run.advance_to(round)
         with naming(run.workers):
             run.net.settle()
         x, meter, seconds = run.models, run.net.meter, run.simulated
         bits, messages = int(meter.bits.sum()), int(meter.messages.sum())
         if run.options.faults is not None:
-            bits, messages = bits + int(run.retired[:, BITS].sum()), messages + int(run.retired[:, MESSAGES].sum())
+            bits += int(run.retired[:, BITS].sum())
+            messages += int(run.retired[:, MESSAGES].sum())
         losses = run.losses.cpu() if isinstance(run.losses, Tensor) else run.losses
-        loss = float(torch.as_tensor(losses, dtype=torch.float64).mean())
-        models = spread_rows(x, run.alive, run.schedule.n)
-        yield Record(k, models, loss, consensus_distance(x), bits, messages, math.nan if seconds is None else seconds)
-        run.buffers.held = held  # another simulation may have used the task meanwhile
+        yield Record(
+            round=round,
+            x=spread_rows(x, run.alive, run.schedule.n),
+            loss=float(torch.as_tensor(losses, dtype=torch.float64).mean()),
+            consensus=consensus_distance(x),
+            bits=bits,
+            messages=messages,
+            seconds=math.nan if seconds is None else seconds,
+        )
+        run.buffers.held = own_buffers  # another simulation may have used the task meanwhile
+
+
+def _record_asynchronous(
+    run: AsynchronousRun, buffers: WorkerBuffers, recorded_rounds: Iterable[int]
+) -> Iterator[Record]:
+    own_buffers = buffers.held
+    for round in recorded_rounds:
+        run.advance(updates=round * run.graph.n * run.queue.local_steps)
+        if buffers:
+            run.evaluate_begun()
+        yield Record(
+            round=round,
+            x=run.models.clone(),
+            loss=float(run.progress.losses.nanmean()),
+            consensus=consensus_distance(run.models),
+            bits=int(run.net.meter.bits.sum()),
+            messages=int(run.net.meter.messages.sum()),
+            seconds=run.queue.time,
+        )
+        buffers.held = own_buffers  # another simulation may have used the task meanwhile
 
 
 def spread_rows(x: Tensor, workers: Sequence[int], n: int) -> Tensor:
@@ -357,7 +373,7 @@ def spread_rows(x: Tensor, workers: Sequence[int], n: int) -> Tensor:
     return models
 
 
-def _refuse_kinds(algorithm: Any, clock: Any, cost: Any, attack: Any) -> None:
+def _check_types(algorithm: object, clock: object, cost: object, attack: object) -> None:
     if not isinstance(algorithm, Algorithm):
         raise TypeError(f"simulate got {algorithm!r} for an algorithm. It takes an instance. Pass gossip.DPSGD(), say.")
     if not isinstance(clock, Asynchronous | None):
@@ -379,7 +395,7 @@ def check_rows(n: int, row: Tensor, copies: int = 2) -> None:
         check_memory(what, copies * n * row.nbytes, "Use fewer workers or a smaller model")
 
 
-def _start(task: Any, x0: Tensor | None, n: int) -> Tensor:
+def _make_start_rows(task: Any, x0: Tensor | None, n: int) -> Tensor:
     """A new tensor (n, d), the rows at which a run starts."""
     if x0 is None:
         initial = getattr(task, "initial", None)
@@ -395,13 +411,13 @@ def _start(task: Any, x0: Tensor | None, n: int) -> Tensor:
         )
     if x0.ndim < 2:
         check_rows(n, x0)
-    x = _mixable(x0.reshape(-1).expand(n, -1) if x0.ndim < 2 else x0).clone(memory_format=torch.contiguous_format)
-    if x0.ndim > 2 or x.shape[0] != n:
+        x0 = x0.reshape(-1).expand(n, -1)
+    if x0.ndim > 2 or len(x0) != n:
         raise ValueError(
             f"x0 has shape {tuple(x0.shape)} and the mixing {n} workers. Every worker starts at a row of its own or all "
             f"at the same. Pass ({n}, d) or (d,)."
         )
-    return x
+    return _widen_half(x0).clone(memory_format=torch.contiguous_format)
 
 
 def consensus(
@@ -453,7 +469,7 @@ def consensus(
     algorithm: Algorithm = DPSGD() if compressor is None else Choco(compressor=compressor, gamma=gamma)
     check(algorithm, schedule, force=force)
     net = Network(schedule, seed=seed)
-    rows = _mixable(x.detach()).reshape(len(x), -1).clone(memory_format=torch.contiguous_format)
+    rows = _widen_half(x.detach()).reshape(len(x), -1).clone(memory_format=torch.contiguous_format)
     prepared: Any = prepare(algorithm, schedule, rows.shape[1])
     algorithm = dataclasses.replace(prepared)  # drops the watch of training runs
     state = algorithm.init(rows, net)
@@ -467,13 +483,11 @@ def consensus(
         if history:
             distances.append(consensus_distance(rows))
     if compressor is not None:
-        end, size = (
-            consensus_distance(rows),
-            float(torch.linalg.vector_norm(_mixable(x.detach()).flatten())) ** 2 / len(x),
-        )
-        if end > 10 * size:
+        distance = consensus_distance(rows)
+        size = float(torch.linalg.vector_norm(_widen_half(x.detach()).flatten())) ** 2 / len(x)
+        if distance > 10 * size:
             warnings.warn(
-                f"The rows drift apart: after {rounds} rounds (1/n) Σ ‖x_i − x̄‖² is {end:.3g}, where (1/n) Σ ‖x_i‖² was "
+                f"The rows drift apart: after {rounds} rounds (1/n) Σ ‖x_i − x̄‖² is {distance:.3g}, where (1/n) Σ ‖x_i‖² was "
                 f'{size:.3g}. γ is too large for this compressor and graph. Lower gamma, or pass "auto".',
                 stacklevel=2,
             )
@@ -481,6 +495,6 @@ def consensus(
     return (out, torch.tensor(distances, dtype=torch.float64)) if history else out
 
 
-def _mixable(x: Tensor) -> Tensor:
+def _widen_half(x: Tensor) -> Tensor:
     """Rows of half precision as float32: averages that are rounded to bfloat16 drift away from the mean and never agree."""
     return x.float() if x.dtype in (torch.float16, torch.bfloat16) else x

@@ -93,7 +93,7 @@ class Meetings:
         for rounds in (LONGEST, 2 * LONGEST):
             half, exchanges = queue.time, 0
             while queue.updates < rounds * self.n * local_steps:
-                exchanges += sum(bool(event.rows) for event in queue.advance())
+                exchanges += sum(bool(event.mixing) for event in queue.advance())
         step, busy = cost.first_steps(self.n), self.busy * exchanges / (self.n * LONGEST)
         own = (local_steps + busy / step.max()) * step  # of each worker in a round
         return max((queue.time - half) / LONGEST, self.n / float((1 / own).sum()) if self.busy else 0.0)

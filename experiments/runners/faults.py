@@ -32,8 +32,8 @@ class FaultyRun(SynchronousRun):
         """The faults before a checkpoint are part of it."""
         return self.round < self.resumed or super().apply_changes()
 
-    def report_loss(self, lost: list[int], left: Remains, round: int) -> None:
-        super().report_loss(lost, left, max(round, self.resumed))
+    def report_loss(self, lost: list[int], remaining: Remains, round: int) -> None:
+        super().report_loss(lost, remaining, max(round, self.resumed))
 
     def announce(self, event: str, lost: list[int]) -> None:
         self.emit({"event": event} | ({"lost": lost} if lost else {}))

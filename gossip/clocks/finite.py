@@ -16,8 +16,8 @@ class WorkerNotFinite(NotFinite):
     def __init__(self, worker: int, step: int, what: str) -> None:
         ValueError.__init__(
             self,
-            f"Rank {step_of(worker, step)} has NaN or an infinity in what it is about to send{what}. Such a message is never "
-            "sent, because it would spread to all workers. Use a smaller learning rate, and look at this worker's data.",
+            f"Rank {describe_step(worker, step)} has NaN or an infinity in what it is about to send{what}. Such a message "
+            "is never sent, because it would spread to all workers. Use a smaller learning rate, and look at this worker's data.",
         )
         self.worker, self.step = worker, step
 
@@ -25,10 +25,10 @@ class WorkerNotFinite(NotFinite):
         return self
 
 
-def step_of(worker: int, step: int) -> str:
+def describe_step(worker: int, step: int) -> str:
     """The worker and its local step, in words.
 
-    >>> step_of(1, 3)
+    >>> describe_step(1, 3)
     '1 (worker 1) at step 3'
     """
     return f"{worker} (worker {worker}) at step {step}"

@@ -31,13 +31,13 @@ class BatchGradient:
         self._evaluate, self._aside, self._first = evaluate, aside, True
 
     def __call__(self, x: Tensor) -> Tensor:
-        result = self._evaluate(x) if self._first else self._again(x)
+        result = self._evaluate(x) if self._first else self._evaluate_aside(x)
         self._first = False
         return result[0] if isinstance(result, tuple) else result
 
     def loss(self, x: Tensor) -> Tensor:
         """The losses (m,) at rows x (m, d)."""
-        result = self._again(x)
+        result = self._evaluate_aside(x)
         if not isinstance(result, tuple):
             raise ValueError(
                 "The algorithm has called grad.loss, but the task returns gradients only. Return a pair of gradients (m, d) "
@@ -45,7 +45,7 @@ class BatchGradient:
             )
         return torch.as_tensor(result[1]).detach().to(x, copy=True)
 
-    def _again(self, x: Tensor) -> Any:
+    def _evaluate_aside(self, x: Tensor) -> Any:
         with self._aside():
             return self._evaluate(x.contiguous())
 

@@ -10,7 +10,7 @@ from torch import Tensor
 
 from gossip.algorithm import Algorithm, Gradient, State
 from gossip.clocks.asynchronous.row_optimizers import RowOptimizers, is_outer_optimizer
-from gossip.clocks.asynchronous.subset_state import changed
+from gossip.clocks.asynchronous.subset_state import write_back
 from gossip.clocks.rounds import Rounds
 from gossip.cost.intervals import Intervals
 from gossip.state import tree
@@ -95,13 +95,13 @@ def _compute_rows(engine: Rounds, ranges: list[tuple[slice, Gradient]]) -> None:
         ranges = [(slice(0, 0), torch.zeros_like)]
     for number, (rows, grad) in enumerate(ranges, 1):
         part = _view_rows(engine.state, rows, copy_scalars=number < len(ranges))
-        changed(part, engine.algorithm.compute(part, grad))
+        write_back(part, engine.algorithm.compute(part, grad))
 
 
 def _view_rows(state: State, rows: slice, copy_scalars: bool) -> State:
     def view(name: str, node: Tensor | RowOptimizer) -> Tensor | RowOptimizer:
         if isinstance(node, RowOptimizers):
-            return node.at(torch.arange(rows.start, rows.stop))
+            return node.select_rows(torch.arange(rows.start, rows.stop))
         if not isinstance(node, Tensor):  # an outer optimizer, which steps in the exchange
             return node
         if node.ndim:

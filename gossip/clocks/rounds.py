@@ -16,7 +16,7 @@ from gossip.network.payload import naming, refuse_in
 from gossip.state import tree
 from graphs.numbers import whole
 
-LOOKED_AT = 1 << 16  # numbers of the model of a worker without others, after a round
+CHECKED_PER_ROUND = 1 << 16  # numbers of the model of a worker without others, after a round
 StepGradient = Callable[[Tensor, int], Any]  # rows (m, d) and the local step → gradients (m, d), perhaps with losses
 
 
@@ -27,7 +27,7 @@ class Rounds:
     last `overlap` of them are. Round k uses the mixing matrix `net.schedule(k)`.
 
     Args:
-        algorithm: whose maps are called.
+        algorithm: whose methods are called.
         net: the network of the hosted workers.
         state: what `algorithm.init` made, or a checkpoint restored; owned from now on.
         local_steps: local steps of a round.
@@ -98,8 +98,9 @@ class Rounds:
         if self.departs:
             self.send()
         state = self.algorithm.skip(self.state) if grad is None else self.algorithm.compute(self.state, grad)
-        self.state = self._returned(state, "compute")
-        self.steps += counts
+        self.state = self._require_state(state, "compute")
+        if counts:
+            self.steps += 1
         self.unmixed += 1
 
     @property
@@ -124,33 +125,33 @@ class Rounds:
 
     def communicate(self) -> None:
         """Send and receive at once."""
-        self._meet(self.rounds - 1)
+        self._communicate_in_round(self.rounds - 1)
 
-    def _meet(self, round: int) -> None:
+    def _communicate_in_round(self, round: int) -> None:
         self.net.begin(round)
-        with naming(self.worker_ids, self._place):
-            self._arrived(self.algorithm.communicate(self.state, self.net))
+        with naming(self.worker_ids, self._describe_position):
+            self._accept_exchange(self.algorithm.communicate(self.state, self.net))
         self.unmixed = 0
 
-    def _returned(self, state: State | None, by: str) -> State:
-        """The state that a map returned: `return state` is easily forgotten in an algorithm of one's own."""
+    def _require_state(self, state: State | None, by: str) -> State:
+        """The state that a method returned: `return state` is easily forgotten in an algorithm of one's own."""
         if state is None:
             name = type(self.algorithm).__name__
             raise TypeError(f"{name}.{by} returned None. It must return the new state. End it with `return state`.")
         return state
 
-    def _arrived(self, state: State | None) -> None:
+    def _accept_exchange(self, state: State | None) -> None:
         """Go on with the state after an exchange.
 
         A worker that was given the others' average goes on with an optimizer that forgets what is not finite. A single worker
         sends nothing that could be refused, so its model is checked here. A large model is checked in parts, one after each
         round, because a number that is not finite stays so.
         """
-        self.state = self._returned(state, "receive")
+        self.state = self._require_state(state, "receive")
         if self.net.n == 1:
             x = self.models
-            first = self.rounds % (1 + x.shape[1] // LOOKED_AT) * LOOKED_AT
-            refuse_in(x[:, first : first + LOOKED_AT])
+            first = self.rounds % (1 + x.shape[1] // CHECKED_PER_ROUND) * CHECKED_PER_ROUND
+            refuse_in(x[:, first : first + CHECKED_PER_ROUND])
         if self.net.healed:
             for optimizer in tree.optimizers(self.state).values():
                 optimizer.heal()
@@ -160,28 +161,29 @@ class Rounds:
         if self.in_flight:
             self.receive()
         if self.unmixed:
-            self._meet(self.rounds)
+            self._communicate_in_round(self.rounds)
         if self.net.n == 1:
-            with naming(self.worker_ids, self._place):
+            with naming(self.worker_ids, self._describe_position):
                 refuse_in(self.models)
 
-    def _place(self) -> str:
+    def _describe_position(self) -> str:
         """When, and in which part of a row, for an error. The models may still be finite, and a gradient or a memory not."""
         rows = (x for x in (self.models, *tree.leaves(self.state).values()) if x.shape == self.models.shape)
-        return f" at local step {self.steps}{next(filter(None, map(self._where, rows)), '')}"
+        part = next(filter(None, map(self._where, rows)), "")
+        return f" at local step {self.steps}{part}"
 
     def send(self) -> None:
         """Begin the round by its message, which is then in flight."""
         self.net.begin(self.rounds)
-        with naming(self.worker_ids, self._place):
+        with naming(self.worker_ids, self._describe_position):
             self.algorithm.send(self.state, self.net)
             self.algorithm.start_relay(self.state, self.net)
         self.in_flight, self.unmixed = True, 0
 
     def receive(self) -> None:
         """Apply the message in flight."""
-        with naming(self.worker_ids, self._place):
-            self._arrived(self.algorithm.receive(self.state, self.net))
+        with naming(self.worker_ids, self._describe_position):
+            self._accept_exchange(self.algorithm.receive(self.state, self.net))
         self.in_flight = False
 
     def resend(self, parts: tuple[Tensor, ...]) -> None:
@@ -225,16 +227,19 @@ def lockstep(
     3 0.729
     """
     # the steps that count, if a function says how many there are
-    each = 1 if callable(local_steps) else local_steps
-    run = Rounds(algorithm, net, state, local_steps=each, overlap=overlap, steps=start * each)
-    t = start * each
-    for k in range(start, rounds):
-        count = whole("local_steps", local_steps(k, run.models), 1) if callable(local_steps) else each
-        for left in reversed(range(count)):
-            run.compute(BatchGradient(lambda x, t=t: checked_gradient(gradient, x, t), aside), counts=left < each)
-            t += 1
-        run.exchange()
-        yield k + 1, run.state
+    counted = 1 if callable(local_steps) else local_steps
+    step = start * counted
+    engine = Rounds(algorithm, net, state, local_steps=counted, overlap=overlap, steps=step)
+    for round in range(start, rounds):
+        count = counted
+        if callable(local_steps):
+            count = whole("local_steps", local_steps(round, engine.models), 1)
+        for steps_to_follow in reversed(range(count)):
+            grad = BatchGradient(lambda x, step=step: checked_gradient(gradient, x, step), aside)
+            engine.compute(grad, counts=steps_to_follow < counted)
+            step += 1
+        engine.exchange()
+        yield round + 1, engine.state
 
 
 def checked_gradient(gradient: Callable[..., Any], x: Tensor, *more: Any) -> Any:

@@ -253,11 +253,11 @@ class BucketRounds(ModelRounds):
             self.unmixed += 1
         self.buckets.next_step = self.steps + 1
 
-    def _meet(self, round: int) -> None:
+    def _communicate_in_round(self, round: int) -> None:
         """Send the remaining buckets, and receive all."""
         self.buckets.exchange(self.rounds)
-        with naming(self.net.workers, self._place):
-            self._arrived(self.state)
+        with naming(self.net.workers, self._describe_position):
+            self._accept_exchange(self.state)
         self.unmixed = 0
 
 

@@ -77,9 +77,9 @@ class ModelRounds(Rounds):
         with self._protect_parameters():
             super().receive()
 
-    def _meet(self, round: int) -> None:
+    def _communicate_in_round(self, round: int) -> None:
         with self._protect_parameters():
-            super()._meet(round)
+            super()._communicate_in_round(round)
 
     @contextlib.contextmanager
     def _protect_parameters(self) -> Iterator[None]:

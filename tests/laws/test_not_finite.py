@@ -7,7 +7,7 @@ from torch.optim import SGD
 import gossip
 import graphs
 from gossip import NotFinite
-from gossip.clocks.rounds import LOOKED_AT, Rounds
+from gossip.clocks.rounds import CHECKED_PER_ROUND, Rounds
 from tests.support import launch, values
 from tests.support.placed import start
 from tests.support.variants import VARIANTS, quick, schedule_for, walks
@@ -42,7 +42,7 @@ def test_a_worker_without_others_sends_nothing_and_is_refused_all_the_same(overl
 
 
 def test_of_a_large_model_without_others_a_part_is_looked_at_after_each_round():
-    x, last = torch.zeros(2 * LOOKED_AT + 1), torch.arange(2 * LOOKED_AT + 1) == 2 * LOOKED_AT
+    x, last = torch.zeros(2 * CHECKED_PER_ROUND + 1), torch.arange(2 * CHECKED_PER_ROUND + 1) == 2 * CHECKED_PER_ROUND
     gradient = lambda x, *_: torch.zeros_like(x).masked_fill(last, torch.inf)  # noqa: E731
     run = gossip.simulate(gradient, gossip.DPSGD(), graphs.complete(1), 4, x0=x)
     with pytest.raises(NotFinite, match=r"row of worker 0 .* at local step [1-3]\b"):
@@ -50,7 +50,7 @@ def test_of_a_large_model_without_others_a_part_is_looked_at_after_each_round():
 
 
 def test_and_all_of_it_at_the_end():
-    net, x = gossip.Network(graphs.as_schedule(graphs.complete(1))), torch.zeros(1, 2 * LOOKED_AT)
+    net, x = gossip.Network(graphs.as_schedule(graphs.complete(1))), torch.zeros(1, 2 * CHECKED_PER_ROUND)
     rounds = Rounds(gossip.DPSGD(), net, gossip.DPSGD().init(x, net))
     rounds.step(lambda x: torch.zeros_like(x))
     rounds.models[0, 0] = torch.nan  # in the part that the first round did not look at

@@ -1,1 +1,1 @@
-"""The asynchronous clock in virtual time: options, events, and the run that fires them."""
+"""The asynchronous clock in virtual time: options, events, and the run that carries them out."""

@@ -4,19 +4,100 @@ import copy
 import heapq
 import math
 from collections.abc import Callable
-from typing import Any, cast
+from typing import Any, NamedTuple, cast
 
 import numpy as np
 import torch
 
 from gossip import rng
-from gossip.clocks.asynchronous.event import Event
-from gossip.clocks.asynchronous.groups import Graph, Groups
-from gossip.clocks.asynchronous.timing import Timing
+from gossip.clocks.asynchronous.groups import Graph, Groups, Link
 from gossip.cost.model import Cost
 
-# Entries of the queue: a gradient is done; a message has arrived; the messages of a group have; an answer is back.
-DUE, MEET, PASS, BEGIN = range(4)
+# The kinds of entries in the queue; checkpoints hold these numbers.
+GRADIENT_DONE, MESSAGE_ARRIVED, GROUP_MESSAGES_ARRIVED, ANSWER_ARRIVED = range(4)
+DRAWN_AT_ONCE = 32  # local steps of a worker
+
+
+class Event(NamedTuple):
+    """What some workers do at one moment.
+
+    Attributes:
+        mixing: the workers that mix their models, by the W of `link`.
+        stepping: those that apply their gradients: before the mixing if `step_first`, else after it.
+        starting: those that then start their next gradient, which is taken at their model of this moment.
+        updates: the gradients that all workers have applied before this event.
+    """
+
+    number: int
+    time: float
+    mixing: tuple[int, ...] = ()
+    link: Link | None = None
+    stepping: tuple[int, ...] = ()
+    starting: tuple[int, ...] = ()
+    step_first: bool = False
+    updates: int = 0
+
+    @property
+    def workers(self) -> tuple[int, ...]:
+        """All that take part, the stepping ones first. A worker appears once for each of its roles."""
+        return *self.stepping, *self.mixing, *self.starting
+
+
+class StepDraw(NamedTuple):
+    """The seconds of a local step, and two uniform numbers: they choose the neighbour, and whether to exchange at all."""
+
+    seconds: float
+    neighbour: float
+    exchange: float
+
+
+class Timing:
+    """Seconds of gradients and messages, and the draws of each local step, a pure function of (seed, worker, step).
+
+    Args:
+        cost: seconds of gradients and messages.
+        seed: of the draws.
+        n: workers.
+        size: bytes of a message.
+    """
+
+    def __init__(self, cost: Cost, seed: int, n: int, size: float) -> None:
+        self.cost, self.seed, self.size = cost, seed, size
+        self._draws: list[list[StepDraw]] = [[]] * n  # of some consecutive steps of each worker
+        self._first_step = [0] * n  # the number of the first of these steps
+        self._last_used = [0] * n  # an index into them
+        self._message_seconds: dict[tuple[int, int], float] = {}
+
+    def get_draw(self, worker: int, step: int) -> StepDraw:
+        """What is drawn for a worker's local step."""
+        index = step - self._first_step[worker]
+        if not 0 <= index < len(self._draws[worker]):
+            self._draw_steps(worker, step)
+            index = 0
+        self._last_used[worker] = index
+        return self._draws[worker][index]
+
+    def _draw_steps(self, worker: int, step: int) -> None:
+        """Draw the next steps of this worker, and in the same call those of all who have used half of theirs."""
+        self._first_step[worker], self._last_used[worker], self._draws[worker] = step, 0, []
+        refilled = [w for w, used in enumerate(self._last_used) if 2 * used >= len(self._draws[w])]
+        first_steps = [self._first_step[w] + self._last_used[w] for w in refilled]
+        steps = (torch.tensor(first_steps)[:, None] + torch.arange(DRAWN_AT_ONCE)).flatten()
+        workers = torch.tensor(refilled).repeat_interleave(DRAWN_AT_ONCE)
+        seconds = self.cost.compute(workers, steps).tolist()
+        uniform = rng.uniform(rng.key(self.seed, "meeting", workers, steps), 2)
+        draws = list(map(StepDraw._make, zip(seconds, *uniform.T.tolist())))
+        for index, w in enumerate(refilled):
+            self._first_step[w], self._last_used[w] = first_steps[index], 0
+            self._draws[w] = draws[index * DRAWN_AT_ONCE : (index + 1) * DRAWN_AT_ONCE]
+
+    def time_message(self, source: int, target: int) -> float:
+        """Seconds of a message from one worker to another."""
+        if source == target:
+            return 0.0
+        if (source, target) not in self._message_seconds:
+            self._message_seconds[source, target] = float(self.cost.message(source, target, self.size))
+        return self._message_seconds[source, target]
 
 
 class EventQueue:
@@ -46,20 +127,35 @@ class EventQueue:
         staleness: a histogram: number of gradients that were applied while one was computed → how often that happened.
 
     >>> import graphs
+    >>> from gossip import Cost
+    >>> from gossip.clocks.asynchronous.events import EventQueue, Graph
     >>> queue = EventQueue(Graph(graphs.as_schedule(graphs.path(2))), Cost())  # gradients take 1 s, messages none
     >>> for _ in range(2):
     ...     for event in queue.advance():
-    ...         print(event.number, event.time, event.rows, event.steps, event.begins)
+    ...         print(event.number, event.time, event.mixing, event.stepping, event.starting)
     0 1.0 (0, 1) (0,) (0,)
     1 1.0 (1, 0) (1,) (1,)
     >>> queue.staleness                                               # worker 0 had applied one while 1 computed
     {0: 1, 1: 1}
     """
 
-    PLAIN = (
-        *("time", "updates", "steps", "idle", "staleness", "mode", "_queue", "_pushed", "_number", "_round", "_rounds"),
-        *("_fired", "_since", "_read", "_done", "_waits", "_blocked", "_busy", "_pace", "_answered"),
-    )
+    # The keys of `state_dict`, which checkpoints hold, and their attributes.
+    _SAVED = {name: name for name in ("time", "updates", "steps", "idle", "staleness", "mode")} | {
+        "_queue": "_heap",
+        "_pushed": "_entries_pushed",
+        "_number": "_events_emitted",
+        "_round": "_round",
+        "_rounds": "_synchronous_rounds",
+        "_fired": "_exchanges",
+        "_since": "_interval_started_at",
+        "_read": "_updates_at_start",
+        "_done": "_gradient_done_at",
+        "_waits": "_at_barrier",
+        "_blocked": "_too_far_ahead",
+        "_busy": "_gradient_seconds",
+        "_pace": "_smoothed_seconds",
+        "_answered": "_answer_arrives_at",
+    }
 
     def __init__(
         self,
@@ -77,226 +173,274 @@ class EventQueue:
         size: float = 0.0,
         modes: Callable[[int, float, str], str] = lambda round, waiting, mode: mode or "asynchronous",
     ) -> None:
-        n, heard = graph.n, [[0]] * graph.n if meet == "server" else graph.neighbours
-        pairs = [(i, j) for i in range(n) for j in heard[i] if i != j]
-        source, target = np.array(pairs, dtype=np.int64).reshape(-1, 2).T
+        n = graph.n
         cost.check(n)
-        cost.links.refuse_gaps(source, target)
-        if meet != "push":
-            cost.links.refuse_gaps(target, source)
+        _require_links(graph, cost, meet)
         self.graph, self.cost, self.seed, self.meet, self.modes = graph, cost, seed, meet, modes
+        self.local_steps, self.geometric, self.interval = local_steps, geometric, interval
+        self.adapt_first, self.wait, self.bound, self.size = adapt_first, wait, bound, size
         self._timing = Timing(cost, seed, n, size)
-        self._message = self._timing.message
-        self.local_steps, self.geometric, self.adapt_first = local_steps, geometric, adapt_first
-        self.wait, self.bound, self.size, self.interval = wait, bound, size, interval
-        self.time, self.updates, self.steps, self.idle = 0.0, 0, [0] * n, [0.0] * n
+
+        self.time, self.updates = 0.0, 0
+        self.steps, self.idle = [0] * n, [0.0] * n
         self.staleness: dict[int, int] = {}
-        self._queue: list[tuple] = []
-        self._pushed = self._number = self._round = self._rounds = 0
-        self._fired = [0] * n  # exchanges of each worker's group
-        self._read = [0] * n  # gradients applied by all when its current one was begun
-        self._done, self._since = [0.0] * n, [math.inf] * n  # when its last was done; its first since an exchange began
-        self._waits = [False] * n  # at the barrier of its group
-        self._answered = [0.0] * n  # when the answer of its last exchange is back
-        self._blocked: list[int] = []  # workers that are too far ahead
-        self._busy, self._pace = [0.0] * n, [0.0] * n  # seconds of the current gradient, and smoothed over all
-        self._out: list[Event] = []
-        self.mode = ""
-        self._arrange(modes(0, 0.0, ""))
-        for i in range(n):
-            self._start(i)
+        # Entries are (time, number, kind, workers, link). Their numbers keep those of equal times in order.
+        self._heap: list[tuple[float, int, int, tuple[int, ...], Link | None]] = []
+        self._entries_pushed = self._events_emitted = self._round = self._synchronous_rounds = 0
+        self._new_events: list[Event] = []  # of the entry that is being processed
+        self._too_far_ahead: list[int] = []  # workers that wait for the slowest, by `bound`
+
+        # Of each worker:
+        self._exchanges = [0] * n  # that its group has begun
+        self._updates_at_start = [0] * n  # `updates` when it started its current gradient
+        self._gradient_done_at = [0.0] * n
+        self._interval_started_at = [math.inf] * n  # when it started its first gradient after its last exchange began
+        self._answer_arrives_at = [0.0] * n  # of its last exchange
+        self._at_barrier = [False] * n  # whether it waits for the rest of its group
+        self._gradient_seconds = [0.0] * n  # of its current gradient
+        self._smoothed_seconds = [0.0] * n  # of all its gradients
+
+        self._set_mode(modes(0, 0.0, ""))
+        for worker in range(n):
+            self._start_gradient(worker)
 
     @property
     def next_time(self) -> float:
         """Time of the next entry of the queue."""
-        return self._queue[0][0]
+        return self._heap[0][0]
 
     def advance(self) -> list[Event]:
         """Process the next entry of the queue; returns the events that it causes, all at the same time."""
-        self.time, _, kind, who, link = heapq.heappop(self._queue)
-        self._out = []
-        if kind == DUE:
-            self._due(who[0])
-        elif kind == MEET:
-            self._met(who[0], link)
-        elif kind == PASS:
-            self._passed(who, link)
-        else:
-            self._emit(begins=self._begin(who))
-        return self._out
+        self.time, _, kind, workers, link = heapq.heappop(self._heap)
+        self._new_events = []
+        self._dispatch(kind, workers, link)
+        return self._new_events
 
     def state_dict(self) -> dict[str, Any]:
         """The event queue and all counts, in plain Python types."""
-        return {name: copy.deepcopy(getattr(self, name)) for name in self.PLAIN}
+        return {key: copy.deepcopy(getattr(self, name)) for key, name in self._SAVED.items()}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Go on from there. Former versions saved no `_answered`."""
-        state = {"_answered": self._answered} | state
-        for name in self.PLAIN:
-            setattr(self, name, copy.deepcopy(state[name]))
-        self._arrange(self.mode)
+        """Go on from a `state_dict`. Former versions saved no `_answered`."""
+        state = {"_answered": self._answer_arrives_at} | state
+        for key, name in self._SAVED.items():
+            setattr(self, name, copy.deepcopy(state[key]))
+        self._set_mode(self.mode)
 
-    # -- what happens ----------------------------------------------------------------------------------------------
+    # -- the entries of the queue ----------------------------------------------------------------------------------
 
-    def _due(self, i: int) -> None:
-        """A gradient of i is done."""
-        self._done[i] = self.time
-        self._pace[i] = 0.5 * (self._pace[i] + self._busy[i]) if self._pace[i] else self._busy[i]
-        if self.meet != "server" and not self._exchanges(i):
-            self._apply((i,))
-            self._emit(steps=(i,), begins=self._begin((i,)))
-            self._release()
+    def _dispatch(self, kind: int, workers: tuple[int, ...], link: Link | None) -> None:
+        if kind == GRADIENT_DONE:
+            self._on_gradient_done(workers[0])
+        elif kind == MESSAGE_ARRIVED:
+            self._on_message(workers[0], cast("Link", link))
+        elif kind == GROUP_MESSAGES_ARRIVED:
+            self._on_group_messages(workers, cast("Link", link))
         else:
-            self._waits[i] = True
-            self._fire(self.groups.of(i))
-        round = self.updates // (self.graph.n * self.local_steps)
-        if round > self._round:
-            self._round, top = round, max(self._pace)
-            mode = self.modes(round, 1 - sum(self._pace) / len(self._pace) / top if top else 0.0, self.mode)
-            if mode != self.mode:
-                self._arrange(mode)
-                for group in self.groups.members:
-                    self._fire(group)
-                self._release()
+            self._emit(starting=self._start_gradients(workers))
 
-    def _fire(self, group: tuple[int, ...]) -> None:
-        """If all of a group are done, they exchange."""
-        if not all(self._waits[w] for w in group):
-            return
-        i = group[0]
-        for w in group:
-            self._waits[w], self._since[w] = False, math.inf
-            self._fired[w] += 1
-        if len(group) > 1 or self.mode == "synchronous":
-            link = ("group", self.groups.number[i])
-            if self.mode == "synchronous":
-                link, self._rounds = ("all", self._rounds), self._rounds + 1
-            self._later(self.groups.barrier(group), PASS, group, link)
-        elif self.meet == "server":
-            self._later(self._message(i, 0), MEET, group, ("server", i))
+    def _on_gradient_done(self, worker: int) -> None:
+        """The worker takes a local step alone, or asks for an exchange."""
+        self._gradient_done_at[worker] = self.time
+        seconds, smoothed = self._gradient_seconds[worker], self._smoothed_seconds[worker]
+        self._smoothed_seconds[worker] = 0.5 * (smoothed + seconds) if smoothed else seconds
+        if self.meet == "server" or self._is_exchange_due(worker):
+            self._at_barrier[worker] = True
+            self._exchange_if_ready(self.groups.get_group(worker))
         else:
-            choices = self.graph.neighbours[i]
-            j = choices[int(self._timing.step(i, self.steps[i])[1] * len(choices))] if choices else i
-            link = ("pair" if self.meet == "average" else "push", i, j)
-            if not self.wait:
-                self._apply(group)
-                self._emit(steps=group, begins=self._begin(group))
-                self._release()
-                if self.meet == "average" and self.time < self._answered[i]:  # a worker begins one exchange at a time
-                    return
-                self._answered[i] = self.time + self._message(i, j) + self._message(j, i)
-            self._later(self._message(i, j), MEET, group, link)
+            self._step_and_continue((worker,))
+        self._update_mode()
 
-    def _met(self, i: int, link: tuple) -> None:
-        """The message of i has arrived at the worker that it asked."""
+    def _on_message(self, worker: int, link: Link) -> None:
+        """The message of a worker has arrived at the neighbour that it asked, or at the server."""
+        own = (worker,)
         if link[0] == "server":
-            self._apply((i,))
-            self._emit(rows=(i,), link=link, steps=(i,))
-            self._emit(begins=self._begin((i,)))
-            self._release()
+            self._count_steps(own)
+            self._emit(mixing=own, link=link, stepping=own)
+            self._emit(starting=self._start_gradients(own))
+            self._release_fast_workers()
             return
-        j = link[2]
-        rows = (i, j) if i != j else ()
-        if not self.wait:
-            self._emit(rows=rows, link=link)
+        peer = link[2]
+        mixing = (worker, peer) if worker != peer else ()
+        if not self.wait:  # it has stepped, and started its next gradient, when the message left
+            self._emit(mixing=mixing, link=link)
             return
-        self._apply((i,))
-        back = self._message(j, i) if link[0] == "pair" else 0.0
-        begins = () if back else self._begin((i,))
-        self._emit(rows=rows, link=link, steps=(i,), begins=begins, first=self.adapt_first)
-        if back:
-            self._push(back, BEGIN, (i,), None)
-        self._release()
+        self._count_steps(own)
+        answer_seconds = self._time_answer(link)
+        starting = () if answer_seconds else self._start_gradients(own)
+        self._emit(mixing=mixing, link=link, stepping=own, starting=starting, step_first=self.adapt_first)
+        if answer_seconds:
+            self._push(answer_seconds, ANSWER_ARRIVED, own, None)
+        self._release_fast_workers()
 
-    def _passed(self, group: tuple[int, ...], link: tuple) -> None:
-        """The messages within a group have arrived, or that of its delegate to a worker outside."""
+    def _on_group_messages(self, group: tuple[int, ...], link: Link) -> None:
+        """The messages within a group have arrived, or after them that of its delegate to a worker outside."""
         if link[0] in ("pair", "push"):
-            self._emit(rows=link[1:], link=link)
-            self._later(self._message(link[2], link[1]) if link[0] == "pair" else 0.0, BEGIN, group, None)
+            self._emit(mixing=link[1:], link=link)
+            self._schedule(self._time_answer(link), ANSWER_ARRIVED, group, None)
             return
-        self._apply(group)
-        out = self.groups.leaving[link[1]] if link[0] == "group" else []
-        self._emit(rows=group, link=link, steps=group, begins=() if out else self._begin(group), first=True)
-        if out:
-            key = rng.key(self.seed, "delegate", torch.tensor(group[:1]), self._fired[group[0]])
-            a, b = out[int(float(rng.uniform(key, 1)) * len(out))]
-            self._later(self._message(a, b), PASS, group, ("pair" if self.meet == "average" else "push", a, b))
-        self._release()
+        self._count_steps(group)
+        outgoing = self.groups.outgoing_edges[link[1]] if link[0] == "group" else []
+        starting = () if outgoing else self._start_gradients(group)
+        self._emit(mixing=group, link=link, stepping=group, starting=starting, step_first=True)
+        if outgoing:
+            key = rng.key(self.seed, "delegate", torch.tensor(group[:1]), self._exchanges[group[0]])
+            delegate, peer = outgoing[int(float(rng.uniform(key, 1)) * len(outgoing))]
+            seconds = self._timing.time_message(delegate, peer)
+            self._schedule(seconds, GROUP_MESSAGES_ARRIVED, group, self._make_link(delegate, peer))
+        self._release_fast_workers()
 
-    def _apply(self, workers: tuple[int, ...]) -> None:
-        """Book the gradients of some workers, applied at once."""
+    # -- exchanges -------------------------------------------------------------------------------------------------
+
+    def _is_exchange_due(self, worker: int) -> bool:
+        """Whether the worker's current local step is the last before an exchange."""
+        if self.interval is not None:  # another one like it would end too late
+            return self.time + self._gradient_seconds[worker] > self._interval_started_at[worker] + self.interval
+        if self.geometric:
+            return self._timing.get_draw(worker, self.steps[worker]).exchange * self.local_steps < 1
+        return (self.steps[worker] + 1) % self.local_steps == 0
+
+    def _exchange_if_ready(self, group: tuple[int, ...]) -> None:
+        """Begin the exchange of a group, if all its workers have reached the barrier."""
+        if not all(self._at_barrier[w] for w in group):
+            return
+        for w in group:
+            self._at_barrier[w], self._interval_started_at[w] = False, math.inf
+            self._exchanges[w] += 1
+        worker = group[0]
+        if self.mode == "synchronous":
+            link = ("all", self._synchronous_rounds)
+            self._synchronous_rounds += 1
+            self._schedule(self.groups.time_barrier(group), GROUP_MESSAGES_ARRIVED, group, link)
+        elif len(group) > 1:
+            link = ("group", self.groups.number[worker])
+            self._schedule(self.groups.time_barrier(group), GROUP_MESSAGES_ARRIVED, group, link)
+        elif self.meet == "server":
+            self._schedule(self._timing.time_message(worker, 0), MESSAGE_ARRIVED, group, ("server", worker))
+        else:
+            self._ask_neighbour(worker)
+
+    def _ask_neighbour(self, worker: int) -> None:
+        neighbours, peer = self.graph.neighbours[worker], worker
+        if neighbours:
+            peer = neighbours[int(self._timing.get_draw(worker, self.steps[worker]).neighbour * len(neighbours))]
+        seconds = self._timing.time_message(worker, peer)
+        if not self.wait:
+            self._step_and_continue((worker,))
+            if self.meet == "average" and self.time < self._answer_arrives_at[worker]:
+                return  # a worker begins one exchange at a time
+            self._answer_arrives_at[worker] = self.time + seconds + self._timing.time_message(peer, worker)
+        self._schedule(seconds, MESSAGE_ARRIVED, (worker,), self._make_link(worker, peer))
+
+    def _make_link(self, worker: int, peer: int) -> Link:
+        return "pair" if self.meet == "average" else "push", worker, peer
+
+    def _time_answer(self, link: Link) -> float:
+        """Seconds until the worker that began an exchange of two has the answer. A push gets none."""
+        kind, worker, peer = link
+        return self._timing.time_message(peer, worker) if kind == "pair" else 0.0
+
+    # -- gradients -------------------------------------------------------------------------------------------------
+
+    def _step_and_continue(self, workers: tuple[int, ...]) -> None:
+        """These workers apply their gradients and start their next, without an exchange."""
+        self._count_steps(workers)
+        self._emit(stepping=workers, starting=self._start_gradients(workers))
+        self._release_fast_workers()
+
+    def _count_steps(self, workers: tuple[int, ...]) -> None:
+        """Count the gradients of some workers, which are applied at once, and their staleness."""
         for w in workers:
-            stale = self.updates - self._read[w]
-            self.staleness[stale] = self.staleness.get(stale, 0) + 1
+            staleness = self.updates - self._updates_at_start[w]
+            self.staleness[staleness] = self.staleness.get(staleness, 0) + 1
             self.steps[w] += 1
         self.updates += len(workers)
 
-    def _begin(self, workers: tuple[int, ...]) -> tuple[int, ...]:
+    def _start_gradients(self, workers: tuple[int, ...]) -> tuple[int, ...]:
         """Start the next gradient of these workers and return which did; the others are too far ahead and wait."""
-        able = workers
+        starting = workers
         if self.bound is not None:
-            # the slowest of a group counts: if each worker did alone, its group could wait for ever
-            most, steps = min(self.steps) + self.bound, self.steps
-            able = tuple(w for w in workers if min(steps[v] for v in self.groups.of(w)) <= most)
-            self._blocked += [w for w in workers if w not in able]
-        for w in able:
-            self._start(w)
-        return able
+            # The slowest worker of a group counts. If each were held back by itself, its group could wait for ever.
+            limit = min(self.steps) + self.bound
+            starting = tuple(w for w in workers if min(self.steps[v] for v in self.groups.get_group(w)) <= limit)
+            self._too_far_ahead += [w for w in workers if w not in starting]
+        for w in starting:
+            self._start_gradient(w)
+        return starting
 
-    def _release(self) -> None:
-        """Let workers go on that waited for the slowest."""
-        if self._blocked:
-            waiting, self._blocked = tuple(self._blocked), []
-            self._emit(begins=self._begin(waiting))
+    def _release_fast_workers(self) -> None:
+        """Let the workers go on that are no longer too far ahead of the slowest."""
+        if self._too_far_ahead:
+            waiting, self._too_far_ahead = tuple(self._too_far_ahead), []
+            self._emit(starting=self._start_gradients(waiting))
 
-    def _start(self, w: int) -> None:
-        fetch = self._message(0, w) if self.meet == "server" and self.steps[w] else 0.0
-        self.idle[w] += self.time - self._done[w] + fetch
-        has_exchanged = self.steps[w] > 0 and self._since[w] == math.inf
-        processing = self.cost.processing if has_exchanged else 0.0
-        self._since[w] = min(self._since[w], self.time)
-        self._read[w], self._busy[w] = self.updates, self._timing.step(w, self.steps[w])[0]
-        self._push(fetch + processing + self._busy[w], DUE, (w,), None)
+    def _start_gradient(self, worker: int) -> None:
+        fetch_seconds = processing_seconds = 0.0
+        if self.meet == "server" and self.steps[worker]:
+            fetch_seconds = self._timing.time_message(0, worker)
+        if self._interval_started_at[worker] == math.inf:  # its first gradient, of the run or after an exchange
+            self._interval_started_at[worker] = self.time
+            if self.steps[worker]:
+                processing_seconds = self.cost.processing
+        self.idle[worker] += self.time - self._gradient_done_at[worker] + fetch_seconds
+        self._updates_at_start[worker] = self.updates
+        self._gradient_seconds[worker] = seconds = self._timing.get_draw(worker, self.steps[worker]).seconds
+        self._push(fetch_seconds + processing_seconds + seconds, GRADIENT_DONE, (worker,), None)
 
-    def _arrange(self, mode: str) -> None:
-        """Who waits for whom from now on."""
-        self.mode, self.groups = mode, Groups(self.graph, mode, self._message)
+    # -- modes -----------------------------------------------------------------------------------------------------
 
-    def _exchanges(self, i: int) -> bool:
-        """Whether the current local step of i is the last before an exchange."""
-        if self.interval is not None:  # another one like it would end too late
-            return self.time + self._busy[i] > self._since[i] + self.interval
-        if self.geometric:
-            return self._timing.step(i, self.steps[i])[2] * self.local_steps < 1
-        return (self.steps[i] + 1) % self.local_steps == 0
+    def _update_mode(self) -> None:
+        """Once a round, ask `modes` who waits for whom from now on."""
+        round = self.updates // (self.graph.n * self.local_steps)
+        if round <= self._round:
+            return
+        self._round = round
+        slowest = max(self._smoothed_seconds)
+        idle_share = 1 - sum(self._smoothed_seconds) / self.graph.n / slowest if slowest else 0.0
+        mode = self.modes(round, idle_share, self.mode)
+        if mode != self.mode:
+            self._set_mode(mode)
+            for group in self.groups.members:  # a new, smaller group may be at its barrier already
+                self._exchange_if_ready(group)
+            self._release_fast_workers()
+
+    def _set_mode(self, mode: str) -> None:
+        self.mode, self.groups = mode, Groups(self.graph, mode, self._timing.time_message)
 
     # -- the queue -------------------------------------------------------------------------------------------------
 
-    def _later(self, delay: float, kind: int, who: tuple[int, ...], link: tuple | None) -> None:
-        """After a delay; at once if there is none."""
+    def _schedule(self, delay: float, kind: int, workers: tuple[int, ...], link: Link | None) -> None:
+        """Process an entry after a delay. Without one it is processed at once, before other entries of the same time."""
         if delay > 0:
-            self._push(delay, kind, who, link)
-        elif kind == BEGIN:
-            self._emit(begins=self._begin(who))
-        elif kind == MEET:
-            self._met(who[0], cast("tuple", link))
+            self._push(delay, kind, workers, link)
         else:
-            self._passed(who, cast("tuple", link))
+            self._dispatch(kind, workers, link)
 
-    def _push(self, delay: float, kind: int, who: tuple[int, ...], link: tuple | None) -> None:
-        self._pushed += 1
-        heapq.heappush(self._queue, (self.time + delay, self._pushed, kind, who, link))
+    def _push(self, delay: float, kind: int, workers: tuple[int, ...], link: Link | None) -> None:
+        self._entries_pushed += 1
+        heapq.heappush(self._heap, (self.time + delay, self._entries_pushed, kind, workers, link))
 
     def _emit(
         self,
-        rows: tuple[int, ...] = (),
-        link: tuple | None = None,
-        steps: tuple[int, ...] = (),
-        begins: tuple[int, ...] = (),
-        first: bool = False,
+        mixing: tuple[int, ...] = (),
+        link: Link | None = None,
+        stepping: tuple[int, ...] = (),
+        starting: tuple[int, ...] = (),
+        step_first: bool = False,
     ) -> None:
-        if rows or steps or begins:
-            self._out.append(
-                Event(self._number, self.time, rows, link, steps, begins, first, self.updates - len(steps))
+        if mixing or stepping or starting:
+            number, updates_before = self._events_emitted, self.updates - len(stepping)
+            self._new_events.append(
+                Event(number, self.time, mixing, link, stepping, starting, step_first, updates_before)
             )
-            self._number += 1
+            self._events_emitted += 1
+
+
+def _require_links(graph: Graph, cost: Cost, meet: str) -> None:
+    """Raise `ValueError` unless the cost model has a link for every message that may be sent."""
+    targets = [[0]] * graph.n if meet == "server" else graph.neighbours
+    pairs = [(i, j) for i in range(graph.n) for j in targets[i] if i != j]
+    source, target = np.array(pairs, dtype=np.int64).reshape(-1, 2).T
+    cost.links.refuse_gaps(source, target)
+    if meet != "push":
+        cost.links.refuse_gaps(target, source)

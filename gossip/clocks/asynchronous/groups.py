@@ -1,6 +1,7 @@
 """Who may meet whom in an asynchronous run, and who waits for whom."""
 
 from collections.abc import Callable
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -8,36 +9,44 @@ from torch import Tensor
 from gossip.network.subset import HALF, PUSH
 from graphs import Schedule
 
+# Names a W, and the memory of what has passed along it: ("pair", i, j), ("push", i, j), ("group", number), ("all", round) or
+# ("server", i). It is a plain tuple, as checkpoints hold it.
+Link = tuple[Any, ...]
+
 
 class Graph:
-    """What the events need of a schedule: who hears whom, and the W of a round, a group or a pair.
+    """What the events need of a schedule: who sends to whom, and the W of a round, a group or a pair.
 
     Args:
-        schedule: the mixing matrices; whoever hears j in any of its rounds is a neighbour of j.
+        schedule: the mixing matrices; whoever receives from j in any of its rounds is a neighbour of j.
         groups: of the hybrid mode.
         by_columns: make the columns of a group's W sum to 1, not its rows: what would leave the group stays at its sender.
     """
 
     def __init__(self, schedule: Schedule, groups: tuple[tuple[int, ...], ...] = (), by_columns: bool = False) -> None:
         self.schedule, self.n, self.groups = schedule, schedule.n, groups
-        hear: list[set[int]] = [set() for _ in range(self.n)]
+        receivers: list[set[int]] = [set() for _ in range(self.n)]
         for k in schedule.rounds:
             W = schedule(k)
             W = (W if W.is_sparse else W.to_sparse_coo()).coalesce()
             for (i, j), w in zip(W.indices().T.tolist(), W.values().tolist()):
                 if i != j and w:
-                    hear[j].add(i)
-        self.neighbours = [sorted(h) for h in hear]
-        self._within = [self._inside(group, by_columns) for group in groups]
+                    receivers[j].add(i)
+        self.neighbours = [sorted(each) for each in receivers]
+        self._group_weights = [self._restrict_weights(group, by_columns) for group in groups]
 
-    def weights(self, link: tuple) -> Tensor:
+    def weights(self, link: Link) -> Tensor:
         """The W of a link, over the workers that mix by it."""
         kind, number = link[:2]
-        if kind in ("pair", "push"):
-            return HALF if kind == "pair" else PUSH
-        return self._within[number] if kind == "group" else self.schedule(number)
+        if kind == "pair":
+            return HALF
+        if kind == "push":
+            return PUSH
+        if kind == "group":
+            return self._group_weights[number]
+        return self.schedule(number)
 
-    def _inside(self, group: tuple[int, ...], by_columns: bool) -> Tensor:
+    def _restrict_weights(self, group: tuple[int, ...], by_columns: bool) -> Tensor:
         W = self.schedule(0).to_dense().double()[list(group)][:, list(group)]
         return W + torch.diag(1 - W.sum(0 if by_columns else 1))
 
@@ -48,14 +57,14 @@ class Groups:
     Args:
         graph: who may meet whom.
         mode: "synchronous" (all are one group), "asynchronous" (each is a group), or "hybrid" (the graph's groups).
-        message: (source, target) → seconds of a message.
+        time_message: (source, target) → seconds of a message.
 
     Attributes:
         members: the groups; `number`: of the group of each worker.
-        leaving: of each group the edges to workers outside.
+        outgoing_edges: of each group the edges to workers outside.
     """
 
-    def __init__(self, graph: Graph, mode: str, message: Callable[[int, int], float]) -> None:
+    def __init__(self, graph: Graph, mode: str, time_message: Callable[[int, int], float]) -> None:
         n = graph.n
         self.members: tuple[tuple[int, ...], ...] = {
             "synchronous": (tuple(range(n)),),
@@ -66,21 +75,22 @@ class Groups:
         for number, group in enumerate(self.members):
             for w in group:
                 self.number[w] = number
-        self.leaving: list[list[tuple[int, int]]] = [[] for _ in self.members]
+        self.outgoing_edges: list[list[tuple[int, int]]] = [[] for _ in self.members]
         for a in range(n):
             for b in graph.neighbours[a]:
                 if self.number[a] != self.number[b]:
-                    self.leaving[self.number[a]].append((a, b))
-        self._graph, self._message, self._barriers = graph, message, dict[tuple[int, ...], float]()
+                    self.outgoing_edges[self.number[a]].append((a, b))
+        self._graph, self._time_message = graph, time_message
+        self._barrier_seconds: dict[tuple[int, ...], float] = {}
 
-    def of(self, worker: int) -> tuple[int, ...]:
+    def get_group(self, worker: int) -> tuple[int, ...]:
         """The group of a worker."""
         return self.members[self.number[worker]]
 
-    def barrier(self, group: tuple[int, ...]) -> float:
+    def time_barrier(self, group: tuple[int, ...]) -> float:
         """Seconds in which all messages within a group arrive."""
-        if group not in self._barriers:
+        if group not in self._barrier_seconds:
             members = set(group)
             pairs = [(a, b) for a in group for b in self._graph.neighbours[a] if b in members]
-            self._barriers[group] = max((self._message(a, b) for a, b in pairs), default=0.0)
-        return self._barriers[group]
+            self._barrier_seconds[group] = max((self._time_message(a, b) for a, b in pairs), default=0.0)
+        return self._barrier_seconds[group]

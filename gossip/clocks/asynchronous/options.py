@@ -22,7 +22,7 @@ from gossip.network.placement import Placement
 from gossip.network.routing import in_degree
 from gossip.network.subset import SubsetNetwork
 from gossip.network.transports.transport import Transport
-from graphs import Incompatible, Schedule
+from graphs import Incompatible, Schedule, static
 from graphs.numbers import WHOLE
 
 MODES = ("synchronous", "asynchronous", "hybrid")
@@ -153,7 +153,7 @@ class Asynchronous:
         >>> run.queue.time, run.queue.steps, abs(float(run.models.mean()) - 1.5) < 0.1
         (100.0, [100, 100, 100, 100], True)
         """
-        meet = meeting(algorithm)
+        meet = choose_exchange_kind(algorithm)
         queue = EventQueue(
             Graph(schedule, self.parted(schedule.n), meet == "push"),
             cost or Cost(),
@@ -177,14 +177,21 @@ class Asynchronous:
 
     def mode(self, round: int, waiting: float, mode: str) -> str:
         """Which mode follows in a round, when a barrier would waste the share `waiting` of time; "" before the first."""
-        loose = "asynchronous" if self.groups is None else "hybrid"
+        unsynchronised = "asynchronous" if self.groups is None else "hybrid"
         if self.waiting is not None:
             low, high = self.waiting
-            return "synchronous" if not mode or waiting < low else loose if waiting > high else mode
-        return next((m for r, m in sorted(self.phases, key=lambda p: -p[0]) if r <= round), loose)
+            if not mode or waiting < low:
+                return "synchronous"
+            if waiting > high:
+                return unsynchronised
+            return mode
+        for first_round, phase_mode in sorted(self.phases, key=lambda phase: -phase[0]):
+            if first_round <= round:
+                return phase_mode
+        return unsynchronised
 
     def parted(self, n: int) -> tuple[tuple[int, ...], ...]:
-        """The groups."""
+        """The groups of n workers, each as a tuple of its workers; none if `groups` is None."""
         if self.groups is None:
             return ()
         if isinstance(self.groups, WHOLE):
@@ -215,14 +222,14 @@ class Asynchronous:
     def check(self, algorithm: Algorithm, schedule: Schedule, force: bool = False) -> None:
         """Raise `Incompatible` unless the algorithm can run under this clock on the schedule's graph; with `force`, warn."""
         try:
-            self._check(algorithm, schedule)
+            self._refuse_incompatible(algorithm, schedule)
         except Incompatible as reason:
             if not force:
                 raise
             warnings.warn(f"forced although incompatible: {reason}", stacklevel=2)
 
-    def _check(self, algorithm: Algorithm, schedule: Schedule) -> None:
-        name, meet = type(algorithm).__name__, meeting(algorithm)
+    def _refuse_incompatible(self, algorithm: Algorithm, schedule: Schedule) -> None:
+        name, meet = type(algorithm).__name__, choose_exchange_kind(algorithm)
         if meet == "server":
             if getattr(algorithm, "by", "server") == "neighbours":
                 raise Incompatible(
@@ -239,19 +246,19 @@ class Asynchronous:
         if len(self.parted(schedule.n)) not in (0, 1, schedule.n):
             refuse_in_groups(algorithm)
         graph = Graph(schedule)
-        edges = {(i, j) for i, heard in enumerate(graph.neighbours) for j in heard}
+        edges = {(i, j) for i, peers in enumerate(graph.neighbours) for j in peers}
         one_way = next((e for e in sorted(edges) if e[::-1] not in edges), None)
         if meet == "average" and one_way is not None:
             raise Incompatible(
                 f"{name} under the asynchronous clock, and the edge {one_way[0]} → {one_way[1]} has no way back. Two workers "
                 "that meet average, so each hears the other. Use an undirected topology, or SGP, which pushes."
             )
-        has = {"column_stochastic", "nonnegative"} | (
-            {"row_stochastic", "doubly_stochastic", "symmetric"} if meet == "average" else set()
-        )
+        provided = {"column_stochastic", "nonnegative"}
+        if meet == "average":
+            provided |= {"row_stochastic", "doubly_stochastic", "symmetric"}
         if algorithm.memory and not (self._mixes_many and not schedule.static):
-            has.add("static")  # each link has a memory of its own, for one W
-        for needed in sorted(algorithm.requires - {"contractive"} - has):
+            provided.add("static")  # each link has a memory of its own, for one W
+        for needed in sorted(algorithm.requires - {"contractive"} - provided):
             remedy = "Use clock=lockstep, or DPSGD, SGP or Choco" if needed == "static" else REMEDIES[needed]
             raise Incompatible(
                 f"{name} requires a schedule that is {needed.replace('_', ' ')}. Under the asynchronous clock it is not. "
@@ -268,11 +275,11 @@ class Asynchronous:
             refuse_in_pairs(algorithm, graph)
 
 
-def meeting(algorithm: Algorithm) -> str:
+def choose_exchange_kind(algorithm: Algorithm) -> str:
     """How two workers meet under an algorithm: "average", "push" or "server".
 
     >>> import gossip
-    >>> [meeting(algorithm) for algorithm in (gossip.DPSGD(), gossip.SGP(), gossip.AllReduce())]
+    >>> [choose_exchange_kind(algorithm) for algorithm in (gossip.DPSGD(), gossip.SGP(), gossip.AllReduce())]
     ['average', 'push', 'server']
     """
     if algorithm.averages_gradients:
@@ -288,11 +295,10 @@ def message_bytes(algorithm: Algorithm, x: Tensor) -> float:
     >>> message_bytes(gossip.DPSGD(), torch.zeros(10)), message_bytes(gossip.SGP(), torch.zeros(10))
     (40.0, 44.0)
     """
-    from graphs import static
-
     if algorithm.averages_gradients:
         return float(x.numel() * x.element_size())
     pair = torch.full((2, 2), 0.5, dtype=torch.float64)
     net = Network(static(pair))
-    algorithm.communicate(algorithm.skip(algorithm.init(x.expand(2, -1).clone(), net)), net)
+    state = algorithm.init(x.expand(2, -1).clone(), net)
+    algorithm.communicate(algorithm.skip(state), net)
     return int(net.meter.bits[0]) / 8

@@ -40,7 +40,7 @@ def refuse_in_pairs(algorithm: Algorithm, graph: Graph) -> None:
     """Raise `Incompatible` if an algorithm with a check of its own refuses a schedule in which two workers meet at a time."""
     if type(algorithm).check is Algorithm.check or "static" in algorithm.requires:
         return
-    edges = torch.tensor([(i, j) for i, heard in enumerate(graph.neighbours) for j in heard], dtype=torch.int64)
+    edges = torch.tensor([(i, j) for i, peers in enumerate(graph.neighbours) for j in peers], dtype=torch.int64)
     try:
         algorithm.check(pairwise(Topology(graph.n, edges.view(-1, 2).T)))
     except Incompatible as reason:

@@ -7,6 +7,7 @@ import torch
 from torch import Tensor
 
 from gossip.algorithm import Algorithm
+from gossip.clocks.reweighting import scale_step_
 from gossip.state.optimizer import LocalOptimizer, OptimizerFactory, RowOptimizer, advance_scheduler, end_of, steps_of
 
 
@@ -27,7 +28,7 @@ class ScheduleTable:
         self._end = end_of(self._local.scheduler)
         self._options = [self._copy_options()]
 
-    def options_at(self, step: int) -> dict[str, Any]:
+    def get_options(self, step: int) -> dict[str, Any]:
         """The options of the parameter group after so many steps."""
         step = int(min(step, self._end))
         while len(self._options) <= step:
@@ -53,7 +54,7 @@ class RowOptimizers(LocalOptimizer):
     >>> rows = RowOptimizers(lambda p: torch.optim.SGD(p, lr=1.0, momentum=0.5), torch.zeros(2, 1))
     >>> x, one = torch.zeros(1, 1), torch.ones(1, 1)
     >>> for row in (0, 0, 1):
-    ...     rows.at(torch.tensor([row])).step(x, one)                                      # 1, then 1.5, and 1 again
+    ...     rows.select_rows(torch.tensor([row])).step(x, one)                                      # 1, then 1.5, and 1 again
     >>> x
     tensor([[-3.5000]])
     """
@@ -61,27 +62,27 @@ class RowOptimizers(LocalOptimizer):
     def __init__(self, factory: OptimizerFactory, like: Tensor) -> None:
         super().__init__(factory, like[:1].clone(), probe=False)
         self.m, self._like = len(like), self._param.data
-        tried = LocalOptimizer(factory, like[:1].clone(), probe=False)
-        tried.step(torch.zeros_like(like[:1]), torch.zeros_like(like[:1]))
-        self._blank = {name: torch.zeros_like(value) for name, value in tried.tensors.items()}
-        self.alike = not self._blank and self.scheduler is None
-        self.made = torch.zeros(self.m, dtype=torch.int64)  # steps, where they matter
-        self.each = (
-            [] if self.alike else [LocalOptimizer(factory, like[:1].clone(), probe=False) for _ in range(self.m)]
-        )
+        trial = LocalOptimizer(factory, like[:1].clone(), probe=False)
+        trial.step(torch.zeros_like(like[:1]), torch.zeros_like(like[:1]))
+        self._zero_buffers = {name: torch.zeros_like(value) for name, value in trial.tensors.items()}
+        self.is_stateless = not self._zero_buffers and self.scheduler is None
+        self.step_counts = torch.zeros(self.m, dtype=torch.int64)  # only counted if there is a state
+        self.per_row: list[LocalOptimizer] = []
+        if not self.is_stateless:
+            self.per_row = [LocalOptimizer(factory, like[:1].clone(), probe=False) for _ in range(self.m)]
         self._schedule = None if self.scheduler is None else ScheduleTable(factory, like)
-        for one in self.each:
-            one.scheduler = None
+        for optimizer in self.per_row:
+            optimizer.scheduler = None
 
     def set_progress(self, rows: Sequence[int], steps: Sequence[int]) -> None:
         """Give each of these rows the learning rate that the schedule has after so many steps."""
         if self._schedule is not None:
             for row, step in zip(rows, steps):
-                self.each[row].optimizer.param_groups[0].update(self._schedule.options_at(step))
+                self.per_row[row].optimizer.param_groups[0].update(self._schedule.get_options(step))
 
-    def at(self, rows: Tensor) -> "SomeRows":
+    def select_rows(self, rows: Tensor) -> "SelectedOptimizers":
         """The optimizer of these rows (k,), whose `step` takes as many."""
-        return SomeRows(self, rows)
+        return SelectedOptimizers(self, rows)
 
     @property
     def base_lr(self) -> float:
@@ -91,7 +92,7 @@ class RowOptimizers(LocalOptimizer):
     @property
     def lr(self) -> Any:
         """A number if all rows have the same, else (m, 1)."""
-        return self.at(torch.arange(self.m)).lr
+        return self.select_rows(torch.arange(self.m)).lr
 
     def take(self, rows: Tensor) -> "RowOptimizers":
         """Those of some rows, with copies of their buffers."""
@@ -101,96 +102,100 @@ class RowOptimizers(LocalOptimizer):
 
     def step(self, x: Tensor, g: Tensor) -> None:
         """All rows step."""
-        self.at(torch.arange(self.m)).step(x, g)
+        self.select_rows(torch.arange(self.m)).step(x, g)
 
     def heal(self) -> None:
-        for one in self.each:
-            one.heal()
+        for optimizer in self.per_row:
+            optimizer.heal()
 
     def forget(self, rows: list[int] | slice | None = None) -> None:
         forgotten = torch.arange(self.m)[slice(None) if rows is None else rows]
-        self.made[forgotten] = 0
-        for row in forgotten.tolist() if self.each else ():
-            self.each[row].forget()
+        self.step_counts[forgotten] = 0
+        if not self.is_stateless:
+            for row in forgotten.tolist():
+                self.per_row[row].forget()
 
     @property
     def tensors(self) -> dict[str, Tensor]:
-        """Buffers of all rows by name, zero for one that has not stepped; and how often each has."""
-        buffers = {"made": self.made}
-        for name, blank in self._blank.items():
-            own = [one.tensors.get(name, blank) for one in self.each]
+        """Buffers of all rows by name, zero for one that has not stepped; and as "made" how often each has."""
+        buffers = {"made": self.step_counts}
+        for name, blank in self._zero_buffers.items():
+            own = [optimizer.tensors.get(name, blank) for optimizer in self.per_row]
             buffers[name] = torch.cat(own) if blank.ndim else torch.stack(own)
         return buffers
 
     def load(self, tensors: dict[str, Tensor], plain: dict[str, Any]) -> None:
         """Take over some or all buffers and step counts. Options that a scheduler sets stay as `set_progress` has left them."""
-        if tensors.keys() != {"made", *self._blank}:
+        if tensors.keys() != {"made", *self._zero_buffers}:
             tensors = self.tensors | tensors
-        self.made = tensors["made"].cpu().clone()
+        self.step_counts = tensors["made"].cpu().clone()
         options = plain | {"scheduler": None}
-        for i, one in enumerate(self.each):
-            buffers = {k: (tensors[k][i : i + 1] if b.ndim else tensors[k][i]).clone() for k, b in self._blank.items()}
-            one.load(buffers if self.made[i] else {}, options if self._schedule is None else one.plain)
-        if self.alike:
+        for i, optimizer in enumerate(self.per_row):
+            buffers = {}
+            if self.step_counts[i]:  # else its first step makes them
+                buffers = {
+                    name: tensors[name][i].reshape(zero.shape).clone() for name, zero in self._zero_buffers.items()
+                }
+            optimizer.load(buffers, options if self._schedule is None else optimizer.plain)
+        if self.is_stateless:
             super().load({}, options)
 
 
-class SomeRows(RowOptimizer):
+class SelectedOptimizers(RowOptimizer):
     """The optimizers of some rows (k,).
 
     Attributes:
-        factor: (k, 1), the weights of push-sum. If set, x / factor takes the step, as Adam's steps do not grow with g.
-        scale: (k, 1). If set, each row moves so many times as far as its optimizer says.
+        push_sum_weights: (k, 1), w. If set, x / w takes the step, as Adam's steps do not grow with g.
+        scales: (k, 1). If set, each row moves so many times as far as its optimizer says.
     """
 
-    factor: Tensor | None = None
-    scale: Tensor | None = None
+    push_sum_weights: Tensor | None = None
+    scales: Tensor | None = None
 
-    def __init__(self, all: RowOptimizers, rows: Tensor) -> None:
-        self.all, self.rows, self.factory = all, rows, all.factory
+    def __init__(self, owner: RowOptimizers, rows: Tensor) -> None:
+        self.owner, self.rows, self.factory = owner, rows, owner.factory
 
     def step(self, x: Tensor, g: Tensor) -> None:
         """One step of each of the rows x (k, d) along g, in place."""
-        before = x if self.scale is None else x.clone()
-        if self.factor is None:
-            self._step(x, g)
+        before = x if self.scales is None else x.clone()
+        if self.push_sum_weights is None:
+            self._step_each_row(x, g)
         else:
-            model = x / self.factor
-            self._step(model, g)
-            torch.mul(model, self.factor, out=x)
-        if self.scale is not None:
-            x.sub_(before).mul_(self.scale).add_(before)
+            model = x / self.push_sum_weights
+            self._step_each_row(model, g)
+            torch.mul(model, self.push_sum_weights, out=x)
+        if self.scales is not None:
+            scale_step_(x, before, self.scales)
 
-    def _step(self, x: Tensor, g: Tensor) -> None:
-        if self.all.alike:
-            LocalOptimizer.step(self.all, x, g)
+    def _step_each_row(self, x: Tensor, g: Tensor) -> None:
+        if self.owner.is_stateless:
+            LocalOptimizer.step(self.owner, x, g)
             return
-        self.all.made[self.rows] += 1
-        for place, row in enumerate(self.rows.tolist()):
-            self.all.each[row].step(x[place : place + 1], g[place : place + 1])
+        self.owner.step_counts[self.rows] += 1
+        for index, row in enumerate(self.rows.tolist()):
+            self.owner.per_row[row].step(x[index : index + 1], g[index : index + 1])
 
     @property
     def lr(self) -> Any:
         """A number if all rows have the same, else (k, 1)."""
-        return _common([self.all.each[row].lr for row in self.rows.tolist()]) if self.all.each else self.all.base_lr
+        if self.owner.is_stateless or not len(self.rows):
+            return self.owner.base_lr
+        rates = [self.owner.per_row[row].lr for row in self.rows.tolist()]
+        return rates[0] if len(set(rates)) == 1 else torch.tensor(rates)[:, None]
 
     @property
     def tensors(self) -> dict[str, Tensor]:
-        return {name: value[self.rows] for name, value in self.all.tensors.items()}
+        return {name: value[self.rows] for name, value in self.owner.tensors.items()}
 
     @property
     def plain(self) -> dict[str, Any]:
-        return self.all.plain
+        return self.owner.plain
 
     def load(self, tensors: dict[str, Tensor], plain: dict[str, Any]) -> None:
-        everything = self.all.tensors
+        everything = self.owner.tensors
         for name, value in tensors.items():
             everything[name][self.rows] = value
-        self.all.load(everything, plain)
+        self.owner.load(everything, plain)
 
-    def take(self, rows: Tensor) -> "SomeRows":
-        return SomeRows(self.all, self.rows[rows])
-
-
-def _common(rates: list[float]) -> Any:
-    return rates[0] if len(set(rates)) <= 1 else torch.tensor(rates)[:, None]
+    def take(self, rows: Tensor) -> "SelectedOptimizers":
+        return SelectedOptimizers(self.owner, self.rows[rows])

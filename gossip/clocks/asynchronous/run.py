@@ -1,31 +1,29 @@
-"""A run under the asynchronous clock: it carries out events in batches, on the rows that each batch concerns."""
+"""A run under the asynchronous clock: it carries out independent events together, on the rows that they concern."""
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
 
 from gossip import checkpoint
-from gossip.algorithm import Algorithm
+from gossip.algorithm import Algorithm, State
 from gossip.checkpoint.schema import readable
-from gossip.clocks.asynchronous.event import Event
-from gossip.clocks.asynchronous.events import EventQueue
+from gossip.clocks.asynchronous.events import Event, EventQueue
 from gossip.clocks.asynchronous.row_optimizers import RowOptimizers, is_outer_optimizer
-from gossip.clocks.asynchronous.server import Server, fetch, push_gradient
 from gossip.clocks.asynchronous.subset_state import (
-    RowBuffers,
-    changed,
-    gather,
-    head,
-    put,
-    spread,
-    write,
+    GatherBuffers,
+    expand_state,
+    gather_state,
+    scatter_rows,
+    scatter_state,
+    view_first_rows,
+    write_back,
 )
-from gossip.clocks.asynchronous.waves import Waves
 from gossip.clocks.gradient import StaleGradient
-from gossip.clocks.reweighting import step_scale
+from gossip.clocks.reweighting import compute_step_scale
 from gossip.clocks.rounds import checked_gradient
 from gossip.devices import upload
 from gossip.network.payload import NotFinite, naming, refuse_in
@@ -36,25 +34,46 @@ from gossip.state.optimizer import OptimizerFactory
 # Rows (k, d), their workers (k,) and local steps (k,) → gradients (k, d), or (gradients, losses (k,)).
 WorkerGradient = Callable[[Tensor, Tensor, Tensor], Any]
 
-WINDOW = 2  # events planned ahead, per worker; more do not make fewer calls
-TOGETHER = 4 << 20  # bytes of models in one call: more calls cost time, and larger ones leave the processor's cache
+EVENTS_AHEAD = 2  # that are planned for each worker; more do not make fewer calls
+BYTES_PER_CALL = 4 << 20  # of models: more calls cost time, and larger ones leave the processor's cache
+GRADIENTS_PER_READY_EVENT = (
+    8  # gradients are evaluated when so many have started for each event that needs none of them
+)
+
+# W of (i, 0): the server's row gets what i sends, besides its own; i gets what the server's sends, in place of its own.
+TO_SERVER = torch.tensor([[1.0, 0.0], [1.0, 1.0]], dtype=torch.float64)
+FROM_SERVER = torch.tensor([[0.0, 1.0], [0.0, 1.0]], dtype=torch.float64)
 
 
-class Progress(NamedTuple):
-    """state: the algorithm's; gradients, due: computed and not applied yet, and their losses; losses: of the last applied."""
+class AsynchronousState(NamedTuple):
+    """The tensors of the hosted workers. The fields name the leaves of a checkpoint.
 
-    state: Any
+    Attributes:
+        state: the algorithm's.
+        gradients, due: (m, d) gradients that are computed and not applied yet, and (m,) their losses.
+        losses: (m,) of the gradients that were applied last.
+    """
+
+    state: State
     gradients: Tensor
     due: Tensor
     losses: Tensor
+
+
+class ServerState(NamedTuple):
+    """x: the models as the workers fetched them; s: the parameter server's, in worker 0's row; opt: its optimizer."""
+
+    x: Tensor
+    s: Tensor
+    opt: RowOptimizers
 
 
 class AsynchronousRun:
     """An asynchronous run, in one process or in many. All processes compute the same events and carry them out in one order.
 
     The gradients of all workers that have begun one are evaluated in one call, each at the model that was kept when it was
-    begun. Events of different workers commute, so they are carried out together (`Waves` says which): the result is the same as
-    one by one in the order of their times.
+    begun. Events of different workers commute, so they are carried out together (`WaveScheduler` says which): the result is the
+    same as one by one in the order of their times.
 
     Schedules follow the run's progress. A gradient is applied at the learning rate of the workers' mean number of steps.
 
@@ -83,57 +102,38 @@ class AsynchronousRun:
         reweight: bool = False,
     ) -> None:
         self.algorithm, self.gradient, self.queue, self.net = algorithm, gradient, queue, net
-        self.graph, self.meet, self._weigh = queue.graph, queue.meet, weigh
-        self._reweight = reweight
+        self.graph, self.meet = queue.graph, queue.meet
+        self._weigh, self._reweight = weigh, reweight
         self.workers = self.net.placement.rows
-        self._at = [-1] * self.graph.n  # a worker's row here
-        for row, w in enumerate(self.workers.tolist()):
-            self._at[w] = row
-        m = len(x)
+        self._row_of = {worker: row for row, worker in enumerate(self.workers.tolist())}  # of the hosted workers
         self._memory = algorithm.memory
-        self._slots = 2 + max(map(len, self.graph.neighbours))  # one for each neighbour, the group, and all
+        self._slot_count = 2 + max(map(len, self.graph.neighbours))  # one for each neighbour, the group, and all
         if self.meet == "server":
             factory: OptimizerFactory = getattr(algorithm, "optimizer")  # noqa: B009
-            state: Any = Server(x, x.clone(), RowOptimizers(factory, x))
+            state: State = ServerState(x, x.clone(), RowOptimizers(factory, x))
         else:
-            state = spread(algorithm.init(x, net), self._slots, self._memory)
-        self._scheduled = self._find_scheduled(state)
-        unknown = torch.full((m,), math.nan, dtype=torch.float64)
-        self.progress = Progress(state, torch.zeros_like(x), unknown, unknown.clone())
-        self._counts = [0] * m  # local steps made
-        self._where = self._models(state).clone()  # where gradients were begun that are not evaluated yet, and …
-        self._begun = dict.fromkeys(range(m))  # … by which rows, in this order
-        self._waves = Waves(range(self.graph.n), self.meet == "server")
-        self._buffers, self._meetings = RowBuffers(), 0
-        row_bytes = x[0].numel() * x.element_size()
-        self._together = max(1, TOGETHER // row_bytes)
-        self._window = WINDOW * max(8, self.graph.n)
+            state = expand_state(algorithm.init(x, net), self._slot_count, self._memory)
+        self._scheduled_optimizers = self._find_scheduled_optimizers(state)
+        no_losses = torch.full((len(x),), math.nan, dtype=torch.float64)
+        self.progress = AsynchronousState(state, torch.zeros_like(x), no_losses, no_losses.clone())
+        self._step_counts = [0] * len(x)  # by row; the queue is some events ahead of these
+
+        # The rows whose gradients have started and are not evaluated yet, and in the same order their models at the start.
+        self._started_rows = dict.fromkeys(range(len(x)))
+        self._started_models = self.models.clone()
+
+        self._scheduler = WaveScheduler(range(self.graph.n), self.meet == "server")
+        self._buffers = GatherBuffers()
+        self._exchange_number = 0  # every process counts the exchanges of all, so that messages can be matched
+        self._events_per_call = max(1, BYTES_PER_CALL // (x[0].numel() * x.element_size()))
+        self._events_ahead = EVENTS_AHEAD * max(8, self.graph.n)
 
     @property
     def models(self) -> Tensor:
         """The hosted workers' models (m, d), a live view."""
-        return self._models(self.progress.state)
-
-    def _models(self, state: Any) -> Tensor:
-        return state.x if self.meet == "server" else self.algorithm.params(state)
-
-    def _find_scheduled(self, state: Any) -> list[tuple[RowOptimizers, int]]:
-        """Each optimizer with a scheduler, and how many gradients of all workers make one step of it."""
-        found = []
-        for optimizer in tree.optimizers(state).values():
-            if isinstance(optimizer, RowOptimizers) and optimizer.scheduler is not None:
-                is_outer = is_outer_optimizer(optimizer, self.algorithm)
-                found.append((optimizer, self.graph.n * (self.queue.local_steps if is_outer else 1)))
-        return found
-
-    def set_progress(self, rows: list[int], updates: list[int]) -> None:
-        """Give each row the learning rates of the moment at which all workers together had applied so many gradients."""
-        for optimizer, period in self._scheduled:
-            optimizer.set_progress(rows, [count // period for count in updates])
-
-    def scale_of(self, row: int, updates: int) -> float:
-        """The factor of a row's next step, when all workers together have applied so many gradients."""
-        return step_scale(self._counts[row], updates / self.graph.n) if self._reweight else 1.0
+        if self.meet == "server":
+            return self.progress.state.x
+        return self.algorithm.params(self.progress.state)
 
     def advance(self, updates: float = math.inf, seconds: float = math.inf) -> None:
         """Go on until all workers together have applied so many gradients, or until a virtual time."""
@@ -141,17 +141,19 @@ class AsynchronousRun:
             raise ValueError(
                 "updates and seconds are both infinite. An asynchronous run has no end of its own. Give one of the two."
             )
-        queue, waves = self.queue, self._waves
+        queue, scheduler = self.queue, self._scheduler
         while True:
-            while waves.left < self._window and queue.updates < updates and queue.next_time <= seconds:
-                waves.add(queue.advance())
-            if not waves.left:
+            while scheduler.pending < self._events_ahead and queue.updates < updates and queue.next_time <= seconds:
+                scheduler.add_events(queue.advance())
+            if not scheduler.pending:
                 break
-            if wave := waves.pop():
-                self._carry_out(wave)
+            if wave := scheduler.pop_wave():
+                self._run_wave(wave)
             else:
                 self.evaluate_begun()
         self.net.leave()
+
+    # -- checkpoints -----------------------------------------------------------------------------------------------
 
     def table(self, round: int = 0) -> dict[str, Any]:
         """A checkpoint, see `gossip.checkpoint`: all workers' rows, gradients not applied yet, and the event queue."""
@@ -172,121 +174,110 @@ class AsynchronousRun:
         round = checkpoint.restore(table, self.progress, self.net)
         with readable("trace"):
             self.queue.load_state_dict(table["trace"])
-        self._counts = [self.queue.steps[w] for w in self.workers.tolist()]
-        self._begun.clear()
-        self._waves.evaluated()
+        self._step_counts = [self.queue.steps[w] for w in self.workers.tolist()]
+        self._started_rows.clear()
+        self._scheduler.mark_evaluated()
         return round
 
-    # -- what is carried out together --------------------------------------------------------------------------------
+    # -- events ----------------------------------------------------------------------------------------------------
 
-    def _carry_out(self, wave: list[Event]) -> None:
-        """Carry out events of different workers."""
-        kinds: dict[tuple, list[Event]] = {}
+    def _run_wave(self, wave: list[Event]) -> None:
+        """Carry out events of different workers, those of one kind together."""
+        by_kind: dict[tuple[bool, bool, bool], list[Event]] = {}
         for event in wave:
-            kinds.setdefault((bool(event.rows), bool(event.steps), event.first), []).append(event)
-        for events in kinds.values():
-            for i in range(0, len(events), self._together):
-                self._fire(events[i : i + self._together])
+            by_kind.setdefault((bool(event.mixing), bool(event.stepping), event.step_first), []).append(event)
+        for events in by_kind.values():
+            if self.meet == "server":
+                self._run_server_events(events)
+                continue
+            for first in range(0, len(events), self._events_per_call):
+                self._run_events(events[first : first + self._events_per_call])
 
-    # -- carrying out ----------------------------------------------------------------------------------------------
-
-    def _fire(self, wave: list[Event]) -> None:
-        """Events of one kind whose workers are disjoint."""
-        if self.meet == "server":
-            for event in wave:
-                if event.steps:
-                    push_gradient(self, event)
-                else:
-                    fetch(self, event)
-            return
-        self._meetings += 1
-        mixes, first = bool(wave[0].rows), wave[0].first
-        pairs = HALF if self.meet == "average" else PUSH
-        if mixes and all(e.link and e.link[0] in ("pair", "push") for e in wave):
-            workers = [e.rows[0] for e in wave] + [e.rows[1] for e in wave]
+    def _run_events(self, events: list[Event]) -> None:
+        """Events of one kind whose workers are disjoint: gather their rows, step and mix these, and write them back."""
+        self._exchange_number += 1
+        mixes, step_first = bool(events[0].mixing), events[0].step_first
+        # In both orders of the workers, those that step come first.
+        if mixes and all(event.link and event.link[0] in ("pair", "push") for event in events):
+            pair_weights = HALF if self.meet == "average" else PUSH
+            workers = [event.mixing[0] for event in events] + [event.mixing[1] for event in events]
         else:
-            pairs, workers = None, list(dict.fromkeys([w for e in wave for w in (*e.steps, *e.rows, *e.begins)]))
-        p, at, alone = self.progress, self._at, self.net.placement.alone
-        here = workers if alone else [w for w in workers if at[w] >= 0]
-        if not here:
+            pair_weights = None
+            workers = list(dict.fromkeys([w for event in events for w in event.workers]))
+        hosted = [w for w in workers if w in self._row_of]
+        if not hosted:
             return
-        index = torch.tensor(here if alone else [at[w] for w in here])
-        stepping = len([w for e in wave for w in e.steps if alone or at[w] >= 0])  # they come first
-        beginning = {w for e in wave for w in e.begins}
-        begins = [i for i, w in enumerate(here) if w in beginning] if beginning else []
-        if not mixes and not stepping:
-            self._begin(index, self._buffers.select("(models)", self.models, index))
+        rows = torch.tensor([self._row_of[w] for w in hosted])
+        step_count = len([w for event in events for w in event.stepping if w in self._row_of])
+        if not mixes and not step_count:
+            self._start_gradients(rows, self._buffers.select("(models)", self.models, rows))
             return
-        slots = self._places(wave, here) if mixes and self._memory else None
-        scales = self._follow_progress(wave, here, stepping) if self._scheduled or self._reweight else None
-        part = gather(p.state, index, self._buffers, self._memory, slots)
-        if stepping and (first or not mixes):
-            self._compute(part, index[:stepping], scales)
+
+        slots = self._find_memory_slots(events, hosted) if mixes and self._memory else None
+        scales = self._follow_progress(events, hosted, step_count)
+        part = gather_state(self.progress.state, rows, self._buffers, self._memory, slots)
+        steps_before_mixing = step_first or not mixes
+        if step_count and steps_before_mixing:
+            self._apply_gradients(part, rows[:step_count], scales)
         if mixes:
-            self.net.enter(self._meetings, workers, *self._links(wave, workers, pairs), pairs)
+            links, numbers = self._describe_links(events, workers, pair_weights)
+            self.net.enter(self._exchange_number, workers, links, numbers, pair_weights)
             with naming(self.net.workers):
                 part = self.algorithm.communicate(part, self.net)
-        if stepping and mixes and not first:
-            self._compute(part, index[:stepping], scales)
-        put(p.state, index, part, self._memory, slots)
-        if begins:
-            models = self.algorithm.params(part)
-            if begins[-1] == len(begins) - 1:
-                self._begin(index[: len(begins)], models[: len(begins)])
+        if step_count and not steps_before_mixing:
+            self._apply_gradients(part, rows[:step_count], scales)
+        scatter_state(self.progress.state, rows, part, self._memory, slots)
+
+        starting = {w for event in events for w in event.starting}
+        if indices := [index for index, w in enumerate(hosted) if w in starting]:
+            is_prefix = indices[-1] == len(indices) - 1  # then a view saves a copy
+            selection = slice(len(indices)) if is_prefix else torch.tensor(indices)
+            self._start_gradients(rows[selection], self.algorithm.params(part)[selection])
+
+    def _describe_links(
+        self, events: list[Event], workers: list[int], pair_weights: Tensor | None
+    ) -> tuple[list[Any], list[int]]:
+        """Each link's W with the indices of its workers in `workers`; and the number of each worker's event."""
+        if pair_weights is not None:
+            count = len(events)
+            return [(pair_weights, (i, i + count)) for i in range(count)], [event.number for event in events] * 2
+        index_of = {w: index for index, w in enumerate(workers)}
+        number_of = {w: event.number for event in events for w in event.mixing}
+        links = [
+            (self.graph.weights(event.link), [index_of[w] for w in event.mixing]) for event in events if event.link
+        ]
+        return links, [number_of[w] for w in workers]
+
+    def _find_memory_slots(self, events: list[Event], hosted: list[int]) -> Tensor:
+        """The slot in which each hosted worker keeps its memory of the link that it mixes by."""
+        slot_of = {}
+        for event in events:
+            if event.link is None:
+                continue
+            if event.link[0] in ("pair", "push"):
+                _, i, j = event.link
+                slot_of[i], slot_of[j] = self.graph.neighbours[i].index(j), self.graph.neighbours[j].index(i)
+            elif event.link[0] == "all":
+                slot_of |= dict.fromkeys(event.mixing, self._slot_count - 1)
             else:
-                some = torch.tensor(begins)
-                self._begin(index[some], models[some])
+                slot_of |= dict.fromkeys(event.mixing, self._slot_count - 2)
+        return torch.tensor([slot_of[w] for w in hosted])
 
-    def _follow_progress(self, wave: list[Event], here: list[int], stepping: int) -> Tensor | None:
-        """Set the learning rates of the workers here. With `reweight`, return the factors (stepping, 1) of their steps."""
-        of_worker = {w: event.updates for event in wave for w in (*event.steps, *event.rows, *event.begins)}
-        rows, updates = [self._at[w] for w in here], [of_worker[w] for w in here]
-        self.set_progress(rows, updates)
-        if not self._reweight:
-            return None
-        scales, like = list(map(self.scale_of, rows[:stepping], updates)), self.progress.gradients
-        return upload(torch.tensor(scales, dtype=like.dtype, device="cpu")[:, None], like.device)
+    # -- gradients -------------------------------------------------------------------------------------------------
 
-    def _links(self, wave: list[Event], workers: list[int], pairs: Tensor | None) -> tuple[list, list[int]]:
-        """Each link's W and the places of its workers; and the number of each worker's event."""
-        if pairs is not None:
-            k = len(wave)
-            return [(pairs, (i, i + k)) for i in range(k)], [e.number for e in wave] * 2
-        place = {w: i for i, w in enumerate(workers)}
-        number = {w: e.number for e in wave for w in e.rows}
-        weights = [(self.graph.weights(e.link), [place[w] for w in e.rows]) for e in wave if e.link]
-        return weights, [number[w] for w in workers]
-
-    def _begin(self, rows: Tensor, models: Tensor) -> None:
-        """These rows begin a gradient, at these models."""
-        q = len(self._begun)
-        self._where[q : q + len(rows)] = models
-        self._begun.update(dict.fromkeys(rows.tolist()))
-
-    def _compute(self, part: Any, rows: Tensor, scales: Tensor | None) -> None:
-        """The algorithm's local work on the first rows of a gathered state, with the gradients that they began."""
-        g = self._gradients(rows)
-        some = head(part, len(rows))
-        optimizers: Any = tree.optimizers(some).values() if self._weigh or self._reweight else ()
-        for optimizer in optimizers:  # they change the step, as tracked gradients must add up to those of all workers
-            optimizer.factor, optimizer.scale = some.w if self._weigh else None, scales
-        grad = StaleGradient(g, self.algorithm.params(some), self.algorithm)
-        changed(some, self.algorithm.compute(some, grad))
-
-    def _gradients(self, rows: Tensor) -> Tensor:
-        """The gradients that these rows began."""
-        for row in rows.tolist():
-            self._counts[row] += 1
-        self.progress.losses[rows] = self.progress.due[rows]
-        return self._buffers.select("(gradients)", self.progress.gradients, rows)
+    def _start_gradients(self, rows: Tensor, models: Tensor) -> None:
+        """Keep the models at which these rows start a gradient, until `evaluate_begun` computes it."""
+        first = len(self._started_rows)
+        self._started_models[first : first + len(rows)] = models
+        self._started_rows.update(dict.fromkeys(rows.tolist()))
 
     def evaluate_begun(self) -> None:
         """Compute the gradients of all who have begun one. Then their buffers do not depend on how events were batched."""
-        self._waves.evaluated()
-        if not self._begun:
+        self._scheduler.mark_evaluated()
+        if not self._started_rows:
             return
-        p, rows = self.progress, torch.tensor(list(self._begun))
-        models, steps = self._where[: len(rows)], torch.tensor(self._counts)[rows]
+        rows = torch.tensor(list(self._started_rows))
+        models, steps = self._started_models[: len(rows)], torch.tensor(self._step_counts)[rows]
         with torch.enable_grad():  # the task may use autograd
             result = checked_gradient(self.gradient, models, self.workers[rows], steps)
         g, losses = result if isinstance(result, tuple) else (result, None)
@@ -295,18 +286,205 @@ class AsynchronousRun:
         except NotFinite as error:  # it would spread to all workers by the next exchanges
             where = f" in the gradient of local step {int(steps[error.row]) + 1}"
             raise error.of(self.workers[rows], where) from None
-        write(p.gradients, rows, g.detach())
+        scatter_rows(self.progress.gradients, rows, g.detach())
         if losses is not None:
-            p.due[rows] = torch.as_tensor(losses).detach().to(p.due)
-        self._begun.clear()
+            self.progress.due[rows] = torch.as_tensor(losses).detach().to(self.progress.due)
+        self._started_rows.clear()
 
-    def _places(self, wave: list[Event], here: list[int]) -> Tensor:
-        """Where each row's memory of its link lies."""
-        place = {}
-        for e in wave:
-            if e.link and e.link[0] in ("pair", "push"):
-                _, i, j = e.link
-                place[i], place[j] = self.graph.neighbours[i].index(j), self.graph.neighbours[j].index(i)
-            elif e.link:
-                place |= dict.fromkeys(e.rows, self._slots - (1 if e.link[0] == "all" else 2))
-        return torch.tensor([place[w] for w in here])
+    def _take_gradients(self, rows: Tensor) -> Tensor:
+        """The evaluated gradients of these rows, which count as applied from now on."""
+        for row in rows.tolist():
+            self._step_counts[row] += 1
+        self.progress.losses[rows] = self.progress.due[rows]
+        return self._buffers.select("(gradients)", self.progress.gradients, rows)
+
+    def _apply_gradients(self, part: State, rows: Tensor, scales: Tensor | None) -> None:
+        """The algorithm's local step on the first rows of a gathered state."""
+        g = self._take_gradients(rows)
+        stepping = view_first_rows(part, len(rows))
+        if self._weigh or self._reweight:
+            # These change the step and not the gradient, as tracked gradients must add up to those of all workers.
+            optimizers: dict[str, Any] = tree.optimizers(stepping)
+            for optimizer in optimizers.values():
+                optimizer.push_sum_weights = stepping.w if self._weigh else None
+                optimizer.scales = scales
+        grad = StaleGradient(g, self.algorithm.params(stepping), self.algorithm)
+        write_back(stepping, self.algorithm.compute(stepping, grad))
+
+    # -- learning rates --------------------------------------------------------------------------------------------
+
+    def _find_scheduled_optimizers(self, state: State) -> list[tuple[RowOptimizers, int]]:
+        """Each optimizer with a scheduler, and how many gradients of all workers make one step of it."""
+        found = []
+        for optimizer in tree.optimizers(state).values():
+            if isinstance(optimizer, RowOptimizers) and optimizer.scheduler is not None:
+                local_steps = self.queue.local_steps if is_outer_optimizer(optimizer, self.algorithm) else 1
+                found.append((optimizer, self.graph.n * local_steps))
+        return found
+
+    def _follow_progress(self, events: list[Event], hosted: list[int], step_count: int) -> Tensor | None:
+        """Set the learning rates of the hosted workers. With `reweight`, return the factors (step_count, 1) of their steps."""
+        if not (self._scheduled_optimizers or self._reweight):
+            return None
+        updates_of = {w: event.updates for event in events for w in event.workers}
+        rows, updates = [self._row_of[w] for w in hosted], [updates_of[w] for w in hosted]
+        self._set_learning_rates(rows, updates)
+        if not self._reweight:
+            return None
+        scales, like = list(map(self._compute_scale, rows[:step_count], updates)), self.progress.gradients
+        return upload(torch.tensor(scales, dtype=like.dtype, device="cpu")[:, None], like.device)
+
+    def _set_learning_rates(self, rows: list[int], updates: list[int]) -> None:
+        """Give each row the learning rates of the moment at which all workers together had applied so many gradients."""
+        for optimizer, period in self._scheduled_optimizers:
+            optimizer.set_progress(rows, [count // period for count in updates])
+
+    def _compute_scale(self, row: int, updates: int) -> float:
+        """The factor of a row's next step, when all workers together have applied so many gradients."""
+        if not self._reweight:
+            return 1.0
+        return compute_step_scale(self._step_counts[row], updates / self.graph.n)
+
+    # -- the parameter server --------------------------------------------------------------------------------------
+
+    def _run_server_events(self, events: list[Event]) -> None:
+        for event in events:
+            if event.stepping:
+                self._push_gradient(event)
+                continue
+            for worker in event.starting:
+                self._fetch_model(worker, event)
+
+    def _push_gradient(self, event: Event) -> None:
+        """A worker sends its gradient g to the server, which steps along g / n."""
+        (worker,) = event.stepping
+        row, server_row = self._row_of.get(worker), self._row_of.get(0)
+        self._exchange_number += 1
+        if row is None and server_row is None:
+            return
+        g = None
+        if row is not None:
+            # The gradient is scaled and not the step, as the server's momentum holds the gradients of all workers.
+            scale = self._compute_scale(row, event.updates)
+            g = self._take_gradients(torch.tensor([row])).mul_(scale)
+        if worker != 0:
+            self.net.enter(self._exchange_number, (worker, 0), [(TO_SERVER, (0, 1))], [event.number] * 2)
+            message = self.progress.gradients.new_zeros(len(self.net.workers), self.progress.gradients.shape[1])
+            if g is not None:
+                message[:1] = g
+            received = torch.zeros_like(message)
+            self.net.send(message)
+            self.net.receive(received)
+            g = received[-1:]
+        if server_row is not None and g is not None:
+            server: ServerState = self.progress.state
+            self._set_learning_rates([server_row], [event.updates])
+            optimizer = server.opt.select_rows(torch.tensor([server_row]))
+            optimizer.step(server.s[server_row : server_row + 1], g / self.graph.n)
+
+    def _fetch_model(self, worker: int, event: Event) -> None:
+        """A worker gets the server's model, and starts its next gradient there."""
+        server: ServerState = self.progress.state
+        row, server_row = self._row_of.get(worker), self._row_of.get(0)
+        self._exchange_number += 1
+        hosted_models = []  # the worker's, then the server's
+        if row is not None:
+            hosted_models.append(server.x[row])
+        if server_row is not None:
+            hosted_models.append(server.s[server_row])
+        if not hosted_models:
+            return
+        if worker == 0:
+            fetched = hosted_models[-1]
+        else:
+            self.net.enter(self._exchange_number, (worker, 0), [(FROM_SERVER, (0, 1))], [event.number] * 2)
+            message = torch.stack(hosted_models)
+            self.net.mix(message)
+            fetched = message[0]
+        if row is not None:
+            server.x[row] = fetched
+            self._start_gradients(torch.tensor([row]), server.x[row : row + 1])
+
+
+@dataclass(slots=True)
+class _Node:
+    """An event in the graph of dependencies: how many earlier events it still waits for, and which later ones wait for it."""
+
+    event: Event
+    waits_for: int = 0
+    is_done: bool = False
+    dependants: "list[_Node]" = field(default_factory=list)
+
+
+class WaveScheduler:
+    """Sorts events into waves. A wave has every event that waits for no earlier event of the same workers.
+
+    An event that applies a gradient also waits until the gradient is evaluated. One call evaluates all gradients that have
+    started. Few calls are faster, so the next one is delayed while many other events can be carried out.
+
+    Args:
+        started: the workers whose gradient has started.
+        has_server: whether every event concerns the parameter server as well.
+
+    Attributes:
+        pending: how many events were added and not handed out yet.
+
+    >>> from gossip.clocks.asynchronous.events import Event
+    >>> from gossip.clocks.asynchronous.run import WaveScheduler
+    >>> scheduler = WaveScheduler((), has_server=False)
+    >>> scheduler.add_events([Event(0, 1.0, mixing=(0, 1)), Event(1, 1.0, mixing=(1, 2)), Event(2, 1.0, mixing=(3, 4))])
+    >>> [[event.number for event in scheduler.pop_wave()] for _ in range(2)]
+    [[0, 2], [1]]
+    """
+
+    def __init__(self, started: Iterable[int], has_server: bool) -> None:
+        self.pending = 0
+        self._unevaluated = set(started)  # workers whose gradient has started and is not evaluated yet
+        self._server = (-1,) if has_server else ()
+        self._latest: dict[int, _Node] = {}  # of each worker
+        self._ready: list[_Node] = []
+        self._waiting_for_gradients: list[_Node] = []
+
+    def add_events(self, events: list[Event]) -> None:
+        """Add further events, in the order of their times."""
+        self.pending += len(events)
+        for event in events:
+            node = _Node(event)
+            for worker in {*event.mixing, *event.stepping, *event.starting, *self._server}:
+                earlier = self._latest.get(worker)
+                if earlier is not None and not earlier.is_done:
+                    earlier.dependants.append(node)
+                    node.waits_for += 1
+                self._latest[worker] = node
+            if not node.waits_for:
+                self._unblock(node)
+
+    def pop_wave(self) -> list[Event]:
+        """The next wave; none if the gradients that have started must be evaluated first."""
+        if self._waiting_for_gradients and len(self._unevaluated) >= GRADIENTS_PER_READY_EVENT * len(self._ready):
+            return []
+        wave, self._ready = self._ready, []
+        self.pending -= len(wave)
+        for node in wave:  # first, as the events that are unblocked below may need these gradients
+            node.is_done = True
+            self._unevaluated.update(node.event.starting)
+        for node in wave:
+            for later in node.dependants:
+                later.waits_for -= 1
+                if not later.waits_for:
+                    self._unblock(later)
+            node.dependants.clear()
+        return [node.event for node in wave]
+
+    def mark_evaluated(self) -> None:
+        """Note that all gradients that had started are evaluated."""
+        self._unevaluated.clear()
+        self._ready += self._waiting_for_gradients
+        self._waiting_for_gradients = []
+
+    def _unblock(self, node: _Node) -> None:
+        """Queue an event whose earlier events are all done."""
+        if self._unevaluated.isdisjoint(node.event.stepping):
+            self._ready.append(node)
+        else:
+            self._waiting_for_gradients.append(node)

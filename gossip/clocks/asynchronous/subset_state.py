@@ -1,72 +1,82 @@
-"""Some rows of a state on their own: gathered, handed to an algorithm's maps, put back."""
+"""Gathers some rows of a state for an algorithm's methods, and scatters them back."""
 
 from typing import Any
 
 import torch
 from torch import Tensor
 
-from gossip.clocks.asynchronous.row_optimizers import RowOptimizers, SomeRows
+from gossip.algorithm import State
+from gossip.clocks.asynchronous.row_optimizers import RowOptimizers, SelectedOptimizers
 from gossip.devices import upload
 from gossip.state import tree
 from gossip.state.optimizer import LocalOptimizer
 
 
-def spread(state: Any, links: int, memory: frozenset[str]) -> Any:
-    """The state with an optimizer per row, and with room for `links` links in the leaves named `memory`."""
+def expand_state(state: State, slots: int, memory: frozenset[str]) -> State:
+    """The state with an optimizer per row, and with a slot for each of so many links in the leaves named `memory`."""
     like = next(node for node in state if isinstance(node, Tensor))
 
     def child(name: str, node: Any) -> Any:
         if isinstance(node, LocalOptimizer):
             return RowOptimizers(node.factory, like)
-        if isinstance(node, Tensor) and _field(name) in memory:
-            return node[:, None].expand(len(node), links, *node.shape[1:]).clone()
+        if isinstance(node, Tensor) and _get_field(name) in memory:
+            return node[:, None].expand(len(node), slots, *node.shape[1:]).clone()
         return node
 
     return tree.mapped(child, state)
 
 
-class RowBuffers:
+class GatherBuffers:
     """Buffers for gathered rows, which are kept between calls and only ever grow."""
 
     def __init__(self) -> None:
-        self._held: dict[str, Tensor] = {}
+        self._buffers: dict[str, Tensor] = {}
 
     def select(self, name: str, leaf: Tensor, index: Tensor) -> Tensor:
         """leaf[index], in the buffer of that name."""
-        held = self._held.get(name)
-        if held is None or len(held) < len(index) or held.dtype != leaf.dtype or held.shape[1:] != leaf.shape[1:]:
-            held = self._held[name] = leaf.new_empty((len(index), *leaf.shape[1:]))
-        return torch.index_select(leaf, 0, index if leaf.is_cpu else upload(index, leaf.device), out=held[: len(index)])
+        buffer = self._buffers.get(name)
+        if (
+            buffer is None
+            or len(buffer) < len(index)
+            or buffer.dtype != leaf.dtype
+            or buffer.shape[1:] != leaf.shape[1:]
+        ):
+            buffer = self._buffers[name] = leaf.new_empty((len(index), *leaf.shape[1:]))
+        if not leaf.is_cpu:
+            index = upload(index, leaf.device)
+        return torch.index_select(leaf, 0, index, out=buffer[: len(index)])
 
 
-def gather(state: Any, index: Tensor, buffers: RowBuffers, memory: frozenset[str], slots: Tensor | None) -> Any:
-    """Rows `index` of a spread state, in memory of their own; of the `memory` leaves those at `slots` (k,)."""
+def gather_state(
+    state: State, index: Tensor, buffers: GatherBuffers, memory: frozenset[str], slots: Tensor | None
+) -> State:
+    """Rows `index` of an expanded state, in memory of their own; of the `memory` leaves those at `slots` (k,)."""
 
-    def child(place: str, node: Any) -> Any:
+    def child(name: str, node: Any) -> Any:
         if isinstance(node, RowOptimizers):
-            return node.at(index)
+            return node.select_rows(index)
         if not node.ndim:  # one number for all workers
             return node
-        if _field(place) in memory:
-            return buffers.select(place, node.flatten(0, 1), index * node.shape[1] + (0 if slots is None else slots))
-        return buffers.select(place, node, index)
+        if _get_field(name) in memory:
+            return buffers.select(name, node.flatten(0, 1), index * node.shape[1] + (0 if slots is None else slots))
+        return buffers.select(name, node, index)
 
     return tree.mapped(child, state)
 
 
-def head(state: Any, k: int) -> Any:
+def view_first_rows(state: State, k: int) -> State:
     """The first k rows of a gathered state, as views."""
 
     def child(name: str, node: Any) -> Any:
-        if isinstance(node, SomeRows):
-            return SomeRows(node.all, node.rows[:k])
+        if isinstance(node, SelectedOptimizers):
+            return SelectedOptimizers(node.owner, node.rows[:k])
         return node[:k] if node.ndim else node
 
     return tree.mapped(child, state)
 
 
-def changed(before: Any, after: Any) -> None:
-    """Write what a map has made into the rows that it was given, unless it did so itself."""
+def write_back(before: State, after: State) -> None:
+    """Copy the state that a method of an algorithm has returned into the one that it was given, where they differ."""
 
     def child(name: str, old: Any, new: Any) -> None:
         if isinstance(old, Tensor) and new is not old:
@@ -75,7 +85,7 @@ def changed(before: Any, after: Any) -> None:
     tree.mapped(child, before, after)
 
 
-def write(leaf: Tensor, index: Tensor, rows: Tensor) -> None:
+def scatter_rows(leaf: Tensor, index: Tensor, rows: Tensor) -> None:
     """leaf[index] = rows, in place."""
     if leaf.device.type == "cpu" and leaf.dtype in (torch.float32, torch.float64):
         leaf.numpy()[index.numpy()] = rows.numpy()  # copies row by row, in two thirds of index_copy_'s time
@@ -83,20 +93,20 @@ def write(leaf: Tensor, index: Tensor, rows: Tensor) -> None:
         leaf.index_copy_(0, upload(index, leaf.device), rows)
 
 
-def put(state: Any, index: Tensor, part: Any, memory: frozenset[str], slots: Tensor | None) -> None:
+def scatter_state(state: State, index: Tensor, part: State, memory: frozenset[str], slots: Tensor | None) -> None:
     """Write gathered rows back."""
 
     def child(name: str, node: Any, rows: Any) -> None:
         if isinstance(node, RowOptimizers) or not node.ndim:
             return
-        if _field(name) not in memory:
-            write(node, index, rows)
+        if _get_field(name) not in memory:
+            scatter_rows(node, index, rows)
         elif slots is not None:
-            write(node.view(-1, *node.shape[2:]), index * node.shape[1] + slots, rows)
+            scatter_rows(node.view(-1, *node.shape[2:]), index * node.shape[1] + slots, rows)
 
     tree.mapped(child, state, part)
 
 
-def _field(name: str) -> str:
+def _get_field(name: str) -> str:
     """The outermost field of a dotted name."""
     return name.partition(".")[0]

@@ -3,7 +3,7 @@
 from graphs import Incompatible, Schedule, Topology, from_edges
 
 
-def refuse(topology: Topology, rank: int, drop: float) -> None:
+def check_arguments(topology: Topology, rank: int, drop: float) -> None:
     """Refuse arguments with which no live run can start."""
     if topology.directed:
         raise Incompatible(

@@ -15,15 +15,14 @@ from gossip import rng
 from gossip.algorithm import Algorithm, Gradient, State, refuse_to_skip
 from gossip.checkpoint.newcomer import Handover, load_optimizers
 from gossip.checkpoint.schema import drop_former_scratch
-from gossip.clocks.asynchronous.subset_state import changed
+from gossip.clocks.asynchronous.subset_state import write_back
 from gossip.clocks.finite import WorkerNotFinite, finite
-from gossip.clocks.live.checks import refuse
-from gossip.clocks.live.edge import BODY, HEADER, Closed, Edge, serve, start_threads
+from gossip.clocks.live.checks import check_arguments
+from gossip.clocks.live.edge import BODY, HEADER, Edge, EdgeClosed, EdgeThread, count_last_rounds, mix_last_rounds
 from gossip.clocks.live.handover import encode_handover, receive_handover
-from gossip.clocks.live.last_rounds import mix, rounds_needed
-from gossip.clocks.live.pair import PairNetwork, SkippingPairNetwork, kept_until_receive, refuse_unless_pairwise
-from gossip.clocks.live.protocol import ANSWER, COPY, END, MODEL, NOTE, REQUEST, Progress
-from gossip.clocks.reweighting import step_scale
+from gossip.clocks.live.pair import PairNetwork, SkippingPairNetwork, find_in_flight_leaves, refuse_unless_pairwise
+from gossip.clocks.live.protocol import ANSWER, COPY, END, MODEL, NOTE, REQUEST, StatusTable
+from gossip.clocks.reweighting import compute_step_scale, scale_step_
 from gossip.network.meter import Meter
 from gossip.network.payload import naming
 from gossip.network.transports.connecting import as_store
@@ -33,7 +32,17 @@ from gossip.state import tree
 from gossip.state.optimizer import LocalOptimizer
 from graphs import Topology
 
-_OPEN: "weakref.WeakSet[Live]" = weakref.WeakSet()
+_OPEN_CLOCKS: "weakref.WeakSet[Live]" = weakref.WeakSet()
+_COUNTS = (
+    "exchanges",
+    "answers",
+    "busy",
+    "dropped",
+    "left_out",
+    "waited",
+    "_reply_seconds",
+    "_staleness",
+)  # of `report`
 
 
 class Live:
@@ -59,6 +68,10 @@ class Live:
 
     Every message also contains the steps and the status of all workers, as far as its sender knows them. So without a server, all
     learn the sum of steps, which workers are lost, and when all have finished.
+
+    The worker's own thread and one thread for each edge share the state, the edges and the counts. One reentrant condition,
+    `lock`, guards them all. Messages are posted under the lock, which keeps their order, but never awaited under it, so that a
+    paused neighbour holds up only the thread of its edge.
 
     Args:
         algorithm: one with an overlapped form for symmetric W: DPSGD, Choco, DeepSqueeze, MoniquaSGD or one's own. Its
@@ -130,60 +143,64 @@ class Live:
     ) -> None:
         refuse_unless_pairwise(algorithm)
         refuse_to_skip(nonfinite, algorithm)
-        self.nonfinite, self.integrity, self.left_out = nonfinite, integrity, 0
-        refuse(topology, rank, drop)
+        check_arguments(topology, rank, drop)
+        self.nonfinite, self.integrity = nonfinite, integrity
         self.algorithm, self.topology, self.rank, self.timeout = algorithm, topology, rank, timeout
         self.seed, self.drop, self.cut, self.restarts, self.returning = seed, drop, cut, restarts, returning
         self.store, self.incidents = as_store(store, timeout), incidents
-        self._start = x.clone() if common_start else None
-        self.progress, self.meter = Progress(topology, rank, restarts, returning), Meter(topology.n)
+        self._common_start = x.clone() if common_start else None
+        self.progress, self.meter = StatusTable(topology, rank, restarts, returning), Meter(topology.n)
         self.step_counts = self.progress.steps
         self.lost: dict[int, str] = {}
-        self.exchanges = self.answers = self.busy = self.dropped = self._choices = self._exchanges_since_step = 0
+        self.exchanges = self.answers = self.busy = self.dropped = self.left_out = 0
+        self._choices = self._exchanges_since_step = 0
         self.waited, self._reply_seconds = 0.0, 0.0
         self._staleness = {"gradient": [0, 0, 0], "exchange": [0, 0, 0]}  # number, sum, largest
         self.lock = threading.Condition()
         self.error: BaseException | None = None
         self.ending = self._averaged = self.received_model = self.all_finished = False
         self._answering = answers
-        self._requests: list[Edge] = []  # for a copy of the state; they wait until this worker has one
+        self._handover_requests: list[Edge] = []  # for a copy of the state; they wait until this worker has one
         self.extra: dict[str, Any] = {}
         self.capture_extra: Callable[[], dict[str, Any]] = lambda: self.extra
-        self._last: Tensor | None = None  # the model after `finish`
-        net = self._network(-1, Meter(topology.n))
+        self._final_model: Tensor | None = None  # the model after `finish`
+        net = self._make_network(-1, Meter(topology.n))
         self.state = algorithm.init(x, net) if start is None else start(net)
         if sum(isinstance(node, Tensor) for node in tree.nodes(self.state).values()) == 1:
-            self._start = None  # a state that is only the model has no public copies to start there
-        self.edges = self._edges()
-        if restarts:
+            self._common_start = None  # a state that is only the model has no public copies to start there
+        self.edges = self._make_edges()
+        if restarts:  # the neighbours' threads poll this key, and then connect again
             self.store.set(f"restarts/{rank}", str(restarts))
-        self._threads = start_threads(self.edges, lambda edge: serve(edge, self))
-        _OPEN.add(self)
-        self._await(lambda: not any(e.group is None and p not in self.lost for p, e in self.edges.items()), timeout)
+        # The threads start last, as they use all of the above at once.
+        self._threads = [EdgeThread(edge, self) for edge in self.edges.values()]
+        for thread in self._threads:
+            thread.start()
+        _OPEN_CLOCKS.add(self)
+        self._wait_for(lambda: all(e.group is not None or e.peer in self.lost for e in self.edges.values()), timeout)
         if restarts:
-            self._await(lambda: self.received_model or len(self.lost) == len(self.edges), timeout)
+            self._wait_for(lambda: self.received_model or len(self.lost) == len(self.edges), timeout)
 
-    def _network(self, peer: int, meter: Meter) -> PairNetwork:
-        arguments = self.rank, peer, self.topology.n, self.seed, meter, self._start, self.integrity
+    def _make_network(self, peer: int, meter: Meter) -> PairNetwork:
+        arguments = self.rank, peer, self.topology.n, self.seed, meter, self._common_start, self.integrity
         if self.nonfinite == "skip":
             return SkippingPairNetwork(*arguments, push="column_stochastic" in self.algorithm.requires)
         net = PairNetwork(*arguments)
         net.refuse = self._refuse_to_send
         return net
 
-    def _edges(self) -> dict[int, Edge]:
+    def _make_edges(self) -> dict[int, Edge]:
         """An edge for each neighbour, with buffers for its messages."""
         peers = self.topology.target[self.topology.source == self.rank].tolist()
-        self.per_edge = self.algorithm.memory | kept_until_receive(self.algorithm, self.x)
+        self.per_edge = self.algorithm.memory | find_in_flight_leaves(self.algorithm, self.x)
         nodes = tree.nodes(self.state).items()
         leaves = {k: v for k, v in nodes if isinstance(v, Tensor) and k.partition(".")[0] in self.per_edge}
         edges = {}
         for peer in peers:
-            net = self._network(peer, Meter(self.topology.n))
+            net = self._make_network(peer, Meter(self.topology.n))
             edges[peer] = edge = Edge(self.rank, peer, net, leaves)
             net.measure_message(self.algorithm, tree.copied(self.of(edge)))
             net.meter = self.meter
-            net.link.post = lambda buffer, edge=edge: self._post(edge, edge.kind, buffer)
+            net.link.post = lambda buffer, edge=edge: self._post_message(edge, edge.kind, buffer)
         return edges
 
     def of(self, edge: Edge) -> State:
@@ -193,7 +210,7 @@ class Live:
     @property
     def x(self) -> Tensor:
         """The model (1, d)."""
-        return self.algorithm.params(self.state) if self._last is None else self._last
+        return self.algorithm.params(self.state) if self._final_model is None else self._final_model
 
     @contextlib.contextmanager
     def hold(self) -> Iterator[Tensor]:
@@ -215,20 +232,12 @@ class Live:
         with self.lock:
             self.step_counts.copy_(torch.tensor(steps))
             self.meter.continue_from(former.meter, ids)
-            for name in (
-                "exchanges",
-                "answers",
-                "busy",
-                "dropped",
-                "left_out",
-                "waited",
-                "_reply_seconds",
-                "_staleness",
-            ):
+            for name in _COUNTS:
                 setattr(self, name, getattr(former, name))
 
     def leave(self) -> None:
         """End now, without the other workers: to them, this worker is lost. After `finish`, this does nothing."""
+        # `ending` comes first: a thread that finds its edge closed then ends, and does not wait for a restart.
         with self.lock:
             self.ending = True
             self.lock.notify_all()
@@ -257,20 +266,21 @@ class Live:
         with self.hold() as x, torch.no_grad():
             if self.nonfinite == "skip" and snapshot is not None and not finite(snapshot):
                 grad = None  # taken before an exchange has repaired the model, which it would spoil again
-            x = getattr(
-                self.state, "x", x
-            )  # under push-sum the model is computed from it, so scaling that would not last
-            before = x.clone() if scale != 1 else x
-            self.state = self.algorithm.skip(self.state) if grad is None else self.algorithm.compute(self.state, grad)
-            if scale != 1:
-                getattr(self.state, "x", self.x).sub_(before).mul_(scale).add_(before)
+            # The leaf x is scaled: under push-sum the model is computed from it, so scaling the model would not last.
+            before = getattr(self.state, "x", x).clone() if scale != 1 else None
+            if grad is None:
+                self.state = self.algorithm.skip(self.state)
+            else:
+                self.state = self.algorithm.compute(self.state, grad)
+            if before is not None:
+                scale_step_(getattr(self.state, "x", self.x), before, scale)
             self.stepped(snapshot)
 
     def stepped(self, snapshot: Tensor | None = None) -> None:
         """Count a local step that was done without `step`; call it inside `hold()`."""
-        self._answer_from_now_on()
+        self._start_answering()
         self.step_counts[self.rank] += 1
-        self._record("gradient", self._exchanges_since_step)
+        self._record_staleness("gradient", self._exchanges_since_step)
         self._exchanges_since_step = 0
         if snapshot is not None:
             snapshot.copy_(self.x)
@@ -279,15 +289,19 @@ class Live:
         """Begin an exchange with a random free neighbour, without waiting; False if none can begin now."""
         with self.hold(), torch.no_grad():
             self.check()
-            self._answer_from_now_on()
+            self._start_answering()
             edge = self._choose_edge()
             if edge is None:
                 return False
-            edge.begun, edge.step = time.monotonic(), int(self.step_counts[self.rank])
-            self._send(edge, MODEL)
+            self._begin_exchange(edge)
             return edge.pending  # False if the neighbour is lost
 
+    def _begin_exchange(self, edge: Edge) -> None:
+        edge.begun, edge.step = time.monotonic(), int(self.step_counts[self.rank])
+        self._send_model(edge, MODEL)
+
     def _choose_edge(self) -> Edge | None:
+        """A random free edge; None if an exchange is still in flight, no edge is free, or this exchange is to be lost."""
         now = time.monotonic()
         patience = 1.0 + 4 * self._seconds_per_exchange
         if any(e.pending and now - e.begun < patience for e in self.edges.values()):
@@ -304,7 +318,11 @@ class Live:
         if u_drop < self.drop:
             self.dropped += 1
             return None
-        return oldest if now - oldest.last_sent > self.timeout / 3 else free[int(u_edge * len(free))]
+        if (
+            now - oldest.last_sent > self.timeout / 3
+        ):  # after a whole timeout, that neighbour would take this one for lost
+            return oldest
+        return free[int(u_edge * len(free))]
 
     @property
     def bits(self) -> int:
@@ -324,7 +342,7 @@ class Live:
 
     def scale(self, limit: float = 8.0) -> float:
         """mean steps / own steps, in [1/limit, limit]: a factor for local steps that gives all workers' data the same weight."""
-        return step_scale(int(self.step_counts[self.rank]), self.total / len(self.step_counts), limit)
+        return compute_step_scale(int(self.step_counts[self.rank]), self.total / len(self.step_counts), limit)
 
     # -- the end ---------------------------------------------------------------------------------------------------
 
@@ -346,62 +364,73 @@ class Live:
             return self.report() | {"averaged": self._averaged}
         begun = time.perf_counter()
         if self.nonfinite == "skip":
-            self._repair()
+            self._repair_model()
         if not finite(self.x):
             self.leave()
             self._refuse_to_send(self.x)
-        self._answer_from_now_on()
-        self._await(lambda: not any(e.pending for e in self.edges.values()), self.timeout)
-        with self.lock:
-            for edge in self.edges.values():
-                if edge.pending:
-                    self.lose(edge, "it did not answer")
-            self.progress.finish()
-            self._wait_for_all()
-            self.all_finished, self.ending = self.progress.all_finished, True
-            if self.returning:
-                self.store.set(f"finished/{self.rank}", "")
-            for edge in self.edges.values():
-                if edge.open:
-                    self._post(edge, NOTE)  # first, as the neighbour may still need the latest status
-                    self._post(edge, END)
-        for thread in self._threads:
-            thread.join(self.timeout)
-        for edge, work in [(e, w) for e in self.edges.values() if e.open for *_, works in e.notes for w in works]:
-            with contextlib.suppress(RuntimeError):
-                edge.wait([work])  # this process must not end before its messages have left
+        self._end_exchanges()
         self.waited += time.perf_counter() - begun
-        self._last = x = self.x
-        rounds = rounds_needed(self.topology) if rounds is None else rounds
-        mix(x, list(self.edges.values()), rounds, self._lose_held)
+        # The threads have ended, so the edges and the model belong to this thread alone.
+        self._final_model = x = self.x
+        if rounds is None:
+            rounds = count_last_rounds(self.topology)
+        mix_last_rounds(x, list(self.edges.values()), rounds, self._lock_and_lose)
         if rounds and self.all_finished and average is not None:
             with contextlib.suppress(PeerError):  # a worker was lost just now: keep the result of the rounds
                 x.copy_(average(x))
                 self._averaged = True
         return self.report() | {"averaged": self._averaged}
 
-    def _repair(self) -> None:
+    def _end_exchanges(self) -> None:
+        """Wait until all workers have finished, and end the threads.
+
+        A worker says that it has finished only when its own exchanges are complete. So once all have said it, no exchange is in
+        flight, and END can be the last message on every edge. A thread ends when it gets the neighbour's END.
+        """
+        self._start_answering()
+        self._wait_for(lambda: not any(e.pending for e in self.edges.values()), self.timeout)
+        with self.lock:
+            for edge in self.edges.values():
+                if edge.pending:
+                    self.lose(edge, "it did not answer")
+            self.progress.mark_finished()
+            self._wait_for_all()
+            self.all_finished, self.ending = self.progress.all_finished, True
+            if self.returning:
+                self.store.set(f"finished/{self.rank}", "")
+            for edge in self.edges.values():
+                if edge.open:
+                    self._post_message(edge, NOTE)  # first, as the neighbour may still need the latest status
+                    self._post_message(edge, END)
+        for thread in self._threads:
+            thread.join(self.timeout)
+        for edge in [edge for edge in self.edges.values() if edge.open]:
+            for work in [work for *_, works in edge.other_messages for work in works]:
+                with contextlib.suppress(RuntimeError):
+                    edge.wait([work])  # this process must not end before its messages have left
+
+    def _repair_model(self) -> None:
         """Exchange with one neighbour after the other, until the model is finite."""
-        self._answer_from_now_on()
+        self._start_answering()
         for edge in self.edges.values():
             with self.hold(), torch.no_grad():
-                self._await(lambda edge=edge: edge.free or not edge.open, self.timeout)
+                self._wait_for(lambda edge=edge: edge.free or not edge.open, self.timeout)
                 if edge.free and not finite(self.x):
-                    edge.begun, edge.step = time.monotonic(), int(self.step_counts[self.rank])
-                    self._send(edge, MODEL)
-                    self._await(lambda edge=edge: not edge.pending, self.timeout)
+                    self._begin_exchange(edge)
+                    self._wait_for(lambda edge=edge: not edge.pending, self.timeout)
 
     def _wait_for_all(self) -> None:
         """Answer until all workers that can be reached have finished; hold the lock."""
         heartbeat = time.monotonic()
-        while self.progress.unfinished({p for p, e in self.edges.items() if e.open}):
+        while self.progress.find_unfinished({p for p, e in self.edges.items() if e.open}):
+            # Pass on what is new, as nobody else may reach this worker's neighbours; and show that it is alive.
             if self.progress.changed or time.monotonic() - heartbeat > self.timeout / 4:
                 self.progress.changed, heartbeat = False, time.monotonic()
                 for edge in self.edges.values():
                     if edge.open:
-                        self._post(edge, NOTE)
+                        self._post_message(edge, NOTE)
             self.check()
-            if not self.progress.changed:
+            if not self.progress.changed:  # a failed note has changed it, and then it is passed on at once
                 self.lock.wait(min(1.0, self.timeout / 8))
 
     def report(self) -> dict[str, Any]:
@@ -430,14 +459,15 @@ class Live:
             edge.open, edge.last_sent, edge.net.restarts = True, time.monotonic(), restarts
             self.lost.pop(edge.peer, None)
             if self.restarts and not self.received_model:
-                self._post(edge, REQUEST)
+                self._post_message(edge, REQUEST)
             self.lock.notify_all()
 
     def next_message(self, edge: Edge) -> bool:
-        """Receive and handle a message; False if it was the last one."""
-        header = torch.empty(self.progress.length, dtype=torch.int64)
+        """Receive and handle a message; False if it was the last one. The lock is free during every wait for the network."""
+        header = torch.empty(self.progress.header_length, dtype=torch.int64)
         edge.receive(header, HEADER)
         with self.lock:
+            # An answer before the checkpoint is loaded would send the initial model.
             self.lock.wait_for(lambda: self._answering or self.ending)
             kind, number = self.progress.update(header, edge.peer)
         handover = None
@@ -448,27 +478,34 @@ class Live:
             handover = receive_handover(edge, number, self.x)
         with self.lock:
             if kind in (MODEL, ANSWER):
-                self._complete(edge, kind, number)
+                self._complete_exchange(edge, kind, number)
             elif kind == REQUEST:
-                self._requests.append(edge)
+                self._handover_requests.append(edge)
             elif handover is not None and not self.received_model:
-                self._take_over(handover, edge)
-            while self._requests and (self.received_model or not self.restarts):
-                if (asking := self._requests.pop()).open:
-                    self._post(asking, COPY, encode_handover(self._hand_over(asking.peer)))
+                self._load_handover(handover, edge)
+            self._answer_handover_requests()
             self.lock.notify_all()
-        if kind in (MODEL, ANSWER):  # without the lock: the neighbour may be paused
+        if kind in (MODEL, ANSWER):
+            # The next exchange reuses the buffer, so the edge is not free until the own message has left. This waits without
+            # the lock, as the neighbour may be paused.
             edge.wait_until_sent()
             with self.lock:
                 edge.sending = False
                 self.lock.notify_all()
         return kind != END
 
-    def _hand_over(self, peer: int) -> Handover:
+    def _answer_handover_requests(self) -> None:
+        """Send this worker's state to the restarted neighbours that have asked, unless it still waits for one itself."""
+        while self._handover_requests and (self.received_model or not self.restarts):
+            edge = self._handover_requests.pop()
+            if edge.open:
+                self._post_message(edge, COPY, encode_handover(self._make_handover(edge.peer)))
+
+    def _make_handover(self, peer: int) -> Handover:
         """This worker's state for a restarted neighbour, with the steps that this neighbour is known to have taken."""
         return Handover.of(self.x, self.saved_parts()[1], int(self.step_counts[peer]), "live", **self.capture_extra())
 
-    def _take_over(self, handover: Handover, edge: Edge) -> None:
+    def _load_handover(self, handover: Handover, edge: Edge) -> None:
         """Continue from a neighbour's state."""
         rows = torch.zeros(1, dtype=torch.int64)
         self.state = self.algorithm.restart(self.state, handover.model.to(self.x, copy=True), rows, edge.net)
@@ -477,33 +514,34 @@ class Live:
         self.step_counts[self.rank] = handover.state.steps
         self.extra, self.received_model = handover.extra, True
 
-    def _complete(self, edge: Edge, kind: int, number: int) -> None:
+    def _complete_exchange(self, edge: Edge, kind: int, number: int) -> None:
         """Complete an exchange whose message has arrived: answer, unless this worker has sent its own already, and receive."""
         began = edge.pending
-        if not began and kind == MODEL:
-            self._send(edge, ANSWER)
+        if not began and kind == MODEL:  # before `receive`, so that the answer holds the model as it was
+            self._send_model(edge, ANSWER)
         if number != edge.number or not edge.pending:
-            raise Closed(
+            raise EdgeClosed(
                 f"worker {edge.peer} sent its message of exchange {number}, and that of this worker is {edge.number}. Both ends "
                 "count their exchanges alike"
             )
         edge.net.check(number)
         state = self.of(edge)
-        changed(state, self.algorithm.receive(state, edge.net))
+        write_back(state, self.algorithm.receive(state, edge.net))
         if edge.net.healed:
             self.left_out += 1
             for optimizer in tree.optimizers(self.state).values():
                 optimizer.heal()
         edge.pending, edge.sending = False, True
         self._exchanges_since_step += 1
-        if not began or kind == MODEL and self.rank > edge.peer:  # if both began, one message counts as the answer
+        both_began = began and kind == MODEL
+        if not began or (both_began and self.rank > edge.peer):  # if both began, one message counts as the answer
             self.answers += 1
             return
         self.exchanges += 1
         self._reply_seconds += time.monotonic() - edge.begun
-        self._record("exchange", int(self.step_counts[self.rank]) - edge.step)
+        self._record_staleness("exchange", int(self.step_counts[self.rank]) - edge.step)
 
-    def _send(self, edge: Edge, kind: int) -> None:
+    def _send_model(self, edge: Edge, kind: int) -> None:
         """Send this worker's message of the next exchange of an edge."""
         edge.number, edge.kind = edge.number + 1, kind
         edge.net.begin(edge.number)
@@ -515,9 +553,12 @@ class Live:
             edge.number, edge.pending = edge.number - 1, False
             raise
 
-    def _post(self, edge: Edge, kind: int, body: Tensor | None = None) -> None:
+    def _post_message(self, edge: Edge, kind: int, body: Tensor | None = None) -> None:
         """Send without waiting, as the neighbour may be paused. Hold the lock, so that the data follow their header."""
-        header = self.progress.header(kind, len(body) if kind == COPY and body is not None else edge.number)
+        number = edge.number
+        if kind == COPY and body is not None:
+            number = len(body)
+        header = self.progress.make_header(kind, number)
         try:
             works = [edge.send(header, HEADER)]
             if body is not None:
@@ -525,10 +566,10 @@ class Live:
         except RuntimeError as error:
             self.lose(edge, str(error))
             return
-        if kind in (MODEL, ANSWER):
+        if kind in (MODEL, ANSWER):  # the buffers and handles are kept until they have left
             edge.works, edge.header = works, header
         else:
-            edge.notes.append((header, body, works))
+            edge.other_messages.append((header, body, works))
 
     def _refuse_to_send(self, part: Tensor) -> None:
         raise WorkerNotFinite(self.rank, int(self.step_counts[self.rank]), "")
@@ -540,10 +581,10 @@ class Live:
         self.lost[edge.peer] = reason.partition("\n")[0]
         edge.open = edge.pending = False
         edge.net.forget()
-        self.progress.lose(edge.peer, edge.restarts)
+        self.progress.mark_lost(edge.peer, edge.restarts)
         self.lock.notify_all()
 
-    def _lose_held(self, edge: Edge, reason: str) -> None:
+    def _lock_and_lose(self, edge: Edge, reason: str) -> None:
         with self.lock:
             self.lose(edge, reason)
 
@@ -555,18 +596,18 @@ class Live:
 
     # -- bookkeeping -----------------------------------------------------------------------------------------------
 
-    def _answer_from_now_on(self) -> None:
+    def _start_answering(self) -> None:
         if not self._answering:
             with self.lock:
                 self._answering = True
                 self.lock.notify_all()
 
-    def _await(self, ready: Callable[[], bool], timeout: float) -> None:
+    def _wait_for(self, ready: Callable[[], bool], timeout: float) -> None:
         with self.lock:
             self.lock.wait_for(lambda: ready() or self.error is not None, timeout)
             self.check()
 
-    def _record(self, kind: str, value: int) -> None:
+    def _record_staleness(self, kind: str, value: int) -> None:
         number, total, largest = self._staleness[kind]
         self._staleness[kind] = [number + 1, total + value, max(largest, value)]
 
@@ -597,10 +638,9 @@ class Live:
         """
         with self.hold(), torch.no_grad():
             kept, optimizers = self.saved_parts()
-            kinds = _kinds(kept) | {name: own.plain["kind"] for name, own in optimizers.items()}
-            saved_kinds = _kinds(drop_former_scratch(saved["leaves"], kept)) | {
-                name: plain["kind"] for name, (_, plain) in saved["optimizers"].items()
-            }
+            kinds = _describe_leaves(kept) | {name: own.plain["kind"] for name, own in optimizers.items()}
+            saved_kinds = _describe_leaves(drop_former_scratch(saved["leaves"], kept))
+            saved_kinds |= {name: plain["kind"] for name, (_, plain) in saved["optimizers"].items()}
             for name in kinds | saved_kinds:
                 if kinds.get(name) != saved_kinds.get(name):
                     raise ValueError(
@@ -621,13 +661,13 @@ class Live:
         return own, {k: v for k, v in nodes.items() if isinstance(v, LocalOptimizer)}
 
 
-def _kinds(leaves: dict[str, Tensor]) -> dict[str, str]:
+def _describe_leaves(leaves: dict[str, Tensor]) -> dict[str, str]:
     return {name: f"{leaf.dtype} rows {tuple(leaf.shape)}" for name, leaf in leaves.items()}
 
 
 @atexit.register
-def _leave() -> None:
+def _leave_open_clocks() -> None:
     """End all threads: one that waits for a message when the interpreter ends would abort the process."""
-    for live in list(_OPEN):
+    for live in list(_OPEN_CLOCKS):
         if any(thread.is_alive() for thread in live._threads):
             live.leave()

@@ -1,11 +1,12 @@
-"""One neighbour under the live clock: a process group of two, the present exchange, and the state that belongs to the edge."""
+"""One neighbour under the live clock: the edge to it, the thread that serves this edge, and the last rounds of a run."""
 
 import contextlib
 import datetime
+import math
 import threading
 import time
 from collections.abc import Callable, Iterator
-from typing import Any, cast
+from typing import Any, Protocol, cast
 
 import torch
 import torch.distributed as dist
@@ -13,22 +14,23 @@ from torch import Tensor
 
 from gossip.clocks.live.pair import PairNetwork
 from gossip.network.transports.links import Channel
-from gossip.network.transports.store import CONNECT, Watched
+from gossip.network.transports.store import CONNECT, Incidents, Watched
+from graphs import Topology, metropolis, slem
 
 HEADER, BODY, MIX = range(3)  # tags: a header, the data after it, and the last rounds
 
 
-class Closed(Exception):
+class EdgeClosed(Exception):
     """The connection to a neighbour is closed, or must be closed."""
 
 
 @contextlib.contextmanager
-def closing() -> Iterator[None]:
-    """Turn errors of the connection into `Closed`: the neighbour is lost. Other errors do not change."""
+def _raising_edge_closed() -> Iterator[None]:
+    """Turn errors of the connection into `EdgeClosed`: the neighbour is lost. Other errors do not change."""
     try:
         yield
     except RuntimeError as error:
-        raise Closed(str(error)) from error
+        raise EdgeClosed(str(error)) from error
 
 
 class Edge:
@@ -59,9 +61,9 @@ class Edge:
         self.open = self.pending = self.sending = False
         self.number = self.step = self.kind = 0
         # Buffers and handles must be kept until a message has left: a dropped handle closes the connection.
-        self.works: list[Any] = []  # handles of the own message of the exchange
+        self.works: list[dist.Work] = []  # handles of the own message of the exchange
         self.header: Tensor | None = None  # its header
-        self.notes: list[Any] = []  # (header, data, handles) of all other messages
+        self.other_messages: list[tuple[Tensor, Tensor | None, list[dist.Work]]] = []  # header, data and handles
         self.begun = self.last_sent = time.monotonic()
         self.net.forget()
         for name, leaf in self._initial.items():
@@ -77,38 +79,40 @@ class Edge:
         """Whether an exchange can begin on this edge."""
         return self.open and not self.pending and not self.sending
 
-    def connect(self, store: Any, restarts: str, timeout: float, dead: Callable[[], bool] | None = None) -> None:
+    def connect(
+        self, store: dist.Store, restarts: str, timeout: float, has_died: Callable[[], bool] = lambda: False
+    ) -> None:
         """Connect to the neighbour in a group of two. Its name contains `restarts`: restarted workers need a new group.
 
-        `dead` tells whether the neighbour has died, so that nobody waits for it. Without `dead`, the wait ends at the timeout.
+        The wait ends at the timeout, or when the neighbour `has_died`.
         """
         store = dist.PrefixStore(f"{self.pair[0]}-{self.pair[1]}/{restarts}", store)
         self.timeout = timeout
         # It polls, as a thread that waits in the store keeps all others from it.
-        watched = Watched(store, lambda: "it has died" if dead is not None and dead() else "", timeout)
-        with closing():
+        watched = Watched(store, lambda: "it has died" if has_died() else "", timeout)
+        with _raising_edge_closed():
             self._channel = Channel(watched, self.own_rank, 2, min(timeout, CONNECT), lazy=False)
 
     def receive(self, buffer: Tensor, tag: int) -> None:
         """Wait for the neighbour's next message of this tag."""
-        with closing():
+        with _raising_edge_closed():
             work = self.group.recv([buffer], self.peer_rank, tag)
             if tag == HEADER:  # short, and awaited by every idle edge, which must not keep looking at its connection
                 work.wait(datetime.timedelta(seconds=self.timeout))
             else:
                 self.wait([work])
 
-    def send(self, buffer: Tensor, tag: int) -> Any:
+    def send(self, buffer: Tensor, tag: int) -> dist.Work:
         """Start to send a message. Keep its buffer and the returned handle until it has left."""
         self.last_sent = time.monotonic()
         return self.group.send([buffer], self.peer_rank, tag)
 
     def wait_until_sent(self) -> None:
         """Wait until the own message of the exchange has left."""
-        with closing():
+        with _raising_edge_closed():
             self.wait(self.works)
 
-    def wait(self, works: list[Any]) -> None:
+    def wait(self, works: list[dist.Work]) -> None:
         """Wait for these handles; raises a RuntimeError if the connection ends."""
         cast("Channel", self._channel).wait(works, [(self.peer_rank,)] * len(works), self.timeout)
 
@@ -121,78 +125,152 @@ class Edge:
     def release(self) -> None:
         """Free the connection and the memory of an edge whose clock has finished, without waiting for garbage collection."""
         self._channel = self.net = cast("Any", None)
-        self.open, self.works, self.notes, self.memory, self._initial = False, [], [], {}, {}
+        self.open, self.works, self.other_messages, self.memory, self._initial = False, [], [], {}, {}
 
 
-def serve(edge: Edge, clock: Any) -> None:
-    """The thread of an edge: answer the neighbour until it has ended, also after it was restarted.
+class EdgeOwner(Protocol):
+    """What the thread of an edge needs of its clock, `gossip.Live`."""
 
-    `clock` is the `Live` that owns the edge.
+    rank: int
+    restarts: int
+    returning: frozenset[int]
+    timeout: float
+    ending: bool
+    store: Any
+    lock: threading.Condition
+    incidents: Callable[[], Incidents] | None
+
+    def opened(self, edge: Edge, restarts: tuple[int, int]) -> None: ...
+    def next_message(self, edge: Edge) -> bool: ...
+    def lose(self, edge: Edge, reason: str) -> None: ...
+    def fail(self, error: BaseException) -> None: ...
+
+
+class EdgeThread(threading.Thread):
+    """Connects an edge and handles the neighbour's messages until it has ended, also after it was restarted."""
+
+    def __init__(self, edge: Edge, clock: EdgeOwner) -> None:
+        super().__init__(name=f"gossip with {edge.peer}", daemon=True)
+        self._edge, self._clock = edge, clock
+
+    def run(self) -> None:
+        edge, clock = self._edge, self._clock
+        try:
+            with torch.no_grad():
+                while not clock.ending:
+                    try:
+                        self._connect()
+                        while clock.next_message(edge):
+                            pass
+                        return
+                    except EdgeClosed as closed:
+                        with clock.lock:
+                            clock.lose(edge, str(closed))
+                        edge.close()  # so that the neighbour notices it now
+                    if not self._wait_for_restart():
+                        return
+        except BaseException as error:  # the worker's next call raises it
+            clock.fail(error)
+        finally:
+            # The clock keeps its threads. Without this cycle, its models are freed as soon as nobody uses it.
+            del self._edge, self._clock
+
+    def _connect(self) -> None:
+        """Connect to the neighbour, whose process may have been restarted."""
+        edge, clock = self._edge, self._clock
+        edge.restarts = self._read_restarts()
+        # Both ends must name the same group, so the count of the lower rank comes first.
+        restarts = (clock.restarts, edge.restarts) if clock.rank < edge.peer else (edge.restarts, clock.restarts)
+        name = "{}-{}".format(*restarts)
+        if restarts != (0, 0):
+            self._wait_until_ready(name)
+        edge.connect(clock.store, name, clock.timeout, self._has_died)
+        clock.opened(edge, restarts)
+
+    def _has_died(self) -> bool:
+        """Whether the process of the neighbour that this edge is for is known to have died."""
+        if self._clock.incidents is None:
+            return False
+        deaths = self._clock.incidents()[0]
+        return deaths.count(self._edge.peer) > self._edge.restarts
+
+    def _read_restarts(self) -> int:
+        """How often the neighbour was restarted so far."""
+        store, key = self._clock.store, f"restarts/{self._edge.peer}"
+        return int(store.get(key)) if store.check([key]) else 0
+
+    def _wait_for_restart(self) -> bool:
+        """Wait until a lost neighbour is restarted; False if it will not be, or if this worker ends."""
+        edge, clock = self._edge, self._clock
+        while edge.peer in clock.returning and not clock.ending:
+            if self._read_restarts() > edge.restarts:
+                with clock.lock:
+                    edge.reset()
+                return True
+            time.sleep(0.05)
+        return False
+
+    def _wait_until_ready(self, restarts: str) -> None:
+        """After a restart, wait until the neighbour is ready to connect; raises `EdgeClosed` if it has ended.
+
+        A neighbour that has finished meanwhile never connects, and a connection that has begun cannot be interrupted. So both
+        ends first announce themselves in the store.
+        """
+        edge, clock = self._edge, self._clock
+        key = f"ready/{edge.pair[0]}-{edge.pair[1]}/{restarts}/"
+        clock.store.set(f"{key}{clock.rank}", "")
+        deadline = time.monotonic() + clock.timeout
+        while not clock.store.check([f"{key}{edge.peer}"]):
+            has_ended = clock.store.check([f"finished/{edge.peer}"]) or self._has_died()
+            if has_ended or time.monotonic() > deadline or clock.ending:
+                raise EdgeClosed("it has ended")
+            time.sleep(0.02)
+
+
+def count_last_rounds(topology: Topology) -> int:
+    """The number of rounds of Metropolis gossip that reduce disagreement to 1 %, between 2 and 1000."""
+    if topology.n == 1:
+        return 0
+    rate = slem(metropolis(topology))
+    rounds = topology.n if rate >= 1 else math.log(0.01) / math.log(max(rate, 1e-9))
+    return min(1000, max(2, int(rounds) + 1))
+
+
+def mix_last_rounds(x: Tensor, edges: list[Edge], rounds: int, lose: Callable[[Edge, str], None]) -> None:
+    """x_i += Σ_j (x_j − x_i) / (1 + max(d_i, d_j)) in place, over the open edges; d_i is the number of those of worker i.
+
+    All workers do the same number of rounds at the same time, after the threads of their edges have ended.
+
+    Args:
+        x: (1, d).
+        edges: of this worker.
+        lose: called with an edge and a reason when its neighbour is lost.
     """
-    try:
-        with torch.no_grad():
-            while not clock.ending:
-                try:
-                    _connect(edge, clock)
-                    while clock.next_message(edge):
-                        pass
-                    return
-                except Closed as closed:
-                    with clock.lock:
-                        clock.lose(edge, str(closed))
-                    edge.close()  # so that the neighbour notices it now
-                if not _restarted(edge, clock):
-                    return
-    except BaseException as error:  # the worker's next call raises it
-        clock.fail(error)
-
-
-def _connect(edge: Edge, clock: Any) -> None:
-    """Connect to the neighbour, whose process may have been restarted."""
-    edge.restarts = _restarts(edge, clock)
-    dead = None if clock.incidents is None else lambda: clock.incidents()[0].count(edge.peer) > edge.restarts
-    restarts = (clock.restarts, edge.restarts) if clock.rank < edge.peer else (edge.restarts, clock.restarts)
-    name = "{}-{}".format(*restarts)
-    if restarts != (0, 0):
-        _await_neighbour(edge, clock, name, dead or (lambda: False))
-    edge.connect(clock.store, name, clock.timeout, dead)
-    clock.opened(edge, restarts)
-
-
-def _restarts(edge: Edge, clock: Any) -> int:
-    """How often the neighbour was restarted so far."""
-    key = f"restarts/{edge.peer}"
-    return int(clock.store.get(key)) if clock.store.check([key]) else 0
-
-
-def _restarted(edge: Edge, clock: Any) -> bool:
-    """Wait until a lost neighbour is restarted; False if it will not be, or if this worker ends."""
-    while edge.peer in clock.returning and not clock.ending:
-        if _restarts(edge, clock) > edge.restarts:
-            with clock.lock:
-                edge.reset()
-            return True
-        time.sleep(0.05)
-    return False
-
-
-def _await_neighbour(edge: Edge, clock: Any, restarts: str, dead: Callable[[], bool]) -> None:
-    """After a restart, wait until the neighbour is ready to connect; raises `Closed` if it has ended."""
-    key = f"ready/{edge.pair[0]}-{edge.pair[1]}/{restarts}/"
-    clock.store.set(f"{key}{clock.rank}", "")
-    deadline = time.monotonic() + clock.timeout
-    while not clock.store.check([f"{key}{edge.peer}"]):
-        if clock.store.check([f"finished/{edge.peer}"]) or dead() or time.monotonic() > deadline or clock.ending:
-            raise Closed("it has ended")
-        time.sleep(0.02)
-
-
-def start_threads(edges: dict[int, Edge], target: Callable[[Edge], None]) -> list[threading.Thread]:
-    """Start a thread for each edge."""
-    threads = [
-        threading.Thread(target=target, args=(edge,), name=f"gossip with {peer}", daemon=True)
-        for peer, edge in edges.items()
-    ]
-    for thread in threads:
-        thread.start()
-    return threads
+    open_edges = [edge for edge in edges if edge.open]
+    d = x.shape[1]
+    message = torch.empty(d + 1, dtype=x.dtype)  # the model, and the sender's degree
+    received = {edge.peer: torch.empty_like(message) for edge in open_edges}
+    for _ in range(rounds):
+        degree = len(open_edges)
+        message[:d].copy_(x[0])
+        message[d] = degree
+        # Everything is posted before the first wait, or a cycle of workers could each wait for the next.
+        posted, arrived = [], []
+        for edge in open_edges:
+            try:
+                receiving = edge.group.recv([received[edge.peer]], edge.peer_rank, MIX)
+                posted.append((edge, receiving, edge.send(message, MIX)))
+            except RuntimeError as error:
+                lose(edge, str(error))
+        for edge, receiving, sending in posted:
+            try:
+                edge.wait([receiving])
+                arrived.append(edge)
+                edge.wait([sending])
+            except RuntimeError as error:
+                lose(edge, str(error))
+        for edge in arrived:
+            other = received[edge.peer].to(x.device)
+            weight = 1 / (1 + max(degree, float(other[d])))
+            x[0].add_(other[:d] - message[:d].to(x.device), alpha=weight)
+        open_edges = [edge for edge in open_edges if edge.open]

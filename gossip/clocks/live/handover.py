@@ -6,12 +6,12 @@ import torch
 from torch import Tensor
 
 from gossip.checkpoint.newcomer import Handover
-from gossip.clocks.live.edge import BODY, Closed, Edge
+from gossip.clocks.live.edge import BODY, Edge, EdgeClosed
 from gossip.network.plain import decode, encode
 
 log = logging.getLogger("gossip")
-# A longer message than so many models and so many more bytes is not believed.
-MOST_MODELS, MOST_BYTES = 64, 1 << 30
+# A longer message than so many models and so many more bytes is refused.
+MAX_MODELS, MAX_BYTES = 64, 1 << 30
 
 
 def encode_handover(handover: Handover) -> Tensor:
@@ -28,17 +28,19 @@ def receive_handover(edge: Edge, length: int, like: Tensor) -> Handover:
     """The hand-over of `length` bytes that the neighbour has announced, for a worker whose model is `like`.
 
     Raises:
-        Closed: the connection has failed, or the message is no state of such a worker.
+        EdgeClosed: the connection has failed, or the message is no state of such a worker.
     """
-    if not 0 < length <= MOST_MODELS * like.nbytes + MOST_BYTES:
-        raise Closed(f"worker {edge.peer} announced a state of {length} bytes for a model of {like.nbytes}")
+    if not 0 < length <= MAX_MODELS * like.nbytes + MAX_BYTES:
+        raise EdgeClosed(f"worker {edge.peer} announced a state of {length} bytes for a model of {like.nbytes}")
     data = bytearray(length)
     edge.receive(torch.frombuffer(data, dtype=torch.uint8), BODY)
     try:
         handover = Handover.from_dict(decode(data))
         shape = handover.model.shape
     except (AttributeError, KeyError, TypeError, ValueError) as error:
-        raise Closed(f"worker {edge.peer} sent a state that cannot be read: {error}") from error
+        raise EdgeClosed(f"worker {edge.peer} sent a state that cannot be read: {error}") from error
     if shape != like.shape:
-        raise Closed(f"worker {edge.peer} sent a model of shape {tuple(shape)}, and this one has {tuple(like.shape)}")
+        raise EdgeClosed(
+            f"worker {edge.peer} sent a model of shape {tuple(shape)}, and this one has {tuple(like.shape)}"
+        )
     return handover

@@ -23,7 +23,7 @@ from graphs import Incompatible, static
 PAIR = static(torch.full((2, 2), 0.5, dtype=torch.float64))
 
 
-class Link:
+class PairTransport:
     """The transport of a network of two, without waits: the threads of the live clock send and receive the buffers.
 
     Attributes:
@@ -77,7 +77,7 @@ class PairNetwork(FiniteNetwork):
     def __init__(
         self, own: int, peer: int, n: int, seed: int, meter: Meter, start: Tensor | None = None, integrity: bool = False
     ) -> None:
-        self.link, self._start = Link(), start
+        self.link, self._start = PairTransport(), start
         rank = int(own > peer)
         super().__init__(
             PAIR, Placement(((0,), (1,)), rank), cast("Any", self.link), seed, cast("int", math.inf), integrity
@@ -200,7 +200,7 @@ def refuse_unless_pairwise(algorithm: Algorithm) -> None:
         raise Incompatible(f"Under the live clock W is that of a pair, [[½, ½], [½, ½]]. {reason}") from None
 
 
-def kept_until_receive(algorithm: Algorithm, x: Tensor) -> frozenset[str]:
+def find_in_flight_leaves(algorithm: Algorithm, x: Tensor) -> frozenset[str]:
     """The leaves that `send` writes and `receive` reads. Every edge needs its own copy of them, as of `algorithm.memory`.
 
     They are found by a trial with two workers at x (1, d). Such a leaf is filled with NaN before `send`, which overwrites it.
@@ -208,26 +208,25 @@ def kept_until_receive(algorithm: Algorithm, x: Tensor) -> frozenset[str]:
 
     >>> import gossip
     >>> x = torch.zeros(1, 3)
-    >>> sorted(kept_until_receive(gossip.MoniquaSGD(theta=1.0), x)), sorted(kept_until_receive(gossip.DPSGD(), x))
+    >>> sorted(find_in_flight_leaves(gossip.MoniquaSGD(theta=1.0), x)), sorted(find_in_flight_leaves(gossip.DPSGD(), x))
     (['own', 'sent'], [])
     """
     if type(algorithm).send is Algorithm.send:  # which writes nothing
         return frozenset()
-    return frozenset(
-        name.partition(".")[0]
-        for name, leaf in tree.nodes(_two_workers(algorithm, x, Network(PAIR))).items()
-        if isinstance(leaf, Tensor)
-        and leaf.is_floating_point()
-        and name.partition(".")[0] not in algorithm.memory
-        and _is_kept(algorithm, x, name)
-    )
+    found = set()
+    for name, leaf in tree.nodes(_init_pair(algorithm, x, Network(PAIR))).items():
+        field = name.partition(".")[0]
+        is_candidate = isinstance(leaf, Tensor) and leaf.is_floating_point() and field not in algorithm.memory
+        if is_candidate and _is_in_flight_leaf(algorithm, x, name):
+            found.add(field)
+    return frozenset(found)
 
 
 @torch.no_grad()
-def _is_kept(algorithm: Algorithm, x: Tensor, name: str) -> bool:
+def _is_in_flight_leaf(algorithm: Algorithm, x: Tensor, name: str) -> bool:
     """Whether `send` writes the leaf `name` and `receive` reads it."""
     net = Network(PAIR)
-    state = _two_workers(algorithm, x, net)
+    state = _init_pair(algorithm, x, net)
     leaf = cast("Tensor", tree.nodes(state)[name])
     try:
         leaf.fill_(math.nan)
@@ -246,5 +245,5 @@ def _is_kept(algorithm: Algorithm, x: Tensor, name: str) -> bool:
     )
 
 
-def _two_workers(algorithm: Algorithm, x: Tensor, net: Network) -> State:
+def _init_pair(algorithm: Algorithm, x: Tensor, net: Network) -> State:
     return algorithm.init(x.detach().expand(2, -1).clone(), net)

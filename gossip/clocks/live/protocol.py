@@ -3,7 +3,7 @@
 import torch
 from torch import Tensor
 
-from gossip.clocks.live.edge import Closed
+from gossip.clocks.live.edge import EdgeClosed
 from graphs import Topology
 
 # Kinds of messages. MODEL begins an exchange, and ANSWER answers it. A restarted worker sends REQUEST to get a COPY of the
@@ -16,7 +16,7 @@ MAX_NEW_STEPS = 10**7  # of a worker between two headers that reach this one
 MAX_RESTARTS = 1000
 
 
-class Progress:
+class StatusTable:
     """The steps and the status of all workers, as far as this one knows. Every message contains them, so no server is needed.
 
     Args:
@@ -30,9 +30,10 @@ class Progress:
         states: (n,) restarts and status of each worker.
 
     >>> import graphs
-    >>> one, two = (Progress(graphs.path(2), rank, 0, frozenset()) for rank in range(2))
+    >>> from gossip.clocks.live.protocol import MODEL, StatusTable
+    >>> one, two = (StatusTable(graphs.path(2), rank, 0, frozenset()) for rank in range(2))
     >>> one.steps[0] = 7
-    >>> two.update(one.header(MODEL, 1), 0), two.steps.tolist()
+    >>> two.update(one.make_header(MODEL, 1), 0), two.steps.tolist()
     ((0, 1), [7, 0])
     """
 
@@ -44,27 +45,28 @@ class Progress:
         self.changed = False  # whether a state has changed since the last note to the neighbours
 
     @property
-    def length(self) -> int:
+    def header_length(self) -> int:
         """The number of integers in a header."""
         return 3 + 2 * self.topology.n
 
-    def header(self, kind: int, number: int) -> Tensor:
-        """(length,) int64: the kind, the sender, the number of the exchange, and the steps and states of all workers."""
+    def make_header(self, kind: int, number: int) -> Tensor:
+        """(header_length,) int64: the kind, the sender, the number of the exchange, and the steps and states of all workers."""
         return torch.cat((torch.tensor((kind, self.rank, number)), self.steps, self.states))
 
     def update(self, header: Tensor, sender: int) -> tuple[int, int]:
         """Take over the newer steps and states of a header; returns (kind, number of the exchange).
 
         Raises:
-            Closed: the header is impossible. Nothing of it is used.
+            EdgeClosed: the header is impossible. Nothing of it is used.
         """
         kind, claimed, number = header[:3].tolist()
         steps, states = header[3:].view(2, -1)
-        if mistake := self._mistake(kind, claimed, sender, steps, states):
-            raise Closed(
+        if mistake := self._find_mistake(kind, claimed, sender, steps, states):
+            raise EdgeClosed(
                 f"worker {sender} sent a header that {mistake}. The edge to it is closed, and nothing of the message was used. "
                 "Look at that worker and at the network."
             )
+        # Steps and states only grow, so the larger is the newer. Of its own, this worker knows best.
         own = self.steps[self.rank].clone(), self.states[self.rank].clone()
         self.changed |= bool((states > self.states).any())
         torch.maximum(self.steps, steps, out=self.steps)
@@ -72,7 +74,7 @@ class Progress:
         self.steps[self.rank], self.states[self.rank] = own
         return kind, number
 
-    def _mistake(self, kind: int, claimed: int, sender: int, steps: Tensor, states: Tensor) -> str:
+    def _find_mistake(self, kind: int, claimed: int, sender: int, steps: Tensor, states: Tensor) -> str:
         """What is impossible in a header; empty if nothing is."""
         if claimed != sender:
             return f"says that it comes from worker {claimed}"
@@ -86,16 +88,17 @@ class Progress:
                 f"{MAX_NEW_STEPS:,} more are believed)"
             )
         for i, state in enumerate(states.tolist()):
-            if not 0 <= state // STATUSES <= (MAX_RESTARTS if i in self.returning else 0):
+            most_restarts = MAX_RESTARTS if i in self.returning else 0
+            if not 0 <= state // STATUSES <= most_restarts:
                 return f"gives worker {i} the unknown state {state}"
         return ""
 
-    def finish(self) -> None:
+    def mark_finished(self) -> None:
         """This worker has finished."""
         self.states[self.rank] += FINISHED
         self.changed = True
 
-    def lose(self, peer: int, restarts: int) -> None:
+    def mark_lost(self, peer: int, restarts: int) -> None:
         """A neighbour is lost, after so many restarts."""
         self.states[peer] = restarts * STATUSES + LOST
         self.changed = True
@@ -110,15 +113,15 @@ class Progress:
         """Whether all workers have finished."""
         return bool(self.finished.all())
 
-    def unfinished(self, open: set[int]) -> list[int]:
-        """The workers that have not finished, as far as is known, and that can be reached through the neighbours `open`."""
+    def find_unfinished(self, connected: set[int]) -> list[int]:
+        """The workers that have not finished, as far as is known, and that can be reached through the `connected` neighbours."""
         states = (self.states % STATUSES).tolist()
         reached, queue = {self.rank}, [self.rank]
         edges = self.topology.edge_index.T.tolist()
         while queue:
             i = queue.pop()
             for source, target in edges:
-                usable = source == i and (i != self.rank or target in open)
+                usable = source == i and (i != self.rank or target in connected)
                 if usable and target not in reached and states[target] != LOST:
                     reached.add(target)
                     queue.append(target)

@@ -85,15 +85,15 @@ def by_formula(run: AsynchronousRun, updates: int, make=PLAIN, problem=PROBLEM) 
         steps[w] += 1
 
     for event in events_of(run, updates):
-        for w in event.steps if event.first else ():
+        for w in event.stepping if event.step_first else ():
             step(w)
-        if event.rows:
-            mixed = run.graph.weights(event.link).to_dense() @ torch.stack([x[w].data for w in event.rows])
-            for w, row in zip(event.rows, mixed):
+        if event.mixing:
+            mixed = run.graph.weights(event.link).to_dense() @ torch.stack([x[w].data for w in event.mixing])
+            for w, row in zip(event.mixing, mixed):
                 x[w].data = row.clone()
-        for w in () if event.first else event.steps:
+        for w in () if event.step_first else event.stepping:
             step(w)
-        for w in event.begins:
+        for w in event.starting:
             begun[w] = x[w].detach().clone()
     return torch.stack([p.data for p in x])
 
@@ -233,7 +233,7 @@ def test_pairwise_gossip_shrinks_as_the_spectral_radius_says(topology):
     queue = EventQueue(Graph(graphs.as_schedule(topology)), RANDOM, seed=5)
     pairs: list[tuple[int, int]] = []
     while len(pairs) < length * repeats:
-        pairs += [e.rows for e in queue.advance() if e.rows]
+        pairs += [e.mixing for e in queue.advance() if e.mixing]
     met = torch.tensor(pairs[: length * repeats]).view(repeats, length, 2)  # the clock is memoryless: runs from anew
     values, vectors = torch.linalg.eigh(M)
     x0 = vectors * values.clamp(min=0).sqrt()  # Σ over columns of x xᵀ is M
@@ -300,13 +300,16 @@ def test_push_sum_needs_its_gradients_weighed_where_weights_become_small():
 @pytest.mark.parametrize("make", [sgd(momentum=0.9, weight_decay=0.1), ADAM], ids=["momentum", "adam"])
 def test_the_model_of_push_sum_moves_as_its_optimizer_says_whatever_its_weight(make):
     model, alone = torch.ones(2, D).double(), gossip.LocalOptimizer(make, torch.ones(2, D).double())
-    weighed = RowOptimizers(make, model).at(torch.arange(2))
+    weighed = RowOptimizers(make, model).select_rows(torch.arange(2))
     for weight in (1.0, 0.01, 3.0):
-        weighed.factor, g = torch.tensor([[weight], [1.0]]).double(), PROBLEM.gradient(model, torch.arange(2), 0)
-        x = model * weighed.factor
+        weighed.push_sum_weights, g = (
+            torch.tensor([[weight], [1.0]]).double(),
+            PROBLEM.gradient(model, torch.arange(2), 0),
+        )
+        x = model * weighed.push_sum_weights
         weighed.step(x, g)
         alone.step(model, g)
-        assert torch.allclose(x / weighed.factor, model, rtol=0, atol=1e-13)
+        assert torch.allclose(x / weighed.push_sum_weights, model, rtol=0, atol=1e-13)
 
 
 def test_tracked_gradients_are_exact_though_push_sum_weights_change():
@@ -333,18 +336,18 @@ def test_choco_keeps_a_public_copy_for_each_neighbour():
     x, hat = torch.zeros(N, D).double(), {}
     begun, steps = x.clone(), [0] * N
     for event in events_of(run, 150):
-        if event.rows:
-            i, j = event.rows
+        if event.mixing:
+            i, j = event.mixing
             for a, b in ((i, j), (j, i)):
                 known = hat.get((a, b), torch.zeros(D).double())
                 hat[a, b] = known + compressor((x[a] - known)[None]).dense()[0]
             pull = gamma * (hat[j, i] - hat[i, j]) / 2
             x[i] += pull
             x[j] -= pull
-        for w in event.steps:
+        for w in event.stepping:
             x[w] -= 0.05 * PROBLEM.gradient(begun[w][None], torch.tensor([w]), steps[w])[0]
             steps[w] += 1
-        for w in event.begins:
+        for w in event.starting:
             begun[w] = x[w]
     assert len(hat) == 2 * N
     assert torch.allclose(run.models, x, rtol=0, atol=1e-12)
@@ -494,11 +497,11 @@ def test_a_server_steps_along_each_gradient_as_it_comes(bound):
     s = torch.nn.Parameter(torch.zeros(D).double())
     optimizer, begun, steps = make([s]), torch.zeros(N, D).double(), [0] * N
     for event in events_of(run, 120):
-        for w in event.steps:
+        for w in event.stepping:
             s.grad = PROBLEM.gradient(begun[w][None], torch.tensor([w]), steps[w])[0] / N
             optimizer.step()
             steps[w] += 1
-        for w in event.begins:
+        for w in event.starting:
             begun[w] = s.data
     assert torch.allclose(run.progress.state.s[0], s.data, rtol=0, atol=1e-12)
     assert torch.allclose(run.models, begun, rtol=0, atol=1e-12)

@@ -135,7 +135,7 @@ def test_both_ends_use_the_two_snapshots_although_they_move_meanwhile():
             asked.set()
         else:
             asked.wait(10)
-            worker._await(lambda: worker.answers == 1, 10)
+            worker._wait_for(lambda: worker.answers == 1, 10)
             with worker.hold() as x:
                 x.sub_(50.0)
         return worker.finish(rounds=0)
@@ -584,16 +584,16 @@ def test_a_header_that_cannot_be_true_closes_the_edge_and_nothing_else(wrong):
         if worker.rank == 1:
             with worker.lock:
                 forge(worker, worker.edges[0])
-            worker._await(lambda: 0 in worker.lost, 10)
+            worker._wait_for(lambda: 0 in worker.lost, 10)
         elif worker.rank == 0:
-            worker._await(lambda: 1 in worker.lost, 10)
+            worker._wait_for(lambda: 1 in worker.lost, 10)
         met = worker.exchanges + worker.answers
         chat(worker, worker.total + 100, 0.002)
         report = worker.finish(rounds=0)
         return report, worker.step_counts.tolist(), report["exchanges"] + report["answers"] - met
 
     def forge(worker, edge):
-        header = worker.progress.header(MODEL, 10**6)
+        header = worker.progress.make_header(MODEL, 10**6)
         place, value = {
             "another sender": (1, 2),
             "an unknown kind": (0, 77),
@@ -604,9 +604,9 @@ def test_a_header_that_cannot_be_true_closes_the_edge_and_nothing_else(wrong):
             "a jump": (2, 10**6),
         }[wrong]
         header[place] = value
-        edge.notes.append((header, None, [edge.send(header, HEADER)]))
+        edge.other_messages.append((header, None, [edge.send(header, HEADER)]))
         if wrong == "a jump":
-            edge.notes.append((header, None, [edge.send(edge.net.link.incoming, BODY)]))
+            edge.other_messages.append((header, None, [edge.send(edge.net.link.incoming, BODY)]))
 
     said, x = together(graphs.path(3), act)
     reports, known, exchanges = zip(*said)
