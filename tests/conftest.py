@@ -2,7 +2,6 @@
 
 import gc
 import logging
-import multiprocessing
 import os
 
 import pytest
@@ -13,14 +12,15 @@ from gossip.compress.coding import quantize, sparse_kernel
 from gossip.state import outer_step
 from tests.support import cached_hydra, seed_generators
 from tests.support.command import here  # noqa: F401  (a fixture)
-from tests.support.preloaded import PRELOADED
+from tests.support.preloaded import always_preload
+from tests.support.quick import NoProcesses
 from tests.support.wandb_settings import confine
 
 EXAMPLES = int(os.environ.get("GOSSIP_EXAMPLES", 25))  # for each property; `make test-all` uses more
 settings.register_profile("suite", deadline=None, max_examples=EXAMPLES, derandomize=True)
 settings.register_profile("few", settings.get_profile("suite"), max_examples=max(5, EXAMPLES // 4))
 settings.load_profile("suite")
-multiprocessing.set_forkserver_preload(PRELOADED)
+always_preload()
 os.environ["GOSSIP_OFFLINE"] = "1"  # no test downloads a data set
 cached_hydra.install()
 confine()  # W&B: no monitor, no error reports, and no server but on loopback
@@ -28,6 +28,15 @@ confine()  # W&B: no monitor, no error reports, and no server but on loopback
 collect_ignore = ["benchmarks", "fuzz"]  # programs, not tests: each process would spend time on their imports
 
 gc.disable()  # during collection, in which nearly all objects stay alive
+
+
+def pytest_addoption(parser):
+    parser.addoption("--no-processes", action="store_true", help="skip each test that would start a process")
+
+
+def pytest_configure(config):
+    if config.getoption("--no-processes", False):
+        config.pluginmanager.register(NoProcesses())
 
 
 @pytest.hookimpl(tryfirst=True)

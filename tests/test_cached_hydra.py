@@ -1,9 +1,13 @@
 """The suite's cache of compositions gives what Hydra gives."""
 
+import copy
+
 import hydra
 import pytest
+from hydra._internal import defaults_list
 from hydra.errors import HydraException
 from omegaconf import OmegaConf
+from omegaconf.base import Metadata
 
 from experiments.config.schema import CONF
 from tests.support import cached_hydra
@@ -19,7 +23,7 @@ from tests.support import cached_hydra
         "algorithm=unknown",
     ],
 )
-def test_a_cached_composition_is_that_of_hydra(words):
+def test_a_cached_composition_is_that_of_hydra(words, monkeypatch):
     def outcome(compose):
         try:
             with hydra.initialize_config_dir(str(CONF), version_base="1.3"):
@@ -28,4 +32,16 @@ def test_a_cached_composition_is_that_of_hydra(words):
         except HydraException as error:
             return str(error)
 
-    assert outcome(cached_hydra.compose) == outcome(hydra.compose)
+    cached = outcome(cached_hydra.compose)
+    monkeypatch.delattr(Metadata, "__deepcopy__")
+    monkeypatch.setattr(defaults_list, "_create_interpolation_map", cached_hydra._create_interpolation_map)
+    assert cached == outcome(hydra.compose)
+
+
+def test_a_copy_of_a_config_has_flags_of_its_own():
+    config = OmegaConf.create({"inner": {"n": 1}})
+    OmegaConf.set_struct(config.inner, True)
+    copied = copy.deepcopy(config)
+    assert copied.inner._metadata == config.inner._metadata
+    OmegaConf.set_readonly(copied.inner, True)
+    assert not OmegaConf.is_readonly(config.inner)

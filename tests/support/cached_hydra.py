@@ -3,12 +3,15 @@
 Only functions of Hydra and OmegaConf are replaced, and only in pytest's own processes.
 """
 
+import collections
+import copy
 import functools
 import io
 import pickle
 
 import hydra
 import omegaconf
+from hydra._internal import defaults_list
 from hydra._internal.config_loader_impl import ConfigLoaderImpl
 from hydra.core.override_parser.overrides_parser import OverridesParser
 from omegaconf import OmegaConf
@@ -16,12 +19,31 @@ from omegaconf import OmegaConf
 from experiments.config import options, schema
 
 _load = OmegaConf.load
+_create_interpolation_map = defaults_list._create_interpolation_map
 
 
 def install():
     options.compose = compose
     OmegaConf.load = staticmethod(load)
     omegaconf.base.parse = omegaconf._utils.parse = functools.cache(omegaconf.grammar_parser.parse)
+    omegaconf.base.Metadata.__deepcopy__ = copy_metadata
+    defaults_list._create_interpolation_map = create_interpolation_map
+
+
+def copy_metadata(metadata, memo):
+    """A deep copy of a node's metadata. Only two of its fields are mutable, and `copy.deepcopy` would examine all."""
+    copied = object.__new__(type(metadata))
+    vars(copied).update(vars(metadata), flags=dict(metadata.flags), resolver_cache=collections.defaultdict(dict))
+    if metadata.resolver_cache:
+        copied.resolver_cache = copy.deepcopy(metadata.resolver_cache, memo)
+    return copied
+
+
+def create_interpolation_map(overrides, defaults, self_added):
+    """Hydra makes a config of all choices for each file, but reads it only if the file's defaults have an interpolation."""
+    if any(default.is_interpolation() for default in defaults):
+        return _create_interpolation_map(overrides, defaults, self_added)
+    return None
 
 
 def load(file):

@@ -174,7 +174,7 @@ class Worker:
 
     def __init__(self, path, *args):
         context = multiprocessing.get_context("forkserver")
-        context.set_forkserver_preload([*PRELOADED, __name__])
+        context.set_forkserver_preload(PRELOADED)
         self.path, self.process = path, context.Process(target=_process, args=(path, *args), daemon=True)
         self.process.start()
 
@@ -212,7 +212,7 @@ class StoreProcess(contextlib.AbstractContextManager):
 
     def _start(self):
         context = multiprocessing.get_context("forkserver")
-        context.set_forkserver_preload([*PRELOADED, __name__])
+        context.set_forkserver_preload(PRELOADED)
         reader, writer = context.Pipe(duplex=False)
         self.process = context.Process(
             target=_serve, args=(f"{self.address}:{self.port}", self._enter, writer), daemon=True
