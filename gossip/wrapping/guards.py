@@ -95,7 +95,10 @@ def find_ddp_modules(params: list[Tensor]) -> list[DistributedDataParallel]:
     Frameworks hide that module from the user, and it leaves no mark on the parameters, so all objects are searched.
     """
     own = set(params)
-    found = [thing for thing in gc.get_objects() if issubclass(type(thing), DistributedDataParallel)]
+    classes: list[type] = [DistributedDataParallel]
+    for parent in classes:  # the list grows by the subclasses
+        classes += parent.__subclasses__()
+    found = [thing for thing in gc.get_referrers(*classes) if type(thing) in classes]  # an instance refers to its class
     return [module for module in found if hasattr(module, "reducer") and not own.isdisjoint(module.parameters())]
 
 
