@@ -131,7 +131,7 @@ class Manager(ABC):
         raise NotImplementedError
 
     def _grow_row(self, thawed: list[Tensor]) -> None:
-        """Take parameters into the row that were thawed or added since the last step. The same holds as for `rebuild_row`."""
+        """Take parameters into the row that were thawed or added since the last step, unless it is fixed."""
         raise NotImplementedError
 
     # -- the start ---------------------------------------------------------------------------------------------------

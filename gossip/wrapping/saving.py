@@ -24,8 +24,17 @@ from gossip.wrapping.parameters import mesh_coordinates
 from gossip.wrapping.row_state import describe_layout
 from graphs.numbers import whole
 
-_NOT_GIVEN: Any = type("Off", (), {"__repr__": lambda _: "False"})()  # the default of a flag
 FLAGS = ("sharded", "background")
+
+
+class _NotGiven:
+    """The default of a flag of `save`, which keeps a flag that was given among the extras. Signatures show it as False."""
+
+    def __repr__(self) -> str:
+        return "False"
+
+
+_NOT_GIVEN: Any = _NotGiven()
 
 
 class _Extras(dict[str, Any]):

@@ -37,7 +37,7 @@ def sketch(tensor: Tensor) -> Tensor:
     width = _block_width(len(x))
     blocks, rest = divmod(len(x), width)
     out = x.new_empty(blocks + rest)
-    torch.mv(x[: blocks * width].view(blocks, width), _projection(width, x.dtype, x.device), out=out[:blocks])
+    torch.mv(x[: blocks * width].view(blocks, width), _make_projection(width, x.dtype, x.device), out=out[:blocks])
     out[blocks:] = x[blocks * width :]
     return out
 
@@ -48,7 +48,7 @@ def _block_width(d: int) -> int:
 
 
 @lru_cache(maxsize=256)
-def _projection(width: int, dtype: torch.dtype, device: torch.device) -> Tensor:
+def _make_projection(width: int, dtype: torch.dtype, device: torch.device) -> Tensor:
     u = torch.rand(width, generator=torch.Generator().manual_seed(0), dtype=torch.float32, device="cpu") - 0.5
     weights = u + u.sign()  # none near zero, so every number counts
     return (weights / weights.square().mean().sqrt()).to(device, dtype)
@@ -58,16 +58,16 @@ def distance(new: Tensor, old: Tensor) -> Tensor:
     """‖new − old‖ of two sketches, without the entries that differ by rounding only, as after x += e and x −= e."""
     if new.shape != old.shape:
         return new.new_full((), torch.inf)
-    return _differences(new, old).norm()
+    return _find_differences(new, old).norm()
 
 
-def _differences(new: Tensor, old: Tensor) -> Tensor:
+def _find_differences(new: Tensor, old: Tensor) -> Tensor:
     change, size = (new - old).abs(), old.abs()
     rounding = 16 * torch.finfo(old.dtype).eps * (size + size.mean())
     return torch.where(change > rounding, change, 0)
 
 
-def _magnitudes(row: Tensor) -> Tensor:
+def _measure_blocks(row: Tensor) -> Tensor:
     """The first number and the norm of each block of a row. A write that only shrinks numbers shrinks all of these."""
     x, width = row.reshape(-1), _block_width(row.numel())
     whole = len(x) - len(x) % width
@@ -143,7 +143,7 @@ class WriteWatcher:
         """Accept the present values."""
         new = sketch(self.shown)
         if self.remembers:
-            self._magnitudes = _magnitudes(self.shown)
+            self._magnitudes = _measure_blocks(self.shown)
             if stepped:
                 self.last_step = self.last_step + (new - self._sketch).norm()
         self._sketch = new
@@ -160,12 +160,12 @@ class WriteWatcher:
     def defer_check(self) -> None:
         """Accept the present values without a wait for the device. The next `find_write` reports a large write among them."""
         new = sketch(self.shown)
-        excess = _differences(new, self._sketch).norm().sub_(self.last_step, alpha=LARGE)
+        excess = _find_differences(new, self._sketch).norm().sub_(self.last_step, alpha=LARGE)
         self._sketch, self._deferred = new, torch.maximum(self._deferred, excess)
 
     def find_write(self, weights: Tensor) -> Write | None:
         """The write that has made these weights (1, d) of the recorded ones, if there was one."""
-        differences = _differences(sketch(weights), self._sketch)
+        differences = _find_differences(sketch(weights), self._sketch)
         measured = torch.stack([differences.norm(), self.last_step, self._deferred])
         length, last_step, deferred = measured.tolist()  # one wait for a device
         if deferred > 0:
@@ -184,7 +184,7 @@ class WriteWatcher:
 
     def _only_shrinks(self, weights: Tensor, columns: Tensor) -> bool:
         """Whether no number has grown or changed its sign. To set a whole parameter to zero is to initialise it, though."""
-        new, old = _magnitudes(weights), self._magnitudes
+        new, old = _measure_blocks(weights), self._magnitudes
         if (new * (new - old) > 16 * torch.finfo(old.dtype).eps * old.square()).any():
             return False
         pieces = zip(weights[0].split(self.sizes), columns[0].split(self.sizes))
