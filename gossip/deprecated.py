@@ -61,8 +61,13 @@ MOVED: dict[str, list[str]] = {
     "gossip.meeting": ["gossip.network.subset"],
     "gossip.meter": ["gossip.network.meter"],
     "gossip.network.collectives": ["gossip.network.network"],
+    "gossip.network.crossing": ["gossip.network.exchange"],
+    "gossip.network.late": ["gossip.network.exchange"],
     "gossip.network.liveness": ["gossip.membership.detectors"],
     "gossip.network.neighbourhood": ["gossip.network.network"],
+    "gossip.network.parcel": ["gossip.network.codec"],
+    "gossip.network.refusals": ["gossip.network.codec"],
+    "gossip.network.slotted": ["gossip.network.staging"],
     "gossip.network.transport": ["gossip.network.transports.transport"],
     "gossip.network.transport_collectives": [
         "gossip.network.transports.collectives",
@@ -115,14 +120,22 @@ RENAMED: dict[str, str] = {
     "gossip.Rows": "gossip.ModelState",
     "gossip.algorithm.Rows": "gossip.ModelState",
     "gossip.clocks.live.exchanges.Exchanges": "gossip.Live",
+    "gossip.cost.exchange.Exchange": "gossip.cost.exchange.TimedExchange",
     "gossip.drifts": "gossip.gamma_is_unstable",
     "gossip.network.Network": "gossip.Network",
     "gossip.network.Route": "gossip.network.staging.Route",
     "gossip.network.Step": "gossip.network.staging.Step",
     "gossip.network.collectives.Collectives": "gossip.Network",
+    "gossip.network.crossing.Crossing": "gossip.network.exchange.Exchange",
+    "gossip.network.late.Late": "gossip.network.exchange.DeferredFiniteCheck",
     "gossip.network.neighbourhood.Neighbourhood": "gossip.Network",
+    "gossip.network.parcel.Parcel": "gossip.network.codec.MessageCodec",
+    "gossip.network.parcel.Sent": "gossip.network.codec.PendingMessage",
+    "gossip.network.routing.Plan": "gossip.network.routing.RoutingPlan",
+    "gossip.network.slotted.Slotted": "gossip.network.staging.SlotBuffers",
     "gossip.network.transport_collectives.ProcessCollectives": "gossip.Transport",
     "gossip.network.transport_survivors.Survivors": "gossip.membership.rendezvous.Rendezvous",
+    "gossip.plan.Plan": "gossip.network.routing.RoutingPlan",
     "gossip.probe.drifts": "gossip.gamma_is_unstable",
     "gossip.probe.resolved": "gossip.prepare",
     "gossip.resolved": "gossip.prepare",
@@ -167,7 +180,7 @@ def install() -> None:
         _extend(cls, **{name: _net_optional(vars(cls)[name], name) for name in WITHOUT_NET if name in vars(cls)})
     columnwise = _Attribute("columnwise", "mixes", lambda algorithm: bool(algorithm.mixes), of_class=True)
     _extend(Algorithm, __init_subclass__=classmethod(_adapt_subclass), columnwise=columnwise, resend=_resend)
-    _extend(Network, exchange=_exchange)
+    _extend(Network, exchange=_exchange, room=_room)
     _extend(Live, __init__=_algorithm_optional(Live.__init__), scale=_with_most(Live.scale))
     _open_former_pickles()
 
@@ -302,6 +315,11 @@ def _exchange(self: Network, messages: Tensor) -> Tensor:
     return arrived
 
 
+def _room(self: Network, like: Tensor) -> Tensor:
+    """The former name of `scratch`. Users' algorithms call it, so it gives no warning."""
+    return self.scratch(like)
+
+
 def _slots(net: Network, hosted: Tensor, neighbour: Tensor) -> tuple[Tensor, Tensor]:
     """The row and the slot of each pair of a hosted worker and its neighbour."""
     row = (hosted[:, None] == net.placement.rows).nonzero()[:, 1]
@@ -366,12 +384,22 @@ def _restore_oracle(self: Oracle, state: dict[str, Any]) -> None:
 def _restore_network(self: Network, state: dict[str, Any]) -> None:
     if "rows" not in state:
         vars(self).update(state)
+        if "_crossing" in state:
+            _rename_attributes(self, _crossing="_exchange", _slotted="_slot_buffers")
+            _rename_attributes(self._exchange, late="deferred_checks", tolerant="allows_nonfinite")
+            _rename_attributes(self._slot_buffers, _held="_buffers", _room="_scratch")
         return
     Network.__init__(
         self, state["schedule"], state["placement"], state["transport"], state["seed"]
     )  # the first release
     vars(self.meter).update(vars(state["meter"]))
     self.begin(state["round"])
+
+
+def _rename_attributes(instance: object, **names: str) -> None:
+    for former, present in names.items():
+        if former in vars(instance):
+            vars(instance)[present] = vars(instance).pop(former)
 
 
 def _restore_timeline(self: Timeline, state: dict[str, Any]) -> None:

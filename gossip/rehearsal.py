@@ -15,7 +15,7 @@ from gossip.compress.compressor import counting
 from gossip.cost.compute import Constant, Slow, Summed
 from gossip.cost.model import Cost
 from gossip.network.network import Network
-from gossip.network.routing import Edges, Plan
+from gossip.network.routing import Edges, RoutingPlan
 from gossip.oracle import Oracle
 from gossip.runs import LockstepRun
 
@@ -129,7 +129,7 @@ class _Replay:
         self.period = None if has_stages else algorithm.traffic_period
         self._seen: dict[int, list[tuple[object, ...]]] = {}  # by the place in the period
         self._known: dict[int, list[_Message]] = {}
-        self._observed: tuple[Plan, int] | None = None  # of a real exchange: its plan, and where its log begins
+        self._observed: tuple[RoutingPlan, int] | None = None  # of a real exchange: its plan, and where its log begins
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._algorithm, name)
@@ -196,7 +196,7 @@ class _Replay:
         self._observed = net.plan, len(net.meter.log)
 
     def _end_observing(self, net: Network) -> None:
-        plan, first = cast("tuple[Plan, int]", self._observed)
+        plan, first = cast("tuple[RoutingPlan, int]", self._observed)
         self._observed = None
         if net.plan is not plan:  # the algorithm chooses its own routes, as a random walk does
             self.period = None

@@ -28,7 +28,7 @@ from gossip.membership.recovery import recover
 from gossip.membership.schedules import restrict
 from gossip.network.network import Network
 from gossip.network.placement import Placement
-from gossip.network.skipping import SkippingNetwork, network
+from gossip.network.skipping import SkippingNetwork, choose_network
 from gossip.network.transports.transport import Transport
 from gossip.network.verify import verify
 from gossip.oracle.buffers import buffers_of
@@ -153,7 +153,7 @@ class LockstepRun:
         if placement is None and transport is not None:
             placement = Placement.even(len(workers), len(workers), transport.rank)
         if options.attack is None:
-            net = network(options.nonfinite, self.algorithm)(schedule, placement, transport, options.seed)
+            net = choose_network(options.nonfinite, self.algorithm)(schedule, placement, transport, options.seed)
         else:
             net = AttackedNetwork(schedule, options.attack, options.seed)
         net.background = bool(options.overlap) and transport is not None

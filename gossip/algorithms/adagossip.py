@@ -89,6 +89,6 @@ class AdaGossip(Algorithm):
         net.receive(state.lag)
         state.u.mul_(self.beta).addcmul_(state.lag, state.lag, value=1 - self.beta)
         state.weight.mul_(self.beta).add_(1 - self.beta)
-        size = torch.div(state.u, state.weight, out=net.room(state.u)).sqrt_().add_(1e-8)
+        size = torch.div(state.u, state.weight, out=net.scratch(state.u)).sqrt_().add_(1e-8)
         state.x.addcdiv_(state.lag, size.clamp_(min=self.gamma), value=self.gamma)
         return state

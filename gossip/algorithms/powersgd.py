@@ -123,7 +123,7 @@ class PowerSGD(Algorithm):
             net.average(q, by=self.by)
 
     def receive(self, state: State, net: Network) -> State:
-        plan, g = self._plan(state.x), net.room(state.x)
+        plan, g = self._plan(state.x), net.scratch(state.x)
         # The product is computed for one worker and copied, so that all have the same bits.
         for G, P, Q in plan.batches(g[:1], state.p[:1], state.q[:1]):
             G.baddbmm_(P, Q.mT, beta=0)

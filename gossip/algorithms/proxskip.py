@@ -92,7 +92,7 @@ class ProxSkip(Algorithm):
 
     def receive(self, state: State, net: Network) -> State:
         if net.coin(self.p):
-            pull = net.room(state.x).zero_()
+            pull = net.scratch(state.x).zero_()
             net.receive(pull, scale=0.5 / self.chi)
             state.x.add_(pull)
             state.y.sub_(pull, alpha=self.dual_step or self.p)

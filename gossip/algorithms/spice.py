@@ -145,7 +145,7 @@ class SPICE(Algorithm):
 
 def _borrow_buffers(net: Network, x: Tensor) -> tuple[Tensor, ...]:
     """Two buffers like x that the network keeps between rounds. New memory would take a third of the time of an exchange."""
-    return net.room(x.expand(2, -1, -1)).unbind()
+    return net.scratch(x.expand(2, -1, -1)).unbind()
 
 
 def _average_with_peers(own: Tensor, received: Payload, net: Network) -> Tensor:

@@ -58,9 +58,9 @@ class FiniteNetwork(Network):
         self._check(parts)
         super()._send(parts, addressed)
 
-    def _mix_only_row(self, rows: tuple[Tensor, ...], route: Route | None) -> None:
+    def _mix_single_row(self, rows: tuple[Tensor, ...], route: Route | None) -> None:
         self._check(rows)
-        super()._mix_only_row(rows, route)
+        super()._mix_single_row(rows, route)
 
     def start_average(self, x: Tensor, served: bool = False, *, in_place: bool = False, by: str = "ring") -> None:
         """As `Network.start_average`."""

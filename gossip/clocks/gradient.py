@@ -8,7 +8,7 @@ import torch
 from torch import Tensor
 
 from gossip.algorithm import Algorithm
-from gossip.network.parcel import versions
+from gossip.network.codec import tensor_versions
 from graphs import Incompatible
 
 Aside = Callable[[], contextlib.AbstractContextManager[Any]]
@@ -58,7 +58,7 @@ class StaleGradient:
         self._versions: Any = None
 
     def __call__(self, x: Tensor) -> Tensor:
-        before, self._versions = self._versions, versions((x,))
+        before, self._versions = self._versions, tensor_versions((x,))
         moved = before is not None and before != self._versions
         if moved or not (x.data_ptr() == self._models.data_ptr() or torch.equal(x, self._models)):
             raise needs_lockstep(self._algorithm)

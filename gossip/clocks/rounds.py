@@ -10,8 +10,8 @@ from torch import Tensor
 from gossip.algorithm import Algorithm, Gradient, State
 from gossip.clocks.gradient import Aside, BatchGradient
 from gossip.local_steps import LocalSteps
+from gossip.network.codec import tensor_versions
 from gossip.network.network import Network
-from gossip.network.parcel import versions
 from gossip.network.payload import naming, refuse_in
 from gossip.state import tree
 from graphs.numbers import whole
@@ -248,7 +248,7 @@ def checked_gradient(gradient: Callable[..., Any], x: Tensor, *more: Any) -> Any
     Torch would silently broadcast gradients of another shape and round those of another dtype. `x -= b` would move the models.
     The task gets a new view of the rows at each call, because `backward` would add the gradients of all calls in one `x.grad`.
     """
-    before = versions((x,))
+    before = tensor_versions((x,))
     result = gradient(x.detach(), *more)
     g = result[0] if isinstance(result, tuple) else result
     if not isinstance(g, Tensor) or (g.shape, g.dtype) != (x.shape, x.dtype):
@@ -257,7 +257,7 @@ def checked_gradient(gradient: Callable[..., Any], x: Tensor, *more: Any) -> Any
             f"The task's gradient at {x.dtype} rows {tuple(x.shape)} is {kind}. Gradients have the shape and dtype of the "
             "rows. Return such a tensor, or a pair of it and losses (m,)."
         )
-    if versions((x,)) != before:
+    if tensor_versions((x,)) != before:
         raise ValueError(
             "The task's gradient has changed the rows that it was given. They are the models themselves. Write x - b, which "
             "makes a new tensor, in place of x -= b."

@@ -34,7 +34,7 @@ def compress_difference(compressor: Any, x: Tensor, hat: Tensor, net: Network, m
         return compressor(x, net.keys(), minus=hat)
     blocks, payloads, start = list(cached(x, hat, net.keys())), [], 0
     # Memory for the largest block. An accelerator's allocator is fast, and lends the memory to the next backward pass.
-    room = net.room(blocks[0][0]) if x.is_cpu else None
+    room = net.scratch(blocks[0][0]) if x.is_cpu else None
     for some, copies, keys in blocks:
         difference = some - copies if room is None else torch.sub(some, copies, out=room[: len(some)])
         try:

@@ -11,7 +11,7 @@ from gossip.compress.int8_kernel import BLOCK as BLOCK
 from gossip.compress.int8_kernel import Int8Segments, Message, segment_shape
 from gossip.devices import upload
 from gossip.network.network import Network
-from gossip.network.slotted import place
+from gossip.network.staging import copy_to_slots
 
 HALVES = ("bfloat16", "float16")
 MessageDtype = torch.dtype | str | None
@@ -170,7 +170,7 @@ def take(rows: Tensor, index: Tensor) -> Tensor:
 
 def _put(into: Tensor, index: Tensor, rows: Tensor) -> None:
     """into[index] = rows."""
-    place(into[None], (index, None), rows)
+    copy_to_slots(into[None], (index, None), rows)
 
 
 def places(net: Network, device: torch.device) -> list[tuple[Tensor, Tensor]]:

@@ -4,7 +4,7 @@ import math
 
 import numpy as np
 
-from gossip.cost.exchange import Exchange, free_cards
+from gossip.cost.exchange import TimedExchange, free_cards
 from gossip.cost.model import Cost
 from gossip.network.collectives import WAYS, Transfers, plan_gather, plan_sum
 from graphs.numbers import whole
@@ -20,7 +20,7 @@ class Collectives:
 
     def __init__(self, cost: Cost, n: int, workers: np.ndarray) -> None:
         self.cost, self.n, self.workers = cost, n, workers
-        self._exchanges: dict[tuple[bytes, bytes], Exchange] = {}
+        self._exchanges: dict[tuple[bytes, bytes], TimedExchange] = {}
         self._chosen: dict[tuple[int, bool], str] = {}
 
     def advance(
@@ -46,10 +46,10 @@ class Collectives:
         before = np.concatenate(([0], own, own)).cumsum()
         return [(step, before[step.stop] - before[step.start]) for step in plan_gather(by, len(own))]
 
-    def _exchange(self, source: np.ndarray, target: np.ndarray) -> Exchange:
+    def _exchange(self, source: np.ndarray, target: np.ndarray) -> TimedExchange:
         key = source.tobytes(), target.tobytes()
         if key not in self._exchanges:
-            self._exchanges[key] = Exchange(self.cost, self.n, source, target)
+            self._exchanges[key] = TimedExchange(self.cost, self.n, source, target)
         return self._exchanges[key]
 
     def fastest(self, total: int, gathers: bool) -> str:

@@ -7,7 +7,7 @@ from gossip.cost.cards import Cards
 from gossip.cost.model import Cost
 
 
-class Exchange:
+class TimedExchange:
     """The directed edges of one W, compiled. A call maps the (n,) times at which workers begin to those at which they end."""
 
     def __init__(self, cost: Cost, n: int, source: np.ndarray, target: np.ndarray, W: Tensor | None = None) -> None:

@@ -13,7 +13,7 @@ import torch
 from torch import Tensor
 
 from gossip.cost.collectives import Collectives
-from gossip.cost.exchange import Exchange, free_cards
+from gossip.cost.exchange import TimedExchange, free_cards
 from gossip.cost.model import Cost
 from gossip.network.collectives import WAYS, refuse_way
 from graphs import Schedule, Topology, as_schedule
@@ -86,9 +86,9 @@ class Timeline:
         cost.check(n)
         self.cost, self.n, self.local_steps, self.overlap = cost, n, local_steps, overlap
         self.clock, self.idle = torch.zeros(n, dtype=torch.float64), torch.zeros(n, dtype=torch.float64)
-        self._exchanges: OrderedDict[int, Exchange] = OrderedDict()
+        self._exchanges: OrderedDict[int, TimedExchange] = OrderedDict()
         self._collectives = Collectives(cost, n, np.arange(n))
-        self._server_transfers: tuple[Exchange, ...] = ()
+        self._server_transfers: tuple[TimedExchange, ...] = ()
         self._present = torch.ones(n, dtype=torch.bool)
         self._busy = free_cards(cost, n)
 
@@ -155,24 +155,24 @@ class Timeline:
             self.clock = torch.full_like(self.clock, float(state["clock"].max()))
             self.idle = torch.full_like(self.idle, float(state["idle"].mean()))
 
-    def _exchange_along(self, W: Tensor) -> Exchange:
+    def _exchange_along(self, W: Tensor) -> TimedExchange:
         exchange = self._exchanges.get(id(W))
         if exchange is None:
             coo = W.to_sparse_coo().coalesce()
             i, j = coo.indices()[:, coo.values() != 0].numpy()
-            exchange = self._exchanges[id(W)] = Exchange(self.cost, self.n, j[i != j], i[i != j], W)
+            exchange = self._exchanges[id(W)] = TimedExchange(self.cost, self.n, j[i != j], i[i != j], W)
             if len(self._exchanges) > _CACHED:
                 self._exchanges.popitem(last=False)
         return exchange
 
     @property
-    def _through_worker_0(self) -> tuple[Exchange, ...]:
+    def _through_worker_0(self) -> tuple[TimedExchange, ...]:
         if not self._server_transfers:
             first, *others = self._present.nonzero()[:, 0].tolist()
             i, zero = np.array(others, dtype=np.int64), np.full(len(others), first)
             self._server_transfers = (
-                Exchange(self.cost, self.n, i, zero, None),
-                Exchange(self.cost, self.n, zero, i, None),
+                TimedExchange(self.cost, self.n, i, zero, None),
+                TimedExchange(self.cost, self.n, zero, i, None),
             )
         return self._server_transfers
 

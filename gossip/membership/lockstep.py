@@ -12,7 +12,7 @@ from gossip.clocks.rounds import Rounds
 from gossip.membership.group import Status, View
 from gossip.membership.member import Member, Worker
 from gossip.membership.recovery import recover
-from gossip.network.crossing import DamagedMessage
+from gossip.network.exchange import DamagedMessage
 from gossip.network.network import Network
 from gossip.network.transports.transport import PeerError, Transport
 from graphs import Schedule

@@ -77,9 +77,9 @@ class Block:
                 into.add_(source, alpha=scale * w)
             return
         if source.data_ptr() == into.data_ptr():
-            if self._sums_at_once(into):
+            if self._prefers_row_sums(into):
                 flat = into.view(len(into), -1)
-                flat.add_(self._sums(flat), alpha=scale)
+                flat.add_(self._row_sums(flat), alpha=scale)
                 return
             if into.nbytes > at_a_time(into.device):
                 self._add_in_place(into.view(len(into), -1), scale)
@@ -91,7 +91,7 @@ class Block:
         elif self.weight.numel():
             flat = into.view(len(into), -1)  # raises an error for a layout that would need a copy
             if not flat.is_cpu and self._sparse and len(source) > _DENSE:  # not all devices have sparse products
-                flat.add_(self._sums(source.reshape(len(source), -1)), alpha=scale)
+                flat.add_(self._row_sums(source.reshape(len(source), -1)), alpha=scale)
                 return
             with nullcontext() if flat.device.type == "cpu" else full_precision():
                 flat.addmm_(self._matrix(flat), source.reshape(len(source), -1), alpha=scale)
@@ -100,8 +100,8 @@ class Block:
     def _sparse(self) -> bool:
         return 4 * self.weight.numel() < self.shape[0] * self.shape[1]
 
-    def _sums_at_once(self, x: Tensor) -> bool:
-        """Whether `_sums` is the fastest for rows that become their own weighted sums."""
+    def _prefers_row_sums(self, x: Tensor) -> bool:
+        """Whether `_row_sums` is the fastest for rows that become their own weighted sums."""
         small = 0 < x.nbytes <= min(SUMMED, SHORT * x.shape[0])
         return small and self._sparse and x.dtype == torch.float32 and x.device.type == "cpu" and x.is_contiguous()
 
@@ -119,7 +119,7 @@ class Block:
         """The largest number of entries in a row."""
         return int(np.bincount(self.dst.numpy(), minlength=1).max())
 
-    def _sums(self, source: Tensor) -> Tensor:
+    def _row_sums(self, source: Tensor) -> Tensor:
         """Σ_j weight[i, j] · source[j], in new memory. A lookup of embeddings sums in half the time of a sparse product."""
         key = device, dtype = source.device, source.dtype
         if key not in self._uploaded:
@@ -131,9 +131,9 @@ class Block:
     def _add_in_place(self, x: Tensor, scale: float) -> None:
         """x[i] += scale · Σ_j weight[i, j] · x[j], with a copy of some columns at a time, which fits the cache."""
         width = max(_LONG, CACHED // (len(x) * x.element_size()))
-        room = x.new_empty(len(x), min(width, x.shape[1]))
+        scratch = x.new_empty(len(x), min(width, x.shape[1]))
         for columns in x.split(width, 1):
-            self.add(columns, room[:, : columns.shape[1]].copy_(columns), scale)
+            self.add(columns, scratch[:, : columns.shape[1]].copy_(columns), scale)
 
     @cached_property
     def entries(self) -> list[tuple[int, int, float]]:
@@ -145,16 +145,16 @@ class Block:
 
         For long rows, torch's product of a COO matrix is 2 to 3 times as fast as that of a CSR matrix, but uses one thread only.
         """
-        singly = like.shape[1] >= _LONG and like.device.type == "cpu" and torch.get_num_threads() == 1
-        key = like.dtype, like.device, singly
+        use_coo = like.shape[1] >= _LONG and like.device.type == "cpu" and torch.get_num_threads() == 1
+        key = like.dtype, like.device, use_coo
         if key not in self._matrices:
-            there = self.weight != 0  # the diagonal of a worker without neighbours is 0
+            nonzero = self.weight != 0  # the diagonal of a worker without neighbours is 0
             coo = torch.sparse_coo_tensor(
-                torch.stack((self.dst, self.src))[:, there], self.weight[there], self.shape, check_invariants=False
+                torch.stack((self.dst, self.src))[:, nonzero], self.weight[nonzero], self.shape, check_invariants=False
             ).coalesce()
             if not (self._sparse and like.is_cpu):
                 matrix = coo.to_dense()
-            elif singly:
+            elif use_coo:
                 matrix = coo
             else:
                 with warnings.catch_warnings():  # torch warns that CSR is beta; only addmm is used here

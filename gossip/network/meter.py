@@ -41,9 +41,9 @@ class Meter:
         entry[1] += messages
         entry[2] += bits
         if len(self._pending) > 256:  # a schedule that never repeats
-            self._fold()
+            self._flush_pending()
 
-    def _fold(self) -> None:
+    def _flush_pending(self) -> None:
         pending, self._pending = self._pending, {}
         codes = [self._codes] + [e.src * self.n + e.dst for e, _, _ in pending.values()]
         counts = [self._counts] + [
@@ -55,39 +55,40 @@ class Meter:
     @property
     def edges(self) -> dict[tuple[int, int], tuple[int, int]]:
         """(source, target) → (messages, bits) for every edge that was used."""
-        self._fold()
+        self._flush_pending()
         return {(c // self.n, c % self.n): (a, b) for c, a, b in zip(self._codes.tolist(), *self._counts.tolist())}
 
-    def _per_worker(self, which: int) -> Tensor:
-        self._fold()
+    def _sum_per_worker(self, which: int) -> Tensor:
+        self._flush_pending()
         return torch.zeros(self.n, dtype=torch.int64).index_add_(0, self._codes // self.n, self._counts[which])
 
     @property
     def messages(self) -> Tensor:
         """(n,) int64: messages sent by each worker that this process hosts (0 for the others)."""
-        return self._per_worker(0)
+        return self._sum_per_worker(0)
 
     @property
     def bits(self) -> Tensor:
         """(n,) int64: bits sent by each worker that this process hosts (0 for the others)."""
-        return self._per_worker(1)
+        return self._sum_per_worker(1)
 
     def continue_from(self, former: "Meter", ids: Sequence[int]) -> None:
         """Start with the counts of the meter before a change of members, for the workers `ids`.
 
         What a worker has sent to workers that are gone stays in its totals, on the edge to itself.
         """
-        former._fold()
+        former._flush_pending()
         row_of = {worker: row for row, worker in enumerate(ids)}
         rows = torch.tensor([row_of.get(worker, -1) for worker in former.ids])
         source, target = rows[former._codes // former.n], rows[former._codes % former.n]
-        codes, kept = source * self.n + torch.where(target < 0, source, target), source >= 0
+        codes = source * self.n + torch.where(target < 0, source, target)
+        kept = source >= 0
         self.ids, self.wire_bytes = ids, former.wire_bytes
         self._codes, self._counts = codes[kept], former._counts[:, kept]
 
     def state_dict(self) -> dict[str, Tensor]:
         """The counts per edge, for a checkpoint."""
-        self._fold()
+        self._flush_pending()
         return {"codes": self._codes, "counts": self._counts}
 
     def load_state_dict(self, state: dict[str, Tensor], owned: Tensor) -> None:
@@ -128,7 +129,9 @@ def sum_edges(workers: tuple[int, ...], n: int, d: int, itemsize: int, by: str) 
     >>> edges.dst.tolist(), edges.size.tolist()
     ([1, 2], [8, 8])
     """
-    return Edges(*_leaving(workers, plan_sum(by, n, d, itemsize)), collective=Collective(by, False, d * itemsize))
+    return Edges(
+        *_transfers_from(workers, plan_sum(by, n, d, itemsize)), collective=Collective(by, False, d * itemsize)
+    )
 
 
 def gather_edges(workers: Tensor, n: int, bits: Tensor, by: str) -> Edges:
@@ -140,12 +143,12 @@ def gather_edges(workers: Tensor, n: int, bits: Tensor, by: str) -> Edges:
     collective = Collective(by, True, bits.double() / 8)
     if by == "ring":
         return Edges(workers, (workers + 1) % n, (n - 1) * bits, collective=collective)
-    source, target, count = _leaving(workers.tolist(), plan_gather(by, n))
+    source, target, count = _transfers_from(workers.tolist(), plan_gather(by, n))
     own = torch.zeros(n, dtype=torch.int64).index_copy_(0, workers, bits)
     return Edges(source, target, count * own[source], collective=collective)
 
 
-def _leaving(workers: Sequence[int], steps: Sequence[Transfers]) -> tuple[Tensor, Tensor, Tensor]:
+def _transfers_from(workers: Sequence[int], steps: Sequence[Transfers]) -> tuple[Tensor, Tensor, Tensor]:
     """Source, target and number of entries of the transfers that leave these workers."""
     transfers = np.concatenate([np.stack((s.source, s.target, s.stop - s.start)) for s in steps], 1)
     source, target, size = torch.from_numpy(transfers[:, np.isin(transfers[0], workers)])

@@ -14,23 +14,29 @@ from torch import Tensor
 
 from gossip import rng
 from gossip.network.block import Block
+from gossip.network.codec import (
+    MessageCodec,
+    PendingMessage,
+    check_buffer_count,
+    check_each_part,
+    check_none_in_flight,
+    refuse_row_count,
+    tensor_versions,
+)
 from gossip.network.collectives import refuse_way
-from gossip.network.crossing import Crossing, Use
-from gossip.network.message import CHUNK, Message, row_bits, spec
+from gossip.network.exchange import Exchange, StepHandler
+from gossip.network.message import CHUNK, Message, Spec, row_bits, spec
 from gossip.network.meter import Meter, gather_edges, ring_edges, server_edges, sum_edges
-from gossip.network.parcel import Parcel, Sent, versions
 from gossip.network.payload import Dense, Payload, Update, refuse_in
 from gossip.network.placement import Placement
-from gossip.network.refusals import refuse_count, refuse_parts, refuse_rows, refuse_second
-from gossip.network.routing import Addressed, Edges, Plan, Slots, in_degree
-from gossip.network.slotted import Places, Slotted, place
-from gossip.network.staging import WINDOW, Route, Staging, Step, addressed_rows
+from gossip.network.routing import Addressed, Edges, RoutingPlan, Slots, in_degree
+from gossip.network.staging import WINDOW, Places, Route, SlotBuffers, Staging, Step, copy_to_slots, read_addressed_rows
 from gossip.network.transports.collectives import start_gather, start_sum
 from gossip.network.transports.transport import Transport
 from graphs import Schedule
 
 T = TypeVar("T")
-_PLANS = 64  # compiled rounds in memory: more than the period of usual schedules
+_CACHED_PLANS = 64  # compiled rounds in memory: more than the period of usual schedules
 
 
 class Network:
@@ -76,9 +82,11 @@ class Network:
     [1.0, 3.0, 5.0]
     """
 
-    plan: Plan
+    plan: RoutingPlan
     round: int
-    channel, healed, at_once = 0, False, False
+    channel = 0
+    healed = False
+    at_once = False
     _averaged: tuple[Tensor, Callable[[], Tensor]] | None = None  # rows in flight, and a wait for their sum
     # the own payload, and a wait for the parts of all processes
     _gathered: tuple[Payload, Callable[[], list[tuple[Tensor, ...]]]] | None = None
@@ -108,21 +116,25 @@ class Network:
                 f"The placement spreads {placement.n} workers over {len(placement.blocks)} processes, but transport=None. "
                 "Messages between processes need a transport. Pass transport=gossip.connect()."
             )
-        self.schedule, self.placement, self.transport, self.seed = schedule, placement, transport, seed
-        self.workers, self.n = placement.rows, placement.n
-        self._plans: OrderedDict[Any, Plan] = OrderedDict()
+        self.schedule = schedule
+        self.placement = placement
+        self.transport = transport
+        self.seed = seed
+        self.workers = placement.rows
+        self.n = placement.n
+        self._plans: OrderedDict[Any, RoutingPlan] = OrderedDict()
         self._limit = math.inf if placement.alone else chunk
         self._staging = Staging(transport, self._limit, integrity)
-        self._sent: Sent | None = None
-        self._crossing = Crossing(None if placement.alone else transport, placement.rank, Meter(self.n))
-        self._slotted = Slotted()
+        self._sent: PendingMessage | None = None
+        self._exchange = Exchange(None if placement.alone else transport, placement.rank, Meter(self.n))
+        self._slot_buffers = SlotBuffers()
         self._sums: tuple[Tensor, ...] = ()
         self._replayed: tuple[Tensor, ...] | None = None
         self.begin(0)
 
     def settle(self) -> None:
         """Wait for the checks that all sent rows are finite. Without an accelerator, they are immediate."""
-        self._crossing.late.settle()
+        self._exchange.deferred_checks.settle()
 
     # -- the round ---------------------------------------------------------------------------------------------------
 
@@ -136,17 +148,19 @@ class Network:
 
     @property
     def meter(self) -> Meter:
-        return self._crossing.meter
+        return self._exchange.meter
 
     @meter.setter
     def meter(self, meter: Meter) -> None:
-        self._crossing.meter = meter
+        self._exchange.meter = meter
 
     def begin(self, round: int) -> None:
         """Begin a round, with its W and its random numbers."""
-        self.round, self._draws, self.at_once = round, 0, False
-        self._crossing.begin(round, 1000 * self.channel)
-        self._use(self.schedule(round))
+        self.round = round
+        self._draws = 0
+        self.at_once = False
+        self._exchange.begin_round(round, 1000 * self.channel)
+        self._select_plan(self.schedule(round))
 
     def follow(self, W: Tensor) -> None:
         """Use this W in this round, in place of the schedule's. It must be the same in every process.
@@ -158,13 +172,13 @@ class Network:
         >>> x.flatten().tolist(), int(net.meter.messages.sum())
         ([1.0, 1.0, 3.0], 1)
         """
-        self._use(W)
+        self._select_plan(W)
 
-    def _use(self, W: Tensor) -> None:
+    def _select_plan(self, W: Tensor) -> None:
         plan = self._plans.get(id(W))
         if plan is None:
-            plan = self._plans[id(W)] = Plan(W, self.placement)
-            if len(self._plans) > _PLANS:
+            plan = self._plans[id(W)] = RoutingPlan(W, self.placement)
+            if len(self._plans) > _CACHED_PLANS:
                 self._plans.popitem(last=False)
         self.plan = plan
 
@@ -215,38 +229,49 @@ class Network:
         self._send(flat, addressed=True)
 
     def _send(self, parts: tuple[Tensor | Payload, ...], addressed: bool) -> None:
-        refuse_second(self._sent, self.round)
-        parcel = Parcel.of(parts, self._staging.private)
+        check_none_in_flight(self._sent, self.round)
+        codec = MessageCodec.from_parts(parts, self._staging.copy_rows)
         if self._replayed is not None:
-            parcel, self._replayed = parcel.like(tuple(t.to(parcel.tensors[0].device) for t in self._replayed)), None
-        tensors, used, plan = parcel.tensors, parcel.used, self.plan
+            device = codec.tensors[0].device
+            codec = codec.with_tensors(tuple(tensor.to(device) for tensor in self._replayed))
+            self._replayed = None
+        tensors, used, plan = codec.tensors, codec.used, self.plan
         specs, device = spec(tensors), tensors[0].device
         width = self._slots.neighbours.shape[1] if addressed else 1
         m = self.workers.shape[0]  # five times as fast as len(), which matters for small messages
         if any(not t.ndim or t.shape[0] != m * width for t in tensors):
-            refuse_rows(tensors, m, width if addressed else None)
+            refuse_row_count(tensors, m, width if addressed else None)
         places = plan.addressed(width) if addressed else None
-        self._record(specs, used, places)
-        lent = self.at_once and parcel.plain and not self._crossing.tolerant
-        plain = parcel.plain and not (self.placement.alone and (lent or all(isinstance(p, Payload) for p in parts)))
+        self._meter_message(specs, used, places)
+        without_copy = self.at_once and codec.plain and not self._exchange.allows_nonfinite
+        # Plain rows are copied into the buffers of a route. In a simulation, rows that stay unchanged until `receive` are kept
+        # as they are instead, like payloads.
+        plain = codec.plain
+        if plain and self.placement.alone:
+            plain = not (without_copy or all(isinstance(part, Payload) for part in parts))
         if addressed or not plain:  # plain rows to all are checked when they are sent
-            refuse_parts(parts, m, self._crossing.refuse)
+            check_each_part(parts, m, self._exchange.check_finite)
         if not plain and self.placement.alone:
-            self._sent = Sent(parcel, None, addressed, device, versions(tensors) if lent else None)
+            self._sent = PendingMessage(
+                codec, None, addressed, device, tensor_versions(tensors) if without_copy else None
+            )
             return
         if places is None:
-            route = self._staging.rows(plan, specs, m, device, payload=not plain, varies=used is not None)
+            route = self._staging.route_to_all(plan, specs, m, device, payload=not plain, varies=used is not None)
         else:
-            route = self._staging.addressed(plan, specs, places, device, payload=not plain, varies=used is not None)
-        for some, copy in route.fills:
-            copy.fill(tensors, some, used)
+            route = self._staging.route_to_each(plan, specs, places, device, payload=not plain, varies=used is not None)
+        for rows, message in route.fills:
+            message.fill(tensors, rows, used)
         if used is not None:
-            route = self._staging.narrowed(route)
-        self._sent = Sent(None if plain else parcel, route, addressed, device)
-        self._crossing.depart(route)
-        if self.background and self._uncounted is None and plain and not addressed and len(route.steps) > WINDOW:
-            self._sums = self._staging.sums(specs, tensors)
-            self._crossing.cross_in_background(*self._summing(self._sums, 1.0), device)
+            route = self._staging.trim_route(route)
+        self._sent = PendingMessage(None if plain else codec, route, addressed, device)
+        self._exchange.start(route)
+        # The first `WINDOW` steps travel by themselves. Later ones start only when earlier ones have been summed, so they need
+        # a thread if the caller computes meanwhile. A relay may be running in that thread already.
+        in_relay = self._uncounted is not None
+        if self.background and not in_relay and plain and not addressed and len(route.steps) > WINDOW:
+            self._sums = self._staging.zeroed_sums(specs, tensors)
+            self._exchange.run_steps_in_background(*self._make_sum_handlers(self._sums, 1.0), device)
 
     # -- receiving -------------------------------------------------------------------------------------------------
 
@@ -255,21 +280,21 @@ class Network:
 
         If `into` is the sent tensor and the scale 1, this is x ← W x. A change of x since `send` (overlap) is kept.
         """
-        sent = self._take()
+        sent = self._pop_pending()
         if sent.addressed:
             raise RuntimeError(
                 f"net.receive was called in round {self.round} after net.send_each. A message that differs by neighbour has no "
                 "own part to subtract. Call net.receive_each, and sum the messages with net.weights."
             )
-        if sent.parcel is not None:
+        if sent.codec is not None:
             self._add_payloads(sent, into, scale)
             return
         route = cast("Route", sent.route)
-        refuse_count(len(cast("Message", route.own).specs), len(into))
-        if not self._crossing.in_background:
-            self._crossing.cross(*self._summing(into, scale))
+        check_buffer_count(len(cast("Message", route.own).specs), len(into))
+        if not self._exchange.in_background:
+            self._exchange.run_steps(*self._make_sum_handlers(into, scale))
             return
-        self._crossing.wait()
+        self._exchange.wait()
         for buffer, total in zip(into, self._sums):
             buffer.add_(total.view(buffer.shape), alpha=scale)
 
@@ -285,31 +310,31 @@ class Network:
         """
         sent = self._sent
         # a subclass with its own `receive` reads or changes the messages
-        if type(self).receive is Network.receive and sent and sent.parcel and not sent.addressed:
-            self._add_payloads(self._take(), (total,), 1.0, updates)
+        if type(self).receive is Network.receive and sent and sent.codec and not sent.addressed:
+            self._add_payloads(self._pop_pending(), (total,), 1.0, updates)
             return
         self.receive(total)
         for update in updates:
             update.apply(total)
 
     def _add_payloads(
-        self, sent: Sent, into: tuple[Tensor, ...], scale: float, updates: tuple[Update, ...] = ()
+        self, sent: PendingMessage, into: tuple[Tensor, ...], scale: float, updates: tuple[Update, ...] = ()
     ) -> None:
         """`receive` for a message with payloads. Only one of a single part can have updates."""
-        own = cast("Parcel", sent.parcel)
-        refuse_count(len(own.payloads), len(into))
+        own = cast("MessageCodec", sent.codec)
+        check_buffer_count(len(own.payloads), len(into))
 
-        def parcels() -> Iterator[tuple[Parcel, Block]]:
+        def decode_messages() -> Iterator[tuple[MessageCodec, Block]]:
             yield own, self.plan.local  # may be added while the others are on their way
-            for q, message in self._crossing.arrive().items():
-                yield own.read(message, sent.device), self.plan.remote[q]
+            for peer, message in self._exchange.receive_messages().items():
+                yield own.decode(message, sent.device), self.plan.remote[peer]
 
         if len(into) == 1:
-            messages = ((parcel.payloads[0], block) for parcel, block in parcels())
+            messages = ((codec.payloads[0], block) for codec, block in decode_messages())
             own.payloads[0].add_messages(into[0], messages, scale, updates)
             return
-        for parcel, block in parcels():
-            for payload, buffer in zip(parcel.payloads, into):
+        for codec, block in decode_messages():
+            for payload, buffer in zip(codec.payloads, into):
                 payload.add_into(buffer, block, scale)
 
     def receive_each(self, *into: Tensor) -> tuple[Tensor, ...]:
@@ -319,33 +344,35 @@ class Network:
             into: contiguous buffers (m, K, …), one per part. Without them, the network uses its own, which the next
                 `receive_each` overwrites.
         """
-        if self._crossing.in_background:
+        if self._exchange.in_background:
             raise RuntimeError(
                 f"net.receive_each was called in round {self.round}, but a thread sums this message (net.background). Such a "
                 "message can only be received by net.receive. Set net.background = False for this algorithm."
             )
-        sent = self._take()
-        neighbours, heard = self.neighbours, self._heard(sent)
-        if sent.parcel is not None:
-            dense = [payload.dense() for payload in sent.parcel.payloads]
-            buffers = self._lent(into, spec(tuple(dense)), neighbours, sent.device)
+        sent = self._pop_pending()
+        neighbours, slots = self.neighbours, self._find_slots(sent)
+        if sent.codec is not None:
+            dense = [payload.dense() for payload in sent.codec.payloads]
+            buffers = self._get_slot_buffers(into, spec(tuple(dense)), neighbours, sent.device)
             for part, rows in zip(buffers, dense):
-                place(part, heard.get(None), rows)
-            for q, message in self._crossing.arrive().items():
-                for part, payload in zip(buffers, sent.parcel.read(message, sent.device).payloads):
-                    place(part, heard.get(q), payload.dense())
+                copy_to_slots(part, slots.get(None), rows)
+            for peer, message in self._exchange.receive_messages().items():
+                for part, payload in zip(buffers, sent.codec.decode(message, sent.device).payloads):
+                    copy_to_slots(part, slots.get(peer), payload.dense())
             return buffers
-        buffers = self._lent(into, cast("Message", cast("Route", sent.route).own).specs, neighbours, sent.device)
+        buffers = self._get_slot_buffers(
+            into, cast("Message", cast("Route", sent.route).own).specs, neighbours, sent.device
+        )
 
-        def own(step: Step) -> None:
+        def on_own(step: Step) -> None:
             for piece, rows in step.own:
-                place(buffers[piece.part], heard.get(None), rows, piece)
+                copy_to_slots(buffers[piece.part], slots.get(None), rows, piece)
 
-        def others(step: Step) -> None:
-            for q, piece, rows in step.others:
-                place(buffers[piece.part], heard.get(q), rows, piece)
+        def on_received(step: Step) -> None:
+            for peer, piece, rows in step.others:
+                copy_to_slots(buffers[piece.part], slots.get(peer), rows, piece)
 
-        self._crossing.cross(own, others)
+        self._exchange.run_steps(on_own, on_received)
         return buffers
 
     def receive_each_compressed(self) -> Payload:
@@ -355,16 +382,16 @@ class Network:
         """
         sent = self._sent
         # a subclass with its own `receive_each` reads or changes the messages
-        if type(self).receive_each is not Network.receive_each or sent is None or sent.parcel is None:
+        if type(self).receive_each is not Network.receive_each or sent is None or sent.codec is None:
             return Dense(self.receive_each()[0].flatten(0, 1))
-        own, heard = sent.parcel, self._heard(self._take())
-        refuse_count(len(own.payloads), 1)
-        buffers = self._lent((), spec(own.tensors), self.neighbours, sent.device)
+        own, slots = sent.codec, self._find_slots(self._pop_pending())
+        check_buffer_count(len(own.payloads), 1)
+        buffers = self._get_slot_buffers((), spec(own.tensors), self.neighbours, sent.device)
         for buffer, part in zip(buffers, own.tensors):
-            place(buffer, heard.get(None), part)
-        for q, message in self._crossing.arrive().items():
-            for buffer, part in zip(buffers, own.read(message, sent.device).tensors):
-                place(buffer, heard.get(q), part)
+            copy_to_slots(buffer, slots.get(None), part)
+        for peer, message in self._exchange.receive_messages().items():
+            for buffer, part in zip(buffers, own.decode(message, sent.device).tensors):
+                copy_to_slots(buffer, slots.get(peer), part)
         return own.payloads[0].like(tuple(buffer.flatten(0, 1) for buffer in buffers))
 
     @property
@@ -378,12 +405,12 @@ class Network:
         sent = self._sent
         if sent is None:
             return () if self._averaged is None else self._averaged[:1]
-        if sent.parcel is not None:
-            return sent.parcel.tensors
+        if sent.codec is not None:
+            return sent.codec.tensors
         if not sent.addressed:
             return cast("Message", cast("Route", sent.route).own).read()
         width = self.neighbours.shape[1]
-        return addressed_rows(cast("Route", sent.route), self.plan.addressed(width), len(self.workers) * width)
+        return read_addressed_rows(cast("Route", sent.route), self.plan.addressed(width), len(self.workers) * width)
 
     def replay(self, parts: tuple[Tensor, ...]) -> None:
         """Replace the tensors of the next message by these, which were `in_flight` in a former run."""
@@ -417,8 +444,8 @@ class Network:
         if device.type != "cpu" and not self.transport.staged:  # all ranks must call NCCL in one order
             return
         self._departed = self._message_tensors()  # before the thread takes it, and reuses its buffers
-        self._uncounted, self._crossing.relays = [], True
-        self._relay = self._crossing.submit(relay, device)
+        self._uncounted, self._exchange.relays = [], True
+        self._relay = self._exchange.submit(relay, device)
 
     def finish_relay(self, relay: Callable[[], T]) -> T:
         """The result of the relay that a thread has run. If none was started, `relay` is called now.
@@ -444,7 +471,7 @@ class Network:
             for edges, bits in self._uncounted or ():
                 self.meter.record(edges, bits)
             self._relay, self._uncounted, self._departed = None, None, ()
-            self._crossing.relays = False
+            self._exchange.relays = False
 
     def mix(self, *rows: Tensor) -> None:
         """One exchange: each tensor x becomes W x in place. Several tensors are one message.
@@ -453,84 +480,91 @@ class Network:
         """
         plan = self.plan
         if type(self) is Network and self.placement.alone and not plan.idle:  # a subclass reads or changes the messages
-            refuse_second(self._sent, self.round)
-            self._mix_here(rows)
+            check_none_in_flight(self._sent, self.round)
+            self._mix_locally(rows)
             return
-        route = self._staging.in_place(plan, rows) if plan.m == 1 and not plan.idle else None
+        route = self._staging.route_in_place(plan, rows) if plan.m == 1 and not plan.idle else None
         if route is not None or plan.idle:
-            refuse_second(self._sent, self.round)
-            self._mix_only_row(rows, route)
+            check_none_in_flight(self._sent, self.round)
+            self._mix_single_row(rows, route)
         else:
-            before, self.at_once = self.at_once, True
+            before = self.at_once
+            self.at_once = True
             self.send(*rows)
             self.receive(*rows)
             self.at_once = before
 
-    def _summing(self, into: tuple[Tensor, ...], scale: float) -> tuple[Use, Use]:
+    def _make_sum_handlers(self, into: tuple[Tensor, ...], scale: float) -> tuple[StepHandler, StepHandler]:
         """Functions that add the columns of a step, weighted by W − I: those of the hosted rows, and the received ones."""
 
-        def own(step: Step) -> None:
-            local, _ = self._blocks()
+        def on_own(step: Step) -> None:
+            local, _ = self._weight_blocks()
             for piece, part in step.own:
                 local.add(piece.of(into), part, scale)
 
-        def others(step: Step) -> None:
-            _, remote = self._blocks()
-            for q, piece, part in step.others:
-                remote[q].add(piece.of(into), part, scale)
+        def on_received(step: Step) -> None:
+            _, remote = self._weight_blocks()
+            for peer, piece, part in step.others:
+                remote[peer].add(piece.of(into), part, scale)
 
-        return own, others
+        return on_own, on_received
 
-    def _mix_here(self, rows: tuple[Tensor, ...]) -> None:
+    def _mix_locally(self, rows: tuple[Tensor, ...]) -> None:
         """`mix` if all rows are in this process, so that no message is needed."""
         plan = self.plan
         if any(not x.ndim or x.shape[0] != plan.m for x in rows):
-            refuse_rows(rows, plan.m, None)
-        refuse_parts(rows, plan.m, self._crossing.refuse)
+            refuse_row_count(rows, plan.m, None)
+        check_each_part(rows, plan.m, self._exchange.check_finite)
         self.meter.record(plan.edges, row_bits(spec(rows)))
         for x in rows:
             plan.local.add(x, x)
 
-    def _mix_only_row(self, rows: tuple[Tensor, ...], route: Route | None) -> None:
+    def _mix_single_row(self, rows: tuple[Tensor, ...], route: Route | None) -> None:
         """`mix` for the only hosted row; without a route, it has no neighbours in this round."""
         if route is None:
             for r in rows:
-                self._keep_share(r)
+                self._scale_by_own_weight(r)
             return
         self.meter.record(self.plan.edges, route.bits)
-        lying = cast("Message", route.own)
-        for piece, room in zip(lying.small, lying.lead.parts):
-            room.copy_(rows[piece.part])
+        own = cast("Message", route.own)
+        for piece, buffer in zip(own.small, own.head.parts):
+            buffer.copy_(rows[piece.part])
         for _, copy in route.fills:
-            if copy is not lying:  # in main memory, for a row on an accelerator
+            if copy is not own:  # in main memory, for a row on an accelerator
                 copy.fill(rows)
-        self._crossing.depart(route)
-        self._crossing.cross(*self._summing(rows, 1.0), first_wait=True)
+        self._exchange.start(route)
+        self._exchange.run_steps(*self._make_sum_handlers(rows, 1.0), wait_first=True)
 
-    def _blocks(self) -> tuple[Block, dict[int, Block]]:
+    def _weight_blocks(self) -> tuple[Block, dict[int, Block]]:
         """The blocks of W − I for the hosted rows and for those of each other process, after the messages have arrived."""
         return self.plan.local, self.plan.remote
 
-    def _keep_share(self, x: Tensor) -> None:
+    def _scale_by_own_weight(self, x: Tensor) -> None:
         """x ← W_ii x for the only hosted row."""
-        own = 1 + sum(w for _, _, w in self._blocks()[0].entries)
-        if own != 1:
-            x.mul_(own) if own else x.zero_()
+        own = 1 + sum(w for _, _, w in self._weight_blocks()[0].entries)
+        if own == 0:
+            x.zero_()
+        elif own != 1:
+            x.mul_(own)
 
-    def _heard(self, sent: Any) -> dict[int | None, Places]:
-        """Process → (flat places, rows of its message; None for all in order)."""
+    def _find_slots(self, sent: PendingMessage) -> dict[int | None, Places]:
+        """Process (None is this one) → the slots that its message fills."""
         slots = self._slots
         if not sent.addressed:
-            return {**slots.heard}
+            return {**slots.places}
         places = self.plan.addressed(slots.neighbours.shape[1])
-        inside: Any = (places.inside[1], places.inside[0] if sent.parcel is not None else None)
-        return {None: inside} | {q: (place, None) for q, place in places.into.items()}
+        sent_from, received_at = places.inside
+        # A payload has the rows of all slots. Of plain rows, only those that stay in this process were kept, in order.
+        found: dict[int | None, Places] = {None: (received_at, sent_from if sent.codec is not None else None)}
+        for peer, place in places.into.items():
+            found[peer] = place, None
+        return found
 
-    def _record(self, specs: Any, used: Tensor | None, places: Addressed | None) -> None:
+    def _meter_message(self, specs: tuple[Spec, ...], used: Tensor | None, places: Addressed | None) -> None:
         """Count one message on each edge from a hosted worker."""
         edges = self.plan.edges if self._uncounted is None else self.plan.relayed_edges
         if used is None:
-            self._count(edges, row_bits(specs))
+            self._meter_edges(edges, row_bits(specs))
             return
         self.meter.varies = True
         if places is None:
@@ -539,38 +573,39 @@ class Network:
             used = used[row[edges.src]]
         else:
             used = used[places.leaves]
-        self._count(replace(edges, size=row_bits(specs[:-1]) + 8 * used), 1)
+        self._meter_edges(replace(edges, size=row_bits(specs[:-1]) + 8 * used), 1)
 
-    def _count(self, edges: Edges, bits: int) -> None:
+    def _meter_edges(self, edges: Edges, bits: int) -> None:
         if self._uncounted is None:
             self.meter.record(edges, bits)
         else:
             self._uncounted.append((edges, bits))
 
-    def _take(self) -> Sent:
-        sent, self._sent = self._sent, None
+    def _pop_pending(self) -> PendingMessage:
+        sent = self._sent
+        self._sent = None
         if sent is None:
             raise RuntimeError(
                 f"Nothing was sent in round {self.round}, so nothing can be received. Call net.send or net.send_each first."
             )
-        sent.refuse_changed()
+        sent.check_unchanged()
         return sent
 
-    def _lent(
-        self, into: tuple[Tensor, ...], specs: Any, neighbours: Tensor, device: torch.device
+    def _get_slot_buffers(
+        self, into: tuple[Tensor, ...], specs: tuple[Spec, ...], neighbours: Tensor, device: torch.device
     ) -> tuple[Tensor, ...]:
         if into:
-            refuse_count(len(specs), len(into))
-        return self._slotted.buffers(into, specs, neighbours, device)
+            check_buffer_count(len(specs), len(into))
+        return self._slot_buffers.get_buffers(into, specs, neighbours, device)
 
-    def room(self, like: Tensor) -> Tensor:
-        """Memory of this shape, for numbers that are needed until the next call only."""
-        return self._slotted.room(like)
+    def scratch(self, like: Tensor) -> Tensor:
+        """Scratch memory of this shape, for numbers that are needed until the next call only."""
+        return self._slot_buffers.get_scratch(like)
 
     @property
     def nbytes(self) -> int:
-        """Bytes of all message buffers, and of the room."""
-        return self._staging.nbytes + self._slotted.nbytes
+        """Bytes of all message buffers, and of the scratch memory."""
+        return self._staging.nbytes + self._slot_buffers.nbytes
 
     # -- all workers -------------------------------------------------------------------------------------------------
 
@@ -588,10 +623,11 @@ class Network:
 
         `in_place`: the rows may be overwritten, which saves a process with one worker a copy.
         """
-        refuse_second(self._averaged, self.round)
+        check_none_in_flight(self._averaged, self.round)
         refuse_way(by)
         if self._replayed is not None:
-            x, self._replayed = self._replayed[0].to(x.device), None
+            x = self._replayed[0].to(x.device)
+            self._replayed = None
         if in_place and len(x) == 1 and x.is_contiguous():
             total = x
         elif x.device.type == "cpu":  # a third of the time of x.sum(0)
@@ -600,23 +636,25 @@ class Network:
             total = x.sum(0, keepdim=True)
         if not total.sum().isfinite():  # the sum is one row, so it is faster to check than all rows
             refuse_in(x)
-        if served:
-            self.meter.record(server_edges(self.workers, self.n, x[0].numel()), 8 * x.element_size())
-        elif self.n > 1 and by != "ring":
-            hosted = self.placement.blocks[self.placement.rank]
-            self.meter.record(
-                sum_edges(tuple(hosted), self.n, x[0].numel(), x.element_size(), by), 8 * x.element_size()
-            )
-        elif self.n > 1:
-            edges = ring_edges(self.workers, self.n, x[0].numel())
-            self.meter.record(edges, 8 * x.element_size(), messages=2 * (self.n - 1))
+        self._meter_average(x, served, by)
         if self.transport is None or self.placement.alone:
             self._averaged = x, lambda: total
         elif by != "ring":
-            thread = self._crossing.pool if self.background else None
+            thread = self._exchange.pool if self.background else None
             self._averaged = x, start_sum(self.transport, total, by, self.round, thread)
         else:
             self._averaged = x, self.transport.sum_later(total, "average over all workers", self.round)
+
+    def _meter_average(self, x: Tensor, served: bool, by: str) -> None:
+        """Count the messages that the hosted workers send in an average of rows like x."""
+        d, bits = x[0].numel(), 8 * x.element_size()
+        if served:
+            self.meter.record(server_edges(self.workers, self.n, d), bits)
+        elif self.n > 1 and by != "ring":
+            hosted = self.placement.blocks[self.placement.rank]
+            self.meter.record(sum_edges(tuple(hosted), self.n, d, x.element_size(), by), bits)
+        elif self.n > 1:
+            self.meter.record(ring_edges(self.workers, self.n, d), bits, messages=2 * (self.n - 1))
 
     def finish_average(self, into: Tensor) -> None:
         """Write the average that `start_average` began into every row."""
@@ -624,7 +662,8 @@ class Network:
             raise RuntimeError(
                 f"No average was started in round {self.round}, so none can be finished. Call net.start_average first."
             )
-        (_, wait), self._averaged = self._averaged, None
+        _, wait = self._averaged
+        self._averaged = None
         into.copy_(wait().div_(self.n).expand_as(into))
 
     def send_to_all(self, payload: Payload, *, by: str = "ring", overlap: bool = False) -> None:
@@ -633,17 +672,21 @@ class Network:
         This all-gather takes n − 1 steps `by` "ring", ⌈log₂ n⌉ by "doubling" and one by "direct", with the same bits.
         With `overlap` it is the round's message `in_flight`, and with `background` too, a thread takes these steps.
         """
-        refuse_second(self._gathered, self.round)
+        check_none_in_flight(self._gathered, self.round)
         refuse_way(by)
         if overlap and self._replayed is not None:
             device = payload.parts()[0].device
-            payload, self._replayed = payload.like(tuple(part.to(device) for part in self._replayed)), None
+            payload = payload.like(tuple(part.to(device) for part in self._replayed))
+            self._replayed = None
         parts, used = payload.parts(), payload.used
         if overlap:
             self._departed = parts
         if self.n > 1:
-            self.meter.varies |= used is not None
-            bits = row_bits(spec(parts if used is None else parts[:-1])) + (0 if used is None else 8 * used.cpu())
+            if used is None:
+                bits = row_bits(spec(parts))
+            else:
+                self.meter.varies = True
+                bits = row_bits(spec(parts[:-1])) + 8 * used.cpu()
             edges = gather_edges(self.workers, self.n, torch.as_tensor(bits).expand(len(self.workers)), by)
             self.meter.record(edges, 1, messages=self.n - 1 if by == "ring" else 1)
         if self.transport is None or self.placement.alone:
@@ -653,7 +696,7 @@ class Network:
             self.transport.note_staging(
                 "messages to all workers, as in SparseLoCo and DeMo, are gathered in main memory"
             )
-        thread = self._crossing.pool if overlap and self.background else None
+        thread = self._exchange.pool if overlap and self.background else None
         if by != "ring" or thread is not None:
             rows = [len(block) for block in self.placement.blocks]
             self._gathered = payload, start_gather(self.transport, parts, rows, by, self.round, thread)
@@ -671,14 +714,22 @@ class Network:
             raise RuntimeError(
                 f"Nothing was sent to all in round {self.round}, so nothing can be received. Call net.send_to_all first."
             )
-        (payload, wait), self._gathered = self._gathered, None
-        self._departed, processes = (), wait()
-        place = {worker: (q, i) for q, block in enumerate(self.placement.blocks) for i, worker in enumerate(block)}
-        device, read, rows = payload.parts()[0].device, -1, torch.empty(0)
+        payload, wait = self._gathered
+        self._gathered = None
+        processes = wait()
+        self._departed = ()
+        place = {
+            worker: (process, i)
+            for process, block in enumerate(self.placement.blocks)
+            for i, worker in enumerate(block)
+        }
+        device = payload.parts()[0].device
+        decoded_process, rows = -1, torch.empty(0)
         for worker in range(self.n):
-            q, i = place[worker]
-            if q != read:  # one process at a time, as all may need too much memory
-                read, rows = q, decode(payload.like(tuple(part.to(device) for part in processes[q])))
+            process, i = place[worker]
+            if process != decoded_process:  # one process at a time, as all may need too much memory
+                decoded_process = process
+                rows = decode(payload.like(tuple(part.to(device) for part in processes[process])))
             yield rows, i
 
     def together(self, x: Tensor) -> bool:
@@ -702,7 +753,10 @@ class Network:
         """
         start = x.clone()
         if not self.together(x):
-            self.average(start) if self.goes_on else start.zero_()
+            if self.goes_on:
+                self.average(start)
+            else:
+                start.zero_()
         return start
 
     def mean(self, x: Tensor, checked: bool = True) -> Tensor:

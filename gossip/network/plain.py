@@ -40,7 +40,7 @@ def encode(value: Any) -> bytearray:
     TypeError: A builtin_function_or_method cannot be sent to other processes. ...
     """
     tensors: list[Tensor] = []
-    head = json.dumps(_described(value, tensors), separators=(",", ":")).encode()
+    head = json.dumps(_to_json(value, tensors), separators=(",", ":")).encode()
     return bytearray().join([_SIZE.pack(len(head)), head, *(memoryview(t.numpy()) for t in tensors)])  # type: ignore[arg-type]
 
 
@@ -55,7 +55,7 @@ def decode(data: bytearray | memoryview) -> Any:
         start = _SIZE.size + size
         if not 0 < size <= len(data) - _SIZE.size:
             raise ValueError(f"a head of {size} bytes")
-        value, stop = _made(json.loads(bytes(data[_SIZE.size : start])), memoryview(data), start)
+        value, stop = _from_json(json.loads(bytes(data[_SIZE.size : start])), memoryview(data), start)
     except (
         ArithmeticError,
         KeyError,
@@ -73,7 +73,7 @@ def decode(data: bytearray | memoryview) -> Any:
     return value
 
 
-def _described(value: Any, tensors: list[Tensor]) -> Any:
+def _to_json(value: Any, tensors: list[Tensor]) -> Any:
     """The value as JSON. Types that JSON lacks become lists [kind, …], and the tensors are added to `tensors`."""
     if isinstance(value, np.generic):
         value = value.item()
@@ -95,34 +95,34 @@ def _described(value: Any, tensors: list[Tensor]) -> Any:
             "state_dict(), .item() or .tolist()."
         )
     items = value if not isinstance(value, dict) else [each for pair in value.items() for each in pair]
-    return [kind, *(_described(each, tensors) for each in items)]
+    return [kind, *(_to_json(each, tensors) for each in items)]
 
 
-def _made(description: Any, data: memoryview, at: int) -> tuple[Any, int]:
-    """The value of a description, whose first tensor begins at byte `at`, and the byte after its last tensor."""
+def _from_json(description: Any, data: memoryview, offset: int) -> tuple[Any, int]:
+    """The value of a description, whose first tensor begins at byte `offset`, and the byte after its last tensor."""
     if not isinstance(description, list):
-        return description, at
+        return description, offset
     kind, *items = description
     if kind == "bytes":
-        return bytes.fromhex(items[0]), at
+        return bytes.fromhex(items[0]), offset
     if kind == "dtype":
-        return _DTYPES[items[0]], at
+        return _DTYPES[items[0]], offset
     if kind == "tensor":
         dtype, shape, order = _DTYPES[items[0]], items[1], items[2]
         if not all(type(size) is int and size >= 0 for size in shape):
             raise ValueError(f"a tensor of shape {shape}")
         size = math.prod(shape) * dtype.itemsize
-        if size > len(data) - at:
+        if size > len(data) - offset:
             raise ValueError(f"a tensor of {size} bytes")
         raw = torch.empty(size, dtype=torch.uint8)
         if size:
-            raw.copy_(torch.frombuffer(data[at : at + size], dtype=torch.uint8))
+            raw.copy_(torch.frombuffer(data[offset : offset + size], dtype=torch.uint8))
         back = [order.index(axis) for axis in range(len(shape))]
-        return raw.view(dtype).view(shape).permute(back), at + size
-    made = []
+        return raw.view(dtype).view(shape).permute(back), offset + size
+    values = []
     for item in items:
-        value, at = _made(item, data, at)
-        made.append(value)
+        value, offset = _from_json(item, data, offset)
+        values.append(value)
     if kind in _DICTS:
-        return _DICTS[kind](dict(zip(made[::2], made[1::2], strict=True))), at
-    return _KINDS[kind](made), at
+        return _DICTS[kind](dict(zip(values[::2], values[1::2], strict=True))), offset
+    return _KINDS[kind](values), offset

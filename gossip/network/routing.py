@@ -42,12 +42,12 @@ class Slots(NamedTuple):
     """Neighbours in slots, (m, K): slot k of hosted worker i is flat place i · K + k.
 
     neighbours, weights: (m, K) the workers that send to each hosted one, ascending, −1 for none; and their weights in W.
-    heard: process (None is this one) → (flat places, the rows of its message for them).
+    places: process (None is this one) → (flat places, the rows of its message for them).
     """
 
     neighbours: Tensor
     weights: Tensor
-    heard: dict[int | None, tuple[Tensor, Tensor]]
+    places: dict[int | None, tuple[Tensor, Tensor]]
 
 
 class Addressed(NamedTuple):
@@ -60,7 +60,7 @@ class Addressed(NamedTuple):
     into: dict[int, Tensor]
 
 
-class Plan:
+class RoutingPlan:
     """The messages and sums of one process in a round with mixing matrix W.
 
     Attributes:
@@ -89,7 +89,7 @@ class Plan:
         self._position = torch.from_numpy(position)
         to_here, from_here = host[receiver] == rank, host[sender] == rank
         here = to_here & from_here
-        self.local = _block(
+        self.local = _make_block(
             np.concatenate((np.arange(m), position[receiver[here]])),
             np.concatenate((np.arange(m), position[sender[here]])),
             np.concatenate((own[rows], weight[here])),
@@ -98,20 +98,26 @@ class Plan:
         self.remote: dict[int, Block] = {}
         self.sends: dict[int, Tensor] = {}
         self._senders: dict[int, Tensor] = {}  # process → the workers whose rows it sends to this one, ascending
-        for q in () if placement.alone else np.union1d(host[sender[to_here]], host[receiver[from_here]]).tolist():
-            if q == rank:
+        peers = []
+        if not placement.alone:
+            peers = np.union1d(host[sender[to_here]], host[receiver[from_here]]).tolist()
+        for peer in peers:
+            if peer == rank:
                 continue
-            incoming = to_here & (host[sender] == q)
+            incoming = to_here & (host[sender] == peer)
             if incoming.any():
                 senders, src = np.unique(sender[incoming], return_inverse=True)
-                self._senders[q] = torch.from_numpy(senders)
-                self.remote[q] = _block(position[receiver[incoming]], src, weight[incoming], (m, len(senders)))
-            outgoing = from_here & (host[receiver] == q)
+                self._senders[peer] = torch.from_numpy(senders)
+                self.remote[peer] = _make_block(position[receiver[incoming]], src, weight[incoming], (m, len(senders)))
+            outgoing = from_here & (host[receiver] == peer)
             if outgoing.any():
-                self.sends[q] = torch.from_numpy(position[np.unique(sender[outgoing])])
+                self.sends[peer] = torch.from_numpy(position[np.unique(sender[outgoing])])
         self.idle = m == 1 and not self.sends and not self.remote
-        leaving = self.out_edges, _ = _ordered(sender, receiver, weight, from_here)
-        self.in_edges, self._in_weights = leaving if placement.alone else _ordered(sender, receiver, weight, to_here)
+        self.out_edges, out_weights = _sort_edges(sender, receiver, weight, from_here)
+        if placement.alone:
+            self.in_edges, self._in_weights = self.out_edges, out_weights
+        else:
+            self.in_edges, self._in_weights = _sort_edges(sender, receiver, weight, to_here)
         self.edges = Edges(self.out_edges[0], self.out_edges[1], torch.ones_like(self.out_edges[0]), W=W)
 
     @cached_property
@@ -140,13 +146,16 @@ class Plan:
             neighbours = torch.full((self.m, K), -1)
             weights = torch.zeros(self.m, K, dtype=torch.float64)
             neighbours[row, slot], weights[row, slot] = source, self._in_weights[order].double()
-            place, from_, heard = row * K + slot, self._owner[source], {}
-            if (mine := from_ == self._rank).any():
-                heard[None] = place[mine], self._position[source[mine]]
-            for q, senders in self._senders.items():
-                theirs = from_ == q
-                heard[q] = place[theirs], torch.searchsorted(senders, source[theirs])
-            self._slots[K] = Slots(neighbours, weights, heard)
+            place = row * K + slot
+            sender_process = self._owner[source]
+            places = {}
+            mine = sender_process == self._rank
+            if mine.any():
+                places[None] = place[mine], self._position[source[mine]]
+            for peer, senders in self._senders.items():
+                theirs = sender_process == peer
+                places[peer] = place[theirs], torch.searchsorted(senders, source[theirs])
+            self._slots[K] = Slots(neighbours, weights, places)
         return self._slots[K]
 
     def addressed(self, K: int) -> Addressed:
@@ -156,19 +165,20 @@ class Plan:
             Incompatible: an edge has no reverse, so its sender has no slot for its receiver.
         """
         if K not in self._addressed:
-            self._addressed[K] = self._address(K)
+            self._addressed[K] = self._compute_addressed(K)
         return self._addressed[K]
 
     @cached_property
     def _addressed(self) -> dict[int, Addressed]:
         return {}
 
-    def _address(self, K: int) -> Addressed:
+    def _compute_addressed(self, K: int) -> Addressed:
         neighbours, owner = self.slots(K).neighbours, self._owner
         source, target = self.out_edges
         row = self._position[source]
         same = neighbours[row] == target[:, None]
-        if not (found := same.any(1)).all():
+        found = same.any(1)
+        if not found.all():
             i, j = self.out_edges[:, int((~found).nonzero()[0])].tolist()
             raise Incompatible(
                 f"net.send_each cannot use a W with the edge {i} → {j} and none back. The slots of a worker's messages are those "
@@ -178,11 +188,12 @@ class Plan:
         order, slot = self._by_row
         arrives = torch.empty_like(order)
         arrives[order] = self._position[self.in_edges[1][order]] * K + slot
-        to, come = owner[target], owner[self.in_edges[0]]
-        inside = leaves[to == self._rank], arrives[come == self._rank]  # both in the order of (source, target)
-        return Addressed(
-            leaves, inside, {q: leaves[to == q] for q in self.sends}, {q: arrives[come == q] for q in self._senders}
-        )
+        to_process, from_process = owner[target], owner[self.in_edges[0]]
+        # both in the order of (source, target)
+        inside = leaves[to_process == self._rank], arrives[from_process == self._rank]
+        out = {peer: leaves[to_process == peer] for peer in self.sends}
+        into = {peer: arrives[from_process == peer] for peer in self._senders}
+        return Addressed(leaves, inside, out, into)
 
 
 def _entries(W: Tensor, n: int) -> tuple[np.ndarray, np.ndarray, np.ndarray, np.ndarray]:
@@ -196,11 +207,13 @@ def _entries(W: Tensor, n: int) -> tuple[np.ndarray, np.ndarray, np.ndarray, np.
     return receiver[keep], sender[keep], weight[keep], own
 
 
-def _block(dst: np.ndarray, src: np.ndarray, weight: np.ndarray, shape: tuple[int, int]) -> Block:
+def _make_block(dst: np.ndarray, src: np.ndarray, weight: np.ndarray, shape: tuple[int, int]) -> Block:
     return Block(torch.from_numpy(dst), torch.from_numpy(src), torch.from_numpy(weight), shape)
 
 
-def _ordered(sender: np.ndarray, receiver: np.ndarray, weight: np.ndarray, mask: np.ndarray) -> tuple[Tensor, Tensor]:
+def _sort_edges(
+    sender: np.ndarray, receiver: np.ndarray, weight: np.ndarray, mask: np.ndarray
+) -> tuple[Tensor, Tensor]:
     """(2, E) edges of a mask in the order of (source, target), and their weights."""
     sender, receiver = sender[mask], receiver[mask]
     order = sender.argsort(kind="stable")  # the receivers ascend already

@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 from gossip.network.block import Block
-from gossip.network.crossing import Use
+from gossip.network.exchange import StepHandler
 from gossip.network.network import Network
 from gossip.network.payload import NotFinite, Payload
 from gossip.network.staging import Route, Step
@@ -41,11 +41,14 @@ class SkippingNetwork(Network):
 
     def __init__(self, *args: Any, push: bool = False, **options: Any) -> None:
         super().__init__(*args, **options)
-        self.push, self.healed = push, False
+        self.push = push
+        self.healed = False
         self.left_out = torch.zeros(len(self.workers), dtype=torch.int64)
+        # Masks of the hosted rows. `_bad`: not finite; it is the object `_none` if there is no such row, which is fast to test.
+        # `_lost`: those of them that have received no finite row either.
         self._none = self._bad = self._lost = torch.zeros(len(self.workers), dtype=torch.bool)
         self._exchange_blocks: tuple[Block, dict[int, Block]] | None = None
-        self._crossing.tolerant = True
+        self._exchange.allows_nonfinite = True
 
     def begin(self, round: int) -> None:
         """As `Network.begin`."""
@@ -53,28 +56,28 @@ class SkippingNetwork(Network):
         self._counted = torch.zeros(len(self.workers), dtype=torch.bool)
 
     def _send(self, parts: tuple[Tensor | Payload, ...], addressed: bool) -> None:
-        self._mark(parts)
+        self._mark_nonfinite_rows(parts)
         super()._send(parts, addressed)
 
-    def _mix_only_row(self, rows: tuple[Tensor, ...], route: Route | None) -> None:
-        self._mark(rows)
-        super()._mix_only_row(rows, route)
-        self._end(rows)
+    def _mix_single_row(self, rows: tuple[Tensor, ...], route: Route | None) -> None:
+        self._mark_nonfinite_rows(rows)
+        super()._mix_single_row(rows, route)
+        self._mark_unrepaired_rows(rows)
 
-    def _summing(self, into: tuple[Tensor, ...], scale: float) -> tuple[Use, Use]:
-        own, others = super()._summing(into, scale)
+    def _make_sum_handlers(self, into: tuple[Tensor, ...], scale: float) -> tuple[StepHandler, StepHandler]:
+        on_own, on_received = super()._make_sum_handlers(into, scale)
 
-        def without_bad(step: Step) -> None:
-            self._clear(piece.of(into) for piece, _ in step.own)
-            own(step)
+        def on_own_finite(step: Step) -> None:
+            self._zero_nonfinite_rows(piece.of(into) for piece, _ in step.own)
+            on_own(step)
 
-        return without_bad, others
+        return on_own_finite, on_received
 
     def receive(self, *into: Tensor, scale: float = 1.0) -> None:
         """As `Network.receive`."""
-        self._clear(into)  # a sum of a background thread is added to them
+        self._zero_nonfinite_rows(into)  # a sum of a background thread is added to them
         super().receive(*into, scale=scale)
-        self._end(into)
+        self._mark_unrepaired_rows(into)
 
     def average(self, x: Tensor, served: bool = False, *, by: str = "ring") -> None:
         """As `Network.average`, over the workers whose rows are finite.
@@ -82,8 +85,8 @@ class SkippingNetwork(Network):
         Raises:
             NotFinite: no worker has a finite row.
         """
-        self._mark((x,))
-        self._clear((x,))
+        self._mark_nonfinite_rows((x,))
+        self._zero_nonfinite_rows((x,))
         finite = self.mean((~self._bad).double()[:, None], checked=False)
         if not finite:
             raise NotFinite(0, len(x), len(x))
@@ -91,9 +94,11 @@ class SkippingNetwork(Network):
         x.div_(finite.to(x))
         self.healed = self._bad is not self._none
 
-    def _mark(self, parts: tuple[Tensor | Payload, ...]) -> None:
+    def _mark_nonfinite_rows(self, parts: tuple[Tensor | Payload, ...]) -> None:
         """Find the hosted rows that are not finite, and fill them with NaN."""
-        self._exchange_blocks, self.healed, self._bad = None, False, self._none
+        self._exchange_blocks = None
+        self.healed = False
+        self._bad = self._none
         rows = [part for part in parts if isinstance(part, Tensor)]
         for part in rows:
             if not math.isfinite(part.sum().item()):  # the sum may also overflow
@@ -105,12 +110,14 @@ class SkippingNetwork(Network):
             for part in rows:
                 part[self._bad.to(part.device)] = torch.nan
 
-    def _clear(self, parts: Iterable[Tensor]) -> None:
+    def _zero_nonfinite_rows(self, parts: Iterable[Tensor]) -> None:
         """Set the hosted rows that are not finite to 0."""
-        for part in parts if self._bad is not self._none else ():
+        if self._bad is self._none:
+            return
+        for part in parts:
             part[self._bad.to(part.device)] = 0
 
-    def _end(self, into: tuple[Tensor, ...]) -> None:
+    def _mark_unrepaired_rows(self, into: tuple[Tensor, ...]) -> None:
         """Set rows that have received no finite row to NaN, until a later exchange."""
         if self._bad is not self._none:
             bad = self._lost if self._exchange_blocks is not None else self._bad
@@ -118,49 +125,52 @@ class SkippingNetwork(Network):
                 buffer[bad.to(buffer.device)] = torch.nan
             self.healed = not bool(bad.all())
 
-    def _blocks(self) -> tuple[Block, dict[int, Block]]:
+    def _weight_blocks(self) -> tuple[Block, dict[int, Block]]:
         if self._exchange_blocks is None:
             if self.plan.idle:
                 self._lost = self._bad
-                return super()._blocks()
-            first_values = [
-                (q, part.reshape(len(part), -1)[:, 0])
-                for q, _, part in cast("Any", self._crossing.route).steps[0].others
-            ]
+                return super()._weight_blocks()
+            received = cast("Route", self._exchange.route).steps[0].others
+            first_values = [(peer, part.reshape(len(part), -1)[:, 0]) for peer, _, part in received]
             clean = self._bad is self._none and not any(math.isnan(first.sum().item()) for _, first in first_values)
-            self._exchange_blocks = super()._blocks() if clean else self._without(first_values)
+            self._exchange_blocks = super()._weight_blocks() if clean else self._reweight_blocks(first_values)
         return self._exchange_blocks
 
-    def _without(self, first_values: list[tuple[int, Tensor]]) -> tuple[Block, dict[int, Block]]:
+    def _reweight_blocks(self, first_values: list[tuple[int, Tensor]]) -> tuple[Block, dict[int, Block]]:
         """The blocks of W − I for this exchange, from the first value of each row of the other processes."""
-        m, (local, remote) = len(self.workers), super()._blocks()
-        bad = {q: torch.zeros(block.shape[1], dtype=torch.bool) for q, block in remote.items()}
-        for q, first in first_values:
-            bad[q] |= first.isnan().cpu()
+        m = len(self.workers)
+        local, remote = super()._weight_blocks()
+        bad = {peer: torch.zeros(block.shape[1], dtype=torch.bool) for peer, block in remote.items()}
+        for peer, first in first_values:
+            bad[peer] |= first.isnan().cpu()
         inside = Block(local.dst[m:], local.src[m:], local.weight[m:], local.shape)  # the first m are the diagonal
         skipped, received = torch.zeros(2, m, dtype=torch.float64)
-        for block, rows in [(inside, self._bad), *((remote[q], bad[q]) for q in remote)]:
+        for block, rows in [(inside, self._bad), *((remote[peer], bad[peer]) for peer in remote)]:
             weight, out = block.weight.double(), rows[block.src]
             skipped.index_add_(0, block.dst, weight * out)
             received.index_add_(0, block.dst, weight * ~out)
         self._lost = self._bad & (received == 0)
-        factor = (
-            torch.ones(m, dtype=torch.float64) if self.push else torch.where(self._bad & ~self._lost, 1 / received, 1.0)
-        )
-        own = local.weight[:m].double() + (0 if self.push else skipped)
+        own = local.weight[:m].double().clone()
+        if self.push:
+            factor = torch.ones(m, dtype=torch.float64)
+        else:  # the others keep the weight of what they skip, and a worker that is left out normalises what it receives
+            factor = torch.where(self._bad & ~self._lost, 1 / received, 1.0)
+            own += skipped
         own[self._bad] = -1
-        here, diagonal = _Remaining(inside, self._bad, factor), torch.arange(m)
+        here, diagonal = _MaskedBlock(inside, self._bad, factor), torch.arange(m)
         here.dst, here.src = torch.cat((diagonal, here.dst)), torch.cat((diagonal, here.src))
         here.weight = torch.cat((own, here.weight))
-        return here, {q: _Remaining(remote[q], bad[q], factor) for q in remote}
+        return here, {peer: _MaskedBlock(remote[peer], bad[peer], factor) for peer in remote}
 
 
-def network(nonfinite: str, algorithm: Any) -> Callable[..., Network]:
+def choose_network(nonfinite: str, algorithm: Any) -> Callable[..., Network]:
     """The class of network for the option `nonfinite` and an algorithm."""
-    return partial(SkippingNetwork, push="column_stochastic" in algorithm.requires) if nonfinite == "skip" else Network
+    if nonfinite == "skip":
+        return partial(SkippingNetwork, push="column_stochastic" in algorithm.requires)
+    return Network
 
 
-class _Remaining(Block):
+class _MaskedBlock(Block):
     """A block without the rows `out`, which are set to 0. Its weights are multiplied by the receiver's `factor`."""
 
     def __init__(self, block: Block, out: Tensor, factor: Tensor) -> None:

@@ -9,21 +9,21 @@ import torch
 from torch import Tensor
 
 from gossip import rng
+from gossip.network.codec import check_none_in_flight
 from gossip.network.message import CHUNK, row_bits, spec
 from gossip.network.network import Network
 from gossip.network.placement import Placement
-from gossip.network.refusals import refuse_second
-from gossip.network.routing import Edges, Plan
+from gossip.network.routing import Edges, RoutingPlan
 from gossip.network.transports.transport import Transport
 from graphs import Incompatible, Schedule
 
 HALF = torch.tensor([[0.5, 0.5], [0.5, 0.5]], dtype=torch.float64)  # (i, j) average
 PUSH = torch.tensor([[0.5, 0.0], [0.5, 1.0]], dtype=torch.float64)  # i gives half of its mass to j
-PLANS = 256  # compiled subsets in memory
+CACHED_PLANS = 256  # compiled subsets in memory
 
 
-class Part(NamedTuple):
-    """The placement of a subset, with the attributes that a `Plan` needs."""
+class SubsetPlacement(NamedTuple):
+    """The placement of a subset, with the attributes that a `RoutingPlan` needs."""
 
     n: int
     rank: int
@@ -58,7 +58,7 @@ class SubsetNetwork(Network):
     ) -> None:
         self._traffic: dict[int, list[tuple[int, int]]] = defaultdict(list)  # bits of a message → (sender, receiver)
         self._entered = False
-        self._weights_in_use: deque[list[Tensor]] = deque(maxlen=2 * PLANS)
+        self._weights_in_use: deque[list[Tensor]] = deque(maxlen=2 * CACHED_PLANS)
         super().__init__(schedule, placement, transport, seed, chunk)
         self._width = width
 
@@ -79,11 +79,16 @@ class SubsetNetwork(Network):
             pairs: the W of all groups, if worker p of the first half exchanges with worker p of the second half.
         """
         self.round, self._draws = number, 0
-        self._crossing.begin(number, 0)
-        self._given, self._weights, self._events, self._pairs = workers, weights, events, pairs
+        self._exchange.begin_round(number, 0)
+        self._subset_ids = workers
+        self._weights = weights
+        self._events = events
+        self._pairs = pairs
         subset = torch.tensor(workers)
-        self.workers = subset if self.placement.alone else subset[self._here(subset)]
-        self._subset, self._plan, self._entered = subset, None, True
+        self.workers = subset if self.placement.alone else subset[self._is_hosted(subset)]
+        self._subset = subset
+        self._plan = None  # compiled when it is first needed, as `mix` of pairs in one process needs none
+        self._entered = True
 
     def leave(self) -> None:
         """End the exchange: all hosted workers are the rows again, and the meter is updated."""
@@ -94,7 +99,7 @@ class SubsetNetwork(Network):
         self._traffic.clear()
 
     @property
-    def plan(self) -> Plan:
+    def plan(self) -> RoutingPlan:
         """The compiled W of the exchange."""
         if self._plan is None:
             subset = self._subset
@@ -102,16 +107,16 @@ class SubsetNetwork(Network):
             key = tuple((id(W), *places) for W, places in self._weights), where
             plan = self._plans.get(key)
             if plan is None:
-                plan = self._plans[key] = self._compile()
-                if len(self._plans) > PLANS:
+                plan = self._plans[key] = self._compile_plan()
+                if len(self._plans) > CACHED_PLANS:
                     self._plans.popitem(last=False)
             self._plan = plan = copy.copy(plan)
             plan.edges = Edges(subset[plan.edges.src], subset[plan.edges.dst], plan.edges.size)
         return self._plan
 
     @plan.setter
-    def plan(self, plan: Plan) -> None:
-        self._plan: Plan | None = plan
+    def plan(self, plan: RoutingPlan) -> None:
+        self._plan: RoutingPlan | None = plan
 
     @property
     def neighbours(self) -> Tensor:
@@ -124,16 +129,16 @@ class SubsetNetwork(Network):
         places = super().neighbours
         return torch.where(places < 0, places, self._subset[places])
 
-    def _compile(self) -> Plan:
+    def _compile_plan(self) -> RoutingPlan:
         """The plan of an exchange with these weights, which is the same for other workers."""
         m, owners = len(self._subset), self.placement.owner[self._subset]
-        here, blocks = self._here(self._subset).nonzero()[:, 0], range(len(self.placement.blocks))
-        part = Part(m, self.placement.rank, owners, here, blocks, self.placement.alone)
-        plan = Plan(_joined(self._weights, m), cast("Placement", part))
+        here, blocks = self._is_hosted(self._subset).nonzero()[:, 0], range(len(self.placement.blocks))
+        part = SubsetPlacement(m, self.placement.rank, owners, here, blocks, self.placement.alone)
+        plan = RoutingPlan(_join_groups(self._weights, m), cast("Placement", part))
         self._weights_in_use.append([W for W, _ in self._weights])  # their ids are in the plan's key
         return plan
 
-    def _here(self, workers: Tensor) -> Tensor:
+    def _is_hosted(self, workers: Tensor) -> Tensor:
         return self.placement.owner[workers] == self.placement.rank
 
     def mix(self, *rows: Tensor) -> None:
@@ -141,7 +146,7 @@ class SubsetNetwork(Network):
         if self._pairs is None or not self.placement.alone:
             super().mix(*rows)
             return
-        refuse_second(self._sent, self.round)
+        check_none_in_flight(self._sent, self.round)
         k = len(self.workers) // 2
         push = self._pairs is PUSH
         for x in rows:
@@ -150,8 +155,10 @@ class SubsetNetwork(Network):
                 second.add_(first.mul_(0.5))
             else:
                 second.copy_(first.add_(second).mul_(0.5))
-        edges = list(zip(self._given[:k], self._given[k:]))
-        self._traffic[row_bits(spec(rows))] += edges if push else [*edges, *((j, i) for i, j in edges)]
+        edges = list(zip(self._subset_ids[:k], self._subset_ids[k:]))
+        if not push:
+            edges += [(j, i) for i, j in edges]
+        self._traffic[row_bits(spec(rows))] += edges
 
     def keys(self, shared: bool = False) -> Tensor:
         """(m,) int64: a new key per row, from (seed, its event, number of the draw, worker).
@@ -160,7 +167,8 @@ class SubsetNetwork(Network):
         """
         self._draws += 1
         events = torch.tensor(self._events)
-        events = events if self.placement.alone else events[self._here(self._subset)]
+        if not self.placement.alone:
+            events = events[self._is_hosted(self._subset)]
         workers = torch.full_like(self.workers, -1) if shared else self.workers
         return rng.key(self.seed, "meeting", events, self._draws, workers)
 
@@ -179,7 +187,7 @@ class SubsetNetwork(Network):
         )
 
 
-def _joined(weights: Sequence[tuple[Tensor, Sequence[int]]], m: int) -> Tensor:
+def _join_groups(weights: Sequence[tuple[Tensor, Sequence[int]]], m: int) -> Tensor:
     """One W (m, m) of separate groups; the identity for all other workers."""
     places, values = [], []
     idle = torch.ones(m, dtype=torch.bool)

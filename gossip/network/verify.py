@@ -2,10 +2,14 @@
 
 import torch
 
-from gossip.network.message import CHUNK, Spec, cut
+from gossip.network.message import CHUNK, Spec, split_parts
 from gossip.network.placement import Placement
-from gossip.network.routing import Plan
+from gossip.network.routing import RoutingPlan
 from graphs import Schedule
+
+_Step = tuple[int, int, dict[int, int], dict[int, int]]  # round, chunk, bytes to each process, bytes from each process
+_Queue = tuple[int, int, str]  # sender, receiver, and the end at which transfers are posted: "out" or "in"
+_Posted = dict[_Queue, list[tuple[int, int, int]]]  # (round, chunk, bytes) of each transfer so far
 
 
 def verify(
@@ -40,9 +44,9 @@ def verify(
     """
     processes = range(len(blocks))
     rounds = min(schedule.period or 64, max(1, plans // len(blocks)))
-    work: list[list[tuple[int, int, dict[int, int], dict[int, int]]]] = [[] for _ in processes]
+    work: list[list[_Step]] = [[] for _ in processes]
     for k in range(rounds):
-        compiled = [Plan(schedule(k), Placement(blocks, p)) for p in processes]
+        compiled = [RoutingPlan(schedule(k), Placement(blocks, p)) for p in processes]
         sent = {(p, q): len(rows) for p in processes for q, rows in compiled[p].sends.items()}
         awaited = {(p, q): block.shape[1] for q in processes for p, block in compiled[q].remote.items()}
         if sent != awaited:
@@ -54,8 +58,8 @@ def verify(
             )
         sizes = [
             (
-                {q: _sizes(specs, len(rows), chunk) for q, rows in plan.sends.items()},
-                {q: _sizes(specs, block.shape[1], chunk) for q, block in plan.remote.items()},
+                {q: _step_sizes(specs, len(rows), chunk) for q, rows in plan.sends.items()},
+                {q: _step_sizes(specs, block.shape[1], chunk) for q, block in plan.remote.items()},
             )
             for plan in compiled
         ]
@@ -64,63 +68,73 @@ def verify(
                 leaving = {q: packets[s] for q, packets in out.items() if s < len(packets)}
                 arriving = {q: packets[s] for q, packets in into.items() if s < len(packets)}
                 work[p].append((k, s, leaving, arriving))
-    _run(work, window)
+    _simulate_processes(work, window)
     return rounds
 
 
-def _sizes(specs: tuple[Spec, ...], rows: int, chunk: int) -> list[int]:
+def _step_sizes(specs: tuple[Spec, ...], rows: int, chunk: int) -> list[int]:
     """The sent bytes of each step, without the header."""
     small, chunks = (
-        [rows * specs[p.part][0].itemsize * (p.stop - p.start) for p in pieces] for pieces in cut(specs, rows, chunk)
+        [rows * specs[p.part][0].itemsize * (p.stop - p.start) for p in pieces]
+        for pieces in split_parts(specs, rows, chunk)
     )
     return [sum(small) + sum(chunks[:1]), *chunks[1:]]
 
 
-def _run(work: list[list[tuple[int, int, dict[int, int], dict[int, int]]]], window: int) -> None:
+def _simulate_processes(work: list[list[_Step]], window: int) -> None:
     """Simulate all processes until they have finished or none can continue.
 
-    A step is (round, chunk, bytes to each process, bytes from each process). It ends when both ends of each of its transfers have
-    started. The transfers of a pair of processes match in their order. A round starts after the former one has ended.
+    A step ends when both ends of each of its transfers have started. The transfers of a pair of processes match in their order. A
+    round starts after the former one has ended.
     """
-    started, ended = [0] * len(work), [0] * len(work)
-    transfers: dict[tuple[int, int, str], list[tuple[int, int, int]]] = {}
-    need: list[list[list[tuple[int, int, str, int]]]] = [[] for _ in work]
+    started, ended = [0] * len(work), [0] * len(work)  # the steps of each process
+    posted: _Posted = {}
+    needs: list[list[list[tuple[_Queue, int]]]] = [[] for _ in work]  # by process and step: what the peers must post
+
+    def find_missing(p: int) -> list[_Queue]:
+        """The queues in which the oldest running step of a process still waits for a transfer."""
+        running = needs[p][ended[p]] if ended[p] < started[p] else []
+        return [queue for queue, position in running if len(posted.get(queue, [])) <= position]
+
     progress = True
     while progress:
         progress = False
         for p, steps in enumerate(work):
             while started[p] < len(steps) and started[p] < ended[p] + window:
-                k, s, out, into = steps[started[p]]
-                if started[p] > ended[p] and steps[ended[p]][0] != k:
+                step, oldest = steps[started[p]], steps[ended[p]]
+                if step[0] != oldest[0]:  # of a later round
                     break
-                waits = []
-                for q, size, key, other in [(q, b, (p, q, "out"), "in") for q, b in out.items()] + [
-                    (q, b, (q, p, "in"), "out") for q, b in into.items()
-                ]:
-                    own = transfers.setdefault(key, [])
-                    waits.append((key[0], key[1], other, len(own)))
-                    own.append((k, s, size))
-                    others = transfers.get((key[0], key[1], other), [])
-                    if len(others) >= len(own) and others[len(own) - 1] != own[-1]:
-                        raise ValueError(
-                            f"processes {p} and {q} differ in what passes from {key[0]} to {key[1]}: (round, chunk, "
-                            f"bytes) is {own[-1]} at {p} and {others[len(own) - 1]} at {q}. Both must follow one "
-                            "schedule."
-                        )
-                need[p].append(waits)
+                needs[p].append(_post_step(p, step, posted))
                 started[p] += 1
                 progress = True
-            while ended[p] < started[p] and all(
-                len(transfers.get((a, b, e), [])) > i for a, b, e, i in need[p][ended[p]]
-            ):
+            while ended[p] < started[p] and not find_missing(p):
                 ended[p] += 1
                 progress = True
     stuck = []
     for p, steps in enumerate(work):
         if ended[p] < len(steps):
             k, s, out, into = steps[ended[p]]
-            waits = need[p][ended[p]] if ended[p] < len(need[p]) else []
-            on = sorted({a if b == p else b for a, b, e, i in waits if len(transfers.get((a, b, e), [])) <= i})
+            on = sorted({sender if receiver == p else receiver for sender, receiver, _ in find_missing(p)})
             stuck.append(f"process {p} waits for {on} in round {k}, chunk {s} ({sum({**out, **into}.values())} bytes)")
     if stuck:
         raise ValueError("the exchange would deadlock: " + "; ".join(stuck))
+
+
+def _post_step(p: int, step: _Step, posted: _Posted) -> list[tuple[_Queue, int]]:
+    """Post the transfers of a step of process p. Returns the queue and the position of the other end of each."""
+    k, s, out, into = step
+    transfers = [(q, size, (p, q, "out"), (p, q, "in")) for q, size in out.items()]
+    transfers += [(q, size, (q, p, "in"), (q, p, "out")) for q, size in into.items()]
+    needs = []
+    for q, size, own_queue, other_queue in transfers:
+        own, others = posted.setdefault(own_queue, []), posted.get(other_queue, [])
+        position = len(own)
+        own.append((k, s, size))
+        needs.append((other_queue, position))
+        if position < len(others) and others[position] != own[position]:
+            sender, receiver, _ = own_queue
+            raise ValueError(
+                f"processes {p} and {q} differ in what passes from {sender} to {receiver}: (round, chunk, bytes) is "
+                f"{own[position]} at {p} and {others[position]} at {q}. Both must follow one schedule."
+            )
+    return needs

@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 from gossip.network.transports.errors import PeerError
 
 logger = logging.getLogger("gossip")
-NAMED = 8  # ranks that a message lists
+MAX_NAMED = 8  # ranks that a message lists
 LONGEST_PAUSE = 0.25  # seconds between two reads of a store
 IDLE, CIRCLE = "waits for nobody", "a circle"
 
@@ -35,7 +35,7 @@ class Waiting(NamedTuple):
     operation: Operation
 
 
-class Board:
+class WaitBoard:
     """One note per rank in a store that all ranks can access: the operation for which it has waited for long.
 
     Args:
@@ -50,20 +50,25 @@ class Board:
     ...     set, check = dict.__setitem__, lambda self, keys: all(k in self for k in keys)
     ...     multi_get = lambda self, keys: [self[key].encode() for key in keys]
     >>> store = Store()
-    >>> Board(store, "doc", 2, 3).note(None)
+    >>> WaitBoard(store, "doc", 2, 3).publish(None)
     >>> for rank in range(2):
-    ...     Board(store, "doc", rank, 3).note(Waiting(0.0, 7, Operation(f"receive 80 bytes from rank {rank + 1}", rank + 1)))
+    ...     receive = Operation(f"receive 80 bytes from rank {rank + 1}", rank + 1)
+    ...     WaitBoard(store, "doc", rank, 3).publish(Waiting(0.0, 7, receive))
     >>> operation = Operation("receive 80 bytes from rank 1", 1)
-    >>> print(*Board(store, "doc", 0, 3).explained(operation), sep=": ")  # doctest: +NORMALIZE_WHITESPACE
+    >>> print(*WaitBoard(store, "doc", 0, 3).explain_wait(operation), sep=": ")  # doctest: +NORMALIZE_WHITESPACE
     rank 1: rank 1 waits in round 7 to receive 80 bytes from rank 2,
     rank 2 waits for nobody: it computes, is stopped, or has ended
     """
 
     def __init__(self, store: Any, name: str, rank: int, size: int, timeout: float = 300.0) -> None:
-        self.store, self.name, self.rank, self.size = store, name, rank, size
-        self.final, self.timeout = False, timeout
+        self.store = store
+        self.name = name
+        self.rank = rank
+        self.size = size
+        self.timeout = timeout
+        self.final = False  # whether the last note has been written
 
-    def note(self, waiting: Waiting | None) -> None:
+    def publish(self, waiting: Waiting | None) -> None:
         """Write what this rank waits for; None if it waits for nothing, which every rank writes at its start."""
         if self.final:
             return
@@ -78,38 +83,42 @@ class Board:
 
     def give_up(self, waiting: Waiting) -> None:
         """Write the last note of a rank that ends. It stays, so that the others see that this rank was not the late one."""
-        self.note(waiting)
+        self.publish(waiting)
         self.final = True
 
-    def explained(self, operation: Operation) -> tuple[str, str]:
+    def explain_wait(self, operation: Operation) -> tuple[str, str]:
         """The ranks for which an operation waits, and their notes: the peer, or those that have not joined the collective."""
-        notes = self._read()
+        notes = self._read_notes()
         if operation.peer is not None:
-            return f"rank {operation.peer}", self._chain(operation.peer, notes)
+            return f"rank {operation.peer}", self._describe_chain(operation.peer, notes)
         same = f" to {operation}"
         late = {rank: note for rank, note in notes.items() if rank != self.rank and not note.endswith(same)}
         if not late:
             return "another rank", ""
-        others = [f"and {len(late) - NAMED} more"] if len(late) > NAMED else []
-        names = ", ".join([*map(str, list(late)[:NAMED]), *others])
-        notes_of_late = ", ".join(f"rank {rank} {_described(note)}" for rank, note in list(late.items())[:NAMED])
-        return f"rank{'s' * (len(late) > 1)} {names}", notes_of_late
+        others = [f"and {len(late) - MAX_NAMED} more"] if len(late) > MAX_NAMED else []
+        names = ", ".join([*map(str, list(late)[:MAX_NAMED]), *others])
+        notes_of_late = ", ".join(
+            f"rank {rank} {_describe_note(note)}" for rank, note in list(late.items())[:MAX_NAMED]
+        )
+        noun = "ranks" if len(late) > 1 else "rank"
+        return f"{noun} {names}", notes_of_late
 
-    def _chain(self, rank: int | None, notes: dict[int, str]) -> str:
+    def _describe_chain(self, rank: int | None, notes: dict[int, str]) -> str:
         """Which rank waits for which, from `rank` on, as far as the notes say."""
         chain: list[str] = []
-        visited = {self.rank}
+        visited = set()
         while rank is not None:
+            if rank == self.rank:
+                chain.append(f"for this rank: {CIRCLE}")
+                break
             if rank in visited:
-                chain.append(
-                    f"which waits for rank {rank}: {CIRCLE}" if rank != self.rank else f"for this rank: {CIRCLE}"
-                )
+                chain.append(f"which waits for rank {rank}: {CIRCLE}")
                 break
             visited.add(rank)
             note = notes.get(rank)
             if note is None:
                 break
-            chain.append(f"rank {rank} {_described(note)}")
+            chain.append(f"rank {rank} {_describe_note(note)}")
             peer = note.partition("/")[0]
             rank = int(peer) if peer.isdecimal() else None
         return ", ".join(chain)
@@ -117,7 +126,7 @@ class Board:
     def _key(self, rank: int) -> str:
         return f"gossip/{self.name}/{rank}"
 
-    def _read(self) -> dict[int, str]:
+    def _read_notes(self) -> dict[int, str]:
         """The notes of all ranks, by two requests; none if the store cannot be reached, or some rank has not started."""
         keys = [self._key(rank) for rank in range(self.size)]
         try:
@@ -130,7 +139,7 @@ class Board:
         return {}
 
 
-def _described(note: str) -> str:
+def _describe_note(note: str) -> str:
     """A note as the predicate of a sentence about its rank."""
     what = note.partition("/")[2]
     return f"waits {what}" if what else f"{IDLE}: it computes, is stopped, or has ended"
@@ -144,10 +153,10 @@ def pause(began: float, shortest: float) -> None:
     time.sleep(min(LONGEST_PAUSE, max(shortest, (time.monotonic() - began) / 5)))
 
 
-def remedy(why: str) -> str:
-    """What the user can do after a failed wait, from the explanation of `Board.explained`.
+def suggest_remedy(why: str) -> str:
+    """What the user can do after a failed wait, from the explanation of `WaitBoard.explain_wait`.
 
-    >>> remedy("rank 0 waits in round 39 to save")
+    >>> suggest_remedy("rank 0 waits in round 39 to save")
     'These ranks make different calls. Let every rank call step, save and average_model equally often, in the same order.'
     """
     if not why or IDLE in why or CIRCLE in why:
@@ -155,18 +164,19 @@ def remedy(why: str) -> str:
     return "These ranks make different calls. Let every rank call step, save and average_model equally often, in the same order."
 
 
-def watch(waiting: list[Waiting | None], board: Board, closed: threading.Event) -> None:
+def watch_waits(waiting: list[Waiting | None], board: WaitBoard, closed: threading.Event) -> None:
     """Write a note for each wait that takes a tenth of the timeout, and warn once, with the notes of the others."""
     noted = warned = None
     while not closed.wait(min(1.0, board.timeout / 50)):
-        now, waits = time.perf_counter(), [w for w in waiting if w is not None]
+        now = time.perf_counter()
+        waits = [w for w in waiting if w is not None]
         long = next((w for w in waits if now - w.since > board.timeout / 10), None)
         if long is not noted:
-            board.note(long)  # the warning follows later, when the others have written theirs
+            board.publish(long)  # the warning follows later, when the others have written theirs
             noted = long
         elif long is not None and long is not warned:
             warned = long
-            whom, why = board.explained(long.operation)
+            whom, why = board.explain_wait(long.operation)
             logger.warning(
                 "rank %d has waited %.3g s for %s in round %d, to %s. It gives up after %g s%s.",
                 *(board.rank, now - long.since, whom, long.round, long.operation),

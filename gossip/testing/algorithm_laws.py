@@ -17,7 +17,7 @@ from gossip.clocks.asynchronous.options import Asynchronous
 from gossip.clocks.gradient import BatchGradient
 from gossip.clocks.live.pair import refuse_unless_pairwise
 from gossip.network.network import Network
-from gossip.network.skipping import network
+from gossip.network.skipping import choose_network
 from gossip.simulation import consensus_distance
 from gossip.state import tree
 from gossip.state.layout import Layout
@@ -352,7 +352,7 @@ def restart(case: Case) -> None:
 )
 def left_out(case: Case) -> None:
     """With may_be_left_out = True, a worker recovers from a gradient that is not finite."""
-    run = Run(case, network=network("skip", case.algorithm))
+    run = Run(case, network=choose_network("skip", case.algorithm))
     run.after(1)
     first = torch.tensor([0])
     run.step(BatchGradient(lambda x: tuple(part.index_fill(0, first, math.nan) for part in run.evaluate(x))))

@@ -16,7 +16,7 @@ from gossip.membership.lockstep import LockstepMember
 from gossip.membership.member import Worker
 from gossip.network.network import Network
 from gossip.network.placement import Placement
-from gossip.network.skipping import network
+from gossip.network.skipping import choose_network
 from gossip.network.transports.transport import Transport
 from gossip.network.verify import verify
 from gossip.state import tree
@@ -77,7 +77,7 @@ class LockstepManager(Manager):
         self._agree_on_run(algorithm, common)
         algorithm = prepare(algorithm, schedule, row.layout.d, row.layout, named=row.named_layout)
         verify(schedule, Placement.even(schedule.n, transport.size, transport.rank).blocks, plans=64)
-        self._connect = partial(_connect_view, network(options["nonfinite"], algorithm), options)
+        self._connect = partial(_connect_view, choose_network(options["nonfinite"], algorithm), options)
         if self.is_elastic:  # alone, until it has entered the run
             net = Network(static(torch.ones(1, 1)), seed=options["seed"])
         else:

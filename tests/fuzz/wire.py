@@ -51,12 +51,12 @@ def trial(rng: random.Random) -> str | None:
         elif isinstance(value, list | tuple | set):
             kept += value
     packet = Packet(((torch.float32, (3,)),), rows=2)
-    packet.seal(3, 1, 2)
+    packet.write_header(3, 1, 2)
     header = packet.header.numpy()
     before = header.tobytes()
     header[:] = torch.frombuffer(altered(rng, bytearray(before)).ljust(32, b"\0")[:32], dtype=torch.uint8).numpy()
     try:
-        packet.check(3, 1, 2)
+        packet.check_header(3, 1, 2)
     except RuntimeError:
         return None
     return None if header.tobytes() == before else "an altered header was accepted"

@@ -14,7 +14,7 @@ import graphs
 from experiments.data.models import mlp
 from experiments.data.partition import iid
 from experiments.data.supervised.task import Supervised
-from gossip.network.late import Late
+from gossip.network.exchange import DeferredFiniteCheck
 from tests.support import emulator, launch, values
 from tests.support.accelerator import emulated_only, launch_on_accelerator
 
@@ -77,7 +77,7 @@ def test_long_rows_take_as_many_kernels_as_short_ones(algorithm):
 
 def test_a_row_that_is_not_finite_is_refused_when_its_answer_arrives():
     """Answers are read in the order of their rounds, and the first bad one names its row."""
-    late, arrived = Late(), []
+    late, arrived = DeferredFiniteCheck(), []
     for finite in ([True, True], [True, False], [False, False]):
         late._results.append((torch.tensor(finite), SimpleNamespace(query=lambda: bool(arrived))))
     late.check(torch.zeros(2, 1))
@@ -88,7 +88,7 @@ def test_a_row_that_is_not_finite_is_refused_when_its_answer_arrives():
 
 def test_whoever_reads_the_models_waits_for_the_answers_of_the_last_rounds():
     """Else a run whose last rounds went wrong would end without a word."""
-    late, waited = Late(), []
+    late, waited = DeferredFiniteCheck(), []
     late._results.append((torch.tensor([False]), SimpleNamespace(synchronize=lambda: waited.append(1))))
     with pytest.raises(gossip.NotFinite, match="Row 0 holds NaN"):
         late.settle()

@@ -144,12 +144,12 @@ class PairNetwork(FiniteNetwork):
 
     def forget(self) -> None:
         """Forget an exchange that will not be completed."""
-        self._sent = self._crossing.route = None
+        self._sent = self._exchange.route = None
 
     def check(self, number: int) -> None:
         """Refuse a received message of another exchange than `number`, or of another length."""
         route = next(route for route in self.plan.routes.values() if route.incoming)
-        route.incoming[self._peer_rank].lead.check(number, self._peer_rank, 0)
+        route.incoming[self._peer_rank].head.check_header(number, self._peer_rank, 0)
 
 
 class SkippingPairNetwork(SkippingNetwork, PairNetwork):

@@ -20,8 +20,8 @@ def start_sum(
     The returned function waits for the sum and returns it. Only the first step is in flight before, unless a `thread` does the
     others. NCCL allows no such thread.
     """
-    held = download(x.detach()) if transport.staged and not x.is_cpu else x.detach()
-    flat = held.view(-1)
+    buffer = download(x.detach()) if transport.staged and not x.is_cpu else x.detach()
+    flat = buffer.view(-1)
     steps = plan_sum(by, transport.size, len(flat), flat.element_size())
     finish_first = _start_step(transport, flat, steps[0], round)
 
@@ -30,12 +30,17 @@ def start_sum(
         for step in steps[1:]:
             _start_step(transport, flat, step, round)(background)
 
-    future = thread.submit(finish, True) if thread is not None and held.is_cpu else None
+    future = None
+    if thread is not None and buffer.is_cpu:
+        future = thread.submit(finish, background=True)
 
     def wait() -> Tensor:
-        finish(False) if future is None else transport.wait(future, round)
-        if held.device != x.device:
-            x.detach().copy_(held)
+        if future is None:
+            finish(background=False)
+        else:
+            transport.wait(future, round)
+        if buffer.device != x.device:
+            x.detach().copy_(buffer)
         return x
 
     return wait
@@ -43,13 +48,15 @@ def start_sum(
 
 def _start_step(transport: Transport, flat: Tensor, step: Transfers, round: int) -> Callable[[bool], None]:
     """Start the transfers of this process; the returned function waits for them and adds what has arrived."""
-    outgoing, own = ({q: flat[a:b] for q, a, b in side} for side in _sides(step, transport.rank))
-    incoming = {q: torch.empty_like(part) for q, part in own.items()} if step.adds else own
-    sent, received = ({q: [part.view(torch.uint8)] for q, part in side.items()} for side in (outgoing, incoming))
+    sends, receives = _transfers_of_rank(step, transport.rank)
+    sent = {peer: [flat[start:stop].view(torch.uint8)] for peer, start, stop in sends}
+    own = {peer: flat[start:stop] for peer, start, stop in receives}  # the slices that this step changes
+    incoming = {peer: torch.empty_like(part) for peer, part in own.items()} if step.adds else own
+    received = {peer: [part.view(torch.uint8)] for peer, part in incoming.items()}
     if not flat.is_cpu:  # NCCL does not notice a lost peer, so a byte goes through gloo as well
         for buffers in (*sent.values(), *received.values()):
             buffers.append(torch.zeros(1, dtype=torch.uint8, device=CPU))
-    transport.start(transport.prepare(sent, received, False), round)
+    transport.start(transport.prepare(sent, received, headers=False), round)
 
     def finish(background: bool) -> None:
         transport.finish(background)  # also waits for what is sent, which the sum overwrites
@@ -84,10 +91,10 @@ def start_gather(
     def take_steps(background: bool) -> None:
         for step in plan_gather(by, len(rows)):
             outgoing, incoming = (
-                {q: [packets[i % len(rows)].buffer for i in range(a, b)] for q, a, b in side}
-                for side in _sides(step, transport.rank)
+                {peer: [packets[i % len(rows)].buffer for i in range(start, stop)] for peer, start, stop in side}
+                for side in _transfers_of_rank(step, transport.rank)
             )
-            transport.start(transport.prepare(outgoing, incoming, False), round)
+            transport.start(transport.prepare(outgoing, incoming, headers=False), round)
             transport.finish(background)
 
     future = None
@@ -104,7 +111,7 @@ def start_gather(
     return wait
 
 
-def _sides(step: Transfers, rank: int) -> list[list[tuple[int, int, int]]]:
+def _transfers_of_rank(step: Transfers, rank: int) -> list[list[tuple[int, int, int]]]:
     """(peer, start, stop) of what a process sends, and of what it receives, without empty transfers."""
     sides = []
     for here, there in ((step.source, step.target), (step.target, step.source)):

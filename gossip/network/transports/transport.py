@@ -38,7 +38,7 @@ from gossip.network.transports.links import COLLECTIVES, EXCHANGES, Connections
 from gossip.network.transports.nccl import Nccl, find_obstacle
 from gossip.network.transports.sockets import Sockets
 from gossip.network.transports.tree import Tree, path
-from gossip.network.waits import Board, Operation, Waiting, logger, remedy, watch
+from gossip.network.waits import Operation, WaitBoard, Waiting, logger, suggest_remedy, watch_waits
 
 TIMEOUT = 300.0  # seconds; so long that a slow worker is not taken for a dead one
 FIRST = 1 << 16  # bytes; every receive buffer is at least as long
@@ -132,8 +132,8 @@ class Transport:
         self._store = BoundedStore(_default_store(), timeout)
         self._store_views: dict[tuple[str, float], BoundedStore] = {}
         name = _next_name(self.store("gossip"), self.ranks, self.rank)
-        self._board = Board(self.store("waits", BRIEF_TIMEOUT), name, self.rank, self.size, timeout)
-        self._board.note(None)
+        self._board = WaitBoard(self.store("waits", BRIEF_TIMEOUT), name, self.rank, self.size, timeout)
+        self._board.publish(None)
         self._store_sockets = _find_store_sockets()
         self._connections = Connections(
             self.store(f"gossip/{name}"), name, self.rank, self.size, timeout, connecting or timeout
@@ -168,7 +168,7 @@ class Transport:
         closed = threading.Event()
         weakref.finalize(self, closed.set)
         arguments = self._waiting, self._board, closed  # no process group: a thread that frees one at exit crashes
-        threading.Thread(target=watch, args=arguments, name="gossip watchdog", daemon=True).start()
+        threading.Thread(target=watch_waits, args=arguments, name="gossip watchdog", daemon=True).start()
 
     def _share_listener_addresses(self) -> None:
         """Tell all ranks where the others listen, so that later first contacts need no store. Collective."""
@@ -715,15 +715,15 @@ class Transport:
         self._board.give_up(Waiting(begun, round, operation))
         self._waiting[_IN_EXCHANGE] = None
         if timed_out:
-            whom, why = self._board.explained(operation)
+            whom, why = self._board.explain_wait(operation)
             return PeerError(
                 f"rank {self.rank} could not {operation} {when}: no answer from {whom} within {self.timeout:g} s"
-                f"{f' ({why})' if why else ''}. {remedy(why)} {error}"
+                f"{f' ({why})' if why else ''}. {suggest_remedy(why)} {error}"
             )
         closed = "connection closed" if _CLOSED_PATTERN.search(str(error)) else "the exchange failed"
         if operation.peer is None:
             whom = "another rank"
-            _, why = self._board.explained(operation)
+            _, why = self._board.explain_wait(operation)
         else:
             whom, why = f"rank {operation.peer}", ""
         return PeerError(

@@ -56,7 +56,7 @@ def test_differences_of_long_rows_are_compressed_one_by_one_with_the_same_result
     own, other = memory_of(compressor, x), memory_of(compressor, x)
     q = compress_difference(compressor, x, hat, net, own)
     assert torch.equal(q.dense(), compress(compressor, x - hat, again.keys(), other).dense())
-    assert net.room(x[:1]).nbytes == net.nbytes == x[:1].nbytes
+    assert net.scratch(x[:1]).nbytes == net.nbytes == x[:1].nbytes
     x[2, 5] = torch.nan
     if isinstance(compressor, TopK):
         with pytest.raises(gossip.NotFinite, match="Row 2 holds"):

@@ -342,7 +342,9 @@ def test_identity_payloads_travel_in_packets_too():
         into = torch.zeros(1, 1000, dtype=torch.float64)
         net.send(gossip.Identity()(x[placement.rows]))
         net.receive(into)
-        return into, len(net._staging.rows(net.plan, ((torch.float64, (1000,)),), 1, x.device, payload=False).steps)
+        return into, len(
+            net._staging.route_to_all(net.plan, ((torch.float64, (1000,)),), 1, x.device, payload=False).steps
+        )
 
     results = in_threads([[i] for i in range(6)], rank)
     assert torch.allclose(torch.cat([r[0] for r in results]), RING(0).to_dense() @ x - x, rtol=0, atol=1e-14)

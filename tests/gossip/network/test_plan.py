@@ -8,8 +8,8 @@ from hypothesis import strategies as st
 import graphs
 from gossip import Placement
 from gossip.network.block import Block
-from gossip.network.routing import Plan
-from gossip.network.verify import _run, verify
+from gossip.network.routing import RoutingPlan
+from gossip.network.verify import _simulate_processes, verify
 
 
 @st.composite
@@ -45,7 +45,7 @@ def test_the_blocks_of_all_processes_are_w_minus_the_identity(data):
     dense = W.to_dense()
     n = len(dense)
     blocks = data.draw(partitions(n))
-    plans = [Plan(W, Placement(blocks, rank)) for rank in range(len(blocks))]
+    plans = [RoutingPlan(W, Placement(blocks, rank)) for rank in range(len(blocks))]
     found = torch.zeros(n, n, dtype=torch.float64)
 
     def write(block: Block, rows: list[int], columns: list[int]) -> None:
@@ -73,7 +73,7 @@ def test_edges_are_the_nonzeros_off_the_diagonal_sorted_by_source_and_target(dat
     blocks = data.draw(partitions(n))
     every = sorted((j, i) for i, j in (dense != 0).nonzero().tolist() if i != j)
     for rank, block in enumerate(blocks):
-        plan = Plan(W, Placement(blocks, rank))
+        plan = RoutingPlan(W, Placement(blocks, rank))
         assert plan.out_edges.T.tolist() == [list(e) for e in every if e[0] in block]
         assert plan.in_edges.T.tolist() == [list(e) for e in every if e[1] in block]
         assert torch.equal(torch.stack((plan.edges.src, plan.edges.dst)), plan.out_edges)
@@ -183,7 +183,7 @@ def test_who_waits_for_whom_is_said_of_a_deadlock():
     with pytest.raises(
         ValueError, match=r"process 0 waits for \[1\] in round 0, chunk 0 \(4 bytes\); process 1 waits for \[0\]"
     ):
-        _run(work, window=2)
+        _simulate_processes(work, window=2)
 
 
 def test_transfers_of_different_lengths_are_refused():
@@ -191,4 +191,4 @@ def test_transfers_of_different_lengths_are_refused():
     with pytest.raises(
         ValueError, match=r"differ in what passes from 0 to 1: .* is \(0, 0, 4\) at 1 and \(0, 0, 8\) at 0"
     ):
-        _run(work, window=2)
+        _simulate_processes(work, window=2)

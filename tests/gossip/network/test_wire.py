@@ -33,10 +33,10 @@ def filled(dtype, shape, seed):
 def test_parts_are_separate_views_of_one_buffer(specs, rows):
     packet = Packet(tuple(specs), rows)
     wanted = [filled(dtype, (rows, *shape), i) for i, (dtype, shape) in enumerate(specs)]
-    packet.seal(3, 1, 2)
+    packet.write_header(3, 1, 2)
     for place, part in zip(packet.parts, wanted, strict=True):
         place.copy_(part)
-    packet.check(3, 1, 2)  # no part overlaps the header
+    packet.check_header(3, 1, 2)  # no part overlaps the header
     for place, part in zip(packet.parts, wanted):
         assert torch.equal(place, part)
         assert place.dtype == part.dtype
@@ -51,9 +51,9 @@ def test_a_packet_arrives_as_bytes(specs, rows):
     sent, got = Packet(tuple(specs), rows), Packet(tuple(specs), rows)
     for i, part in enumerate(sent.parts):
         part.copy_(filled(part.dtype, part.shape, i))
-    sent.seal(7, 0, 1)
+    sent.write_header(7, 0, 1)
     got.buffer.copy_(sent.buffer)
-    got.check(7, 0, 1)
+    got.check_header(7, 0, 1)
     assert all(torch.equal(a, b) for a, b in zip(sent.parts, got.parts))
 
 
@@ -68,22 +68,22 @@ def test_row_bits_are_the_bits_of_one_row(specs, rows):
 @pytest.mark.parametrize("wrong", [(4, 1, 2), (3, 0, 2), (3, 1, 3), (2, 1, 2)])
 def test_another_round_sender_or_place_is_out_of_step(wrong):
     packet = Packet(((torch.float32, (3,)),), 2)
-    packet.seal(*wrong)
+    packet.write_header(*wrong)
     with pytest.raises(RuntimeError, match=r"from rank 1 is out of step.*\(3, 1, 2, 88\), got"):
-        packet.check(3, 1, 2)
+        packet.check_header(3, 1, 2)
 
 
 def test_a_message_of_another_length_is_out_of_step():
     packet, longer = Packet(((torch.float32, (3,)),), 2), Packet(((torch.float32, (30,)),), 2)
-    longer.seal(3, 1, 2)
+    longer.write_header(3, 1, 2)
     packet.buffer.copy_(longer.buffer[: packet.buffer.numel()])
     with pytest.raises(RuntimeError, match="out of step"):
-        packet.check(3, 1, 2)
+        packet.check_header(3, 1, 2)
 
 
 def test_a_buffer_that_nobody_filled_is_out_of_step():
     with pytest.raises(RuntimeError, match="out of step"):
-        Packet(((torch.float32, (3,)),), 2).check(0, 0, 0)
+        Packet(((torch.float32, (3,)),), 2).check_header(0, 0, 0)
 
 
 @pytest.mark.parametrize("used", [[3, 6], [-1, 9], [101, -93], [4, 3]])
@@ -91,15 +91,15 @@ def test_a_message_that_says_more_than_arrived_is_refused(used):
     sent, got = (Packet(((torch.int64, ()), (torch.uint8, (100,))), 2) for _ in range(2))
     last = torch.arange(200, dtype=torch.uint8).view(2, 100)
     sent.pack(last, torch.tensor([3, 5]))
-    sent.seal(7, 1, 0)
+    sent.write_header(7, 1, 0)
     got.varies = True
     got.buffer.copy_(sent.buffer)
-    got.check(7, 1, 0)
-    assert [row[:size].tolist() for row, size in zip(got.spread(torch.tensor([3, 5])), (3, 5))] == [
+    got.check_header(7, 1, 0)
+    assert [row[:size].tolist() for row, size in zip(got.unpack(torch.tensor([3, 5])), (3, 5))] == [
         [0, 1, 2],
         [100, 101, 102, 103, 104],
     ]
     with pytest.raises(
         RuntimeError, match=r"of 88 bytes says that \[.*\] bytes of its last part are in use. There are 8"
     ):
-        got.spread(torch.tensor(used))
+        got.unpack(torch.tensor(used))

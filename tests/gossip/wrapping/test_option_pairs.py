@@ -92,7 +92,7 @@ def _vanish(optimizer):
 def _train(rank, store, options):
     model, optimizer = _wrapped(rank, gossip.connect(rank, N, store), options)
     live, checked = options.get("clock") == "live", []
-    intact, Message.intact = Message.intact, lambda *args: checked.append(1) or intact(*args)
+    intact, Message.checksum_matches = Message.checksum_matches, lambda *args: checked.append(1) or intact(*args)
     try:
         with optimizer.join() if "interval" in options and not live else contextlib.nullcontext():
             for step in range(STEPS):
@@ -106,7 +106,7 @@ def _train(rank, store, options):
         row = model.row.tolist()
         optimizer.finish()
     finally:
-        Message.intact = intact
+        Message.checksum_matches = intact
     result = {"row": model.row.tolist() if live else row, "mark": float(model.mark), "checked": bool(checked)}
     result |= optimizer.report()
     gossip.disconnect()
@@ -176,12 +176,12 @@ def _joins_after_a_loss(rank, size, store):
 def _damaged(rank, size, store):
     """Worker 1 finds a wrong checksum in step 3."""
     model, optimizer = _wrapped(rank, gossip.connect(rank, N, store), {"on_loss": "continue", "integrity": True})
-    intact, generations = Message.intact, []
-    Message.intact = lambda *args: intact(*args) and (rank, optimizer.steps) != (1, 3)
+    intact, generations = Message.checksum_matches, []
+    Message.checksum_matches = lambda *args: intact(*args) and (rank, optimizer.steps) != (1, 3)
     for step in range(STEPS):
         _step(model, optimizer, rank, step)
         generations.append(get_manager(optimizer).member.view.generation)
-    Message.intact = intact
+    Message.checksum_matches = intact
     result = optimizer.members, optimizer.steps, generations[-1], bool(model.row.isfinite().all())
     gossip.disconnect()
     return result
