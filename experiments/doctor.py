@@ -18,7 +18,7 @@ import graphs
 from experiments.runners.outcome import under_torchrun
 from gossip import devices, rng
 from gossip.network.transports.addresses import address_of_host_name, addresses, host_identity, is_loopback
-from gossip.network.transports.launchers import launched
+from gossip.network.transports.launchers import launcher_variables
 from gossip.network.transports.nccl import backend_of
 
 USAGE = """gossip-sgd doctor [device=auto] [backend=auto] [processes=N] [timeout=30]
@@ -164,7 +164,7 @@ def main(arguments: Sequence[str]) -> int:
     if {"-h", "--help"} & set(arguments):
         print(USAGE)
         return 0
-    os.environ.update(launched())
+    os.environ.update(launcher_variables())
     if not under_torchrun() or os.environ["RANK"] == "0":
         print(versions(), flush=True)  # first, as a report of any failure needs them
     try:

@@ -63,7 +63,7 @@ class Drop:
 Fault = Kill | Pause | Cut | Drop
 
 
-class Remains(NamedTuple):
+class Subgraph(NamedTuple):
     """The workers that go on, in order; their mixing schedule, whose row r is for the r-th of them; the parts of the graph."""
 
     workers: tuple[int, ...]
@@ -88,7 +88,7 @@ class Faults:
     >>> faults = Faults((Kill(2, round=10, back=30), Cut((0, 1), 20, 40)))
     >>> faults.changes(100), faults.alive(4, 10), faults.cut(25)
     ((10, 20, 30, 40), (0, 1, 3), frozenset({(0, 1)}))
-    >>> remains(graphs.ring(4), faults.alive(4, 10)).schedule(0).to_dense().round(decimals=2).tolist()
+    >>> remaining_subgraph(graphs.ring(4), faults.alive(4, 10)).schedule(0).to_dense().round(decimals=2).tolist()
     [[0.33, 0.33, 0.33], [0.33, 0.67, 0.0], [0.33, 0.0, 0.67]]
     """
 
@@ -228,20 +228,20 @@ def _overlap(one: Kill, other: Kill) -> bool:
     return first.back is None or first.back >= (second.round or 0)
 
 
-def remains(
+def remaining_subgraph(
     topology: Topology,
     alive: tuple[int, ...],
     cut: frozenset[tuple[int, int]] = frozenset(),
     p: float = 0.0,
     seed: int = 0,
-) -> Remains:
+) -> Subgraph:
     """The workers that go on after deaths and cuts, and their W: doubly stochastic, or column stochastic on a directed graph."""
     parts = _induced(topology, alive, frozenset()).components
     largest = max(parts, key=lambda part: (len(part), -part[0]))
     workers = tuple(alive[i] for i in largest)
     W = (push if topology.directed else metropolis)(_induced(topology, workers, cut))
     schedule = with_losses(p, W, seed, sender=topology.directed) if p else as_schedule(W)
-    return Remains(workers, schedule, tuple(tuple(alive[i] for i in part) for part in parts))
+    return Subgraph(workers, schedule, tuple(tuple(alive[i] for i in part) for part in parts))
 
 
 def _induced(topology: Topology, workers: tuple[int, ...], cut: frozenset[tuple[int, int]]) -> Topology:

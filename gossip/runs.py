@@ -20,9 +20,9 @@ from gossip.cost.intervals import Intervals
 from gossip.cost.model import Cost
 from gossip.cost.timeline import Timeline
 from gossip.cost.watch import Watch
-from gossip.faults import Faults, Kill, Remains
+from gossip.faults import Faults, Kill, Subgraph
 from gossip.local_steps import LocalSteps
-from gossip.membership.group import Status, View, listed
+from gossip.membership.group import Status, View, describe_workers
 from gossip.membership.handover import choose_donors
 from gossip.membership.recovery import recover
 from gossip.membership.schedules import restrict
@@ -281,7 +281,7 @@ class LockstepRun:
 
     # -- planned faults --------------------------------------------------------------------------------------------
 
-    def restrict(self, workers: tuple[int, ...], round: int) -> Remains:
+    def restrict(self, workers: tuple[int, ...], round: int) -> Subgraph:
         """The workers that go on and their schedule, with the links that work in a round."""
         self.cut, seed = self.faults.cut(round), self.options.seed
         return restrict(self.schedule, workers, self.algorithm, cut=self.cut, loss=self.faults.loss, seed=seed)
@@ -321,7 +321,7 @@ class LockstepRun:
         leaving = [row for row, worker in enumerate(self.alive) if worker in workers]
         self.retired[torch.tensor(self.alive)[leaving]] += self.net.gather(self.counts)[leaving]
 
-    def restart(self, remaining: Remains) -> None:
+    def restart(self, remaining: Subgraph) -> None:
         """Restart the algorithm on the workers that are left: each from its own model, a returning one from a neighbour's."""
         row_of = {worker: row for row, worker in enumerate(self.alive)}
         statuses = {w: Status(self.engine.steps, phase="paused") for w in remaining.workers if w in row_of}
@@ -335,19 +335,19 @@ class LockstepRun:
         self.buffers.update(donors, self.buffers.of(donors.values()))
         recover(self.engine, view, self.connect(remaining.workers, remaining.schedule), self.models[rows], rows)
 
-    def report_loss(self, lost: list[int], remaining: Remains, round: int) -> None:
+    def report_loss(self, lost: list[int], remaining: Subgraph, round: int) -> None:
         """Announce deaths, and the workers that they have cut off."""
-        text = f"{listed(lost)} lost at round {round}; {len(remaining.workers)} of {self.schedule.n} go on"
+        text = f"{describe_workers(lost)} lost at round {round}; {len(remaining.workers)} of {self.schedule.n} go on"
         if len(remaining.parts) > 1:
             isolated = sorted({w for part in remaining.parts for w in part} - set(remaining.workers))
-            text += f"; the graph fell into {len(remaining.parts)} parts, and {listed(isolated, verb=True)} cut off"
+            text += f"; the graph fell into {len(remaining.parts)} parts, and {describe_workers(isolated, verb=True)} cut off"
         self.announce(text, lost)
 
     def report_return(self, workers: list[int], round: int) -> None:
         """Announce returns, and note that they have taken place."""
         kills = (kill for kill in self.faults.kills if kill.worker in workers)
         self.returned |= {kill for kill in kills if kill.back is not None and kill.back <= round}
-        self.announce(f"{listed(workers, verb=True)} back at round {round}", [])
+        self.announce(f"{describe_workers(workers, verb=True)} back at round {round}", [])
 
     def announce(self, event: str, lost: list[int]) -> None:
         """Receives a sentence on each change of the members, with the workers whose loss it reports."""

@@ -24,7 +24,7 @@ from experiments.runners import job, pool
 from experiments.train import CONF
 from gossip.network.block import full_precision
 from gossip.network.transports import addresses, connecting
-from gossip.network.transports.launchers import launched
+from gossip.network.transports.launchers import launcher_variables
 from tests.support import script, slow_unless
 
 ROOT = Path(__file__).parent.parent
@@ -183,13 +183,13 @@ def test_srun_with_pmi2_is_srun(monkeypatch):
     srun = {"PROCID": "1", "STEP_NUM_TASKS": "4", "STEP_TASKS_PER_NODE": "4", "STEP_LAUNCHER_PORT": "40000"}
     for name, value in srun.items():
         monkeypatch.setenv(f"SLURM_{name}", value)
-    plain = launched()
+    plain = launcher_variables()
     monkeypatch.setenv("PMI_RANK", "1")
     monkeypatch.setenv("PMI_SIZE", "4")
-    assert launched() == plain
+    assert launcher_variables() == plain
     assert {"MASTER_ADDR", "MASTER_PORT"} <= plain.keys()
     monkeypatch.setenv("PMI_SIZE", "8")  # MPICH's mpirun, which starts its helpers by srun
-    assert launched()["WORLD_SIZE"] == "8"
+    assert launcher_variables()["WORLD_SIZE"] == "8"
 
 
 def test_store_and_interface_on_windows(monkeypatch):

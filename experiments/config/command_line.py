@@ -56,9 +56,11 @@ def words(arguments: Sequence[str], conf: Path) -> list[str]:
     with readable():
         own_files.register(options)
     if {"launch=workers", "launch=blocks"} & set(options):
-        from gossip.network.transports.launchers import launched  # imports torch, so only after all refusals of words
+        from gossip.network.transports.launchers import (
+            launcher_variables,  # imports torch, so only after all refusals of words
+        )
 
-        os.environ.update(launched())
+        os.environ.update(launcher_variables())
     if not under_torchrun():
         return [*many, *options, *flags]
     if many:

@@ -8,7 +8,7 @@ from hydra.errors import InstantiationException
 from hydra.utils import instantiate
 
 from experiments.config import optional_compressor, own_files
-from gossip.network.transports.launchers import launched
+from gossip.network.transports.launchers import launcher_variables
 
 # an option, and the part that uses it: the part has a copy of its value, or a key of its name
 USERS = {"topology": "schedule", "weights": "schedule", "partition": "task", "batch": "task"}
@@ -28,7 +28,7 @@ def notes(config: Mapping[str, Any], overrides: Sequence[str]) -> Iterator[str]:
         yield note
     if _asks_for_clipping_without_flag(config["algorithm"]):
         yield "algorithm.batch does not make the task clip each example. Only a class with adds_noise = True gets that"
-    if others := launched():
+    if others := launcher_variables():
         yield f"{others['WORLD_SIZE']} processes were started, and each does a run of its own. launch=workers makes it one run"
     if config["resume_average"] and config["resume"] is None:
         yield "resume_average=true has no effect without resume=FOLDER"

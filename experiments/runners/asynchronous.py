@@ -18,7 +18,7 @@ from experiments.record import metrics
 from experiments.runners.checkpointing import gather_buffers, restore_buffers
 from experiments.runners.setup import Setup
 from gossip import checkpoint
-from gossip.membership.sigterm import Poll
+from gossip.membership.sigterm import SignalPoll
 from gossip.oracle.buffers import buffers_of
 
 log = logging.getLogger(__name__)
@@ -100,9 +100,9 @@ class EventRun:
         return tuple(range(self.net.n))
 
     @cached_property
-    def poll(self) -> Poll:
+    def poll(self) -> SignalPoll:
         """Says at which round the processes look for SIGTERM."""
-        return Poll()
+        return SignalPoll()
 
     def advance(self) -> bool:
         """Run until an evaluation or a checkpoint is due; returns whether it is an evaluation."""

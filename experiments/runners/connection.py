@@ -14,8 +14,8 @@ from collections.abc import Callable, Iterator
 from typing import IO, Any, NamedTuple, cast
 
 from gossip import PeerError
-from gossip.network.plain import decode, encode
-from gossip.network.transports.sockets import Sockets, packed
+from gossip.network.serialization import decode, encode
+from gossip.network.transports.sockets import Sockets, pack_address
 
 BLOCK = 1 << 20  # bytes, the limit for a block
 _LENGTH = struct.Struct("!I")
@@ -56,7 +56,7 @@ class Connection:
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self._socket, self._timeout, self._on_message, self._on_error = sock, timeout, on_message, on_error
         self._hidden_from_forks = Sockets()  # a DataLoader's process must not keep the connection of a dead worker open
-        self._hidden_from_forks.add(packed(sock.getsockname()))
+        self._hidden_from_forks.add(pack_address(sock.getsockname()))
         self._changed = threading.Condition()
         self._urgent: deque[_Outgoing] = deque()
         self._bulk: deque[_Outgoing] = deque()

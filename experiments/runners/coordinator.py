@@ -38,7 +38,7 @@ from experiments.runners.snapshots import PendingEvaluations, Snapshot, Spool, W
 from experiments.runners.uplink import HELLO, Address
 from gossip.checkpoint.storage import replacing
 from gossip.clocks.live.checks import edges_of
-from gossip.faults import remains
+from gossip.faults import remaining_subgraph
 from gossip.network.transports.addresses import listen_at
 
 log = logging.getLogger(__name__)
@@ -182,7 +182,7 @@ class Coordinator:
             f"worker {worker} lost after round {self._last_rounds[worker]}; {len(alive)} of {self._config['n']} go on"
         )
         self._emit({"event": text, "lost": [worker]})
-        parts = remains(edges_of(self._setup.schedule), tuple(sorted(alive))).parts if alive else ()
+        parts = remaining_subgraph(edges_of(self._setup.schedule), tuple(sorted(alive))).parts if alive else ()
         if len(parts) > 1:
             listed = ", ".join(map(str, parts))
             self._emit({"event": f"the graph fell into the parts {listed}, each of which goes on alone"})

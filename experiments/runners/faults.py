@@ -5,7 +5,7 @@ from typing import Any
 
 from experiments.runners.setup import Setup
 from experiments.runners.synchronous import SynchronousRun
-from gossip.faults import Remains, remains
+from gossip.faults import Subgraph, remaining_subgraph
 from gossip.runs import BITS
 from graphs import Topology
 
@@ -32,7 +32,7 @@ class FaultyRun(SynchronousRun):
         """The faults before a checkpoint are part of it."""
         return self.round < self.resumed or super().apply_changes()
 
-    def report_loss(self, lost: list[int], remaining: Remains, round: int) -> None:
+    def report_loss(self, lost: list[int], remaining: Subgraph, round: int) -> None:
         super().report_loss(lost, remaining, max(round, self.resumed))
 
     def announce(self, event: str, lost: list[int]) -> None:
@@ -56,7 +56,7 @@ class FaultyRun(SynchronousRun):
         self.check_plan_again()
         return round
 
-    def load_state(self, table: dict[str, Any], saved: Remains) -> None:
+    def load_state(self, table: dict[str, Any], saved: Subgraph) -> None:
         """Load the state of the workers here, on the network on which it was saved."""
         net = self.connect(saved.workers, saved.schedule)
         self.engine.net = net
@@ -64,13 +64,13 @@ class FaultyRun(SynchronousRun):
         super().restore(table)
 
     def _network_of_earlier_releases(
-        self, table: dict[str, Any], alive: tuple[int, ...], left: Remains
-    ) -> Remains | None:
+        self, table: dict[str, Any], alive: tuple[int, ...], left: Subgraph
+    ) -> Subgraph | None:
         """The static graph by which releases before 0.3.0 replaced any schedule after a fault, if the checkpoint has it."""
         topology = self.setup.topology
         if table.get("schedule", left.schedule.digest) == left.schedule.digest or not isinstance(topology, Topology):
             return None
         if topology.n != self.schedule.n or (len(alive) == topology.n and not self.cut):
             return None
-        former = remains(topology, alive, self.cut, self.faults.loss, self.options.seed)
+        former = remaining_subgraph(topology, alive, self.cut, self.faults.loss, self.options.seed)
         return former if former.schedule.digest == table["schedule"] else None

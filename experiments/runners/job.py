@@ -30,7 +30,7 @@ from experiments.runners.devices import Backend, backend_for, devices_of, reserv
 from experiments.runners.supervisor import DeathReporter
 from experiments.runners.trainer import Setup, build, run_rank, train
 from gossip.compress.compressor import lossless
-from gossip.network.transports.connecting import ready
+from gossip.network.transports.connecting import report_ready
 
 log = logging.getLogger(__name__)
 DIVERGED = 3
@@ -126,7 +126,7 @@ def _run_under_torchrun(
 ) -> torch.Tensor | None:
     """Run this process's share of a run started by torchrun; rank 0 writes the record."""
     try:
-        ready(timeout=min(60.0, config["launch"]["timeout"]))
+        report_ready(timeout=min(60.0, config["launch"]["timeout"]))
         transport = gossip.connect(backend=backend.name, timeout=config["launch"]["timeout"], device=config["device"])
     except RuntimeError as error:  # another rank's failure, or advice on how to start the others
         raise launch.WorkerError(str(error)) from error
@@ -234,7 +234,7 @@ def main(cfg: DictConfig, conf: Path) -> float | None:
                 _record_failure(folder, cfg, sweep.plain(hydra_config.overrides.task), error)
             elif not isinstance(error, launch.WorkerError):  # tell rank 0, which records it and may wait for this rank
                 with contextlib.suppress(RuntimeError):
-                    ready(f"rank {rank} failed:\n{traceback.format_exc()}", 5.0)
+                    report_ready(f"rank {rank} failed:\n{traceback.format_exc()}", 5.0)
             if swept:  # the sweep goes on, and reports failures at its end
                 return None
             if not command_line.known(error):

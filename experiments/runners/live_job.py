@@ -23,8 +23,8 @@ from experiments.runners.trainer import Setup, agree_on_run, build
 from experiments.runners.uplink import Address, RunEnded, Uplink
 from gossip.membership.store import serve
 from gossip.network.transports.addresses import address
-from gossip.network.transports.connecting import ready
-from gossip.network.transports.lasting import LastingStore
+from gossip.network.transports.connecting import report_ready
+from gossip.network.transports.reconnecting_store import ReconnectingStore
 
 
 class PreparedRecord(NamedTuple):
@@ -78,7 +78,7 @@ def _connect_ranks(config: Mapping[str, Any], setup: Setup) -> gossip.Transport:
     """Connect all ranks, and refuse to start if they differ in their options or data."""
     timeout = config["launch"]["timeout"]
     try:
-        ready(timeout=min(60.0, timeout))
+        report_ready(timeout=min(60.0, timeout))
         transport = gossip.connect(timeout=timeout, device=config["device"])
         agree_on_run(transport, {**config, "resume": None}, setup)  # only the `resume` of rank 0 counts
     except (RuntimeError, ValueError) as error:
@@ -179,7 +179,7 @@ def _run_child_worker(
         if store_port is None:
             live.train_worker(config, setup, rank, uplink, str(Path(supervised.folder, "live")), supervised)
         else:
-            store = LastingStore(coordinator.host, store_port, config["launch"]["timeout"])
+            store = ReconnectingStore(coordinator.host, store_port, config["launch"]["timeout"])
             live.train_worker(config, setup, rank, uplink, store)
 
 
@@ -192,7 +192,7 @@ def _run_torchrun_worker(
         contextlib.closing(Uplink(coordinator, rank, 0, config["launch"]["timeout"])) as uplink,
     ):
         try:
-            store = LastingStore(coordinator.host, store_port, config["launch"]["timeout"])
+            store = ReconnectingStore(coordinator.host, store_port, config["launch"]["timeout"])
             live.train_worker(config, setup, rank, uplink, store)
         except RunEnded:
             return

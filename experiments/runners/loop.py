@@ -23,7 +23,7 @@ from experiments.runners.evaluation import EvaluationPoint, evaluate_models
 from experiments.runners.outcome import WorkerError
 from experiments.runners.setup import Setup
 from gossip import checkpoint
-from gossip.membership.sigterm import Poll
+from gossip.membership.sigterm import SignalPoll
 from gossip.simulation import spread_rows
 
 CHECKPOINT = "checkpoint.pt"
@@ -37,7 +37,7 @@ class TrainingRun(Protocol):
     setup: Setup
 
     @property
-    def poll(self) -> Poll:
+    def poll(self) -> SignalPoll:
         """For SIGTERM; `advance` stops at its next round, unless that has passed."""
         ...
 

@@ -15,10 +15,10 @@ from experiments.runners.faults import Emit, FaultyRun
 from experiments.runners.setup import Setup
 from experiments.runners.supervisor import SupervisedWorker
 from gossip.checkpoint.newcomer import Handover, load_optimizers
-from gossip.faults import Remains
+from gossip.faults import Subgraph
 from gossip.membership.group import Statuses, View
 from gossip.membership.lockstep import LockstepMember
-from gossip.membership.rendezvous import hang_up
+from gossip.network.transports.connecting import abort_connections
 from gossip.oracle.buffers import portable
 from gossip.state import tree
 from gossip.state.optimizer import LocalOptimizer
@@ -90,7 +90,7 @@ class MemberRun(FaultyRun):
         super().run_round()
 
     def exchange(self) -> None:
-        self.member.with_backup(super().exchange)
+        self.member.exchange_with_backup(super().exchange)
 
     def disconnect(self) -> None:
         """Disconnect, together with the others; a later death is no loss any more."""
@@ -152,7 +152,7 @@ class MemberRun(FaultyRun):
         self._recovery_pending = view is not None and expected is not None and not view.all_in(expected)
         if view is None:
             self.net = cast("Any", None)
-            hang_up()
+            abort_connections()
 
     def connect_view(self, view: View) -> gossip.Network:
         """The network of a view. Rounds that the timeline has not read yet are lost with the former one."""
@@ -203,7 +203,7 @@ class MemberRun(FaultyRun):
             self._enter_view(self.member.try_regroup(reason, "starting"), "starting")
         return table["round"]
 
-    def load_state(self, table: dict[str, Any], saved: Remains) -> None:
+    def load_state(self, table: dict[str, Any], saved: Subgraph) -> None:
         """If others have died since the checkpoint, this worker restarts from its row of it."""
         if saved.workers == self.alive:
             super().load_state(table, saved)
@@ -224,7 +224,7 @@ class _LaunchedMember(LockstepMember):
         super().__init__(run, run.supervised.worker, run.engine, run.schedule, None, run.connect_view)
         self._owner = run
 
-    def restrict(self, workers: tuple[int, ...], statuses: Statuses) -> Remains:
+    def restrict(self, workers: tuple[int, ...], statuses: Statuses) -> Subgraph:
         run, known = self._owner, {worker: status for worker, status in statuses.items() if status}
         latest = math.ceil(max(status.step for status in known.values()) / run.local_steps)
         left = run.restrict(workers, latest)

@@ -14,7 +14,7 @@ from experiments.record import metrics
 from experiments.record.workers import Evaluation
 from experiments.runners.evaluation import EvaluationPoint, evaluate_models_in_turn
 from experiments.runners.setup import Setup
-from gossip.network.plain import decode
+from gossip.network.serialization import decode
 
 
 class WorkerStats(NamedTuple):

@@ -17,7 +17,7 @@ from typing import Any
 
 import gossip
 from experiments.runners.outcome import WorkerError
-from gossip.membership.group import Membership, listed
+from gossip.membership.group import Membership, describe_workers
 from gossip.membership.rendezvous import Incidents, Rendezvous
 
 
@@ -190,10 +190,10 @@ class DeathReporter:
             return
         if self._done < self.rounds:
             raise WorkerError(
-                f"Nobody is left to go on after round {self._done:g} of {self.rounds}: {listed(rest)} lost. Others "
+                f"Nobody is left to go on after round {self._done:g} of {self.rounds}: {describe_workers(rest)} lost. Others "
                 "are cut off or lost already. Resume from a checkpoint, or take a graph that stays connected."
             )
-        self.emit({"event": f"{listed(rest)} lost after the last round", "lost": rest})
+        self.emit({"event": f"{describe_workers(rest)} lost after the last round", "lost": rest})
 
 
 def _is_stopped(pid: int | None) -> bool:

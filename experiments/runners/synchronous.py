@@ -13,7 +13,7 @@ from experiments.runners.checkpointing import gather_buffers, restore_buffers
 from experiments.runners.setup import Setup
 from gossip import checkpoint
 from gossip.checkpoint.rows import models_leaf
-from gossip.membership.sigterm import Poll
+from gossip.membership.sigterm import SignalPoll
 from gossip.runs import LEFT_OUT, LockstepRun, RunOptions
 
 
@@ -60,9 +60,9 @@ class SynchronousRun(LockstepRun):
         return self.round >= self.config["rounds"]
 
     @cached_property
-    def poll(self) -> Poll:
+    def poll(self) -> SignalPoll:
         """Says at which round the processes look for SIGTERM."""
-        return Poll()
+        return SignalPoll()
 
     def advance(self) -> bool:
         """Run rounds until an evaluation or a checkpoint is due; returns whether it is an evaluation."""

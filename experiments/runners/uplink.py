@@ -16,8 +16,8 @@ from experiments.runners.outcome import WorkerError
 from experiments.runners.snapshots import WorkerStats
 from gossip import checkpoint
 from gossip.checkpoint import archive
-from gossip.network.plain import encode
-from gossip.network.transports.store import Incidents
+from gossip.network.serialization import encode
+from gossip.network.transports.watched_store import Incidents
 
 HELLO = struct.Struct("!16sII")  # the run's token, the worker, and how often it was restarted
 MAX_QUEUED_BYTES = 1 << 28  # of snapshots that wait for the network; one snapshot may wait in any case

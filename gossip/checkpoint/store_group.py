@@ -7,7 +7,7 @@ import time
 from collections.abc import Iterator
 from typing import Any
 
-from gossip.network.plain import decode, encode
+from gossip.network.serialization import decode, encode
 from gossip.network.transports.transport import PeerError, Transport
 
 LINGER = 5.0  # seconds for which the first member waits until the others have read the last values

@@ -9,7 +9,7 @@ from torch import Tensor
 from gossip.checkpoint.lazy import CHUNK, LazyTensor, Read, allocate_chunk, chain_reads, join_chunks, loaded, mapped
 from gossip.checkpoint.schema import CheckpointError
 from gossip.checkpoint.writer import GivenUp
-from gossip.network.plain import decode, encode
+from gossip.network.serialization import decode, encode
 from gossip.network.transports.transport import OutOfStep, PeerError, Transport
 from graphs import Incompatible
 

@@ -5,7 +5,7 @@ from typing import Any
 import torch
 
 from gossip.checkpoint import CheckpointError, random_state, set_random_state
-from gossip.network.plain import decode, encode
+from gossip.network.serialization import decode, encode
 from gossip.wrapping.base import WrappedOptimizer, get_state_manager
 
 

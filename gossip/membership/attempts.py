@@ -4,7 +4,7 @@ import json
 from typing import TYPE_CHECKING, NamedTuple
 
 from gossip.membership.rendezvous import read_json
-from gossip.network.transports.lasting import VOLATILE
+from gossip.network.transports.reconnecting_store import VOLATILE
 
 if TYPE_CHECKING:
     from torch.distributed import Store

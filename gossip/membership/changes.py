@@ -12,7 +12,7 @@ from typing import NamedTuple, cast
 
 from gossip.membership.group import Membership, View
 from gossip.membership.presence import Presence, worker_of
-from gossip.membership.rendezvous import PAUSE, read_json, read_words
+from gossip.membership.rendezvous import POLL_INTERVAL, read_json, read_words
 from gossip.membership.sigterm import GRACE, Sigterm
 from gossip.network.waits import pause
 
@@ -29,8 +29,8 @@ class PlannedChanges:
 
     Attributes:
         is_needed: polled by the thread, which requests a change when it returns True.
-        held: whether the loop is still to be told to save, before this worker may leave.
-        lingers: whether a handler of the user gets time to act, before this worker leaves.
+        awaits_save: whether the loop is still to be told to save, before this worker may leave.
+        waits_for_handler: whether a handler of the user gets time to act, before this worker leaves.
     """
 
     def __init__(self, presence: Presence, membership: Membership, view: View) -> None:
@@ -38,8 +38,8 @@ class PlannedChanges:
         self.membership = membership
         self.store = membership.rendezvous.store
         self.sigterm = Sigterm()
-        self.held = False
-        self.lingers = True
+        self.awaits_save = False
+        self.waits_for_handler = True
         self._steps_since_signal = 0
         self._departure_announced = False
         self.is_needed: Callable[[], bool] = lambda: False
@@ -66,9 +66,9 @@ class PlannedChanges:
             return False
         if time.monotonic() > sigterm.received + GRACE / 2 and self._steps_since_signal > 1:
             return True
-        if self.held:
+        if self.awaits_save:
             return False
-        handler_gets_time = self.lingers and sigterm.has_user_handler
+        handler_gets_time = self.waits_for_handler and sigterm.has_user_handler
         if not handler_gets_time or sigterm.saved is not None:
             return True
         return self._steps_since_signal > 0 and not self.all_leaving
@@ -112,7 +112,7 @@ class PlannedChanges:
         while (change := self.decided_change()) is None:
             if time.monotonic() > began + self.presence.connection.timeout:
                 return Change(None, [])
-            pause(began, PAUSE / 2)
+            pause(began, POLL_INTERVAL / 2)
         if change.step is not None and step < change.step:
             return None
         return change

@@ -13,9 +13,9 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from gossip.network.transports.addresses import host_identity, listen_at
-from gossip.network.transports.sockets import Sockets, packed
+from gossip.network.transports.sockets import Sockets, pack_address
 
-CONNECT_TIMEOUT = 5.0  # seconds; a living host usually answers earlier
+PROBE_TIMEOUT = 5.0  # seconds; a living host usually answers earlier
 PROBE_INTERVAL = 0.05  # seconds between two probes of the next process
 IDLE_SECONDS = 2.0  # seconds after which a connection to a port is dropped if nobody has asked for it
 MISSED_BEATS = 10  # samples without a new heartbeat, after which a process is silent
@@ -76,7 +76,7 @@ class Liveness:
         self._server = listen_at(address, 2 * size + 16)
         self._server.setblocking(False)
         self._sockets = Sockets()  # so that forked children close their copies of the port
-        self._sockets.add(packed(self._server.getsockname()))
+        self._sockets.add(pack_address(self._server.getsockname()))
         self.own = Endpoint(address, self._server.getsockname()[1], host_identity())
         self._endpoints: dict[int, Endpoint] = {}
         self._suspects: dict[int, _Suspect] = {}
@@ -124,8 +124,8 @@ class Liveness:
         Raises:
             OSError: its own port cannot be reached.
         """
-        with socket.create_connection(endpoint[:2], CONNECT_TIMEOUT) as connection:
-            connection.settimeout(CONNECT_TIMEOUT + 2 * BEAT_INTERVAL)
+        with socket.create_connection(endpoint[:2], PROBE_TIMEOUT) as connection:
+            connection.settimeout(PROBE_TIMEOUT + 2 * BEAT_INTERVAL)
             with contextlib.suppress(OSError):
                 connection.sendall(_CALLER.pack(self.rank))
                 return connection.recv(200).decode(errors="replace")
@@ -137,7 +137,7 @@ class Liveness:
             if (endpoint := self.endpoint(caller)) is None:
                 return
             try:
-                socket.create_connection(endpoint[:2], CONNECT_TIMEOUT).close()
+                socket.create_connection(endpoint[:2], PROBE_TIMEOUT).close()
                 answer = REACHED
             except OSError as error:
                 answer = str(error)
@@ -191,7 +191,7 @@ class Liveness:
             return
         suspect = self._suspects.pop(rank, None)
         try:
-            self._connections[rank] = socket.create_connection(endpoint[:2], CONNECT_TIMEOUT)
+            self._connections[rank] = socket.create_connection(endpoint[:2], PROBE_TIMEOUT)
         except OSError as error:
             refused = isinstance(error, ConnectionError)
             if self.patient and not refused:
@@ -265,7 +265,7 @@ class Liveness:
         if os.getpid() != self._pid:  # a forked child ends, and its parent does not
             return
         self._closed.set()
-        self._thread.join(2 * CONNECT_TIMEOUT)
+        self._thread.join(2 * PROBE_TIMEOUT)
         self._sockets.forget()
         for connection in (self._server, *self._accepted, *self._connections.values()):
             with contextlib.suppress(OSError):  # also for children that were forked without Python

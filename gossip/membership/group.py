@@ -5,8 +5,9 @@ from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from gossip.faults import Remains
-from gossip.membership.rendezvous import Rendezvous, hang_up
+from gossip.faults import Subgraph
+from gossip.membership.rendezvous import Rendezvous
+from gossip.network.transports.connecting import abort_connections
 from gossip.network.transports.transport import PeerError, Transport
 from graphs import Schedule
 
@@ -92,7 +93,7 @@ class Membership:
     def regroup(
         self,
         get_status: Callable[[], Status | None],
-        select: Callable[[Statuses], Remains],
+        select: Callable[[Statuses], Subgraph],
         restore: Callable[[View], None],
     ) -> View | None:
         """Close all connections, and continue with the members that are left and the invited newcomers.
@@ -112,7 +113,7 @@ class Membership:
         tries = 0
         while True:
             # Abort first: a member that still waits for a message of this one fails now, and comes to the agreement too.
-            hang_up()
+            abort_connections()
             agreed = rendezvous.agree(get_status(), self.members)
             statuses = {
                 rendezvous.worker_of(process): Status(*fields) if fields else None for process, fields in agreed.items()
@@ -139,17 +140,17 @@ class Membership:
             except PeerError as error:
                 log.info("%s", error)
                 if tries >= (MAX_TRIES if get_status() else MAX_NEWCOMER_TRIES):
-                    hang_up()
+                    abort_connections()
                     raise RuntimeError(
                         f"Workers {workers} failed {tries} times to connect, although none was lost. Each must reach all "
                         f"others. Check GLOO_SOCKET_IFNAME and the firewall. {error}"
                     ) from error
 
 
-def listed(workers: list[int], verb: bool = False) -> str:
+def describe_workers(workers: list[int], verb: bool = False) -> str:
     """The subject of a sentence about these workers, and its verb.
 
-    >>> listed([3]), listed([0, 4], verb=True)
+    >>> describe_workers([3]), describe_workers([0, 4], verb=True)
     ('worker 3', 'workers 0, 4 are')
     """
     ids = ", ".join(map(str, workers))

@@ -8,8 +8,8 @@ from typing import Any, cast
 import torch
 
 from gossip.membership.group import View
-from gossip.network.plain import decode, encode
-from gossip.network.transports.transport import FIRST, Transport
+from gossip.network.serialization import decode, encode
+from gossip.network.transports.transport import HEAD_BYTES, Transport
 from graphs.properties import entries
 
 LARGEST_SLICE = 1 << 28  # bytes
@@ -58,7 +58,7 @@ def hand_over(view: View, donors: dict[int, int], capture: Callable[[], Any]) ->
     lengths = transport.gather(len(data), "announce the state for newcomers")
     if source is not None:
         data = bytearray(lengths[source])
-    start, size = 0, FIRST
+    start, size = 0, HEAD_BYTES
     while start < max(lengths):
         began = time.monotonic()
         if start < len(data):
@@ -72,5 +72,5 @@ def hand_over(view: View, donors: dict[int, int], capture: Callable[[], Any]) ->
         if slowest < transport.timeout / 16:
             size = min(2 * size, LARGEST_SLICE)
         else:
-            size = max(size // 2, FIRST)
+            size = max(size // 2, HEAD_BYTES)
     return None if source is None else decode(data)

@@ -12,7 +12,8 @@ from gossip.clocks.live.pair import PairNetwork
 from gossip.membership.changes import PlannedChanges
 from gossip.membership.group import Status, View
 from gossip.membership.member import Member, Worker
-from gossip.membership.rendezvous import Incidents, hang_up
+from gossip.membership.rendezvous import Incidents
+from gossip.network.transports.connecting import abort_connections
 from gossip.network.transports.transport import PeerError, Transport
 from gossip.state import tree
 from graphs import Schedule
@@ -60,7 +61,7 @@ class LiveMember(Member):
         change = cast("PlannedChanges", self.changes).decided_change()
         if change is not None:
             self.await_background_save()
-            hang_up()  # releases members that wait in a collective
+            abort_connections()  # releases members that wait in a collective
             self.apply_change(change, "paused")
 
     def _check_not_isolated(self) -> None:

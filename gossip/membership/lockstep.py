@@ -62,20 +62,20 @@ class LockstepMember(Member):
             self.await_background_save()
             with contextlib.suppress(PeerError):  # the lost worker drops out in the same change
                 if run.in_flight:
-                    self.with_backup(run.receive)
+                    self.exchange_with_backup(run.receive)
                 phase = "paused"
                 # Nobody aborts its connections before all have received their message. The barrier itself may fail, as the
                 # first to pass it do just that; so the phase is set before it.
                 self.transport.current.barrier("change the members")
         self.apply_change(change, phase)
 
-    def attempt(self, exchange: Callable[[], object]) -> bool:
+    def try_exchange(self, exchange: Callable[[], object]) -> bool:
         """Exchange with the neighbours. False if that was left out, because a worker was lost or others are ahead."""
         run = self.run
         if run.steps <= run.resumes_at and not run.in_flight:
             return False
         try:
-            return self.with_backup(exchange) is not False
+            return self.exchange_with_backup(exchange) is not False
         except PeerError as error:
             reason = str(error)  # not the error itself, whose traceback would keep the connections open
         self.regroup(reason)
@@ -95,7 +95,7 @@ class LockstepMember(Member):
                 reason = str(error)
             self.regroup(reason)
 
-    def with_backup(self, exchange: Callable[[], T]) -> T:
+    def exchange_with_backup(self, exchange: Callable[[], T]) -> T:
         """Exchange. If that fails, the next view begins from the model as it was before."""
         self._backup.copy_(self.run.models)
         try:

@@ -14,19 +14,19 @@ from gossip import checkpoint
 from gossip.algorithm import Algorithm
 from gossip.checkpoint.newcomer import Handover
 from gossip.checkpoint.writer import GivenUp, Writer, release
-from gossip.faults import Remains
+from gossip.faults import Subgraph
 from gossip.membership.admission import Application
 from gossip.membership.attempts import Attempt
 from gossip.membership.changes import Change, PlannedChanges
 from gossip.membership.detectors import Liveness
-from gossip.membership.group import Membership, Status, Statuses, View, listed
+from gossip.membership.group import Membership, Status, Statuses, View, describe_workers
 from gossip.membership.handover import choose_donors, hand_over
 from gossip.membership.presence import Presence
-from gossip.membership.rendezvous import PortRendezvous, hang_up
+from gossip.membership.rendezvous import PortRendezvous
 from gossip.membership.schedules import restrict
 from gossip.membership.transport import FaultTolerantTransport
 from gossip.network.transports.addresses import address, host_identity
-from gossip.network.transports.connecting import BEFORE_DISCONNECT
+from gossip.network.transports.connecting import BEFORE_DISCONNECT, abort_connections
 from gossip.network.transports.elastic import ElasticTransport
 from gossip.network.transports.transport import PeerError, Transport
 from graphs import Schedule
@@ -220,7 +220,7 @@ class Member(ABC):
             )
         # Close the port first: when the others notice the aborted connections, they find at once that this worker has ended.
         self.close()
-        hang_up()
+        abort_connections()
         raise SystemExit(0)
 
     def begin_step(self) -> None:
@@ -303,7 +303,7 @@ class Member(ABC):
     @torch.no_grad()
     def _form_view(self) -> View | None:
         # Abort first. The next two calls wait for other processes, and would wait for a lost one until the timeout.
-        hang_up()
+        abort_connections()
         self.suspend()
         self.await_background_save()
         self._check_not_given_up(ask=True)
@@ -332,12 +332,12 @@ class Member(ABC):
             return None
         return Status(self.worker.steps, self.transport.completed, self._phase)
 
-    def _select_workers(self, statuses: Statuses) -> Remains:
+    def _select_workers(self, statuses: Statuses) -> Subgraph:
         known = {worker: status for worker, status in statuses.items() if status}
         admitted = statuses if self.admits_newcomers(list(known.values())) else known
         return self.restrict(tuple(admitted), statuses)
 
-    def restrict(self, workers: tuple[int, ...], statuses: Statuses) -> Remains:
+    def restrict(self, workers: tuple[int, ...], statuses: Statuses) -> Subgraph:
         """Those of the admitted workers that continue, and their schedule; the same in every process."""
         return restrict(self.schedule, workers, self.algorithm, bridge=self._connection is not None)
 
@@ -368,7 +368,7 @@ class Member(ABC):
         for verb, processes in {"lost": gone - left, "left": left, "joined": present - former}.items():
             if processes:
                 workers = sorted(map(worker_of, processes))
-                log.warning("%s %s at step %d; %d go on", listed(workers), verb, view.step, len(present))
+                log.warning("%s %s at step %d; %d go on", describe_workers(workers), verb, view.step, len(present))
         if present == former and "no answer" in reason:
             log.warning(
                 "Step %d: one worker did not answer in time. None was lost, and all are connected again. Raise the timeout.",

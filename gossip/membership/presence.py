@@ -14,7 +14,7 @@ from gossip.membership.detectors import BEAT_INTERVAL, MISSED_BEATS, Heartbeats,
 from gossip.membership.rendezvous import Rendezvous, read_json
 from gossip.network.transports.addresses import address
 from gossip.network.transports.elastic import ElasticTransport
-from gossip.network.transports.lasting import VOLATILE
+from gossip.network.transports.reconnecting_store import VOLATILE
 
 log = logging.getLogger("gossip")
 TICKETS_PER_WORKER = 10**9

@@ -13,10 +13,10 @@ from typing import Any
 import torch.distributed as dist
 
 from gossip.membership.detectors import Liveness
-from gossip.network.transports.connecting import abandon, as_store
+from gossip.network.transports.connecting import as_store
 from gossip.network.transports.default_group import connect_all_pairs, has_files_for_all_pairs, lazy_groups
-from gossip.network.transports.store import CONNECT, PAUSE, Incidents, Watched
 from gossip.network.transports.transport import TIMEOUT, PeerError, Transport
+from gossip.network.transports.watched_store import CONNECT_TIMEOUT, POLL_INTERVAL, Incidents, WatchedStore
 from gossip.network.waits import pause
 
 
@@ -119,7 +119,7 @@ class Rendezvous:
                 # Several processes may propose different lists. The first one wins, and all read that below.
                 self.store.compare_set(f"{prefix}/members", "", json.dumps(present))
             else:
-                pause(began, PAUSE)
+                pause(began, POLL_INTERVAL)
         # This call counts the newcomers' restarts. The others may have agreed before this process read the invitations.
         self.find_dead((), self._read(f"{prefix}/invited") or [])
         agreed = self._read(f"{prefix}/members")
@@ -143,8 +143,8 @@ class Rendezvous:
         if not self.is_superseded(self.generation):
             self.store.set("latest", json.dumps([self.generation, workers]))
         # torch keeps no reference to the Python object, which its methods need
-        self._connecting_store = store = Watched(self.generation_store("meets"), find_failure, self.timeout)
-        connect_timeout = min(self.timeout, CONNECT)
+        self._connecting_store = store = WatchedStore(self.generation_store("meets"), find_failure, self.timeout)
+        connect_timeout = min(self.timeout, CONNECT_TIMEOUT)
         rank, size = workers.index(self.process), len(workers)
         limit = datetime.timedelta(seconds=connect_timeout)
         excepthook = sys.excepthook  # torch would wrap it once more for every group
@@ -183,7 +183,7 @@ class Rendezvous:
                 break
             if give_up() or self.finished:
                 return None
-            time.sleep(PAUSE)
+            time.sleep(POLL_INTERVAL)
         self.generation, members, restarts = invitation
         self.restarts = Counter({int(w): count for w, count in restarts.items()})
         return members
@@ -221,8 +221,3 @@ def read_json(store: Any, key: str) -> Any:
 def read_words(store: Any, key: str) -> list[str]:
     """The words that processes have appended to a key."""
     return store.get(key).decode().split() if store.check([key]) else []
-
-
-def hang_up() -> None:
-    """End all connections of this process, so that whoever waits for it notices at once."""
-    abandon()

@@ -8,7 +8,7 @@ from torch import Tensor
 
 import graphs
 from gossip.algorithm import Algorithm
-from gossip.faults import Cut, Faults, Remains, remains
+from gossip.faults import Cut, Faults, Subgraph, remaining_subgraph
 from graphs import Incompatible, Schedule, Topology
 from graphs.properties import entries, matrix
 
@@ -25,7 +25,7 @@ def restrict(
     cut: CutLinks = frozenset(),
     loss: float = 0.0,
     seed: int = 0,
-) -> Remains:
+) -> Subgraph:
     """The schedule for some of the workers and links, with the properties that the algorithm requires.
 
     A fixed graph gets new weights on its remaining edges, see `gossip.Faults`. In a time-varying schedule, and on a directed
@@ -51,14 +51,14 @@ def restrict(
     [[0.5, 0.0, 0.5], [0.5, 0.5, 0.0], [0.0, 0.5, 0.5]]
     """
     if len(workers) == schedule.n and not cut:
-        subgraph = Remains(workers, schedule, (workers,))
+        subgraph = Subgraph(workers, schedule, (workers,))
     elif schedule.static and _can_be_reweighted(topology := _graph_of(schedule(0)), algorithm):
-        subgraph = remains(topology, workers, cut)
+        subgraph = remaining_subgraph(topology, workers, cut)
         if bridge and len(subgraph.parts) > 1:
-            subgraph = remains(_bridge_parts(topology, subgraph.parts), workers, cut)
+            subgraph = remaining_subgraph(_bridge_parts(topology, subgraph.parts), workers, cut)
     else:
         among_present = _remove_absent(schedule, workers)
-        subgraph = Remains(workers, _cut_links(among_present, workers, cut, algorithm), (workers,))
+        subgraph = Subgraph(workers, _cut_links(among_present, workers, cut, algorithm), (workers,))
     return subgraph._replace(schedule=drop_messages(subgraph.schedule, algorithm, loss, seed))
 
 

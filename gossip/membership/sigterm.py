@@ -103,7 +103,7 @@ def _exit_after_grace() -> None:
     os._exit(128 + signal.SIGTERM)
 
 
-class Poll:
+class SignalPoll:
     """Counts flags over the ranks in lockstep: about once a second, and at most once a step.
 
     Attributes:

@@ -12,7 +12,7 @@ from gossip.devices import CPU, pins, upload
 from gossip.network.block import at_a_time
 from gossip.network.message import Message, Piece, Spec, row_bits, spec, split_parts
 from gossip.network.routing import Addressed, RoutingPlan
-from gossip.network.transports.transport import FIRST, Batch, Transport
+from gossip.network.transports.transport import HEAD_BYTES, Batch, Transport
 
 WINDOW = 2  # chunks of a large message in flight at the same time
 NCCL_CHUNK_FACTOR = 8  # NCCL's chunks are so many times as large: they only limit the memory, and need not fit a cache
@@ -274,7 +274,7 @@ class Staging:
         """Persistent buffers, numbered by slot and not by peer, so that schedules with many peers need few."""
         key = kind, slot, specs, rows, limit, memory
         if key not in self._messages:
-            min_bytes = FIRST if kind == "in" else 0
+            min_bytes = HEAD_BYTES if kind == "in" else 0
             self._messages[key] = Message(
                 specs,
                 rows,

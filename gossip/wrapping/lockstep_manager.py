@@ -155,7 +155,7 @@ class LockstepManager(Manager):
     def _attempt_exchange(self, exchange: Callable[[], bool | None]) -> bool:
         """Exchange. False if none was due, or if it failed because a worker was lost and the others continue."""
         if self.member is not None:
-            return self.member.attempt(exchange)
+            return self.member.try_exchange(exchange)
         return exchange() is not False
 
     def _send_if_due(self, after_step: bool) -> None:

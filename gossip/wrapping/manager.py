@@ -19,7 +19,7 @@ from gossip.devices import as_double, host_as_default
 from gossip.membership.member import Member
 from gossip.membership.transport import FaultTolerantTransport
 from gossip.network.meter import Meter
-from gossip.network.plain import encode
+from gossip.network.serialization import encode
 from gossip.network.transports.elastic import ElasticTransport
 from gossip.network.transports.transport import Transport, ranks_of
 from gossip.state import tree

@@ -10,7 +10,7 @@ from typing import ClassVar, Protocol
 
 from gossip.membership.changes import PlannedChanges
 from gossip.membership.member import Member
-from gossip.membership.sigterm import Poll, Sigterm, shield_loaders
+from gossip.membership.sigterm import SignalPoll, Sigterm, shield_loaders
 from gossip.network.transports.connecting import BEFORE_DISCONNECT, connect, disconnect
 from gossip.network.transports.transport import Transport
 
@@ -39,7 +39,7 @@ class Preemption:
     """
 
     def __init__(self) -> None:
-        self.poll = Poll()
+        self.poll = SignalPoll()
         self.saves = 0
         self._sigterm: Sigterm | None = None
         self._world: Transport | None = None  # all processes, if a worker has several
@@ -97,7 +97,7 @@ class Preemption:
         leaves_without_store = self._covers_own_signal and not changes.presence.connected and manager.clock == "live"
         if self._all_signalled or leaves_without_store:
             manager.member.leave_together()
-        changes.held = not self._covers_own_signal
+        changes.awaits_save = not self._covers_own_signal
         self._told_at = None
 
     def _install_handler(self, manager: Preemptible) -> Sigterm:
@@ -105,8 +105,8 @@ class Preemption:
             changes = _planned_changes(manager)
             if changes is not None:  # an elastic run has a handler, which must now wait for the save
                 self._sigterm = changes.sigterm
-                changes.held = True
-                changes.lingers = False
+                changes.awaits_save = True
+                changes.waits_for_handler = False
             else:
                 self._sigterm = Sigterm()
                 BEFORE_DISCONNECT[id(self)] = self._sigterm.close

@@ -5,7 +5,7 @@ import random
 import torch
 
 from gossip.network.message import Packet
-from gossip.network.plain import decode, encode
+from gossip.network.serialization import decode, encode
 
 VALUE = {
     "leaves": {"x": torch.arange(6.0).view(2, 3), "hat": torch.ones(3, dtype=torch.bfloat16)},

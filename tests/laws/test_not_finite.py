@@ -84,7 +84,7 @@ def wrapped(rank, size, store, large):
     except gossip.PeerError:
         said = "lost a peer"
     clean = bool(model.weight.isfinite().all()) and (rank == 1 or bool(model.bias.isfinite().all()))
-    gossip.network.transports.connecting.abandon()
+    gossip.network.transports.connecting.abort_connections()
     return said, clean, before.shape[0]
 
 

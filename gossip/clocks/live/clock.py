@@ -26,8 +26,8 @@ from gossip.clocks.reweighting import compute_step_scale, scale_step_
 from gossip.network.meter import Meter
 from gossip.network.payload import naming
 from gossip.network.transports.connecting import as_store
-from gossip.network.transports.store import Incidents
 from gossip.network.transports.transport import TIMEOUT, PeerError
+from gossip.network.transports.watched_store import Incidents
 from gossip.state import tree
 from gossip.state.optimizer import LocalOptimizer
 from graphs import Topology

@@ -13,8 +13,8 @@ import torch.distributed as dist
 from torch import Tensor
 
 from gossip.clocks.live.pair import PairNetwork
-from gossip.network.transports.links import Channel
-from gossip.network.transports.store import CONNECT, Incidents, Watched
+from gossip.network.transports.channels import Channel
+from gossip.network.transports.watched_store import CONNECT_TIMEOUT, Incidents, WatchedStore
 from graphs import Topology, metropolis, slem
 
 HEADER, BODY, MIX = range(3)  # tags: a header, the data after it, and the last rounds
@@ -89,9 +89,9 @@ class Edge:
         store = dist.PrefixStore(f"{self.pair[0]}-{self.pair[1]}/{restarts}", store)
         self.timeout = timeout
         # It polls, as a thread that waits in the store keeps all others from it.
-        watched = Watched(store, lambda: "it has died" if has_died() else "", timeout)
+        watched = WatchedStore(store, lambda: "it has died" if has_died() else "", timeout)
         with _raising_edge_closed():
-            self._channel = Channel(watched, self.own_rank, 2, min(timeout, CONNECT), lazy=False)
+            self._channel = Channel(watched, self.own_rank, 2, min(timeout, CONNECT_TIMEOUT), lazy=False)
 
     def receive(self, buffer: Tensor, tag: int) -> None:
         """Wait for the neighbour's next message of this tag."""
@@ -119,7 +119,7 @@ class Edge:
     def close(self) -> None:
         """Close the connection, which ends the waits at both ends."""
         if (channel := self._channel) is not None:
-            channel.hang_up()
+            channel.abort_connections()
             channel.sockets.forget()
 
     def release(self) -> None:

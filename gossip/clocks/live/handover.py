@@ -7,7 +7,7 @@ from torch import Tensor
 
 from gossip.checkpoint.newcomer import Handover
 from gossip.clocks.live.edge import BODY, Edge, EdgeClosed
-from gossip.network.plain import decode, encode
+from gossip.network.serialization import decode, encode
 
 log = logging.getLogger("gossip")
 # A longer message than so many models and so many more bytes is refused.

@@ -22,7 +22,7 @@ import torch.distributed as dist
 from gossip.devices import host_as_default, local_device, local_rank
 from gossip.network.transports.addresses import address as address  # its former place
 from gossip.network.transports.addresses import interface, listens_everywhere, open_to_other_hosts, use_interface_to
-from gossip.network.transports.bounded import BoundedStore, call_store, open_file_store, with_deadlines
+from gossip.network.transports.bounded_store import BoundedStore, call_store, open_file_store, with_deadlines
 from gossip.network.transports.deadlines import BackgroundCall
 from gossip.network.transports.default_group import (
     abort_default_group,
@@ -32,8 +32,8 @@ from gossip.network.transports.default_group import (
 )
 from gossip.network.transports.elastic import ElasticTransport
 from gossip.network.transports.launchers import argument_or_variable, set_variables
-from gossip.network.transports.meeting import Unreachable, check_addresses
 from gossip.network.transports.nccl import NcclUnavailable, agree_on_backend, backend_of
+from gossip.network.transports.preflight import Unreachable, check_addresses
 from gossip.network.transports.sockets import check_file_limit
 from gossip.network.transports.transport import OPEN_TRANSPORTS, TIMEOUT, PeerError, Transport, check_timeout, uses_gloo
 from gossip.network.waits import logger
@@ -172,7 +172,7 @@ def _torchrun_hosts_store() -> bool:
     return os.environ.get("TORCHELASTIC_USE_AGENT_STORE") == "True"
 
 
-def ready(failure: str = "", timeout: float = 60.0) -> None:
+def report_ready(failure: str = "", timeout: float = 60.0) -> None:
     """Under torchrun, before `connect`: report that this process is ready, or its `failure`, and wait for the others.
 
     `connect` waits in a call that no signal interrupts, so torchrun would kill a process there without a message. This works on
@@ -369,12 +369,12 @@ def disconnect() -> None:
         if connection is not None:
             connection.on_close()
         BEFORE_DISCONNECT.clear()
-        abandon()
+        abort_connections()
     while BEFORE_DISCONNECT:  # one at a time, as a callback may add or remove others
         callback = BEFORE_DISCONNECT.pop(next(iter(BEFORE_DISCONNECT)))
         callback()
     if not all(transport.ends_with_barrier for transport in OPEN_TRANSPORTS):
-        abandon()
+        abort_connections()
     if dist.is_initialized():
         # All ranks must choose the same transport for the barrier. Each has made those of all ranks in the same order.
         of_all_ranks = [transport for transport in OPEN_TRANSPORTS if transport.size == dist.get_world_size()]
@@ -391,11 +391,15 @@ def disconnect() -> None:
                 f"rank {dist.get_rank()} has finished, and another rank has ended already or did not come. Every rank must "
                 f"take equally many steps, or loop inside optimizer.join(). Then every rank calls disconnect. {error}"
             ) from error
-        abandon(abort=False)
+        _close_connections(abort=False)
 
 
-def abandon(abort: bool = True) -> None:
-    """Leave without a barrier, because a process is lost. All connections are closed, so that no process continues to wait."""
+def abort_connections() -> None:
+    """Leave without a barrier, because a process is lost. All connections end, so whoever waits for this one notices at once."""
+    _close_connections(abort=True)
+
+
+def _close_connections(abort: bool) -> None:
     while OPEN_TRANSPORTS:
         OPEN_TRANSPORTS.pop().close(abort)
     _connected.clear()

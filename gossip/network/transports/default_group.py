@@ -18,9 +18,9 @@ import torch.distributed as dist
 from gossip.network.transports.addresses import interfaces
 from gossip.network.transports.deadlines import BackgroundCall
 from gossip.network.transports.gloo import ForcedTimeout, connects_lazily, use_pair_first
-from gossip.network.transports.meeting import gather_in_store
+from gossip.network.transports.preflight import gather_in_store
 from gossip.network.transports.sockets import exceeds_file_limit
-from gossip.network.transports.store import PAUSE
+from gossip.network.transports.watched_store import POLL_INTERVAL
 from gossip.network.waits import pause
 
 LAZY_VARIABLE = "TORCH_GLOO_LAZY_INIT"
@@ -103,7 +103,7 @@ def connect_all_pairs(store: Any, failure: Callable[[], str], timeout: float) ->
     count = 0
     try:
         while not call.ended:
-            pause(began, PAUSE / 2)
+            pause(began, POLL_INTERVAL / 2)
             if len(connected) > count:
                 count, last_progress = len(connected), time.monotonic()
             elif not call.ended and (reason := failure()):

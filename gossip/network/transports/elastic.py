@@ -10,9 +10,9 @@ from urllib.parse import unquote, urlparse
 
 import torch.distributed as dist
 
-from gossip.network.transports.bounded import open_file_store
+from gossip.network.transports.bounded_store import open_file_store
 from gossip.network.transports.errors import PeerError
-from gossip.network.transports.lasting import LastingStore, silence_limit
+from gossip.network.transports.reconnecting_store import ReconnectingStore, silence_limit
 from gossip.network.transports.transport import check_timeout
 from graphs.numbers import whole, within
 
@@ -71,7 +71,7 @@ class ElasticTransport:
     @property
     def restartable(self) -> bool:
         """Whether the store is a server, which may have been restarted."""
-        return isinstance(self._store, LastingStore)
+        return isinstance(self._store, ReconnectingStore)
 
     @property
     def port(self) -> int | None:
@@ -127,7 +127,7 @@ def _open_store(address: str, timeout: float) -> Any:
     deadline = time.monotonic() + timeout
     while True:  # torch would wait as well, but longer than the timeout and deaf to signals
         try:
-            return LastingStore(url.hostname, url.port, timeout)
+            return ReconnectingStore(url.hostname, url.port, timeout)
         except (OSError, PeerError) as error:
             if time.monotonic() > deadline:
                 raise RuntimeError(

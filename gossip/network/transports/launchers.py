@@ -11,7 +11,7 @@ LAUNCHERS = (
 )
 
 
-def launched() -> dict[str, str]:
+def launcher_variables() -> dict[str, str]:
     """torchrun's variables, if mpirun or srun started this process with others; else an empty dict.
 
     On several hosts there is no MASTER_ADDR, as only the user knows which address the others can reach. Under MPICH there is no
@@ -43,7 +43,7 @@ def set_variables() -> None:
     Raises:
         RuntimeError: no launcher started this process.
     """
-    os.environ.update(launched())
+    os.environ.update(launcher_variables())
     if "RANK" not in os.environ:
         raise RuntimeError(
             "There is no process group, as RANK is not set and no store was given. Start the script with `torchrun "

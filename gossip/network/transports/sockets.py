@@ -22,7 +22,7 @@ class Sockets:
 
     >>> sockets, server = Sockets(), socket.create_server(("127.0.0.1", 0))
     >>> client = socket.create_connection(server.getsockname())
-    >>> sockets.add(packed(server.getsockname()))
+    >>> sockets.add(pack_address(server.getsockname()))
     >>> sockets.count_connections(), sockets.shut_down(), client.recv(1), client.close(), server.close()
     (1, None, b'', None, None)
     """
@@ -33,7 +33,7 @@ class Sockets:
         _INSTANCES.add(self)
 
     def add(self, address: bytes) -> None:
-        """Add the address in these bytes: `packed`, or what a gloo group publishes in its store. Do so before connecting."""
+        """Add an address of `pack_address`, or one that a gloo group publishes in its store. Do so before connecting."""
         self._addresses.append(address)
 
     def add_port(self, port: int) -> None:
@@ -47,7 +47,7 @@ class Sockets:
         own_port = ends[0][1]
         if own_port in self._ports:
             return True
-        return any(end in address for end in map(packed, ends) for address in self._addresses)
+        return any(end in address for end in map(pack_address, ends) for address in self._addresses)
 
     def find_listener(self) -> tuple[socket.AddressFamily, Any]:
         """The family and the address of the socket that listens."""
@@ -83,10 +83,10 @@ class Sockets:
         self._addresses, self._ports = [], []
 
 
-def packed(address: Any) -> bytes:
+def pack_address(address: Any) -> bytes:
     """The port and host of an address, as they are in C's `sockaddr_in` or `sockaddr_in6`.
 
-    >>> list(packed(("10.0.0.1", 258)))
+    >>> list(pack_address(("10.0.0.1", 258)))
     [1, 2, 10, 0, 0, 1]
     """
     host, port = address[0].partition("%")[0], address[1].to_bytes(2, "big")

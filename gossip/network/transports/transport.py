@@ -31,17 +31,17 @@ import torch.distributed as dist
 from torch import Tensor
 
 from gossip.devices import CPU, accelerator, download, host_as_default, identity, local_device
-from gossip.network.plain import decode, encode
-from gossip.network.transports.bounded import BRIEF_TIMEOUT, BoundedStore, has_deadlines, without_prefixes
+from gossip.network.serialization import decode, encode
+from gossip.network.transports.bounded_store import BRIEF_TIMEOUT, BoundedStore, has_deadlines, without_prefixes
+from gossip.network.transports.channels import COLLECTIVES, EXCHANGES, Connections
 from gossip.network.transports.errors import PeerError
-from gossip.network.transports.links import COLLECTIVES, EXCHANGES, Connections
 from gossip.network.transports.nccl import Nccl, find_obstacle
 from gossip.network.transports.sockets import Sockets
 from gossip.network.transports.tree import Tree, path
 from gossip.network.waits import Operation, WaitBoard, Waiting, logger, suggest_remedy, watch_waits
 
 TIMEOUT = 300.0  # seconds; so long that a slow worker is not taken for a dead one
-FIRST = 1 << 16  # bytes; every receive buffer is at least as long
+HEAD_BYTES = 1 << 16  # bytes; every receive buffer is at least as long
 MAX_VALUE_BYTES = 1 << 38  # bytes, the limit for the value of one rank
 SUMMABLE_DTYPES = {torch.float16, torch.bfloat16, torch.float32, torch.float64, torch.complex64, torch.complex128}
 SUMMABLE_DTYPES |= {torch.int32, torch.int64}  # gloo does not know the others, or their sums would overflow
@@ -695,7 +695,9 @@ class Transport:
             raise
         except (RuntimeError, ValueError) as error:
             explained = self._make_peer_error(operation, self._round, begun, error)
-            self._connections.channels[COLLECTIVES].hang_up()  # the ranks beyond this one in the tree wait for it
+            self._connections.channels[
+                COLLECTIVES
+            ].abort_connections()  # the ranks beyond this one in the tree wait for it
             raise explained from error
         finally:
             self._waiting[_IN_COLLECTIVE] = None
@@ -735,16 +737,16 @@ class Transport:
 def _split_first_buffer(buffer: Tensor, received: bool) -> list[tuple[Tensor, int]]:
     """The parts in which the first buffer of a message is sent, each with its tag.
 
-    gloo ends the process if a message is longer than its buffer. So the first `FIRST` bytes are sent separately, into a buffer of
-    this length. The tag of the rest is its size, so that it is never received in a buffer of another size.
+    gloo ends the process if a message is longer than its buffer. So the first `HEAD_BYTES` bytes are sent separately, into a
+    buffer of this length. The tag of the rest is its size, so that it is never received in a buffer of another size.
     """
     capacity = int(
         buffer.untyped_storage().nbytes() - buffer.storage_offset()
     )  # a message of varying length may be shorter
-    head = buffer.as_strided((min(FIRST, capacity),), (1,)) if received else buffer[:FIRST]
-    if capacity <= FIRST:
+    head = buffer.as_strided((min(HEAD_BYTES, capacity),), (1,)) if received else buffer[:HEAD_BYTES]
+    if capacity <= HEAD_BYTES:
         return [(head, 0)]
-    return [(head, 0), (buffer[FIRST:], _tag_for_size(capacity))]
+    return [(head, 0), (buffer[HEAD_BYTES:], _tag_for_size(capacity))]
 
 
 def _tag_for_size(size: int) -> int:

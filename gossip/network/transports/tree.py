@@ -9,7 +9,7 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor
 
-from gossip.network.transports.links import COLLECTIVES, Connections
+from gossip.network.transports.channels import COLLECTIVES, Connections
 
 BUNDLE_BYTES = 1 << 22  # bytes; the parts of a subtree travel as one message if those of all ranks have no more
 _TAGS = (1 << 30) + 2  # the first tag of the tree

@@ -19,7 +19,7 @@ from experiments.runners.building import Setup
 from experiments.runners.faults import FaultyRun
 from experiments.runners.trainer import build
 from experiments.studies import worker_killed
-from gossip.faults import Cut, Drop, Faults, Kill, Pause, Remains, remains
+from gossip.faults import Cut, Drop, Faults, Kill, Pause, Subgraph, remaining_subgraph
 from tests.support import configs
 from tests.support.placed import Problem, needed, sgd
 from tests.support.placed import start as rows
@@ -62,7 +62,7 @@ def test_faults_are_functions_of_the_round():
     "weights_of", [graphs.ring(7), graphs.star(5), graphs.torus(3, 3)], ids=["ring", "star", "torus"]
 )
 def test_what_remains_mixes_by_a_doubly_stochastic_matrix(weights_of):
-    left = remains(weights_of, tuple(range(1, weights_of.n)), frozenset({(1, 2)}))
+    left = remaining_subgraph(weights_of, tuple(range(1, weights_of.n)), frozenset({(1, 2)}))
     assert all(getattr(left.schedule, name) for name in ("doubly_stochastic", "symmetric", "static"))
     if weights_of.n == 7:  # a ring without worker 0 and the link 1–2
         W = torch.zeros(6, 6, dtype=torch.float64)
@@ -75,9 +75,9 @@ def test_what_remains_mixes_by_a_doubly_stochastic_matrix(weights_of):
 
 
 def test_of_several_parts_the_largest_goes_on_and_of_equals_that_of_the_lowest():
-    left = remains(graphs.path(6), (0, 1, 3, 4, 5))
+    left = remaining_subgraph(graphs.path(6), (0, 1, 3, 4, 5))
     assert (left.workers, left.parts) == ((3, 4, 5), ((0, 1), (3, 4, 5)))
-    assert remains(graphs.path(5), (0, 1, 3, 4)).workers == (0, 1)
+    assert remaining_subgraph(graphs.path(5), (0, 1, 3, 4)).workers == (0, 1)
 
 
 @pytest.mark.parametrize(
@@ -181,7 +181,7 @@ def test_after_a_restart_the_survivors_agree_on_their_average(kind):
             state = last
         left = torch.tensor([0, 1, 3, 4, 5])
         x = algorithm.params(state)[left].clone()
-        net = gossip.Network(remains(graphs.ring(6), tuple(left.tolist())).schedule)
+        net = gossip.Network(remaining_subgraph(graphs.ring(6), tuple(left.tolist())).schedule)
         state = algorithm.restart(state, x.clone(), left, net)
         least = gossip.consensus_distance(x) * (1e-6 if algorithm.errors_vanish else 0.05)
         for k, last in gossip.lockstep(algorithm, lambda x, t: torch.zeros_like(x), net, state, 300):
@@ -431,7 +431,7 @@ def test_a_death_while_a_run_is_resumed_is_told_at_its_round():
     config, said = configured("n=3", "faults=kill"), []
     run = FaultyRun(config, build(config), said.append, resumed=20)
     for round in (0, 25):  # 0: nobody has loaded the checkpoint yet
-        run.report_loss([1], Remains((0, 2), graphs.as_schedule(graphs.ring(2)), ((0, 2),)), round)
+        run.report_loss([1], Subgraph((0, 2), graphs.as_schedule(graphs.ring(2)), ((0, 2),)), round)
     assert [row["event"] for row in said] == [f"worker 1 lost at round {k}; 2 of 3 go on" for k in (20, 25)]
 
 

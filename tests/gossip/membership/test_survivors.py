@@ -12,8 +12,9 @@ import torch
 import torch.distributed as dist
 
 import gossip
-from gossip.membership.rendezvous import Rendezvous, Watched, hang_up
+from gossip.membership.rendezvous import Rendezvous, WatchedStore
 from gossip.network.transports import connecting
+from gossip.network.transports.connecting import abort_connections
 from tests.support import launch, values
 
 
@@ -55,11 +56,11 @@ def test_a_restarted_worker_is_waited_for_unless_it_dies_again():
 
 
 def test_waits_that_are_in_vain_end():
-    store = Watched(dist.HashStore(), lambda: "worker 3 died", 60.0)
+    store = WatchedStore(dist.HashStore(), lambda: "worker 3 died", 60.0)
     with pytest.raises(RuntimeError, match="worker 3 died"):
         store.get("address")
     with pytest.raises(RuntimeError, match=r"nobody has set address within 0\.1 s"):
-        Watched(dist.HashStore(), str, 0.1).wait(["address"])
+        WatchedStore(dist.HashStore(), str, 0.1).wait(["address"])
 
 
 def _meets(rank, size, store, home):
@@ -84,7 +85,7 @@ def _meets(rank, size, store, home):
             transport = survivors.connect(members)
             return members, transport.gather(rank), float(transport.sum_(torch.ones(())))
         except gossip.PeerError:
-            connecting.abandon()
+            connecting.abort_connections()
 
 
 def test_deaths_before_and_amid_a_meeting_cost_no_timeout(tmp_path):
@@ -108,7 +109,7 @@ def _meets_after_a_failure(rank, size, store):
     if rank == 0:
         with pytest.raises(gossip.PeerError, match="worker 1 died meanwhile"):
             Rendezvous(dist.HashStore(), 0, lambda: ([1], [])).connect((0, 1))
-        hang_up()
+        abort_connections()
     rendezvous = Rendezvous(store.removeprefix("file://"), rank, lambda: ([], []), 20.0)
     return rendezvous.connect((0, 1)).gather(rank), sys.excepthook is hook
 

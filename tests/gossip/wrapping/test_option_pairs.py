@@ -12,8 +12,8 @@ from torch import nn
 import gossip
 import graphs
 from gossip.faults import Kill
-from gossip.membership.rendezvous import hang_up
 from gossip.network.message import Message
+from gossip.network.transports.connecting import abort_connections
 from gossip.support import CONFLICTS, FEATURES
 from gossip.wrapping.base import get_manager
 from gossip.wrapping.options import WrapKeywords
@@ -85,7 +85,7 @@ def _step(model, optimizer, rank, step, spoilt=False):
 def _vanish(optimizer):
     """To the others, this process has died."""
     get_manager(optimizer).member.close()
-    hang_up()
+    abort_connections()
     get_manager(optimizer)._any_worker_active = lambda active: False  # so that it leaves `join` at once
 
 

@@ -9,8 +9,8 @@ from torch import nn
 
 import gossip
 import graphs
-from gossip.network.plain import decode, encode
-from gossip.network.transports.connecting import BEFORE_DISCONNECT, abandon
+from gossip.network.serialization import decode, encode
+from gossip.network.transports.connecting import BEFORE_DISCONNECT, abort_connections
 from gossip.wrapping.options import WrapOptions
 from tests.support import launch, made_once, slow_unless, until, values
 from tests.support.accelerator import (
@@ -220,7 +220,7 @@ def run_cases(rank, size, store, kind, backend, folder, names=CASES):
         if text := failure(run, number, name):
             results[name] = text
             BEFORE_DISCONNECT.clear()
-            abandon()
+            abort_connections()
     return results
 
 

@@ -16,8 +16,8 @@ from hypothesis import strategies as st
 import gossip
 import graphs
 from gossip import Network, Placement
-from gossip.network.plain import decode, encode
-from gossip.network.transports.links import COLLECTIVES
+from gossip.network.serialization import decode, encode
+from gossip.network.transports.channels import COLLECTIVES
 from tests.fuzz import wire as fuzzed
 from tests.support import launch, slow_unless, until, values
 
@@ -244,12 +244,12 @@ def test_messages_of_different_sizes_that_meet_are_out_of_step(sizes, tmp_path):
 
 def sized(rank, size, store):
     """Messages around the size of the first part, plain and compressed, one or several tensors."""
-    from gossip.network.transports.transport import FIRST
+    from gossip.network.transports.transport import HEAD_BYTES
 
     schedule = graphs.as_schedule(graphs.ring(size))
     net = Network(schedule, Placement.even(size, size, rank), gossip.connect(rank, size, store, timeout=20))
     W, k = schedule(0).to_dense(), 0
-    for d in (1, FIRST // 8 - 9, FIRST // 8 - 8, FIRST // 8 - 7, FIRST // 4, FIRST):
+    for d in (1, HEAD_BYTES // 8 - 9, HEAD_BYTES // 8 - 8, HEAD_BYTES // 8 - 7, HEAD_BYTES // 4, HEAD_BYTES):
         x = torch.full((1, d), float(rank), dtype=torch.float64)
         net.begin(k := k + 1)
         net.mix(x)

@@ -20,9 +20,10 @@ import gossip
 import graphs
 from gossip.membership import rendezvous
 from gossip.membership.detectors import Liveness
-from gossip.membership.rendezvous import PortRendezvous, Rendezvous, hang_up
+from gossip.membership.rendezvous import PortRendezvous, Rendezvous
 from gossip.network.transports import default_group, tree
-from gossip.network.transports.store import Watched
+from gossip.network.transports.connecting import abort_connections
+from gossip.network.transports.watched_store import WatchedStore
 from tests.support import launch, slow_unless, until, values
 
 TIMEOUT = 300  # longer than `launch` waits, so a run that needs it fails
@@ -118,7 +119,7 @@ def dies_inside_a_message(rank, size, store, kind):
     }[kind]
     with pytest.raises(gossip.PeerError, match="rank 0 lost"):
         [once() for _ in range(100)]
-    hang_up()
+    abort_connections()
     return True
 
 
@@ -250,7 +251,7 @@ def dies_while_the_default_group_connects(rank, size, store, victim):
     optimizer = wrapped(gossip.connect(rank, size, store, timeout=TIMEOUT), graphs.complete(size), on_loss="continue")
     if rank == victim:
         default_group.use_pair_first = die
-    rendezvous.CONNECT = TIMEOUT  # so that the test fails if gloo's wait is not cut short
+    rendezvous.CONNECT_TIMEOUT = TIMEOUT  # so that the test fails if gloo's wait is not cut short
     optimizer.transport.barrier()
     if rank == size - 1:
         os.kill(os.getpid(), signal.SIGKILL)
@@ -320,7 +321,7 @@ def test_the_store_requests_to_find_a_death_do_not_grow_with_the_workers():
     assert most_requests_to_find_a_death(32) == most_requests_to_find_a_death(4)
 
 
-class Noting(Watched):
+class Noting(WatchedStore):
     """Notes the different requests. How often a wait repeats one depends on the machine's speed."""
 
     def __init__(self, store):
@@ -342,7 +343,7 @@ def starts_and_recovers(rank, size, store):
         os.kill(os.getpid(), signal.SIGKILL)
     with pytest.raises(gossip.PeerError):
         transport.barrier()
-    hang_up()
+    abort_connections()
     assert meeting.connect(tuple(meeting.agree(rank, range(size)))).gather(rank) == list(range(size - 1))
     return len(noting.requests)
 

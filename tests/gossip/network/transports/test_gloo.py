@@ -77,7 +77,7 @@ def trains_with_another_gloo(rank, size, store, change):
     if change == "keys":
         gloo.address_keys = lambda ranks: [f"elsewhere/{other}" for other in ranks]
     elif change == "format":
-        sockets.packed = lambda address: b"another format"
+        sockets.pack_address = lambda address: b"another format"
     else:
         dist.ProcessGroupGloo = WithoutOptions
     transport = gossip.connect(rank, size, store, timeout=60)

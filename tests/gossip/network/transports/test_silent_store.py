@@ -11,8 +11,8 @@ import pytest
 import torch.distributed as dist
 
 import gossip
-from gossip.network.transports.bounded import BoundedStore, with_deadlines
-from gossip.network.transports.lasting import LastingStore
+from gossip.network.transports.bounded_store import BoundedStore, with_deadlines
+from gossip.network.transports.reconnecting_store import ReconnectingStore
 from tests.support import script, until
 from tests.support.elastic import StoreProcess
 
@@ -69,7 +69,7 @@ def test_a_bounded_store_has_the_methods_of_torchs(server):
 
 
 def test_an_elastic_client_finds_the_store_that_replaces_a_silent_one(server):
-    store = LastingStore("127.0.0.1", server.port, timeout=2)
+    store = ReconnectingStore("127.0.0.1", server.port, timeout=2)
     store.set("decision", "kept")
     server.signal(signal.SIGSTOP)
     assert not store.is_reachable()

@@ -437,12 +437,12 @@ def test_processes_of_mpirun_and_srun_find_each_other(tmp_path, monkeypatch):
     monkeypatch.delenv("RANK", raising=False)
     for name, value in {"PROCID": "3", "STEP_NUM_TASKS": "4", "STEP_TASKS_PER_NODE": "2(x2)"}.items():
         monkeypatch.setenv(f"SLURM_{name}", value)
-    variables = launchers.launched()
+    variables = launchers.launcher_variables()
     assert (variables["RANK"], variables["WORLD_SIZE"], "MASTER_ADDR" in variables) == ("3", "4", False)
     monkeypatch.setenv("WORLD_SIZE", "8")
-    assert launchers.launched()["WORLD_SIZE"] == "8"  # what the user has set goes first
+    assert launchers.launcher_variables()["WORLD_SIZE"] == "8"  # what the user has set goes first
     monkeypatch.setenv("SLURM_STEP_NUM_TASKS", "1")
-    assert not launchers.launched()
+    assert not launchers.launcher_variables()
 
 
 @pytest.mark.parametrize("timeout", [0, -1, "5", float("nan"), float("inf")])
@@ -485,7 +485,7 @@ def restarted(rank, size, store, port):
         os.environ["TORCHELASTIC_RESTART_COUNT"] = str(attempt)
         transport = gossip.connect(timeout=20)
         total = float(transport.sum_(torch.tensor([rank + 1.0])))
-        connecting.abandon()
+        connecting.abort_connections()
     return total
 
 

@@ -36,7 +36,7 @@ from gossip.network.transports.gloo import (
     published_addresses,
     use_pair_first,
 )
-from gossip.network.transports.sockets import Sockets, check_file_limit, packed
+from gossip.network.transports.sockets import Sockets, check_file_limit, pack_address
 from gossip.network.transports.waiter import wait_each
 
 EXCHANGES, COLLECTIVES = range(2)  # the channels: one gloo group each
@@ -131,7 +131,7 @@ class Channel:
             datetime.timedelta(seconds=timeout),
             find_failure=lambda position: self._find_failure(peers[position]),
             keep_alive=self.group,
-            cancel=self.hang_up,
+            cancel=self.abort_connections,
         )
 
     def wait(self, works: Sequence[dist.Work], peers: Sequence[Collection[int]], timeout: float) -> None:
@@ -159,14 +159,14 @@ class Channel:
             return str(error)
         return ""
 
-    def hang_up(self) -> None:
+    def abort_connections(self) -> None:
         """End all connections, so that the waits at both ends fail at once."""
         self._abort_group(self.group)
 
     def close(self, abort: bool) -> None:
         """Drop the group. `abort`: end the connections now, even if messages in flight still hold them."""
         if abort or self.lazy:
-            self.hang_up()
+            self.abort_connections()
         # Freeing the group blocks until its collectives have ended, so await them here, where a lost peer ends the wait.
         for work in self._collectives:
             if not work.is_completed():
@@ -228,7 +228,7 @@ class Connections:
         """Listen at a free port of gloo's address, and publish it."""
         family, (host, _, *scope) = self.channels[COLLECTIVES].sockets.find_listener()
         listener = socket.create_server((host, 0, *scope), family=family, backlog=2 * self.size + 16)
-        self._listener_sockets.add(packed(listener.getsockname()))
+        self._listener_sockets.add(pack_address(listener.getsockname()))
         self._stop_listener = weakref.finalize(self, _shut_down_listener, listener, os.getpid())
         _start_thread(_accept_peers, "gossip listener", listener, weakref.ref(self))
         self.listener_address = f"{host} {listener.getsockname()[1]}".encode().ljust(ADDRESS_BYTES)

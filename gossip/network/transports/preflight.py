@@ -7,7 +7,7 @@ import time
 from typing import Any
 
 from gossip.network.transports import addresses
-from gossip.network.transports.store import CONNECT
+from gossip.network.transports.watched_store import CONNECT_TIMEOUT
 
 LINGER = 5.0  # seconds for which rank 0 keeps its store, so that the others can read why they cannot connect
 
@@ -51,7 +51,7 @@ def check_addresses(store: Any, rank: int, size: int, store_host: str, timeout: 
             places.append([address, listener.getsockname()[1]])
         published = gather_in_store(store, "ports", rank, size, [socket.gethostname(), places])
         # The others wait for the result, so the attempts must end well before their timeout.
-        failure = _try_ports(rank, hosts, published, min(CONNECT, timeout / 2))
+        failure = _try_ports(rank, hosts, published, min(CONNECT_TIMEOUT, timeout / 2))
         failures = [text for text in gather_in_store(store, "failures", rank, size, failure) if text]
     if failures:
         _await_readers(store, rank, size)

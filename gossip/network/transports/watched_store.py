@@ -6,15 +6,15 @@ from typing import Any
 
 import torch.distributed as dist
 
-from gossip.network.transports.bounded import with_deadlines
+from gossip.network.transports.bounded_store import with_deadlines
 from gossip.network.waits import pause
 
-CONNECT = 10.0  # seconds, the limit for connections between processes that are ready
-PAUSE = 0.01  # seconds between two reads of the store
+CONNECT_TIMEOUT = 10.0  # seconds, the limit for connections between processes that are ready
+POLL_INTERVAL = 0.01  # seconds between two reads of the store
 Incidents = tuple[list[int], list[int]]  # the workers that died, and those that were restarted; some several times
 
 
-class Watched(getattr(dist, "Store", object)):  # a torch may be built without stores
+class WatchedStore(getattr(dist, "Store", object)):  # a torch may be built without stores
     """A store whose waits end as soon as it is known that no process will set the key.
 
     Args:
@@ -37,7 +37,7 @@ class Watched(getattr(dist, "Store", object)):  # a torch may be built without s
                 raise RuntimeError(reason)
             if time.monotonic() > began + self.limit:
                 raise RuntimeError(f"nobody has set {', '.join(keys)} within {self.limit:g} s")
-            pause(began, PAUSE / 2)
+            pause(began, POLL_INTERVAL / 2)
 
     def get(self, key: str) -> bytes:
         """Wait for the value of a key."""

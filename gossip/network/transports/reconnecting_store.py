@@ -11,7 +11,7 @@ from typing import Any, TypeVar
 
 import torch.distributed as dist
 
-from gossip.network.transports.bounded import BoundedStore, call_store
+from gossip.network.transports.bounded_store import BoundedStore, call_store
 from gossip.network.transports.deadlines import BackgroundCall
 from gossip.network.transports.errors import PeerError
 
@@ -30,7 +30,7 @@ def silence_limit(timeout: float) -> float:
     return min(10.0, timeout / 4)
 
 
-class LastingStore(getattr(dist, "Store", object)):  # a torch may be built without stores
+class ReconnectingStore(getattr(dist, "Store", object)):  # a torch may be built without stores
     """Keeps a journal of what this process has written and read, and replays it when it finds a new server.
 
     Values are restored where they are missing, and what was appended or added is so again. So lists may get duplicates. While
@@ -203,6 +203,6 @@ class LastingStore(getattr(dist, "Store", object)):  # a torch may be built with
 
     deleteKey = delete_key  # the name by which torch's own stores call it
 
-    def clone(self) -> "LastingStore":
+    def clone(self) -> "ReconnectingStore":
         """This store, which threads can share."""
         return self
