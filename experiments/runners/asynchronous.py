@@ -1,4 +1,4 @@
-"""A run under the asynchronous clock: the same rows of metrics, after so many rounds or virtual seconds.
+"""A run under the asynchronous clock: the same metrics as in lockstep, after so many rounds or virtual seconds.
 
 A round is as much work as in lockstep: n · local_steps gradients, of any workers.
 """
@@ -35,7 +35,7 @@ class EventRun:
         transport: gossip.Transport | None = None,
     ) -> None:
         clock: Any = setup.clock
-        hosted = config["n"] if placement is None else len(placement.rows)
+        local_workers = config["n"] if placement is None else len(placement.rows)
         self.config, self.setup, self.every_seconds = config, setup, getattr(clock, "every_seconds", None)
         self.buffers = buffers_of(setup.task)
         self.buffers.reset()
@@ -43,7 +43,7 @@ class EventRun:
             setup.algorithm,
             setup.task.gradient,
             setup.schedule,
-            setup.task.initial().expand(hosted, -1).clone(),
+            setup.task.initial().expand(local_workers, -1).clone(),
             cost=setup.cost,
             seed=config["seed"],
             local_steps=config["local_steps"],
@@ -55,7 +55,7 @@ class EventRun:
 
     @property
     def round(self) -> float:
-        """Rounds done; a fraction if evaluations are at virtual seconds, as a record has one row per round."""
+        """Rounds done; a fraction if evaluations are at virtual seconds, as a record has one evaluation per round."""
         updates = self.queue.updates
         return updates // self.updates_per_round if self.every_seconds is None else updates / self.updates_per_round
 
@@ -106,27 +106,47 @@ class EventRun:
 
     def advance(self) -> bool:
         """Run until an evaluation or a checkpoint is due; returns whether it is an evaluation."""
-        queue, work, grid = self.queue, self.updates_per_round, self.every_seconds
-        every, saving, rounds = (self.config[key] for key in ("evaluate_every", "checkpoint_every", "rounds"))
-        done = queue.updates // work
-        stop = min([rounds] + [(done // step + 1) * step for step in (every if grid is None else 0, saving) if step])
-        stop = min(stop, self.poll.next) if self.poll.next > done else stop
-        tick = math.inf
-        if grid is not None:  # the next point of the grid before which something happens
-            tick = max(math.floor(queue.time / grid + 1e-9) + 1, math.ceil(queue.next_time / grid - 1e-9)) * grid
-        self.events.advance(updates=stop * work, seconds=tick)
+        queue, evaluate_every = self.queue, self.config["evaluate_every"]
+        round_before = queue.updates // self.updates_per_round
+        last_update = self._find_next_stop(round_before) * self.updates_per_round
+        evaluation_time = self._find_next_evaluation_time()
+        self.events.advance(updates=last_update, seconds=evaluation_time)
         if self.buffers:
             self.events.evaluate_begun()
-        ticked = queue.updates < stop * work
-        if ticked:
-            queue.time = tick  # nothing else happens before
-        return self.finished or (ticked if grid is not None else queue.updates // work // every > done // every)
+        stopped_by_time = queue.updates < last_update
+        if stopped_by_time:
+            queue.time = evaluation_time  # nothing else happens before
+        if self.finished:
+            return True
+        if self.every_seconds is not None:
+            return stopped_by_time
+        round_after = queue.updates // self.updates_per_round
+        return round_after // evaluate_every > round_before // evaluate_every
+
+    def _find_next_stop(self, round: int) -> int:
+        """The first later round at which the run ends, evaluates, saves, or polls for SIGTERM."""
+        periods = [self.config["checkpoint_every"]]
+        if self.every_seconds is None:
+            periods.append(self.config["evaluate_every"])
+        stops = [self.config["rounds"], *((round // period + 1) * period for period in periods if period)]
+        if self.poll.next > round:
+            stops.append(self.poll.next)
+        return min(stops)
+
+    def _find_next_evaluation_time(self) -> float:
+        """The next multiple of `every_seconds` before which something happens; infinity if evaluations go by rounds."""
+        period = self.every_seconds
+        if period is None:
+            return math.inf
+        after_now = math.floor(self.queue.time / period + 1e-9) + 1
+        after_next_event = math.ceil(self.queue.next_time / period - 1e-9)
+        return max(after_now, after_next_event) * period
 
     def collect_metrics(self) -> dict[str, float]:
         """The loss, over the workers that have done a step, idle shares and staleness."""
-        row = {"train/loss": float(self.net.gather(self.losses).nanmean())}
-        row |= metrics.idleness(torch.tensor(self.queue.idle, dtype=torch.float64), self.queue.time)
-        return row | metrics.staleness(self.queue.staleness)
+        values = {"train/loss": float(self.net.gather(self.losses).nanmean())}
+        values |= metrics.idleness(torch.tensor(self.queue.idle, dtype=torch.float64), self.queue.time)
+        return values | metrics.staleness(self.queue.staleness)
 
     def gather_checkpoint(self) -> dict[str, Any]:
         """A copy of the whole checkpoint; every process must call it."""
@@ -134,13 +154,13 @@ class EventRun:
 
     def capture_checkpoint(self) -> dict[str, Any]:
         """This process's part of a checkpoint; every process must call it."""
-        table = self.events.part(self.queue.updates // self.updates_per_round)
-        return table | gather_buffers(self.buffers, self.net, self.events.workers)
+        state_dict = self.events.part(self.queue.updates // self.updates_per_round)
+        return state_dict | gather_buffers(self.buffers, self.net, self.events.workers)
 
-    def restore(self, table: dict[str, Any]) -> int:
+    def restore(self, state_dict: dict[str, Any]) -> int:
         """Go on from a checkpoint; returns its round."""
-        round = self.events.restore(table)
-        restore_buffers(self.buffers, table, self.events.workers, self.events.workers)
+        round = self.events.restore(state_dict)
+        restore_buffers(self.buffers, state_dict, self.events.workers, self.events.workers)
         return round
 
     def disconnect(self) -> None:

@@ -47,7 +47,9 @@ def clock_of(config: Mapping[str, Any]) -> gossip.Asynchronous | Literal["live"]
         raise gossip.Incompatible(
             "algorithm=adpsgd with clock=lockstep. AD-PSGD has no rounds. Leave out the clock, or use algorithm=dpsgd."
         )
-    return instantiate(node) if "_target_" in node else "live" if node.get("kind") == "live" else None
+    if "_target_" in node:
+        return instantiate(node)
+    return "live" if node.get("kind") == "live" else None
 
 
 def _get_or_instantiate(nodes: Any, objects: Mapping[str, Any], name: str) -> Any:
@@ -107,7 +109,10 @@ def _refuse_conflicts(
     config: Mapping[str, Any], clock: gossip.Asynchronous | Literal["live"] | None, faults: gossip.Faults | None
 ) -> None:
     """Raise `gossip.Incompatible` or `ValueError` for the first two options of a config that conflict."""
-    clock_name = "lockstep" if clock is None else "live" if clock == "live" else "asynchronous"
+    if clock is None:
+        clock_name = "lockstep"
+    else:
+        clock_name = "live" if clock == "live" else "asynchronous"
     launch = config["launch"]["kind"]
     timed = faults is not None and any(kill.seconds is not None for kill in faults.kills)
     settings = {

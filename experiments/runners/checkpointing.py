@@ -19,19 +19,23 @@ from gossip.state.layout import Layout
 
 
 def gather_buffers(buffers: WorkerBuffers, net: Any, workers: Tensor) -> dict[str, Any]:
-    """The entry of a checkpoint, if the model writes buffers. Every process must call it, with the workers that it hosts."""
+    """A checkpoint's "buffers", a dict for each worker, if the model writes any. Every process must call it."""
     each = buffers.gather(net, workers) if buffers else []
     return {"buffers": portable(each)} if any(each) else {}
 
 
 def restore_buffers(
-    buffers: WorkerBuffers, table: Mapping[str, Any], rows: Tensor, workers: Tensor, average: bool = False
+    buffers: WorkerBuffers, state_dict: Mapping[str, Any], rows: Tensor, workers: Tensor, average: bool = False
 ) -> None:
-    """Give the hosted workers the buffers in these rows of a checkpoint, or the average of all its rows."""
+    """Give this process's workers the buffers in these rows of a checkpoint, or the average of all its rows."""
     with readable("buffers"):
-        if each := loaded(table.get("buffers", [])):
-            own = [buffers.average(each)] * len(rows) if average else [each[row] for row in rows.tolist()]
-            buffers.load(workers, own)
+        saved = loaded(state_dict.get("buffers", []))
+        if not saved:
+            return
+        if average:
+            buffers.load(workers, [buffers.average(saved)] * len(rows))
+        else:
+            buffers.load(workers, [saved[row] for row in rows.tolist()])
 
 
 def with_estimated_statistics(task: Task, weights: dict[str, Tensor]) -> dict[str, Tensor]:

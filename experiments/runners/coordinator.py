@@ -14,6 +14,16 @@ Each worker has a `Connection` to it, on one host as on many. No exchange betwee
 
 The main thread evaluates and writes the record. Whatever a worker waits for is done by other threads, so that no evaluation
 delays it. These threads leave work for the main thread in a queue.
+
+| thread | job |
+|---|---|
+| main | `run`: takes tasks from the queue, and evaluates each round whose snapshots are complete |
+| listening | accepts sockets, starts the run when all workers are ready, and watches for SIGTERM |
+| greeting, one per socket | reads the token, so that a silent stranger cannot block the listening thread |
+| receiving and sending, per worker | see `Connection`; the first writes snapshots and checkpoints to disk |
+
+`Connection.send` only queues, so it is called under the lock. Every worker therefore gets the states in the order in which
+they arose.
 """
 
 import contextlib
@@ -32,6 +42,7 @@ from typing import IO, Any
 
 from experiments.runners import live, preemption
 from experiments.runners.connection import Connection, ConnectionLost, Message, receive_exactly
+from experiments.runners.loop import Emit
 from experiments.runners.outcome import WorkerError
 from experiments.runners.setup import Setup
 from experiments.runners.snapshots import PendingEvaluations, Snapshot, Spool, WorkerStats, evaluate_snapshots
@@ -43,11 +54,9 @@ from gossip.network.transports.addresses import listen_at
 
 log = logging.getLogger(__name__)
 SPOOL = "snapshots.tmp"  # in the run's folder
-TICK = 0.05  # seconds between two looks for SIGTERM
+POLL_SECONDS = 0.05  # seconds between two looks for SIGTERM
 EVALUATE_AFTER_STOP = 10.0  # seconds from SIGTERM or a failure in which evaluations go on; torchrun allows 30
 RECEIVE_AFTER_FAILURE = 1.0  # seconds for the snapshots that are on their way
-
-Emit = Callable[[dict[str, Any]], None]
 
 
 class Coordinator:
@@ -58,7 +67,7 @@ class Coordinator:
         folder: of the run.
         host: the address to listen at.
         children: the workers whose processes this one starts. The caller reports their deaths by `drop_worker`, and their end by
-            `children_ended`. Any other worker is lost when its connection is.
+            `report_children_ended`. Any other worker is lost when its connection is.
         recorded: the last round that the record has already, or -1.
     """
 
@@ -75,7 +84,7 @@ class Coordinator:
         self._timeout, self._recorded = config["launch"]["timeout"], recorded
         self._saved_steps = None if config["resume"] is None else live.read_saved_steps(config)
         self._server = listen_at(host, config["n"] + 16)
-        self._server.settimeout(TICK)
+        self._server.settimeout(POLL_SECONDS)
         self.address = Address(host, self._server.getsockname()[1], secrets.token_bytes(16))
         self._listener = threading.Thread(target=self._accept_workers, name="gossip coordinator", daemon=True)
         self._spool: Spool | None = None
@@ -86,7 +95,7 @@ class Coordinator:
         self._connected, self._ready, self._left = set[int](), set[int](), set[int]()
         self._lost: list[int] = []  # a restarted worker may be listed twice
         self._started = self._closed = False
-        self._children_run = bool(children)
+        self._children_running = bool(children)
         self._stopped_at = self._failed_at = math.inf
         self._failure: BaseException | None = None
         # Of the main thread:
@@ -96,7 +105,7 @@ class Coordinator:
     # -- the main thread -------------------------------------------------------------------------------------------
 
     def run(self, emit: Emit) -> None:
-        """Pass rows and events to `emit` until all workers have left or are lost.
+        """Pass evaluations and events to `emit` until all workers have left or are lost.
 
         Raises:
             WorkerError: a worker has failed.
@@ -106,14 +115,16 @@ class Coordinator:
         self._pending = PendingEvaluations(self._spool, self._config["n"], self._recorded)
         self._listener.start()
         while True:
-            # In this order: a worker's snapshots are in the queue before it counts as gone.
-            over = self._all_gone() or time.monotonic() > self._failed_at + RECEIVE_AFTER_FAILURE
+            # Ask before emptying the queue. A worker's snapshots are queued before it counts as gone, so if all are gone now,
+            # the queue has everything. The other order could miss the last snapshots.
+            nothing_more_comes = self._all_gone() or time.monotonic() > self._failed_at + RECEIVE_AFTER_FAILURE
             self._run_queued_tasks()
-            if not self._evaluate_next():
-                if over:
-                    break
-                with contextlib.suppress(queue.Empty):
-                    self._tasks.get(timeout=TICK)()
+            if self._evaluate_next():
+                continue
+            if nothing_more_comes:
+                break
+            with contextlib.suppress(queue.Empty):
+                self._tasks.get(timeout=POLL_SECONDS)()
         if self._failure is not None:
             raise self._failure
         if self._pending.done >= self._config["rounds"]:
@@ -127,26 +138,29 @@ class Coordinator:
 
     def close(self, failure: str = "") -> None:
         """Tell the workers that the record is closed, with the run's `failure` if it has one, and stop listening."""
+        # Nobody is admitted once this is set, so the list of connections is final and needs no lock below.
         with self._lock:
             self._closed = True
         if self._listener.is_alive():
             self._listener.join()
         self._server.close()
+        # All get the message before the first flush, so that a silent worker delays nobody else's.
         for connection in self._connections:
             connection.send({"kind": "end", "failure": failure[-100_000:]})
         deadline = time.monotonic() + 2.0
         for connection in self._connections:
             connection.flush(max(0.0, deadline - time.monotonic()))
             connection.close()
-        if self._spool is not None:
+        if self._spool is not None:  # last, as receiving threads write into it
             self._spool.clear()
 
     def _all_gone(self) -> bool:
         with self._lock:
             others = set(range(self._config["n"])) - self._children
-            return not self._children_run and others <= {*self._left, *self._lost}
+            return not self._children_running and others <= {*self._left, *self._lost}
 
     def _run_queued_tasks(self) -> None:
+        """Run the tasks that are queued now. Later ones wait, or fast workers would leave no time for evaluations."""
         for _ in range(self._tasks.qsize()):
             self._tasks.get()()
 
@@ -197,14 +211,15 @@ class Coordinator:
         """Go on without a worker, unless it has done its part."""
         with self._lock:
             if worker not in self._left:
+                # Queued before the worker counts as gone: see `run`.
                 self._tasks.put(partial(self._report_loss, worker))
                 self._lost.append(worker)
                 self._broadcast_state()
 
-    def children_ended(self, error: BaseException | None) -> None:
+    def report_children_ended(self, error: BaseException | None) -> None:
         """All processes of the `children` have ended, or one has failed with this error."""
         with self._lock:
-            self._children_run = False
+            self._children_running = False
             if error is not None:
                 self._set_failure(error)
 
@@ -221,7 +236,7 @@ class Coordinator:
                 self._broadcast_state()
 
     def _broadcast_state(self) -> None:
-        """Hold the lock."""
+        """Send the state to all workers. The caller holds the lock."""
         for connection in self._connections:
             connection.send(self._make_state_message())
 
@@ -232,10 +247,11 @@ class Coordinator:
     # -- the listening thread --------------------------------------------------------------------------------------
 
     def _accept_workers(self) -> None:
-        deadline, allowed = time.monotonic() + self._timeout, False
+        deadline = time.monotonic() + self._timeout
+        has_seen_sigterm = False
         while not self._closed:
-            if preemption.requested() and not allowed:
-                allowed = True
+            if preemption.requested() and not has_seen_sigterm:
+                has_seen_sigterm = True
                 preemption.extend_deadline(self._timeout)
                 self._request_stop()
             if not self._started:
@@ -265,7 +281,7 @@ class Coordinator:
 
     def _admit_worker(self, sock: socket.socket) -> None:
         sock.settimeout(self._timeout)
-        try:
+        try:  # outside the lock, as this may wait for the whole timeout
             token, worker, restarts = HELLO.unpack(receive_exactly(sock, HELLO.size))
         except ConnectionLost:
             sock.close()
@@ -282,6 +298,8 @@ class Coordinator:
                 lambda message, body: self._handle_message(worker, connection, message, body),
                 partial(self._handle_connection_error, worker),
             )
+            # Under one lock: the welcome is the first message, and no change of the state falls between the one that is
+            # sent here and the next broadcast.
             if self._saved_steps is None or restarts:  # a restarted worker gets its state from a neighbour
                 connection.send({"kind": "welcome", "steps": None})
             else:
@@ -306,7 +324,7 @@ class Coordinator:
         elif kind == "checkpoint":
             with replacing(live.checkpoint_file(self._folder, worker), keep=2) as file:
                 file.writelines(body)
-            connection.send({"kind": "confirm"})
+            connection.send({"kind": "confirm"})  # only now that the file is in place: the worker may end on it
         elif kind == "ready":
             with self._lock:
                 self._ready.add(worker)

@@ -1,4 +1,4 @@
-"""The row of metrics of an evaluation, under every clock."""
+"""The metrics and axes of an evaluation, under every clock."""
 
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
@@ -14,10 +14,10 @@ class EvaluationPoint(NamedTuple):
     """A run at the time of an evaluation.
 
     Attributes:
-        x, losses: (m, d) and (m,), of the workers that are hosted here.
+        x, losses: (m, d) and (m,), of the workers in this process.
         workers: the ids of all that are left.
         round, bits, seconds, simulated: see `experiments.record.metrics.axes`.
-        worked: the local `steps`, with the `samples`, `epoch` and private `releases` that apply.
+        work: the local `steps`, with the `samples`, `epoch` and private `releases` that apply.
         traffic: the messages and the bits in the meters of all workers.
         last: whether the run is over.
     """
@@ -29,40 +29,43 @@ class EvaluationPoint(NamedTuple):
     bits: float
     seconds: float
     simulated: float | None
-    worked: Mapping[str, float]
+    work: Mapping[str, float]
     traffic: tuple[int, int]
     last: bool
 
 
 def evaluate_models(
-    config: Mapping[str, Any], setup: Setup, net: Any, now: EvaluationPoint
+    config: Mapping[str, Any], setup: Setup, net: Any, point: EvaluationPoint
 ) -> tuple[Evaluation, Tensor]:
-    """The row, and the models (m, d) that it is of, which may be a final average. Every process of `net` must call it."""
-    task, x, bits = setup.task, now.x, now.bits
-    if merged := now.last and config["final_average"]:
-        x, sent = metrics.final_average(net, x, len(now.workers))
+    """The metrics, and the models (m, d) that they are of, which may be a final average. Every process of `net` must call it."""
+    task, x, bits = setup.task, point.x, point.bits
+    merged = point.last and config["final_average"]
+    if merged:
+        x, sent = metrics.final_average(net, x, len(point.workers))
         bits += sent
-    individually = setup.tests_workers and (now.last or config["evaluate_workers"])
-    row = metrics.measured(task, net, x, now.losses, now.workers, individually=individually, merged=merged)
-    return _with_axes(row, setup, now, bits), x
+    individually = setup.tests_workers and (point.last or config["evaluate_workers"])
+    evaluation = metrics.measured(task, net, x, point.losses, point.workers, individually=individually, merged=merged)
+    return _add_axes(evaluation, setup, point, bits), x
 
 
 def evaluate_models_in_turn(
-    config: Mapping[str, Any], setup: Setup, load: Callable[[int], tuple[Tensor, Any]], now: EvaluationPoint
+    config: Mapping[str, Any], setup: Setup, load: Callable[[int], tuple[Tensor, Any]], point: EvaluationPoint
 ) -> Evaluation:
-    """The row of models that are not in memory together, see `metrics.measure_in_turn`. `now.x` is any one model (1, d)."""
-    merged = now.last and config["final_average"]
-    individually = setup.tests_workers and (now.last or config["evaluate_workers"])
-    row = metrics.measure_in_turn(setup.task, load, now.losses, now.workers, individually=individually, merged=merged)
-    sent = metrics.all_reduce_bits(now.x, len(now.workers)) if merged else 0
-    return _with_axes(row, setup, now, now.bits + sent)
+    """The metrics of models that are not in memory together, see `metrics.measure_in_turn`. `point.x` is any one model (1, d)."""
+    merged = point.last and config["final_average"]
+    individually = setup.tests_workers and (point.last or config["evaluate_workers"])
+    evaluation = metrics.measure_in_turn(
+        setup.task, load, point.losses, point.workers, individually=individually, merged=merged
+    )
+    sent = metrics.all_reduce_bits(point.x, len(point.workers)) if merged else 0
+    return _add_axes(evaluation, setup, point, point.bits + sent)
 
 
-def _with_axes(row: Evaluation, setup: Setup, now: EvaluationPoint, bits: float) -> Evaluation:
-    row |= metrics.axes(now.round, bits, now.seconds, now.simulated) | dict(now.worked)
-    row.steps = row.pop("steps")
-    if "releases" in row:
-        row |= privacy.metrics(setup.task, setup.algorithm, row.pop("releases"))
+def _add_axes(evaluation: Evaluation, setup: Setup, point: EvaluationPoint, bits: float) -> Evaluation:
+    evaluation |= metrics.axes(point.round, bits, point.seconds, point.simulated) | dict(point.work)
+    evaluation.steps = evaluation.pop("steps")
+    if "releases" in evaluation:
+        evaluation |= privacy.metrics(setup.task, setup.algorithm, evaluation.pop("releases"))
     if setup.algorithm.get_compressor() is not None:
-        row |= metrics.compression_ratio(now.x, *now.traffic)
-    return row
+        evaluation |= metrics.compression_ratio(point.x, *point.traffic)
+    return evaluation

@@ -1,15 +1,14 @@
 """The command's rounds with faults: their events, and checkpoints of the workers that are left."""
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from typing import Any
 
+from experiments.runners.loop import Emit
 from experiments.runners.setup import Setup
 from experiments.runners.synchronous import SynchronousRun
 from gossip.faults import Subgraph, remaining_subgraph
 from gossip.runs import BITS
 from graphs import Topology
-
-Emit = Callable[[dict[str, Any]], None]
 
 
 class FaultyRun(SynchronousRun):
@@ -42,35 +41,36 @@ class FaultyRun(SynchronousRun):
         """A checkpoint of the workers that are left."""
         return super().capture_checkpoint() | {"alive": list(self.alive), "sent": self.retired[:, BITS].clone()}
 
-    def restore(self, table: dict[str, Any]) -> int:
+    def restore(self, state_dict: dict[str, Any]) -> int:
         """Go on from a checkpoint, with the workers that were alive then; returns its round."""
-        round, alive = table["round"], tuple(table.get("alive", range(self.schedule.n)))
+        round, alive = state_dict["round"], tuple(state_dict.get("alive", range(self.schedule.n)))
         self.returned = {k for k in self.faults.kills if k.back is not None and k.back <= round and k.worker in alive}
-        self.retired[:, BITS] = table.get("sent", 0)
-        left = self.restrict(alive, round - 1 if "alive" in table else -1)
-        saved = self._network_of_earlier_releases(table, alive, left) or left
-        self.load_state(table, saved)
+        self.retired[:, BITS] = state_dict.get("sent", 0)
+        left = self.restrict(alive, round - 1 if "alive" in state_dict else -1)
+        saved = self._network_of_earlier_releases(state_dict, alive, left) or left
+        self.load_state(state_dict, saved)
         self.restored_schedule = saved.schedule
         if self.net.schedule is not left.schedule and self.alive == alive:
             self.restart(left)
         self.check_plan_again()
         return round
 
-    def load_state(self, table: dict[str, Any], saved: Subgraph) -> None:
+    def load_state(self, state_dict: dict[str, Any], saved: Subgraph) -> None:
         """Load the state of the workers here, on the network on which it was saved."""
         net = self.connect(saved.workers, saved.schedule)
         self.engine.net = net
         self.engine.state = self.make_state(self.task.initial().expand(len(net.workers), -1).clone(), net)
-        super().restore(table)
+        super().restore(state_dict)
 
     def _network_of_earlier_releases(
-        self, table: dict[str, Any], alive: tuple[int, ...], left: Subgraph
+        self, state_dict: dict[str, Any], alive: tuple[int, ...], left: Subgraph
     ) -> Subgraph | None:
         """The static graph by which releases before 0.3.0 replaced any schedule after a fault, if the checkpoint has it."""
         topology = self.setup.topology
-        if table.get("schedule", left.schedule.digest) == left.schedule.digest or not isinstance(topology, Topology):
+        saved_digest = state_dict.get("schedule", left.schedule.digest)
+        if saved_digest == left.schedule.digest or not isinstance(topology, Topology):
             return None
         if topology.n != self.schedule.n or (len(alive) == topology.n and not self.cut):
             return None
         former = remaining_subgraph(topology, alive, self.cut, self.faults.loss, self.options.seed)
-        return former if former.schedule.digest == table["schedule"] else None
+        return former if former.schedule.digest == saved_digest else None

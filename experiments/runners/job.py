@@ -27,6 +27,7 @@ from experiments.record.latest import link_latest
 from experiments.record.recording import recorded
 from experiments.runners import launch, live_job, pool
 from experiments.runners.devices import Backend, backend_for, devices_of, reserve_gpus
+from experiments.runners.loop import Emit
 from experiments.runners.supervisor import DeathReporter
 from experiments.runners.trainer import Setup, build, run_rank, train
 from gossip.compress.compressor import lossless
@@ -86,16 +87,26 @@ def run(
     backend = backend_for(config, setup, devices)
     _announce_backend(backend, config, say)
 
-    def started(emit: Callable[[Any], None]) -> Any:
-        losses = DeathReporter(emit, config["rounds"])
-        options: dict[str, Any] = {"timeout": config["launch"]["timeout"], "threads": threads, "logs": folder}
-        options |= {"receive": losses, "on_loss": losses.add, "faults": setup.faults}
-        options |= {"devices": devices, "backend": backend.name, "saves": bool(config["checkpoint_every"])}
-        result = launch.run_processes(run_rank, (config, str(folder), keep), processes, **options)[0]
-        losses.end()
-        return result
+    def train_in_children(emit: Emit) -> torch.Tensor | None:
+        deaths = DeathReporter(emit, config["rounds"])
+        trajectories = launch.run_processes(
+            run_rank,
+            (config, str(folder), keep),
+            processes,
+            receive=deaths,
+            timeout=config["launch"]["timeout"],
+            threads=threads,
+            logs=folder,
+            faults=setup.faults,
+            on_loss=deaths.note_death,
+            devices=devices,
+            backend=backend.name,
+            saves=bool(config["checkpoint_every"]),
+        )
+        deaths.report_remaining()
+        return trajectories[0]
 
-    return write(started)
+    return write(train_in_children)
 
 
 def _prepare_record(
@@ -104,9 +115,9 @@ def _prepare_record(
     """Find and check the run to resume, if there is one. `options` are those of `recorded`."""
     if (source := resuming.source(config)) is not None:
         config = config | {"resume": str(source)}
-    begun = resuming.former_rows(config, setup, folder, say)
-    write = partial(recorded, config=config, setup=setup, folder=folder, begun=begun, say=say, **options)
-    return live_job.PreparedRecord(config, begun, write)
+    former_evaluations = resuming.former_rows(config, setup, folder, say)
+    write = partial(recorded, config=config, setup=setup, folder=folder, begun=former_evaluations, say=say, **options)
+    return live_job.PreparedRecord(config, former_evaluations, write)
 
 
 def _announce_backend(backend: Backend, config: dict[str, Any], say: Callable[[str], object]) -> None:
@@ -120,7 +131,7 @@ def _run_under_torchrun(
     config: dict[str, Any],
     folder: Path,
     keep: bool | int,
-    write: Callable[[Any], Any],
+    write: Callable[[Callable[[Emit], Any]], Any],
     backend: Backend,
     say: Callable[[str], object],
 ) -> torch.Tensor | None:
@@ -134,7 +145,8 @@ def _run_under_torchrun(
     if rank == 0:
         _announce_backend(backend._replace(name=transport.backend), config, say)
 
-    def share(emit: Callable[[Any], None]) -> Any:
+    def train_share(emit: Emit) -> torch.Tensor | None:
+        """A rank that fails leaves its traceback in the store before it ends, where the others find it on their error."""
         try:
             return run_rank(rank, transport, emit, config, str(folder), keep)
         except gossip.PeerError as error:  # a consequence; the record names the cause as well
@@ -153,7 +165,10 @@ def _run_under_torchrun(
 
     try:
         restarts.remember(transport.gather(str(folder.resolve()), "share the folder of the run")[0])
-        result = write(share) if rank == 0 else share(lambda row: None)
+        if rank == 0:
+            result = write(train_share)
+        else:
+            result = train_share(lambda entry: None)
     except Exception as error:  # without a disconnect, as the others wait in an exchange and not in a barrier
         text = str(error) if isinstance(error, launch.WorkerError) else traceback.format_exc()
         raise launch.WorkerError(f"rank {rank} failed:\n{text}") from error
@@ -209,22 +224,22 @@ def main(cfg: DictConfig, conf: Path) -> float | None:
     """
     hydra_config: Any = HydraConfig.get()
     folder = Path(hydra_config.runtime.output_dir)
-    swept = hydra_config.mode == RunMode.MULTIRUN
+    in_sweep = hydra_config.mode == RunMode.MULTIRUN
     rank = int(os.environ["RANK"]) if launch.under_torchrun() else 0
     if hydra_config.job.chdir:
         os.chdir(hydra_config.runtime.cwd)  # paths are relative to the command's folder; output goes to `folder`
-    code = 0
+    exit_code = 0
     with contextlib.ExitStack() as stack:
         if rank == 0:
             try:
                 stack.enter_context(lock.hold(folder))
-                if not swept and not resuming.resumes_in(folder, cfg):
+                if not in_sweep and not resuming.resumes_in(folder, cfg):
                     sweep.refuse_sweep(folder)
                     writing.refuse_former(folder)
             except (ValueError, OSError) as error:
                 sys.exit(f"error: {message(error)}")
         try:
-            code = _run_job(cfg, conf, folder, swept, rank)
+            exit_code = _run_job(cfg, conf, folder, in_sweep, rank)
         except KeyboardInterrupt as stop:
             stop.add_note(resuming.advice(folder))
             raise
@@ -235,25 +250,29 @@ def main(cfg: DictConfig, conf: Path) -> float | None:
             elif not isinstance(error, launch.WorkerError):  # tell rank 0, which records it and may wait for this rank
                 with contextlib.suppress(RuntimeError):
                     report_ready(f"rank {rank} failed:\n{traceback.format_exc()}", 5.0)
-            if swept:  # the sweep goes on, and reports failures at its end
+            if in_sweep:  # the sweep goes on, and reports failures at its end
                 return None
             if not command_line.known(error):
                 raise
-            code = 1
-            # Under torchrun all ranks refuse wrong input alike, so only rank 0 prints the error.
-            if rank == 0 or isinstance(error, launch.WorkerError):
-                where = "" if command_line.expected(error) else f" (traceback: {folder / 'log.txt'})"
-                print(f"error: {message(error)}{where}", file=sys.stderr, flush=True)
-            else:
-                time.sleep(20.0)  # torchrun ends all ranks when one has ended, so rank 0 must print first
+            exit_code = 1
+            _print_error(error, rank, folder)
         finally:
-            if not swept and rank == 0:  # also for a run that never began
+            if not in_sweep and rank == 0:  # also for a run that never began
                 link_latest(folder)
-    if code and launch.under_torchrun():
-        os._exit(code)  # gloo's threads may wait for peers that have ended
-    if code:
-        sys.exit(code)
-    return objective(folder) if swept and rank == 0 else None
+    if exit_code and launch.under_torchrun():
+        os._exit(exit_code)  # gloo's threads may wait for peers that have ended
+    if exit_code:
+        sys.exit(exit_code)
+    return objective(folder) if in_sweep and rank == 0 else None
+
+
+def _print_error(error: Exception, rank: int, folder: Path) -> None:
+    """Under torchrun all ranks refuse wrong input alike, so only rank 0 prints such an error."""
+    if rank != 0 and not isinstance(error, launch.WorkerError):
+        time.sleep(20.0)  # torchrun ends all ranks when one has ended, so rank 0 must print first
+        return
+    where = "" if command_line.expected(error) else f" (traceback: {folder / 'log.txt'})"
+    print(f"error: {message(error)}{where}", file=sys.stderr, flush=True)
 
 
 def objective(folder: Path) -> float | None:
@@ -273,10 +292,10 @@ def objective(folder: Path) -> float | None:
     return -math.inf if higher_is_better(metric) else math.inf
 
 
-def _run_job(cfg: DictConfig, conf: Path, folder: Path, swept: bool, rank: int) -> int:
+def _run_job(cfg: DictConfig, conf: Path, folder: Path, in_sweep: bool, rank: int) -> int:
     """Run the job, unless its sweep has the result already; returns the exit code."""
     hydra_config: Any = HydraConfig.get()
-    trimmed = schema.trim(cfg, conf) if swept else []
+    trimmed = schema.trim(cfg, conf) if in_sweep else []
     files = hydra_config.runtime.choices.items()
     choices = {group: file for group, file in files if file is not None and not group.startswith(("hydra/", "study/"))}
     overrides = sweep.plain(hydra_config.overrides.task)
@@ -284,30 +303,30 @@ def _run_job(cfg: DictConfig, conf: Path, folder: Path, swept: bool, rank: int) 
     config = schema.resolved(cfg, overrides, objects)
     for group in ("recipe", "study"):  # a user's own file need not repeat its name
         config[group] = config.get(group) or choices.get(group)
-    if swept and (folder / records.METRICS).exists():
+    if in_sweep and (folder / records.METRICS).exists():
         config = resuming.continued(config, folder, overrides)
         if config is None:
             return 0
-    elif swept:
+    elif in_sweep:
         config = sweep.keep_former_defaults(config, Path(hydra_config.sweep.dir), overrides)
     if rank == 0 and "hydra.output_subdir=null" not in hydra_config.overrides.hydra:
         sweep.write_hydra_files(cfg, hydra_config, folder)
     if trimmed:
         log.info("%s: options of other choices of the sweep, not used here", ", ".join(trimmed))
-    output: dict[str, Any] = {"progress": " ".join(overrides)} if swept else {"say": partial(print, flush=True)}
+    output: dict[str, Any] = {"progress": " ".join(overrides)} if in_sweep else {"say": partial(print, flush=True)}
     with contextlib.ExitStack() as stack:
-        if swept and config.get("device", "cpu") != "cpu":
+        if in_sweep and config.get("device", "cpu") != "cpu":
             schema.check(config)
             stack.enter_context(
                 reserve_gpus(
                     config["device"], launch.count_processes(config), Path(hydra_config.sweep.dir), hydra_config.job.num
                 )
             )
-        varied = sweep.varied(Path(hydra_config.sweep.dir), overrides) if swept else []
+        varied = sweep.varied(Path(hydra_config.sweep.dir), overrides) if in_sweep else []
         run(config, folder, objects=objects, **output, choices=choices, overrides=overrides, varied=varied)
-    swept = swept or "WANDB_SWEEP_ID" in os.environ  # an agent of W&B gives up after some exit codes
-    diverged = rank == 0 and not swept and records.read(folder).status["status"] == "diverged"
-    return DIVERGED if diverged else 0
+    if rank != 0 or in_sweep or "WANDB_SWEEP_ID" in os.environ:  # an agent of W&B gives up after some exit codes
+        return 0
+    return DIVERGED if records.read(folder).diverged else 0
 
 
 def _record_failure(folder: Path, cfg: DictConfig, overrides: list[str], error: Exception) -> None:
@@ -315,7 +334,8 @@ def _record_failure(folder: Path, cfg: DictConfig, overrides: list[str], error: 
     if (folder / records.METRICS).exists():
         return
     cause, reason = command_line.cause_of(error), message(error)
-    reason = reason if command_line.expected(error) else f"{traceback.format_exc()}\n{reason}"
+    if not command_line.expected(error):
+        reason = f"{traceback.format_exc()}\n{reason}"
     status = "incompatible" if isinstance(cause, gossip.Incompatible) else "failed"
     with contextlib.suppress(OSError):  # the first error counts
         planned = sweep.plain(cfg).get("rounds")

@@ -1,4 +1,13 @@
-"""Starts the processes of a run and collects their results; checks the options of `launch`."""
+"""Starts the processes of a run and collects their results; checks the options of `launch`.
+
+The launcher has a pipe to each child, which sends pairs of a kind and an item:
+
+| kind | item | the launcher |
+|---|---|---|
+| record | an evaluation or an event | passes it to `receive`, and only then lets the child go on |
+| started, pause | None; a `Pause` that is due | passes it to the `Supervisor`, in a run with faults |
+| result, error | the target's value; its traceback | expects nothing more of this child |
+"""
 
 import contextlib
 import ctypes
@@ -14,8 +23,10 @@ import tempfile
 import threading
 import time
 import traceback
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
+from multiprocessing.connection import Connection as Pipe
+from multiprocessing.process import BaseProcess
 from pathlib import Path
 from typing import Any, NamedTuple, cast
 
@@ -36,7 +47,7 @@ KINDS = ("here", "workers", "blocks")
 
 
 class ChildSettings(NamedTuple):
-    """Settings of a new process, see `gossip.connect`; `member` is (folder, restarts) in a run with faults."""
+    """Settings of a new process, see `gossip.connect`."""
 
     rank: int
     size: int
@@ -44,36 +55,20 @@ class ChildSettings(NamedTuple):
     timeout: float
     threads: int
     logs: str | Path | None
-    level: int  # of the logs, as in the parent
-    member: tuple[str, int] | None
+    log_level: int  # as in the parent
     environment: Mapping[str, str]
-    device: str = "cpu"
-    backend: str = "gloo"
-    request: Path | None = None  # see `preemption.follow_launcher`
+    device: str
+    backend: str
+    supervisor_folder: str | None  # None in a run without faults
+    restarts: int
+    preemption_file: Path | None  # see `preemption.follow_launcher`; None if the target does not save
 
 
 def count_processes(config: Mapping[str, Any]) -> int:
     """How many processes a run needs; refuses wrong options before any process starts."""
     launch, n = config["launch"], config["n"]
+    _check_options(launch)
     kind = launch["kind"]
-    if kind not in KINDS:
-        raise ValueError(
-            f"launch.kind={kind!r} is not one of {', '.join(KINDS)}. It says where the workers run. Give one of these."
-        )
-    for key, value in launch.items():
-        if key in ("processes", "threads"):
-            if not (isinstance(value, int) and value >= 1 or value is None and key == "threads"):
-                raise ValueError(f"launch.{key}={value!r} is no whole number of at least 1. Give one.")
-        elif key == "timeout":
-            if not (isinstance(value, int | float) and value > 0):
-                raise ValueError(
-                    f"launch.timeout={value!r} is no positive number of seconds. It bounds every wait for another process. Give "
-                    "300, say."
-                )
-        elif key != "kind":
-            raise ValueError(
-                f"launch.{key} is no option of a launch. The options are kind, processes, threads and timeout."
-            )
     if under_torchrun():
         size = int(os.environ["WORLD_SIZE"])
         if kind == "here":
@@ -100,6 +95,29 @@ def count_processes(config: Mapping[str, Any]) -> int:
     if kind != "here":
         refuse_few_files(size)
     return size
+
+
+def _check_options(launch: Mapping[str, Any]) -> None:
+    if launch["kind"] not in KINDS:
+        raise ValueError(
+            f"launch.kind={launch['kind']!r} is not one of {', '.join(KINDS)}. It says where the workers run. Give one of these."
+        )
+    for key, value in launch.items():
+        if key == "kind" or (key == "threads" and value is None):
+            continue
+        if key in ("processes", "threads"):
+            if not (isinstance(value, int) and value >= 1):
+                raise ValueError(f"launch.{key}={value!r} is no whole number of at least 1. Give one.")
+        elif key == "timeout":
+            if not (isinstance(value, int | float) and value > 0):
+                raise ValueError(
+                    f"launch.timeout={value!r} is no positive number of seconds. It bounds every wait for another process. Give "
+                    "300, say."
+                )
+        else:
+            raise ValueError(
+                f"launch.{key} is no option of a launch. The options are kind, processes, threads and timeout."
+            )
 
 
 def count_threads(config: Mapping[str, Any], processes: int) -> int:
@@ -144,32 +162,31 @@ def run_processes(
     loaded = [name for name in PRELOAD if name in sys.modules]
     context = start_context(["torch", "torch.distributed", "gossip", __name__, target.__module__, *loaded])
     results: list[Any] = [None] * processes
+    # SIGTERM is deferred outermost: it takes effect only when the children have ended and the folder is removed.
     with preemption.deferred(saves), tempfile.TemporaryDirectory(prefix="gossip-") as folder:
-        request = Path(folder, "preempted") if saves else None
-        store = Path(folder, "store").as_uri()
-        children = {}
+        preemption_file = Path(folder, "preempted") if saves else None
+        children: dict[Pipe, tuple[int, BaseProcess]] = {}  # a restarted worker gets a second entry
 
-        def start(rank: int, restarts: int = 0) -> None:
-            ours, theirs = context.Pipe()
-            member = None if faults is None else (folder, restarts)
-            level = logging.getLogger().level
+        def start_child(rank: int, restarts: int = 0) -> None:
+            launcher_end, child_end = context.Pipe()
             settings = ChildSettings(
-                rank,
-                processes,
-                store,
-                timeout,
-                threads,
-                logs,
-                level,
-                member,
-                dict(os.environ),
-                str(devices[rank]) if devices else "cpu",
-                backend,
-                request,
+                rank=rank,
+                size=processes,
+                store=Path(folder, "store").as_uri(),
+                timeout=timeout,
+                threads=threads,
+                logs=logs,
+                log_level=logging.getLogger().level,
+                environment=dict(os.environ),
+                device=str(devices[rank]) if devices else "cpu",
+                backend=backend,
+                supervisor_folder=None if faults is None else folder,
+                restarts=restarts,
+                preemption_file=preemption_file,
             )
             child = context.Process(
                 target=_run_child,
-                args=(settings, theirs, target, args),
+                args=(settings, child_end, target, args),
                 name=f"rank-{rank}",
                 daemon=True,
             )
@@ -182,40 +199,51 @@ def run_processes(
                     f"The run's parts cannot be sent to its processes ({error}). Functions and classes are found there by their "
                     "module. Give such, and no lambdas or local functions."
                 ) from error
-            theirs.close()
-            children[ours] = (rank, child)
+            child_end.close()  # while our copy is open, the child's death would not end the pipe
+            children[launcher_end] = (rank, child)
             if supervisor is not None:
                 supervisor.processes[rank] = child
 
-        supervisor = None if faults is None else Supervisor(faults, Path(folder), start, on_loss, timeout)
+        supervisor = None if faults is None else Supervisor(faults, Path(folder), start_child, on_loss, timeout)
         for rank in range(processes):
-            start(rank)
+            start_child(rank)
+        # Children that have returned get time to exit by themselves. After a failure or a cancellation the others may wait for
+        # a peer that is gone, so they are ended at once.
         grace = 0.0
         try:
-            _collect_results(children, results, receive, supervisor, request, timeout, cancelled)
-            grace = 0.0 if cancelled is not None and cancelled.is_set() else GRACE
+            _collect_results(children, results, receive, supervisor, preemption_file, timeout, cancelled)
+            if cancelled is None or not cancelled.is_set():
+                grace = GRACE
         finally:
             _terminate_children([child for _, child in children.values()], grace)
     return results
 
 
 def _collect_results(
-    children: dict,
+    children: dict[Pipe, tuple[int, BaseProcess]],
     results: list[Any],
     receive: Callable[[Any], None],
     supervisor: Supervisor | None = None,
-    request: Path | None = None,
+    preemption_file: Path | None = None,
     timeout: float = 0.0,
     cancelled: threading.Event | None = None,
 ) -> None:
-    """Handle messages until all children have returned; raises the first failure."""
-    replies, failure, deadline = Replies(children), None, math.inf
+    """Handle messages until all children have returned; raises the failure that caused the others.
+
+    When one child fails, its peers fail with a `PeerError`, and their messages may arrive first. So the first failure only sets
+    a deadline, until which a cause can still take the place of a consequence.
+    """
+    replies = Replies(children)
+    failed_rank, failure = -1, None
+    deadline = math.inf
+    # SIGTERM and a cancellation send no message that would wake this loop, so it looks for them often.
+    poll_seconds = 1.0 if preemption_file is None and cancelled is None else 0.1
     while (running := replies.running) and time.monotonic() < deadline:
         if cancelled is not None and cancelled.is_set():
             break
-        wait = max(0.0, min(1.0 if request is None and cancelled is None else 0.1, deadline - time.monotonic()))
-        if request is not None and preemption.requested() and not request.exists():
-            request.touch()
+        wait = max(0.0, min(poll_seconds, deadline - time.monotonic()))
+        if preemption_file is not None and preemption.requested() and not preemption_file.exists():
+            preemption_file.touch()
             preemption.extend_deadline(timeout)
         if supervisor is not None:
             wait = min(wait, supervisor.send_due_signals(running))
@@ -226,33 +254,36 @@ def _collect_results(
         if kind == "exit":
             if supervisor is not None and supervisor.handle_exit(rank, item):
                 continue
-            reason = (
-                "A signal of this number killed it. The system sends 9 when memory is full."
-                if item and item < 0
-                else "Its code ended the process, such as os._exit."
-            )
-            kind, item = "error", f"It ended without an error message, exit code {item}. {reason}"
+            kind, item = "error", _describe_exit(item)
         if kind == "result":
             results[rank] = item
         elif kind == "error":
-            # A peer's loss is a consequence: prefer the failure that caused it.
-            if failure is None or "PeerError" in failure[1]:
-                failure = (rank, item)
-            deadline = min(deadline, time.monotonic() + (GRACE if "PeerError" in failure[1] else 1.0))
+            if failure is None or "PeerError" in failure:
+                failed_rank, failure = rank, item
+            wait_for_cause = GRACE if "PeerError" in failure else 1.0
+            deadline = min(deadline, time.monotonic() + wait_for_cause)
         elif supervisor is None or not supervisor.handle_message(rank, kind, item):
             receive(item)
     if failure is not None:
-        rank, text = failure
-        raise WorkerError(f"rank {rank} failed, and the run was ended:\n{text}")
+        raise WorkerError(f"rank {failed_rank} failed, and the run was ended:\n{failure}")
 
 
-def _terminate_children(children: Iterable[multiprocessing.process.BaseProcess], grace: float) -> None:
-    """Wait `grace` seconds for all children, then end those that still run or are stopped."""
+def _describe_exit(code: int | None) -> str:
+    if code is not None and code < 0:
+        reason = "A signal of this number killed it. The system sends 9 when memory is full."
+    else:
+        reason = "Its code ended the process, such as os._exit."
+    return f"It ended without an error message, exit code {code}. {reason}"
+
+
+def _terminate_children(children: Sequence[BaseProcess], grace: float) -> None:
+    """Wait `grace` seconds for all children, then send SIGTERM to those that are left, and two seconds later SIGKILL."""
     deadline = time.monotonic() + grace
     for child in children:
         child.join(max(0.0, deadline - time.monotonic()))
         if child.is_alive():
             child.terminate()
+            # A stopped process handles SIGTERM only once it continues.
             with contextlib.suppress(ProcessLookupError, AttributeError):  # it has ended; Windows has no SIGCONT
                 os.kill(cast("int", child.pid), signal.SIGCONT)
     deadline = time.monotonic() + 2.0
@@ -263,49 +294,29 @@ def _terminate_children(children: Iterable[multiprocessing.process.BaseProcess],
             child.join()
 
 
-def _run_child(settings: ChildSettings, pipe: Any, target: Callable[..., Any], args: tuple) -> None:
-    rank, size, store, timeout, threads, logs, level, membership, environment, device, backend, request = settings
-    if request is not None:
-        preemption.follow_launcher(request)
-    set_environment(environment)
+def _run_child(settings: ChildSettings, pipe: Pipe, target: Callable[..., Any], args: tuple) -> None:
+    """The main function of a child process."""
+    if settings.preemption_file is not None:  # first, as SIGTERM would otherwise kill this process while it starts
+        preemption.follow_launcher(settings.preemption_file)
+    set_environment(settings.environment)
     gc.freeze()  # garbage collection over everything that the fork server has imported takes half a second
     _end_with_parent()
     threading.Thread(target=_end_with_launcher, daemon=True).start()
-    lock = threading.Lock()
+    pipe_lock = threading.Lock()  # held until the answer has come, so that no other thread can take it
 
     def send(kind: str, item: Any) -> None:
-        with lock:
-            pipe.send_bytes(
-                pickle.dumps((kind, item))
-            )  # a copy: memory that multiprocessing shares ends with its sender
+        with pipe_lock:
+            # Plain pickle copies tensors. `pipe.send` would share their memory, which ends with this process.
+            pipe.send_bytes(pickle.dumps((kind, item)))
             if kind == "record":
                 pipe.recv_bytes()
 
     try:
-        if logs is not None:
-            logging.basicConfig(
-                filename=Path(logs, f"rank-{rank}.log"),
-                encoding="utf-8",
-                level=level,
-                format=f"[%(asctime)s][rank {rank}][%(name)s][%(levelname)s] %(message)s",
-            )
-            terminal = logging.StreamHandler()  # as in conf/hydra/job_logging/quiet.yaml
-            terminal.setFormatter(logging.Formatter("warning: %(message)s"))
-            lag.log.addHandler(terminal)
-        torch.set_num_threads(threads)
-        gossip.local_device(device)
-        if membership is None:
-            transport = gossip.connect(rank, size, store, backend, timeout, device=device)
-            result = target(rank, transport, partial(send, "record"), *args)
-            gossip.disconnect()
-        else:
-            folder, restarts = membership
-            member = SupervisedWorker(folder, rank, restarts, timeout, partial(send, "item"))
-            if not restarts:
-                member.membership.await_start(range(size))
-                send("begun", None)
-            result = target(rank, None, partial(send, "record"), *args, supervised=member)
-        send("result", result)
+        if settings.logs is not None:
+            _configure_logging(settings.logs, settings.rank, settings.log_level)
+        torch.set_num_threads(settings.threads)
+        gossip.local_device(settings.device)
+        send("result", _connect_and_call(settings, send, target, args))
     except preemption.Preempted:
         send("result", None)
         os._exit(0)
@@ -314,6 +325,39 @@ def _run_child(settings: ChildSettings, pipe: Any, target: Callable[..., Any], a
         logging.getLogger(__name__).error("%s", text)
         send("error", text)
         os._exit(1)  # gloo's threads may wait for peers that have ended
+
+
+def _connect_and_call(
+    settings: ChildSettings, send: Callable[[str, Any], None], target: Callable[..., Any], args: tuple
+) -> Any:
+    rank, emit = settings.rank, partial(send, "record")
+    if settings.supervisor_folder is None:
+        transport = gossip.connect(
+            rank, settings.size, settings.store, settings.backend, settings.timeout, device=settings.device
+        )
+        result = target(rank, transport, emit, *args)
+        gossip.disconnect()
+        return result
+    supervised = SupervisedWorker(
+        settings.supervisor_folder, rank, settings.restarts, settings.timeout, partial(send, "pause")
+    )
+    if not settings.restarts:
+        # Faults that are given in seconds count from here, when all processes are up.
+        supervised.membership.await_start(range(settings.size))
+        send("started", None)
+    return target(rank, None, emit, *args, supervised=supervised)
+
+
+def _configure_logging(folder: str | Path, rank: int, level: int) -> None:
+    logging.basicConfig(
+        filename=Path(folder, f"rank-{rank}.log"),
+        encoding="utf-8",
+        level=level,
+        format=f"[%(asctime)s][rank {rank}][%(name)s][%(levelname)s] %(message)s",
+    )
+    terminal = logging.StreamHandler()  # as in conf/hydra/job_logging/quiet.yaml
+    terminal.setFormatter(logging.Formatter("warning: %(message)s"))
+    lag.log.addHandler(terminal)
 
 
 def _end_with_parent() -> None:

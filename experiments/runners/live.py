@@ -50,8 +50,8 @@ def find_resume_round(config: Mapping[str, Any], setup: Setup) -> int:
         topology, x = complete(1), setup.task.initial()[None].clone()
         trial = Live(setup.algorithm, x, topology, 0, str(Path(folder, "store")), answers=False)
         for worker in range(config["n"]):
-            trial.load_state_dict(table := loaded(_read_checkpoint(config, worker)))
-            steps, planned = steps + table["steps"], table.get("run", {}).get("rounds")
+            trial.load_state_dict(state_dict := loaded(_read_checkpoint(config, worker)))
+            steps, planned = steps + state_dict["steps"], state_dict.get("run", {}).get("rounds")
     done = steps // (config["n"] * config["local_steps"])
     if planned == config["rounds"]:  # workers pass the end of a run by some steps, before they learn of it
         return min(done, config["rounds"])
@@ -69,14 +69,14 @@ def checkpoint_file(folder: str | Path, worker: int) -> Path:
 
 
 def _read_checkpoint(config: Mapping[str, Any], worker: int) -> dict[str, Any]:
-    table = checkpoint.read(checkpoint_file(config["resume"], worker), lazy=True)
-    if table["n"] != config["n"]:
+    state_dict = checkpoint.read(checkpoint_file(config["resume"], worker), lazy=True)
+    if state_dict["n"] != config["n"]:
         raise ValueError(
-            f"The checkpoint in {config['resume']} holds n={table['n']} workers, and this run has n={config['n']}. Each worker "
-            "of a live run continues from its own. Resume with the same n."
+            f"The checkpoint in {config['resume']} holds n={state_dict['n']} workers, and this run has n={config['n']}. Each "
+            "worker of a live run continues from its own. Resume with the same n."
         )
-    refuse_another_run(table, config)
-    return table
+    refuse_another_run(state_dict, config)
+    return state_dict
 
 
 def train_worker(
@@ -94,12 +94,14 @@ def train_worker(
         supervised: injects the run's faults; None under torchrun.
     """
     torch.manual_seed(config["seed"])
-    faults, restarts = setup.faults or Faults(), 0 if supervised is None else supervised.restarts
+    faults = setup.faults or Faults()
+    restarts = 0 if supervised is None else supervised.restarts
     too_late = f"worker {rank} came back too late"
     if supervised is not None and restarts and supervised.await_invitation() is None:
         uplink.send_event(too_late)
         uplink.leave()
         return
+    # The checkpoint arrives before this worker reports ready, so that a slow transfer gives nobody a head start.
     resumed = uplink.await_checkpoint()
     uplink.await_start()
     clock = Live(
@@ -112,7 +114,7 @@ def train_worker(
         drop=faults.loss,
         cut=lambda: faults.cut(worker.round),
         restarts=restarts,
-        returning=frozenset(k.worker for k in faults.kills if k.back is not None),
+        returning=frozenset(kill.worker for kill in faults.kills if kill.back is not None),
         timeout=config["launch"]["timeout"],
         answers=bool(restarts),  # others first load their checkpoint, or report their model of round 0
         common_start=True,
@@ -126,7 +128,7 @@ def train_worker(
     worker = WorkerLoop(config, setup, uplink, supervised, clock)
     if resumed is not None:
         worker.restore(*resumed)
-        del resumed
+        del resumed  # a second copy of the state
     try:
         with torch.no_grad():
             worker.run()
@@ -136,7 +138,11 @@ def train_worker(
 
 
 class WorkerLoop:
-    """The training loop of one worker."""
+    """The training loop of one worker.
+
+    The clock's threads answer neighbours at any time, and change the model. So the loop reads and writes the model only inside
+    `clock.hold()`, and computes gradients outside of it, on a copy.
+    """
 
     def __init__(
         self, config: Mapping[str, Any], setup: Setup, uplink: Uplink, supervised: SupervisedWorker | None, clock: Live
@@ -145,13 +151,14 @@ class WorkerLoop:
         self.supervised, self.worker, self.clock = supervised, clock.rank, clock
         self._paused: set[int] = set()  # the numbers of the pauses that have taken place
         self._invited: set[int] = set()  # restarted workers
-        self.loss, self.began = math.nan, time.perf_counter()
+        self.loss = math.nan
+        self.start_time = time.perf_counter()
         self.buffers = buffers_of(setup.task)
-        self.snapshots = 0  # the number of evaluations for which a snapshot was sent
-        self.repairs = (
-            0  # exchanges that have replaced a model that was not finite, and after which the buffers were renewed
+        self.snapshots_sent = 0  # the number of evaluations for which a snapshot was sent
+        self.saved_round = 0  # of the last checkpoint
+        self._repairs = (
+            0  # exchanges that replaced a model that was not finite, and after which the buffers were renewed
         )
-        self.saved = 0  # the round of the last checkpoint
         if "buffers" in clock.extra:
             self.buffers.load([self.worker], [clock.extra["buffers"]])
         clock.capture_extra = lambda: {"buffers": portable(self.buffers[self.worker])}
@@ -168,14 +175,17 @@ class WorkerLoop:
     def run(self) -> None:
         """Step and exchange until the end of the run."""
         clock, config, worker = self.clock, self.config, self.worker
-        steps, rows = config["local_steps"], torch.tensor([worker])
+        local_steps, workers = config["local_steps"], torch.tensor([worker])
         pace, reweight = _read_paces(config)[worker], bool(config["clock"].get("reweight"))
         if clock.restarts:
-            self.snapshots = int(self.round) // config["evaluate_every"] + 1
-            self.uplink.send_return(int(self.round), min(self.snapshots * config["evaluate_every"], config["rounds"]))
+            self.snapshots_sent = int(self.round) // config["evaluate_every"] + 1
+            self.uplink.send_return(
+                int(self.round), min(self.snapshots_sent * config["evaluate_every"], config["rounds"])
+            )
         with clock.hold() as x:
-            z = x.clone()
-        interval, last_exchange = config.get("interval") or 0.0, time.perf_counter()
+            model_copy = x.clone()
+        interval = config.get("interval") or 0.0
+        last_exchange = time.perf_counter()
         while self.round < config["rounds"]:
             self.uplink.raise_if_ended()
             self._send_due_snapshots()
@@ -183,24 +193,24 @@ class WorkerLoop:
                 self._save_and_stop()
             if self.supervised is not None:
                 self._inject_faults(self.supervised)
-            started = time.perf_counter()
-            g, losses = self.setup.task.gradient(z, rows, int(clock.step_counts[worker]))
+            step_start = time.perf_counter()
+            gradient, losses = self.setup.task.gradient(model_copy, workers, int(clock.step_counts[worker]))
             self.loss = float(losses[0])
             if pace is not None:
-                time.sleep(max(0.0, pace - (time.perf_counter() - started)))
+                time.sleep(max(0.0, pace - (time.perf_counter() - step_start)))
             with clock.hold() as x:
-                clock.step(StaleGradient(g, x, clock.algorithm), z, clock.scale() if reweight else 1.0)
-            if (repairs := clock.left_out) > self.repairs and finite(z):
-                self.repairs = repairs
-                self.buffers.renew(rows)
-            is_due = int(clock.step_counts[worker]) % steps == 0 and time.perf_counter() - last_exchange >= interval
-            if is_due and clock.exchange():
+                clock.step(StaleGradient(gradient, x, clock.algorithm), model_copy, clock.scale() if reweight else 1.0)
+            if (repairs := clock.left_out) > self._repairs and finite(model_copy):
+                self._repairs = repairs
+                self.buffers.renew(workers)
+            ends_round = int(clock.step_counts[worker]) % local_steps == 0
+            if ends_round and time.perf_counter() - last_exchange >= interval and clock.exchange():
                 last_exchange = time.perf_counter()
             self._send_checkpoint()
         self._send_due_snapshots()  # of the rounds that have passed during the last step
         report = clock.finish(rounds=config["clock"].get("consensus"))
         if clock.left_out:
-            self.buffers.renew(rows)
+            self.buffers.renew(workers)
         self._send_checkpoint(last=True)
         self._send_snapshot([config["rounds"]], report)
         self.uplink.leave()
@@ -218,7 +228,7 @@ class WorkerLoop:
             self.clock.finish(rounds=0)
         finally:
             save_alone.cancel()
-        save_alone.join()
+        save_alone.join()  # it may be sending, and the later checkpoint must arrive last
         self._send_checkpoint(last=True)
         self.uplink.leave(SEND_AFTER_STOP)
         raise preemption.Preempted
@@ -231,50 +241,53 @@ class WorkerLoop:
             self.uplink.flush()
             supervised.die()
         supervised.pause_if_due(faults, self.round, self._paused)
-        if due := {k.worker for k in faults.kills if k.back is not None and k.back <= self.round} - self._invited:
+        returning = {kill.worker for kill in faults.kills if kill.back is not None and kill.back <= self.round}
+        if due := returning - self._invited:
             self._invited |= due
             supervised.membership.invite(due)
 
     def _send_due_snapshots(self) -> None:
         """Send the model for the evaluations that are due, other than the last one."""
         every, reached = self.config["evaluate_every"], min(int(self.round), self.config["rounds"] - 1)
-        due = list(range(self.snapshots * every, reached + 1, every))
-        if not due or (self.config["nonfinite"] == "skip" and not finite(self.clock.x)):  # until an exchange repairs it
+        due = list(range(self.snapshots_sent * every, reached + 1, every))
+        if not due:
+            return
+        if self.config["nonfinite"] == "skip" and not finite(self.clock.x):  # until an exchange repairs it
             return
         self._send_snapshot(due)
-        self.snapshots += len(due)
+        self.snapshots_sent += len(due)
 
     def _send_snapshot(self, rounds: list[int], report: dict[str, Any] | None = None) -> None:
         with self.clock.hold() as x:
             model, bits, messages = x.to("cpu", copy=True), self.clock.bits, int(self.clock.meter.messages.sum())
-        stats = WorkerStats(self.loss, bits, messages, time.perf_counter() - self.began, report)
+        stats = WorkerStats(self.loss, bits, messages, time.perf_counter() - self.start_time, report)
         self.uplink.send_snapshot(rounds, model, portable(self.buffers[self.worker]), stats)
 
     def _send_checkpoint(self, last: bool = False) -> None:
         """Send this worker's checkpoint if it is due."""
         every = self.config["checkpoint_every"]
-        if not every or not (last or self.round >= self.saved + every):
+        if not every or not (last or self.round >= self.saved_round + every):
             return
-        self.saved = int(self.round) // every * every
-        table = {"version": checkpoint.VERSION, "n": self.config["n"]} | describe_run(self.config, self.setup)
-        table["seconds"] = time.perf_counter() - self.began
+        self.saved_round = int(self.round) // every * every
+        state_dict = {"version": checkpoint.VERSION, "n": self.config["n"]} | describe_run(self.config, self.setup)
+        state_dict["seconds"] = time.perf_counter() - self.start_time
         if own := self.buffers[self.worker]:
-            table["buffers"] = [portable(own)]
+            state_dict["buffers"] = [portable(own)]
         self.uplink.await_confirmation()  # of the former one, so that there is one copy of the state at most
-        self.uplink.send_checkpoint(normalised(table | self.clock.state_dict()))
+        self.uplink.send_checkpoint(normalised(state_dict | self.clock.state_dict()))
         if last or not self.config.get("checkpoint_background"):
             self.uplink.await_confirmation()
 
-    def restore(self, table: dict[str, Any], steps: list[int]) -> None:
+    def restore(self, state_dict: dict[str, Any], steps: list[int]) -> None:
         """Load this worker's checkpoint, and the step counts of all workers."""
-        self.clock.load_state_dict(table)
-        restore_buffers(self.buffers, table, torch.tensor([0]), torch.tensor([self.worker]))
-        self.began -= table.get("seconds", 0.0)
+        self.clock.load_state_dict(state_dict)
+        restore_buffers(self.buffers, state_dict, torch.tensor([0]), torch.tensor([self.worker]))
+        self.start_time -= state_dict.get("seconds", 0.0)
         with self.clock.lock:
             self.clock.step_counts.copy_(torch.tensor(steps))
-        self.saved = int(self.round)
-        self.snapshots = self.saved // self.config["evaluate_every"] + 1
-        log.info("worker %d resumed at round %d", self.worker, self.saved)
+        self.saved_round = int(self.round)
+        self.snapshots_sent = self.saved_round // self.config["evaluate_every"] + 1
+        log.info("worker %d resumed at round %d", self.worker, self.saved_round)
 
 
 def _read_paces(config: Mapping[str, Any]) -> list[float | None]:

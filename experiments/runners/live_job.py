@@ -15,8 +15,9 @@ import gossip
 from experiments.config import restarts
 from experiments.config.command_line import message
 from experiments.runners import launch, live, preemption
-from experiments.runners.coordinator import Coordinator, Emit
+from experiments.runners.coordinator import Coordinator
 from experiments.runners.devices import devices_of
+from experiments.runners.loop import Emit
 from experiments.runners.outcome import WorkerError, under_torchrun
 from experiments.runners.supervisor import SupervisedWorker
 from experiments.runners.trainer import Setup, agree_on_run, build
@@ -32,8 +33,8 @@ class PreparedRecord(NamedTuple):
 
     Attributes:
         config: with the folder of the run that it resumes.
-        former_evaluations: the rows of that run.
-        write: calls a training with the function that records its rows.
+        former_evaluations: the evaluations of that run.
+        write: calls a training with the function that records its evaluations.
     """
 
     config: dict[str, Any]
@@ -64,7 +65,7 @@ def run(
             record, host = prepare(), address()
             store = serve(f"[{host}]:0" if ":" in host else f"{host}:0")  # in which neighbours find each other
             coordinator = stack.enter_context(_open_coordinator(record, setup, folder, host, 1))
-        except Exception as error:
+        except Exception as error:  # the other ranks wait for the broadcast, so they get the error in its place
             _broadcast_and_disconnect(transport, (f"rank 0 failed: {message(error)}", None, None))
             raise
         restarts.remember(folder.resolve())
@@ -92,7 +93,7 @@ def _broadcast_and_disconnect(transport: gossip.Transport, value: Any) -> Any:
         value = transport.gather(value, "share the address of the coordinator")[0]
     except gossip.PeerError as error:
         raise WorkerError(str(error)) from error
-    with contextlib.suppress(gossip.PeerError):  # a rank 0 that has failed hangs up as soon as all have the value
+    with contextlib.suppress(gossip.PeerError):  # a rank 0 that has failed disconnects as soon as all have the value
         transport.barrier("wait until all know the coordinator")
         gossip.disconnect()
     return value
@@ -150,16 +151,18 @@ def _run_coordinator(
                 cancelled=cancelled,
             )
         except BaseException as error:
-            coordinator.children_ended(error)
+            coordinator.report_children_ended(error)
         else:
-            coordinator.children_ended(None)
+            coordinator.report_children_ended(None)
 
     supervisor = threading.Thread(target=supervise, name="gossip supervisor", daemon=True)
+    # Only the main thread can install a signal handler, so SIGTERM is deferred here, before the thread starts any child.
     with preemption.deferred(saves):
         supervisor.start()
         try:
             coordinator.run(emit)
         finally:
+            # If the coordinator has failed or the run has diverged, the children still train.
             cancelled.set()
             supervisor.join()
 

@@ -4,8 +4,7 @@ import contextlib
 import math
 import time
 from collections import deque
-from collections.abc import Callable, Mapping
-from functools import partial
+from collections.abc import Callable, Iterator, Mapping
 from itertools import pairwise
 from pathlib import Path
 from typing import Any, Protocol
@@ -27,7 +26,9 @@ from gossip.membership.sigterm import SignalPoll
 from gossip.simulation import spread_rows
 
 CHECKPOINT = "checkpoint.pt"
-TRIES = 3  # recoveries of the same workers without a completed exchange
+MAX_STALLED_RECOVERIES = 3  # recoveries of the same workers without a completed exchange
+
+Emit = Callable[[dict[str, Any]], None]  # adds an evaluation or an event to the record
 
 
 class TrainingRun(Protocol):
@@ -38,7 +39,7 @@ class TrainingRun(Protocol):
 
     @property
     def poll(self) -> SignalPoll:
-        """For SIGTERM; `advance` stops at its next round, unless that has passed."""
+        """Names the next round at which all processes check for SIGTERM. `advance` stops there, unless it has passed."""
         ...
 
     @property
@@ -58,12 +59,12 @@ class TrainingRun(Protocol):
 
     @property
     def finished(self) -> bool:
-        """Whether there is nothing left to do here."""
+        """Whether this process has nothing left to do."""
         ...
 
     @property
     def models(self) -> Tensor:
-        """(m, d) the models here."""
+        """(m, d) the models of the m workers in this process."""
         ...
 
     @property
@@ -73,7 +74,7 @@ class TrainingRun(Protocol):
 
     @property
     def bits(self) -> Tensor:
-        """(m,) bits that each worker here has sent."""
+        """(m,) bits that each worker in this process has sent."""
         ...
 
     @property
@@ -83,7 +84,7 @@ class TrainingRun(Protocol):
 
     @property
     def alive(self) -> tuple[int, ...]:
-        """The numbers of the workers that are left."""
+        """The ids of the workers that are left."""
         ...
 
     def advance(self) -> bool:
@@ -98,7 +99,7 @@ class TrainingRun(Protocol):
         """This process's part of a checkpoint."""
         ...
 
-    def restore(self, table: dict[str, Any]) -> int:
+    def restore(self, state_dict: dict[str, Any]) -> int:
         """Load a checkpoint; returns its round."""
         ...
 
@@ -108,139 +109,176 @@ class TrainingRun(Protocol):
 
 
 class TrainingLoop:
-    """Trains a run to its end.
+    """Trains a run to its end. Every process runs one, and all take the same actions in the same order, as each is collective.
 
     Args:
         run: new or restored.
         config: resolved.
-        emit: receives one row of metrics and axes per evaluation; called at rank 0 only.
+        emit: receives the metrics and axes of each evaluation; called at rank 0 only.
         folder: for checkpoints.
         keep: True keeps the models of all evaluations, a number those of the last ones.
         seconds: wall time of the run so far.
-        worked: its steps, `samples`, `epoch` and private `releases` so far, if it is resumed.
+        resumed_work: the `steps`, `samples`, `epoch` and private `releases` in the checkpoint, if the run is resumed.
         recover: goes on after a worker was lost, for the given reason; None if the run needs all its workers.
+
+    Attributes:
+        trajectory: (n, d) the models at each evaluation that is kept; NaN for workers that are lost.
     """
 
     def __init__(
         self,
         run: TrainingRun,
         config: Mapping[str, Any],
-        emit: Callable[[dict[str, float]], None],
+        emit: Emit,
         *,
         folder: Path | None = None,
         keep: bool | int = False,
         seconds: float = 0.0,
-        worked: Mapping[str, float] | None = None,
+        resumed_work: Mapping[str, float] | None = None,
         recover: Callable[[str], None] | None = None,
     ) -> None:
-        self.run, self.config, self.emit, self.folder, self.keep, self.seconds = (
-            run,
-            config,
-            emit,
-            folder,
-            keep,
-            seconds,
-        )
-        self.recover = recover
-        self._recovered: list[tuple[float, tuple[int, ...]]] = []  # the round and the workers after each recovery
-        # (n, d) at each evaluation; NaN for workers that are lost
+        self.run, self.config, self.emit = run, config, emit
+        self.folder, self.keep, self.seconds, self.recover = folder, keep, seconds, recover
         self.trajectory: deque[Tensor] = deque(maxlen=None if keep is True else int(keep))
-        self._diverged = Divergence()
-        if self._saves(True) and not run.poll.next:  # a worker that has returned has that of its donor
+        self._saves_checkpoints = bool(config["checkpoint_every"]) and folder is not None
+        self._recoveries: list[tuple[float, tuple[int, ...]]] = []  # the round and the workers after each recovery
+        self._find_divergence = Divergence()
+        self._has_diverged = False
+        if self._saves_checkpoints and not run.poll.next:  # a worker that has rejoined has copied its donor's
             run.poll.next = math.floor(run.round) + 1
-        worked = dict(worked or {})
+
+        resumed_work = dict(resumed_work or {})
         # Private releases count from the start, unless the resumed run had other batches: then they are added to its count.
-        self._released = 0.0
-        self._since: list[int] | None = None
-        released = worked.pop("releases", None)
-        if released is not None and (released != self._releases() or config["resume_average"]):
-            self._released, self._since = released, run.step_counts
-        # what the resumed run has done more than its rounds say, as it had another batch, local_steps or n
-        self._more = {key: value - self._work()[key] for key, value in worked.items()}
+        self._former_releases = 0.0
+        self._steps_at_resume: list[int] | None = None
+        releases = resumed_work.pop("releases", None)
+        if releases is not None and (releases != self._count_releases() or config["resume_average"]):
+            self._former_releases, self._steps_at_resume = releases, run.step_counts
+        # What the resumed run has done beyond what its rounds say, as it had another batch, local_steps or n.
+        work = self._count_work_of_rounds()
+        self._surplus_work = {key: value - work[key] for key, value in resumed_work.items()}
         # Earlier releases have saved fewer axes, and a worker that was restarted has read no checkpoint.
-        if self._work().keys() - worked.keys() and (progress := read_progress(config, run.setup.task)):
-            self._more = progress.surplus | self._more
+        if work.keys() - resumed_work.keys() and (progress := read_progress(config, run.setup.task)):
+            self._surplus_work = progress.surplus | self._surplus_work
 
     @torch.no_grad()
-    def train(self, begun: bool = False) -> None:
-        """Train until the run is over; `begun` skips the evaluation at its start."""
-        run, lost = self.run, ""  # lost: the reason, after the loss of a worker
-        todo: list[Callable[[], bool]] = [] if begun or run.net is None else [self.evaluate]
+    def train(self, skip_first_evaluation: bool = False) -> None:
+        """Train until the run is finished or has diverged."""
+        run = self.run
+        # A peer can die during any action. The survivors may then be in different actions, so each drops those that were
+        # due, and all take the same ones after the recovery.
+        due: list[Callable[[], None]] = []
+        if run.net is not None and not skip_first_evaluation:
+            due = [self.evaluate]
+        peer_failure = ""
         while True:
             try:
-                if lost and self.recover is not None:
-                    self._timed(partial(self.recover, lost))
-                    self._refuse_standstill(lost)
-                    lost = ""
-                    run.poll.next = (math.floor(run.round) + 1) * self._saves(True)
-                    todo = [self.evaluate, *[self.save] * self._saves(run.finished)] if run.net is not None else []
-                elif todo:
-                    if not todo[0]():
+                if peer_failure:
+                    due = self._recover_from(peer_failure)
+                    peer_failure = ""
+                elif due:
+                    due.pop(0)()
+                    if self._has_diverged:
                         checkpoint.wait()
                         return
-                    todo.pop(0)
                 elif run.finished:
                     checkpoint.wait()
                     run.disconnect()
                     return
                 else:
-                    todo = self._advance()
+                    due = self._advance_run()
             except gossip.PeerError as error:
                 if self.recover is None:
                     raise
-                lost = str(error)  # not the error itself, whose frames would keep the connections open
+                peer_failure = str(error)  # not the error itself, whose frames would keep the connections open
 
-    def _refuse_standstill(self, lost: str) -> None:
+    def _advance_run(self) -> list[Callable[[], None]]:
+        """Advance the run; returns the actions that are due then.
+
+        An evaluation comes before a save, so that a checkpoint is never ahead of the record.
+        """
+        run, round_before = self.run, self.run.round
+        with self._count_seconds():
+            evaluation_is_due = run.advance()
+        if run.net is None:
+            return []
+        due: list[Callable[[], None]] = [self.evaluate] if evaluation_is_due else []
+        if not self._saves_checkpoints:
+            return due
+        if not run.finished and self._poll_for_sigterm():
+            return [*due, self.save, self._stop_after_sigterm]
+        every = self.config["checkpoint_every"]
+        if run.finished or run.round // every > round_before // every:
+            due.append(self.save)
+        return due
+
+    def _recover_from(self, peer_failure: str) -> list[Callable[[], None]]:
+        """Regroup with the other survivors; returns the actions that are due then."""
+        assert self.recover is not None
+        run = self.run
+        with self._count_seconds():
+            self.recover(peer_failure)
+        self._refuse_standstill(peer_failure)
+        # A poll that the failure cut short may have left the processes with different rounds for the next one.
+        run.poll.next = math.floor(run.round) + 1 if self._saves_checkpoints else 0
+        if run.net is None:
+            return []
+        if self._saves_checkpoints and run.finished:
+            return [self.evaluate, self.save]
+        return [self.evaluate]
+
+    def _refuse_standstill(self, peer_failure: str) -> None:
         """Raise if the last recoveries have lost no worker, and have gained only the rounds whose exchanges they dropped."""
-        self._recovered.append((self.run.round, self.run.alive))
-        last = self._recovered[-TRIES:]
-        if len(last) == TRIES and all(b[0] - a[0] <= 1 and a[1] == b[1] for a, b in pairwise(last)):
+        self._recoveries.append((self.run.round, self.run.alive))
+        latest = self._recoveries[-MAX_STALLED_RECOVERIES:]
+        stalled = all(
+            next_round - round <= 1 and next_workers == workers
+            for (round, workers), (next_round, next_workers) in pairwise(latest)
+        )
+        if len(latest) == MAX_STALLED_RECOVERIES and stalled:
             raise WorkerError(
-                f"Round {self.run.round} has failed {TRIES} times, and no worker was lost. One needs longer than the others "
-                f"wait. Raise launch.timeout. {lost}"
+                f"Round {self.run.round} has failed {MAX_STALLED_RECOVERIES} times, and no worker was lost. One needs longer "
+                f"than the others wait. Raise launch.timeout. {peer_failure}"
             )
 
-    def _timed(self, act: Callable[[], Any]) -> Any:
-        began = time.perf_counter()
+    @contextlib.contextmanager
+    def _count_seconds(self) -> Iterator[None]:
+        """Add the time inside to the seconds of training, which leave out evaluations and saves."""
+        start = time.perf_counter()
         try:
-            return act()
+            yield
         finally:
-            self.seconds += time.perf_counter() - began
+            self.seconds += time.perf_counter() - start
 
-    def _advance(self) -> list[Callable[[], bool]]:
-        """Advance the run; returns what is due then."""
-        before, every = self.run.round, self.config["checkpoint_every"]
-        evaluates = self._timed(self.run.advance)
-        if self.run.net is None:
-            return []
-        crossed = bool(every) and self.run.round // every > before // every
-        if self._saves(not self.run.finished) and self._preempted():
-            return [self.evaluate] * bool(evaluates) + [self.save, self._stop]
-        return [self.evaluate] * bool(evaluates) + [self.save] * self._saves(self.run.finished or crossed)
+    @property
+    def _transport(self) -> gossip.Transport | None:
+        """The connection to the other processes; None if there are none."""
+        net = self.run.net
+        return None if net.placement.alone else net.transport
 
-    def _preempted(self) -> bool:
-        """Whether any process has got SIGTERM, if it is time to ask."""
-        run, round = self.run, math.floor(self.run.round)
-        transport = None if run.net.placement.alone else run.net.transport
-        if round < run.poll.next or not run.poll.count(transport, round, preemption.requested())[0]:
+    def _poll_for_sigterm(self) -> bool:
+        """Whether any process has got SIGTERM, if it is time to ask. All get the same answer, so they save the same round."""
+        poll, round = self.run.poll, math.floor(self.run.round)
+        if round < poll.next:
+            return False
+        (signalled_ranks,) = poll.count(self._transport, round, preemption.requested())
+        if not signalled_ranks:
             return False
         preemption.extend_deadline(self.config["launch"].get("timeout", 300.0))
         return True
 
-    def _stop(self) -> bool:
+    def _stop_after_sigterm(self) -> None:
+        # No process ends before all have written their part: a launcher may kill the rest as soon as one has ended.
         checkpoint.wait()
-        if not self.run.net.placement.alone:
+        if (transport := self._transport) is not None:
             with contextlib.suppress(gossip.PeerError):  # the first to pass end at once
-                self.run.net.transport.barrier("end on SIGTERM")
+                transport.barrier("end on SIGTERM")
         raise preemption.Preempted
 
-    def _saves(self, due: bool) -> bool:
-        return due and bool(self.config["checkpoint_every"]) and self.folder is not None
-
-    def evaluate(self) -> bool:
-        """Emit a row of metrics; returns False if the run has diverged."""
+    def evaluate(self) -> None:
+        """Evaluate the models, emit the metrics, and note if the run has diverged. All processes come to the same verdict."""
         run, net = self.run, self.run.net
-        now = EvaluationPoint(
+        point = EvaluationPoint(
             x=run.models,
             losses=run.losses,
             workers=run.alive,
@@ -248,43 +286,44 @@ class TrainingLoop:
             bits=float(net.gather(run.bits).double().mean()),
             seconds=self.seconds,
             simulated=run.simulated,
-            worked=self._worked(),
+            work=self._count_work(),
             traffic=metrics.traffic(net),
             last=run.finished,
         )
-        row, x = evaluate_models(self.config, run.setup, net, now)
-        row |= run.collect_metrics()
-        gathered = net.gather(x) if self.keep else None
+        evaluation, models = evaluate_models(self.config, run.setup, net, point)
+        evaluation |= run.collect_metrics()
+        all_models = net.gather(models) if self.keep else None
         if net.placement.rank == 0:
-            self.emit(row)
-            if gathered is not None:
-                self.trajectory.append(spread_rows(gathered, run.alive, self.config["n"]))
-        return self._diverged(row) is None
+            self.emit(evaluation)
+            if all_models is not None:
+                self.trajectory.append(spread_rows(all_models, run.alive, self.config["n"]))
+        self._has_diverged = self._find_divergence(evaluation) is not None
 
-    def _work(self) -> dict[str, float]:
+    def save(self) -> None:
+        """Write a checkpoint into the folder of rank 0."""
+        transport, folder = self._transport, str(self.folder)
+        if transport is not None:
+            folder = transport.gather(folder, "save: name the folder")[0]
+        state_dict = self.run.capture_checkpoint() | describe_run(self.config, self.run.setup)
+        state_dict |= {"seconds": self.seconds, "worked": self._count_work()}
+        background = self.config.get("checkpoint_background", False)
+        sharded = background or self.config.get("checkpoint_sharded", False)
+        checkpoint.save(Path(folder, CHECKPOINT), state_dict, transport, keep=2, sharded=sharded, background=background)
+
+    def _count_work_of_rounds(self) -> dict[str, float]:
+        """The steps, samples and epochs that the rounds so far come to with this config."""
         steps = self.run.mean_steps
         return {"steps": steps} | metrics.work(self.run.setup.task, steps, self.config["n"])
 
-    def _worked(self) -> dict[str, float]:
-        worked = {key: value + self._more.get(key, 0) for key, value in self._work().items()}
-        return worked | ({"releases": self._releases()} if privacy.is_private(self.run.setup.algorithm) else {})
+    def _count_work(self) -> dict[str, float]:
+        """The steps, samples, epochs and private releases since the very start, also of a resumed run."""
+        work = {key: value + self._surplus_work.get(key, 0) for key, value in self._count_work_of_rounds().items()}
+        if privacy.is_private(self.run.setup.algorithm):
+            work["releases"] = self._count_releases()
+        return work
 
-    def _releases(self) -> float:
+    def _count_releases(self) -> float:
         """The most noisy gradients that any example was part of."""
-        return self._released + privacy.releases(self.run.setup.task, self.run.step_counts, self._since)
-
-    def save(self) -> bool:
-        """Write a checkpoint into the folder of rank 0."""
-        run, background = self.run, self.config.get("checkpoint_background", False)
-        transport = None if run.net.placement.alone else run.net.transport
-        folder = (
-            str(self.folder) if transport is None else transport.gather(str(self.folder), "save: name the folder")[0]
+        return self._former_releases + privacy.releases(
+            self.run.setup.task, self.run.step_counts, self._steps_at_resume
         )
-        part = (
-            run.capture_checkpoint()
-            | describe_run(self.config, run.setup)
-            | {"seconds": self.seconds, "worked": self._worked()}
-        )
-        sharded = background or self.config.get("checkpoint_sharded", False)
-        checkpoint.save(Path(folder, CHECKPOINT), part, transport, keep=2, sharded=sharded, background=background)
-        return True

@@ -11,7 +11,8 @@ from torch import Tensor
 import gossip
 import graphs
 from experiments.runners.checkpointing import restore_buffers
-from experiments.runners.faults import Emit, FaultyRun
+from experiments.runners.faults import FaultyRun
+from experiments.runners.loop import Emit
 from experiments.runners.setup import Setup
 from experiments.runners.supervisor import SupervisedWorker
 from gossip.checkpoint.newcomer import Handover, load_optimizers
@@ -55,7 +56,7 @@ class MemberRun(FaultyRun):
         super().__init__(config, setup, emit, resumed["round"] if resumed else 0)
 
     def start(self, x: Tensor, placement: gossip.Placement | None) -> None:
-        """Connect to the other founders. A worker that was restarted, or is dead in the checkpoint, waits for its return."""
+        """Connect to the other workers. One that was restarted, or is dead in the checkpoint, waits for its return."""
         own, membership = self.supervised.worker, self.supervised.membership
         self.engine = self.make_engine(x, gossip.Network(graphs.static(torch.ones(1, 1))))
         self.member, self.losses = _LaunchedMember(self), torch.full((1,), math.nan)
@@ -101,7 +102,7 @@ class MemberRun(FaultyRun):
     # -- changes of the members ------------------------------------------------------------------------------------
 
     def change_members(self, dying: list[int], returning: list[int]) -> bool:
-        # Nobody dies or hangs up before all have arrived here, or a worker that is behind would lose an exchange. The barrier
+        # Nobody dies or disconnects before all have arrived here, or a worker that is behind would lose an exchange. The barrier
         # itself may fail, as the first to pass it do just that.
         with contextlib.suppress(gossip.PeerError):
             self.retire(dying)
@@ -190,29 +191,29 @@ class MemberRun(FaultyRun):
 
     # -- checkpoints -----------------------------------------------------------------------------------------------
 
-    def restore(self, table: dict[str, Any]) -> int:
+    def restore(self, state_dict: dict[str, Any]) -> int:
         """Go on from a checkpoint; returns its round. A worker that has returned since has a neighbour's state already."""
         while self.active and not self.member.joined and not self._recovery_pending:
             try:
-                super().restore(table)
+                super().restore(state_dict)
                 # whoever passes this barrier knows that all have loaded, so no later recovery meets a worker at round 0
                 cast("gossip.Transport", self.transport).barrier("load the checkpoint")
                 break
             except gossip.PeerError as error:
                 reason = str(error)  # not the error itself, whose traceback would keep the connections open
             self._enter_view(self.member.try_regroup(reason, "starting"), "starting")
-        return table["round"]
+        return state_dict["round"]
 
-    def load_state(self, table: dict[str, Any], saved: Subgraph) -> None:
+    def load_state(self, state_dict: dict[str, Any], saved: Subgraph) -> None:
         """If others have died since the checkpoint, this worker restarts from its row of it."""
         if saved.workers == self.alive:
-            super().load_state(table, saved)
+            super().load_state(state_dict, saved)
             return
         net, row = gossip.Network(saved.schedule), torch.tensor([saved.workers.index(self.supervised.worker)])
         state = self.make_state(self.task.initial().expand(net.n, -1).clone(), net)
-        self.engine.steps = gossip.checkpoint.restore(table, state, net) * self.local_steps
+        self.engine.steps = gossip.checkpoint.restore(state_dict, state, net) * self.local_steps
         self.engine.state = state
-        restore_buffers(self.buffers, table, row, self.workers)
+        restore_buffers(self.buffers, state_dict, row, self.workers)
         left = self.restrict(self.alive, self.round - 1)
         self.engine.restart(self.connect(left.workers, left.schedule), self.algorithm.params(state)[row].clone(), row)
 

@@ -9,8 +9,8 @@ from pathlib import Path
 
 from gossip.membership.sigterm import Sigterm
 
-ALONE = 1.0  # seconds after which a worker concludes that its launcher has not got the signal
-_request: Path | None = None  # in a launched process: the file by which the launcher asks for a checkpoint
+WAIT_FOR_LAUNCHER = 1.0  # seconds after which a worker concludes that its launcher has not got the signal
+_preemption_file: Path | None = None  # in a launched process: the file by which the launcher asks for a checkpoint
 _sigterm: Sigterm | None = None
 
 
@@ -20,7 +20,11 @@ class Preempted(BaseException):
 
 def requested() -> bool:
     """Whether this process is to save and end."""
-    return _request.exists() if _request is not None else _sigterm is not None and _sigterm.received is not None
+    return (
+        _preemption_file.exists()
+        if _preemption_file is not None
+        else _sigterm is not None and _sigterm.received is not None
+    )
 
 
 def extend_deadline(seconds: float) -> None:
@@ -33,7 +37,7 @@ def extend_deadline(seconds: float) -> None:
 def deferred(active: bool) -> Iterator[None]:
     """Inside, SIGTERM only sets `requested`. It is delivered at the end."""
     global _sigterm
-    if not active or _request is not None or threading.current_thread() is not threading.main_thread():
+    if not active or _preemption_file is not None or threading.current_thread() is not threading.main_thread():
         yield
         return
     _sigterm = sigterm = Sigterm(chain=False)
@@ -53,16 +57,16 @@ def deferred(active: bool) -> Iterator[None]:
 
 def follow_launcher(request: Path) -> None:
     """In a launched process: outlive SIGTERM if the launcher has got it, too. Otherwise it is a fault like any other."""
-    global _request
-    _request = request
+    global _preemption_file
+    _preemption_file = request
 
     def end_unless_requested() -> None:
         if not request.exists():
             os.kill(os.getpid(), signal.SIGKILL)
 
-    def handle(number: int, frame: object) -> None:
-        timer = threading.Timer(ALONE, end_unless_requested)
+    def handle_sigterm(number: int, frame: object) -> None:
+        timer = threading.Timer(WAIT_FOR_LAUNCHER, end_unless_requested)
         timer.daemon = True
         timer.start()
 
-    signal.signal(signal.SIGTERM, handle)
+    signal.signal(signal.SIGTERM, handle_sigterm)

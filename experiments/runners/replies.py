@@ -5,6 +5,8 @@ import pickle
 import queue
 import threading
 import time
+from multiprocessing.connection import Connection as Pipe
+from multiprocessing.process import BaseProcess
 from typing import Any, NamedTuple
 
 GRACE = 10.0  # seconds between the end of a process's pipe and its own
@@ -29,19 +31,23 @@ class Replies:
         children: pipe → (rank, process); new ones may be added at any time.
     """
 
-    def __init__(self, children: dict[Any, tuple[int, Any]]) -> None:
-        self.children, self._open, self._started = children, {}, set()
-        self._messages: queue.Queue[tuple[Any, bytes | None]] = queue.Queue(100)  # (pipe, data); None at the pipe's end
-        self._ended: dict[Any, float] = {}  # pipe → deadline for its process to end
-        self._waiting: Any = None  # the pipe of the process that waits until its row is handled
+    def __init__(self, children: dict[Pipe, tuple[int, BaseProcess]]) -> None:
+        self.children = children
+        self._open: dict[Pipe, tuple[int, BaseProcess]] = {}  # the children whose last reply is still to come
+        self._has_reader: set[Pipe] = set()
+        self._messages: queue.Queue[tuple[Pipe, bytes | None]] = queue.Queue(
+            100
+        )  # (pipe, data); None at the pipe's end
+        self._ended: dict[Pipe, float] = {}  # pipe → deadline for its process to end
+        self._waiting: Pipe | None = None  # of the process that waits until its "record" is handled
 
     @property
     def running(self) -> set[int]:
-        """The ranks that have neither returned nor ended."""
-        for pipe in [p for p in self.children if p not in self._started]:
-            self._started.add(pipe)
+        """The ranks that have neither returned nor ended. It starts a reading thread for each new child."""
+        for pipe in [p for p in self.children if p not in self._has_reader]:
+            self._has_reader.add(pipe)
             self._open[pipe] = self.children[pipe]
-            threading.Thread(target=self._read, args=(pipe,), name="gossip reader", daemon=True).start()
+            threading.Thread(target=self._read_messages, args=(pipe,), name="gossip reader", daemon=True).start()
         return {rank for rank, _ in self._open.values()}
 
     def next(self, wait: float) -> Reply | None:
@@ -50,6 +56,7 @@ class Replies:
             with contextlib.suppress(OSError):  # it has died
                 self._waiting.send_bytes(b"handled")
             self._waiting = None
+        # A pipe ends a moment before its process has an exit code. Waiting for that must not hold up the other children.
         for pipe, deadline in list(self._ended.items()):
             rank, child = self._open[pipe]
             child.join(0.01)
@@ -73,7 +80,7 @@ class Replies:
             self._waiting = pipe
         return Reply(rank, kind, item)
 
-    def _read(self, pipe: Any) -> None:
+    def _read_messages(self, pipe: Pipe) -> None:
         while True:
             try:
                 self._messages.put((pipe, pipe.recv_bytes()))

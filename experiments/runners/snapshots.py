@@ -37,7 +37,7 @@ class Snapshot(NamedTuple):
 
 
 class Spool:
-    """A folder for snapshots, which takes at most half of the room on its disk. Any thread may use it."""
+    """A folder for snapshots, which takes at most half of the space on its disk. Any thread may use it."""
 
     def __init__(self, folder: Path) -> None:
         self._folder, self._lock = folder, threading.Lock()
@@ -95,12 +95,12 @@ class PendingEvaluations:
         for round in snapshot.rounds:
             if round > self.done and round not in self._skipped:
                 self._rounds.setdefault(round, {})[snapshot.worker] = snapshot
-        self._release(snapshot)
+        self._delete_if_unused(snapshot)
 
     def skip(self, round: int) -> None:
         """Give up the evaluation of a round."""
         self._skipped.add(round)
-        self._forget(round)
+        self._forget_round(round)
 
     def next_complete(self) -> tuple[int, list[Snapshot]] | None:
         """The first round that can be evaluated, and its snapshots in the order of the workers."""
@@ -114,13 +114,13 @@ class PendingEvaluations:
         """A round has been evaluated, and no earlier one will be."""
         self.done = round
         for earlier in [each for each in self._rounds if each <= round]:
-            self._forget(earlier)
+            self._forget_round(earlier)
 
-    def _forget(self, round: int) -> None:
+    def _forget_round(self, round: int) -> None:
         for snapshot in self._rounds.pop(round, {}).values():
-            self._release(snapshot)
+            self._delete_if_unused(snapshot)
 
-    def _release(self, snapshot: Snapshot) -> None:
+    def _delete_if_unused(self, snapshot: Snapshot) -> None:
         """Delete the file of a snapshot, unless a round still needs it."""
         if not any(self._rounds.get(round, {}).get(snapshot.worker) is snapshot for round in snapshot.rounds):
             self._spool.remove(snapshot.file)
@@ -128,16 +128,16 @@ class PendingEvaluations:
 
 @torch.no_grad()
 def evaluate_snapshots(config: Mapping[str, Any], setup: Setup, round: int, snapshots: list[Snapshot]) -> Evaluation:
-    """The row of metrics of a round."""
+    """The metrics and axes of a round."""
 
     def load(position: int) -> tuple[Tensor, Any]:
-        x, buffers = decode(memoryview(_read(snapshots[position].file)))
+        x, buffers = decode(memoryview(_read_bytes(snapshots[position].file)))
         return x.to(config["device"]), buffers
 
     count, steps = len(snapshots), round * config["local_steps"]
     stats = [snapshot.stats for snapshot in snapshots]
     bits = sum(each.bits for each in stats)
-    now = EvaluationPoint(
+    point = EvaluationPoint(
         x=setup.task.initial()[None],
         losses=torch.tensor([each.loss for each in stats]),
         workers=[snapshot.worker for snapshot in snapshots],
@@ -145,18 +145,18 @@ def evaluate_snapshots(config: Mapping[str, Any], setup: Setup, round: int, snap
         bits=bits / count,
         seconds=sum(each.seconds for each in stats) / count,
         simulated=None,
-        worked={"steps": steps} | add_surplus(setup.task, metrics.work(setup.task, steps, config["n"])),
+        work={"steps": steps} | add_surplus(setup.task, metrics.work(setup.task, steps, config["n"])),
         traffic=(sum(each.messages for each in stats), bits),
         last=round >= config["rounds"],
     )
-    row = evaluate_models_in_turn(config, setup, load, now)
-    row["workers"] = count
+    evaluation = evaluate_models_in_turn(config, setup, load, point)
+    evaluation["workers"] = count
     if reports := [each.report for each in stats if each.report is not None]:
-        row |= _summarise_reports(reports, config["nonfinite"] == "skip")
-    return row
+        evaluation |= _summarise_reports(reports, config["nonfinite"] == "skip")
+    return evaluation
 
 
-def _read(path: Path) -> bytearray:
+def _read_bytes(path: Path) -> bytearray:
     """The bytes of a file in writable memory, which torch asks for."""
     data = bytearray(path.stat().st_size)
     with path.open("rb") as file:
@@ -167,8 +167,8 @@ def _read(path: Path) -> bytearray:
 def _summarise_reports(reports: list[dict[str, Any]], skips_nonfinite: bool) -> dict[str, float]:
     names = ("exchanges", "answers", "busy", "seconds waited", "seconds per exchange")
     names += tuple(f"staleness/{of}/{value}" for of in ("gradient", "exchange") for value in ("mean", "max"))
-    row = {f"live/{name.replace(' ', '_')}": sum(r[name] for r in reports) / len(reports) for name in names}
+    evaluation = {f"live/{name.replace(' ', '_')}": sum(r[name] for r in reports) / len(reports) for name in names}
     if skips_nonfinite:
-        row["nonfinite/left_out"] = sum(report["left out, not finite"] for report in reports)
+        evaluation["nonfinite/left_out"] = sum(report["left out, not finite"] for report in reports)
     share = reports[0]["share"]
-    return row | {"live/share/smallest": min(share), "live/share/largest": max(share)}
+    return evaluation | {"live/share/smallest": min(share), "live/share/largest": max(share)}

@@ -17,6 +17,7 @@ from typing import Any
 
 import gossip
 from experiments.runners.outcome import WorkerError
+from gossip.faults import Pause
 from gossip.membership.group import Membership, describe_workers
 from gossip.membership.rendezvous import Incidents, Rendezvous
 
@@ -26,21 +27,24 @@ class SupervisedWorker:
 
     Args:
         folder: the launcher's, shared by all processes.
-        worker: the number of this worker.
+        worker: the id of this worker.
         restarts: how often it was restarted.
         timeout: the longest wait for others, in seconds.
-        send: sends an item to the launcher, such as a `Pause` that is due.
+        request_pause: asks the launcher to stop this process, and to continue it later, which it cannot do itself.
 
     Attributes:
         membership: finds the others and connects to them, after each loss anew.
     """
 
-    def __init__(self, folder: str, worker: int, restarts: int, timeout: float, send: Callable[[Any], None]) -> None:
-        self.folder, self.worker, self.restarts, self.timeout, self.send = folder, worker, restarts, timeout, send
+    def __init__(
+        self, folder: str, worker: int, restarts: int, timeout: float, request_pause: Callable[[Pause], None]
+    ) -> None:
+        self.folder, self.worker, self.restarts, self.timeout = folder, worker, restarts, timeout
+        self._request_pause = request_pause
         self.membership = Membership(Rendezvous(str(Path(folder, "survivors")), worker, self.incidents, timeout))
 
     def die(self) -> None:
-        """End as a killed process does, without a word to anybody."""
+        """End as a killed process does, without any cleanup or message."""
         os.kill(os.getpid(), signal.SIGKILL)
 
     def pause_if_due(self, faults: gossip.Faults, round: float, paused: set[int], first: float = 0) -> None:
@@ -52,7 +56,7 @@ class SupervisedWorker:
             is_due = pause.round is not None and first <= pause.round <= round
             if pause.worker == self.worker and is_due and number not in paused:
                 paused.add(number)
-                self.send(pause)
+                self._request_pause(pause)
 
     def incidents(self) -> Incidents:
         """The workers that have died so far, and those that were restarted."""
@@ -66,6 +70,8 @@ class SupervisedWorker:
 
 class Supervisor:
     """The launcher's side of faults: kills, pauses and restarts processes, and records who has died.
+
+    It has no thread or lock of its own. The launcher's loop calls `send_due_signals` before each wait for a message.
 
     Args:
         faults: of the run; those given in seconds are injected here.
@@ -89,13 +95,13 @@ class Supervisor:
         self.restarted: set[int] = set()
         self._signals: list[tuple[float, int, int]] = []  # (time, worker, signal), still to be sent
         self._stopped: dict[int, float] = {}  # worker → when it was first seen stopped
-        self._begun = False
+        self._faults_scheduled = False
 
     def handle_message(self, worker: int, kind: str, item: Any) -> bool:
         """Handle a message of a process; False if it is not for the supervisor."""
-        if kind == "begun":
+        if kind == "started":
             self._schedule_faults()
-        elif isinstance(item, gossip.faults.Pause):
+        elif kind == "pause":
             self._schedule_pause(worker, time.monotonic(), item.lasting)
             self.send_due_signals()
         else:
@@ -104,9 +110,10 @@ class Supervisor:
 
     def _schedule_faults(self) -> None:
         """Schedule the faults given in seconds; they count from the first worker's start, as all start together."""
-        if self._begun:
+        if self._faults_scheduled:
             return
-        self._begun, now = True, time.monotonic()
+        self._faults_scheduled = True
+        now = time.monotonic()
         for kill in self.faults.kills:
             if kill.seconds is not None:
                 self._signals.append((now + kill.seconds, kill.worker, signal.SIGKILL))
@@ -120,9 +127,10 @@ class Supervisor:
     def send_due_signals(self, running: Collection[int] = ()) -> float:
         """Send the signals that are due; returns the seconds until the next one. `running` workers have not ended yet."""
         now = time.monotonic()
-        over = self.folder / "over.json"
-        if running and self.restarted.issuperset(running) and not over.exists():  # nobody is left to invite them
-            _write_json(over, True)
+        # Restarted workers wait for an invitation. If only they are left, none will come.
+        end_marker = self.folder / "over.json"
+        if running and self.restarted.issuperset(running) and not end_marker.exists():
+            _write_json(end_marker, True)
         self._kill_stopped(running, now)
         due = sorted(entry for entry in self._signals if entry[0] <= now)
         for _, worker, number in due:
@@ -138,17 +146,20 @@ class Supervisor:
 
         Returns False if the run has failed: the process was not killed by a signal, or no other is left.
         """
+        was_killed = code is not None and code < 0
         others = (process for other, process in self.processes.items() if other != worker)
-        if code is None or code >= 0 or not any(process.is_alive() or process.exitcode == 0 for process in others):
+        if not was_killed or not any(process.is_alive() or process.exitcode == 0 for process in others):
             return False
         self.dead.append(worker)
-        returns = worker not in self.restarted and any(
-            k.worker == worker and k.back is not None for k in self.faults.kills
-        )
-        self.restarted |= {worker} if returns else set()
+        is_to_return = any(kill.worker == worker and kill.back is not None for kill in self.faults.kills)
+        restarts = is_to_return and worker not in self.restarted
+        if restarts:
+            self.restarted.add(worker)
+        # One write tells of the death and the restart, so no survivor sees one without the other. The new process starts last:
+        # its messages must come after the report of its predecessor's death.
         _write_json(self.folder / "incidents.json", (self.dead, sorted(self.restarted)))
         self.on_loss(worker)
-        if returns:
+        if restarts:
             self.start(worker, 1)
         return True
 
@@ -163,37 +174,40 @@ class Supervisor:
 
 
 class DeathReporter:
-    """Makes sure that every loss is reported: survivors report those they notice, and this class the ones that nobody noticed.
+    """Makes sure that every death is in the record: survivors report those they notice, and this class the rest.
 
     Args:
-        emit: receives rows and events.
+        emit: receives evaluations and events.
         rounds: of the whole run.
     """
 
     def __init__(self, emit: Callable[[Any], None], rounds: int) -> None:
         self.emit, self.rounds = emit, rounds
-        self._dead, self._reported, self._done = list[int](), set[int](), 0.0
+        self._dead: list[int] = []
+        self._reported: set[int] = set()
+        self._last_round = 0.0
 
-    def __call__(self, row: dict[str, Any]) -> None:
-        """Pass on a row or an event; `lost` in it are the workers whose loss it reports."""
-        self._reported.update(row.get("lost", ()))
-        self._done = row.get("round", self._done)
-        self.emit(row)
+    def __call__(self, entry: dict[str, Any]) -> None:
+        """Pass on an evaluation or an event; `lost` in it are the workers whose death it reports."""
+        self._reported.update(entry.get("lost", ()))
+        self._last_round = entry.get("round", self._last_round)
+        self.emit(entry)
 
-    def add(self, worker: int) -> None:
+    def note_death(self, worker: int) -> None:
         """A worker has died."""
         self._dead.append(worker)
 
-    def end(self) -> None:
-        """Report the remaining losses, which came after the last round; raises if rounds were left to do."""
-        if not (rest := sorted(set(self._dead) - self._reported)):
+    def report_remaining(self) -> None:
+        """Report the remaining deaths, which came after the last round; raises if rounds were left to do."""
+        unreported = sorted(set(self._dead) - self._reported)
+        if not unreported:
             return
-        if self._done < self.rounds:
+        if self._last_round < self.rounds:
             raise WorkerError(
-                f"Nobody is left to go on after round {self._done:g} of {self.rounds}: {describe_workers(rest)} lost. Others "
-                "are cut off or lost already. Resume from a checkpoint, or take a graph that stays connected."
+                f"Nobody is left to go on after round {self._last_round:g} of {self.rounds}: {describe_workers(unreported)} "
+                "lost. Others are cut off or lost already. Resume from a checkpoint, or take a graph that stays connected."
             )
-        self.emit({"event": f"{describe_workers(rest)} lost after the last round", "lost": rest})
+        self.emit({"event": f"{describe_workers(unreported)} lost after the last round", "lost": unreported})
 
 
 def _is_stopped(pid: int | None) -> bool:

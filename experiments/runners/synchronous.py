@@ -66,20 +66,25 @@ class SynchronousRun(LockstepRun):
 
     def advance(self) -> bool:
         """Run rounds until an evaluation or a checkpoint is due; returns whether it is an evaluation."""
-        every, saving, rounds = (self.config[key] for key in ("evaluate_every", "checkpoint_every", "rounds"))
-        stops = [(self.round // step + 1) * step for step in (every, saving) if step]
-        stops += [self.poll.next] * (self.poll.next > self.round)
-        self.advance_to(min([rounds, *stops]))
-        return self.round % every == 0 or self.finished
+        evaluate_every = self.config["evaluate_every"]
+        stops = [self.config["rounds"]]
+        for period in (evaluate_every, self.config["checkpoint_every"]):
+            if period:
+                stops.append((self.round // period + 1) * period)
+        if self.poll.next > self.round:
+            stops.append(self.poll.next)
+        self.advance_to(min(stops))
+        return self.round % evaluate_every == 0 or self.finished
 
     def collect_metrics(self) -> dict[str, float]:
         """Idle shares if seconds are simulated, and how often workers were left out because their rows were not finite."""
-        row: dict[str, float] = (
-            {} if self.watch is None else metrics.idleness(self.watch.timeline.idle, self.watch.timeline.seconds)
-        )
+        values: dict[str, float] = {}
+        if self.watch is not None:
+            values = metrics.idleness(self.watch.timeline.idle, self.watch.timeline.seconds)
         if self.options.nonfinite == "skip":
-            row["nonfinite/left_out"] = int(torch.cat((self.net.gather(self.counts), self.retired))[:, LEFT_OUT].sum())
-        return row
+            counts = torch.cat((self.net.gather(self.counts), self.retired))
+            values["nonfinite/left_out"] = int(counts[:, LEFT_OUT].sum())
+        return values
 
     def gather_checkpoint(self) -> dict[str, Any]:
         """A copy of the whole checkpoint; every process must call it."""
@@ -87,25 +92,27 @@ class SynchronousRun(LockstepRun):
 
     def capture_checkpoint(self) -> dict[str, Any]:
         """This process's part of a checkpoint; every process must call it."""
-        table = checkpoint.part(self.engine.state, self.net, self.round)
-        table["models"] = models_leaf(self.algorithm, self.engine.state)
-        table |= gather_buffers(self.buffers, self.net, self.workers)
+        state_dict = checkpoint.part(self.engine.state, self.net, self.round)
+        state_dict["models"] = models_leaf(self.algorithm, self.engine.state)
+        state_dict |= gather_buffers(self.buffers, self.net, self.workers)
         if self.intervals is not None:
-            table["worker_steps"] = self.step_counts
-        return table if self.watch is None else table | {"timeline": self.watch.timeline.state_dict()}
+            state_dict["worker_steps"] = self.step_counts
+        if self.watch is not None:
+            state_dict["timeline"] = self.watch.timeline.state_dict()
+        return state_dict
 
-    def restore(self, table: dict[str, Any]) -> int:
+    def restore(self, state_dict: dict[str, Any]) -> int:
         """Go on from a checkpoint; returns its round."""
-        if "trace" in table:
+        if "trace" in state_dict:
             raise ValueError(
                 f"The checkpoint in {self.config['resume']} was saved under the asynchronous clock. It holds gradients in "
                 "flight. Resume it with the same clock."
             )
-        round = checkpoint.restore(table, self.engine.state, self.net)
-        restore_buffers(self.buffers, table, self.net.workers, self.workers, self.config["resume_average"])
+        round = checkpoint.restore(state_dict, self.engine.state, self.net)
+        restore_buffers(self.buffers, state_dict, self.net.workers, self.workers, self.config["resume_average"])
         self.engine.steps = round * self.config["local_steps"]
-        if self.watch is not None and "timeline" in table:
-            self.watch.timeline.load_state_dict(table["timeline"])
+        if self.watch is not None and "timeline" in state_dict:
+            self.watch.timeline.load_state_dict(state_dict["timeline"])
         return round
 
     def disconnect(self) -> None:
@@ -117,6 +124,7 @@ class SynchronousRun(LockstepRun):
         if self.watch is not None and writes:
             Path(folder, "idle.csv").write_text(self.watch.timeline.report(), encoding="utf-8")
         if self.transport is not None:
+            # Every process takes part in the gather, though only rank 0 writes.
             waits = enumerate(self.transport.gather(self.transport.waited_for))
             lines = [f"{i},{j},{waited:.6g}" for i, each in waits for j, waited in sorted(each.items())]
             if writes:

@@ -1,7 +1,7 @@
 """Runs a config in any placement: starts or restores the run, and passes it to the training loop."""
 
 import logging
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
@@ -14,7 +14,7 @@ from experiments.runners import live, preemption
 from experiments.runners.asynchronous import EventRun
 from experiments.runners.building import Setup, build
 from experiments.runners.faults import FaultyRun
-from experiments.runners.loop import CHECKPOINT, TrainingLoop
+from experiments.runners.loop import CHECKPOINT, Emit, TrainingLoop
 from experiments.runners.member import MemberRun
 from experiments.runners.supervisor import SupervisedWorker
 from experiments.runners.synchronous import SynchronousRun
@@ -29,7 +29,7 @@ LARGEST_TRIAL = 1 << 28  # bytes; a larger checkpoint is not tried in the launch
 def start_run(
     config: Mapping[str, Any],
     setup: Setup,
-    emit: Callable[[dict[str, Any]], None] = lambda row: None,
+    emit: Emit = lambda entry: None,
     placement: gossip.Placement | None = None,
     transport: gossip.Transport | None = None,
     supervised: SupervisedWorker | None = None,
@@ -57,16 +57,16 @@ def find_resume_round(config: Mapping[str, Any], setup: Setup, closing: bool = F
     """
     if setup.clock == "live":
         return _refuse_finished(config, live.find_resume_round(config, setup), closing)
-    table = read_checkpoint(config, setup.algorithm, setup.schedule)
-    refuse_malformed(table)
-    large = sum(leaf.nbytes for leaf in table["leaves"].values()) > LARGEST_TRIAL
-    if large and setup.faults is None and table["n"] == config["n"]:
-        checkpoint.compare_graphs(table, setup.schedule, setup.algorithm)
-        return _refuse_finished(config, table["round"], closing)
-    run = start_run(config, setup, resumed=table)
-    done = run.restore(table)
+    state_dict = read_checkpoint(config, setup.algorithm, setup.schedule)
+    refuse_malformed(state_dict)
+    large = sum(leaf.nbytes for leaf in state_dict["leaves"].values()) > LARGEST_TRIAL
+    if large and setup.faults is None and state_dict["n"] == config["n"]:
+        checkpoint.compare_graphs(state_dict, setup.schedule, setup.algorithm)
+        return _refuse_finished(config, state_dict["round"], closing)
+    run = start_run(config, setup, resumed=state_dict)
+    done = run.restore(state_dict)
     schedule = run.restored_schedule if isinstance(run, SynchronousRun) else setup.schedule
-    checkpoint.compare_graphs(table, schedule, setup.algorithm)
+    checkpoint.compare_graphs(state_dict, schedule, setup.algorithm)
     return _refuse_finished(config, done, closing)
 
 
@@ -81,25 +81,27 @@ def _refuse_finished(config: Mapping[str, Any], done: int, closing: bool = False
 
 def read_checkpoint(config: Mapping[str, Any], algorithm: gossip.Algorithm, schedule: Schedule) -> dict[str, Any]:
     """The checkpoint to resume from; with `resume_average`, this run's workers at the average of the saved ones."""
-    table = checkpoint.read(Path(config["resume"]) / CHECKPOINT, lazy=True)
-    table.setdefault("local_steps", config["local_steps"])
-    refuse_another_run(table, config)
-    if ("worker_steps" in table) != bool(config.get("interval")) and "trace" not in table:
+    state_dict = checkpoint.read(Path(config["resume"]) / CHECKPOINT, lazy=True)
+    state_dict.setdefault("local_steps", config["local_steps"])
+    refuse_another_run(state_dict, config)
+    if ("worker_steps" in state_dict) != bool(config.get("interval")) and "trace" not in state_dict:
         raise ValueError(
             f"interval={config.get('interval')}, but the checkpoint in {config['resume']} is of a run "
-            f"{'with' if 'worker_steps' in table else 'without'} an interval. With one, each worker's optimizer counts its "
+            f"{'with' if 'worker_steps' in state_dict else 'without'} an interval. With one, each worker's optimizer counts its "
             "own steps. Resume it as it was begun."
         )
     if config["resume_average"]:
-        table = {key: value for key, value in table.items() if key not in ("alive", "sent")}  # all workers start again
-        return checkpoint.reshard(checkpoint.stacked(table), algorithm, schedule)
-    return table
+        state_dict = {
+            key: value for key, value in state_dict.items() if key not in ("alive", "sent")
+        }  # all workers start again
+        return checkpoint.reshard(checkpoint.stacked(state_dict), algorithm, schedule)
+    return state_dict
 
 
 def train(
     config: Mapping[str, Any],
     setup: Setup,
-    emit: Callable[[dict[str, float]], None],
+    emit: Emit,
     placement: gossip.Placement | None = None,
     transport: gossip.Transport | None = None,
     folder: str | Path | None = None,
@@ -109,27 +111,35 @@ def train(
     """Run all rounds of a config.
 
     Args:
-        emit: receives one row of metrics and axes per evaluation; called at rank 0 only. In a run with faults also each loss, as
-            {"event": sentence}.
+        emit: receives the metrics and axes of each evaluation; called at rank 0 only. In a run with faults also each lost
+            worker, as {"event": sentence}.
         placement, transport: which rows are here, and the other processes; None if all rows are here.
         folder: for checkpoints.
         keep: return the trajectory (evaluations, n, d) of all models, at rank 0; a number: only the last evaluations.
         supervised: this worker, if processes may die.
     """
     with torch.no_grad():
-        seconds, restarted = 0.0, supervised is not None and supervised.restarts > 0
-        resumes = config["resume"] is not None and not restarted
-        table = read_checkpoint(config, setup.algorithm, setup.schedule) if resumes else {}
-        run = start_run(config, setup, emit, placement, transport, supervised, table)
+        # A restarted worker gets its state from a neighbour, as the checkpoint is older.
+        is_restarted = supervised is not None and supervised.restarts > 0
+        resumes = config["resume"] is not None and not is_restarted
+        state_dict = read_checkpoint(config, setup.algorithm, setup.schedule) if resumes else {}
+        run = start_run(config, setup, emit, placement, transport, supervised, state_dict)
         if resumes:
-            done, seconds = run.restore(table), table.get("seconds", 0.0)
+            done = run.restore(state_dict)
             log.info("resumed from %s at round %d", config["resume"], done)
         folder = None if folder is None else Path(folder)
-        recover = run.recover if isinstance(run, MemberRun) else None
-        more = {"seconds": seconds, "worked": table.get("worked"), "recover": recover}
-        loop = TrainingLoop(run, config, emit, folder=folder, keep=keep, **more)
+        loop = TrainingLoop(
+            run,
+            config,
+            emit,
+            folder=folder,
+            keep=keep,
+            seconds=state_dict.get("seconds", 0.0),
+            resumed_work=state_dict.get("worked"),
+            recover=run.recover if isinstance(run, MemberRun) else None,
+        )
         with preemption.deferred(bool(config["checkpoint_every"]) and folder is not None):
-            loop.train(begun=resumes or restarted)
+            loop.train(skip_first_evaluation=resumes or is_restarted)
         if setup.faults is None:
             run.write_reports(folder)
     return torch.stack(tuple(loop.trajectory)) if loop.trajectory else None
@@ -144,17 +154,17 @@ def agree_on_run(transport: gossip.Transport, config: Mapping[str, Any], setup: 
 def run_rank(
     rank: int,
     transport: gossip.Transport,
-    send: Callable[[Any], None],
+    emit: Emit,
     config: Mapping[str, Any],
     folder: str | None,
     keep: bool | int,
     supervised: SupervisedWorker | None = None,
 ) -> torch.Tensor | None:
-    """One process's share of a run. It builds its parts from the config, so that only plain data is sent to it."""
+    """Run one process's share of a run. It builds its parts from the config, so that only plain data is sent to it."""
     setup = build(config)
     placement = None
     if supervised is None:
         placement = gossip.Placement.even(config["n"], transport.size, rank)
         agree_on_run(transport, config, setup)
-    trajectory = train(config, setup, send, placement, transport, folder, keep, supervised)
+    trajectory = train(config, setup, emit, placement, transport, folder, keep, supervised)
     return None if trajectory is None else trajectory.cpu()  # the launcher may have another GPU

@@ -38,6 +38,9 @@ class RunEnded(Exception):
 class Uplink:
     """Sends a worker's snapshots, checkpoints and events in the background, and receives the coordinator's decisions.
 
+    The training thread calls the public methods. The connection's threads call `_handle_message` and `_set_error`, which change
+    the fields under one condition variable and wake whoever waits. The first error stays, and ends every wait.
+
     Args:
         timeout: see `Connection`.
 
@@ -50,6 +53,7 @@ class Uplink:
         self._changed = threading.Condition()
         self._error: Exception | None = None
         self._welcome: Message | None = None
+        self._checkpoint: dict[str, Any] | None = None  # the body of the welcome, until it is taken
         self._started = False
         self._lost: list[int] = []
         self._unconfirmed = 0  # messages whose arrival the coordinator has yet to confirm
@@ -68,9 +72,13 @@ class Uplink:
         """This worker's checkpoint and the steps of all workers in theirs, if the run is resumed."""
         self._wait_until(lambda: self._welcome is not None)
         assert self._welcome is not None
-        if self._welcome["steps"] is None:
+        if self._checkpoint is None:
             return None
-        return self._welcome.pop("table"), self._welcome["steps"]
+        state_dict, self._checkpoint = (
+            self._checkpoint,
+            None,
+        )  # so that its memory is freed once the caller has loaded it
+        return state_dict, self._welcome["steps"]
 
     def await_start(self) -> None:
         """Report that this worker is ready, and wait until all are."""
@@ -79,7 +87,9 @@ class Uplink:
 
     def incidents(self, n: int) -> Incidents:
         """Those of the n workers that nobody needs to wait for: the lost ones, or all if the run has ended."""
-        return list(self._lost if self._error is None else range(n)), []
+        if self._error is not None:
+            return list(range(n)), []
+        return list(self._lost), []
 
     def send_event(self, text: str) -> None:
         """Add a sentence to the record."""
@@ -91,17 +101,17 @@ class Uplink:
 
     def send_snapshot(self, rounds: list[int], x: Tensor, buffers: Any, stats: WorkerStats) -> None:
         """Queue a model for the evaluations of these rounds. They are skipped if too many wait for the network."""
-        queued, last = self._connection.queued_bytes, stats.report is not None
-        if queued and queued + x.nbytes > MAX_QUEUED_BYTES and not last:
+        queued, is_final = self._connection.queued_bytes, stats.report is not None
+        if queued and queued + x.nbytes > MAX_QUEUED_BYTES and not is_final:
             self._connection.send({"kind": "skip", "rounds": rounds})
             return
         message = {"kind": "snapshot", "rounds": rounds, "stats": stats, "bytes": x.nbytes}
         self._connection.send_bulk(message, lambda stream: stream.write(encode((x, buffers))), x.nbytes)
 
-    def send_checkpoint(self, table: dict[str, Any]) -> None:
+    def send_checkpoint(self, state_dict: dict[str, Any]) -> None:
         """Queue a checkpoint, whose tensors must not change until `await_confirmation` has returned."""
         self._expect_confirmation()
-        self._connection.send({"kind": "checkpoint"}, partial(archive.dump, table))
+        self._connection.send({"kind": "checkpoint"}, partial(archive.dump, state_dict))
 
     def await_confirmation(self) -> None:
         """Wait until the checkpoints that were sent are on the coordinator's disk."""
@@ -117,7 +127,7 @@ class Uplink:
 
     def leave(self, patience: float | None = None) -> None:
         """`flush`, and wait until all has arrived."""
-        self.flush(patience)
+        self.flush(patience)  # first, as "leave" would overtake the snapshots that still wait
         self._expect_confirmation()
         self._connection.send({"kind": "leave"})
         self.await_confirmation()
@@ -143,6 +153,7 @@ class Uplink:
         self._connection.close()
 
     def _expect_confirmation(self) -> None:
+        """Call it before the message is sent, as the confirmation may arrive at once."""
         with self._changed:
             self._unconfirmed += 1
 
@@ -150,13 +161,14 @@ class Uplink:
         """The connection's timeout bounds this wait: without the coordinator's heartbeats, there is an error."""
         with self._changed:
             self._changed.wait_for(lambda: condition() or self._error is not None)
-            if not condition():
+            if not condition():  # an "end" right after the awaited message is no error of this wait
                 self.raise_if_ended()
 
     def _handle_message(self, message: Message, body: Iterator[bytearray]) -> None:
         kind = message["kind"]
         if kind == "welcome" and message["steps"] is not None:
-            message["table"] = _read_checkpoint(body)
+            # Outside the lock, as it may take long. Nobody looks at it before the welcome is set.
+            self._checkpoint = _read_checkpoint(body)
         with self._changed:
             if kind == "welcome":
                 self._welcome = message

@@ -42,7 +42,7 @@ class Run:
         self.evaluated = threading.Event()
         self.result = stack.enter_context(ThreadPoolExecutor(1)).submit(self.coordinator.run, self.emit)
         stack.callback(self.coordinator.close)
-        stack.callback(self.coordinator.children_ended, RuntimeError("the test has ended"))
+        stack.callback(self.coordinator.report_children_ended, RuntimeError("the test has ended"))
         stack.callback(self.recording.set)
 
     def emit(self, row):

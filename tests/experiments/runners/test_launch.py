@@ -175,10 +175,10 @@ def test_a_death_that_no_survivor_misses_is_told_as_well():
     said = []
     losses = DeathReporter(said.append, rounds=6)
     for worker in (2, 0, 11):
-        losses.add(worker)
+        losses.note_death(worker)
     losses({"event": "two are lost at round 5", "lost": [0, 2]})
     losses({"round": 6})
-    losses.end()
+    losses.report_remaining()
     assert said[2:] == [{"event": "worker 11 lost after the last round", "lost": [11]}]
 
 
@@ -186,9 +186,9 @@ def test_a_run_whose_last_worker_is_lost_has_failed():
     losses = DeathReporter(lambda row: None, rounds=6)
     losses({"event": "the hub of a star is lost at round 5; 1 of 3 go on", "lost": [0]})
     losses({"round": 5})
-    losses.add(1)
+    losses.note_death(1)
     with pytest.raises(launch.WorkerError, match="Nobody is left to go on after round 5 of 6: worker 1 lost"):
-        losses.end()
+        losses.report_remaining()
 
 
 def _stops(rank, transport, send, supervised):
