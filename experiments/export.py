@@ -64,7 +64,7 @@ def _export(paths: list[str], out: str, options: Sequence[str]) -> None:
     from experiments.data.building import task_of
     from experiments.data.protocols import model_of
     from experiments.runners.checkpointing import with_estimated_statistics
-    from gossip.checkpoint.draft import replacing
+    from gossip.checkpoint.draft import replace_atomically
     from gossip.checkpoint.exporting import find_files
     from gossip.checkpoint.storage import read_shards
 
@@ -79,7 +79,7 @@ def _export(paths: list[str], out: str, options: Sequence[str]) -> None:
         )
         if as_run["batchnorm"] == "estimate":
             weights = with_estimated_statistics(task, weights)
-    with replacing(Path(out)) as file:
+    with replace_atomically(Path(out)) as file:
         torch.save(weights, file)
     print(f"{out}: the averaged model, {len(weights)} tensors")
     if has_batchnorm and task is None:

@@ -8,7 +8,7 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import CosineAnnealingLR, LambdaLR, LRScheduler
 
 from experiments.config.epochs import steps_of
-from gossip.state.optimizer import end_of
+from gossip.state.optimizer import get_final_step
 
 
 def cosine(optimizer: Optimizer, T_max: int, floor: float = 0.0) -> LRScheduler:
@@ -117,7 +117,7 @@ class Warmup(LRScheduler):
     @property
     def final_step(self) -> float:
         """The step at which the other scheduler has its final rate; infinite if it has no end."""
-        return max(self.steps, self.steps * self.delay + end_of(self.inner))
+        return max(self.steps, self.steps * self.delay + get_final_step(self.inner))
 
     def get_last_lr(self) -> list[Any]:
         """The rate of each group in the next step."""

@@ -263,7 +263,7 @@ class Algorithm(ABC):
         optimizers = {name: optimizer.take(rows) for name, optimizer in tree.optimizers(state).items()}
         if self.averages_all:
             x = net.common(x)  # a common model must be equal again
-        new = tree.replaced(self.init(x, net), optimizers)
+        new = tree.replace_optimizers(self.init(x, net), optimizers)
         for old_count, new_count in zip(tree.counters(state), tree.counters(new)):
             new_count.messages.fill_(net.gather(old_count.messages[rows]).max())
         return new

@@ -96,6 +96,8 @@ MOVED: dict[str, list[str]] = {
     "gossip.shortened": ["gossip.compress.surrogate", "gossip.compress.threshold"],
     "gossip.simulate": ["gossip.simulation"],
     "gossip.stall": ["gossip.network.waits"],
+    "gossip.state.cache": ["gossip.state.memory"],
+    "gossip.state.heap": ["gossip.state.memory"],
     "gossip.state.unwrapped": ["gossip.state.optimizer"],
     "gossip.timeline": ["gossip.cost.timeline", "gossip.cost.watch"],
     "gossip.transport": ["gossip.network.transports.transport", "gossip.network.transports.connecting"],
@@ -120,6 +122,10 @@ RENAMED: dict[str, str] = {
     "gossip.timeline._Wires": "types.SimpleNamespace",
     "gossip.Rows": "gossip.ModelState",
     "gossip.algorithm.Rows": "gossip.ModelState",
+    "gossip.checkpoint.gathered": "gossip.checkpoint.gather_table",
+    "gossip.checkpoint.part": "gossip.checkpoint.capture_part",
+    "gossip.checkpoint.stacked": "gossip.checkpoint.stack_workers",
+    "gossip.checkpoint.table": "gossip.checkpoint.capture_table",
     "gossip.clocks.live.exchanges.Exchanges": "gossip.Live",
     "gossip.cost.exchange.Exchange": "gossip.cost.exchange.TimedExchange",
     "gossip.drifts": "gossip.gamma_is_unstable",
@@ -143,6 +149,12 @@ RENAMED: dict[str, str] = {
     "gossip.probe.resolved": "gossip.prepare",
     "gossip.resolved": "gossip.prepare",
     "gossip.stable": "gossip.step_size.search.stable",
+    "gossip.state.tree.copied": "gossip.state.tree.clone_tensors",
+    "gossip.state.tree.mapped": "gossip.state.tree.map_nodes",
+    "gossip.state.tree.replaced": "gossip.state.tree.replace_optimizers",
+    "gossip.tree.copied": "gossip.state.tree.clone_tensors",
+    "gossip.tree.mapped": "gossip.state.tree.map_nodes",
+    "gossip.tree.replaced": "gossip.state.tree.replace_optimizers",
     "gossip.wrapping.base.Moments": "gossip.wrapping.state_manager.Moments",  # in a pickle of the user's optimizer
     "gossip.wrapping.fitting.Misfit": "gossip.wrapping.fitting.StateMismatch",
     "gossip.wrapping.resuming.Resumable": "gossip.GossipOptimizer",
@@ -152,6 +164,7 @@ RENAMED: dict[str, str] = {
 # An attribute of a class's instances: its present name.
 ATTRIBUTES: dict[type, dict[str, str]] = {
     Network: {"rows": "workers"},
+    LocalOptimizer: {"heal": "reset_nonfinite"},
     Transport: {"whole": "ends_with_barrier"},
     Live: {"known": "step_counts", "whole": "all_finished", "adopted": "received_model", "life": "restarts"},
 }
@@ -288,7 +301,7 @@ def _resend(self: Algorithm, state: State, net: Network, parts: tuple[Tensor, ..
     """Deprecated: send a message again whose parts were saved while it was in flight."""
     warn("Algorithm.resend", "net.replay(parts), then send")
     net.replay(parts)
-    self.send(tree.copied(state), net)
+    self.send(tree.clone_tensors(state), net)
 
 
 # -- the network -----------------------------------------------------------------------------------------------------
@@ -370,6 +383,7 @@ def _open_former_pickles() -> None:
     """Complete the instances that earlier releases pickled. A new field of a dataclass needs nothing but its default."""
     _extend(LocalOptimizer, momentum=True, progress=None, last_tick=math.inf)
     _extend(Oracle, accumulate=1, _smoothing=0.0, __setstate__=_restore_oracle)
+    add_attributes(Oracle, _scratch=attrgetter("_room"))
     _extend(Network, __setstate__=_restore_network)
     _extend(Timeline, __setstate__=_restore_timeline)
     _extend(WorkerBuffers, pools=True)  # before there was a choice, BatchNorm's statistics were pooled

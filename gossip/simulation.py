@@ -30,8 +30,8 @@ from gossip.oracle.buffers import WorkerBuffers, buffers_of
 from gossip.preparation import check_run, prepare_run
 from gossip.rehearsal import ModelWithoutData
 from gossip.runs import BITS, MESSAGES, LockstepRun, RunOptions
-from gossip.state.buffers import mixes
-from gossip.state.heap import keep_freed_memory
+from gossip.state.buffers import should_mix
+from gossip.state.memory import keep_freed_memory
 from gossip.step_size.search import prepare
 from gossip.support import check_support
 from graphs import Incompatible, Schedule, Topology, as_schedule
@@ -266,7 +266,7 @@ def _start_run(
     if not isinstance(faults, Faults | None):
         faults = Faults(faults)
     _check_types(algorithm, clock, cost, attack)
-    mix = mixes(buffers)
+    mix = should_mix(buffers)
     settings = {
         "asynchronous": None if clock is None else "clock=gossip.Asynchronous(…)",
         "interval": f"interval={interval}" if interval else None,

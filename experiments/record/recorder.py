@@ -17,7 +17,7 @@ from experiments.record.latest import link_latest
 from experiments.record.lock import Locked
 from experiments.record.recording import mixing_fields
 from experiments.record.settings import flat
-from gossip.checkpoint.transfer import attempt, raise_together
+from gossip.checkpoint.transfer import catch_error, raise_together
 from gossip.integrations.training import Wrapped, at_average, metrics_of
 from gossip.network.transports.connecting import BEFORE_DISCONNECT
 from gossip.wrapping.base import get_manager
@@ -58,7 +58,7 @@ class Recorder:
         self._sinks: list[writing.Writer | tracking.Off] = []
         self._seconds, self._written = 0.0, True
         self._bits = self._own_bits = 0.0  # at the last row: per worker, and of this one
-        error = attempt(lambda: self._begin(track, config))[1] if optimizer.transport.rank == 0 else None
+        error = catch_error(lambda: self._begin(track, config))[1] if optimizer.transport.rank == 0 else None
         if optimizer.joined and isinstance(error, Locked):  # the run began without this worker, and another writes
             error = None
         raise_together(optimizer.transport, error, "open the record")

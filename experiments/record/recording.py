@@ -24,8 +24,8 @@ from experiments.record.effective import uses_graph
 from experiments.record.latest import link_latest
 from experiments.record.workers import Evaluation
 from experiments.runners.setup import Setup
-from gossip.state.by_shape import bound
-from gossip.state.optimizer import end_of
+from gossip.state.by_shape import bind_layout
+from gossip.state.optimizer import get_final_step
 
 log = logging.getLogger(__name__)
 
@@ -170,9 +170,9 @@ def _rate(algorithm: Any, clock: Any) -> Callable[[float], float] | None:
     if (factory := algorithm.get_optimizer()) is None:
         return None
     x, done = torch.zeros(1, 1), 0
-    local = gossip.LocalOptimizer(bound(factory, None), x, probe=False)  # of one number instead of a model
+    local = gossip.LocalOptimizer(bind_layout(factory, None), x, probe=False)  # of one number instead of a model
     if isinstance(clock, gossip.Asynchronous):
-        local.last_tick = end_of(local.scheduler)
+        local.last_tick = get_final_step(local.scheduler)
 
     def rate(steps: float) -> float:
         nonlocal done

@@ -150,7 +150,7 @@ class EventRun:
 
     def gather_checkpoint(self) -> dict[str, Any]:
         """A copy of the whole checkpoint; every process must call it."""
-        return checkpoint.gathered(self.capture_checkpoint(), self.net)
+        return checkpoint.gather_table(self.capture_checkpoint(), self.net)
 
     def capture_checkpoint(self) -> dict[str, Any]:
         """This process's part of a checkpoint; every process must call it."""

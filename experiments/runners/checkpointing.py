@@ -9,9 +9,9 @@ from experiments.data.progress import saved_stages
 from experiments.data.protocols import Task, layout_of, model_of
 from experiments.record.settings import identity
 from experiments.runners.setup import Setup
-from gossip.checkpoint.description import describe
-from gossip.checkpoint.lazy import loaded
-from gossip.checkpoint.schema import readable
+from gossip.checkpoint.description import describe_model
+from gossip.checkpoint.lazy import load_tensors
+from gossip.checkpoint.schema import explain_load_errors
 from gossip.oracle.average_model import EstimatesStatistics, average_buffers
 from gossip.oracle.buffers import WorkerBuffers, portable
 from gossip.oracle.replica import copied
@@ -28,8 +28,8 @@ def restore_buffers(
     buffers: WorkerBuffers, state_dict: Mapping[str, Any], rows: Tensor, workers: Tensor, average: bool = False
 ) -> None:
     """Give this process's workers the buffers in these rows of a checkpoint, or the average of all its rows."""
-    with readable("buffers"):
-        saved = loaded(state_dict.get("buffers", []))
+    with explain_load_errors("buffers"):
+        saved = load_tensors(state_dict.get("buffers", []))
         if not saved:
             return
         if average:
@@ -68,8 +68,10 @@ def _describe_layout(task: Task) -> dict[str, Any]:
     """The parameters of a task by name; without a layout, the whole row as "x"."""
     layout, model = layout_of(task), model_of(task)
     if layout is None:
-        return describe([("x", task.initial())], [(1,)], None, ())
+        return describe_model([("x", task.initial())], [(1,)], None, ())
     known = {} if model is None else dict(model.named_parameters())
     if model is None or not known.keys() >= set(layout.names):
-        return describe(layout.views(task.initial()).items(), layout.strides, None, ())
-    return describe([(name, known[name]) for name in layout.names], layout.strides, model, dict(model.named_buffers()))
+        return describe_model(layout.views(task.initial()).items(), layout.strides, None, ())
+    return describe_model(
+        [(name, known[name]) for name in layout.names], layout.strides, model, dict(model.named_buffers())
+    )

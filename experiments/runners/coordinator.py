@@ -47,7 +47,7 @@ from experiments.runners.outcome import WorkerError
 from experiments.runners.setup import Setup
 from experiments.runners.snapshots import PendingEvaluations, Snapshot, Spool, WorkerStats, evaluate_snapshots
 from experiments.runners.uplink import HELLO, Address
-from gossip.checkpoint.storage import replacing
+from gossip.checkpoint.storage import replace_atomically
 from gossip.clocks.live.checks import edges_of
 from gossip.faults import remaining_subgraph
 from gossip.network.transports.addresses import listen_at
@@ -322,7 +322,7 @@ class Coordinator:
         if kind == "snapshot":
             self._receive_snapshot(worker, message, body)
         elif kind == "checkpoint":
-            with replacing(live.checkpoint_file(self._folder, worker), keep=2) as file:
+            with replace_atomically(live.checkpoint_file(self._folder, worker), keep=2) as file:
                 file.writelines(body)
             connection.send({"kind": "confirm"})  # only now that the file is in place: the worker may end on it
         elif kind == "ready":

@@ -20,8 +20,8 @@ from experiments.runners.snapshots import WorkerStats
 from experiments.runners.supervisor import SupervisedWorker
 from experiments.runners.uplink import Uplink
 from gossip import checkpoint
-from gossip.checkpoint.lazy import loaded
-from gossip.checkpoint.transfer import normalised
+from gossip.checkpoint.lazy import load_tensors
+from gossip.checkpoint.transfer import to_plain_types
 from gossip.clocks.finite import finite
 from gossip.clocks.gradient import StaleGradient
 from gossip.clocks.live.checks import edges_of
@@ -50,7 +50,7 @@ def find_resume_round(config: Mapping[str, Any], setup: Setup) -> int:
         topology, x = complete(1), setup.task.initial()[None].clone()
         trial = Live(setup.algorithm, x, topology, 0, str(Path(folder, "store")), answers=False)
         for worker in range(config["n"]):
-            trial.load_state_dict(state_dict := loaded(_read_checkpoint(config, worker)))
+            trial.load_state_dict(state_dict := load_tensors(_read_checkpoint(config, worker)))
             steps, planned = steps + state_dict["steps"], state_dict.get("run", {}).get("rounds")
     done = steps // (config["n"] * config["local_steps"])
     if planned == config["rounds"]:  # workers pass the end of a run by some steps, before they learn of it
@@ -274,7 +274,7 @@ class WorkerLoop:
         if own := self.buffers[self.worker]:
             state_dict["buffers"] = [portable(own)]
         self.uplink.await_confirmation()  # of the former one, so that there is one copy of the state at most
-        self.uplink.send_checkpoint(normalised(state_dict | self.clock.state_dict()))
+        self.uplink.send_checkpoint(to_plain_types(state_dict | self.clock.state_dict()))
         if last or not self.config.get("checkpoint_background"):
             self.uplink.await_confirmation()
 

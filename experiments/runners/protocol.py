@@ -15,7 +15,7 @@ from experiments.config.interval import count_steps, has_simulated_interval
 from experiments.data.protocols import Task, layout_of, model_of
 from experiments.schedulers import Warmup, cosine, multistep
 from gossip.accumulation import batches_per_step
-from gossip.state.decay import WithoutDecay, exempt
+from gossip.state.decay import WithoutDecay, find_exempt_parameters
 from gossip.state.optimizer import clipped
 
 
@@ -47,7 +47,7 @@ def _find_undecayed_names(config: Mapping[str, Any], task: Task) -> frozenset[st
             f"decay_norms=false or decay_biases=false with the task {type(task).__name__}, which has no torch model and "
             "so neither norms nor biases. Set both to true."
         )
-    names = exempt(model, norms=not config["decay_norms"], biases=not config["decay_biases"])
+    names = find_exempt_parameters(model, norms=not config["decay_norms"], biases=not config["decay_biases"])
     return frozenset(name for name in names if not fnmatchcase(name, config.get("decay_also") or ""))
 
 

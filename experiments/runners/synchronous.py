@@ -12,7 +12,7 @@ from experiments.record import metrics
 from experiments.runners.checkpointing import gather_buffers, restore_buffers
 from experiments.runners.setup import Setup
 from gossip import checkpoint
-from gossip.checkpoint.rows import models_leaf
+from gossip.checkpoint.rows import find_models_leaf
 from gossip.membership.sigterm import SignalPoll
 from gossip.runs import LEFT_OUT, LockstepRun, RunOptions
 
@@ -88,12 +88,12 @@ class SynchronousRun(LockstepRun):
 
     def gather_checkpoint(self) -> dict[str, Any]:
         """A copy of the whole checkpoint; every process must call it."""
-        return checkpoint.gathered(self.capture_checkpoint(), self.net)
+        return checkpoint.gather_table(self.capture_checkpoint(), self.net)
 
     def capture_checkpoint(self) -> dict[str, Any]:
         """This process's part of a checkpoint; every process must call it."""
-        state_dict = checkpoint.part(self.engine.state, self.net, self.round)
-        state_dict["models"] = models_leaf(self.algorithm, self.engine.state)
+        state_dict = checkpoint.capture_part(self.engine.state, self.net, self.round)
+        state_dict["models"] = find_models_leaf(self.algorithm, self.engine.state)
         state_dict |= gather_buffers(self.buffers, self.net, self.workers)
         if self.intervals is not None:
             state_dict["worker_steps"] = self.step_counts

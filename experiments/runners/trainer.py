@@ -94,7 +94,7 @@ def read_checkpoint(config: Mapping[str, Any], algorithm: gossip.Algorithm, sche
         state_dict = {
             key: value for key, value in state_dict.items() if key not in ("alive", "sent")
         }  # all workers start again
-        return checkpoint.reshard(checkpoint.stacked(state_dict), algorithm, schedule)
+        return checkpoint.reshard(checkpoint.stack_workers(state_dict), algorithm, schedule)
     return state_dict
 
 

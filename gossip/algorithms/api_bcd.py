@@ -16,7 +16,7 @@ from graphs.numbers import whole, within
 
 class State(NamedTuple):
     """x: models; z: each token where it is, elsewhere as it was last seen; told: the model that each token knows of a worker;
-    here: (m, 1), whether a worker has a token; at: the worker of each token; r: room."""
+    here: (m, 1), whether a worker has a token; at: the worker of each token; r: scratch space."""
 
     x: Tensor
     z: tuple[Tensor, ...]

@@ -117,8 +117,8 @@ class BEER(Algorithm):
     def send(self, state: State, net: Network) -> None:
         state.x.add_(state.mix_h, alpha=self.step).add_(state.dx, alpha=self.step * (1 - self.alpha))
         messages = []
-        for row, copy, room, own in zip((state.x, state.v), (state.h, state.g), (state.dx, state.dv), state.own):
-            q = compress(self.compressor, torch.sub(row, copy, out=room), net.keys(), own)
+        for row, copy, scratch, own in zip((state.x, state.v), (state.h, state.g), (state.dx, state.dv), state.own):
+            q = compress(self.compressor, torch.sub(row, copy, out=scratch), net.keys(), own)
             q.add_to(copy, self.alpha)
             messages.append(q)
         net.send(*messages)

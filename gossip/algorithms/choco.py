@@ -12,7 +12,7 @@ from gossip.compress.compressor import memory_of
 from gossip.compress.difference import compress_difference
 from gossip.network.network import Network
 from gossip.network.payload import Update
-from gossip.state.host import beside, placed
+from gossip.state.memory import maybe_offload, on_device_of
 from gossip.state.optimizer import LocalOptimizer, OptimizerFactory, sgd
 from gossip.step_size.lag import LagWatch
 from gossip.step_size.limits import check_gamma, damped_rate, step_size
@@ -94,8 +94,8 @@ class Choco(Algorithm):
         return state.x - state.hat.to(state.x.device)
 
     def init(self, x: Tensor, net: Network) -> State:
-        hat = placed(net.common(x), self.offload)
-        own = memory_of(self.compressor, placed(x, self.offload))
+        hat = maybe_offload(net.common(x), self.offload)
+        own = memory_of(self.compressor, maybe_offload(x, self.offload))
         return State(x, hat, torch.zeros_like(hat), own, LocalOptimizer(self.optimizer, x))
 
     def compute(self, state: State, grad: Gradient) -> State:
@@ -113,7 +113,7 @@ class Choco(Algorithm):
 
     def _receive(self, state: State, net: Network, *updates: Update) -> State:
         """lag_i += Σ_j W_ij q_j − q_i; then x_i += γ lag_i and other updates by the new lag, all in one pass."""
-        with beside(state.x, state.lag) as x:
+        with on_device_of(state.x, state.lag) as x:
             net.receive_and_update(state.lag, Update(x, self.step), *updates)
         if self.lag_watch:
             self.lag_watch.observe(self, state, net, "lag", self.step)

@@ -7,7 +7,7 @@ from torch import Tensor
 from gossip.algorithm import Algorithm, Gradient, ModelState
 from gossip.byzantine.robust import bound_
 from gossip.network.network import Network
-from gossip.state.cache import cached
+from gossip.state.memory import split_for_cache
 from gossip.state.optimizer import LocalOptimizer, OptimizerFactory, sgd
 
 
@@ -67,7 +67,7 @@ class ClippedGossip(Algorithm):
 
     def receive(self, state: ModelState, net: Network) -> ModelState:
         (received,) = net.receive_each()
-        for x, v, W in cached(state.x, received, net.weights.to(received)):
+        for x, v, W in split_for_cache(state.x, received, net.weights.to(received)):
             if self.tau < float("inf"):
                 bound_(v)
             v.sub_(x[:, None])  # v_ij = x_j − x_i; empty slots have weight 0

@@ -17,7 +17,7 @@ from gossip.step_size.limits import check_gamma, step_size
 
 class State(NamedTuple):
     """x: biased numerators; w: push-sum weights (m, 1); z: the models x / w; c: the common start; hat: the public copies x̂;
-    lag: Σ_j P_ij x̂_j − x̂_i; r: room; dw: Σ_j P_ij w_j − w_i; own: what the compressor remembers."""
+    lag: Σ_j P_ij x̂_j − x̂_i; r: scratch space; dw: Σ_j P_ij w_j − w_i; own: what the compressor remembers."""
 
     x: Tensor
     w: Tensor

@@ -14,7 +14,7 @@ from gossip.state.optimizer import LocalOptimizer, OptimizerFactory, sgd
 
 
 class State(NamedTuple):
-    """x: models; g: room for noisy gradients; key: (m,) what a worker's own noise is drawn from; edges: (m, K) the same of each
+    """x: models; g: noisy gradients; key: (m,) what a worker's own noise is drawn from; edges: (m, K) the same of each
     edge; sign: (m, K) ±1, 0 without a neighbour; t: (m,) how often it was drawn."""
 
     x: Tensor

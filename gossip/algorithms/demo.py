@@ -22,7 +22,7 @@ DEFAULT_COMPRESSOR = TopK(1 / 128, chunk=4096)
 
 
 class State(NamedTuple):
-    """x: the models; m: the momenta, padded to whole chunks; c: room for their cosine transform; own: what the compressor
+    """x: the models; m: the momenta, padded to whole chunks; c: a buffer for their cosine transform; own: what the compressor
     remembers. With `topk`, m is not padded, and c and own are None."""
 
     x: Tensor

@@ -16,7 +16,7 @@ from gossip.compress.pieces import split_layers
 from gossip.compress.rounding import MessageDtype, dtype_of
 from gossip.network.collectives import refuse_way
 from gossip.network.network import Network
-from gossip.state.host import beside, placed
+from gossip.state.memory import maybe_offload, on_device_of
 from gossip.state.optimizer import LocalOptimizer, OptimizerFactory, sgd
 from gossip.state.outer_step import add_change, step_outer
 from graphs.numbers import whole, within
@@ -48,7 +48,7 @@ class State(NamedTuple):
         cls, x: Tensor, optimizer: OptimizerFactory, outer: OptimizerFactory, fragments: int, offload: bool = False
     ) -> "State":
         """The state of workers that start at x (m, d)."""
-        phi = placed(x, offload).clone()
+        phi = maybe_offload(x, offload).clone()
         each = tuple(LocalOptimizer(outer, part) for part in phi.tensor_split(fragments, 1))
         return cls(x, phi, torch.zeros_like(phi), LocalOptimizer(optimizer, x), each)
 
@@ -190,7 +190,7 @@ class DiLoCo(Algorithm):
     def receive(self, state: State, net: Network) -> State:
         models, phi, pseudo_gradient, outer = state.fragment(net.round)
         messages = self._choose_format(state, net)
-        with beside(models, phi) as theta:
+        with on_device_of(models, phi) as theta:
             if self.alpha is not None:
                 messages.finish()
                 step_outer(outer, phi, pseudo_gradient, None)

@@ -15,7 +15,7 @@ from gossip.state.optimizer import LocalOptimizer, OptimizerFactory, sgd
 
 class State(NamedTuple):
     """x: models; old: those of the last exchange; c: the common start; hat: the copies x̂ − c; lag: Σ_j W_ij x̂_j − x̂_i;
-    r: room; s: exchanges so far, −1 for workers that start apart; own: what the compressor remembers."""
+    r: scratch space; s: exchanges so far, −1 for workers that start apart; own: what the compressor remembers."""
 
     x: Tensor
     old: Tensor

@@ -10,7 +10,7 @@ from torch import Tensor
 from gossip.algorithm import Algorithm, Gradient
 from gossip.compress.rounding import MessageDtype, dtype_of, rounded
 from gossip.network.network import Network
-from gossip.state.host import beside, placed
+from gossip.state.memory import maybe_offload, on_device_of
 from gossip.state.optimizer import LocalOptimizer, OptimizerFactory, sgd
 from gossip.step_size.pull import largest_pull
 from graphs import Incompatible, Schedule
@@ -18,7 +18,7 @@ from graphs.numbers import within
 
 
 class State(NamedTuple):
-    """x: θ, the models; phi: φ, the models after the last exchange; ahead: φ − y⁻; sent: room for y."""
+    """x: θ, the models; phi: φ, the models after the last exchange; ahead: φ − y⁻; sent: scratch space for y."""
 
     x: Tensor
     phi: Tensor
@@ -103,7 +103,7 @@ class GASLoC(Algorithm):
         return (state.x,)
 
     def init(self, x: Tensor, net: Network) -> State:
-        phi = placed(x, self.offload).clone()
+        phi = maybe_offload(x, self.offload).clone()
         return State(x, phi, torch.zeros_like(phi), torch.zeros_like(phi), LocalOptimizer(self.optimizer, x))
 
     def compute(self, state: State, grad: Gradient) -> State:
@@ -116,7 +116,7 @@ class GASLoC(Algorithm):
 
     def receive(self, state: State, net: Network) -> State:
         net.receive(state.sent, scale=self.pull)  # first, so that a failure leaves the models as they are
-        with beside(state.x, state.phi) as y:
+        with on_device_of(state.x, state.phi) as y:
             torch.lerp(state.phi, y, self.outer_lr, out=y)
             momentum = state.ahead.add_(state.phi.sub_(y), alpha=-1).mul_(self.beta)  # β (y − y⁻)
             torch.add(state.sent, momentum, out=state.phi)

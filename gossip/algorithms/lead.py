@@ -15,7 +15,7 @@ from gossip.step_size.limits import check_gamma, step_size
 
 
 class State(NamedTuple):
-    """x: models; e: η D, the dual variable; h: what the neighbours know; lag: Σ_j W_ij h_j − h_i; r: room;
+    """x: models; e: η D, the dual variable; h: what the neighbours know; lag: Σ_j W_ij h_j − h_i; r: scratch space;
     steps: local steps of this round; begun: whether the first round is over; own: what the compressor remembers."""
 
     x: Tensor

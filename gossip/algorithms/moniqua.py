@@ -10,7 +10,7 @@ from gossip.algorithm import Algorithm, Gradient
 from gossip.compress import Moniqua
 from gossip.devices import as_double, upload, widest
 from gossip.network.network import Network
-from gossip.state.cache import cached
+from gossip.state.memory import split_for_cache
 from gossip.state.optimizer import LocalOptimizer, OptimizerFactory, sgd
 
 
@@ -97,12 +97,14 @@ class MoniquaSGD(Algorithm):
 
     def send(self, state: State, net: Network) -> None:
         codes = self.quantiser(state.sent.copy_(state.x), net.keys(shared=True))
-        checksums = [self._read(own.copy_(q), sent) for own, sent, q in cached(state.own, state.sent, codes.dense())]
+        checksums = [
+            self._read(own.copy_(q), sent) for own, sent, q in split_for_cache(state.own, state.sent, codes.dense())
+        ]
         net.send(codes, torch.cat(checksums))
 
     def receive(self, state: State, net: Network) -> State:
         W = net.weights.to(state.x)
-        for i, x, sent, own, q, expected, w in cached(net.workers, *state[:3], *net.receive_each(), W):
+        for i, x, sent, own, q, expected, w in split_for_cache(net.workers, *state[:3], *net.receive_each(), W):
             for k in range(q.shape[1]):
                 near = q[:, k]
                 checksum = self._read(near, sent)  # near = x̂_ij

@@ -18,7 +18,7 @@ from gossip.compress.pieces import restrict
 from gossip.compress.rounding import MessageDtype, dtype_of, rounded
 from gossip.network.network import Network
 from gossip.network.payload import Update
-from gossip.state.host import placed
+from gossip.state.memory import maybe_offload
 from gossip.state.optimizer import OptimizerFactory, sgd
 from gossip.step_size.limits import check_gamma, step_size
 from gossip.step_size.pull import largest_pull
@@ -180,7 +180,7 @@ class NoLoCo(Algorithm):
         state = State.begin(x, self.optimizer, self.outer, self.fragments, self.offload)
         if lossless(self.compressor):
             return state
-        hat = placed(net.common(x), self.offload).mul_(self.pull)
+        hat = maybe_offload(net.common(x), self.offload).mul_(self.pull)
         own = tuple(memory_of(self._compressor(state, k), state.part(hat, k)) for k in range(self.fragments))
         return state._replace(hat=hat, lag=torch.zeros_like(hat), own=own)
 

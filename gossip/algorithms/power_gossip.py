@@ -12,7 +12,7 @@ from gossip.algorithm import Algorithm, Gradient
 from gossip.compress import LowRank
 from gossip.compress.lowrank import directions
 from gossip.network.network import Network
-from gossip.state.layout import Layout, matrices
+from gossip.state.layout import Layout, get_matrix_shapes
 from gossip.state.optimizer import LocalOptimizer, OptimizerFactory, sgd
 
 
@@ -112,15 +112,16 @@ class PowerGossip(Algorithm):
     def _sizes(self, d: int) -> list[tuple[int, int]]:
         """How many numbers of p and of q each parameter has."""
         return [
-            (min(a, b, self.rank) * b, min(a, b, self.rank) * a) if b else (a, a) for a, b in matrices(self.layout, d)
+            (min(a, b, self.rank) * b, min(a, b, self.rank) * a) if b else (a, a)
+            for a, b in get_matrix_shapes(self.layout, d)
         ]
 
     def _matrices(self, state: State) -> Iterator[tuple[Tensor, Tensor, Tensor]]:
         """Each matrix X (m, a, b) with its p (m, K, b, r) and q (m, K, a, r), turned in odd rounds; vectors have p = 1."""
         d, odd = state.x.shape[1], bool(state.t % 2)
         sides = (side.split(sizes, 2) for side, sizes in zip((state.p, state.q), zip(*self._sizes(d))))
-        rows = state.x.split([a * (b or 1) for a, b in matrices(self.layout, d)], 1)
-        for (a, b), X, p, q in zip(matrices(self.layout, d), rows, *sides):
+        rows = state.x.split([a * (b or 1) for a, b in get_matrix_shapes(self.layout, d)], 1)
+        for (a, b), X, p, q in zip(get_matrix_shapes(self.layout, d), rows, *sides):
             if not b:
                 yield X[..., None], X.new_ones(*p.shape[:2], 1, 1), (p if odd else q)[..., None]
                 continue

@@ -13,7 +13,7 @@ from gossip.compress.factors import FactorPlan, orthonormalize_, plan_factors
 from gossip.network.block import at_a_time
 from gossip.network.collectives import refuse_way
 from gossip.network.network import Network
-from gossip.state.layout import Layout, matrices
+from gossip.state.layout import Layout, get_matrix_shapes
 from gossip.state.optimizer import LocalOptimizer, OptimizerFactory, sgd
 from graphs.numbers import whole
 
@@ -81,7 +81,7 @@ class PowerSGD(Algorithm):
     ) -> list[float]:
         """The left factors with the tensors that are not compressed, then the right factors."""
         left = right = 0
-        for rows, columns in matrices(shapes, round(model_bytes / itemsize)):
+        for rows, columns in get_matrix_shapes(shapes, round(model_bytes / itemsize)):
             if self.rank * (rows + columns) < rows * columns:
                 left, right = left + self.rank * rows, right + self.rank * columns
             else:
@@ -134,4 +134,4 @@ class PowerSGD(Algorithm):
 
     def _plan(self, x: Tensor) -> FactorPlan:
         largest_batch = at_a_time(x.device) // x.element_size()
-        return plan_factors(tuple(matrices(self.layout, x.shape[1])), self.rank, largest_batch, x.device)
+        return plan_factors(tuple(get_matrix_shapes(self.layout, x.shape[1])), self.rank, largest_batch, x.device)

@@ -16,7 +16,7 @@ from graphs.numbers import whole
 
 
 class State(NamedTuple):
-    """x: models; g: room for noisy gradients; key, t: (m,) the keys of the noise, and how often it was drawn."""
+    """x: models; g: scratch space for noisy gradients; key, t: (m,) the keys of the noise, and how often it was drawn."""
 
     x: Tensor
     g: Tensor

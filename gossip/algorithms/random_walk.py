@@ -18,7 +18,7 @@ from graphs.properties import matrix
 
 class State(NamedTuple):
     """x: the models where there is one, elsewhere the last that was there; here: (m, 1) whether there is one; weight: (m, 1) of
-    gradients, 1/(n π_i); r: room; at: the worker of each model."""
+    gradients, 1/(n π_i); r: scratch space; at: the worker of each model."""
 
     x: Tensor
     here: Tensor

@@ -9,7 +9,7 @@ from torch import Tensor
 from gossip.algorithm import Algorithm, Gradient
 from gossip.algorithms.relay_sgd import refuse_unless_tree
 from gossip.network.network import Network
-from gossip.state.cache import cached
+from gossip.state.memory import split_for_cache
 from gossip.state.optimizer import LocalOptimizer, OptimizerFactory, sgd
 from graphs import Schedule
 
@@ -76,14 +76,14 @@ class RelayGrad(Algorithm):
         return state
 
     def send(self, state: State, net: Network) -> None:
-        for x, last, m in cached(state.x, state.last, state.m):
+        for x, last, m in split_for_cache(state.x, state.last, state.m):
             u = x.sub_(last)
             torch.sub((u + m.sum(1))[:, None], m, out=m)
         net.send_each(state.m)
 
     def receive(self, state: State, net: Network) -> State:
         net.receive_each(state.m)
-        for u, last, m in cached(state.x, state.last, state.m):
+        for u, last, m in split_for_cache(state.x, state.last, state.m):
             last.add_(u.add_(m.sum(1)), alpha=1 / net.n)
             u.copy_(last)
         return state

@@ -8,7 +8,7 @@ from torch import Tensor
 
 from gossip.algorithm import Algorithm, Gradient
 from gossip.network.network import Network
-from gossip.state.cache import cached
+from gossip.state.memory import split_for_cache
 from gossip.state.optimizer import LocalOptimizer, OptimizerFactory, sgd
 from graphs import Incompatible, Schedule
 
@@ -75,13 +75,13 @@ class RelaySGD(Algorithm):
 
     def send(self, state: State, net: Network) -> None:
         c = 1 + state.c.sum(1, keepdim=True)
-        for x, m in cached(state.x, state.m):
+        for x, m in split_for_cache(state.x, state.m):
             torch.sub((x + m.sum(1))[:, None], m, out=m)
         net.send_each(state.m, torch.sub(c, state.c, out=state.c))
 
     def receive(self, state: State, net: Network) -> State:
         net.receive_each(state.m, state.c)
-        for x, x0, m, c in cached(state.x, state.x0, state.m, state.c.sum(1)):
+        for x, x0, m, c in split_for_cache(state.x, state.x0, state.m, state.c.sum(1)):
             x.add_(m.sum(1))
             if self.counts:
                 x.div_(1 + c)

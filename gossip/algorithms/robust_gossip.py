@@ -10,7 +10,7 @@ from gossip import robust
 from gossip.algorithm import Algorithm, Gradient, ModelState
 from gossip.network.network import Network
 from gossip.robust import RULES, Heard
-from gossip.state.cache import cached
+from gossip.state.memory import split_for_cache
 from gossip.state.optimizer import LocalOptimizer, OptimizerFactory, sgd
 from graphs import Incompatible, Schedule
 from graphs.numbers import NUMBER
@@ -113,12 +113,12 @@ class RobustGossip(Algorithm):
         b = f * W.sort(1).values[:, -1:].sum(1) if self.weight is None else self._of(self.weight, net.workers).to(x)
         present = torch.cat([net.workers[:, None], net.neighbours], 1).to(x.device) >= 0
         weights = torch.cat([1 - W.sum(1, keepdim=True), W], 1)
-        room = None  # of the first workers, the most at a time
-        for own, others, *rest in cached(x, y, weights, present, f, b):
-            room = torch.cat([own[:, None], others], 1, out=None if room is None else room[: len(own)])
+        scratch = None  # of the first workers, the most at a time
+        for own, others, *rest in split_for_cache(x, y, weights, present, f, b):
+            scratch = torch.cat([own[:, None], others], 1, out=None if scratch is None else scratch[: len(own)])
             if not self.is_mean:
-                robust.bound_(room[:, 1:])
-            yield own, Heard(room, *rest)
+                robust.bound_(scratch[:, 1:])
+            yield own, Heard(scratch, *rest)
 
     def _of(self, option: float | Sequence[float], workers: Tensor) -> Tensor:
         """The numbers of these workers."""

@@ -17,7 +17,7 @@ from gossip.network.block import at_a_time
 from gossip.network.collectives import refuse_way
 from gossip.network.network import Network
 from gossip.network.payload import Payload
-from gossip.state.host import beside, placed
+from gossip.state.memory import maybe_offload, on_device_of
 from gossip.state.optimizer import LocalOptimizer, OptimizerFactory, sgd
 from gossip.state.outer_step import add_change, step_outer
 
@@ -112,7 +112,7 @@ class SparseLoCo(Algorithm):
         return state.e
 
     def init(self, x: Tensor, net: Network) -> State:
-        phi = placed(x, self.offload).clone()
+        phi = maybe_offload(x, self.offload).clone()
         own = memory_of(self.compressor, phi)
         return State(
             x, phi, torch.zeros_like(phi), own, LocalOptimizer(self.optimizer, x), LocalOptimizer(self.outer, phi)
@@ -138,7 +138,7 @@ class SparseLoCo(Algorithm):
             e.sub_(sent)
 
     def receive(self, state: State, net: Network) -> State:
-        with beside(state.x, state.phi) as x:
+        with on_device_of(state.x, state.phi) as x:
             if net.at_once:
                 mean = x
             else:

@@ -15,7 +15,7 @@ from gossip.state.optimizer import LocalOptimizer, OptimizerFactory, sgd
 
 class State(NamedTuple):
     """y: the workers' copies; x: the walking model where it is, elsewhere as it was last seen; z: dual variables; here: (m, 1),
-    1/n at the worker that has the model, else 0; at: who that is; r: room."""
+    1/n at the worker that has the model, else 0; at: who that is; r: scratch space."""
 
     y: Tensor
     x: Tensor

@@ -3,7 +3,15 @@
 from gossip.checkpoint.average import mean
 from gossip.checkpoint.exporting import export
 from gossip.checkpoint.migrations import VERSION
-from gossip.checkpoint.rows import compare_graphs, gathered, part, reshard, restore, stacked, table
+from gossip.checkpoint.rows import (
+    capture_part,
+    capture_table,
+    compare_graphs,
+    gather_table,
+    reshard,
+    restore,
+    stack_workers,
+)
 from gossip.checkpoint.schema import CheckpointError
 from gossip.checkpoint.state import WorkerState, random_state, set_random_state
 from gossip.checkpoint.storage import read, write
@@ -14,19 +22,19 @@ __all__ = [
     "BackgroundSave",
     "CheckpointError",
     "WorkerState",
+    "capture_part",
+    "capture_table",
     "compare_graphs",
     "export",
-    "gathered",
+    "gather_table",
     "mean",
-    "part",
     "random_state",
     "read",
     "reshard",
     "restore",
     "save",
     "set_random_state",
-    "stacked",
-    "table",
+    "stack_workers",
     "wait",
     "write",
 ]

@@ -14,8 +14,15 @@ from typing import IO, Any, NamedTuple
 import torch
 from torch import Tensor
 
-from gossip.checkpoint.lazy import LazyTensor, allocate_chunk, compute_contiguous_strides, is_dense, loaded, mapped
-from gossip.checkpoint.schema import CheckpointError, digest, seal
+from gossip.checkpoint.lazy import (
+    LazyTensor,
+    allocate_chunk,
+    compute_contiguous_strides,
+    is_dense,
+    load_tensors,
+    map_tensors,
+)
+from gossip.checkpoint.schema import CheckpointError, compute_seal, hash_tensor
 
 _LARGE = ("leaves", "workers", "optimizers")  # the fields of a table that stay on disk
 _ALIGNMENT = 64  # of tensors in the file, for torch.load(mmap=True)
@@ -51,9 +58,9 @@ class _Pickler(pickle.Pickler):
 def dump(table: dict[str, Any], file: IO[bytes]) -> None:
     """Write a table with its seal. Each lazy tensor is fetched once, in the order of the table."""
     lazy: list[LazyTensor] = []
-    mapped(lazy.append, table, lambda value: isinstance(value, LazyTensor))
+    map_tensors(lazy.append, table, lambda value: isinstance(value, LazyTensor))
     if not lazy:
-        torch.save(table | {"seal": seal(table)}, file)
+        torch.save(table | {"seal": compute_seal(table)}, file)
         return
     keys: dict[LazyTensor, str] = {}
 
@@ -69,17 +76,17 @@ def dump(table: dict[str, Any], file: IO[bytes]) -> None:
             for chunk in source.chunks():
                 out.write(data := chunk.numpy().data)
                 checksum.update(data)
-        stored.digest = checksum.hexdigest() if source is stored else digest(source)
+        stored.digest = checksum.hexdigest() if source is stored else hash_tensor(source)
         return stored
 
     with zipfile.ZipFile(file, "w") as archive:
         archive.writestr("archive/version", "3\n")
         archive.writestr("archive/byteorder", sys.byteorder)
-        table = mapped(store, table)
+        table = map_tensors(store, table)
         with archive.open("archive/data.pkl", "w") as out:
             pickler = _Pickler(out, protocol=2)
             pickler.keys = keys
-            pickler.dump(table | {"seal": seal(table)})
+            pickler.dump(table | {"seal": compute_seal(table)})
 
 
 def load(path: Path, lazy: bool) -> Any:
@@ -105,11 +112,11 @@ def load(path: Path, lazy: bool) -> Any:
 
     if lazy:
         table, tensors = torch.load(path, map_location="meta", weights_only=True), []
-        mapped(tensors.append, table)
+        map_tensors(tensors.append, table)
         if all(_get_file_offset(tensor) is not None and is_dense(tensor) for tensor in tensors):
-            table = mapped(locate, table)
-            table = {key: value if key in _LARGE else loaded(value) for key, value in table.items()}
-            return mapped(lambda tensor: tensor if tensor.ndim else loaded(tensor), table)
+            table = map_tensors(locate, table)
+            table = {key: value if key in _LARGE else load_tensors(value) for key, value in table.items()}
+            return map_tensors(lambda tensor: tensor if tensor.ndim else load_tensors(tensor), table)
     return torch.load(path, map_location="cpu", weights_only=True)
 
 

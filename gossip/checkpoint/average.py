@@ -6,14 +6,14 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from gossip.checkpoint.lazy import CHUNK, LazyTensor, loaded
+from gossip.checkpoint.lazy import CHUNK, LazyTensor, load_tensors
 from gossip.devices import widest
 from gossip.state.buffers import SINGULAR
 
 
 def mean(tensors: Iterable[Any]) -> Tensor:
     """The mean of tensors of one shape, computed in float64 if their device has it."""
-    stream = map(loaded, tensors)
+    stream = map(load_tensors, tensors)
     total, count = next(stream), 1
     dtype, total = total.dtype, total.to(widest(total.device), memory_format=torch.contiguous_format, copy=True)
     for tensor in stream:
@@ -50,12 +50,12 @@ def average_buffers(buffers: Mapping[str, Sequence[Any]]) -> dict[str, Tensor]:
     """
     result = {}
     for name, each in buffers.items():
-        first, means = loaded(next(iter(each))), buffers.get(name.removesuffix("var") + "mean")
+        first, means = load_tensors(next(iter(each))), buffers.get(name.removesuffix("var") + "mean")
         floating = first.is_floating_point() and first.itemsize > 1 and name.rpartition(".")[2] not in SINGULAR
         if not floating or any(tuple(other.shape) != first.shape for other in each):
             result[name] = first.clone()
         elif name.endswith("running_var") and means is not None:
-            spread = torch.stack(loaded(list(means))).double().var(0, correction=0)
+            spread = torch.stack(load_tensors(list(means))).double().var(0, correction=0)
             result[name] = (mean(each) + spread).to(first.dtype)
         else:
             result[name] = mean(each)

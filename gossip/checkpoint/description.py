@@ -13,16 +13,16 @@ from gossip.checkpoint.lazy import compute_contiguous_strides
 _WRAPPERS = re.compile(r"\b(_orig_mod|_checkpoint_wrapped_module|_fsdp_wrapped_module)\.")
 
 
-def plain_name(name: str) -> str:
+def strip_wrappers(name: str) -> str:
     """A name without the parts that torch.compile, activation checkpointing and FSDP add.
 
-    >>> plain_name("_orig_mod.blocks.0._checkpoint_wrapped_module.weight")
+    >>> strip_wrappers("_orig_mod.blocks.0._checkpoint_wrapped_module.weight")
     'blocks.0.weight'
     """
     return _WRAPPERS.sub("", name)
 
 
-def describe(
+def describe_model(
     parameters: Iterable[tuple[str, Any]],
     strides: Iterable[tuple[int, ...]],
     model: nn.Module | None,
@@ -44,7 +44,12 @@ def describe(
     keys = {} if model is None else _find_state_dict_keys(model)
     described = []
     for (name, p), stride in zip(parameters, strides):
-        entry = {"name": name, "keys": keys.get(id(p), [plain_name(name)]), "strides": tuple(stride), "dtype": p.dtype}
+        entry = {
+            "name": name,
+            "keys": keys.get(id(p), [strip_wrappers(name)]),
+            "strides": tuple(stride),
+            "dtype": p.dtype,
+        }
         if hasattr(p, "to_local"):
             entry |= {"full": tuple(p.shape), "offset": _find_shard_offset(p)}
             p = p.to_local()
@@ -66,7 +71,7 @@ def _find_state_dict_keys(model: nn.Module) -> dict[int, list[str]]:
         for members in (module.named_parameters, module.named_buffers):
             for name, tensor in members(path, recurse=False, remove_duplicate=False):
                 if name.rpartition(".")[2] not in getattr(module, "_non_persistent_buffers_set", ()):
-                    keys.setdefault(id(tensor), []).append(plain_name(name))
+                    keys.setdefault(id(tensor), []).append(strip_wrappers(name))
     return keys
 
 
@@ -84,7 +89,7 @@ def _find_shard_offset(p: Any) -> list[int] | None:
     return offset
 
 
-def inferred(worker: Mapping[str, Any], dtype: torch.dtype) -> dict[str, Any]:
+def infer_description(worker: Mapping[str, Any], dtype: torch.dtype) -> dict[str, Any]:
     """The parameters of a worker of version 2, which saved names and shapes. A moment of the optimizer shows the strides."""
     parameters = []
     for i, (name, shape) in enumerate(zip(worker["names"], worker.get("shapes", ()))):
@@ -92,12 +97,12 @@ def inferred(worker: Mapping[str, Any], dtype: torch.dtype) -> dict[str, Any]:
             moments = [v for v in worker.get("state", {}).get(i, {}).values() if getattr(v, "shape", None) == shape]
             strides = moments[0].stride() if moments else compute_contiguous_strides(shape)
             parameters.append(
-                {"name": name, "keys": [plain_name(name)], "shape": shape, "strides": strides, "dtype": dtype}
+                {"name": name, "keys": [strip_wrappers(name)], "shape": shape, "strides": strides, "dtype": dtype}
             )
     return {"parameters": parameters, "buffers": {}}
 
 
-def views(rows: Tensor, parameters: list[dict[str, Any]]) -> list[Tensor]:
+def view_parameters(rows: Tensor, parameters: list[dict[str, Any]]) -> list[Tensor]:
     """Contiguous rows (…, d) as views (…, *shape) of the described parameters."""
     pieces = rows.split([math.prod(entry["shape"]) for entry in parameters], -1)
     return [

@@ -67,7 +67,7 @@ class Draft:
 
 
 @contextlib.contextmanager
-def replacing(path: Path, keep: int = 0, writer: Writer | None = None) -> Iterator[IO[bytes]]:
+def replace_atomically(path: Path, keep: int = 0, writer: Writer | None = None) -> Iterator[IO[bytes]]:
     """A file that takes the place of `path` once it is complete and on disk."""
     with Draft(path, writer) as draft, draft.committing(keep) as file:
         yield file
@@ -131,7 +131,7 @@ def _keep_former(path: Path, keep: int) -> None:
     except (FileExistsError, FileNotFoundError):  # another run has just made the link, or replaced the file
         pass
     except OSError:  # the file system has no hard links
-        with path.open("rb") as newest, replacing(former[1]) as copy:
+        with path.open("rb") as newest, replace_atomically(former[1]) as copy:
             shutil.copyfileobj(newest, copy)
 
 

@@ -12,10 +12,10 @@ from torch import Tensor, nn
 
 from gossip.checkpoint import storage
 from gossip.checkpoint.average import average_buffers, average_row, drop_attackers
-from gossip.checkpoint.description import describe, inferred, plain_name, views
-from gossip.checkpoint.draft import replacing
+from gossip.checkpoint.description import describe_model, infer_description, strip_wrappers, view_parameters
+from gossip.checkpoint.draft import replace_atomically
 from gossip.checkpoint.lazy import LazyTensor
-from gossip.checkpoint.schema import CheckpointError, readable
+from gossip.checkpoint.schema import CheckpointError, explain_load_errors
 from gossip.state.layout import Layout
 
 log = logging.getLogger("gossip")
@@ -47,7 +47,7 @@ def export(
     <All keys matched successfully>
     """
     tables = [table for each in find_files(path, out) for table in storage.read_shards(each)]
-    with readable("model"):
+    with explain_load_errors("model"):
         is_live = "round" not in tables[0]
         weights = _build_state_dict([_merge_live_files(tables)] if is_live else tables, model)
     if tables[0].get("personalized"):
@@ -55,7 +55,7 @@ def export(
             "The export averages the workers' private parameters, too. Fine-tune them before you use the model."
         )
     if out is not None:
-        with replacing(Path(out)) as file:
+        with replace_atomically(Path(out)) as file:
             torch.save(weights, file)
     return weights
 
@@ -97,7 +97,7 @@ def _build_state_dict(tables: list[dict[str, Any]], model: nn.Module | None = No
     for table in tables:
         row = average_row(table)
         layout = _find_description(table, row, model)
-        for entry, view in zip(layout["parameters"], views(row, layout["parameters"])):
+        for entry, view in zip(layout["parameters"], view_parameters(row, layout["parameters"])):
             _copy_parameter(weights, blocks, entry, view)
         for name, buffer in average_buffers(_collect_buffers(table, list(layout["buffers"]))).items():
             weights |= {key: buffer for key in layout["buffers"].get(name, ()) if key not in weights}
@@ -140,7 +140,7 @@ def _find_description(table: dict[str, Any], row: Tensor, model: nn.Module | Non
     if layout is None and table.get("run", {}).get("shard", "None") != "None":
         raise CheckpointError("The checkpoint does not say where its shards belong. Load it and save it again first.")
     if layout is None and model is None and "names" in first:
-        layout = inferred(first, row.dtype)
+        layout = infer_description(first, row.dtype)
     saved = layout["parameters"] if layout else []
     if layout and saved and len({entry["keys"][0] for entry in saved} - {""}) == len(saved):
         return layout
@@ -149,8 +149,8 @@ def _find_description(table: dict[str, Any], row: Tensor, model: nn.Module | Non
             "The checkpoint does not name its parameters. A state dict needs names. Call gossip.export(path, model=model) with "
             "a module whose parameters have the optimizer's order. To the command, give the run's task options."
         )
-    named = {plain_name(name): p for name, p in model.named_parameters() if p.requires_grad}
-    order = [name for name in map(plain_name, first.get("names", ())) if name in named]
+    named = {strip_wrappers(name): p for name, p in model.named_parameters() if p.requires_grad}
+    order = [name for name in map(strip_wrappers, first.get("names", ())) if name in named]
     pairs = [(name, named[name]) for name in (order if len(order) == len(named) else named)]
     shapes = [tuple(p.shape) for _, p in pairs]
     if sum(map(math.prod, shapes)) != len(row) or (saved and shapes != [entry["shape"] for entry in saved]):
@@ -159,7 +159,9 @@ def _find_description(table: dict[str, Any], row: Tensor, model: nn.Module | Non
             "trained, with the same parameters frozen."
         )
     strides = [entry["strides"] for entry in saved] or [Layout.of([pair]).strides[0] for pair in pairs]
-    return describe(pairs, strides, model, [name for name, b in model.named_buffers() if b.layout == torch.strided])
+    return describe_model(
+        pairs, strides, model, [name for name, b in model.named_buffers() if b.layout == torch.strided]
+    )
 
 
 def _collect_buffers(table: dict[str, Any], names: list[str]) -> dict[str, Any]:
@@ -176,7 +178,7 @@ def _collect_buffers(table: dict[str, Any], names: list[str]) -> dict[str, Any]:
 def _complete_state_dict(weights: dict[str, Tensor], model: nn.Module) -> dict[str, Any]:
     """The state dict of a model with the exported tensors in place of its own."""
     own = model.state_dict(keep_vars=True)
-    by_name = {plain_name(key): value for key, value in own.items()}
+    by_name = {strip_wrappers(key): value for key, value in own.items()}
     for key, tensor in weights.items():
         if key not in by_name or (isinstance(by_name[key], nn.Parameter) and by_name[key].shape != tensor.shape):
             raise CheckpointError(

@@ -139,25 +139,25 @@ def is_tensor(value: Any) -> bool:
     return isinstance(value, LazyTensor)
 
 
-def mapped(change: Callable[[Any], Any], value: Any, where: Callable[[Any], bool] = is_tensor) -> Any:
+def map_tensors(change: Callable[[Any], Any], value: Any, where: Callable[[Any], bool] = is_tensor) -> Any:
     """Nested dicts, lists and tuples, with `change` applied to each tensor in them.
 
-    >>> mapped(torch.neg, {"a": [torch.ones(1), "text"]})
+    >>> map_tensors(torch.neg, {"a": [torch.ones(1), "text"]})
     {'a': [tensor([-1.]), 'text']}
     """
     if where(value):
         return change(value)
     if isinstance(value, dict):
-        items = {key: mapped(change, item, where) for key, item in value.items()}
+        items = {key: map_tensors(change, item, where) for key, item in value.items()}
         return type(value)(items) if type(value) in (Counter, OrderedDict) else items
     if type(value) in (list, tuple):
-        return type(value)(mapped(change, item, where) for item in value)
+        return type(value)(map_tensors(change, item, where) for item in value)
     return value
 
 
-def loaded(value: Any) -> Any:
+def load_tensors(value: Any) -> Any:
     """A nested value with all its lazy tensors loaded."""
-    return mapped(LazyTensor.load, value, lambda item: isinstance(item, LazyTensor))
+    return map_tensors(LazyTensor.load, value, lambda item: isinstance(item, LazyTensor))
 
 
 def merge_parts(parts: list[dict[str, Any]]) -> dict[str, Any]:
@@ -177,7 +177,7 @@ def merge_parts(parts: list[dict[str, Any]]) -> dict[str, Any]:
 
     table = {key: value for key, value in first.items() if key != "rows"}
     table["leaves"] = {name: join_leaf(name) for name in first["leaves"]}
-    meters = loaded([part["meter"] for part in parts])
+    meters = load_tensors([part["meter"] for part in parts])
     table["meter"] = {
         "codes": torch.cat([meter["codes"] for meter in meters]),
         "counts": torch.cat([meter["counts"] for meter in meters], 1),

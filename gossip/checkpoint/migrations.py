@@ -12,7 +12,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from gossip.checkpoint.lazy import compute_contiguous_strides, mapped
+from gossip.checkpoint.lazy import compute_contiguous_strides, map_tensors
 from gossip.checkpoint.schema import drop_former_scratch
 
 VERSION = 3
@@ -28,7 +28,7 @@ def upgrade_table(table: dict[str, Any]) -> dict[str, Any]:
     if table["version"] == 1 and "trace" in table:
         new["trace"] = table["trace"] | {"_since": [math.inf] * len(table["trace"]["steps"])}
     if table["version"] == 2 and "workers" in table:
-        new["workers"] = mapped(_restore_axes, table["workers"])
+        new["workers"] = map_tensors(_restore_axes, table["workers"])
     return new
 
 

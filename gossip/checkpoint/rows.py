@@ -9,16 +9,16 @@ from torch import Tensor
 
 from gossip.algorithm import Algorithm, State
 from gossip.checkpoint.average import mean
-from gossip.checkpoint.lazy import loaded, merge_parts
+from gossip.checkpoint.lazy import load_tensors, merge_parts
 from gossip.checkpoint.migrations import VERSION, upgrade_leaves
-from gossip.checkpoint.schema import CheckpointError, readable, refuse_malformed
+from gossip.checkpoint.schema import CheckpointError, explain_load_errors, refuse_malformed
 from gossip.network.network import Network
 from gossip.state import tree
 from gossip.state.optimizer import LocalOptimizer, RowOptimizer
 from graphs import Schedule, static
 
 
-def part(state: State, net: Network, round: int) -> dict[str, Any]:
+def capture_part(state: State, net: Network, round: int) -> dict[str, Any]:
     """The state of the hosted workers, as views and plain Python types, without communication; `save` writes it.
 
     Random numbers and batches are functions of the round, so only the round is saved of them.
@@ -38,19 +38,19 @@ def part(state: State, net: Network, round: int) -> dict[str, Any]:
     }
 
 
-def table(state: State, net: Network, round: int) -> dict[str, Any]:
+def capture_table(state: State, net: Network, round: int) -> dict[str, Any]:
     """A copy of the state of all workers, in the main memory of every process. Every process must call it."""
-    return gathered(part(state, net, round), net)
+    return gather_table(capture_part(state, net, round), net)
 
 
-def gathered(own: dict[str, Any], net: Network) -> dict[str, Any]:
+def gather_table(own: dict[str, Any], net: Network) -> dict[str, Any]:
     """The table of all workers, from the part of each process. Every process must call it."""
     rows = {key: own[key] for key in ("rows", "leaves", "meter")}
     parts = [rows] if net.transport is None else net.transport.gather(rows, "collect a checkpoint")
-    return loaded(merge_parts([own | each for each in parts]))
+    return load_tensors(merge_parts([own | each for each in parts]))
 
 
-def models_leaf(algorithm: Algorithm, state: State) -> str | None:
+def find_models_leaf(algorithm: Algorithm, state: State) -> str | None:
     """The name of the leaf that holds the models, which this call brings up to date."""
     models = algorithm.params(state)
     return next((name for name, node in tree.nodes(state).items() if node is models), None)
@@ -71,7 +71,7 @@ def restore(table: dict[str, Any], state: State, net: Network) -> int:
             "start at the average model, by resume_average=true of the command or average=True of gossip.load."
         )
     nodes = tree.nodes(state)
-    table = _upgrade_for_state(stacked(table), nodes)
+    table = _upgrade_for_state(stack_workers(table), nodes)
     _refuse_unless_fitting(table, nodes)
 
     for name, node in nodes.items():
@@ -95,14 +95,14 @@ def _restore_optimizer(table: dict[str, Any], name: str, nodes: Mapping[str, Any
         device = next(node.device for node in nodes.values() if isinstance(node, Tensor))
     saved = {key.removeprefix(prefix): leaf for key, leaf in table["leaves"].items() if key.startswith(prefix)}
     buffers = {key: leaf[workers].to(device) if leaf.ndim else leaf.clone() for key, leaf in saved.items()}
-    with readable(name):
+    with explain_load_errors(name):
         optimizer.load(buffers, table["plain"][name])
 
 
 def _upgrade_for_state(table: dict[str, Any], nodes: Mapping[str, Any]) -> dict[str, Any]:
     """A table whose leaves are converted for a state with these nodes."""
     needed = {name: node for name, node in nodes.items() if isinstance(node, Tensor)}
-    with readable("leaves"):
+    with explain_load_errors("leaves"):
         local_steps, version = table.get("local_steps", 1), table.get("migrated_from", VERSION)
         return table | {
             "leaves": upgrade_leaves(table["leaves"], needed, version, table["round"] * local_steps, local_steps)
@@ -136,7 +136,7 @@ def reshard(table: dict[str, Any], algorithm: Algorithm, schedule: Schedule) -> 
     starts with the average number of messages and bits of a saved worker, so that the bits per worker continue.
     """
     refuse_malformed(table)
-    table = loaded(table)
+    table = load_tensors(table)
     n, x = schedule.n, table["leaves"]["x"]
     no_edges = Network(static(torch.eye(len(x), dtype=torch.float64)))
     state = algorithm.init(torch.zeros_like(x), no_edges)
@@ -148,7 +148,7 @@ def reshard(table: dict[str, Any], algorithm: Algorithm, schedule: Schedule) -> 
     # memories of the former neighbours, which `no_edges` does not have
     slots = {k for k, leaf in nodes.items() if leaf.ndim > 1 and not leaf.shape[1] and k in saved}
     _refuse_other_leaves(saved, {k: saved[k] if k in slots else leaf for k, leaf in nodes.items()})
-    state = tree.mapped(lambda name, node: saved[name] if isinstance(node, Tensor) else node, state)
+    state = tree.map_nodes(lambda name, node: saved[name] if isinstance(node, Tensor) else node, state)
     start = mean(list(algorithm.params(state)))
     rows = torch.arange(n) % len(x)
     restarted = tree.nodes(algorithm.restart(state, start.expand(n, -1).clone(), rows, Network(schedule)))
@@ -178,7 +178,7 @@ def warn_of_average(table: dict[str, Any], n: int, algorithm: Algorithm, leaves:
     )
 
 
-def stacked(table: dict[str, Any]) -> dict[str, Any]:
+def stack_workers(table: dict[str, Any]) -> dict[str, Any]:
     """Convert the table of real workers, whose optimizers have a buffer per parameter, to rows. Other tables stay the same."""
     if "workers" not in table:
         return table
@@ -189,7 +189,7 @@ def stacked(table: dict[str, Any]) -> dict[str, Any]:
             "gossip.load in the loop that saved it."
         )
 
-    workers = loaded(table["workers"])
+    workers = load_tensors(table["workers"])
     if table.get("clock") == "live":
         raise refuse("each worker is at its own step of the live clock")
     if not {"state", "param_groups"} <= workers[0].keys() or "partition" in workers[0]:
@@ -251,7 +251,7 @@ def _refuse_unless_fitting(table: dict[str, Any], nodes: dict[str, Tensor | RowO
     for name, node in nodes.items():
         if type(node) is LocalOptimizer:
             saved_buffers = {k: v for k, v in table["leaves"].items() if k.startswith(f"{name}.")}
-            with readable(name):
+            with explain_load_errors(name):
                 buffers = {} if name in table.get("reset", ()) else node.after_a_step(table["plain"][name])
             _refuse_other_leaves(saved_buffers, {f"{name}.{k}": v for k, v in buffers.items()})
 

@@ -21,10 +21,10 @@ def drop_former_scratch(saved: Mapping[str, Any], needed: Container[str]) -> dic
 
 
 @contextmanager
-def readable(what: str) -> Generator[None]:
+def explain_load_errors(what: str) -> Generator[None]:
     """In this context, errors become a `CheckpointError` that says that `what` cannot be loaded.
 
-    >>> with readable("opt"):  # doctest: +ELLIPSIS
+    >>> with explain_load_errors("opt"):  # doctest: +ELLIPSIS
     ...     {}["lr"]
     Traceback (most recent call last):
     gossip.checkpoint.schema.CheckpointError: The checkpoint's opt cannot be loaded (KeyError: 'lr'). ...
@@ -40,29 +40,29 @@ def readable(what: str) -> Generator[None]:
         ) from error
 
 
-def seal(value: Any, name: str = "") -> dict[str, str]:
+def compute_seal(value: Any, name: str = "") -> dict[str, str]:
     """A short text for each field of a table, by its dotted name: the value itself if it is small, else a digest.
 
-    >>> seal({"n": 4, "meter": {"bits": [1, 2]}})
+    >>> compute_seal({"n": 4, "meter": {"bits": [1, 2]}})
     {'n': '4', 'meter.bits': '[1, 2]'}
-    >>> seal({"x": torch.zeros(2, 3)})
+    >>> compute_seal({"x": torch.zeros(2, 3)})
     {'x': 'float32 (2, 3) 9d908ecfb6b2'}
     """
     if isinstance(value, dict) and value:
-        return {k: v for key, part in value.items() for k, v in seal(part, _join_name(name, key)).items()}
+        return {k: v for key, part in value.items() for k, v in compute_seal(part, _join_name(name, key)).items()}
     if isinstance(value, list | tuple) and any(
         isinstance(part, dict | list | tuple | Tensor | LazyTensor) for part in value
     ):
-        return {k: v for i, part in enumerate(value) for k, v in seal(part, _join_name(name, i)).items()}
+        return {k: v for i, part in enumerate(value) for k, v in compute_seal(part, _join_name(name, i)).items()}
     if isinstance(value, Tensor | LazyTensor):
-        return {name: f"{_describe_tensor(value)} {digest(value)[:12]}"}
+        return {name: f"{_describe_tensor(value)} {hash_tensor(value)[:12]}"}
     text = repr(value)
     return {
         name: text if len(text) < 60 else f"{type(value).__name__} {hashlib.sha256(text.encode()).hexdigest()[:12]}"
     }
 
 
-def digest(tensor: Tensor | LazyTensor) -> str:
+def hash_tensor(tensor: Tensor | LazyTensor) -> str:
     """The SHA-256 of a tensor's values in row-major order."""
     lazy = LazyTensor.of(tensor)
     if lazy.digest is None:
@@ -79,7 +79,7 @@ def refuse_unless_sealed(table: dict[str, Any], path: object) -> None:
     saved = table.pop("seal", None)
     if not isinstance(saved, dict):
         raise CheckpointError(f"{path} has no seal. Every checkpoint is saved with one. Resume from another file.")
-    current = seal(table)
+    current = compute_seal(table)
     for name in current | saved:
         if current.get(name) != saved.get(name):
             raise CheckpointError(

@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 
 from gossip import devices
-from gossip.checkpoint.lazy import LazyTensor, mapped
+from gossip.checkpoint.lazy import LazyTensor, map_tensors
 from gossip.checkpoint.migrations import VERSION, upgrade_state_dict
 from gossip.checkpoint.schema import CheckpointError
 
@@ -76,7 +76,7 @@ class WorkerState:
     def copied(self) -> "WorkerState":
         """The state with copies of the tensors. Those of `inner` stay views, as in the state dict of any torch optimizer."""
         names = ("leaves", "optimizers", "buffers", "in_flight")
-        return replace(self, **{name: mapped(lambda t: t.detach().clone(), getattr(self, name)) for name in names})
+        return replace(self, **{name: map_tensors(lambda t: t.detach().clone(), getattr(self, name)) for name in names})
 
     def to_dict(self) -> dict[str, Any]:
         """The state dict of the user's optimizer with the other fields added: tensors and plain Python types."""
@@ -138,7 +138,7 @@ _FIELDS = {_KEYS.get(each.name, each.name): each.name for each in fields(WorkerS
 OWN = {*_FIELDS, *_OTHER_KEYS}
 
 
-def worker_of(table: Mapping[str, Any], i: int) -> dict[str, Any]:
+def extract_worker(table: Mapping[str, Any], i: int) -> dict[str, Any]:
     """The state dict of the i-th worker of a table or a part, with what was saved beside it. Lazy tensors stay lazy."""
 
     def row(leaf: Any) -> Any:

@@ -6,10 +6,10 @@ from pathlib import Path
 from typing import Any
 
 from gossip.checkpoint import archive
-from gossip.checkpoint.draft import remove_abandoned_drafts, replacing
-from gossip.checkpoint.lazy import loaded, merge_parts
+from gossip.checkpoint.draft import remove_abandoned_drafts, replace_atomically
+from gossip.checkpoint.lazy import load_tensors, merge_parts
 from gossip.checkpoint.migrations import VERSION, upgrade_table
-from gossip.checkpoint.schema import CheckpointError, readable, refuse_unless_sealed
+from gossip.checkpoint.schema import CheckpointError, explain_load_errors, refuse_unless_sealed
 from gossip.checkpoint.writer import Writer
 
 _LARGEST_INDEX = 1 << 26  # bytes; a larger file is a single checkpoint
@@ -26,7 +26,7 @@ def write(path: str | Path, table: dict[str, Any], keep: int = 0, writer: Writer
     Raises:
         OSError: the file could not be written, for example because the disk is full.
     """
-    with replacing(Path(path), keep, writer) as file:
+    with replace_atomically(Path(path), keep, writer) as file:
         archive.dump(table, file)
 
 
@@ -48,7 +48,7 @@ def read(path: str | Path, lazy: bool = False) -> dict[str, Any]:
             f"{path} holds a model in {len(shards)} shards. A table has whole models. Open it by gossip.load or gossip.export."
         )
     table = read_parts(path, table, shards[0])
-    return table if lazy else loaded(table)
+    return table if lazy else load_tensors(table)
 
 
 def read_shards(path: str | Path) -> list[dict[str, Any]]:
@@ -59,7 +59,7 @@ def read_shards(path: str | Path) -> list[dict[str, Any]]:
 
 def read_parts(path: str | Path, index: dict[str, Any], shard: list[int] | None) -> dict[str, Any]:
     """The lazy table of one shard of the model, from the parts that an index lists."""
-    with readable("parts"):
+    with explain_load_errors("parts"):
         return merge_parts([read_part(path, entry["file"]) for entry in index["parts"] if entry["shard"] == shard])
 
 
@@ -77,7 +77,7 @@ def read_part(path: str | Path, name: str) -> dict[str, Any]:
 
 
 def _list_model_shards(index: dict[str, Any]) -> list[Any]:
-    with readable("parts"):
+    with explain_load_errors("parts"):
         return list({str(entry["shard"]): entry["shard"] for entry in index["parts"]}.values())
 
 
@@ -146,7 +146,7 @@ def read_file(path: str | Path, lazy: bool) -> dict[str, Any]:
             f"{path} is a checkpoint of version {version}. This library reads versions 1 to {VERSION}. Resume with the "
             "version that wrote it."
         )
-    with readable("table"):
+    with explain_load_errors("table"):
         if version > 1 or "seal" in table:
             refuse_unless_sealed(table, path)
         return upgrade_table(table)

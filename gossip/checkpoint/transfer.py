@@ -6,7 +6,16 @@ from typing import Any, Protocol, TypeVar
 import torch
 from torch import Tensor
 
-from gossip.checkpoint.lazy import CHUNK, LazyTensor, Read, allocate_chunk, chain_reads, join_chunks, loaded, mapped
+from gossip.checkpoint.lazy import (
+    CHUNK,
+    LazyTensor,
+    Read,
+    allocate_chunk,
+    chain_reads,
+    join_chunks,
+    load_tensors,
+    map_tensors,
+)
 from gossip.checkpoint.schema import CheckpointError
 from gossip.checkpoint.writer import GivenUp
 from gossip.network.serialization import decode, encode
@@ -36,13 +45,13 @@ class PackedValue:
 
         def describe(tensor: Tensor | LazyTensor) -> Any:
             if not tensor.ndim:
-                return loaded(tensor)
+                return load_tensors(tensor)
             lazy, offset = LazyTensor.of(tensor), self.size
             tensors.append(lazy)
             self.size += lazy.nbytes
             return _MARK, offset, lazy.shape, lazy.strides, lazy.dtype
 
-        self.skeleton = mapped(describe, value)
+        self.skeleton = map_tensors(describe, value)
         self.read = chain_reads(tensors)
 
 
@@ -52,10 +61,10 @@ def unpack(skeleton: Any, read: Read) -> Any:
     def is_mark(value: Any) -> bool:
         return type(value) is tuple and len(value) == 5 and isinstance(value[0], str) and value[0] == _MARK
 
-    return mapped(lambda mark: LazyTensor.at(read, *mark[1:]), skeleton, is_mark)
+    return map_tensors(lambda mark: LazyTensor.at(read, *mark[1:]), skeleton, is_mark)
 
 
-def normalised(value: Any) -> Any:
+def to_plain_types(value: Any) -> Any:
     """A value in the types that files and messages hold, with lazy views of its tensors. Other types raise a TypeError."""
     packed = PackedValue(value)
     return unpack(decode(encode(packed.skeleton)), packed.read)
@@ -82,7 +91,7 @@ class ChunkCache:
         return read
 
 
-def send(
+def send_nested(
     transport: Transport, value: Any, source: int, target: int, what: str = "hand over a state", relayed: bool = False
 ) -> Any:
     """Send nested tensors and plain types from one rank to another. Returns them at `target`, in main memory, else None.
@@ -97,7 +106,7 @@ def send(
     if transport.rank not in route:
         return None
     if source == target:
-        return loaded(normalised(value))
+        return load_tensors(to_plain_types(value))
     if transport.rank == source:
         packed = PackedValue(value)
         head = torch.frombuffer(encode(packed.skeleton), dtype=torch.uint8)
@@ -113,7 +122,7 @@ def send(
     length, size = move(torch.zeros(2, dtype=torch.int64), source, target, what).tolist()
     head = receive(0, length)
     if transport.rank == target:
-        return loaded(unpack(decode(head.numpy().data), ChunkCache().reader(receive, size)))
+        return load_tensors(unpack(decode(head.numpy().data), ChunkCache().reader(receive, size)))
     for start in range(0, size, CHUNK):
         receive(start, min(start + CHUNK, size))
     return None
@@ -143,7 +152,7 @@ def stream_to_rank_0(
             [unpack(skeleton, reader(rank, index, size)) for index, (skeleton, size) in enumerate(head)]
             for rank, head in enumerate(heads)
         ]
-        _, error = attempt(lambda: use(remote))
+        _, error = catch_error(lambda: use(remote))
     # The other ranks serve the requests of `fetch` here. Rank 0 arrives when `use` has ended, and its None ends the loop for all.
     while request := transport.deal([None] * transport.size, what):
         rank, index, start, stop = request
@@ -154,7 +163,7 @@ def stream_to_rank_0(
     raise_together(transport, error, what)
 
 
-def attempt(act: Callable[[], T]) -> tuple[T | None, Exception | None]:
+def catch_error(act: Callable[[], T]) -> tuple[T | None, Exception | None]:
     """The result of a call, or its error. A failure of the connection is raised, as it cannot be reported to the others."""
     try:
         return act(), None

@@ -90,7 +90,7 @@ class Writer:
             raise _make_given_up_error(path, holder)
 
 
-def release() -> None:
+def release_locks() -> None:
     """Let other runs write the checkpoints that this process has written."""
     while _locks:
         _locks.popitem()[1].close()

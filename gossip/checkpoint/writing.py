@@ -11,9 +11,9 @@ from typing import Any
 
 from gossip.checkpoint import archive, storage
 from gossip.checkpoint.draft import Draft
-from gossip.checkpoint.lazy import LazyTensor, mapped, merge_parts
+from gossip.checkpoint.lazy import LazyTensor, map_tensors, merge_parts
 from gossip.checkpoint.store_group import StoreGroup
-from gossip.checkpoint.transfer import Group, attempt, normalised, raise_together, stream_to_rank_0
+from gossip.checkpoint.transfer import Group, catch_error, raise_together, stream_to_rank_0, to_plain_types
 from gossip.checkpoint.writer import GivenUp, Writer
 from gossip.network.transports.connecting import BEFORE_DISCONNECT
 from gossip.network.transports.transport import PeerError, Transport
@@ -95,7 +95,7 @@ def save(
 
     Args:
         path: the file at rank 0. If `sharded`, it lists the parts, which each rank writes into the folder `<path>.shards`.
-        part: of this process, see `gossip.checkpoint.part`.
+        part: of this process, see `gossip.checkpoint.capture_part`.
         transport: the processes; None if there is only this one.
         keep: the number of former checkpoints to keep.
         background: copy the part to main memory, and return while a thread writes it. It needs `sharded`.
@@ -112,14 +112,14 @@ def save(
     path, group = Path(path), transport or _SingleProcessGroup()
     if transport is not None and sharded and (background or ranks):
         group = StoreGroup(transport, ranks, store)
-    prepared, error = attempt(lambda: _prepare_part(part, group.rank, copy=background))
+    prepared, error = catch_error(lambda: _prepare_part(part, group.rank, copy=background))
 
     def write() -> None:
         # Each step is collective. A rank that fails reports that at the next one, so that no other rank waits for it in vain.
         raise_together(group, error, "save: check the state")
         assert prepared is not None
         if writer is not None:  # before any rank writes
-            refusal = attempt(lambda: writer.take(path))[1] if group.rank == 0 else None
+            refusal = catch_error(lambda: writer.take(path))[1] if group.rank == 0 else None
             raise_together(group, refusal, "save: take the file")
         steps = None if part.get("clock") == "live" else part.get("steps")  # live workers are at different steps
         _refuse_other_steps(group.gather(steps, "save: compare steps"))
@@ -149,15 +149,15 @@ def _prepare_part(part: dict[str, Any], rank: int, copy: bool) -> dict[str, Any]
     """The part in the types that a file holds. With `copy` its tensors are in main memory, and training may go on."""
     for worker in part.get("workers", ()):
         for name, value in worker["extra"].items():
-            if attempt(lambda value=value: normalised(value))[1] is not None:
+            if catch_error(lambda value=value: to_plain_types(value))[1] is not None:
                 raise TypeError(
                     f"rank {rank}: {name} is of type {type(value).__name__} or contains other types. A checkpoint contains "
                     "tensors and plain Python types only. Give its state_dict(), .item() or .tolist()."
                 )
-    part = normalised(part)
+    part = to_plain_types(part)
     if not copy:
         return part
-    return mapped(lambda tensor: LazyTensor.of(LazyTensor.of(tensor).load()), part)
+    return map_tensors(lambda tensor: LazyTensor.of(LazyTensor.of(tensor).load()), part)
 
 
 def _refuse_other_steps(steps: list[int | None]) -> None:
@@ -192,7 +192,7 @@ def _write_sharded(path: Path, part: dict[str, Any], group: Group, keep: int, wr
     The draft of the index exists before any part. It keeps another run that saves here from removing the parts as leftovers.
     """
     former = storage.list_shards(path, f"rank-{group.rank}-" if group.rank else "rank-")
-    draft, error = attempt(lambda: Draft(path, writer)) if group.rank == 0 else (None, None)
+    draft, error = catch_error(lambda: Draft(path, writer)) if group.rank == 0 else (None, None)
     with draft or contextlib.nullcontext():
         raise_together(group, error, "save: begin the index")
         entries = _write_parts(path, part, group)
@@ -205,7 +205,7 @@ def _write_sharded(path: Path, part: dict[str, Any], group: Group, keep: int, wr
             storage.remove_shards(former, used)
             return used
 
-        used, error = (None, None) if draft is None else attempt(partial(commit, draft))
+        used, error = (None, None) if draft is None else catch_error(partial(commit, draft))
     raise_together(group, error, "save: write the index")
     used = group.gather(used, "save: remove former parts")[0]
     storage.remove_shards(former, used)  # at every rank, as it may have a disk of its own
@@ -215,8 +215,8 @@ def _write_parts(path: Path, part: dict[str, Any], group: Group) -> list[dict[st
     """Write this rank's part; returns the entries of the index. Collective."""
     file = storage.shards_folder(path) / f"rank-{group.rank}-{uuid.uuid4().hex[:12]}.pt"
     try:
-        raise_together(group, attempt(lambda: storage.write(file, part))[1], "save: write the parts")
+        raise_together(group, catch_error(lambda: storage.write(file, part))[1], "save: write the parts")
     except OSError:
-        attempt(file.unlink)
+        catch_error(file.unlink)
         raise
     return group.gather({"file": file.name, "rows": part["rows"], "shard": part.get("shard")}, "save: list the parts")

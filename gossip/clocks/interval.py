@@ -45,7 +45,7 @@ def with_row_optimizers(algorithm: Algorithm, state: State) -> State:
         if isinstance(optimizer, LocalOptimizer) and not is_outer_optimizer(optimizer, algorithm):
             (like,) = optimizer.optimizer.param_groups[0]["params"]
             separate[name] = RowOptimizers(optimizer.factory, like.detach())
-    return tree.replaced(state, separate)
+    return tree.replace_optimizers(state, separate)
 
 
 def compute_interval(engine: Rounds, intervals: Intervals, workers: Tensor, make_gradient: MakeGradient) -> None:
@@ -108,4 +108,4 @@ def _view_rows(state: State, rows: slice, copy_scalars: bool) -> State:
             return node[rows]
         return node.clone() if copy_scalars else node
 
-    return tree.mapped(view, state)
+    return tree.map_nodes(view, state)

@@ -154,7 +154,7 @@ class Rounds:
             refuse_in(x[:, first : first + CHECKED_PER_ROUND])
         if self.net.healed:
             for optimizer in tree.optimizers(self.state).values():
-                optimizer.heal()
+                optimizer.reset_nonfinite()
 
     def flush(self) -> None:
         """Receive what is in flight, and exchange local steps that no message has carried, by W of the round they belong to."""
@@ -190,7 +190,7 @@ class Rounds:
         """Post a message again that was in flight when a run was saved: `net.in_flight` at that time. The state is left alone."""
         self.net.begin(self.rounds)
         self.net.replay(parts)
-        self.algorithm.send(tree.copied(self.state), self.net)
+        self.algorithm.send(tree.clone_tensors(self.state), self.net)
         self.algorithm.start_relay(self.state, self.net)
         self.in_flight = True
 

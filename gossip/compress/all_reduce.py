@@ -71,7 +71,7 @@ class CompressedAverage:
         """The memory of workers with rows like x (m, …), before their first message."""
         unsent, count = x.new_zeros(len(x), sum(self.widths)), max(1, self.n - 1)
         others = memory_of(self.compressor, unsent[:1].expand(len(x) * count, -1))
-        others = tree.mapped(lambda _, leaf: leaf.unflatten(0, (len(x), count)), others)
+        others = tree.map_nodes(lambda _, leaf: leaf.unflatten(0, (len(x), count)), others)
         return Memory(unsent, others, memory_of(self.compressor, unsent), memory_of(self.compressor, unsent))
 
     def start(self, x: Tensor, net: Network, memory: Memory) -> None:
@@ -79,7 +79,7 @@ class CompressedAverage:
         refuse_in(x)  # here, where a row is still a worker
         net.follow(everyone(self.n))
         segments, (others, own), keys = self._split(x), places(net, x.device), net.keys()
-        outgoing, remembered = segments[others], tree.mapped(lambda _, leaf: leaf.flatten(0, 1), memory.others)
+        outgoing, remembered = segments[others], tree.map_nodes(lambda _, leaf: leaf.flatten(0, 1), memory.others)
         each = rng.key(0, "segment", keys[:, None], net.neighbours).flatten()
         q = compress(self.compressor, outgoing.flatten(0, 1), each, remembered)
         net.send_each(q)
@@ -93,7 +93,7 @@ class CompressedAverage:
         """After `start`, let the all-gather follow in the background; otherwise `finish` does it."""
 
         def relay() -> Means:  # on copies, as it must leave the state alone
-            copies = memory._replace(unsent=memory.unsent.clone(), mean=tree.copied(memory.mean))
+            copies = memory._replace(unsent=memory.unsent.clone(), mean=tree.clone_tensors(memory.mean))
             return self._exchange_means(net, copies)
 
         net.start_relay(relay)
@@ -103,7 +103,7 @@ class CompressedAverage:
         means = net.finish_relay(partial(self._exchange_means, net, memory))
         if means.memory is not memory:
             memory.unsent.copy_(means.memory.unsent)
-            tree.mapped(lambda _, leaf, new: leaf.copy_(new), memory.mean, means.memory.mean)
+            tree.map_nodes(lambda _, leaf, new: leaf.copy_(new), memory.mean, means.memory.mean)
         self._write_means(means, out, net)
         net.follow(net.schedule(net.round))
 

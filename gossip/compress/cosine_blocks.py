@@ -9,7 +9,7 @@ from torch import Tensor
 
 from gossip.compress.pieces import Pieces
 from gossip.compress.topk import TopK
-from gossip.state.layout import matrices
+from gossip.state.layout import get_matrix_shapes
 
 
 @lru_cache(maxsize=128)
@@ -51,7 +51,7 @@ class CosineBlocks:
     """
 
     def __init__(self, shapes: Sequence[Sequence[int]] | None, d: int, side: int) -> None:
-        sides = [(a, b) if b else (1, a) for a, b in matrices(shapes or [(d,)], d) if a]
+        sides = [(a, b) if b else (1, a) for a, b in get_matrix_shapes(shapes or [(d,)], d) if a]
         # lines and columns of each matrix, and of its blocks
         self.tilings = [(a, b, largest_divisor(a, side), largest_divisor(b, side)) for a, b in sides]
 

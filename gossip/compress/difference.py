@@ -16,7 +16,7 @@ from gossip.compress.stochastic import StochasticRounding
 from gossip.network.network import Network
 from gossip.network.payload import NotFinite, Payload
 from gossip.state import tree
-from gossip.state.cache import cached
+from gossip.state.memory import split_for_cache
 
 # They have no memory, make `Codes`, and take the argument `minus`. A subclass need not.
 QUANTIZERS = Sign, NearestRounding, QSGD, LInf, StochasticRounding
@@ -32,11 +32,11 @@ def compress_difference(compressor: Any, x: Tensor, hat: Tensor, net: Network, m
     """
     if type(compressor) in QUANTIZERS and quantize.can_subtract(x, hat, compressor.bucket):
         return compressor(x, net.keys(), minus=hat)
-    blocks, payloads, start = list(cached(x, hat, net.keys())), [], 0
+    blocks, payloads, start = list(split_for_cache(x, hat, net.keys())), [], 0
     # Memory for the largest block. An accelerator's allocator is fast, and lends the memory to the next backward pass.
-    room = net.scratch(blocks[0][0]) if x.is_cpu else None
+    scratch = net.scratch(blocks[0][0]) if x.is_cpu else None
     for some, copies, keys in blocks:
-        difference = some - copies if room is None else torch.sub(some, copies, out=room[: len(some)])
+        difference = some - copies if scratch is None else torch.sub(some, copies, out=scratch[: len(some)])
         try:
             payloads.append(compress(compressor, difference, keys, _part(memory, slice(start, start + len(some)))))
         except NotFinite as error:
@@ -55,4 +55,4 @@ def _joined(payloads: list[Any]) -> Payload:
 
 def _part(memory: Any, rows: slice) -> Any:
     """Some rows of a compressor's memory, as views."""
-    return tree.mapped(lambda _, leaf: leaf[rows], memory)
+    return tree.map_nodes(lambda _, leaf: leaf[rows], memory)

@@ -10,7 +10,7 @@ import torch
 
 from gossip.algorithm import Algorithm
 from gossip.checkpoint import random_state, set_random_state
-from gossip.checkpoint.draft import replacing
+from gossip.checkpoint.draft import replace_atomically
 from gossip.checkpoint.schema import CheckpointError
 from gossip.integrations import derived
 from gossip.integrations.training import Graph, Training, extra, metrics_of
@@ -188,7 +188,7 @@ class GossipStrategy(DDPStrategy):
         if not is_default or "://" in str(filepath):
             super().save_checkpoint(checkpoint, filepath, storage_options)
         elif self.is_global_zero:
-            with replacing(Path(filepath).expanduser()) as file:
+            with replace_atomically(Path(filepath).expanduser()) as file:
                 torch.save(checkpoint, file)
 
     def load_checkpoint(self, *args: Any, **kwargs: Any) -> dict[str, Any]:

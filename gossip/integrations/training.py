@@ -16,8 +16,8 @@ from torch import Tensor, nn
 from gossip.algorithm import Algorithm
 from gossip.integrations import derived
 from gossip.network.transports.connecting import connect
-from gossip.state.buffers import mixable, written
-from gossip.state.optimizer import steps_of
+from gossip.state.buffers import find_mixable, get_writable_view
+from gossip.state.optimizer import count_scheduler_steps
 from gossip.wrapping.base import get_manager
 from gossip.wrapping.build import wrap
 from gossip.wrapping.live import LiveOptimizer
@@ -126,7 +126,7 @@ class Training:
         live = self.live
         if live is None or not can_follow(scheduler) or isinstance(scheduler, FollowingScheduler):
             return scheduler
-        ahead = steps_of(scheduler) - live.steps  # it may have begun before this optimizer
+        ahead = count_scheduler_steps(scheduler) - live.steps  # it may have begun before this optimizer
         return FollowingScheduler(scheduler, lambda: live.most_steps + ahead)
 
     def _parameters(self) -> dict[str, Tensor]:
@@ -140,7 +140,9 @@ class Training:
         return {name: p for name, p in self._parameters().items() if not self.optimizer.row.holds(p)}
 
     def _weights(self) -> dict[str, Tensor]:
-        return self._parameters() | {name: written(self._model.get_buffer(name)) for name in mixable(self._model)}
+        return self._parameters() | {
+            name: get_writable_view(self._model.get_buffer(name)) for name in find_mixable(self._model)
+        }
 
     def marks(self) -> derived.Marks:
         """To find out later whether a callback has written to the parameters."""

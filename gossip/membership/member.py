@@ -13,7 +13,7 @@ from torch import Tensor
 from gossip import checkpoint
 from gossip.algorithm import Algorithm
 from gossip.checkpoint.newcomer import Handover
-from gossip.checkpoint.writer import GivenUp, Writer, release
+from gossip.checkpoint.writer import GivenUp, Writer, release_locks
 from gossip.faults import Subgraph
 from gossip.membership.admission import Application
 from gossip.membership.attempts import Attempt
@@ -197,7 +197,7 @@ class Member(ABC):
     def close(self) -> None:
         """To the others, this worker has ended now."""
         BEFORE_DISCONNECT.pop(id(self), None)
-        release()
+        release_locks()
         if self.changes is not None:
             self.changes.close()
         if self._presence is not None:

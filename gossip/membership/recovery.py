@@ -37,7 +37,7 @@ def recover(run: Rounds, view: View, net: Network, x: Tensor, rows: Tensor | Non
     run.restart(net, x.clone(), torch.tensor([0]) if rows is None else rows)
     if view.transport is None:
         return
-    run.state = tree.mapped(_reuse_memory, former_state, run.state)
+    run.state = tree.map_nodes(_reuse_memory, former_state, run.state)
     _align_schedulers(run, view.transport)
     if run.algorithm.averages_all and not view.all_in("paused"):
         for optimizer in tree.optimizers(run.state).values():

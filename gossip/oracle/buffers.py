@@ -11,7 +11,14 @@ from torch import Tensor, nn
 from gossip.oracle.calls import mapped
 from gossip.oracle.replica import Buffers, Replica, Slots
 from gossip.state.batchnorm import training_norms
-from gossip.state.buffers import MixedBuffers, averaged, dense, mixable, renew, written
+from gossip.state.buffers import (
+    MixedBuffers,
+    average_worker_buffers,
+    find_mixable,
+    get_dense_buffers,
+    get_writable_view,
+    reset_nonfinite_statistics,
+)
 
 
 class WorkerBuffers:
@@ -96,8 +103,12 @@ class WorkerBuffers:
 
     def named(self, saved: Sequence[Tensor]) -> Buffers:
         """A worker's buffers from the list that `gossip.save` keeps, without those that are still the model's."""
-        pairs = zip(dense(self._model).items(), saved, strict=True)
-        return {n: new for (n, b), new in pairs if n in self.statistics or not torch.equal(written(b).cpu(), new.cpu())}
+        pairs = zip(get_dense_buffers(self._model).items(), saved, strict=True)
+        return {
+            n: new
+            for (n, b), new in pairs
+            if n in self.statistics or not torch.equal(get_writable_view(b).cpu(), new.cpu())
+        }
 
     def gather(self, net: Any, workers: Iterable[int] | Tensor) -> list[Buffers]:
         """The buffers of all workers of a network, in its order; `workers` are hosted here. Every process must call it."""
@@ -124,9 +135,11 @@ class WorkerBuffers:
         first = {name: each[0][name] for name in names if name in each[0]}
         with self._replica.holding(first):
             module = self._replica.module
-            shapes = {name: b.shape for name, b in dense(module).items() if name in first}
+            shapes = {name: b.shape for name, b in get_dense_buffers(module).items() if name in first}
             alike = [n for n in shapes if all(getattr(own.get(n), "shape", None) == shapes[n] for own in each)]
-            return first | dict(zip(alike, averaged(module, [[own[n] for n in alike] for own in each], alike)))
+            return first | dict(
+                zip(alike, average_worker_buffers(module, [[own[n] for n in alike] for own in each], alike))
+            )
 
     def exchange(self, net: Any, workers: Tensor, mix: bool) -> None:
         """After an exchange of the models, do what `gossip.wrap` does: mix the buffers, or renew those of a healed worker."""
@@ -142,7 +155,7 @@ class WorkerBuffers:
         """Let the statistics of these workers begin again where they are not finite."""
         for worker in workers.tolist() if self.statistics else ():
             with self._replica.holding(self[worker]) as self.held[worker]:
-                renew(self._replica.module)
+                reset_nonfinite_statistics(self._replica.module)
 
     @cached_property
     def _replica(self) -> Replica:
@@ -150,7 +163,9 @@ class WorkerBuffers:
 
     @cached_property
     def _mixed(self) -> MixedBuffers | None:
-        names = [name for name in mixable(self._model) if written(b := self._initial[name]).shape == b.shape]
+        names = [
+            name for name in find_mixable(self._model) if get_writable_view(b := self._initial[name]).shape == b.shape
+        ]
         return MixedBuffers(self._model, names) if names else None  # an expanded buffer is constant
 
     def _here(self, buffers: Sequence[Buffers]) -> list[Buffers]:

@@ -28,8 +28,8 @@ from gossip.oracle.replica import Buffers, copied
 from gossip.oracle.vectorised import Vectorised
 from gossip.oracle.weighting import Weighting
 from gossip.privacy import refuse_noise
-from gossip.state.heap import keep_freed_memory
 from gossip.state.layout import Layout
+from gossip.state.memory import keep_freed_memory
 from graphs.numbers import whole
 
 log = logging.getLogger(__name__)
@@ -104,7 +104,7 @@ class Oracle:
         self._profile: Profile | None = None  # known after the first batch
         self._separable = False  # whether model and loss are known to take each example alone
         self.draws = self._dense is None  # whether `keys` may matter
-        self._g = self._room = torch.empty(0, self.layout.d, dtype=self.layout.dtype, device=self.layout.device)
+        self._g = self._scratch = torch.empty(0, self.layout.d, dtype=self.layout.dtype, device=self.layout.device)
         self._compiled: Compiled | None = None
         self.compile(compile, steps)
         self.set_precision(precision)
@@ -363,9 +363,9 @@ class Oracle:
         """The memory for the gradients of these rows."""
         if self._g.shape != x.shape or self._g.dtype != x.dtype:
             self.layout.views(x)  # refuses rows of another length
-            if len(self._room) < len(x) or self._room.dtype != x.dtype:
-                self._room = torch.empty_like(x, memory_format=torch.contiguous_format)
-            self._g = self._room[: len(x)]  # new memory for each number of rows would cost page faults
+            if len(self._scratch) < len(x) or self._scratch.dtype != x.dtype:
+                self._scratch = torch.empty_like(x, memory_format=torch.contiguous_format)
+            self._g = self._scratch[: len(x)]  # new memory for each number of rows would cost page faults
         return self._g
 
     def _of_batches(

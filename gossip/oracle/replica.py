@@ -11,7 +11,7 @@ from torch import Tensor, nn
 from gossip import rng
 from gossip.devices import fork_rng
 from gossip.state.batchnorm import estimate_statistics
-from gossip.state.buffers import dense
+from gossip.state.buffers import get_dense_buffers
 
 Buffers = dict[str, Any]  # what forward passes have written, by name; nobody changes these tensors in place
 
@@ -106,7 +106,7 @@ class Replica:
         if not training:
             self.module.eval()
         self.parameters = [p for p in self.module.parameters() if p.requires_grad]
-        self._initial, self._slots = dense(model), Slots(self.module)
+        self._initial, self._slots = get_dense_buffers(model), Slots(self.module)
         self._note()
 
     def _note(self) -> None:

@@ -14,7 +14,7 @@ from gossip.state.layout import Layout
 SINGULAR = {"_u", "_v", "weight_u", "weight_v"}
 
 
-def mixes(buffers: str) -> bool:
+def should_mix(buffers: str) -> bool:
     """Whether the option `buffers` is "mix"; ValueError unless it is that or "local"."""
     if buffers not in ("local", "mix"):
         raise ValueError(
@@ -23,42 +23,44 @@ def mixes(buffers: str) -> bool:
     return buffers == "mix"
 
 
-def dense(model: nn.Module) -> dict[str, Tensor]:
+def get_dense_buffers(model: nn.Module) -> dict[str, Tensor]:
     """The buffers of a module by name. Sparse ones, such as the matrix of a graph, and quantized ones stay as they are, and are
     not saved."""
     return {name: b for name, b in model.named_buffers() if b.layout == torch.strided and not b.is_quantized}
 
 
-def mixable(model: nn.Module) -> list[str]:
+def find_mixable(model: nn.Module) -> list[str]:
     """The names of the buffers that are mixed: floating ones of two bytes or more.
 
     One with an infinity is a mask, unless it is a running statistic.
 
-    >>> mixable(nn.utils.parametrizations.spectral_norm(nn.Linear(2, 2))), mixable(nn.BatchNorm1d(2))
+    >>> find_mixable(nn.utils.parametrizations.spectral_norm(nn.Linear(2, 2))), find_mixable(nn.BatchNorm1d(2))
     ([], ['running_mean', 'running_var'])
     """
 
     def is_mask(name: str, b: Tensor) -> bool:
         return not name.startswith("running_") and bool(b.isinf().any())
 
-    floating = {name: b for name, b in dense(model).items() if b.is_floating_point() and b.itemsize > 1}
+    floating = {name: b for name, b in get_dense_buffers(model).items() if b.is_floating_point() and b.itemsize > 1}
     last = {name: name.rpartition(".")[2] for name in floating}
     return [name for name, b in floating.items() if last[name] not in SINGULAR and not is_mask(last[name], b)]
 
 
-def averaged(model: nn.Module | None, workers: list[list[Tensor]], names: list[str] | None = None) -> list[Tensor]:
+def average_worker_buffers(
+    model: nn.Module | None, workers: list[list[Tensor]], names: list[str] | None = None
+) -> list[Tensor]:
     """The average of the workers' buffers, with the first worker's for those that cannot be mixed.
 
     Each worker has a list of the buffers of these `names`, by default of all dense ones.
 
     >>> one, two = ([torch.tensor([mean]), torch.tensor([1.0]), torch.tensor(7)] for mean in (-2.0, 2.0))
-    >>> averaged(nn.BatchNorm1d(1), [one, two])
+    >>> average_worker_buffers(nn.BatchNorm1d(1), [one, two])
     [tensor([0.]), tensor([5.]), tensor(7)]
     """
     result = [b.clone() for b in workers[0]]
     if model is None:
         return result
-    names, able = list(dense(model)) if names is None else names, set(mixable(model))
+    names, able = list(get_dense_buffers(model)) if names is None else names, set(find_mixable(model))
     if places := [i for i, name in enumerate(names) if name in able]:
         mixed = MixedBuffers(model, [names[i] for i in places])
         rows = mixed.rows([[own[i] for i in places] for own in workers])
@@ -67,10 +69,10 @@ def averaged(model: nn.Module | None, workers: list[list[Tensor]], names: list[s
     return result
 
 
-def written(b: Tensor) -> Tensor:
+def get_writable_view(b: Tensor) -> Tensor:
     """The memory of a buffer, which an expanded one repeats, and a conjugate view shows with another sign.
 
-    >>> written(torch.ones(1).expand(3)).shape
+    >>> get_writable_view(torch.ones(1).expand(3)).shape
     torch.Size([1])
     """
     if b.is_conj():
@@ -82,12 +84,12 @@ def written(b: Tensor) -> Tensor:
     return b[tuple(slice(1 if stride == 0 else None) for stride in b.stride())]
 
 
-def renew(model: nn.Module) -> None:
+def reset_nonfinite_statistics(model: nn.Module) -> None:
     """Start BatchNorm statistics anew that are not finite: those of a worker whose model was replaced by its neighbours' average.
 
     >>> norm = nn.BatchNorm1d(1)
     >>> _ = norm(torch.tensor([[0.0], [torch.nan]]))
-    >>> renew(norm)
+    >>> reset_nonfinite_statistics(norm)
     >>> norm.running_mean, norm.running_var
     (tensor([0.]), tensor([1.]))
     """
@@ -105,7 +107,7 @@ class MixedBuffers:
     """
 
     def __init__(self, model: nn.Module, names: list[str] | None = None) -> None:
-        self.names = mixable(model) if names is None else names
+        self.names = find_mixable(model) if names is None else names
         parts = (name.rpartition(".") for name in self.names)
         self._owners = [(model.get_submodule(path), name) for path, _, name in parts]
         buffers = self.buffers
@@ -127,7 +129,7 @@ class MixedBuffers:
     @property
     def buffers(self) -> list[Tensor]:
         """The current buffers: a module may assign a new tensor at every step."""
-        return [written(getattr(module, name)) for module, name in self._owners]
+        return [get_writable_view(getattr(module, name)) for module, name in self._owners]
 
     def mix(self, mix: Callable[[Tensor], Any]) -> None:
         """Mix them in place by `mix`, which changes a row (1, b) to a weighted sum of the workers' rows."""

@@ -126,10 +126,10 @@ class RowsByShape(torch.optim.Optimizer):
         self.state[self._rows] = self._shared = buffers
 
 
-def bound(factory: Any, layout: Layout | None) -> Any:
+def bind_layout(factory: Any, layout: Layout | None) -> Any:
     """The factory, with the layout bound to it and to the factories inside of it, see `gossip.scheduled`."""
     if isinstance(factory, partial):
-        args = tuple(bound(arg, layout) for arg in factory.args)
+        args = tuple(bind_layout(arg, layout) for arg in factory.args)
         changed = any(new is not old for new, old in zip(args, factory.args))
         return partial(factory.func, *args, **factory.keywords) if changed else factory
     return factory.bind(layout) if hasattr(factory, "bind") else factory

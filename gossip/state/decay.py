@@ -9,15 +9,15 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from gossip.state.by_shape import bound
+from gossip.state.by_shape import bind_layout
 from gossip.state.layout import Layout
 from gossip.state.optimizer import OptimizerFactory, refuse_unless_row_wise
 
 
-def exempt(model: nn.Module, norms: bool = True, biases: bool = True) -> frozenset[str]:
+def find_exempt_parameters(model: nn.Module, norms: bool = True, biases: bool = True) -> frozenset[str]:
     """The names of the parameters of normalisation layers, which have "Norm" in a class name, and of all biases.
 
-    >>> sorted(exempt(nn.Sequential(nn.Linear(2, 2), nn.LayerNorm(2))))
+    >>> sorted(find_exempt_parameters(nn.Sequential(nn.Linear(2, 2), nn.LayerNorm(2))))
     ['0.bias', '1.bias', '1.weight']
     """
     return frozenset(
@@ -37,7 +37,7 @@ class WithoutDecay:
 
     Args:
         optimizer: makes an optimizer that has the option `weight_decay`.
-        names: of the parameters without decay, see `exempt`.
+        names: of the parameters without decay, see `find_exempt_parameters`.
         layout: the parameters of a row, which the trainer fills in. Without a layout, all numbers decay.
 
     >>> import functools, gossip
@@ -55,7 +55,7 @@ class WithoutDecay:
 
     def bind(self, layout: Layout | None) -> WithoutDecay:
         """The same factory for the parameters of a model; None removes the layout."""
-        return replace(self, optimizer=bound(self.optimizer, layout), layout=layout)
+        return replace(self, optimizer=bind_layout(self.optimizer, layout), layout=layout)
 
     def __call__(self, params: Iterable[Tensor]) -> Any:
         """The optimizer of one stack of rows (m, d)."""

@@ -79,7 +79,7 @@ class Layout:
         return sum(self.sizes)
 
     def noting_unused(self) -> "Layout":
-        """An equal layout that collects `unused`; see `gossip.state.optimizer.skipping_unused`."""
+        """An equal layout that collects `unused`; see `gossip.state.optimizer.skip_unused`."""
         return replace(self, _unused=set())
 
     @property
@@ -152,13 +152,13 @@ class Layout:
         return [0, *itertools.accumulate(self.sizes[:-1])]
 
 
-def matrices(layout: Layout | Sequence[Sequence[int]] | None, d: int) -> list[tuple[int, int]]:
+def get_matrix_shapes(layout: Layout | Sequence[Sequence[int]] | None, d: int) -> list[tuple[int, int]]:
     """A row of d numbers as matrices: (a, b) for each parameter in turn, first axis × all others, and (a, 0) for a vector.
 
     Args:
         layout: the layout of a model, or the shapes of its parameters. None folds the row into a square and a rest, a vector.
 
-    >>> matrices([(3, 2, 2), (3,)], 15), matrices(None, 103)
+    >>> get_matrix_shapes([(3, 2, 2), (3,)], 15), get_matrix_shapes(None, 103)
     ([(3, 4), (3, 0)], [(10, 10), (3, 0)])
     """
     if layout is None:

@@ -44,18 +44,18 @@ def _pair(optimizer: OptimizerFactory, scheduler: Callable, params: Iterable[Ten
     return made, scheduler(made)
 
 
-def end_of(scheduler: Any) -> float:
+def get_final_step(scheduler: Any) -> float:
     """The step at which a scheduler has its final rate, if it would rise again or fail after that; else infinite.
 
     A scheduler of another class may state it as `final_step`.
 
-    >>> end_of(CosineAnnealingLR(sgd([torch.zeros(1)]), T_max=100)), end_of(None)
+    >>> get_final_step(CosineAnnealingLR(sgd([torch.zeros(1)]), T_max=100)), get_final_step(None)
     (100, inf)
     """
     if isinstance(scheduler, SequentialLR):
-        return max(scheduler._milestones, default=0) + end_of(scheduler._schedulers[-1])
+        return max(scheduler._milestones, default=0) + get_final_step(scheduler._schedulers[-1])
     if isinstance(scheduler, ChainedScheduler):
-        return min(map(end_of, scheduler._schedulers))
+        return min(map(get_final_step, scheduler._schedulers))
     if isinstance(scheduler, OneCycleLR):
         return scheduler.total_steps - 1
     if isinstance(scheduler, CosineAnnealingLR):
@@ -63,16 +63,16 @@ def end_of(scheduler: Any) -> float:
     return getattr(scheduler, "final_step", math.inf)
 
 
-def steps_of(scheduler: Any) -> int:
+def count_scheduler_steps(scheduler: Any) -> int:
     """The number of steps that a scheduler has made."""
     if isinstance(scheduler, ChainedScheduler):
-        return steps_of(scheduler._schedulers[0])
+        return count_scheduler_steps(scheduler._schedulers[0])
     return getattr(scheduler, "last_epoch", 0)
 
 
 def advance_scheduler(scheduler: Any, steps: int) -> None:
     """Step a scheduler until it has made so many steps."""
-    missing = steps - steps_of(scheduler)
+    missing = steps - count_scheduler_steps(scheduler)
     if missing > 0:
         with warnings.catch_warnings():
             warnings.simplefilter("ignore")  # torch expects a step of the optimizer before each
@@ -105,7 +105,7 @@ def _clip(optimizer: OptimizerFactory, norm: float, params: Iterable[Tensor]) ->
     return made
 
 
-def skipping_unused(optimizer: OptimizerFactory, layout: Layout) -> OptimizerFactory:
+def skip_unused(optimizer: OptimizerFactory, layout: Layout) -> OptimizerFactory:
     """An optimizer that leaves a parameter without a gradient alone, as torch's do: no weight decay and no momentum move it.
 
     A row has no gradient for a parameter if that is in `layout.unused`, and all its numbers in g are zero. Step counts, as in
@@ -113,7 +113,7 @@ def skipping_unused(optimizer: OptimizerFactory, layout: Layout) -> OptimizerFac
 
     >>> layout, x = Layout.of(torch.nn.Linear(1, 1)).noting_unused(), torch.ones(1, 2)
     >>> layout.unused.add(1)
-    >>> LocalOptimizer(skipping_unused(partial(torch.optim.SGD, lr=1.0, weight_decay=0.5), layout), x).step(x, 0 * x)
+    >>> LocalOptimizer(skip_unused(partial(torch.optim.SGD, lr=1.0, weight_decay=0.5), layout), x).step(x, 0 * x)
     >>> x.tolist()
     [[0.5, 1.0]]
     """
@@ -136,7 +136,7 @@ class RowOptimizer(ABC):
     factory: OptimizerFactory
     optimizer: torch.optim.Optimizer
 
-    def heal(self) -> None:
+    def reset_nonfinite(self) -> None:
         """Let buffers begin again where they are not finite."""
         for buffer, start in self._buffers():
             buffer.nan_to_num_(start, start, start)
@@ -278,7 +278,7 @@ class LocalOptimizer(RowOptimizer):
     @property
     def ticks(self) -> int:
         """Steps of the scheduler so far."""
-        return steps_of(self.scheduler)
+        return count_scheduler_steps(self.scheduler)
 
     def catch_up(self, ticks: int) -> None:
         """Step the scheduler until it has made this many steps, like those of other workers."""

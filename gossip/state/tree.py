@@ -66,7 +66,7 @@ def leaves(state: Any) -> dict[str, Tensor]:
     return tensors
 
 
-def mapped(change: Callable[..., Any], *states: Any, prefix: str = "") -> Any:
+def map_nodes(change: Callable[..., Any], *states: Any, prefix: str = "") -> Any:
     """A state with every tensor and optimizer replaced by change(dotted name, node, …), with a node from each of the states."""
     state = states[0]
     if state is None:
@@ -75,7 +75,7 @@ def mapped(change: Callable[..., Any], *states: Any, prefix: str = "") -> Any:
         return change(prefix, *states)
     names = getattr(state, "_fields", range(len(state)))
     children = [
-        mapped(change, *nodes, prefix=f"{prefix}.{name}" if prefix else str(name))
+        map_nodes(change, *nodes, prefix=f"{prefix}.{name}" if prefix else str(name))
         for name, *nodes in zip(names, *states)
     ]
     return type(state)(*children) if hasattr(state, "_fields") else tuple(children)
@@ -83,7 +83,7 @@ def mapped(change: Callable[..., Any], *states: Any, prefix: str = "") -> Any:
 
 def take(state: Any, rows: Tensor) -> Any:
     """The state with copies of some rows of every tensor. Tensors without axes belong to all rows, and are copied whole."""
-    return mapped(
+    return map_nodes(
         lambda _, node: (
             node.take(rows) if isinstance(node, RowOptimizer) else node[rows] if node.ndim else node.clone()
         ),
@@ -91,11 +91,11 @@ def take(state: Any, rows: Tensor) -> Any:
     )
 
 
-def copied(state: Any) -> Any:
+def clone_tensors(state: Any) -> Any:
     """The state with copies of its tensors, but with the same optimizers."""
-    return mapped(lambda _, node: node if isinstance(node, RowOptimizer) else node.clone(), state)
+    return map_nodes(lambda _, node: node if isinstance(node, RowOptimizer) else node.clone(), state)
 
 
-def replaced(state: Any, optimizers: dict[str, RowOptimizer]) -> Any:
+def replace_optimizers(state: Any, optimizers: dict[str, RowOptimizer]) -> Any:
     """The state with the optimizers of these names replaced."""
-    return mapped(lambda name, node: optimizers.get(name, node) if isinstance(node, RowOptimizer) else node, state)
+    return map_nodes(lambda name, node: optimizers.get(name, node) if isinstance(node, RowOptimizer) else node, state)

@@ -16,9 +16,9 @@ from gossip.compress.compressor import unbiased
 from gossip.compress.surrogate import surrogate_of
 from gossip.network.network import Network
 from gossip.network.payload import NotFinite
-from gossip.state.by_shape import bound
+from gossip.state.by_shape import bind_layout
 from gossip.state.layout import Layout
-from gossip.state.optimizer import sgd, skipping_unused
+from gossip.state.optimizer import sgd, skip_unused
 from gossip.step_size.lag import attach_watch
 from gossip.step_size.limits import step_size
 from graphs import Schedule, Topology, as_schedule
@@ -223,8 +223,8 @@ def prepare(
     if layout is not None and hasattr(compressor, "bind"):
         algorithm = dataclasses.replace(algorithm, compressor=compressor.bind(layout))  # type: ignore[type-var]
     for name in {"optimizer", "outer"} & options.keys() if layout is not None else ():
-        factory = bound(options[name], layout)
-        factory = skipping_unused(factory, layout) if layout and name == "optimizer" else factory
+        factory = bind_layout(options[name], layout)
+        factory = skip_unused(factory, layout) if layout and name == "optimizer" else factory
         algorithm = dataclasses.replace(algorithm, **{name: factory})  # type: ignore[type-var]
     if options.get("gamma") == "auto":
         log.info("probing γ of %s with %s: some seconds", type(algorithm).__name__, compressor)

@@ -192,7 +192,7 @@ def resume(case: Case) -> None:
     """A run that continues from a checkpoint equals the uninterrupted run, bit for bit."""
     whole, resumed = Run(case), Run(case)
     whole.after(3)
-    table = copy.deepcopy(checkpoint.table(whole.state, whole.net, whole.rounds))
+    table = copy.deepcopy(checkpoint.capture_table(whole.state, whole.net, whole.rounds))
     resumed.steps = case.local_steps * checkpoint.restore(table, resumed.state, resumed.net)
     resumed.expect_like(whole)
 

@@ -151,8 +151,8 @@ def zero(sample: Sample) -> None:
 def wire(sample: Sample) -> None:
     """A receiver, which has other rows itself, decodes the same message from the bytes of parts() alone."""
     payload, own = sample.payload(), sample.payload(torch.zeros_like(sample.x))
-    sent, room = ([(tuple(part.shape), part.dtype) for part in p.parts()] for p in (payload, own))
-    expect(sent == room, f"the parts are {sent}, and for zeros {room}")
+    sent, of_zeros = ([(tuple(part.shape), part.dtype) for part in p.parts()] for p in (payload, own))
+    expect(sent == of_zeros, f"the parts are {sent}, and for zeros {of_zeros}")
     arrived, used = tuple(part.clone(memory_format=torch.contiguous_format) for part in payload.parts()), payload.used
     if used is not None:
         last = arrived[-1]

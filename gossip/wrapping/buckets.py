@@ -64,7 +64,7 @@ class Buckets:
         self._whole_state = state
         self.parts = [RowSlice(row, *slices) for slices in _split_into_buckets([p.numel() for p in row.params], count)]
         self._copies: list[tuple[Tensor, Tensor]] = []  # (leaf of another shape than the row, a bucket's copy)
-        self.states = [tree.mapped(partial(self._slice_node, part), state) for part in self.parts]
+        self.states = [tree.map_nodes(partial(self._slice_node, part), state) for part in self.parts]
         self.nets = [
             Network(net.schedule, net.placement, net.transport, net.seed, integrity=integrity) for _ in self.parts
         ]

@@ -9,8 +9,8 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from gossip.checkpoint.description import inferred, plain_name, views
-from gossip.checkpoint.lazy import mapped
+from gossip.checkpoint.description import infer_description, strip_wrappers, view_parameters
+from gossip.checkpoint.lazy import map_tensors
 from gossip.checkpoint.migrations import upgrade_leaves
 from gossip.checkpoint.schema import CheckpointError
 from gossip.checkpoint.state import WorkerState
@@ -90,7 +90,7 @@ def find_saved_row(state: WorkerState, row: ModelRow) -> list[Tensor] | None:
 
 def _strip_prefixes(names: list[str]) -> list[str]:
     """Names without what wrappers add: the parts of torch.compile, and a prefix that all share, such as DDP's "module."."""
-    paths = [plain_name(name).split(".") for name in names]
+    paths = [strip_wrappers(name).split(".") for name in names]
     shared = len(os.path.commonprefix([path[:-1] for path in paths]))
     return [".".join(path[shared:]) for path in paths]
 
@@ -157,7 +157,7 @@ def _reorder_columns(state: WorkerState, row: ModelRow, here: list[dict[str, Any
     place = {position: k for k, position in enumerate(sorted(positions))}
     sources = [place[position] for position in positions]
     there = [entry for _, entry in sorted(zip(sources, here))]  # what earlier versions leave unsaid is taken as here
-    described = (state.layout or inferred(vars(state), row.x.dtype))["parameters"]
+    described = (state.layout or infer_description(vars(state), row.x.dtype))["parameters"]
     if described and [entry["name"] for entry in described] != [state.names[i] for i in sorted(positions)]:
         raise StateMismatch("other parameters were frozen when it was saved")
     if state.layout:
@@ -176,13 +176,13 @@ def _reorder_columns(state: WorkerState, row: ModelRow, here: list[dict[str, Any
                 "message depends on the former"
             )
         result = torch.empty_like(rows, memory_format=torch.contiguous_format)
-        saved = views(rows.contiguous(), there)
-        for target, source in zip(views(result, here), sources):
+        saved = view_parameters(rows.contiguous(), there)
+        for target, source in zip(view_parameters(result, here), sources):
             target.copy_(saved[source])
         return result
 
     return replace(
-        state, **{name: mapped(reorder, getattr(state, name)) for name in ("leaves", "optimizers", "in_flight")}
+        state, **{name: map_tensors(reorder, getattr(state, name)) for name in ("leaves", "optimizers", "in_flight")}
     )
 
 
@@ -221,7 +221,7 @@ def _match_buffers_by_name(
     slots = [f"{path}.{name}".lstrip(".") for path, module in model.named_modules() for name in module._buffers]
     pairs: dict[str, str] = {}
     for names, shorten in (
-        (slots, lambda names: map(plain_name, names)),
+        (slots, lambda names: map(strip_wrappers, names)),
         (list(here), _strip_prefixes),
         (slots, _strip_prefixes),
     ):

@@ -22,7 +22,7 @@ import torch
 from torch import Tensor
 
 from gossip.algorithm import Algorithm, Gradient, State
-from gossip.checkpoint.schema import digest
+from gossip.checkpoint.schema import hash_tensor
 from gossip.clocks.rounds import Rounds
 from gossip.devices import CPU
 from gossip.network.network import Network
@@ -169,7 +169,7 @@ class ModelRounds(Rounds):
         if self._agreed is None:
             frozen = self._find_frozen()
             pieces = self._split_row(self.models)
-            digests = {i: digest(pieces[i]) for i in frozen}
+            digests = {i: hash_tensor(pieces[i]) for i in frozen}
             saved = self._save_parameters(leaves, frozen)
             yield  # first, so that a row that is not finite is named without a wait for all workers
             self._agreed = self._compare_digests(digests)

@@ -14,7 +14,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
-from gossip.checkpoint.schema import seal
+from gossip.checkpoint.schema import compute_seal
 from gossip.network.transports.transport import Transport
 from gossip.state.optimizer import refuse_unless_row_wise
 from gossip.wrapping.parameters import DIGESTED, is_sharded, is_torch_optimizer, list_parameters, local_shard
@@ -269,7 +269,7 @@ class SameGradientGuard:
             return
         grads = [local_shard(p.grad).to_dense().reshape(-1)[:DIGESTED] for p in params if p.grad is not None]
         if grads:
-            self._digest = seal(grads)
+            self._digest = compute_seal(grads)
 
     def compare_gradients(self, transport: Transport) -> None:
         """Every rank must call it."""

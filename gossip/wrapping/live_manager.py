@@ -15,7 +15,7 @@ from gossip.clocks.finite import finite
 from gossip.clocks.live.clock import Live
 from gossip.membership.live import LiveMember, LiveWorker
 from gossip.network.transports.transport import Transport
-from gossip.state.buffers import renew
+from gossip.state.buffers import reset_nonfinite_statistics
 from gossip.step_size.search import prepare
 from gossip.wrapping.gradient import LoopGradient
 from gossip.wrapping.manager import Manager, RunFacts, has_overflow
@@ -159,7 +159,7 @@ class LiveManager(Manager):
         repairs = self.live.left_out
         if repairs > self._repairs and finite(self.z):
             self._repairs = repairs
-            renew(self.row.model)
+            reset_nonfinite_statistics(self.row.model)
 
     def finish(self, rounds: int | None) -> dict[str, Any]:
         """See `LiveOptimizer.finish`."""

@@ -20,7 +20,7 @@ from gossip.network.skipping import choose_network
 from gossip.network.transports.transport import Transport
 from gossip.network.verify import verify
 from gossip.state import tree
-from gossip.state.buffers import MixedBuffers, mixable, renew
+from gossip.state.buffers import MixedBuffers, find_mixable, reset_nonfinite_statistics
 from gossip.step_size.search import prepare
 from gossip.wrapping.buckets import BucketRounds
 from gossip.wrapping.frozen_parameters import ModelRounds
@@ -87,7 +87,7 @@ class LockstepManager(Manager):
         row.bind(self.run.models)
         row.weights.refresh()
         self.mixed_buffers: MixedBuffers | None = None
-        if mix_buffers and row.model is not None and mixable(row.model):
+        if mix_buffers and row.model is not None and find_mixable(row.model):
             self.mixed_buffers = MixedBuffers(row.model)
 
     def become_member(self, worker: Worker) -> None:
@@ -192,7 +192,7 @@ class LockstepManager(Manager):
         if self.mixed_buffers is not None:
             self._attempt_exchange(partial(self.mixed_buffers.mix, self.run.net.mix))
         elif self.run.net.healed and self.row.model is not None:
-            renew(self.row.model)
+            reset_nonfinite_statistics(self.row.model)
 
     def refresh_model(self) -> None:
         _ = self.run.models  # some algorithms compute the model from their state, into the shown row

@@ -24,7 +24,7 @@ from gossip.network.transports.elastic import ElasticTransport
 from gossip.network.transports.transport import Transport, ranks_of
 from gossip.state import tree
 from gossip.state.batchnorm import estimate_statistics
-from gossip.state.buffers import MixedBuffers, mixable
+from gossip.state.buffers import MixedBuffers, find_mixable
 from gossip.state.optimizer import RowOptimizer
 from gossip.wrapping.gradient import Closure
 from gossip.wrapping.guards import DDP_WARNING, SameGradientGuard, find_ddp_modules
@@ -278,7 +278,7 @@ class Manager(ABC):
                 try:
                     if batches is not None:
                         self.estimate_batchnorm(batches)
-                    if model is not None and mixable(model):
+                    if model is not None and find_mixable(model):
                         MixedBuffers(model).mix(average)
                     yield
                 finally:

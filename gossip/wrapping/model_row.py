@@ -15,7 +15,7 @@ from gossip.algorithm import State
 from gossip.devices import users_default
 from gossip.network.network import Network
 from gossip.state import tree
-from gossip.state.buffers import dense, written
+from gossip.state.buffers import get_dense_buffers, get_writable_view
 from gossip.state.layout import Layout
 from gossip.state.optimizer import RowOptimizer, refuse_momentum
 from gossip.wrapping.guards import (
@@ -160,7 +160,7 @@ class ModelRow(RowOptimizer):
         """The memory of the model's buffers."""
         if self.model is None:
             return []
-        return [written(buffer) for buffer in dense(self.model).values()]
+        return [get_writable_view(buffer) for buffer in get_dense_buffers(self.model).values()]
 
     def describe_nonfinite(self, x: Tensor) -> str:
         """The name of the first parameter that is not finite in a row (1, d), as words for an error."""
@@ -200,7 +200,7 @@ class ModelRow(RowOptimizer):
         models = algorithm.params(state)
         others = (node for node in tree.nodes(state).values() if node is not models)
         self._remembers_model = not algorithm.accepts_writes and any(map(self._is_copy_of_model, others))
-        return tree.replaced(state, dict.fromkeys(replaced, self))
+        return tree.replace_optimizers(state, dict.fromkeys(replaced, self))
 
     def _is_copy_of_model(self, node: Tensor | RowOptimizer) -> bool:
         """Whether a node of an initial state is a second copy of the model."""

@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 from torch.optim.lr_scheduler import LRScheduler
 
-from gossip.state.optimizer import advance_scheduler, end_of
+from gossip.state.optimizer import advance_scheduler, get_final_step
 from graphs.numbers import whole
 
 Batch = TypeVar("Batch")
@@ -70,7 +70,7 @@ class FollowingScheduler(LRScheduler):
 
     def step(self, epoch: int | None = None) -> None:
         """Set the rates that the schedule has at the run's progress."""
-        advance_scheduler(self.scheduler, int(min(self._progress() // self._every, end_of(self.scheduler))))
+        advance_scheduler(self.scheduler, int(min(self._progress() // self._every, get_final_step(self.scheduler))))
 
     def get_last_lr(self) -> list[Any]:
         """The present rate of each group."""

@@ -7,10 +7,10 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from gossip.checkpoint.description import describe
-from gossip.checkpoint.schema import seal
+from gossip.checkpoint.description import describe_model
+from gossip.checkpoint.schema import compute_seal
 from gossip.checkpoint.state import WorkerState
-from gossip.state.buffers import dense, written
+from gossip.state.buffers import get_dense_buffers, get_writable_view
 from gossip.wrapping.model_row import ModelRow
 from gossip.wrapping.parameters import DIGESTED, local_shard
 
@@ -56,8 +56,8 @@ def restore_row(row: ModelRow, state: WorkerState) -> None:
 def describe_layout(row: ModelRow) -> dict[str, Any]:
     """The description of a row's model, see `gossip.checkpoint.description`."""
     trained = [(name, p) for name, p in zip(row.names, row.all_params) if row.holds(p)]
-    buffers = () if row.model is None else dense(row.model)
-    return describe(trained, row.layout.strides, row.model, buffers)
+    buffers = () if row.model is None else get_dense_buffers(row.model)
+    return describe_model(trained, row.layout.strides, row.model, buffers)
 
 
 def parameter_shapes(row: ModelRow) -> list[tuple[int, ...]]:
@@ -70,7 +70,7 @@ def frozen_digests(row: ModelRow) -> dict[str, str]:
     named = [(name or f"parameter {i}", p) for i, (name, p) in enumerate(zip(row.names, row.all_params))]
     if row.model is not None:
         named += [(name, p) for name, p in row.model.named_parameters() if not p.requires_grad]
-    digests = seal({name: local_shard(p).data.reshape(-1)[:DIGESTED] for name, p in named if not row.holds(p)})
+    digests = compute_seal({name: local_shard(p).data.reshape(-1)[:DIGESTED] for name, p in named if not row.holds(p)})
     return digests | {name: "" for name, p in named if name in digests and p in row.saved_elsewhere}
 
 
@@ -80,7 +80,7 @@ def untrained_parameters(row: ModelRow) -> list[Tensor]:
     if row.model is not None:
         params += row.model.parameters()
     untrained = dict.fromkeys(p for p in params if not row.holds(p))
-    return [written(local_shard(p).data) for p in untrained]
+    return [get_writable_view(local_shard(p).data) for p in untrained]
 
 
 def tensors_outside_row(row: ModelRow) -> list[Tensor]:
@@ -93,7 +93,7 @@ def restoring_buffers(row: ModelRow) -> Iterator[None]:
     """After the block, the model's buffers are as they were before."""
     saved = {}
     if row.model is not None:
-        saved = {name: written(buffer).clone() for name, buffer in dense(row.model).items()}
+        saved = {name: get_writable_view(buffer).clone() for name, buffer in get_dense_buffers(row.model).items()}
     try:
         yield
     finally:
@@ -109,8 +109,8 @@ def _load_buffers(row: ModelRow, buffers: dict[str, Tensor]) -> None:
         path, _, last = name.rpartition(".")
         module = row.model.get_submodule(path)
         buffer = getattr(module, last)
-        if buffer is not None and written(buffer).shape == saved.shape:
-            written(buffer).copy_(saved)
+        if buffer is not None and get_writable_view(buffer).shape == saved.shape:
+            get_writable_view(buffer).copy_(saved)
         else:  # it gets its size in the forward pass, as in an observer of quantization
             device = row.x.device if buffer is None else buffer.device
             setattr(module, last, saved.to(device, copy=True))

@@ -9,12 +9,12 @@ from typing import Any
 from gossip import checkpoint
 from gossip.checkpoint import BackgroundSave, WorkerState, storage
 from gossip.checkpoint.average import average_buffers, average_nested, average_row
-from gossip.checkpoint.lazy import loaded
-from gossip.checkpoint.rows import average_meter, models_leaf, warn_of_average
-from gossip.checkpoint.schema import CheckpointError, readable, refuse_malformed
-from gossip.checkpoint.state import worker_of
+from gossip.checkpoint.lazy import load_tensors
+from gossip.checkpoint.rows import average_meter, find_models_leaf, warn_of_average
+from gossip.checkpoint.schema import CheckpointError, explain_load_errors, refuse_malformed
+from gossip.checkpoint.state import extract_worker
 from gossip.checkpoint.store_group import StoreGroup
-from gossip.checkpoint.transfer import attempt, raise_together, send
+from gossip.checkpoint.transfer import catch_error, raise_together, send_nested
 from gossip.devices import host_as_default
 from gossip.network.transports.transport import Transport
 from gossip.state import tree
@@ -121,7 +121,7 @@ def save(
         checkpoint.wait()
         ranks = _gather_shard_ranks(manager, transport) if sharded else None
         if ranks is None and transport.group is not None:
-            _, error = attempt(lambda: _claim_file(path, transport))
+            _, error = catch_error(lambda: _claim_file(path, transport))
             raise_together(transport, error, "save: claim the file")
         part = _capture_part(optimizer, transport, extra)
         options: dict[str, Any] = {"keep": keep, "sharded": sharded, "background": background}
@@ -171,11 +171,11 @@ def load(
         """This rank's saved part, its fitted state, and the steps of all ranks. The ranks share errors before any loads."""
         ranks = _gather_shard_ranks(manager, transport)
         everyone: Any = transport if ranks is None else StoreGroup(transport, ranks)
-        own, error = attempt(lambda: _receive_own_part(Path(path), manager, transport, optional, average))
+        own, error = catch_error(lambda: _receive_own_part(Path(path), manager, transport, optional, average))
         raise_together(everyone, error, "load: report errors")
         state, error = None, None
         if own is not None:
-            state, error = attempt(lambda: _fit_part(own, optimizer, average))
+            state, error = catch_error(lambda: _fit_part(own, optimizer, average))
         own_steps = None if state is None else state.steps
         own_reason = None if error is None else getattr(error, "reason", str(error))
         steps, reasons = zip(*everyone.gather((own_steps, own_reason), "load: report whether it fits"))
@@ -197,7 +197,7 @@ def load(
     if found is None:
         return None
     own, state, steps = found
-    with readable("state"):
+    with explain_load_errors("state"):
         state_manager.load_state(state, restart=average)
         manager.preemption.poll.next = 0
         state_manager.load_counts(steps, own["wire_bytes"])
@@ -244,9 +244,9 @@ def _capture_part(optimizer: WrappedOptimizer, transport: Transport, extra: dict
     run = manager.describe_run()
     if row.weights.is_derived:
         with row.weights.borrow_row():  # the model is computed again, which would undo a write to it
-            models = models_leaf(run.algorithm, run.state)
+            models = find_models_leaf(run.algorithm, run.state)
     else:
-        models = models_leaf(run.algorithm, run.state)
+        models = find_models_leaf(run.algorithm, run.state)
     return {
         "run": _describe_identity(manager),
         "n": transport.size,
@@ -280,7 +280,7 @@ def _receive_own_part(
     sources: Any = [None] * transport.size
     error = None
     if transport.rank == 0 and not (optional and not path.exists()):
-        sources, error = attempt(lambda: _read_sources(path, manager, transport.size, average))
+        sources, error = catch_error(lambda: _read_sources(path, manager, transport.size, average))
     raise_together(transport, error, "load: read the file")
     # Each rank is told the name of its file, or True if rank 0 will send its part, or None if there is no checkpoint.
     announced = [True if isinstance(each, dict) else each for each in sources]
@@ -290,10 +290,10 @@ def _receive_own_part(
     if isinstance(source, str):
         part = storage.read_part(path, source)
         _refuse_other_run(part, manager, transport.size, average=False, graphs=transport.rank == 0)
-        return loaded(worker_of(part, 0))
+        return load_tensors(extract_worker(part, 0))
     own = None
     for rank in range(transport.size):
-        own = send(transport, sources[rank], 0, rank, "load: send a rank its part", relayed=True) or own
+        own = send_nested(transport, sources[rank], 0, rank, "load: send a rank its part", relayed=True) or own
         transport.barrier("load: send each rank its part")  # so that the last rank does not wait for all others at once
     return own
 
@@ -302,7 +302,7 @@ def _read_sources(path: Path, manager: Manager, n: int, average: bool) -> list[A
     """For each rank the name of its part, or its lazy state dict."""
     table = storage.read_file(path, lazy=True)
     shard = mesh_coordinates(manager.row.params)
-    with readable("state"):
+    with explain_load_errors("state"):
         if "parts" in table:
             files = {tuple(entry["rows"]): entry["file"] for entry in table["parts"] if entry["shard"] == shard}
             if not files:
@@ -313,7 +313,7 @@ def _read_sources(path: Path, manager: Manager, n: int, average: bool) -> list[A
         _refuse_other_run(table, manager, n, average, graphs=not average)
         if average:
             return _average_workers(table, manager, n)
-        return [worker_of(table, rank) for rank in range(n)]
+        return [extract_worker(table, rank) for rank in range(n)]
 
 
 def _refuse_other_run(table: dict[str, Any], manager: Manager, n: int, average: bool, graphs: bool) -> None:
@@ -355,7 +355,7 @@ def _refuse_other_run(table: dict[str, Any], manager: Manager, n: int, average: 
 
 def _average_workers(table: dict[str, Any], manager: Manager, n: int) -> list[dict[str, Any]]:
     """State dicts for n workers with the average model as x. Their other leaves, from which they restart, are a saved one's."""
-    states = [WorkerState.from_dict(worker_of(table, i)) for i in range(table["n"])]
+    states = [WorkerState.from_dict(extract_worker(table, i)) for i in range(table["n"])]
     names = (states[0].layout or describe_layout(manager.row))["buffers"]
     buffers = average_buffers(dict(zip(names, zip(*(state.buffers or () for state in states)))))
     common = replace(
@@ -377,7 +377,7 @@ def _average_workers(table: dict[str, Any], manager: Manager, n: int) -> list[di
 def _fit_part(part: dict[str, Any], optimizer: WrappedOptimizer, average: bool) -> WorkerState:
     """The state in this rank's part of a checkpoint, as the optimizer can load it."""
     state_manager = get_state_manager(optimizer)
-    with readable("state"):
+    with explain_load_errors("state"):
         state = state_manager.read_state_dict(part)
         state = replace(state, worker=None)  # after a loss, the saved workers get new numbers
         state_manager.match_row(state)

@@ -7,7 +7,7 @@ import torch
 from torch import Tensor
 
 from gossip.algorithm import Algorithm
-from gossip.checkpoint.schema import digest
+from gossip.checkpoint.schema import hash_tensor
 from gossip.network.transports.transport import Transport
 from gossip.wrapping.model_row import ModelRow
 from gossip.wrapping.parameters import local_shard, numeric_options
@@ -45,7 +45,7 @@ def broadcast_worker(row: ModelRow, transport: Transport, x: Tensor) -> None:
 
 def broadcast_differing(transport: Transport, tensors: list[Tensor]) -> None:
     """Broadcast those that differ between ranks. A frozen pretrained model is equal, and would take minutes on a slow link."""
-    digests = transport.gather([digest(tensor) for tensor in tensors], "compare frozen parameters and buffers")
+    digests = transport.gather([hash_tensor(tensor) for tensor in tensors], "compare frozen parameters and buffers")
     for tensor, *by_rank in zip(tensors, *digests):
         if len(set(by_rank)) > 1:
             transport.broadcast_(tensor, what="start all at the model")

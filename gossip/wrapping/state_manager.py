@@ -14,7 +14,7 @@ from typing import Any, Generic, NamedTuple, TypeVar, cast
 import torch
 from torch import Tensor
 
-from gossip.checkpoint.lazy import mapped
+from gossip.checkpoint.lazy import map_tensors
 from gossip.checkpoint.migrations import resend
 from gossip.checkpoint.newcomer import load_optimizers
 from gossip.checkpoint.schema import CheckpointError
@@ -115,7 +115,7 @@ class StateManager(ABC, Generic[ClockManager]):
         write = self._row.weights.find_pending_write()
         if write is None:
             return manager.leaves
-        state = tree.copied(manager.describe_run().state)
+        state = tree.clone_tensors(manager.describe_run().state)
         manager.apply_write(state, write)
         nodes = tree.nodes(state)
         return {name: cast("Tensor", nodes[name]) for name in manager.leaves}
@@ -259,7 +259,7 @@ class LockstepStateManager(StateManager[LockstepManager]):
             if not run.overlap:
                 manager.complete_exchange()
         if state.meter is not None:  # last, since it counted the message in flight already
-            run.net.meter.load_state_dict(mapped(Tensor.cpu, state.meter), run.net.workers)
+            run.net.meter.load_state_dict(map_tensors(Tensor.cpu, state.meter), run.net.workers)
 
 
 class LiveStateManager(StateManager[LiveManager]):
@@ -281,7 +281,7 @@ class LiveStateManager(StateManager[LiveManager]):
             self._load_tensors(state)
             live.step_counts[live.rank] = state.steps
             if state.meter is not None:
-                live.meter.load_state_dict(mapped(Tensor.cpu, state.meter), torch.tensor([live.rank]))
+                live.meter.load_state_dict(map_tensors(Tensor.cpu, state.meter), torch.tensor([live.rank]))
             self._manager.refresh_model()
 
     def load_counts(self, steps: list[int], wire_bytes: int) -> None:

@@ -2,7 +2,7 @@
 
 n = 64 workers of 10⁵ numbers, uncompressed. A pass reads or writes n rows, so a copy of them is two. The fewest are one for the
 gradient, and for each leaf of the state one to read it and one to write it if it changes. A leaf whose content does not matter is
-room, and needs none; but models that are made for the gradient alone (x / w) must be written. `TWICE` has what is read again
+a buffer, and needs none; but models that are made for the gradient alone (x / w) must be written. `TWICE` has what is read again
 because a norm or a product of whole rows must be known first.
 
 What a pass takes is measured by adding 1 in place to numbers that do not fit the cache: one read and one write of each.
@@ -22,7 +22,7 @@ import gossip
 import graphs
 from gossip.clocks.rounds import Rounds
 from gossip.state import tree
-from gossip.state.heap import keep_freed_memory
+from gossip.state.memory import keep_freed_memory
 from tests.support.placed import needed
 from tests.support.variants import ALGORITHMS, accepts, fields
 
@@ -41,15 +41,15 @@ TWICE = {
 }
 
 
-def products(x: Tensor, room: Tensor) -> None:
+def products(x: Tensor, scratch: Tensor) -> None:
     """DeMo's two products, to the coefficients of 64 cosines and back, of which only the time matters."""
-    torch.mm(x.view(-1, 64), torch.eye(64), out=room.view(-1, 64))
-    torch.mm(room.view(-1, 64), torch.eye(64), out=x.view(-1, 64))
+    torch.mm(x.view(-1, 64), torch.eye(64), out=scratch.view(-1, 64))
+    torch.mm(scratch.view(-1, 64), torch.eye(64), out=x.view(-1, 64))
 
 
-def rounded(x: Tensor, room: Tensor) -> None:
+def rounded(x: Tensor, scratch: Tensor) -> None:
     """Moniqua's rounding at random, and the numbers that are read from it; the group `compress` has more on quantisers."""
-    room.copy_(gossip.Moniqua(8.0)(x, torch.zeros(len(x), dtype=torch.int64)).dense())
+    scratch.copy_(gossip.Moniqua(8.0)(x, torch.zeros(len(x), dtype=torch.int64)).dense())
 
 
 ARITHMETIC = {gossip.DeMo: products, gossip.MoniquaSGD: rounded}

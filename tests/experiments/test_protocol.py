@@ -23,7 +23,7 @@ from experiments.runners import trainer
 from experiments.runners.building import build
 from experiments.schedulers import Warmup, cosine
 from gossip.clocks.asynchronous.row_optimizers import RowOptimizers
-from gossip.state.decay import WithoutDecay, exempt
+from gossip.state.decay import WithoutDecay, find_exempt_parameters
 from gossip.state.optimizer import clipped
 
 QUIET = ["track=off", "progress=false"]
@@ -139,7 +139,9 @@ def test_exempt_parameters_are_a_group_without_weight_decay(kind):
     model = nn.Sequential(nn.Linear(3, 4), nn.LayerNorm(4), nn.Linear(4, 2)).double()
     make, layout = partial(kind, lr=0.1, weight_decay=0.3), gossip.Layout.of(model)
     x, plain = layout.flatten(model)[None], copy.deepcopy(model)
-    local = gossip.LocalOptimizer(WithoutDecay(clipped(make, 1.0), exempt(model, biases=False), layout), x)
+    local = gossip.LocalOptimizer(
+        WithoutDecay(clipped(make, 1.0), find_exempt_parameters(model, biases=False), layout), x
+    )
     theirs = make([{"params": plain[::2].parameters()}, {"params": plain[1].parameters(), "weight_decay": 0}])
     for g in torch.randn(3, 1, layout.d, dtype=torch.float64):
         local.step(x, g)

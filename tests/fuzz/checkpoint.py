@@ -19,7 +19,7 @@ from torch import Tensor, nn
 import gossip
 import graphs
 from gossip import checkpoint
-from gossip.checkpoint.schema import seal
+from gossip.checkpoint.schema import compute_seal
 from gossip.state import tree
 from tests.fuzz.folder import alter_bytes
 
@@ -44,7 +44,7 @@ def simulated(name: str, path: Path) -> Load:
     net, state = fresh(name)
     for _, last in gossip.lockstep(ALGORITHMS[name], lambda x, step: x - torch.arange(4.0)[:, None], net, state, 3):
         state = last
-    checkpoint.write(path, checkpoint.table(state, net, 3))
+    checkpoint.write(path, checkpoint.capture_table(state, net, 3))
 
     def load(file: Path) -> dict[str, Any]:
         net, state = fresh(name)
@@ -130,10 +130,10 @@ def trial(rng: random.Random, source: Path, file: Path, load: Load, truth: dict[
         table = altered(rng, copy.deepcopy(torch.load(source, weights_only=True)))
         signed = rng.random() < 0.5
         if signed:
-            table["seal"] = seal({k: v for k, v in table.items() if k != "seal"})
+            table["seal"] = compute_seal({k: v for k, v in table.items() if k != "seal"})
         torch.save(table, file)
     try:
-        found = seal(load(file))
+        found = compute_seal(load(file))
     except gossip.CheckpointError:
         return None
     except Exception as error:
@@ -152,7 +152,7 @@ def fuzz(trials: int, seed: int) -> list[str]:
         loads = {name: simulated(name, sources[name]) for name in ALGORITHMS} | {
             "wrapped": wrapped(sources["wrapped"], transport)
         }
-        truths = {name: seal(load(sources[name])) for name, load in loads.items()}
+        truths = {name: compute_seal(load(sources[name])) for name, load in loads.items()}
         for number in range(trials):
             rng = random.Random(f"{seed}-{number}")
             name = rng.choice(list(sources))

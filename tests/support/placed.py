@@ -139,7 +139,7 @@ def all_cases(
         net, state = begun(case, placement, transport)
         state = advance(case, net, state, 0, MIDDLE)
         if written(number, placement):
-            table = checkpoint.table(state, net, MIDDLE)
+            table = checkpoint.capture_table(state, net, MIDDLE)
             if placement.rank == 0:
                 checkpoint.write(write / f"{number}.pt", table)
         through = local(advance(case, net, state, MIDDLE, ROUNDS), net)

@@ -8,7 +8,14 @@ from torch import Tensor
 
 from gossip.algorithm import Algorithm
 from gossip.clocks.reweighting import scale_step_
-from gossip.state.optimizer import LocalOptimizer, OptimizerFactory, RowOptimizer, advance_scheduler, end_of, steps_of
+from gossip.state.optimizer import (
+    LocalOptimizer,
+    OptimizerFactory,
+    RowOptimizer,
+    advance_scheduler,
+    count_scheduler_steps,
+    get_final_step,
+)
 
 
 def is_outer_optimizer(optimizer: RowOptimizer, algorithm: Algorithm) -> bool:
@@ -25,14 +32,14 @@ class ScheduleTable:
 
     def __init__(self, factory: OptimizerFactory, like: Tensor) -> None:
         self._local = LocalOptimizer(factory, like[:1].clone(), probe=False)
-        self._end = end_of(self._local.scheduler)
+        self._end = get_final_step(self._local.scheduler)
         self._options = [self._copy_options()]
 
     def get_options(self, step: int) -> dict[str, Any]:
         """The options of the parameter group after so many steps."""
         step = int(min(step, self._end))
         while len(self._options) <= step:
-            advance_scheduler(self._local.scheduler, steps_of(self._local.scheduler) + 1)
+            advance_scheduler(self._local.scheduler, count_scheduler_steps(self._local.scheduler) + 1)
             self._options.append(self._copy_options())
         return self._options[step]
 
@@ -104,9 +111,9 @@ class RowOptimizers(LocalOptimizer):
         """All rows step."""
         self.select_rows(torch.arange(self.m)).step(x, g)
 
-    def heal(self) -> None:
+    def reset_nonfinite(self) -> None:
         for optimizer in self.per_row:
-            optimizer.heal()
+            optimizer.reset_nonfinite()
 
     def forget(self, rows: list[int] | slice | None = None) -> None:
         forgotten = torch.arange(self.m)[slice(None) if rows is None else rows]

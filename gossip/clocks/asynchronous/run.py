@@ -10,7 +10,7 @@ from torch import Tensor
 
 from gossip import checkpoint
 from gossip.algorithm import Algorithm, State
-from gossip.checkpoint.schema import readable
+from gossip.checkpoint.schema import explain_load_errors
 from gossip.clocks.asynchronous.events import Event, EventQueue
 from gossip.clocks.asynchronous.row_optimizers import RowOptimizers, is_outer_optimizer
 from gossip.clocks.asynchronous.subset_state import (
@@ -157,12 +157,12 @@ class AsynchronousRun:
 
     def table(self, round: int = 0) -> dict[str, Any]:
         """A checkpoint, see `gossip.checkpoint`: all workers' rows, gradients not applied yet, and the event queue."""
-        return checkpoint.gathered(self.part(round), self.net)
+        return checkpoint.gather_table(self.part(round), self.net)
 
     def part(self, round: int = 0) -> dict[str, Any]:
         """The part of `table` that this process hosts, as views."""
         self.evaluate_begun()
-        return checkpoint.part(self.progress, self.net, round) | {"trace": self.queue.state_dict()}
+        return checkpoint.capture_part(self.progress, self.net, round) | {"trace": self.queue.state_dict()}
 
     def restore(self, table: dict[str, Any]) -> int:
         """Go on from a checkpoint, in whatever placement; returns its round."""
@@ -172,7 +172,7 @@ class AsynchronousRun:
                 "Resume it with clock=lockstep."
             )
         round = checkpoint.restore(table, self.progress, self.net)
-        with readable("trace"):
+        with explain_load_errors("trace"):
             self.queue.load_state_dict(table["trace"])
         self._step_counts = [self.queue.steps[w] for w in self.workers.tolist()]
         self._started_rows.clear()

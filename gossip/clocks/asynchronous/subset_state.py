@@ -23,7 +23,7 @@ def expand_state(state: State, slots: int, memory: frozenset[str]) -> State:
             return node[:, None].expand(len(node), slots, *node.shape[1:]).clone()
         return node
 
-    return tree.mapped(child, state)
+    return tree.map_nodes(child, state)
 
 
 class GatherBuffers:
@@ -61,7 +61,7 @@ def gather_state(
             return buffers.select(name, node.flatten(0, 1), index * node.shape[1] + (0 if slots is None else slots))
         return buffers.select(name, node, index)
 
-    return tree.mapped(child, state)
+    return tree.map_nodes(child, state)
 
 
 def view_first_rows(state: State, k: int) -> State:
@@ -72,7 +72,7 @@ def view_first_rows(state: State, k: int) -> State:
             return SelectedOptimizers(node.owner, node.rows[:k])
         return node[:k] if node.ndim else node
 
-    return tree.mapped(child, state)
+    return tree.map_nodes(child, state)
 
 
 def write_back(before: State, after: State) -> None:
@@ -82,7 +82,7 @@ def write_back(before: State, after: State) -> None:
         if isinstance(old, Tensor) and new is not old:
             old.copy_(new)
 
-    tree.mapped(child, before, after)
+    tree.map_nodes(child, before, after)
 
 
 def scatter_rows(leaf: Tensor, index: Tensor, rows: Tensor) -> None:
@@ -104,7 +104,7 @@ def scatter_state(state: State, index: Tensor, part: State, memory: frozenset[st
         elif slots is not None:
             scatter_rows(node.view(-1, *node.shape[2:]), index * node.shape[1] + slots, rows)
 
-    tree.mapped(child, state, part)
+    tree.map_nodes(child, state, part)
 
 
 def _get_field(name: str) -> str:

@@ -198,14 +198,14 @@ class Live:
         for peer in peers:
             net = self._make_network(peer, Meter(self.topology.n))
             edges[peer] = edge = Edge(self.rank, peer, net, leaves)
-            net.measure_message(self.algorithm, tree.copied(self.of(edge)))
+            net.measure_message(self.algorithm, tree.clone_tensors(self.of(edge)))
             net.meter = self.meter
             net.link.post = lambda buffer, edge=edge: self._post_message(edge, edge.kind, buffer)
         return edges
 
     def of(self, edge: Edge) -> State:
         """The state with the leaves of an edge."""
-        return tree.mapped(lambda name, node: edge.memory.get(name, node), self.state)
+        return tree.map_nodes(lambda name, node: edge.memory.get(name, node), self.state)
 
     @property
     def x(self) -> Tensor:
@@ -530,7 +530,7 @@ class Live:
         if edge.net.healed:
             self.left_out += 1
             for optimizer in tree.optimizers(self.state).values():
-                optimizer.heal()
+                optimizer.reset_nonfinite()
         edge.pending, edge.sending = False, True
         self._exchanges_since_step += 1
         both_began = began and kind == MODEL

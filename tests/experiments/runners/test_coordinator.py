@@ -20,7 +20,7 @@ from experiments.runners.preemption import Preempted
 from experiments.runners.snapshots import WorkerStats
 from experiments.runners.uplink import HELLO, Uplink
 from gossip import checkpoint
-from gossip.checkpoint.transfer import normalised
+from gossip.checkpoint.transfer import to_plain_types
 from gossip.oracle.buffers import buffers_of
 from tests.experiments.runners.test_buffers import PROBLEM
 from tests.support import configs, until
@@ -90,7 +90,7 @@ def test_workers_save_and_finish_while_an_evaluation_takes_its_time(start, tmp_p
     send(slow, list(range(1, 10)), 1)  # all these passed during one of its steps
     assert run.evaluated.wait(60)
     table = {"version": checkpoint.VERSION, "leaves": {"x": torch.arange(700_000.0)[None]}}  # of several blocks
-    slow.send_checkpoint(normalised(table))
+    slow.send_checkpoint(to_plain_types(table))
     slow.await_confirmation()
     assert torch.equal(checkpoint.read(tmp_path / "live-1.pt")["leaves"]["x"], table["leaves"]["x"])
     finish(fast, slow)

@@ -176,7 +176,7 @@ def test_after_a_reset_a_step_is_like_the_first_also_from_a_checkpoint(optimizer
         for k, last in gossip.lockstep(algorithm, task, net, state, 4, start=2 * resumed):
             models.append(last.x[0, 0].item())
             if k == 2:
-                checkpoint.write(tmp_path / "reset.pt", checkpoint.table(last, net, k))
+                checkpoint.write(tmp_path / "reset.pt", checkpoint.capture_table(last, net, k))
     assert models == pytest.approx([k * models[0] for k in (1, 2, 3, 4, 3, 4)], rel=1e-9)
 
 

@@ -37,7 +37,7 @@ def begun(algorithm, placement=None, transport=None, d=D):
 def written(algorithm, path, rounds=3):
     net, state = begun(algorithm)
     state = run(algorithm, net, state, 0, rounds)
-    checkpoint.write(path, checkpoint.table(state, net, rounds))
+    checkpoint.write(path, checkpoint.capture_table(state, net, rounds))
     return net, state
 
 
@@ -74,11 +74,11 @@ def test_the_table_is_the_same_from_any_placement_and_restores_in_any(name, bloc
     def rank(placement, transport):
         net, state = begun(algorithm, placement, transport)
         state = run(algorithm, net, state, 0, 3)
-        table = checkpoint.table(state, net, 3)
+        table = checkpoint.capture_table(state, net, 3)
         net, state = begun(algorithm, placement, transport)
         assert checkpoint.restore(whole, state, net) == 3
         state = run(algorithm, net, state, 3, 6)
-        return table, checkpoint.table(state, net, 6), transport and transport.handed
+        return table, checkpoint.capture_table(state, net, 6), transport and transport.handed
 
     results = in_threads(blocks, rank)
     for table, last, _ in results:
@@ -88,7 +88,7 @@ def test_the_table_is_the_same_from_any_placement_and_restores_in_any(name, bloc
         for key, leaf in end.items():
             assert torch.allclose(last["leaves"][key], leaf, rtol=0, atol=1e-12), key
         counted = {}
-        for t in (last, checkpoint.table(state, net, 6)):
+        for t in (last, checkpoint.capture_table(state, net, 6)):
             codes, counts = t["meter"]["codes"], t["meter"]["counts"]
             counted[id(t)] = dict(zip(codes.tolist(), counts.T.tolist()))
         assert len({str(sorted(c.items())) for c in counted.values()}) == 1
@@ -101,7 +101,7 @@ def test_wire_bytes_are_counted_on_not_twice(tmp_path):
     def rank(placement, transport, rounds=4):
         net, state = begun(algorithm, placement, transport)
         state = run(algorithm, net, state, 0, 2)
-        table = checkpoint.table(state, net, 2)
+        table = checkpoint.capture_table(state, net, 2)
         net, state = begun(algorithm, placement, transport)
         checkpoint.restore(table, state, net)
         run(algorithm, net, state, 2, rounds)
@@ -122,7 +122,7 @@ def test_a_file_holds_tensors_and_plain_types_only(name, tmp_path):
     assert any(key.startswith("opt.") for key in leaves)
     assert all(torch.equal(table["leaves"][key], leaf) for key, leaf in leaves.items())
     before = {key: leaf.clone() for key, leaf in table["leaves"].items()}
-    copied = checkpoint.table(state, net, 3)
+    copied = checkpoint.capture_table(state, net, 3)
     run(ALGORITHMS[name], net, state, 3, 5)
     assert all(torch.equal(copied["leaves"][key], leaf) for key, leaf in before.items()), (
         "the table is a view of the state"
@@ -241,7 +241,7 @@ def test_every_algorithm_goes_on_with_half_of_the_workers(cls):
     net, half = (Network(graphs.as_schedule(make(n))) for n in (8, 4))
     *_, (_, state) = lockstep(algorithm, lambda x, step: x - b, net, algorithm.init(torch.zeros(8, 20), net), 5)
     with pytest.warns(UserWarning, match="of n=8 workers is resumed by n=4"):
-        table = checkpoint.reshard(checkpoint.table(state, net, 5), algorithm, half.schedule)
+        table = checkpoint.reshard(checkpoint.capture_table(state, net, 5), algorithm, half.schedule)
     state = algorithm.init(torch.zeros(4, 20), half)
     assert checkpoint.restore(table, state, half) == 5
     *_, (_, state) = lockstep(algorithm, lambda x, step: x - b[:4], half, state, 9, 5)
@@ -259,10 +259,10 @@ def test_another_algorithm_is_refused(saved, wanted, leaf, tmp_path):
 
 
 def test_a_checkpoint_of_choco_from_a_former_version_loads():
-    """It has one more leaf, the room for x − x̂."""
+    """It has one more leaf, the scratch space for x − x̂."""
     algorithm, net = gossip.Choco(), Network(graphs.as_schedule(graphs.ring(4)))
     state = algorithm.init(torch.rand(4, 5), net)
-    table = checkpoint.table(state, net, 3)
+    table = checkpoint.capture_table(state, net, 3)
     table["leaves"]["r"] = torch.ones(4, 5)
     again = algorithm.init(torch.zeros(4, 5), net)
     assert checkpoint.restore(table, again, net) == 3

@@ -15,7 +15,7 @@ import gossip
 import graphs
 from gossip import checkpoint
 from gossip.checkpoint import lazy, storage, transfer
-from gossip.checkpoint.schema import seal
+from gossip.checkpoint.schema import compute_seal
 from tests.gossip.checkpoint.test_worker_state import INPUTS, Layers, train
 from tests.support import launch, values
 
@@ -51,7 +51,7 @@ def _every_way_resumes(transport, folder):
         table = checkpoint.read(folder / f"{way}.pt")
         for worker in table["workers"]:  # the flags come back as extras, and are all that differs
             assert {flag: worker["extra"].pop(flag) for flag in WAYS[way]} == WAYS[way]
-        assert seal(table) == torch.load(folder / "single.pt", mmap=True)["seal"]
+        assert compute_seal(table) == torch.load(folder / "single.pt", mmap=True)["seal"]
     if rank == 1:
         shutil.rmtree(own / "sharded.pt.shards")
     with pytest.raises(gossip.CheckpointError, match=r"its part .*rank-1-.* is missing"):
@@ -64,7 +64,7 @@ def _every_way_resumes(transport, folder):
 def _training_continues_while_a_thread_writes(transport, folder):
     (model, optimizer), path = start(transport), folder / "slow.pt"
     train(model, optimizer)
-    saved, trained, write = seal(optimizer.state_dict()), threading.Event(), storage.write
+    saved, trained, write = compute_seal(optimizer.state_dict()), threading.Event(), storage.write
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(storage, "write", lambda *args: trained.wait(60) and write(*args))
         pending = gossip.save(path, optimizer, **WAYS["background"])
@@ -78,7 +78,7 @@ def _training_continues_while_a_thread_writes(transport, folder):
         with pytest.raises(OSError, match="could not be written"):
             gossip.save(path, optimizer)
     gossip.load(path, optimizer)
-    assert seal(optimizer.state_dict()) == saved
+    assert compute_seal(optimizer.state_dict()) == saved
 
 
 def _live_workers_resume_at_their_own_steps(transport, folder):
@@ -181,7 +181,7 @@ def test_a_kill_at_any_moment_leaves_a_whole_checkpoint(way, tmp_path):
 
     def save(folder, round):
         state = gossip.DPSGD().init(torch.full((3, 5), float(round)), net)
-        checkpoint.save(folder / "run.pt", checkpoint.part(state, net, round), keep=1, **WAYS[way])
+        checkpoint.save(folder / "run.pt", checkpoint.capture_part(state, net, round), keep=1, **WAYS[way])
         checkpoint.wait()
 
     def after_a_copy(operation):

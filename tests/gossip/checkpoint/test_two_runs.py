@@ -19,7 +19,7 @@ OPERATIONS = ("fsync", "replace", "link", "unlink")
 def save(path, number, **options):
     net = gossip.Network(graphs.as_schedule(graphs.ring(3)))
     state = gossip.DPSGD().init(torch.full((3, 50), float(number)), net)
-    checkpoint.save(path, checkpoint.part(state, net, number), **options)
+    checkpoint.save(path, checkpoint.capture_part(state, net, number), **options)
 
 
 def number_in(path):

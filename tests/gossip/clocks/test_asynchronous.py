@@ -714,7 +714,7 @@ def test_other_refusals():
     with pytest.raises(ValueError, match="updates and seconds are both infinite"):
         run.advance()
     net = gossip.Network(RING)
-    table = gossip.checkpoint.table(DPSGD().init(torch.zeros(N, D).double(), net), net, 1)
+    table = gossip.checkpoint.capture_table(DPSGD().init(torch.zeros(N, D).double(), net), net, 1)
     with pytest.raises(ValueError, match="saved by a synchronous run.*clock=lockstep"):
         run.restore(table)
 

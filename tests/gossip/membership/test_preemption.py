@@ -10,7 +10,7 @@ import torch
 import gossip
 import graphs
 from gossip import checkpoint
-from gossip.checkpoint.writer import GivenUp, Writer, release
+from gossip.checkpoint.writer import GivenUp, Writer, release_locks
 from tests.gossip.checkpoint.test_storage import WAYS
 from tests.support import launch, slow_unless, values
 from tests.support.elastic import Cluster
@@ -145,5 +145,5 @@ def test_a_checkpoint_has_one_writer(tmp_path):
         older.take(path)
     assert checkpoint.read(path)["round"] == 80
     assert "another run, which is alive" in values(launch(_takes, 1, tmp_path, path))[0]
-    release()
+    release_locks()
     assert values(launch(_takes, 1, tmp_path, path)) == ["taken"]

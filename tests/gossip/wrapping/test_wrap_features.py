@@ -1378,7 +1378,7 @@ def _memory(rank, size, store):
 
 @pytest.mark.slow
 def test_no_row_per_neighbour_is_held(tmp_path):
-    """Two neighbours, two chunks of each, and room for payloads."""
+    """Two neighbours, two chunks of each, and scratch space for payloads."""
     chunks = 2 * 2 * CHUNK / (4 * WIDE)
     for said in values(launch(_memory, N, tmp_path, timeout=110)):
         for name, (_, _, rows) in HELD.items():

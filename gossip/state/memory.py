@@ -1,0 +1,55 @@
+"""Where state lies in memory: in host memory with `offload=True`, in the processor's cache, and in blocks that are reused."""
+
+import contextlib
+from collections.abc import Iterator
+
+import torch
+from torch import Tensor
+
+from gossip.network.block import at_a_time
+
+
+def maybe_offload(x: Tensor, offload: bool) -> Tensor:
+    """The rows in host memory if `offload`, else on their own device: the place of state that only exchanges use."""
+    return x.cpu() if offload else x
+
+
+@contextlib.contextmanager
+def on_device_of(x: Tensor, state: Tensor) -> Iterator[Tensor]:
+    """The rows x on the device of `state`. If that takes a copy, it is written back at the end.
+
+    >>> import torch
+    >>> x = torch.zeros(1, 2)
+    >>> with on_device_of(x, torch.ones(1, 2)) as rows:
+    ...     rows is x
+    True
+    """
+    rows = x.to(state.device)
+    yield rows
+    if rows is not x:
+        x.copy_(rows)
+
+
+def split_for_cache(*rows: Tensor) -> Iterator[tuple[Tensor, ...]]:
+    """Views of several tensors (m, …) for the same workers: as many workers at a time as fit the cache, see `at_a_time`.
+
+    >>> import torch
+    >>> x, y = torch.zeros(3, 100_000), torch.zeros(3, 2)
+    >>> [(len(a), len(b)) for a, b in split_for_cache(x, y)], len(list(split_for_cache(y, y)))
+    ([(2, 2), (1, 1)], 1)
+    """
+    limit = max(at_a_time(part.device) for part in rows)
+    if sum(part.nbytes for part in rows) <= limit:
+        return iter((rows,))
+    count = max(1, limit // max(1, sum(part[:1].nbytes for part in rows)))
+    return zip(*(part.split(count) for part in rows))
+
+
+def keep_freed_memory() -> None:
+    """Make glibc keep freed blocks of up to 32 MB; other allocators do not change.
+
+    By default glibc returns such blocks to the system at once. Every round would need new pages, which takes a tenth to a third
+    of the time for the gradients of 256 small models. glibc adapts its threshold when one such block is freed. No page of this
+    block is touched.
+    """
+    torch.UntypedStorage(2**25 - 2**16)
