@@ -256,8 +256,11 @@ def of_fashion_and_cora():
         yield Row("topologies", "A partitioned graph as data", label, partial(on_cora, n), n == 8, "cora")
     study = planning_slowdown
     cases = {
-        "D-PSGD, ring of 8": (study.FITTED[0], study.Run("D-PSGD", "ring")),
-        "DiLoCo, 4 workers, 16 local steps, overlap": (study.OTHER_SIZES[1], study.Run("DiLoCo, 8 bits", "", 16, True)),
+        "D-PSGD, ring of 8": (study.FITTED[0], study.Choice("D-PSGD", "ring")),
+        "DiLoCo, 4 workers, 16 local steps, overlap": (
+            study.OTHER_SIZES[1],
+            study.Choice("DiLoCo, 8 bits", "", 16, True),
+        ),
     }
     for label, case in cases.items():
         yield Row("planner", "Accuracy of the planner", label, partial(slowdown, *case), "DiLoCo" in label, "fashion")

@@ -23,7 +23,7 @@ from experiments.runners.building import Setup, build, clock_of, task_of
 from experiments.runners.trainer import train
 from experiments.studies import remembered, run_once, search_best_first
 from experiments.studies.frontier.entries import SKEWED_SEEDS, Benchmark, Entry, benchmark_of, seeds_of
-from experiments.studies.frontier.scores import Run, Score
+from experiments.studies.frontier.scores import FinalValues, Score
 from experiments.tuning.halving import words
 
 TUNING_SEED = 1000
@@ -125,15 +125,15 @@ def _task(text: str) -> Any:
     return task_of(json.loads(text))
 
 
-def _run(benchmark: Benchmark, options: list[str], folder: Path, **changes: int) -> Run:
+def _run(benchmark: Benchmark, options: list[str], folder: Path, **changes: int) -> FinalValues:
     chosen = config(options, **changes)
     setup = _build(chosen)
     run_once(folder, lambda: job.run(chosen, folder, setup=setup, overrides=options))
     record = records.read(folder)
     if record.status["status"] != "done":
-        return Run(math.nan, math.nan, math.nan, math.nan)
+        return FinalValues(math.nan, math.nan, math.nan, math.nan)
     last, batches = record.rows[-1], chosen["rounds"] * chosen["local_steps"] * chosen["accumulate"]
     bits = last["bits"] / batches / len(setup.task.initial())
     unit = 100 if benchmark.metric == "accuracy" else 1
     average, workers = (unit * last[f"eval/{of}/{benchmark.metric}"] for of in ("average", "mean"))
-    return Run(average, workers, bits, last["simulated"])
+    return FinalValues(average, workers, bits, last["simulated"])

@@ -34,7 +34,7 @@ _METRICS = {
 }
 
 
-class Run(NamedTuple):
+class FinalValues(NamedTuple):
     """The end of a run; all NaN if it diverged.
 
     Attributes:
@@ -55,7 +55,7 @@ class Score(NamedTuple):
     name: str
     split: str
     tuned: dict[str, float]
-    runs: dict[str, list[Run]]
+    runs: dict[str, list[FinalValues]]
 
     def quality(self, network: str = "WAN", of: str = "average") -> Stat:
         """Mean and standard error over the seeds."""
@@ -80,7 +80,10 @@ def load_stored(benchmark: Benchmark) -> list[Score]:
 def load(path: Path) -> list[Score]:
     """The scores in a file."""
     lines = map(json.loads, path.read_text(encoding="utf-8").splitlines())
-    return [Score(**line | {"runs": {k: [Run(*run) for run in v] for k, v in line["runs"].items()}}) for line in lines]
+    return [
+        Score(**line | {"runs": {k: [FinalValues(*run) for run in v] for k, v in line["runs"].items()}})
+        for line in lines
+    ]
 
 
 def save(scores: Sequence[Score], path: Path) -> None:

@@ -132,7 +132,9 @@ def test_the_language_model_is_tuned_towards_the_lowest_loss(tmp_path, capsys):
 
 def test_a_lower_loss_is_better():
     def score(name, loss, bits):
-        return scores.Score(name, "roles", {}, {n: [scores.Run(loss, loss, bits, 1.0)] for n in LANGUAGE.networks})
+        return scores.Score(
+            name, "roles", {}, {n: [scores.FinalValues(loss, loss, bits, 1.0)] for n in LANGUAGE.networks}
+        )
 
     found = [score("worse", 2.2, 32), score("cheap", 2.0, 2), score("exact", 1.9, 64)]
     assert scores.front(found, "bits") == ["cheap", "exact"]
@@ -141,7 +143,9 @@ def test_a_lower_loss_is_better():
 
 def test_the_table_marks_the_front():
     def score(name, accuracy, bits):
-        return scores.Score(name, "even", {}, {n: [scores.Run(accuracy, accuracy, bits, 1.0)] for n in NETWORKS})
+        return scores.Score(
+            name, "even", {}, {n: [scores.FinalValues(accuracy, accuracy, bits, 1.0)] for n in NETWORKS}
+        )
 
     found = [score("exact", 90, 64), score("worse", 85, 32), score("cheap", 88, 2), score("lost", float("nan"), 1)]
     assert scores.front(found, "bits") == ["exact", "cheap"]
