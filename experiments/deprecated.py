@@ -18,6 +18,8 @@ MOVED: dict[str, list[str]] = {
         "experiments.runners.building",
         "experiments.runners.trainer",
     ],
+    "experiments.choco_authors": ["experiments.studies.choco_authors"],
+    "experiments.config.described": ["experiments.record.described"],
     "experiments.crew": ["experiments.runners.supervisor"],
     "experiments.data.tasks.batches": ["experiments.data.supervised.batches"],
     "experiments.data.tasks.defaults": ["experiments.data.supervised.defaults"],
@@ -39,7 +41,9 @@ MOVED: dict[str, list[str]] = {
     "experiments.models": ["experiments.data.models"],
     "experiments.own_loop": ["experiments.examples.own_loop"],
     "experiments.partition": ["experiments.data.partition"],
+    "experiments.record.recording": ["experiments.jobs.recording", "experiments.record.graph"],
     "experiments.records": ["experiments.record.records", "experiments.record.writing", "experiments.record.settings"],
+    "experiments.runners.job": ["experiments.jobs.job"],
     "experiments.schema": ["experiments.config.schema"],
     "experiments.sweep": ["experiments.config.sweep"],
     "experiments.tasks": ["experiments.data.tasks"],
@@ -52,7 +56,7 @@ MOVED: dict[str, list[str]] = {
     "experiments.trainer": ["experiments.runners.trainer", "experiments.runners.building", "experiments.runners.loop"],
 }
 # The moved modules that a release has documented. They give no warning.
-QUIET = ["experiments.data.tasks.supervised", "experiments.data.tasks.sources"]
+QUIET = ["experiments.data.tasks.supervised", "experiments.data.tasks.sources", "experiments.choco_authors"]
 # A function, class or constant: its present name. A `_target_` that has left a module which still exists belongs here, too.
 RENAMED: dict[str, str] = {
     "experiments.tasks.classification.Classification": "experiments.data.supervised.task.Supervised",

@@ -61,8 +61,8 @@ def _export(paths: list[str], out: str, options: Sequence[str]) -> None:
     import torch  # here, as --help does not need it
 
     import gossip
-    from experiments.data.building import task_of
     from experiments.data.protocols import model_of
+    from experiments.runners.building import task_of
     from experiments.runners.checkpointing import with_estimated_statistics
     from gossip.checkpoint.draft import replace_atomically
     from gossip.checkpoint.exporting import find_files
@@ -89,9 +89,9 @@ def _export(paths: list[str], out: str, options: Sequence[str]) -> None:
 def _export_folder(paths: list[str], out: str, tokenizer: str, options: Sequence[str]) -> None:
     import gossip
     from experiments.data import pretrained
-    from experiments.data.building import task_of
     from experiments.data.protocols import model_of
     from experiments.record.upgrade import upgraded
+    from experiments.runners.building import task_of
     from gossip.checkpoint.exporting import find_files
     from gossip.checkpoint.storage import read_shards
 

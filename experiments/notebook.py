@@ -21,17 +21,17 @@ import gossip
 import graphs
 from experiments.config import epochs, own_code, resuming, schema
 from experiments.config.command_line import cause_of
-from experiments.config.described import described, digest
 from experiments.config.options import composed, kept
 from experiments.data.protocols import report_of
 from experiments.data.supervised import intake
 from experiments.data.supervised.sources import Collate, Tensors
 from experiments.data.tasks import own
+from experiments.jobs.job import run as recorded
 from experiments.record import records
+from experiments.record.described import described, digest
 from experiments.record.settings import word
 from experiments.result import Result
 from experiments.runners.building import build
-from experiments.runners.job import run as recorded
 from gossip.oracle.calls import tensors
 
 

@@ -7,7 +7,7 @@ from typing import Any
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import CosineAnnealingLR, LambdaLR, LRScheduler
 
-from experiments.config.epochs import steps_of
+from experiments.data.lengths import steps_of
 from gossip.state.optimizer import get_final_step
 
 

@@ -27,14 +27,14 @@ from experiments.runners.outcome import under_torchrun
 
 # What imports torch is imported when a job begins: --help and misspelt words are answered at once.
 def run(config: dict[str, Any], folder: Path, *more: Any, **options: Any) -> Any:
-    """One run of a resolved config, recorded in `folder`: see `experiments.runners.job.run`."""
-    from experiments.runners import job
+    """One run of a resolved config, recorded in `folder`: see `experiments.jobs.job.run`."""
+    from experiments.jobs import job
 
     return job.run(config, folder, *more, **options)
 
 
 def _main(cfg: DictConfig) -> float | None:
-    from experiments.runners import job
+    from experiments.jobs import job
 
     return job.main(cfg, CONF)
 

@@ -156,11 +156,45 @@ def test_rooms_of_gossip_import_in_one_order():
     assert {p.relative_to(ROOT).with_suffix("").parts[1] for p in FILES["gossip"]} == {*ROOMS, "__init__"}
 
 
+# Inside experiments a folder or a module imports from those further up in this list, and from itself. `config` comes after
+# `runners`, because it resolves lengths and budgets by building the run.
+LAYERS = (
+    "deprecated",
+    "data",
+    "record",
+    "comparison",
+    "schedulers",
+    "runners",
+    "config",
+    "jobs",
+    *("compare", "result", "train", "notebook", "calibrate", "doctor", "export", "watch"),
+    *("tuning", "tune", "planning", "plan", "studies", "examples", "console", "entry"),
+)
+
+
+def upward_imports(imported: dict[Path, set[str]]) -> list[str]:
+    """The imports against the order of `LAYERS`. A `__main__` is a command, which stands above all folders."""
+    wrong = []
+    for path, names in imported.items():
+        own = path.relative_to(ROOT).with_suffix("").parts[1]
+        if own == "__init__" or path.stem == "__main__":
+            continue
+        others = {name.split(".")[1] for name in names if name.startswith("experiments.")}
+        wrong += [f"{path.name} imports {other}" for other in sorted(others & set(LAYERS[LAYERS.index(own) + 1 :]))]
+    return wrong
+
+
+def test_the_folders_of_experiments_import_in_one_order():
+    assert upward_imports({path: imports(path) for path in FILES["experiments"]}) == []
+    planted = {ROOT / "experiments/record/keys.py": {"experiments.runners.setup", "experiments.data.picture"}}
+    assert upward_imports(planted) == ["keys.py imports runners"]
+
+
 def test_engines_ask_what_an_algorithm_can_do_and_never_test_its_class():
     classes = set(importlib.import_module("gossip.algorithms").__all__)
     wrong = [
         f"{path.relative_to(ROOT)}:{node.lineno}"
-        for path in FILES["gossip"] + [f for f in FILES["experiments"] if f.parent.name == "runners"]
+        for path in FILES["gossip"] + [f for f in FILES["experiments"] if f.parent.name in ("runners", "jobs")]
         for node in ast.walk(parsed(path))
         if isinstance(node, ast.Call) and getattr(node.func, "id", "") in ("isinstance", "issubclass")
         if classes & set(re.findall(r"\w+", ast.unparse(node.args[1])))

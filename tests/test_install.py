@@ -19,8 +19,9 @@ import gossip
 from experiments import console
 from experiments.config import extending, options, resuming, swept_options
 from experiments.entry.gossip_sgd import __main__ as entry
+from experiments.jobs import job
 from experiments.record import latest, records
-from experiments.runners import job, pool
+from experiments.runners import pool
 from experiments.train import CONF
 from gossip.network.block import full_precision
 from gossip.network.transports import addresses, connecting

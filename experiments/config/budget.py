@@ -8,8 +8,8 @@ from typing import Any, cast
 
 from omegaconf import DictConfig, OmegaConf, flag_override
 
-from experiments.config import epochs, optional_compressor, resuming
-from experiments.config.interval import count_steps
+from experiments.config import optional_compressor, resuming
+from experiments.data.lengths import count_warmup_steps, steps_in, steps_of, steps_per_epoch
 from experiments.data.protocols import Task
 from experiments.record import records
 from experiments.record.effective import class_of
@@ -18,6 +18,7 @@ from experiments.record.settings import FREE, differences, flat
 from experiments.runners import trainer
 from experiments.runners.asynchronous import EventRun
 from experiments.runners.building import build
+from experiments.runners.interval import count_steps
 from gossip.budget import AnyRun, Budget, find_rounds
 from gossip.support import check_support
 
@@ -74,15 +75,15 @@ class _Lengths:
         total: float = count_steps(config)
         for name in ("epochs", "tokens"):
             if config[name] is not None:
-                total = epochs.steps_in(task, name, config[name])  # not rounded up to whole rounds
+                total = steps_in(task, name, config[name])  # not rounded up to whole rounds
 
         steps: dict[str, float | list[float]] = {}
-        if warmup := epochs.count_warmup_steps(config, task):
+        if warmup := count_warmup_steps(config, task):
             steps["warmup_steps"] = warmup
         steps |= {f"scheduler.{name}": scheduler[name] for name in ("T_max", "step_size") if name in scheduler}
         if any(milestone >= 1 for milestone in scheduler.get("milestones", ())):  # else they are shares already
             in_epochs = class_of(scheduler) == "multistep" and scheduler.get("unit", "epochs") == "epochs"
-            unit = epochs.steps_per_epoch(task, "scheduler.milestones") if in_epochs else 1
+            unit = steps_per_epoch(task, "scheduler.milestones") if in_epochs else 1
             steps["scheduler.milestones"] = [milestone * unit for milestone in scheduler["milestones"]]
 
         # What the config derives from ${rounds} follows by itself.
@@ -107,9 +108,9 @@ class _Lengths:
             config.update(rounds=rounds, epochs=None, tokens=None)
             for key, share in self.shares.items():
                 if isinstance(share, list):
-                    OmegaConf.update(config, key, [epochs.steps_of(each, steps) for each in share])
+                    OmegaConf.update(config, key, [steps_of(each, steps) for each in share])
                 else:
-                    OmegaConf.update(config, key, epochs.steps_of(share, steps))
+                    OmegaConf.update(config, key, steps_of(share, steps))
             if "warmup_steps" in self.shares:
                 config.warmup_tokens = None
             if "scheduler.milestones" in self.shares and class_of(self.nominal["scheduler"]) == "multistep":

@@ -159,7 +159,7 @@ def _is_installed(folder: Path) -> bool:
 
 def _bytecode(name: str) -> bytes:
     """What a class or function of a notebook or script does. Its file would also change with a seed that is set there."""
-    from experiments.config.described import bytecode_of  # here, as it imports torch, which --help does not need
+    from experiments.record.described import bytecode_of  # here, as it imports torch, which --help does not need
 
     thing = getattr(sys.modules["__main__"], name.partition(".")[2], None)
     own = [cls for cls in thing.__mro__ if cls.__module__ == "__main__"] if inspect.isclass(thing) else []

@@ -17,9 +17,9 @@ from omegaconf import DictConfig, OmegaConf, flag_override
 
 from experiments.config import epochs, optional_compressor, own_code, own_files
 from experiments.config.file_workers import count_workers
-from experiments.config.interval import resolve_steps
 from experiments.config.secret import mask
 from experiments.record import keys
+from experiments.runners.interval import resolve_steps
 
 CONF = Path(__file__).parent.parent / "conf"
 
@@ -150,7 +150,7 @@ def resolved(config: DictConfig, given: Sequence[str] = (), objects: dict[str, A
     plain: dict[str, Any] = cast("dict[str, Any]", OmegaConf.to_container(config, resolve=True)) | overruled
     if all(plain.get(name) is None for name in (*epochs.REPLACES, "budget")):
         return _complete(plain, objects)
-    from experiments.data.building import task_of  # here, as it imports torch, which --help does not need
+    from experiments.runners.building import task_of  # here, as it imports torch, which --help does not need
 
     check(plain)
     if "device" in plain["task"]:  # this process has not chosen its GPU yet

@@ -1,10 +1,52 @@
-"""The graph of a run, from the recorded weights: its picture and its spectral properties."""
+"""The weights that a record keeps of its graph, and the picture and the spectral properties that follow from them.
 
+Records are read without torch, so the functions that need it import it themselves.
+"""
+
+import contextlib
 import io
 import math
+from collections.abc import Mapping
 from typing import Any
 
 import numpy as np
+
+from experiments.record.effective import uses_graph
+
+LONGEST = 32  # rounds of which the graph is recorded
+LARGEST = 1024  # workers up to which the spectral gap is recorded: its time can grow with n³
+
+
+def mixing_fields(config: Mapping[str, Any], algorithm: Any, schedule: Any) -> dict[str, Any]:
+    """The header's `gamma` of a prepared algorithm, and its `mixing` and `spectral_gap`, which are None without a graph."""
+    import graphs
+
+    fields: dict[str, Any] = {"gamma": algorithm.get_gamma(), "mixing": None, "spectral_gap": None}
+    if not uses_graph(config):
+        return fields
+    fields["mixing"] = mixing = mixing_of(schedule)
+    if mixing and "contraction" in mixing:
+        fields["spectral_gap"] = 1 - mixing["contraction"]
+    elif schedule.n <= (LARGEST if schedule.period is not None and schedule.period <= LONGEST else 128):
+        with contextlib.suppress(graphs.Incompatible):  # weights that were forced may have no gap
+            fields["spectral_gap"] = 1 - graphs.contraction(schedule)
+    return fields
+
+
+def mixing_of(schedule: Any) -> dict[str, Any] | None:
+    """The mean weights over the rounds, from which the graph is drawn later; None for a large graph.
+
+    Their eigenvalues say nothing about rounds that differ, so these are recorded with their contraction.
+    """
+    import graphs
+
+    n, rounds = schedule.n, min(schedule.period or LONGEST, LONGEST)
+    if len(graphs.properties.entries(schedule(0))[2]) > 2000 or (rounds > 1 and n > 128):
+        return None
+    mean = sum((schedule(k).to_dense() for k in range(1, rounds)), schedule(0).to_dense()) / rounds
+    rows, columns, values = graphs.properties.entries(mean)
+    found = {"n": n, "entries": list(zip(rows.tolist(), columns.tolist(), values.tolist()))}
+    return found | ({"contraction": graphs.contraction(schedule)} if rounds > 1 else {})
 
 
 def weights(mixing: dict[str, Any]) -> Any:

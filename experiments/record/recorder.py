@@ -11,11 +11,11 @@ from typing import Any
 
 import torch
 
-from experiments.config.described import described
 from experiments.record import metrics, records, tracking, writing
+from experiments.record.described import described
+from experiments.record.graph import mixing_fields
 from experiments.record.latest import link_latest
 from experiments.record.lock import Locked
-from experiments.record.recording import mixing_fields
 from experiments.record.settings import flat
 from gossip.checkpoint.transfer import catch_error, raise_together
 from gossip.integrations.training import Wrapped, at_average, metrics_of

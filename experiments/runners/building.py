@@ -10,8 +10,6 @@ from omegaconf import OmegaConf
 
 import gossip
 import graphs
-from experiments.config.interval import count_steps
-from experiments.data.building import task_of
 from experiments.data.protocols import (
     ClipsExamples,
     FlipsLabels,
@@ -22,12 +20,15 @@ from experiments.data.protocols import (
     batch_and_size,
     supports,
 )
+from experiments.data.supervised.held_out import hold_out
 from experiments.runners import live
+from experiments.runners.data_progress import with_progress
 from experiments.runners.devices import select_device
+from experiments.runners.interval import count_steps
 from experiments.runners.outcome import under_torchrun
 from experiments.runners.protocol import with_protocol
 from experiments.runners.setup import Setup
-from gossip.accumulation import batches_per_step, scale_private_batch
+from gossip.accumulation import batches_per_step, scale_private_batch, with_accumulation
 from gossip.attacks import Attack, LabelFlip
 from gossip.clocks.live.pair import PAIR
 from gossip.faults import Kill, Pause
@@ -67,6 +68,21 @@ def build(config: Mapping[str, Any], objects: Mapping[str, Any] | None = None) -
     if (config["task"] or {}).get("path") and supports(setup.task, HasAbout):
         read += setup.task.about.splitlines()
     return setup._replace(read=tuple(dict.fromkeys(read)))
+
+
+def task_of(config: Mapping[str, Any], task: Task | None = None) -> Task:
+    """The task of a config, or the one that is given, without the samples that it holds out, and with its `accumulate`.
+
+    If the config resumes a run, the task's batches go on where those of that run have ended.
+    """
+    if task is None:
+        task = instantiate(OmegaConf.create({"task": config["task"]}).task)  # errors name the key
+    if task.n != config["n"]:
+        raise ValueError(
+            f"n={config['n']} and the task has {task.n} workers. Both must be the same. Leave task.n=${{n}} as it is."
+        )
+    hold_out(task, config["validation"], config["worker_tests"], config["seed"])
+    return with_progress(with_accumulation(task, config.get("accumulate", 1)), config)
 
 
 def check_parts(config: Mapping[str, Any], objects: Mapping[str, Any] | None = None) -> Setup:

@@ -5,9 +5,9 @@ from typing import Any
 
 from torch import Tensor
 
-from experiments.data.progress import saved_stages
 from experiments.data.protocols import Task, layout_of, model_of
 from experiments.record.settings import identity
+from experiments.runners.data_progress import saved_stages
 from experiments.runners.setup import Setup
 from gossip.checkpoint.description import describe_model
 from gossip.checkpoint.lazy import load_tensors

@@ -13,11 +13,11 @@ import torch
 from torch import Tensor
 
 import gossip
-from experiments.data.progress import read_progress
 from experiments.record import metrics, privacy
 from experiments.record.divergence import Divergence
 from experiments.runners import preemption
 from experiments.runners.checkpointing import describe_run
+from experiments.runners.data_progress import read_progress
 from experiments.runners.evaluation import EvaluationPoint, evaluate_models
 from experiments.runners.outcome import WorkerError
 from experiments.runners.setup import Setup

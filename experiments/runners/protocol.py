@@ -10,9 +10,9 @@ from hydra.utils import instantiate
 from torch.optim.lr_scheduler import CosineAnnealingLR
 
 import gossip
-from experiments.config.epochs import count_warmup_steps, steps_of, steps_per_epoch
-from experiments.config.interval import count_steps, has_simulated_interval
+from experiments.data.lengths import count_warmup_steps, steps_of, steps_per_epoch
 from experiments.data.protocols import Task, layout_of, model_of
+from experiments.runners.interval import count_steps, has_simulated_interval
 from experiments.schedulers import Warmup, cosine, multistep
 from gossip.accumulation import batches_per_step
 from gossip.state.decay import WithoutDecay, find_exempt_parameters

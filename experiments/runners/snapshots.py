@@ -9,9 +9,9 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from experiments.data.progress import add_surplus
 from experiments.record import metrics
 from experiments.record.workers import Evaluation
+from experiments.runners.data_progress import add_surplus
 from experiments.runners.evaluation import EvaluationPoint, evaluate_models_in_turn
 from experiments.runners.setup import Setup
 from gossip.network.serialization import decode

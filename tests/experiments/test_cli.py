@@ -20,9 +20,10 @@ import gossip
 import graphs
 from experiments import train
 from experiments.config import command_line, extending, schema, sweep, unused
+from experiments.jobs import job
 from experiments.record import records, writing
-from experiments.record.recording import link_latest
-from experiments.runners import job, trainer
+from experiments.record.latest import link_latest
+from experiments.runners import trainer
 from experiments.train import run
 from tests.support import configs, under_torchrun
 

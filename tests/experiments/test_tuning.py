@@ -11,7 +11,7 @@ import yaml
 
 from experiments import tune
 from experiments.config.options import config
-from experiments.runners import job
+from experiments.jobs import job
 from experiments.runners.building import build
 from experiments.tuning import ranges, report, sampling
 from experiments.tuning.halving import Trial, Tuner, measured

@@ -9,7 +9,7 @@ import torch
 
 import gossip
 import graphs
-from experiments.runners import job
+from experiments.jobs import job
 from gossip import (
     EFDPSGD,
     Choco,

@@ -10,8 +10,8 @@ import gossip
 from experiments import export
 from experiments.compare import compare
 from experiments.config.options import config
+from experiments.jobs.job import run
 from experiments.record import records, upgrade
-from experiments.runners.job import run
 from tests.releases import former_runs
 from tests.releases.checkpoints.archive import extract
 

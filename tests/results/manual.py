@@ -16,8 +16,8 @@ import torch
 
 import gossip
 from experiments.config.options import config
+from experiments.jobs import job
 from experiments.record import records
-from experiments.runners import job
 from experiments.studies import (
     SEEDS,
     all_algorithms,

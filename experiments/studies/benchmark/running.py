@@ -10,7 +10,7 @@ from pathlib import Path
 from experiments.comparison.standings import read_scores
 from experiments.config import own_files
 from experiments.config.options import config
-from experiments.runners import job
+from experiments.jobs import job
 from experiments.runners.building import build, check_parts, clock_of
 from experiments.studies import run_once
 from experiments.studies.benchmark import protocol

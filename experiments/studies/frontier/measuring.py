@@ -16,9 +16,9 @@ from hydra.errors import InstantiationException
 import gossip
 from experiments.config import own_files
 from experiments.config.options import config
+from experiments.jobs import job
 from experiments.record import records
 from experiments.record.settings import dump, flat, setting
-from experiments.runners import job
 from experiments.runners.building import Setup, build, clock_of, task_of
 from experiments.runners.trainer import train
 from experiments.studies import remembered, run_once, search_best_first

@@ -16,7 +16,7 @@ from experiments.comparison.comparison import compare
 from experiments.comparison.page import page
 from experiments.data import picture
 from experiments.record import graph, workers, writing
-from experiments.record.recording import mixing_of
+from experiments.record.graph import mixing_of
 
 EVIL = "</script><script>alert(1)</script><img src=x onerror=alert(2)><b>bold</b>"
 

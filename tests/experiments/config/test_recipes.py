@@ -6,8 +6,8 @@ import pytest
 
 from experiments.comparison.comparison import compare
 from experiments.config.options import config
+from experiments.jobs import job
 from experiments.record import records
-from experiments.runners import job
 from experiments.train import CONF, cli
 from tests.support import slow_unless
 

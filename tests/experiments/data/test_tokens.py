@@ -16,7 +16,6 @@ import gossip
 from experiments import compare, export, train, tune
 from experiments.config.options import config
 from experiments.data import __main__ as data
-from experiments.data.building import task_of
 from experiments.data.feature_skew import by_column
 from experiments.data.lazy_partition import permute
 from experiments.data.partition import dirichlet, iid, reshuffled
@@ -25,7 +24,7 @@ from experiments.data.supervised.held_out import hold_out
 from experiments.data.tasks.tokens import Tokens
 from experiments.data.tasks.wikitext import next_token
 from experiments.record import records
-from experiments.runners.building import build
+from experiments.runners.building import build, task_of
 
 QUIET = ["track=off", "progress=false"]
 GPT = ["task.model.layers=1", "task.model.width=8", "task.model.heads=2"]

@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
+from experiments.jobs import job
 from experiments.record import lock, records, writing
-from experiments.runners import job
 from tests.experiments.test_cli import ENV, ROOT, SMALL
 
 HOLDER = "import sys, time; from pathlib import Path; from experiments.record import lock\n"

@@ -11,10 +11,10 @@ import gossip
 import graphs
 from experiments.comparison.comparison import compare
 from experiments.config import options, sweep
-from experiments.config.described import described
+from experiments.jobs import job
 from experiments.record import names, records, writing
+from experiments.record.described import described
 from experiments.record.effective import uses_graph
-from experiments.runners import job
 
 
 def config(*words):

@@ -10,8 +10,8 @@ import wandb
 
 from experiments.comparison.comparison import compare
 from experiments.config import options
+from experiments.jobs import job
 from experiments.record import names, records, tracking
-from experiments.runners import job
 from tests.support.wandb_server import ENTITY, PROJECT, Server
 
 SMALL = ["task=quadratic", "n=4", "rounds=4", "evaluate_every=2", "progress=false", "track=online"]

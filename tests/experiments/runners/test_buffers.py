@@ -12,8 +12,8 @@ import graphs
 from experiments import export
 from experiments.data.partition import iid
 from experiments.data.supervised.task import Supervised
+from experiments.jobs import job
 from experiments.record import records
-from experiments.runners import job
 from experiments.runners.building import build
 from gossip.state.batchnorm import estimate_statistics
 from tests.support import configs, slow_unless

@@ -10,8 +10,8 @@ import gossip
 import graphs
 from experiments import train
 from experiments.config import resuming
+from experiments.jobs import job
 from experiments.record import records
-from experiments.runners import job
 from gossip.clocks.live.clock import Live
 from tests.experiments.runners.test_faults import configured
 from tests.support import launch, values

@@ -7,8 +7,8 @@ overlap: true
 optimizer:
   lr: 1.6
 algorithm:
-  _target_: experiments.choco_authors.Choco
+  _target_: experiments.studies.choco_authors.Choco
   gamma: auto
 compressor:
-  _target_: experiments.choco_authors.QSGD
+  _target_: experiments.studies.choco_authors.QSGD
   bits: 16

@@ -7,5 +7,5 @@ overlap: true
 optimizer:
   lr: 1.6
 algorithm:
-  _target_: experiments.choco_authors.Choco
+  _target_: experiments.studies.choco_authors.Choco
   gamma: 0.45

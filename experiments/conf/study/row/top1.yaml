@@ -7,8 +7,8 @@ overlap: true
 optimizer:
   lr: 1.13
 algorithm:
-  _target_: experiments.choco_authors.Choco
+  _target_: experiments.studies.choco_authors.Choco
   gamma: 0.0375
 compressor:
-  _target_: experiments.choco_authors.TopK
+  _target_: experiments.studies.choco_authors.TopK
   ratio: 0.01

@@ -13,14 +13,13 @@ import torch
 from tqdm import tqdm
 
 import gossip
-import graphs
 from experiments.config import optional_compressor, own_code, own_files
 from experiments.data import picture
 from experiments.data.partition import Partition
 from experiments.data.protocols import HasPartition, report_of, supports
 from experiments.record import records, tracking, writing
 from experiments.record.divergence import Divergence
-from experiments.record.effective import uses_graph
+from experiments.record.graph import mixing_fields
 from experiments.record.latest import link_latest
 from experiments.record.workers import Evaluation
 from experiments.runners.setup import Setup
@@ -28,9 +27,6 @@ from gossip.state.by_shape import bind_layout
 from gossip.state.optimizer import get_final_step
 
 log = logging.getLogger(__name__)
-
-LONGEST = 32  # rounds of which the graph is recorded
-LARGEST = 1024  # workers up to which the spectral gap is recorded: its time can grow with n³
 
 
 def recorded(
@@ -108,34 +104,6 @@ def _watched(
     elif events:
         watch.writer.finish("done", events)
     return result
-
-
-def mixing_fields(config: Mapping[str, Any], algorithm: Any, schedule: Any) -> dict[str, Any]:
-    """The header's `gamma` of a prepared algorithm, and its `mixing` and `spectral_gap`, which are None without a graph."""
-    fields: dict[str, Any] = {"gamma": algorithm.get_gamma(), "mixing": None, "spectral_gap": None}
-    if not uses_graph(config):
-        return fields
-    fields["mixing"] = mixing = mixing_of(schedule)
-    if mixing and "contraction" in mixing:
-        fields["spectral_gap"] = 1 - mixing["contraction"]
-    elif schedule.n <= (LARGEST if schedule.period is not None and schedule.period <= LONGEST else 128):
-        with contextlib.suppress(graphs.Incompatible):  # weights that were forced may have no gap
-            fields["spectral_gap"] = 1 - graphs.contraction(schedule)
-    return fields
-
-
-def mixing_of(schedule: Any) -> dict[str, Any] | None:
-    """The mean weights over the rounds, from which the graph is drawn later; None for a large graph.
-
-    Their eigenvalues say nothing about rounds that differ, so these are recorded with their contraction.
-    """
-    n, rounds = schedule.n, min(schedule.period or LONGEST, LONGEST)
-    if len(graphs.properties.entries(schedule(0))[2]) > 2000 or (rounds > 1 and n > 128):
-        return None
-    mean = sum((schedule(k).to_dense() for k in range(1, rounds)), schedule(0).to_dense()) / rounds
-    rows, columns, values = graphs.properties.entries(mean)
-    found = {"n": n, "entries": list(zip(rows.tolist(), columns.tolist(), values.tolist()))}
-    return found | ({"contraction": graphs.contraction(schedule)} if rounds > 1 else {})
 
 
 class _Watch:

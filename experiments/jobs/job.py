@@ -21,11 +21,12 @@ from omegaconf import DictConfig
 import gossip
 from experiments.config import command_line, restarts, resuming, schema, sweep, unused
 from experiments.config.command_line import message
+from experiments.jobs import live_job
+from experiments.jobs.recording import recorded
 from experiments.record import lock, records, writing
 from experiments.record.keys import higher_is_better, tuning_metric
 from experiments.record.latest import link_latest
-from experiments.record.recording import recorded
-from experiments.runners import launch, live_job, pool
+from experiments.runners import launch, pool
 from experiments.runners.devices import Backend, backend_for, devices_of, reserve_gpus
 from experiments.runners.loop import Emit
 from experiments.runners.supervisor import DeathReporter
@@ -53,7 +54,7 @@ def run(
     Returns the trajectory (evaluations, n, d) if `keep`; a number keeps only the last evaluations. `setup` holds the parts of the
     config if they are built already, for launch=here. `say` gets the task's report before the run and a summary after it.
     `objects` are some parts that exist already, see `build`.
-    `options` are the `choices`, `overrides` and `varied` of `experiments.record.recording.recorded`.
+    `options` are the `choices`, `overrides` and `varied` of `experiments.jobs.recording.recorded`.
 
     Raises:
         gossip.Incompatible: the algorithm refuses the schedule.

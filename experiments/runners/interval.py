@@ -55,7 +55,7 @@ def _with_seed_0(node: Any) -> Any:
 def count_steps(config: Mapping[str, Any], batches: int | None = None, nominal: bool = True) -> int:
     """The local steps of a whole run; with an `interval`, their mean over the workers, rounded down. See `plan_intervals`.
 
-    >>> from experiments.config.interval import count_steps
+    >>> from experiments.runners.interval import count_steps
     >>> cost = {"work": {"_target_": "gossip.work.Constant", "seconds": [1.0, 3.0]}}
     >>> count_steps({"rounds": 10, "local_steps": 1, "n": 2, "interval": 6.0, "cost": cost}, batches=1)
     40

@@ -8,12 +8,12 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from experiments.config.interval import has_simulated_interval, plan_intervals
 from experiments.data.continued import ContinuedBatches, Stage
 from experiments.data.protocols import HasBatches, HasPartition, Task, batch_and_size, supports, tokens_per_step
 from experiments.data.supervised.batches import Batches
 from experiments.data.supervised.sources import Stream
 from experiments.record.files import located
+from experiments.runners.interval import has_simulated_interval, plan_intervals
 from gossip import checkpoint
 from gossip.accumulation import batches_per_step
 

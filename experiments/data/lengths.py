@@ -1,0 +1,48 @@
+"""Converts lengths in epochs or tokens into the local steps of a task. Both count what all workers together have used."""
+
+import math
+from collections.abc import Mapping
+from typing import Any
+
+from experiments.data.protocols import Task, batch_and_size, tokens_per_step
+
+
+def steps_per_epoch(task: Task, option: str) -> float:
+    """N / (n b): the local steps in an epoch, not rounded. ValueError names the `option` if the task has no samples to count."""
+    batch, size = batch_and_size(task)
+    if not size or not batch:
+        raise ValueError(
+            f"{option} counts epochs, and the task {type(task).__name__} has no fixed number of samples. Give lengths in "
+            "rounds or steps, or give the task the attributes size and batch_size."
+        )
+    return size / (task.n * batch)
+
+
+def steps_in(task: Task, name: str, length: float) -> float:
+    """The local steps, not rounded, that an option in epochs or tokens asks for."""
+    option = f"{name}={length:g}"
+    if "tokens" not in name:
+        return length * steps_per_epoch(task, option)
+    if not (tokens := tokens_per_step(task)):
+        raise ValueError(
+            f"{option} counts tokens, and this task does not predict a fixed number of them in a step. Give lengths in "
+            "rounds, steps or epochs, or give the task the attributes batch_size and tokens_per_sample."
+        )
+    return length / tokens
+
+
+def steps_of(epochs: float, per_epoch: float = 1) -> int:
+    """The first whole number of steps that completes so many epochs.
+
+    >>> steps_of(300, 50_000 / (8 * 128)), steps_of(1.1, 100)
+    (14649, 110)
+    """
+    return max(1, math.ceil(round(epochs * per_epoch, 6)))
+
+
+def count_warmup_steps(config: Mapping[str, Any], task: Task) -> float:
+    """The local steps of the warm-up, not rounded."""
+    name = next((name for name in ("warmup_tokens", "warmup_steps") if config.get(name) is not None), "warmup_epochs")
+    if name == "warmup_steps" or not config[name]:
+        return config[name]
+    return steps_in(task, name, config[name])

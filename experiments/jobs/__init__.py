@@ -1,0 +1,1 @@
+"""A run as a job of the command: its folder, its record and its processes."""
