@@ -12,10 +12,10 @@ from hydra.errors import HydraException
 from omegaconf.errors import OmegaConfBaseException
 
 import gossip
-from experiments.config.command_line import message
-from experiments.config.cost_file import document, read, summary
-from experiments.config.options import config as config_of
-from experiments.config.options import number, separated
+from experiments.config.command_line import format_error
+from experiments.config.cost_file import format_cost_file, read, summarize_cost
+from experiments.config.options import make_config as config_of
+from experiments.config.options import parse_number, split_options
 from experiments.record.files import printable
 from experiments.runners import launch
 from experiments.runners.devices import devices_of
@@ -45,15 +45,15 @@ def main(arguments: Sequence[str]) -> int:
         print(USAGE)
         return 0 if {"-h", "--help"} & set(arguments) else 2
     try:
-        own, options = separated(arguments, OWN)
+        own, options = split_options(arguments, OWN)
         return _calibrated(options, own)
     except (ValueError, OSError, HydraException, OmegaConfBaseException, launch.WorkerError) as error:
-        print(f"error: {printable(message(error), 4000)}", file=sys.stderr)
+        print(f"error: {printable(format_error(error), 4000)}", file=sys.stderr)
         return 2
 
 
 def _calibrated(options: Sequence[str], own: dict[str, str]) -> int:
-    seconds, rank = number("seconds", own["seconds"], "1"), 0
+    seconds, rank = parse_number("seconds", own["seconds"], "1"), 0
     config = config_of(["n=2", *options])
     for path in filter(None, (own["out"], own["trace"])):  # before anything is measured
         Path(path).parent.mkdir(parents=True, exist_ok=True)
@@ -71,11 +71,11 @@ def _calibrated(options: Sequence[str], own: dict[str, str]) -> int:
         )[0]
     if rank:
         return 0
-    Path(own["out"]).write_text(document(every, links(measured), config), encoding="utf-8")
+    Path(own["out"]).write_text(format_cost_file(every, links(measured), config), encoding="utf-8")
     if own["trace"]:
         lines = [", ".join(f"{s:.6g}" for s in line) for line in zip(*every)]
         Path(own["trace"]).write_text("# seconds of a local step, a column per worker\n" + "\n".join(lines) + "\n")
-    print(summary(read(own["out"]), len(every), build(config).task.initial().numel()))
+    print(summarize_cost(read(own["out"]), len(every), build(config).task.initial().numel()))
     print(f"cost file: {printable(own['out'])}")
     return 0
 

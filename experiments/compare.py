@@ -26,10 +26,10 @@ from experiments.comparison.runs import OPTIONS, available, find
 from experiments.comparison.statistics import Stat
 from experiments.comparison.table import FORMATS, markdown
 from experiments.record import cache
-from experiments.record.files import printable, replace, say
+from experiments.record.files import printable, say, write_atomically
 from experiments.record.keys import AXES
 from experiments.record.records import Run
-from experiments.record.settings import dump, flat
+from experiments.record.settings import dump, flatten_config
 
 __all__ = ["Comparison", "Stat", "compare", "find", "main"]
 
@@ -104,7 +104,7 @@ def _compared(arguments: Sequence[str], say: Callable[[str], None], cores: bool)
         workspace.build(folders[0], view, ())  # what is wrong is said before anything is read
     typed = _typed(options)
     if cores:
-        cache.prepare(folders)
+        cache.write_caches(folders)
     result = compare(folders, **typed, where=where, figure=drawn)
 
     def comment(text: str) -> None:
@@ -130,7 +130,9 @@ def _compared(arguments: Sequence[str], say: Callable[[str], None], cores: bool)
 
         command = shlex.join(["gossip-sgd", "compare", *arguments])
         _written(
-            Path(page), "page", lambda: replace(Path(page), lambda file: file.write(made(result, command).encode()))
+            Path(page),
+            "page",
+            lambda: write_atomically(Path(page), lambda file: file.write(made(result, command).encode())),
         )
         comment(f"page: {page}")
     if view is not None:
@@ -168,7 +170,7 @@ def _save(figure: Any, path: Path) -> None:
 
     with warnings.catch_warnings(), rc_context({"pdf.fonttype": 42}):  # what journals ask for: no bitmaps
         warnings.filterwarnings("ignore", "Glyph")  # a letter that the font does not have
-        replace(
+        write_atomically(
             path,
             lambda file: figure.savefig(file, dpi=300 if figure.get_figwidth() < 5 else 150, format=path.suffix[1:]),
         )
@@ -194,7 +196,7 @@ def _parse(arguments: Sequence[str]) -> tuple[list[str], dict[str, str], dict[st
 def listing(runs: list[Run]) -> str:
     """The keys that the runs offer for x, y and by, and how many values each config key takes."""
     have = available(runs)
-    options = [flat(r.config) for r in runs]
+    options = [flatten_config(r.config) for r in runs]
     values = {k: len({dump(f.get(k)) for f in options}) for k in dict.fromkeys(k for f in options for k in f)}
     vary = [f"{k} ({v} values)" for k, v in values.items() if v > 1]
     return "\n".join(

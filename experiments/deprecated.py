@@ -41,6 +41,7 @@ MOVED: dict[str, list[str]] = {
     "experiments.models": ["experiments.data.models"],
     "experiments.own_loop": ["experiments.examples.own_loop"],
     "experiments.partition": ["experiments.data.partition"],
+    "experiments.record.definition": ["experiments.record.records"],
     "experiments.record.recording": ["experiments.jobs.recording", "experiments.record.graph"],
     "experiments.records": ["experiments.record.records", "experiments.record.writing", "experiments.record.settings"],
     "experiments.runners.job": ["experiments.jobs.job"],
@@ -59,13 +60,17 @@ MOVED: dict[str, list[str]] = {
 QUIET = ["experiments.data.tasks.supervised", "experiments.data.tasks.sources", "experiments.choco_authors"]
 # A function, class or constant: its present name. A `_target_` that has left a module which still exists belongs here, too.
 RENAMED: dict[str, str] = {
+    "experiments.config.options.config": "experiments.config.options.make_config",
+    "experiments.config.schema.resolved": "experiments.config.resolving.resolve_config",
+    "experiments.record.metrics.axes": "experiments.record.metrics.make_axes",
+    "experiments.record.writing.header": "experiments.record.writing.make_header",
     "experiments.tasks.classification.Classification": "experiments.data.supervised.task.Supervised",
     "experiments.launch.threads": "experiments.runners.launch.count_threads",
     "experiments.launch.world": "experiments.runners.launch.count_processes",
     "experiments.runners.trainer.hosted": "experiments.runners.trainer.run_rank",
     "experiments.runners.trainer.started": "experiments.runners.trainer.start_run",
     "experiments.trainer.hosted": "experiments.runners.trainer.run_rank",
-    "experiments.train.message": "experiments.config.command_line.message",
+    "experiments.train.message": "experiments.config.command_line.format_error",
 }
 
 

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from experiments.config import command_line, former_defaults
-from experiments.config.options import config, replace_config_dir, separated
+from experiments.config.options import make_config, replace_config_dir, split_options
 
 USAGE = """gossip-sgd export CHECKPOINT... [out=model.pt] [format=transformers] [task options]
 
@@ -40,7 +40,7 @@ def main(arguments: Sequence[str]) -> int:
             raise ValueError(
                 "No checkpoint was given. Name a run or a file: gossip-sgd export runs/latest out=model.pt"
             )
-        own, options = separated([word for word in words if word not in paths], DEFAULTS)
+        own, options = split_options([word for word in words if word not in paths], DEFAULTS)
         if own["format"] not in ("torch", "transformers"):
             raise ValueError(
                 f"format={own['format']} is unknown. Give torch for a state dict, or transformers for a folder."
@@ -54,7 +54,7 @@ def main(arguments: Sequence[str]) -> int:
         else:
             _export(paths, own["out"] or "model.pt", options)
 
-    return command_line.exit_status(act)
+    return command_line.run_reporting_errors(act)
 
 
 def _export(paths: list[str], out: str, options: Sequence[str]) -> None:
@@ -68,14 +68,14 @@ def _export(paths: list[str], out: str, options: Sequence[str]) -> None:
     from gossip.checkpoint.exporting import find_files
     from gossip.checkpoint.storage import read_shards
 
-    composed = config(options) if options else None
+    composed = make_config(options) if options else None
     task = task_of(composed) if composed else None
     files = find_files(paths, out)
     weights = gossip.export(files, model=None if task is None else model_of(task))
     has_batchnorm = any(key.endswith("running_var") for key in weights)
     if has_batchnorm and composed and task is not None:
-        as_run = former_defaults.restore(
-            composed, former_defaults.of_run(read_shards(files[0])[0].get("run", {})), options
+        as_run = former_defaults.restore_defaults(
+            composed, former_defaults.find_for_run(read_shards(files[0])[0].get("run", {})), options
         )
         if as_run["batchnorm"] == "estimate":
             weights = with_estimated_statistics(task, weights)
@@ -90,7 +90,7 @@ def _export_folder(paths: list[str], out: str, tokenizer: str, options: Sequence
     import gossip
     from experiments.data import pretrained
     from experiments.data.protocols import model_of
-    from experiments.record.upgrade import upgraded
+    from experiments.record.upgrade import upgrade_config
     from experiments.runners.building import task_of
     from gossip.checkpoint.exporting import find_files
     from gossip.checkpoint.storage import read_shards
@@ -99,10 +99,10 @@ def _export_folder(paths: list[str], out: str, tokenizer: str, options: Sequence
         raise ValueError(f"out={out} is a file. format=transformers writes a folder. Give another name.")
     files = find_files(paths, out)
     if options:
-        composed = config(options)
+        composed = make_config(options)
         node, task = composed["task"], task_of(composed)
     else:
-        node = upgraded(read_shards(files[0])[0].get("run") or {}).get("task") or {}
+        node = upgrade_config(read_shards(files[0])[0].get("run") or {}).get("task") or {}
         task = pretrained.rebuild_task(node)
     if task is None or (model := model_of(task)) is None:
         raise ValueError(

@@ -19,17 +19,18 @@ from hydra.utils import instantiate
 
 import gossip
 import graphs
-from experiments.config import epochs, own_code, resuming, schema
-from experiments.config.command_line import cause_of
-from experiments.config.options import composed, kept
+from experiments.config import epochs, own_code, resuming
+from experiments.config.command_line import find_cause
+from experiments.config.options import compose_cached, compose_config
+from experiments.config.resolving import resolve_config
 from experiments.data.protocols import report_of
 from experiments.data.supervised import intake
 from experiments.data.supervised.sources import Collate, Tensors
 from experiments.data.tasks import own
 from experiments.jobs.job import run as recorded
 from experiments.record import records
-from experiments.record.described import described, digest
-from experiments.record.settings import word
+from experiments.record.described import describe_object, hash_tensors
+from experiments.record.settings import format_override
 from experiments.result import Result
 from experiments.runners.building import build
 from gossip.oracle.calls import tensors
@@ -41,7 +42,7 @@ def _plain_errors() -> Iterator[None]:
     try:
         yield
     except InstantiationException as error:
-        raise cause_of(error) from None
+        raise find_cause(error) from None
 
 
 @_plain_errors()
@@ -97,7 +98,7 @@ def run(
     whole = hasattr(model, "gradient") and hasattr(model, "evaluate")
     if algorithm is None or graph is None:
         words = tuple(_word(key, options[key]) for key in ("recipe", "study") if key in options)
-        chosen = kept(words, True).hydra.runtime.choices
+        chosen = compose_cached(words, True).hydra.runtime.choices
         algorithm = chosen["algorithm"] if algorithm is None else algorithm
         graph = chosen["topology"] if graph is None else graph
     _refuse_kinds(algorithm, optimizer, partition)
@@ -131,18 +132,18 @@ def run(
             made = dataclasses.replace(made, optimizer=factory if lr is None else partial(factory, lr=lr))
         if "compressor" in options and made.get_compressor() is not None:
             made = dataclasses.replace(made, compressor=instantiate(config["compressor"]))
-        given["algorithm"], config["algorithm"] = made, described(made)
+        given["algorithm"], config["algorithm"] = made, describe_object(made)
     if "topology" in given:
-        config |= dict.fromkeys(("topology", "weights", "schedule"), described(graph))
+        config |= dict.fromkeys(("topology", "weights", "schedule"), describe_object(graph))
     if whole:
-        given["task"], config["task"] = model, described(model)
+        given["task"], config["task"] = model, describe_object(model)
     else:
         given["task"] = _task(config, model, train, test, partition, data or {})
     if options.keys() & needs_task:
         converted = _composed(asked, given)
         derived = (*epochs.REPLACES.values(), "warmup_steps", "warmup_tokens", "scheduler", "faults", "fitted")
         config |= {key: converted[key] for key in (*needs_task, *derived)}
-    config["code"] = options.get("code") or own_code.version(config)  # now with the objects that were described
+    config["code"] = options.get("code") or own_code.compute_version(config)  # now with the objects that were described
     config = resuming.keep_former_defaults(config, [*options, *["compressor"] * ("algorithm" in given)])
     return _recorded(config, given, folder, choices)
 
@@ -150,18 +151,18 @@ def run(
 def _task(config: dict[str, Any], model: Any, train: Any, test: Any, partition: Any, data: Mapping[str, Any]) -> Any:
     """The task of the user's model and data, which is then described in the config."""
     split = instantiate(config["partition"]) if isinstance(partition, str) else partition
-    config["partition"] = config["partition"] if isinstance(partition, str) else described(partition)
+    config["partition"] = config["partition"] if isinstance(partition, str) else describe_object(partition)
     common = {key: config[key] for key in ("batch", "seed", "dtype", "device")}
-    resumed = resuming.source(config)
+    resumed = resuming.find_source_folder(config)
     known = resumed is not None and (resumed / records.METRICS).exists()
     if resumed and known and "data" in records.read(resumed).config["task"]:  # it goes on with stacked samples
         train, test = own.samples(train, "train"), own.samples(test, "test")
     task = own.of(model, train, test, config["n"], split, **data, **common)
     config["task"] = {
         "kind": "experiments.data.tasks.own.of",
-        "model": described(model),
+        "model": describe_object(model),
         **_digests(task),
-        **described({key: value for key, value in data.items() if key != "num_workers"}),  # it changes no result
+        **describe_object({key: value for key, value in data.items() if key != "num_workers"}),  # it changes no result
         **common,
     }
     return task
@@ -171,7 +172,7 @@ def _digests(task: Any) -> dict[str, Any]:
     """A hash of all samples in memory, or of some of those that are read batch by batch."""
     sets = task.train, task.test
     if all(isinstance(samples, Tensors) for samples in sets):
-        return {"data": digest(*tensors([(samples.inputs, samples.targets) for samples in sets]))}
+        return {"data": hash_tensors(*tensors([(samples.inputs, samples.targets) for samples in sets]))}
     return {"samples": "".join(map(intake.fingerprint, sets))}
 
 
@@ -243,7 +244,9 @@ def _recorded(config: dict[str, Any], given: dict[str, Any], folder: Any, choice
 
 def _composed(options: Mapping[str, Any], objects: dict[str, Any] | None = None) -> dict[str, Any]:
     """The command's config with these options."""
-    config = schema.resolved(composed([_word(key, value) for key, value in options.items()]), list(options), objects)
+    config = resolve_config(
+        compose_config([_word(key, value) for key, value in options.items()]), list(options), objects
+    )
     if config["launch"]["kind"] != "here":
         raise ValueError(
             "launch=… in a notebook, whose objects other processes do not have. Use the command, with task=python."
@@ -253,7 +256,7 @@ def _composed(options: Mapping[str, Any], objects: dict[str, Any] | None = None)
 
 def _word(key: str, value: Any) -> str:
     try:
-        return word(key, value)
+        return format_override(key, value)
     except TypeError:
         raise ValueError(
             f"{key}={value!r} is an object, and this option takes a name or a number. Objects are taken for algorithm, graph, "

@@ -16,7 +16,7 @@ import yaml
 from hydra.utils import instantiate
 
 from experiments.config.cost_file import exchange_seconds
-from experiments.config.options import answered, number, separated, whole
+from experiments.config.options import parse_count, parse_number, run_command, split_options
 from experiments.planning.candidates import Candidate
 from experiments.planning.check import check, keep
 from experiments.planning.pilot import Target
@@ -55,17 +55,17 @@ OWN = {"links": "", "target": "", "metric": "eval/average/accuracy", "steps": "1
 def main(arguments: Sequence[str], say: Callable[[str], None] = print) -> int:
     """The command; returns its exit status."""
     act = _checked if arguments[:1] == ["check"] else _planned
-    return answered(USAGE, arguments, say, partial(act, arguments, say))
+    return run_command(USAGE, arguments, say, partial(act, arguments, say))
 
 
 def _planned(arguments: Sequence[str], say: Callable[[str], None]) -> None:
-    asked, options = separated([a for a in arguments if a != "--explain"], OWN)
+    asked, options = split_options([a for a in arguments if a != "--explain"], OWN)
     for name, what in (("links", "links=measure, links=wan or a cost file"), ("target", "target=0.9")):
         if not asked[name]:
             raise ValueError(f"{name}=… is missing. A plan needs links and a target. Give {what}.")
-    target = Target(number("target", asked["target"], "0.9"), asked["metric"])
-    local_steps = [whole("steps", word, OWN["steps"]) for word in asked["steps"].split(",")]
-    seeds = whole("seeds", asked["seeds"], OWN["seeds"])
+    target = Target(parse_number("target", asked["target"], "0.9"), asked["metric"])
+    local_steps = [parse_count("steps", word, OWN["steps"]) for word in asked["steps"].split(",")]
+    seeds = parse_count("seeds", asked["seeds"], OWN["seeds"])
     folder = Path(asked["out"] or time.strftime("runs/plans/%Y-%m-%d_%H-%M-%S"))
     words = cost_options(asked["links"], options, folder, say)
     if words is None:

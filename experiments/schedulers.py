@@ -7,7 +7,7 @@ from typing import Any
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import CosineAnnealingLR, LambdaLR, LRScheduler
 
-from experiments.data.lengths import steps_of
+from experiments.data.lengths import round_up_steps
 from gossip.state.optimizer import get_final_step
 
 
@@ -57,7 +57,7 @@ def multistep(
         )
     else:
         length = per_epoch()
-    drops = [steps_of(milestone, length) for milestone in milestones]
+    drops = [round_up_steps(milestone, length) for milestone in milestones]
     return LambdaLR(optimizer, lambda t: gamma ** sum(t >= drop for drop in drops))
 
 

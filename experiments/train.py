@@ -21,7 +21,7 @@ from omegaconf import DictConfig
 
 from experiments.config import command_line, restarts
 from experiments.config.schema import CONF
-from experiments.record.settings import word
+from experiments.record.settings import format_override
 from experiments.runners.outcome import under_torchrun
 
 
@@ -48,24 +48,24 @@ def cli() -> None:
         "once", r"(gossip|graphs|experiments)\.\S+ is deprecated\. Use ", DeprecationWarning
     )  # such as a former `_target_`
     logging.raiseExceptions = False  # nor does a full disk end it by its log
-    sys.argv[1:] = restarts.continued(command_line.words(sys.argv[1:], CONF))
+    sys.argv[1:] = restarts.add_restart_options(command_line.translate_arguments(sys.argv[1:], CONF))
     if {"-m", "--multirun"} & set(sys.argv):
         from experiments.config import swept_options
 
-        sys.argv[1:] = swept_options.accepted(sys.argv[1:], CONF)
+        sys.argv[1:] = swept_options.mark_swept_options(sys.argv[1:], CONF)
     rank = os.environ["RANK"] if under_torchrun() else "0"
     if rank == "0":
         command_line.handle_signals()
     try:
-        with command_line.readable():
+        with command_line.exit_on_hydra_error():
             hydra.main(version_base="1.3", config_path=str(CONF), config_name="train")(_main)()
     except KeyboardInterrupt as stop:
         from experiments.config import sweep
 
-        code = command_line.exit_code(stop)
+        code = command_line.find_exit_code(stop)
         if sweep.Sweep.folder is not None:
-            print(f"\n{sweep.summary(sweep.Sweep.folder)}", flush=True)
-            again = f"the same command with {shlex.quote(word('hydra.sweep.dir', str(sweep.Sweep.folder)))} goes on"
+            print(f"\n{sweep.summarize_sweep(sweep.Sweep.folder)}", flush=True)
+            again = f"the same command with {shlex.quote(format_override('hydra.sweep.dir', str(sweep.Sweep.folder)))} goes on"
             print(f"interrupted: {again}", file=sys.stderr, flush=True)
         elif rank == "0":
             print(f"\ninterrupted{''.join(getattr(stop, '__notes__', []))}", file=sys.stderr, flush=True)

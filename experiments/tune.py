@@ -20,13 +20,13 @@ import yaml
 from hydra.core.override_parser.overrides_parser import OverridesParser
 
 from experiments.config import command_line
-from experiments.config.options import answered, config, refused, separated, whole
+from experiments.config.options import make_config, parse_count, raise_as_value_error, run_command, split_options
 from experiments.config.swept_options import has_option
 from experiments.data.protocols import Task
 from experiments.record import metrics
 from experiments.record.files import say
-from experiments.record.keys import tuning_metric, value
-from experiments.record.settings import word
+from experiments.record.keys import get_metric, tuning_metric
+from experiments.record.settings import format_override
 from experiments.runners.building import build
 from experiments.runners.pool import parallel_map
 from experiments.runners.trainer import start_run
@@ -75,13 +75,13 @@ OF_TRAINING = ("suboptimality", "distance")  # metrics of convex tasks that no t
 
 def main(arguments: Sequence[str], say: Callable[[str], None] = print) -> int:
     """The command; returns its exit status."""
-    return answered(USAGE, arguments, say, partial(_tune, arguments, say))
+    return run_command(USAGE, arguments, say, partial(_tune, arguments, say))
 
 
 def _tune(arguments: Sequence[str], say: Callable[[str], None]) -> None:
-    own, given = separated(arguments, OWN)
-    trials, seeds = (whole(name, own[name], OWN[name]) for name in ("trials", "seeds"))
-    jobs = whole("jobs", own["jobs"], "2", least=0)
+    own, given = split_options(arguments, OWN)
+    trials, seeds = (parse_count(name, own[name], OWN[name]) for name in ("trials", "seeds"))
+    jobs = parse_count("jobs", own["jobs"], "2", least=0)
     _check_options(own, given, trials)
     over, named = ranges.read(own["over"]), methods(given)
     spaces = _spaces(over, named)
@@ -147,7 +147,7 @@ def _start_first_trial(
     points, errors = ranges.points(space, trials), []
     for point in points[:: math.ceil(len(points) / PROBES)]:
         try:
-            first = config([*options, *words(normalise_point(options, space, point))])
+            first = make_config([*options, *words(normalise_point(options, space, point))])
             return first, start_run(first, build(first)).setup.task
         except BAD_OPTIONS as error:
             errors.append(error)
@@ -177,7 +177,7 @@ def _write_recipe(folder: Path, name: str, best: Trial) -> str:
     file = re.sub(r"[^\w.-]+", "-", name)
     text = yaml.safe_dump([*options, *words(best.point)], allow_unicode=True)
     (folder / f"{file}.yaml").write_text(text, encoding="utf-8")
-    place = f"recipe={folder}/{file}.yaml", word("hydra.sweep.dir", f"{folder}/runs/{file}")
+    place = f"recipe={folder}/{file}.yaml", format_override("hydra.sweep.dir", f"{folder}/runs/{file}")
     return shlex.join(["gossip-sgd", "train", "-m", *place, "seed=0,1,2,3,4"])
 
 
@@ -192,7 +192,7 @@ def _make_relative(option: str) -> str:
         if folder.is_absolute() and folder.anchor == Path.cwd().anchor:
             path = f"file://{Path(os.path.relpath(folder)).as_posix()}"
         relative.append(path)
-    return word("hydra.searchpath", relative)
+    return format_override("hydra.searchpath", relative)
 
 
 def _spaces(over: dict[str, Any], named: dict[str, list[str]]) -> dict[str, dict[str, Any]]:
@@ -206,11 +206,13 @@ def _spaces(over: dict[str, Any], named: dict[str, list[str]]) -> dict[str, dict
 
 def _metric(asked: str, task: Task) -> str:
     """The metric that is asked for, or the first accuracy of the averaged model; ValueError if the task does not measure it."""
-    measured = metrics.measured(task, metrics.Here(), task.initial()[None], torch.zeros(1), individually=False)
+    measured = metrics.measure_models(
+        task, metrics.LocalNetwork(), task.initial()[None], torch.zeros(1), individually=False
+    )
     if not asked:
         return tuning_metric(measured)
     if asked.startswith("eval/average/"):
-        value(measured, asked)
+        get_metric(measured, asked)
     return asked
 
 
@@ -221,8 +223,8 @@ def methods(options: Sequence[str]) -> dict[str, list[str]]:
     ['algorithm=choco', 'topology.edges=[[0,1],[1,2]]']
     """
     each, parser = [], OverridesParser.create()
-    with refused():
-        for word in command_line.words(options, CONF):
+    with raise_as_value_error():
+        for word in command_line.translate_arguments(options, CONF):
             found = parser.parse_override(word)
             values = found.sweep_string_iterator() if found.is_sweep_override() else ()
             values = [value.replace("\\:", ":") for value in values]  # Hydra escapes it needlessly

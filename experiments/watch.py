@@ -13,13 +13,12 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
-from experiments.config.options import answered, number, separated
+from experiments.config.options import parse_number, run_command, split_options
 from experiments.record import records
-from experiments.record.definition import definition
-from experiments.record.files import printable, say
-from experiments.record.latest import located
-from experiments.record.progress import Progress, Watcher, alive, distinct_overrides, ranked, remaining_seconds
-from experiments.record.settings import word
+from experiments.record.files import printable, resolve_latest, say
+from experiments.record.progress import Progress, Watcher, distinct_overrides, is_alive, rank_runs, remaining_seconds
+from experiments.record.records import read_sweep_definition
+from experiments.record.settings import format_override
 
 USAGE = """gossip-sgd watch [FOLDER] [option=value …]
 
@@ -40,15 +39,15 @@ def main(
 ) -> int:
     """The command; returns its exit status. In a `terminal` it looks again and again."""
     with contextlib.suppress(KeyboardInterrupt):
-        return answered(USAGE, arguments or ["runs/latest"], say, lambda: _watched(arguments, say, terminal, wait))
+        return run_command(USAGE, arguments or ["runs/latest"], say, lambda: _watched(arguments, say, terminal, wait))
     return 0
 
 
 def _watched(arguments: Sequence[str], say: Callable[[str], None], terminal: bool, wait: Callable) -> None:
-    own, rest = separated(arguments, OWN)
+    own, rest = split_options(arguments, OWN)
     if len(rest) > 1 or any("=" in word and not Path(word).exists() for word in rest):
         raise ValueError(f"{' '.join(rest)}: a view is of one folder. Its options are {', '.join(OWN)}. See --help.")
-    folder, every = located(Path(*rest or ["runs/latest"])), number("every", own["every"], "2")
+    folder, every = resolve_latest(Path(*rest or ["runs/latest"])), parse_number("every", own["every"], "2")
     if own["once"] not in ("true", "false"):
         raise ValueError(f"once={own['once']} is neither true nor false. It asks for one look. Give once=true.")
     if not 0.1 <= every <= 3600:
@@ -63,7 +62,7 @@ def _watched(arguments: Sequence[str], say: Callable[[str], None], terminal: boo
             say("\n".join(lines))
             return
         say(CLEAR + "\n".join(line[: size.columns - 1] for line in lines[: size.lines - 1]))
-        if runs and not alive(folder) and not any(run.running for run in runs):
+        if runs and not is_alive(folder) and not any(run.running for run in runs):
             return
         wait(every)
 
@@ -73,27 +72,27 @@ def picture(folder: Path, runs: Sequence[Progress], metric: str = "") -> list[st
     if not runs:
         return [f"{printable(folder)}: no run has begun"]
     names = dict(zip((run.folder for run in runs), distinct_overrides(runs)))
-    counts, total = Counter(run.status for run in runs), max(len(runs), definition(folder).get("jobs") or 0)
+    counts, total = Counter(run.status for run in runs), max(len(runs), read_sweep_definition(folder).get("jobs") or 0)
     ahead = total - len(runs)
     done = sum(run.status in records.RESULTS for run in runs)
     told = [f"{count} {status}" for status, count in counts.items() if status != "done"]
     told += [f"{ahead} to come"] if ahead else []
-    if not counts["running"] and not alive(folder):
-        again = shlex.quote(word("hydra.sweep.dir", printable(folder)))
+    if not counts["running"] and not is_alive(folder):
+        again = shlex.quote(format_override("hydra.sweep.dir", printable(folder)))
         again = f"nothing runs: the same command with {again} goes on"
-        told += [again] if definition(folder) and (ahead or counts["killed"]) else []
+        told += [again] if read_sweep_definition(folder) and (ahead or counts["killed"]) else []
     elif (seconds := remaining_seconds(runs, ahead + counts["killed"])) is not None:
         told += [f"about {duration(seconds)} left"]
     part = round(20 * (done + sum(run.share for run in runs if run.running)) / total)
     lines = [f"{'█' * part}{'░' * (20 - part)}  {done} of {total} done  {printable(folder)}"]
     lines += [", ".join(told)] if told else []
-    metric, best = ranked(runs, metric)
-    if metric and not best and any(run.row for run in runs):
-        have = ", ".join(dict.fromkeys(key for run in runs for key in run.row))
+    metric, best = rank_runs(runs, metric)
+    if metric and not best and any(run.metrics for run in runs):
+        have = ", ".join(dict.fromkeys(key for run in runs for key in run.metrics))
         raise ValueError(f"metric={metric}: no run has it. The runs have {have}. Choose one of these.")
-    lines += _list(f"best {metric}", [(f"{run.row[metric]:.4g}", names[run.folder]) for run in best])
+    lines += _list(f"best {metric}", [(f"{run.metrics[metric]:.4g}", names[run.folder]) for run in best])
     active = [run for run in runs if run.running]
-    at = [f"round {run.row.get('round', 0):g} of {run.planned or '?'}" for run in active]
+    at = [f"round {run.metrics.get('round', 0):g} of {run.planned or '?'}" for run in active]
     lines += _list("running", [(where, names[run.folder]) for where, run in zip(at, active)])
     wrong = [run for run in runs if not run.running and run.status != "done"]
     words = [f"{names[run.folder]}{': ' * bool(run.reason)}{run.reason}" for run in wrong]

@@ -92,7 +92,9 @@ LOOKS = ("compare .", "watch .", "compare . html=page.html", "export .", "graphs
 @pytest.mark.parametrize("words", [slow_unless(words in LOOKS[:2], words) for words in LOOKS])
 def test_looking_at_a_run_executes_nothing_of_its_folder(words, tmp_path):
     """The folder has namesakes of installed modules, and of missing ones that libraries try to import."""
-    job.run(options.config([*SMALL, "checkpoint_every=2", *["task=digits"] * words.startswith("export")]), tmp_path)
+    job.run(
+        options.make_config([*SMALL, "checkpoint_every=2", *["task=digits"] * words.startswith("export")]), tmp_path
+    )
     for name in (
         "yaml",
         "numpy",
@@ -148,20 +150,20 @@ def test_a_sweep_sets_an_option_of_its_choices_even_without_the_internals_of_hyd
     assert "reads the config files anew" in output
     assert [records.read(tmp_path / "s" / k).config["compressor"]["ratio"] for k in "01"] == [0.5, 0.5]
     with pytest.raises(SystemExit, match=r"with compressor=sign\. Write \+\+compressor\.ratio"):
-        swept_options.accepted(["compressor=topk,sign", "compressor.ratio=0.1"], CONF)
-    assert extending.extends(
+        swept_options.mark_swept_options(["compressor=topk,sign", "compressor.ratio=0.1"], CONF)
+    assert extending.is_extension(
         ["compressor=topk,randk", "++compressor.ratio=1"], ["compressor=topk", "compressor.ratio=1"]
     )
 
 
 def test_a_run_leaves_the_start_method_and_the_random_state(tmp_path):
-    config, state = options.config([*SMALL, "launch=workers"]), random.getstate()
+    config, state = options.make_config([*SMALL, "launch=workers"]), random.getstate()
     with pool.start_method():
         for method in (None, "spawn"):
             multiprocessing.set_start_method(method, force=True)
             job.run(config, tmp_path / str(method))
             assert multiprocessing.get_start_method(allow_none=True) == method
-    extending.jobs(["seed=shuffle(range(0,4))"])
+    extending.identify_jobs(["seed=shuffle(range(0,4))"])
     assert random.getstate() == state
 
 
@@ -214,7 +216,7 @@ def test_runs_latest_without_the_right_to_make_links(monkeypatch, tmp_path, caps
     latest.link_latest(runs / "linked")
     monkeypatch.setattr(Path, "symlink_to", refused)
     for rounds in (1, 2):
-        job.run(options.config(SMALL, rounds=rounds), runs / str(rounds))
+        job.run(options.make_config(SMALL, rounds=rounds), runs / str(rounds))
     assert capsys.readouterr().err.count("cannot be a link") == 1
     assert experiments.load(runs / "latest")["round"].max() == 2
-    assert resuming.source({"resume": runs / "latest" / "checkpoint.pt"}) == runs / "2"
+    assert resuming.find_source_folder({"resume": runs / "latest" / "checkpoint.pt"}) == runs / "2"

@@ -12,8 +12,8 @@ from experiments.comparison import sensitivity
 from experiments.comparison.curves import Curve, FrontPoint
 from experiments.comparison.styles import assign_styles
 from experiments.record.files import printable
+from experiments.record.keys import format_title as title_of
 from experiments.record.keys import higher_is_better
-from experiments.record.keys import title as title_of
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure

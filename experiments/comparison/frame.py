@@ -9,9 +9,9 @@ import numpy as np
 from experiments.comparison import labels
 from experiments.comparison.runs import available, find
 from experiments.comparison.table import plain
-from experiments.record.files import replace
+from experiments.record.files import write_atomically
 from experiments.record.records import Run
-from experiments.record.settings import flat, setting
+from experiments.record.settings import extract_setting, flatten_config
 
 if TYPE_CHECKING:
     import pandas
@@ -56,10 +56,12 @@ def _repeated(pd: Any, column: Any, counts: list[int]) -> Any:
 
 def _options(runs: list[Run]) -> dict[str, list[Any]]:
     """The config's groups, and the options in which runs differ: {key: value of each run}."""
-    chosen, configs = labels.choices(runs), [setting(run.effective, seeds=True) for run in runs]
+    chosen, configs = labels.choices(runs), [extract_setting(run.effective, seeds=True) for run in runs]
     groups = dict.fromkeys(key for run in runs for key, value in run.config.items() if isinstance(value, dict))
-    names = {key: [labels.name_of(key, setting(config.get(key)), chosen) for config in configs] for key in groups}
-    options = [flat(config) for config in configs]
+    names = {
+        key: [labels.name_of(key, extract_setting(config.get(key)), chosen) for config in configs] for key in groups
+    }
+    options = [flatten_config(config) for config in configs]
     keys = (k for f in options for k in f if not k.endswith("_target_") and k not in groups)
     differ = {
         key: values
@@ -91,4 +93,4 @@ def parquet(rows: list[dict[str, Any]], path: Path, interval: str = "se") -> Non
     """Write the table of a comparison as a Parquet file, with the same columns as CSV."""
     header, *body = plain(rows, interval)
     frame = _pandas().DataFrame(body, columns=header)
-    replace(path, lambda file: frame.to_parquet(file, index=False))
+    write_atomically(path, lambda file: frame.to_parquet(file, index=False))

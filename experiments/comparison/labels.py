@@ -6,7 +6,7 @@ from typing import Any
 from experiments.record.effective import IDENTITY
 from experiments.record.files import printable
 from experiments.record.records import Run
-from experiments.record.settings import dump, flat, setting
+from experiments.record.settings import dump, extract_setting, flatten_config
 
 Choices = dict[tuple[str, str], str]
 
@@ -18,11 +18,11 @@ def choices(runs: list[Run]) -> Choices:
         files = run.header.get("choices", {})
         for group, name in files.items():
             *_, key = path = group.split("/")
-            chosen[key, dump(setting(get(run.config, ".".join(path))))] = name
+            chosen[key, dump(extract_setting(get(run.config, ".".join(path))))] = name
         graph = run.effective.get("topology")
         for group in files.keys() & {"weights", "schedule"} if graph != run.config.get("topology") else ():
             if graph == run.config.get(group):  # it has taken the topology's place
-                chosen["topology", dump(setting(graph))] = files[group]
+                chosen["topology", dump(extract_setting(graph))] = files[group]
         if "compressor" in files:
             chosen.setdefault(("compressor", dump(IDENTITY)), "identity")
     return chosen
@@ -92,8 +92,8 @@ def mixed(label: str, members: list[Run], by: Sequence[str], chosen: Choices) ->
     members = list({run.setting: run for run in members}.values())
     if len(members) == 1:
         return []
-    configs = [setting(r.effective) for r in members]
-    options = [flat(config) | _choices_of(config, chosen) for config in configs]
+    configs = [extract_setting(r.effective) for r in members]
+    options = [flatten_config(config) | _choices_of(config, chosen) for config in configs]
     patterns: dict[tuple[str, ...], str] = {}  # of several keys with the same values only the shortest is named
     differ: dict[str, tuple[str, ...]] = {}
     keys = {k for f in options for k in f if f[k] != options[0].get(k)} | {

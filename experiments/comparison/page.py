@@ -25,7 +25,7 @@ from experiments.record.effective import uses_graph
 from experiments.record.files import printable
 from experiments.record.keys import AXES
 from experiments.record.records import Run
-from experiments.record.settings import dump, flat, setting
+from experiments.record.settings import dump, extract_setting, flatten_config
 
 ASSETS = Path(__file__).parent / "assets"
 POINTS = 200  # most points of a curve
@@ -198,12 +198,12 @@ def _graphs(runs: Sequence[Run]) -> str:
     parts = []
     for name, mixing in list(unique.values())[:_GRAPHS]:
         try:
-            W = graph.weights(mixing)
+            W = graph.read_weights(mixing)
             numbers = graph.spectral_summary(W, mixing.get("contraction"))
         except (ValueError, TypeError, LookupError, ArithmeticError):  # a record may hold anything
             continue
         rows = "".join(f"<tr><td>{escape(key)}</td><td>{value}</td></tr>" for key, value in numbers.items())
-        image = base64.b64encode(graph.picture(W)).decode()
+        image = base64.b64encode(graph.draw_graph(W)).decode()
         caption = f"{name}, {len(W)} workers"
         image = f'<img alt="{escape(caption)}" src="data:image/svg+xml;base64,{image}">'
         parts.append(f"<figure><figcaption>{escape(caption)}</figcaption>{image}<table>{rows}</table></figure>")
@@ -216,7 +216,11 @@ def _splits(runs: Sequence[Run]) -> str:
     for run in runs:
         if split := run.header.get("split"):
             name = printable(run.header.get("choices", {}).get("partition", "partition"), 60)
-            options = [setting(run.config.get("partition")), setting(run.config.get("task")), run.config.get("n")]
+            options = [
+                extract_setting(run.config.get("partition")),
+                extract_setting(run.config.get("task")),
+                run.config.get("n"),
+            ]
             unique.setdefault(dump([name, *options]), (f"{name}, seed {run.config.get('seed')}", split))
     parts = []
     for name, split in list(unique.values())[:_GRAPHS]:
@@ -233,7 +237,10 @@ def _splits(runs: Sequence[Run]) -> str:
 
 def _settings(result: Comparison) -> str:
     """The options in which the rows differ, and those that are equal in all."""
-    runs = {label: [flat(setting(run.effective)) for run in members] for label, members in result.members.items()}
+    runs = {
+        label: [flatten_config(extract_setting(run.effective)) for run in members]
+        for label, members in result.members.items()
+    }
     configs = [options for members in runs.values() for options in members]
     values = {key: {dump(c.get(key)) for c in configs} for key in dict.fromkeys(k for c in configs for k in c)}
 

@@ -8,8 +8,8 @@ from typing import Any
 
 from experiments.record import records
 from experiments.record.columns import Columns
-from experiments.record.files import json_object
-from experiments.record.names import WHOLE
+from experiments.record.files import parse_json_object
+from experiments.record.names import CONFIG_KEY
 from experiments.record.records import Run
 from experiments.record.settings import decode, dump
 
@@ -52,23 +52,23 @@ def read(address: str, api: Any = None) -> Iterator[Run | str]:
 
 def _is_partial(config: Any) -> bool:
     """Whether an agent's parameter has replaced a section of the config, in a run that has no copy of it."""
-    return WHOLE not in config and any(isinstance(config.get(key), str) for key in _SECTIONS)
+    return CONFIG_KEY not in config and any(isinstance(config.get(key), str) for key in _SECTIONS)
 
 
 def _run(folder: Path, run: Any, ambiguous: bool) -> Run:
     """`ambiguous`: what tells the run from another one may be lost, so its id does."""
     config = dict(run.config)
-    if WHOLE in config:
-        stored = decode(json_object(config[WHOLE]["header"].encode()))
+    if CONFIG_KEY in config:
+        stored = decode(parse_json_object(config[CONFIG_KEY]["header"].encode()))
     else:
         stored = {"config": decode(config) | ({"wandb_id": run.id} if ambiguous else {})}
-    order = json.loads((getattr(run, "summary_metrics", None) or {}).get(WHOLE, "[]"))
-    header = records.checked_header(stored | {"started": str(run.created_at)})
+    order = json.loads((getattr(run, "summary_metrics", None) or {}).get(CONFIG_KEY, "[]"))
+    header = records.validate_header(stored | {"started": str(run.created_at)})
     rows: dict[float, dict[str, Any]] = {}
     for line in run.scan_history():
         row = {key: value for key, value in decode(dict(line)).items() if key[0] != "_" and type(value) in (int, float)}
         if "round" in row:
-            rows[row["round"]] = records.checked_row({key: row[key] for key in order if key in row} | row)
+            rows[row["round"]] = records.validate_evaluation({key: row[key] for key in order if key in row} | row)
     done = max(rows, default=0)
     status = {
         "status": _STATES.get(run.state, "interrupted"),

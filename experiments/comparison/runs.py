@@ -11,10 +11,9 @@ from typing import Any
 from experiments.comparison import labels, remote
 from experiments.record import cache, records
 from experiments.record.effective import GRAPH, is_derived
-from experiments.record.files import printable
-from experiments.record.latest import located
+from experiments.record.files import printable, resolve_latest
 from experiments.record.records import Run
-from experiments.record.settings import dump, seeds, setting
+from experiments.record.settings import dump, extract_setting, find_seeds
 
 OPTIONS = (
     "x",
@@ -51,7 +50,7 @@ def find(runs: str | Path | Sequence[str | Path]) -> tuple[list[Run], list[str]]
                 else:
                     found[run.folder] = run
             continue
-        folder = located(source)
+        folder = resolve_latest(source)
         if folder.name.startswith("offline-run-") and folder.parent.name == "wandb":
             folder = folder.parent.parent  # the record is beside W&B's folder
         if not folder.exists():
@@ -90,11 +89,11 @@ def selected(runs: list[Run], where: Mapping[str, Any], chosen: labels.Choices) 
     for key, wanted in where.items():
         check_config_key(key, runs, options=True)
         texts = [str(wanted)] if str(wanted).startswith("[") else str(wanted).split(",")  # a list is one value
-        values = [setting(labels.get(r.config, key)) for r in runs]
+        values = [extract_setting(labels.get(r.config, key)) for r in runs]
         names = [(labels.name_of(key, v, chosen), labels.text_of(v)) for v in values]
         same = [{*map(_number, name), _number(str(v))} for name, v in zip(names, values)]
         for each, run in zip(same, runs) if key == "topology" else ():  # also by the name in its label
-            each.add(_number(labels.name_of(key, setting(run.effective.get(key)), chosen)))
+            each.add(_number(labels.name_of(key, extract_setting(run.effective.get(key)), chosen)))
         missing = [v.strip() for v in texts if not any(_number(v) in each for each in same)]
         runs = [r for r, each in zip(runs, same) if not each.isdisjoint(map(_number, texts))]
         if not runs:
@@ -118,7 +117,7 @@ def without_duplicates(runs: list[Run]) -> tuple[list[Run], list[str]]:
     """Only the newest of runs with the same config and seed, as the others are no repetitions; and notes on those left out."""
     copies: dict[tuple[str, str], list[Run]] = defaultdict(list)
     for run in sorted(runs, key=lambda r: (r.complete, str(r.header.get("started", "")))):
-        copies[run.setting, dump(seeds(run.effective))].append(run)
+        copies[run.setting, dump(find_seeds(run.effective))].append(run)
     notes = []
     for *older, kept in (same for same in copies.values() if len(same) > 1):
         count = f"{len(older)} older {'runs' if len(older) > 1 else 'run'}"
@@ -132,13 +131,13 @@ def without_duplicates(runs: list[Run]) -> tuple[list[Run], list[str]]:
 def distinguishing(runs: list[Run]) -> list[str]:
     """The algorithm, and the further config keys that are needed so that runs in a group differ only in their seed."""
     settings = {run.setting: run for run in runs}.values()
-    configs = [setting(run.effective) for run in settings]
+    configs = [extract_setting(run.effective) for run in settings]
     present = dict.fromkeys(key for config in configs for key in config)
     # Keys of which others hold copies come first, so that these are the ones that are kept: the topology before the schedule.
     plain = [key for key in present if not any(isinstance(config.get(key), Mapping) for config in configs)]
     order = ["algorithm", *plain, "topology", "weights", "partition", *present]
     # A graph that differs only through the schedule or the algorithm is named by these.
-    fixed = {key for key in GRAPH if len({dump(setting(run.config.get(key))) for run in settings}) == 1}
+    fixed = {key for key in GRAPH if len({dump(extract_setting(run.config.get(key))) for run in settings}) == 1}
     keys = [key for key in dict.fromkeys(order) if key in present and key not in fixed]
     values = {key: [dump(config.get(key)) for config in configs] for key in keys}
     chosen, count = keys[:1], len(set(values[keys[0]])) if keys else 0
@@ -156,7 +155,7 @@ def groups(runs: list[Run], by: Sequence[str], chosen: labels.Choices) -> dict[t
     settings = list({run.setting: run for run in runs}.values())
     texts, parts = [], []
     for key in by:
-        values = [setting(labels.get(r.effective, key)) for r in runs]
+        values = [extract_setting(labels.get(r.effective, key)) for r in runs]
         texts.append([dump(v) for v in values])
         distinct = dict(zip(texts[-1], values))
         # other keys in `by`, inside this one or copied into it, such as n in a topology, are no differences of this one
@@ -197,7 +196,7 @@ def _graph_word(key: str, word: str, run: Run, by: Sequence[str], chosen: labels
     if used[key] != run.config[key] and any(used[key] == used[k] for k in GRAPH[1:] if k in by):
         return ""
     if is_derived(used) and "schedule" not in by:
-        return f"{labels.name_of('schedule', setting(used['schedule']), chosen)}({word})"
+        return f"{labels.name_of('schedule', extract_setting(used['schedule']), chosen)}({word})"
     return word
 
 
@@ -212,8 +211,8 @@ def name_seeds(groups: Mapping[str, Sequence[Run]]) -> dict[str, list[str]]:
         for run in runs:
             first = first_with_seed.setdefault((run.setting, str(run.config.get("seed"))), run)
             if first is not run:
-                first_seeds = seeds(first.effective)
-                swept |= {key for key, value in seeds(run.effective).items() if value != first_seeds.get(key)}
+                first_seeds = find_seeds(first.effective)
+                swept |= {key for key, value in find_seeds(run.effective).items() if value != first_seeds.get(key)}
     keys = ["seed", *sorted(swept)]
     return {
         label: [",".join(str(labels.get(run.config, key)) for key in keys) for run in runs]

@@ -12,7 +12,7 @@ from typing import Any
 from experiments.comparison.marks import find_leading, is_testable
 from experiments.comparison.statistics import Stat
 from experiments.record.files import printable
-from experiments.record.keys import higher_is_better, title
+from experiments.record.keys import format_title, higher_is_better
 
 FORMATS = ("text", "markdown", "latex", "csv", "parquet")
 # interval → what a cell shows, and what the columns of CSV hold
@@ -221,7 +221,7 @@ def _in_words(name: str) -> str:
     >>> _in_words("eval/mean/accuracy at 10 megabytes")
     'mean accuracy of the workers at 10 megabytes'
     """
-    return re.sub(r"\beval/\S+", lambda key: title(key[0]), name).replace("/", " ")
+    return re.sub(r"\beval/\S+", lambda key: format_title(key[0]), name).replace("/", " ")
 
 
 def _broken(name: str) -> str:

@@ -5,7 +5,7 @@ from collections.abc import Iterable
 from typing import Any
 
 from experiments.comparison.remote import PREFIX
-from experiments.record.keys import title
+from experiments.record.keys import format_title
 
 NEEDS = "It is an extra. pip install wandb-workspaces"
 
@@ -37,9 +37,11 @@ def build(address: str, name: str, pairs: Iterable[tuple[str, str]]) -> Any:
     sections: dict[str, list[Any]] = {}
     for x, y in pairs:
         options = {"groupby": "Group", "groupby_aggfunc": "mean", "groupby_rangefunc": "stderr"}
-        panel = reports.LinePlot(title=title(y), x=x, y=[y], title_x=title(x), title_y=title(y), **options)
+        panel = reports.LinePlot(
+            title=format_title(y), x=x, y=[y], title_x=format_title(x), title_y=format_title(y), **options
+        )
         sections.setdefault(x, []).append(panel)
-    parts = [workspaces.Section(name=f"over {title(x)}", panels=p, is_open=True) for x, p in sections.items()]
+    parts = [workspaces.Section(name=f"over {format_title(x)}", panels=p, is_open=True) for x, p in sections.items()]
     return workspaces.Workspace(entity=entity, project=project, name=name, sections=parts)
 
 

@@ -9,12 +9,12 @@ from typing import Any, cast
 from omegaconf import DictConfig, OmegaConf, flag_override
 
 from experiments.config import optional_compressor, resuming
-from experiments.data.lengths import count_warmup_steps, steps_in, steps_of, steps_per_epoch
+from experiments.data.lengths import convert_to_steps, count_warmup_steps, round_up_steps, steps_per_epoch
 from experiments.data.protocols import Task
 from experiments.record import records
 from experiments.record.effective import class_of
 from experiments.record.metrics import all_reduce_bits
-from experiments.record.settings import FREE, differences, flat
+from experiments.record.settings import FREE_ON_RESUME, find_differences, flatten_config
 from experiments.runners import trainer
 from experiments.runners.asynchronous import EventRun
 from experiments.runners.building import build
@@ -64,9 +64,9 @@ class _Lengths:
     def __init__(self, config: DictConfig, task: Task) -> None:
         self._config = copy.deepcopy(config)
         self.nominal = cast("dict[str, Any]", OmegaConf.to_container(config, resolve=True))
-        self._unresolved = flat(cast("dict[str, Any]", OmegaConf.to_container(config)))
+        self._unresolved = flatten_config(cast("dict[str, Any]", OmegaConf.to_container(config)))
         self.shares: dict[str, float | list[float]] = {}
-        short, long = flat(self.resolve(1)), flat(self.resolve(1000))
+        short, long = flatten_config(self.resolve(1)), flatten_config(self.resolve(1000))
         self._interpolated = [key for key in long if repr(long[key]) != repr(short.get(key))]
         self.shares = self._find_shares(task)
 
@@ -75,7 +75,7 @@ class _Lengths:
         total: float = count_steps(config)
         for name in ("epochs", "tokens"):
             if config[name] is not None:
-                total = steps_in(task, name, config[name])  # not rounded up to whole rounds
+                total = convert_to_steps(task, name, config[name])  # not rounded up to whole rounds
 
         steps: dict[str, float | list[float]] = {}
         if warmup := count_warmup_steps(config, task):
@@ -108,9 +108,9 @@ class _Lengths:
             config.update(rounds=rounds, epochs=None, tokens=None)
             for key, share in self.shares.items():
                 if isinstance(share, list):
-                    OmegaConf.update(config, key, [steps_of(each, steps) for each in share])
+                    OmegaConf.update(config, key, [round_up_steps(each, steps) for each in share])
                 else:
-                    OmegaConf.update(config, key, steps_of(share, steps))
+                    OmegaConf.update(config, key, round_up_steps(share, steps))
             if "warmup_steps" in self.shares:
                 config.warmup_tokens = None
             if "scheduler.milestones" in self.shares and class_of(self.nominal["scheduler"]) == "multistep":
@@ -143,14 +143,14 @@ def _refuse_real_time(config: Mapping[str, Any], budget: Budget) -> None:
 
 def _find_former_rounds(lengths: _Lengths) -> int | None:
     """The rounds of the run that is resumed, if it had the same budget and settings. It then ends as it would have."""
-    folder = resuming.source(lengths.nominal)
+    folder = resuming.find_source_folder(lengths.nominal)
     if folder is None or lengths.nominal["resume_average"] or not (folder / records.METRICS).exists():
         return None
     former = records.read(folder).config
     if not former.get("budget") or Budget.parse(former["budget"]) != Budget.parse(lengths.nominal["budget"]):
         return None
     config = lengths.resolve(former["rounds"])
-    changed = {key for key in differences(former, config) if FREE.isdisjoint(key.split("."))} - {"code"}
+    changed = {key for key in find_differences(former, config) if FREE_ON_RESUME.isdisjoint(key.split("."))} - {"code"}
     if config["algorithm"].get("gamma") == "auto":
         changed.discard("algorithm.gamma")
     return None if changed else former["rounds"]
@@ -162,7 +162,7 @@ def _start_run(config: dict[str, Any], objects: Mapping[str, Any]) -> AnyRun:
     config = resuming.keep_former_defaults(config, ())
     setup = build(config, objects)
     table = None
-    if (folder := resuming.source(config)) is not None:
+    if (folder := resuming.find_source_folder(config)) is not None:
         if config["algorithm"].get("gamma") == "auto":  # the checkpoint has the number
             config["algorithm"] = config["algorithm"] | {"gamma": cast("Any", setup.algorithm).gamma}
         table = trainer.read_checkpoint(config | {"resume": str(folder)}, setup.algorithm, setup.schedule)

@@ -24,18 +24,23 @@ from omegaconf.errors import (
 )
 
 from experiments.config import own_files, schema
-from experiments.config.secret import masked
+from experiments.config.secret import mask_option
 from experiments.record import settings
-from experiments.record.settings import flat
+from experiments.record.settings import flatten_config
 from experiments.runners.outcome import WorkerError, under_torchrun
 
 # Under torchrun, for all ranks but 0: no folder and no log from Hydra.
-FOLLOWER = ["hydra.output_subdir=null", "hydra/job_logging=none", "hydra/hydra_logging=none", "hydra.run.dir=."]
-WHOLE = [field.name for field in fields(schema.Schema) if field.type in (int, int | None)]
-DISK = r"(?:OSError|PermissionError|FileNotFoundError): (\[Errno \d+\] .*)"
+OTHER_RANK_OVERRIDES = [
+    "hydra.output_subdir=null",
+    "hydra/job_logging=none",
+    "hydra/hydra_logging=none",
+    "hydra.run.dir=.",
+]
+INTEGER_KEYS = [field.name for field in fields(schema.Schema) if field.type in (int, int | None)]
+DISK_ERROR = r"(?:OSError|PermissionError|FileNotFoundError): (\[Errno \d+\] .*)"
 
 
-def words(arguments: Sequence[str], conf: Path) -> list[str]:
+def translate_arguments(arguments: Sequence[str], conf: Path) -> list[str]:
     """Translate the command's arguments into Hydra's.
 
     -m comes first and other flags last. A W&B agent's --a.b=c becomes a.b=c, and the choice of a nested group gets its slash
@@ -45,16 +50,18 @@ def words(arguments: Sequence[str], conf: Path) -> list[str]:
     Raises SystemExit with a line about a key or a flag that does not exist, or a sweep under torchrun.
     """
     many = [word for word in arguments if word in ("-m", "--multirun")]
-    files = (_recipes(word, conf) if word.startswith("recipe=") else [word] for word in arguments if word not in many)
-    rest = [masked(_plain(word, conf)) for options in files for word in options]
+    files = (
+        _expand_recipes(word, conf) if word.startswith("recipe=") else [word] for word in arguments if word not in many
+    )
+    rest = [mask_option(_normalize_option(word, conf)) for options in files for word in options]
     for word in rest:
         if word.startswith("-"):
             _refuse_flag(word)
         elif "=" in word:
             _refuse_unknown(word, conf)
-    options, flags = _without_flags(rest)
-    with readable():
-        own_files.register(options)
+    options, flags = _split_flags(rest)
+    with exit_on_hydra_error():
+        own_files.register_choices(options)
     if {"launch=workers", "launch=blocks"} & set(options):
         from gossip.network.transports.launchers import (
             launcher_variables,  # imports torch, so only after all refusals of words
@@ -68,13 +75,13 @@ def words(arguments: Sequence[str], conf: Path) -> list[str]:
             "error: --multirun under torchrun. Every process would sweep on its own. Sweep without torchrun "
             "(launch=workers starts the processes of each run), or start torchrun once per run."
         )
-    return [*options, *(FOLLOWER if os.environ["RANK"] != "0" else ()), *flags]
+    return [*options, *(OTHER_RANK_OVERRIDES if os.environ["RANK"] != "0" else ()), *flags]
 
 
-def _without_flags(words: Sequence[str]) -> tuple[list[str], list[str]]:
+def _split_flags(words: Sequence[str]) -> tuple[list[str], list[str]]:
     """The options, and the flags with their values: Hydra refuses options on both sides of a flag.
 
-    >>> _without_flags(["n=4", "--config-dir", "own", "seed=1", "--resolve", "~cost"])
+    >>> _split_flags(["n=4", "--config-dir", "own", "seed=1", "--resolve", "~cost"])
     (['n=4', 'seed=1', '~cost'], ['--config-dir', 'own', '--resolve'])
     """
     options, flags, former = list[str](), list[str](), ""
@@ -90,25 +97,25 @@ def is_recipe_file(value: object) -> bool:
     return isinstance(value, str) and re.fullmatch(r".+\.ya?ml", value) is not None
 
 
-def _recipes(word: str, conf: Path) -> list[str]:
+def _expand_recipes(word: str, conf: Path) -> list[str]:
     """The options in the file of `recipe=FILE.yaml`. Several recipes stay one word, once their files are checked."""
     value = word.removeprefix("recipe=")
     names = [value] if os.path.isfile(value) else [name.strip("'\"") for name in value.split(",")]
     if not any(map(is_recipe_file, names)):
         return [word]
     if len(names) == 1:
-        return _options_in(f"recipe={names[0]}")
+        return _read_recipe(f"recipe={names[0]}")
     for name in filter(is_recipe_file, names):
-        with readable():
-            options = OverridesParser.create().parse_overrides(words([f"recipe={name}"], conf))
+        with exit_on_hydra_error():
+            options = OverridesParser.create().parse_overrides(translate_arguments([f"recipe={name}"], conf))
         if several := [option.input_line for option in options if option.is_sweep_override()]:
             raise SystemExit(
                 f"error: {name} has {several[0]}. In a sweep over recipes, a file is one setting. Move that to the command line"
             )
-    return [f"recipe={','.join(settings.word('', name)[1:] for name in names)}"]
+    return [f"recipe={','.join(settings.format_override('', name)[1:] for name in names)}"]
 
 
-def _options_in(word: str) -> list[str]:
+def _read_recipe(word: str) -> list[str]:
     """The options in the file of `recipe=FILE.yaml`: a list, such as that of `experiments.plan` or Hydra's overrides.yaml."""
     path = Path(word.removeprefix("recipe="))
     try:
@@ -122,10 +129,10 @@ def _options_in(word: str) -> list[str]:
     return options
 
 
-def _plain(word: str, conf: Path) -> str:
+def _normalize_option(word: str, conf: Path) -> str:
     """`--optimizer.lr=0.1` as `optimizer.lr=0.1`, `task.model=cnn` as `task/model=cnn`, and Python's None as null.
 
-    >>> _plain("--clip=None,1.0", Path())  # from W&B, which writes null as None
+    >>> _normalize_option("--clip=None,1.0", Path())  # from W&B, which writes null as None
     'clip=null,1.0'
     """
     flag = re.fullmatch(r"--([a-z_]+(?:[./][\w.]+)?=.*)", word, re.DOTALL)
@@ -155,47 +162,47 @@ def _refuse_unknown(word: str, conf: Path) -> None:
         raise SystemExit(
             f"error: {word} adds a second choice to a group. A group has one choice. Write {word.lstrip('+')}"
         )
-    if re.search(r"(^|,)0\d", value) and key.lstrip("+") in WHOLE:
+    if re.search(r"(^|,)0\d", value) and key.lstrip("+") in INTEGER_KEYS:
         raise SystemExit(f"error: {word} has a zero in front of a whole number. Leave it out.")
     if (value == "null" or value[:1] in ("[", "{")) and key in schema.GROUPS:
         raise SystemExit(f"error: {word} is no choice. A group takes the name of one of its files. --help lists them.")
     top = re.split("[./@]", key.lstrip("+"))[0]
     if not top.isidentifier() or top in (*schema.KEYS, "hydra"):
         return
-    similar, nested = schema.suggestion(top, schema.KEYS), schema.suggest_nested(top, conf)
+    similar, nested = schema.suggest_name(top, schema.KEYS), schema.suggest_nested(top, conf)
     if nested or "Did you mean" in similar:
         raise SystemExit(f"error: {word}: there is no key {top} in the config. {nested or similar}")
 
 
-def cause_of(error: BaseException) -> BaseException:
+def find_cause(error: BaseException) -> BaseException:
     """The original error, if a part of the config could not be instantiated, else the error itself."""
     return error.__cause__ if isinstance(error, InstantiationException) and error.__cause__ else error
 
 
-def expected(error: BaseException) -> bool:
+def is_user_error(error: BaseException) -> bool:
     """Whether the error is about the user's input or the disk, so that its message is enough, without a traceback."""
     kinds = (ValueError, OSError, MissingMandatoryValue, WorkerError)
-    return isinstance(cause_of(error), kinds)
+    return isinstance(find_cause(error), kinds)
 
 
-def known(error: BaseException) -> bool:
+def is_config_error(error: BaseException) -> bool:
     """Whether the error names a config key, so that the traceback is for the log."""
-    return expected(error) or isinstance(error, (InstantiationException, OmegaConfBaseException))
+    return is_user_error(error) or isinstance(error, (InstantiationException, OmegaConfBaseException))
 
 
-def exit_status(act: Callable[[], object]) -> int:
-    """Run a command that instantiates a config: 0, or 2 after one line for an error that is `known`."""
+def run_reporting_errors(act: Callable[[], object]) -> int:
+    """Run a command that instantiates a config: 0, or 2 after one line for an error in the config."""
     try:
         act()
     except Exception as error:
-        if not known(error):
+        if not is_config_error(error):
             raise
-        print(f"error: {message(error)}", file=sys.stderr)
+        print(f"error: {format_error(error)}", file=sys.stderr)
         return 2
     return 0
 
 
-def message(error: BaseException) -> str:
+def format_error(error: BaseException) -> str:
     """The message for the user: for a failed instantiation the cause and the config key; for an error of the disk one line, even
     if a worker raised it."""
     if isinstance(error, MissingMandatoryValue):
@@ -204,17 +211,17 @@ def message(error: BaseException) -> str:
         return (
             "hydra.job.num is the number of a job of a sweep, and this is a single run. Give a number, or sweep with -m"
         )
-    cause: Any = cause_of(error)
+    cause: Any = find_cause(error)
     if cause is not error:
         key = str(error).rpartition("full_key: ")[2].strip()
         return f"{cause}" + (f" (config key: {key})" if key and key != str(error) else "")
-    if isinstance(error, WorkerError) and (reason := re.search(rf"{DISK}\s*$", str(error))):
+    if isinstance(error, WorkerError) and (reason := re.search(rf"{DISK_ERROR}\s*$", str(error))):
         return reason[1]
     return str(error)
 
 
 @contextlib.contextmanager
-def readable() -> Iterator[None]:
+def exit_on_hydra_error() -> Iterator[None]:
     """End the command with one plain line if Hydra refuses its arguments; with HYDRA_FULL_ERROR=1 show its traceback."""
     setting = os.environ.get("HYDRA_FULL_ERROR")
     os.environ["HYDRA_FULL_ERROR"] = "1"  # then Hydra raises errors instead of printing them
@@ -223,17 +230,17 @@ def readable() -> Iterator[None]:
     except (HydraException, OmegaConfBaseException, ValueError) as error:
         if setting == "1":
             raise
-        raise SystemExit(f"error: {explain(error)}") from None
+        raise SystemExit(f"error: {explain_hydra_error(error)}") from None
     finally:
         os.environ["HYDRA_FULL_ERROR"] = setting or "0"
 
 
-def explain(error: Exception) -> str:
+def explain_hydra_error(error: Exception) -> str:
     """Hydra's error in one line: the wrong argument, and the valid ones."""
     cause: Any = error.__cause__
     if isinstance(error, MissingConfigException) and error.options:
         group, _, name = str(error.missing_cfg_file).rpartition("/")
-        return f"{group}={name}: there is no such choice. {schema.suggestion(name, error.options)}"
+        return f"{group}={name}: there is no such choice. {schema.suggest_name(name, error.options)}"
     if isinstance(error, OverrideParseException):
         key, _, value = str(error.override).partition("=")
         return (
@@ -241,7 +248,7 @@ def explain(error: Exception) -> str:
             f"'task.model.hidden=[64,32]', and two pairs of quotes around text with signs: '{key}=\"{value}\"'"
         )
     if isinstance(cause, ConfigKeyError | ConfigAttributeError) and cause.parent_node is not None:
-        options = flat(OmegaConf.to_container(cause.parent_node, resolve=False))  # pyrefly: ignore
+        options = flatten_config(OmegaConf.to_container(cause.parent_node, resolve=False))  # pyrefly: ignore
         names = {path.rpartition(".")[2]: path for path in options if "._" not in f".{path}"}
         similar = difflib.get_close_matches(str(cause.key), names, 1)
         group = str(cause.full_key).removesuffix(str(cause.key))
@@ -283,6 +290,6 @@ def _interrupt(number: int, frame: Any) -> None:
     raise KeyboardInterrupt(f"ended by {signal.Signals(number).name}")
 
 
-def exit_code(stop: KeyboardInterrupt) -> int:
+def find_exit_code(stop: KeyboardInterrupt) -> int:
     """The exit code of a command that was ended by a signal."""
     return 128 + (signal.Signals[str(stop).removeprefix("ended by ")] if stop.args else signal.SIGINT)

@@ -65,7 +65,7 @@ class Composer(ConfigLoaderImpl):
         self._apply_overrides_to_config(values, config)
         for file in filter(None, map(_recipe_file, given)):
             config.recipe = config.hydra.runtime.choices.recipe = file
-            for name in epochs.overruled(
+            for name in epochs.find_overruled(
                 [str(word.input_line) for word in words]
             ):  # the job does not see the file's order
                 config[name] = None
@@ -81,7 +81,7 @@ class Composer(ConfigLoaderImpl):
         if not (file := _recipe_file(word)):
             return [word]
         if file not in self._recipes:
-            self._recipes[file] = command_line.words([f"recipe={file}"], CONF)
+            self._recipes[file] = command_line.translate_arguments([f"recipe={file}"], CONF)
         return parser.parse_overrides(self._recipes[file])
 
     def _is_value(self, word: Override) -> bool:

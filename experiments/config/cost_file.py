@@ -13,7 +13,7 @@ import yaml
 
 import gossip
 import graphs
-from experiments.record.files import contents
+from experiments.record.files import read_regular_file
 from gossip.cost.compute import Constant
 from gossip.cost.model import AVERAGES
 
@@ -21,7 +21,7 @@ FIELDS = ("latency", "bandwidth", "nic", "crowding", "burst", "per_message", "ha
 LARGEST = 2**26  # bytes; two tables for 1,000 workers have 40 MB
 
 
-def document(steps: Sequence[Sequence[float]], links: gossip.Links, config: Mapping[str, Any]) -> str:
+def format_cost_file(steps: Sequence[Sequence[float]], links: gossip.Links, config: Mapping[str, Any]) -> str:
     """The text of the cost file, from the seconds of each worker's steps and the links between the workers."""
     means = torch.tensor([sum(s) / len(s) for s in steps], dtype=torch.float64)
     similar = float(means.max()) <= 1.25 * float(means.min())
@@ -50,7 +50,7 @@ def read(path: str, processing: float = 0.0) -> gossip.Cost:
         command = shlex.join(["gossip-sgd", "calibrate", f"out={path}"])
         raise ValueError(f"cost.path={path} is no file. {command} measures one and writes it.")
     try:
-        data = contents(Path(path), LARGEST)
+        data = read_regular_file(Path(path), LARGEST)
         if b"&" in data or data.count(b"[") > 10**4:  # a short file with aliases can expand to more than the memory
             raise ValueError("it has anchors, or more lists than two tables of 1,000 workers")
         node = yaml.safe_load(data)
@@ -65,7 +65,7 @@ def read(path: str, processing: float = 0.0) -> gossip.Cost:
             key
             for part in (work, links, node.get("exchange", {}))
             for key, value in part.items()
-            if not _numbers(key, value)
+            if not _is_numeric(key, value)
         ]:
             raise ValueError(f"{wrong[0]} is no number")
         cost = gossip.Cost(Constant(work["seconds"]), gossip.Links(**links), average)
@@ -80,17 +80,17 @@ def read(path: str, processing: float = 0.0) -> gossip.Cost:
 
 def exchange_seconds(path: str) -> dict[str, float]:
     """The processor seconds of an exchange by method, where a plan has measured the file; `read` has checked it before."""
-    return yaml.safe_load(contents(Path(path), LARGEST)).get("exchange", {})
+    return yaml.safe_load(read_regular_file(Path(path), LARGEST)).get("exchange", {})
 
 
-def _numbers(key: str, value: Any, depth: int = 2) -> bool:
+def _is_numeric(key: str, value: Any, depth: int = 2) -> bool:
     """Whether a value is a number other than NaN, a list of numbers, or a list of such lists."""
     if isinstance(value, list):
-        return depth > 0 and all(_numbers(key, v, depth - 1) for v in value)
+        return depth > 0 and all(_is_numeric(key, v, depth - 1) for v in value)
     return isinstance(value, int | float) and value == value and isinstance(value, bool) == (key == "handshake")
 
 
-def summary(cost: gossip.Cost, n: int, d: int) -> str:
+def summarize_cost(cost: gossip.Cost, n: int, d: int) -> str:
     """The cost in words: seconds of a step, of a message, and of a round of some methods, for a model of d float32."""
     work = cost.first_steps(n)
     empty, full = (cost.message(0, 1, bytes) for bytes in (0, 4 * d))

@@ -4,7 +4,7 @@ import math
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from experiments.data.lengths import steps_in, steps_of
+from experiments.data.lengths import convert_to_steps, round_up_steps
 from experiments.data.protocols import Task
 from experiments.runners.interval import has_simulated_interval, plan_intervals
 
@@ -12,7 +12,7 @@ from experiments.runners.interval import has_simulated_interval, plan_intervals
 REPLACES = {"local_epochs": "local_steps", "epochs": "rounds", "evaluate_every_epochs": "evaluate_every"}
 REPLACES |= {"tokens": "rounds", "evaluate_every_tokens": "evaluate_every"}
 # options for the same length; all but the last of each may be null
-RIVALS = (
+ALTERNATIVES = (
     ("local_epochs", "local_steps"),
     ("tokens", "epochs", "rounds"),
     ("evaluate_every_tokens", "evaluate_every_epochs", "evaluate_every"),
@@ -20,21 +20,21 @@ RIVALS = (
 )
 
 
-def overruled(given: Sequence[str]) -> list[str]:
+def find_overruled(given: Sequence[str]) -> list[str]:
     """The options that do not count, because another one for the same length is given later.
 
-    >>> overruled(["study=choco_cifar10", "rounds=2"]), overruled(["rounds=2", "epochs=1", "tokens=null"])
+    >>> find_overruled(["study=choco_cifar10", "rounds=2"]), find_overruled(["rounds=2", "epochs=1", "tokens=null"])
     (['tokens', 'epochs', 'budget'], ['tokens', 'budget'])
-    >>> overruled(["warmup_steps=100", "warmup_epochs=1", "budget=simulated:5"])
+    >>> find_overruled(["warmup_steps=100", "warmup_epochs=1", "budget=simulated:5"])
     ['warmup_tokens', 'warmup_steps']
     """
     place = {word.lstrip("+-").partition("=")[0]: k for k, word in enumerate(given) if not word.endswith("=null")}
-    last = {name: max(place.get(rival, -1) for rival in rivals) for rivals in RIVALS for name in rivals[:-1]}
+    last = {name: max(place.get(rival, -1) for rival in rivals) for rivals in ALTERNATIVES for name in rivals[:-1]}
     last["budget"] = last["epochs"]  # it overrules none of the other lengths, which say what share the warm-up has
     return [name for name in last if last[name] > place.get(name, -1)]
 
 
-def check(config: Mapping[str, Any]) -> None:
+def check_lengths(config: Mapping[str, Any]) -> None:
     """Refuse lengths that are not positive and finite."""
     for name in REPLACES:
         if config[name] is not None and not 0 < config[name] < math.inf:
@@ -47,7 +47,7 @@ def check(config: Mapping[str, Any]) -> None:
             raise ValueError(f"{name}={config[name]:g} is negative or not finite. Give 0 or more, or leave it out.")
 
 
-def lengths(config: Mapping[str, Any], task: Task) -> dict[str, int]:
+def convert_lengths(config: Mapping[str, Any], task: Task) -> dict[str, int]:
     """The values that a resolved config's options in epochs or tokens give to `local_steps`, `rounds` and `evaluate_every`.
 
     What a resumed run has done counts with the batches and workers that it had.
@@ -62,9 +62,9 @@ def lengths(config: Mapping[str, Any], task: Task) -> dict[str, int]:
         length = config[name]
         if REPLACES[name] == "rounds" and (progress := read_progress({**config, **found}, task)):
             length -= progress.surplus.get("epoch" if name == "epochs" else name, 0)
-        steps = steps_in(task, name, length)
+        steps = convert_to_steps(task, name, length)
         if name != "local_epochs" and has_simulated_interval(config):
             found[REPLACES[name]] = plan_intervals(config, batches_per_step(task), nominal=True).count_rounds(steps)
         else:
-            found[REPLACES[name]] = steps_of(steps / unit)
+            found[REPLACES[name]] = round_up_steps(steps / unit)
     return found

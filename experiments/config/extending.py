@@ -15,7 +15,7 @@ from hydra.core.override_parser.overrides_parser import OverridesParser
 from hydra.errors import HydraException
 
 from experiments.record import records
-from experiments.record.files import contents, json_object
+from experiments.record.files import parse_json_object, read_regular_file
 
 MOVED = "moved."  # prefix of folders between their old and their new number
 # Versions 0.2.0 and 0.3.0 asked for these to continue an earlier sweep, which now continues with or without them.
@@ -33,13 +33,13 @@ def fixed_shuffle() -> Iterator[None]:
         random.setstate(state)
 
 
-def jobs(overrides: Sequence[str], loader: Any = None) -> list[frozenset[str]]:
+def identify_jobs(overrides: Sequence[str], loader: Any = None) -> list[frozenset[str]]:
     """What identifies each job, in the order of their numbers; an empty list if Hydra's sweeper does not determine them.
 
-    >>> [sorted(words) for words in jobs(["n=4", "seed=0,1"])]
+    >>> [sorted(words) for words in identify_jobs(["n=4", "seed=0,1"])]
     [['n=4', 'seed=0'], ['n=4', 'seed=1']]
     """
-    return [_job(words) for words in overrides_of_jobs(overrides, loader)]
+    return [_identify_job(words) for words in overrides_of_jobs(overrides, loader)]
 
 
 @fixed_shuffle()
@@ -55,39 +55,39 @@ def overrides_of_jobs(overrides: Sequence[str], loader: Any = None) -> list[tupl
     return list(itertools.product(*alternatives.values()))
 
 
-def _job(words: Sequence[str]) -> frozenset[str]:
+def _identify_job(words: Sequence[str]) -> frozenset[str]:
     """What identifies a job. An option may gain `++` when the sweep gets more choices. Each job's config is checked anyway."""
     return frozenset(str(word).removeprefix("++") for word in words) - FORMER_DEFAULTS
 
 
-def extends(overrides: Sequence[str], former: Sequence[str], loader: Any = None) -> bool:
+def is_extension(overrides: Sequence[str], former: Sequence[str], loader: Any = None) -> bool:
     """Whether a sweep has all jobs of a former one, and perhaps more.
 
-    >>> extends(["seed=0,1,2"], ["seed=1,0"]), extends(["seed=0,1"], ["seed=1,2"]), extends(["n=4", "seed=0"], ["seed=0"])
-    (True, False, False)
+    >>> [is_extension(words.split(), ["seed=1,0"]) for words in ("seed=0,1,2", "seed=1,2", "n=4 seed=0,1")]
+    [True, False, False]
     """
-    before = set(jobs(former, loader))
-    return bool(before) and before <= set(jobs(overrides, loader))
+    before = set(identify_jobs(former, loader))
+    return bool(before) and before <= set(identify_jobs(overrides, loader))
 
 
-def added_options(overrides: Sequence[str], former: Sequence[str], loader: Any = None) -> list[str]:
+def find_added_options(overrides: Sequence[str], former: Sequence[str], loader: Any = None) -> list[str]:
     """The options with one value that a sweep has and a former one lacks.
 
-    >>> added_options(["n=4", "rounds=9", "batch=8,16", "seed=0,1"], ["n=4", "seed=0"])
+    >>> find_added_options(["n=4", "rounds=9", "batch=8,16", "seed=0,1"], ["n=4", "seed=0"])
     ['rounds=9']
     """
-    known = set(map(_key, former))
-    new = [word for word in overrides if _key(word) not in known and word not in FORMER_DEFAULTS]
-    return [word for word in new if len(jobs([word], loader)) == 1]
+    known = set(map(_get_key, former))
+    new = [word for word in overrides if _get_key(word) not in known and word not in FORMER_DEFAULTS]
+    return [word for word in new if len(identify_jobs([word], loader)) == 1]
 
 
-def _key(word: str) -> str:
+def _get_key(word: str) -> str:
     return word.lstrip("+~").partition("=")[0]
 
 
 def find_jobs(folder: Path, overrides: Sequence[str], loader: Any = None) -> dict[Path, int]:
     """The numbers that the jobs in a folder have in this sweep, which may have gained options since they ran."""
-    all_jobs = jobs(overrides, loader)
+    all_jobs = identify_jobs(overrides, loader)
     if len(set(all_jobs)) < len(all_jobs):  # the same job twice: their folders cannot be told apart
         return {}
 
@@ -96,7 +96,7 @@ def find_jobs(folder: Path, overrides: Sequence[str], loader: Any = None) -> dic
         """The words of each job with these keys → its number; None if several have the same."""
         numbers: dict[frozenset[str], int | None] = {}
         for number, words in enumerate(all_jobs):
-            part = frozenset(word for word in words if _key(word) in keys)
+            part = frozenset(word for word in words if _get_key(word) in keys)
             numbers[part] = None if part in numbers else number
         return numbers
 
@@ -105,15 +105,15 @@ def find_jobs(folder: Path, overrides: Sequence[str], loader: Any = None) -> dic
         if (
             path.name.removeprefix(MOVED).isdecimal()
             and not path.is_symlink()
-            and (words := _overrides(path)) is not None
+            and (words := _read_overrides(path)) is not None
         ):
-            number = exact[words] if words in exact else numbers_by(frozenset(map(_key, words))).get(words)
+            number = exact[words] if words in exact else numbers_by(frozenset(map(_get_key, words))).get(words)
             if number is not None:
                 found[path] = number
     return found
 
 
-def renumber(folder: Path, overrides: Sequence[str], loader: Any = None) -> None:
+def renumber_jobs(folder: Path, overrides: Sequence[str], loader: Any = None) -> None:
     """Rename the folders of jobs, whose names are numbers, to the numbers that the jobs have now.
 
     If this is killed, the next call completes it, as each record has the overrides of its job.
@@ -132,11 +132,11 @@ def renumber(folder: Path, overrides: Sequence[str], loader: Any = None) -> None
         temporary[path].rename(folder / number)
 
 
-def _overrides(job: Path) -> frozenset[str] | None:
+def _read_overrides(job: Path) -> frozenset[str] | None:
     """The overrides of a job, from its run.json or Hydra's files, which exist earlier; None if nothing has begun."""
-    limit = records.LARGEST[records.RUN]
+    limit = records.MAX_BYTES[records.RUN]
     with contextlib.suppress(OSError, ValueError, TypeError, KeyError):
-        return _job(json_object(contents(job / records.RUN, limit))["overrides"])
+        return _identify_job(parse_json_object(read_regular_file(job / records.RUN, limit))["overrides"])
     with contextlib.suppress(OSError, ValueError, TypeError, yaml.YAMLError):
-        return _job(yaml.safe_load(contents(job / ".hydra" / "overrides.yaml", limit)))
+        return _identify_job(yaml.safe_load(read_regular_file(job / ".hydra" / "overrides.yaml", limit)))
     return None

@@ -93,7 +93,7 @@ FORMER_DEFAULTS = {
 }
 
 
-def of_run(stored: Config) -> list[str]:
+def find_for_run(stored: Config) -> list[str]:
     """The names of the former defaults that a run had, by its config as it was stored."""
     names = []
     for name, default in FORMER_DEFAULTS.items():
@@ -102,16 +102,16 @@ def of_run(stored: Config) -> list[str]:
     return names
 
 
-def of_sweep(stored: Sequence[Config]) -> list[str]:
+def find_for_sweep(stored: Sequence[Config]) -> list[str]:
     """The names of the defaults of the release that began a sweep, by the configs of its jobs as they were stored."""
     return [name for name, default in FORMER_DEFAULTS.items() if any(map(default.predates, stored))]
 
 
-def restore(config: Config, names: Iterable[str], overrides: Iterable[str]) -> dict[str, Any]:
+def restore_defaults(config: Config, names: Iterable[str], overrides: Iterable[str]) -> dict[str, Any]:
     """Today's config with those of these former defaults that the overrides, or their keys, do not overrule.
 
     >>> config = {"seed": 3, "schedule": {"_target_": "graphs.matchings", "seed": 3}}
-    >>> [restore(config, ["schedule_seed_0"], words)["schedule"]["seed"] for words in ([], ["schedule.seed=3"])]
+    >>> [restore_defaults(config, ["schedule_seed_0"], words)["schedule"]["seed"] for words in ([], ["schedule.seed=3"])]
     [0, 3]
     """
     given = {word.lstrip("+~").partition("=")[0] for word in overrides}

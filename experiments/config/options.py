@@ -18,6 +18,7 @@ from omegaconf import DictConfig
 from omegaconf.errors import OmegaConfBaseException
 
 from experiments.config import command_line, own_files, schema
+from experiments.config.resolving import resolve_config
 from experiments.config.schema import CONF
 from experiments.record import settings
 from experiments.record.files import printable
@@ -25,16 +26,16 @@ from experiments.runners.outcome import WorkerError
 
 
 @contextlib.contextmanager
-def refused() -> Iterator[None]:
+def raise_as_value_error() -> Iterator[None]:
     """Raise ValueError with the message with which the command would end."""
     try:
-        with command_line.readable():
+        with command_line.exit_on_hydra_error():
             yield
     except SystemExit as error:
         raise ValueError(str(error).removeprefix("error: ")) from None
 
 
-def composed(options: Sequence[str], hydra: bool = False) -> DictConfig:
+def compose_config(options: Sequence[str], hydra: bool = False) -> DictConfig:
     """The config that Hydra composes from the options, also in an application of Hydra and in several threads.
 
     With `hydra` it has Hydra's own part, too, whose `runtime.choices` are the files that are chosen.
@@ -43,8 +44,8 @@ def composed(options: Sequence[str], hydra: bool = False) -> DictConfig:
         theirs = GlobalHydra.instance().hydra
         GlobalHydra.instance().clear()
         try:
-            with refused(), initialize_config_dir(str(CONF), version_base="1.3"):
-                return compose("train", command_line.words(options, CONF), return_hydra_config=hydra)
+            with raise_as_value_error(), initialize_config_dir(str(CONF), version_base="1.3"):
+                return compose("train", command_line.translate_arguments(options, CONF), return_hydra_config=hydra)
         finally:
             GlobalHydra.instance().hydra = theirs  # another instance
 
@@ -52,35 +53,35 @@ def composed(options: Sequence[str], hydra: bool = False) -> DictConfig:
 _LOCK = Lock()  # Hydra has one state for all threads
 
 
-def kept(options: tuple[str, ...], hydra: bool = False) -> DictConfig:
-    """`composed`, cached for searches, which repeat the same options. Change only copies of the result."""
-    return _kept(options, hydra, own_files.register(options))
+def compose_cached(options: tuple[str, ...], hydra: bool = False) -> DictConfig:
+    """`compose_config`, cached for searches, which repeat the same options. Change only copies of the result."""
+    return _compose_cached(options, hydra, own_files.register_choices(options))
 
 
 @lru_cache(256)
-def _kept(options: tuple[str, ...], hydra: bool, digests: tuple[str, ...]) -> DictConfig:
-    return composed(options, hydra)
+def _compose_cached(options: tuple[str, ...], hydra: bool, digests: tuple[str, ...]) -> DictConfig:
+    return compose_config(options, hydra)
 
 
-def config(options: Sequence[str], **changes: Any) -> dict[str, Any]:
+def make_config(options: Sequence[str], **changes: Any) -> dict[str, Any]:
     """The resolved and checked config, with changes of keys at the top level, such as `seed`.
 
-    >>> c = config(["task=quadratic", "n=4"], seed=3)
+    >>> c = make_config(["task=quadratic", "n=4"], seed=3)
     >>> c["n"], c["seed"], c["task"]["seed"]
     (4, 3, 3)
     """
-    unresolved = copy.deepcopy(kept(tuple(options)))
+    unresolved = copy.deepcopy(compose_cached(tuple(options)))
     for key, value in changes.items():
         unresolved[key] = value
-    resolved = schema.resolved(unresolved, [*options, *changes])
-    schema.check(resolved)
+    resolved = resolve_config(unresolved, [*options, *changes])
+    schema.check_config(resolved)
     return resolved
 
 
-def separated(words: Sequence[str], defaults: Mapping[str, str]) -> tuple[dict[str, str], list[str]]:
+def split_options(words: Sequence[str], defaults: Mapping[str, str]) -> tuple[dict[str, str], list[str]]:
     """Separate a command's own options, with these defaults, from the options of `experiments.train`.
 
-    >>> separated(["target=0.9", "n=4"], {"target": "", "seeds": "3"})
+    >>> split_options(["target=0.9", "n=4"], {"target": "", "seeds": "3"})
     ({'target': '0.9', 'seeds': '3'}, ['n=4'])
     """
     own, rest = dict(defaults), []
@@ -116,10 +117,10 @@ def replace_config_dir(words: Sequence[str]) -> list[str]:
     given = [word for word in rest if word.startswith("hydra.searchpath=")]
     others = OverridesParser.create().parse_override(given[-1]).value() if given else []
     paths = [f"file://{Path(folder).resolve()}", *(others if isinstance(others, list) else [others])]
-    return [settings.word("hydra.searchpath", paths), *(word for word in rest if word not in given)]
+    return [settings.format_override("hydra.searchpath", paths), *(word for word in rest if word not in given)]
 
 
-def answered(usage: str, arguments: Sequence[str], say: Callable[[str], object], act: Callable[[], object]) -> int:
+def run_command(usage: str, arguments: Sequence[str], say: Callable[[str], object], act: Callable[[], object]) -> int:
     """Run a command: `act()`, or print the usage for --help or without arguments. Errors are one line. Returns the exit code."""
     if not arguments or {"-h", "--help"} & set(arguments):
         say(usage)
@@ -127,12 +128,12 @@ def answered(usage: str, arguments: Sequence[str], say: Callable[[str], object],
     try:
         act()
     except (ValueError, OSError, HydraException, OmegaConfBaseException, WorkerError) as error:
-        print(f"error: {printable(command_line.message(error), 4000)}", file=sys.stderr)
+        print(f"error: {printable(command_line.format_error(error), 4000)}", file=sys.stderr)
         return 2
     return 0
 
 
-def number(name: str, text: str, example: str) -> float:
+def parse_number(name: str, text: str, example: str) -> float:
     """The value of a command's own option that is a finite number."""
     with contextlib.suppress(ValueError):
         if math.isfinite(value := float(text)):
@@ -140,7 +141,7 @@ def number(name: str, text: str, example: str) -> float:
     raise ValueError(f"{name}={text} is no number. It takes a finite one. Give {name}={example}, say.")
 
 
-def whole(name: str, text: str, example: str, least: int = 1) -> int:
+def parse_count(name: str, text: str, example: str, least: int = 1) -> int:
     """The value of a command's own option that is a whole number."""
     if not text.isdecimal() or int(text) < least:
         raise ValueError(

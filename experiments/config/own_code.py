@@ -35,7 +35,7 @@ class _Module(NamedTuple):
     root: Path
 
 
-def version(config: Mapping[str, Any]) -> str | None:
+def compute_version(config: Mapping[str, Any]) -> str | None:
     """A digest of the user's code that a config names; None if there is none. It does not depend on where the files are."""
     parts = sorted(text.encode() for text in _texts(config).values())
     parts += [_bytecode(name) for name in sorted(set(_names(config))) if name.startswith("__main__.")]
@@ -44,7 +44,7 @@ def version(config: Mapping[str, Any]) -> str | None:
     return "v" + hashlib.blake2b(b"\0".join(parts), digest_size=6).hexdigest()  # the letter keeps it text for Hydra
 
 
-def sources(config: Mapping[str, Any]) -> dict[str, str]:
+def read_sources(config: Mapping[str, Any]) -> dict[str, str]:
     """Path → text of the named files, as many as fit into a record. Those that they import stay out: one may hold a password."""
     named = {module.file for name in _names(config) for module in _named_modules(name)}
     kept, room = {}, LONGEST_RECORDED

@@ -31,11 +31,11 @@ LINKED = {
 _versions: dict[tuple[str, str], tuple[Any, str]] = {}  # (FILE.py:NAME, digest) → the class or function, and the source
 
 
-def register(words: Sequence[str]) -> tuple[str, ...]:
+def register_choices(words: Sequence[str]) -> tuple[str, ...]:
     """Tell Hydra of the choices FILE.py:NAME among these options, and return their digests. This runs the files."""
     digests = []
-    for group, choice in _choices(words):
-        node = _node(group, choice)
+    for group, choice in _find_choices(words):
+        node = _make_node(group, choice)
         *folders, name = filter(None, choice.split("/"))
         ConfigStore.instance().store(name, node, "/".join([group, *folders]), package=group, provider=__name__)
         digests.append(node["_digest_"])
@@ -56,7 +56,7 @@ def make_schedule(_file_: str, _digest_: str, **options: Any) -> Any:
 
 def make_optimizer(_file_: str, _digest_: str, **options: Any) -> partial[Any]:
     """The `_target_` of an optimizer: the class or function with its options, which then gets the parameters."""
-    target, _ = _version(_file_, _digest_)
+    target, _ = _load_version(_file_, _digest_)
     tuples = {p.name for p in inspect.signature(target).parameters.values() if isinstance(p.default, tuple)}
     return partial(
         target, **{key: tuple(v) if key in tuples and isinstance(v, list) else v for key, v in options.items()}
@@ -65,7 +65,7 @@ def make_optimizer(_file_: str, _digest_: str, **options: Any) -> partial[Any]:
 
 def target_of(node: Any) -> Any:
     """The class or function of a config's node if it is such a choice, else the name in its `_target_`."""
-    return _version(node["_file_"], node["_digest_"])[0] if "_file_" in node else node.get("_target_")
+    return _load_version(node["_file_"], node["_digest_"])[0] if "_file_" in node else node.get("_target_")
 
 
 def find_target(node: Any) -> Any:
@@ -85,13 +85,13 @@ def find_algorithm_class(node: Any) -> "type[Algorithm] | None":
     return target if isinstance(target, type) and issubclass(target, Algorithm) else None
 
 
-def sources(config: Mapping[str, Any]) -> dict[str, str]:
+def read_sources(config: Mapping[str, Any]) -> dict[str, str]:
     """Path → text of the files that a config has chosen."""
     nodes = [node for group in LINKED if "_file_" in (node := config.get(group) or {})]
-    return {node["_file_"].rpartition(":")[0]: _version(node["_file_"], node["_digest_"])[1] for node in nodes}
+    return {node["_file_"].rpartition(":")[0]: _load_version(node["_file_"], node["_digest_"])[1] for node in nodes}
 
 
-def options(group: str) -> set[str]:
+def list_options(group: str) -> set[str]:
     """The keys of all such choices in a group. Launchers pass the store on to their processes."""
 
     def keys(entry: Any) -> set[str]:
@@ -102,7 +102,7 @@ def options(group: str) -> set[str]:
     return keys(ConfigStore.instance().repo.get(group, {}))
 
 
-def _choices(words: Sequence[str]) -> Iterator[tuple[str, str]]:
+def _find_choices(words: Sequence[str]) -> Iterator[tuple[str, str]]:
     for word in words:
         group, _, value = word.partition("=")
         if group in LINKED and ".py" in value:
@@ -112,15 +112,15 @@ def _choices(words: Sequence[str]) -> Iterator[tuple[str, str]]:
             yield from ((group, text) for text in texts if re.search(r"\.py(:|$)", text))
 
 
-def _node(group: str, choice: str) -> dict[str, Any]:
+def _make_node(group: str, choice: str) -> dict[str, Any]:
     from torch.optim import Optimizer  # here, as --help does not need torch
 
     from gossip import Algorithm
 
     if not re.search(r"\.py:\w+$", choice):
         raise ValueError(f"{group}={choice} names no class or function in the file. Write {group}=FILE.py:NAME.")
-    _, digest = _read(choice)
-    target, _ = _version(choice, digest)
+    _, digest = _read_file(choice)
+    target, _ = _load_version(choice, digest)
     if not (inspect.isclass(target) or inspect.isfunction(target)):
         raise ValueError(
             f"{group}={choice} is a {type(target).__name__}. Name a class, or a function that makes the {group}."
@@ -158,7 +158,7 @@ def _is_plain(value: Any) -> bool:
     return value is None or (type(value) in (bool, int, float, str) and value not in ("none", "None", "nil"))
 
 
-def _read(choice: str) -> tuple[str, str]:
+def _read_file(choice: str) -> tuple[str, str]:
     """The text of the file, and its digest."""
     path = Path(choice.rpartition(":")[0])
     try:
@@ -169,12 +169,12 @@ def _read(choice: str) -> tuple[str, str]:
     return text, hashlib.blake2b(text.encode(), digest_size=6).hexdigest()
 
 
-def _version(choice: str, digest: str) -> tuple[Any, str]:
+def _load_version(choice: str, digest: str) -> tuple[Any, str]:
     """A process keeps what it has loaded, so an edit changes no later job of its sweep."""
     from experiments.data.own_model import attribute, source
 
     if (choice, digest) not in _versions:
-        (text, found), (path, _, name) = _read(choice), choice.rpartition(":")
+        (text, found), (path, _, name) = _read_file(choice), choice.rpartition(":")
         if found != digest:
             raise ValueError(
                 f"{path} has changed since the command began. All its runs use one version. Start it again."

@@ -1,4 +1,4 @@
-"""Resumes a former run: finds its folder and its recorded rows, and refuses options that must not change."""
+"""Resumes a former run: finds its folder and its recorded evaluations, and refuses options that must not change."""
 
 import contextlib
 import logging
@@ -12,16 +12,15 @@ from omegaconf import DictConfig, OmegaConf
 
 from experiments.config import former_defaults, restarts
 from experiments.record import records
-from experiments.record.files import printable
-from experiments.record.latest import located
-from experiments.record.settings import FREE, differences, option_for, word
+from experiments.record.files import printable, resolve_latest
+from experiments.record.settings import FREE_ON_RESUME, find_differences, format_override, suggest_option
 from experiments.runners.loop import CHECKPOINT
 from experiments.runners.trainer import Setup, find_resume_round
 from gossip import CheckpointError
 from gossip.checkpoint import read as read_checkpoint
 
 log = logging.getLogger(__name__)
-OF_OPTIMIZER = {
+OPTIMIZER_KEYS = {
     "optimizer",
     "scheduler",
     "warmup_epochs",
@@ -35,11 +34,11 @@ OF_OPTIMIZER = {
 }  # must not change
 
 
-def source(config: Mapping[str, Any]) -> Path | None:
+def find_source_folder(config: Mapping[str, Any]) -> Path | None:
     """The folder of the run to resume, which `resume` names directly or by its checkpoint."""
     if config["resume"] is None:
         return None
-    path = located(config["resume"]).resolve()
+    path = resolve_latest(config["resume"]).resolve()
     if path.suffix == ".pt" and "." in path.stem:
         raise ValueError(
             f"resume={path} is a former checkpoint. A run goes on from its {path.stem.partition('.')[0]}.pt. Copy the "
@@ -50,12 +49,14 @@ def source(config: Mapping[str, Any]) -> Path | None:
 
 def keep_former_defaults(config: dict[str, Any], overrides: Iterable[str]) -> dict[str, Any]:
     """The config with the defaults that the run to resume had, where these have changed since and no override sets them."""
-    if (folder := source(config)) is None:
+    if (folder := find_source_folder(config)) is None:
         return config
-    return former_defaults.restore(config, former_defaults.of_run(_stored_config(folder)), overrides)
+    return former_defaults.restore_defaults(
+        config, former_defaults.find_for_run(_read_stored_config(folder)), overrides
+    )
 
 
-def _stored_config(folder: Path) -> Mapping[str, Any]:
+def _read_stored_config(folder: Path) -> Mapping[str, Any]:
     """The config of a run as its record or else its checkpoint has it; empty if neither can be read, which a resume reports."""
     with contextlib.suppress(OSError, ValueError):
         return records.read(folder).header.get("config", {})
@@ -65,11 +66,11 @@ def _stored_config(folder: Path) -> Mapping[str, Any]:
     return {}
 
 
-def advice(folder: Path) -> str:
+def advise_resume(folder: Path) -> str:
     """For an interrupted run: the folder of its record, and how to resume it."""
     if not (folder / records.METRICS).exists():
         return ""
-    command = f"{shlex.quote(word('resume', str(folder)))} goes on from its checkpoint"
+    command = f"{shlex.quote(format_override('resume', str(folder)))} goes on from its checkpoint"
     return (
         f"; record: {folder}; {command if any(folder.glob('*.pt')) else 'with checkpoint_every=… it could be resumed'}"
     )
@@ -78,13 +79,13 @@ def advice(folder: Path) -> str:
 def resumes_in(folder: Path, config: DictConfig) -> bool:
     """Whether a config, not resolved yet, resumes the run in `folder` itself."""
     options: Any = OmegaConf.to_container(config, resolve=False)
-    return source({"resume": options.get("resume")}) == folder.resolve()
+    return find_source_folder({"resume": options.get("resume")}) == folder.resolve()
 
 
-def former_rows(
+def read_former_evaluations(
     config: dict[str, Any], setup: Setup, folder: Path, say: Callable[[str], object]
 ) -> list[dict[str, Any]]:
-    """The recorded rows of the resumed run up to its checkpoint, so that the new record is complete.
+    """The recorded evaluations of the resumed run up to its checkpoint, so that the new record is complete.
 
     Raises ValueError if the run cannot be resumed with this config; the message names the option.
     """
@@ -102,18 +103,18 @@ def former_rows(
     if record is None:
         return []
     _refuse_other_options(record, config, say)
-    return [row for row in record.rows if row["round"] <= round]
+    return [evaluation for evaluation in record.rows if evaluation["round"] <= round]
 
 
 def _refuse_other_options(record: records.Run, config: dict[str, Any], say: Callable[[str], object]) -> None:
     """Refuse other options of the optimizer, which are in the checkpoint with its state; warn of all other differences."""
-    free = FREE | ({"n"} if config["resume_average"] else set())
+    free = FREE_ON_RESUME | ({"n"} if config["resume_average"] else set())
     changed = {
         key: printable(f"{key}={former} there and {current} here", 200)
-        for key, (former, current) in differences(record.config, config).items()
+        for key, (former, current) in find_differences(record.config, config).items()
         if free.isdisjoint(key.split("."))
     }
-    fixed = [text for key, text in changed.items() if OF_OPTIMIZER & set(key.split("."))]
+    fixed = [text for key, text in changed.items() if OPTIMIZER_KEYS & set(key.split("."))]
     if fixed:
         raise ValueError(
             f"resume={config['resume']} with {', '.join(fixed)}. The optimizer goes on as it was saved. Give the same "
@@ -125,7 +126,7 @@ def _refuse_other_options(record: records.Run, config: dict[str, Any], say: Call
         say(warning)
 
 
-def continued(config: dict[str, Any], folder: Path, overrides: Iterable[str] = ()) -> dict[str, Any] | None:
+def continue_job(config: dict[str, Any], folder: Path, overrides: Iterable[str] = ()) -> dict[str, Any] | None:
     """The config with which a job of a repeated sweep goes on, from its checkpoint or anew; None if it has its result.
 
     Raises SystemExit if the folder holds the run of another config. This ends the sweep, which would leave jobs without a record.
@@ -145,11 +146,13 @@ def continued(config: dict[str, Any], folder: Path, overrides: Iterable[str] = (
 
 def match_job(config: dict[str, Any], record: records.Run, overrides: Iterable[str]) -> dict[str, Any]:
     """A job's config with the former defaults that its record had; SystemExit if that is the record of another config."""
-    config = former_defaults.restore(config, former_defaults.of_run(record.header.get("config", {})), overrides)
+    config = former_defaults.restore_defaults(
+        config, former_defaults.find_for_run(record.header.get("config", {})), overrides
+    )
     stored, wanted = record.config, config
     if config["algorithm"].get("gamma") == "auto":
         wanted = config | {"algorithm": config["algorithm"] | {"gamma": stored.get("algorithm", {}).get("gamma")}}
-    changed = differences(stored, wanted)
+    changed = find_differences(stored, wanted)
     if record.status["status"] not in records.RESULTS and not any(record.folder.glob("*.pt")):
         changed.pop("code", None)  # it starts anew, perhaps because its mistake has been mended
     if not changed:
@@ -160,5 +163,5 @@ def match_job(config: dict[str, Any], record: records.Run, overrides: Iterable[s
     raise SystemExit(
         printable(f"error: {record.folder} holds a run with {key}={former}, and this job has {key}={current}. ")
         + f"{cause}A folder holds one run. Give the sweep a folder of its own (hydra.sweep.dir), and each of its jobs one in "
-        "there (hydra.sweep.subdir). " + printable(f"To continue that run, give {option_for(key, former)}")
+        "there (hydra.sweep.subdir). " + printable(f"To continue that run, give {suggest_option(key, former)}")
     )

@@ -1,6 +1,5 @@
 """The types of the config: refuses misspelt keys and wrong types, even if they are added with `+`."""
 
-import copy
 import difflib
 import inspect
 import pkgutil
@@ -10,14 +9,12 @@ import typing
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, fields
 from pathlib import Path
-from typing import Any, cast
+from typing import Any
 
 from hydra.core.config_store import ConfigStore
 from omegaconf import DictConfig, OmegaConf, flag_override
 
-from experiments.config import epochs, optional_compressor, own_code, own_files
-from experiments.config.file_workers import count_workers
-from experiments.config.secret import mask
+from experiments.config import epochs, own_files
 from experiments.record import keys
 from experiments.runners.interval import resolve_steps
 
@@ -95,28 +92,28 @@ class Schema:
     interval: float | None = None
 
 
-def _clock(default: str, algorithm: str, launch: str) -> str:
+def _choose_clock(default: str, algorithm: str, launch: str) -> str:
     """The choice of clock if none is given."""
     if algorithm != "adpsgd":
         return default
     return "live" if launch == "workers" else "asynchronous"
 
 
-def _partition(default: str, task: str) -> str:
+def _choose_partition(default: str, task: str) -> str:
     """The choice of partition if none is given."""
     return "iid" if task == "tokens" else default
 
 
-OmegaConf.register_new_resolver("clock", _clock, replace=True)
-OmegaConf.register_new_resolver("partition", _partition, replace=True)
+OmegaConf.register_new_resolver("clock", _choose_clock, replace=True)
+OmegaConf.register_new_resolver("partition", _choose_partition, replace=True)
 ConfigStore.instance().store(name="schema", node=Schema)
 OmegaConf.register_new_resolver("mul", lambda a, b: a * b, replace=True)
 OmegaConf.register_new_resolver("steps", resolve_steps, replace=True)
 OmegaConf.register_new_resolver("share", lambda part, whole: int(part * whole), replace=True)
 KEYS = tuple(field.name for field in fields(Schema))
 GROUPS = tuple(field.name for field in fields(Schema) if field.type is Any)
-NEEDED = ("algorithm", "schedule", "task", "launch")
-FIRST = (
+REQUIRED_GROUPS = ("algorithm", "schedule", "task", "launch")
+CHECKED_FIRST = (
     "topology",
     "optimizer",
     "compressor",
@@ -134,55 +131,12 @@ MINIMUM = {
 }
 
 
-def resolved(config: DictConfig, given: Sequence[str] = (), objects: dict[str, Any] | None = None) -> dict[str, Any]:
-    """A composed config as plain data, with every interpolation resolved and its length converted into rounds.
-
-    Args:
-        given: the overrides, or their keys. Of `budget`, `tokens`, `epochs` and `rounds` the last one counts.
-        objects: parts that exist already, as for `build`. A task that is loaded to count its samples is added to them.
-    """
-    mask(config)
-    if (n := count_workers(config, given)) is not None:
-        with flag_override(config, "readonly", False):
-            config.n = n
-    given = [word for word in given if word not in KEYS or config.get(word) is not None]  # null overrules nothing
-    overruled = {name: None for name in epochs.overruled(given) if name in config}
-    plain: dict[str, Any] = cast("dict[str, Any]", OmegaConf.to_container(config, resolve=True)) | overruled
-    if all(plain.get(name) is None for name in (*epochs.REPLACES, "budget")):
-        return _complete(plain, objects)
-    from experiments.runners.building import task_of  # here, as it imports torch, which --help does not need
-
-    check(plain)
-    if "device" in plain["task"]:  # this process has not chosen its GPU yet
-        plain["task"]["device"] = "cpu"
-    task = task_of(plain, (objects or {}).get("task"))
-    config = copy.deepcopy(config)
-    with flag_override(config, "readonly", False):
-        config.update(overruled | epochs.lengths(plain, task))
-    if plain["budget"] is None:
-        converted = cast("dict[str, Any]", OmegaConf.to_container(config, resolve=True))
-    else:
-        from experiments.config.budget import fit_to_budget
-
-        converted = fit_to_budget(config, task, objects or {})
-    if objects is not None and converted["task"] == plain["task"]:
-        objects["task"] = task
-    return _complete(converted, objects)
-
-
-def _complete(config: dict[str, Any], objects: Mapping[str, Any] | None) -> dict[str, Any]:
-    """Fill in the version of the user's code, and leave out an optional compressor that the run cannot take."""
-    if "code" in config and config["code"] is None:
-        config["code"] = own_code.version(config)
-    return optional_compressor.drop_if_refused(config, objects)
-
-
-def check(config: dict[str, Any]) -> None:
+def check_config(config: dict[str, Any]) -> None:
     """Refuse what the types above cannot: unknown keys, values out of range, and text in place of a number or null."""
     for name in config:
         if name not in KEYS:
-            raise ValueError(f"{name} is no key of the config. {suggestion(name, KEYS)}")
-    if missing := [name for name in KEYS if name not in config or (name in NEEDED and config[name] is None)]:
+            raise ValueError(f"{name} is no key of the config. {suggest_name(name, KEYS)}")
+    if missing := [name for name in KEYS if name not in config or (name in REQUIRED_GROUPS and config[name] is None)]:
         raise ValueError(
             f"The config has no {', '.join(missing)}. A key can be given another value, but not be removed. Leave out ~."
         )
@@ -191,7 +145,7 @@ def check(config: dict[str, Any]) -> None:
             raise ValueError(
                 f"{name}={config[name]} is below {least}, the least that makes sense. Give {least} or more."
             )
-    epochs.check(config)
+    epochs.check_lengths(config)
     if not 0 <= config["cosine_floor"] <= 1:
         raise ValueError(
             f"cosine_floor={config['cosine_floor']:g} is not between 0 and 1. It is the share of the peak learning rate at which "
@@ -227,22 +181,24 @@ def check(config: dict[str, Any]) -> None:
     if config["device"] == "auto":
         raise ValueError(f"device=auto names no device. A record says where it was computed. Give device={kind}.")
     for name in ("optimizer", "compressor"):
-        if name not in config["algorithm"] and name in (_signature(own_files.target_of(config["algorithm"]))[0] or ()):
+        if name not in config["algorithm"] and name in (
+            _read_signature(own_files.target_of(config["algorithm"]))[0] or ()
+        ):
             raise ValueError(
                 f"algorithm.{name} is missing, so {name}=… would have no effect. An algorithm with this option needs the line "
                 f"{name}: ${{{name}}} in its config file. Add it, or leave out ~algorithm.{name}."
             )
     _refuse_none(config, "")
-    for name in (*FIRST, *config):
+    for name in (*CHECKED_FIRST, *config):
         _refuse_options(config[name], name)
 
 
-def suggestion(name: str, known: Iterable[str]) -> str:
+def suggest_name(name: str, known: Iterable[str]) -> str:
     """A remedy for an unknown name: the most similar known one, or all known ones.
 
-    >>> suggestion("compresor", ("algorithm", "compressor")), suggestion("x", ("lr", "momentum"))
+    >>> suggest_name("compresor", ("algorithm", "compressor")), suggest_name("x", ("lr", "momentum"))
     ('Did you mean compressor?', 'Choose from lr, momentum.')
-    >>> suggestion("DPSGD", ("choco", "dpsgd"))
+    >>> suggest_name("DPSGD", ("choco", "dpsgd"))
     'Did you mean dpsgd?'
     """
     names = {each.lower(): each for each in known}
@@ -258,7 +214,7 @@ def suggest_nested(key: str, conf: Path) -> str:
     return ""
 
 
-def trim(config: DictConfig, conf: Path) -> list[str]:
+def remove_foreign_options(config: DictConfig, conf: Path) -> list[str]:
     """Remove options that a sweep has added (++) for other choices of a group; returns their keys.
 
     An example is the ratio of TopK in `-m compressor=topk,sign ++compressor.ratio=0.1`, for the jobs with sign.
@@ -266,19 +222,19 @@ def trim(config: DictConfig, conf: Path) -> list[str]:
     removed = []
     for group in GROUPS:
         node = config.get(group)
-        if not isinstance(node, DictConfig) or (options := _signature(own_files.target_of(node))[0]) is None:
+        if not isinstance(node, DictConfig) or (options := _read_signature(own_files.target_of(node))[0]) is None:
             continue
         if not (unknown := [n for n in map(str, node) if n not in options and not n.startswith("_")]):
             continue
         choices = "".join(file.read_text(encoding="utf-8") for file in (conf / group).glob("*.yaml"))
-        for name in [n for n in unknown if f"\n{n}:" in choices or n in own_files.options(group)]:
+        for name in [n for n in unknown if f"\n{n}:" in choices or n in own_files.list_options(group)]:
             with flag_override(node, ["struct", "readonly"], [False, False]):
                 del node[name]
             removed.append(f"{group}.{name}")
     return removed
 
 
-def _signature(target: Any) -> tuple[Mapping[str, inspect.Parameter] | None, dict[str, Any]]:
+def _read_signature(target: Any) -> tuple[Mapping[str, inspect.Parameter] | None, dict[str, Any]]:
     """The options of a `_target_` and their types; no options (None) if it takes any, or its signature cannot be read."""
     try:
         function = target if callable(target) else pkgutil.resolve_name(target)
@@ -304,14 +260,14 @@ def _refuse_options(node: Any, path: str) -> None:
         return
     if not isinstance(partial := node.get("_partial_", False), bool):
         raise ValueError(f"{path}._partial_={partial} is neither true nor false. Leave it as it is.")
-    options, hints = _signature(own_files.target_of(node))
+    options, hints = _read_signature(own_files.target_of(node))
     target = node.get("_file_", node.get("_target_"))
     for name, value in node.items():
         if name.startswith("_"):
             continue
         if options is not None and name not in options:
             others = [o for o in options if o != "params" and not o.startswith("_")] or ["nothing"]
-            raise ValueError(f"{path}.{name} is no option of {target}. {suggestion(name, others)}")
+            raise ValueError(f"{path}.{name} is no option of {target}. {suggest_name(name, others)}")
         hint = hints.get(name)
         kinds = typing.get_args(hint) if typing.get_origin(hint) in (typing.Union, types.UnionType) else (hint,)
         kind = "a number" if float in kinds else "a whole number" if int in kinds else "true or false"
@@ -328,31 +284,31 @@ def _refuse_options(node: Any, path: str) -> None:
                 raise ValueError(f"{path}.{name}={value} is text, and {target} takes a number there")
             if value is None and types.NoneType not in kinds:
                 raise ValueError(f"{path}.{name}=null, and {target} needs a number there")
-        if not _fits(value, hint):
+        if not _fits_type(value, hint):
             type_name = re.sub(r"\w+\.|<class '|'>", "", str(hint))
             raise ValueError(f"{path}.{name}={value}, and {target} takes {type_name} there")
         _refuse_options(value, f"{path}.{name}")
 
 
-def _fits(value: Any, hint: Any) -> bool:
+def _fits_type(value: Any, hint: Any) -> bool:
     """Whether plain data fits a type hint; always True for types other than plain data.
 
     >>> from collections.abc import Sequence
-    >>> [_fits(value, Sequence[int] | None) for value in ([0, 1], None, 5, ["a"])]
+    >>> [_fits_type(value, Sequence[int] | None) for value in ([0, 1], None, 5, ["a"])]
     [True, True, False, False]
     """
     import torch
 
     origin, inner = typing.get_origin(hint), typing.get_args(hint)
     if origin in (typing.Union, types.UnionType):
-        return any(_fits(value, kind) for kind in inner)
+        return any(_fits_type(value, kind) for kind in inner)
     if isinstance(value, dict):  # to be instantiated
         return "_target_" in value or hint not in (int, float, str, Path, torch.Tensor, types.NoneType)
     if origin in (Sequence, list, tuple):
         kinds = (
             inner if origin is tuple and ... not in inner else inner[:1] * len(value if isinstance(value, list) else ())
         )
-        return isinstance(value, list) and len(value) == len(kinds) and all(map(_fits, value, kinds))
+        return isinstance(value, list) and len(value) == len(kinds) and all(map(_fits_type, value, kinds))
     if origin in (Mapping, dict):
         return False
     if hint in (int, float):

@@ -5,16 +5,16 @@ import re
 from omegaconf import DictConfig, flag_override
 
 
-def masked(option: str) -> str:
+def mask_option(option: str) -> str:
     """An option of the command with true in place of a secret number.
 
-    >>> masked("algorithm.secret=123"), masked("algorithm.secret=0"), masked("seed=123")
+    >>> mask_option("algorithm.secret=123"), mask_option("algorithm.secret=0"), mask_option("seed=123")
     ('algorithm.secret=true', 'algorithm.secret=0', 'seed=123')
     """
     return re.sub(r"^(\+*algorithm(?:\.secret=|=\{.*\bsecret: *))-?[1-9][\d_]*", r"\1true", option)
 
 
-def mask(config: DictConfig) -> None:
+def mask_config(config: DictConfig) -> None:
     """The same in a composed config, whose secret may come from a file or from the environment."""
     algorithm = config.get("algorithm")
     if (

@@ -16,12 +16,13 @@ from omegaconf import DictConfig, OmegaConf, flag_override
 from tqdm import tqdm
 
 from experiments.config import extending, former_defaults, schema, secret
+from experiments.config.resolving import resolve_config
 from experiments.record import lock, progress, records, writing
 from experiments.record.columns import Columns
-from experiments.record.definition import DEFINITION, definition
-from experiments.record.files import printable, replace
+from experiments.record.files import printable, write_atomically
 from experiments.record.latest import link_latest
-from experiments.record.settings import encode, flat
+from experiments.record.records import SWEEP, read_sweep_definition
+from experiments.record.settings import encode, flatten_config
 
 
 class Sweep(Callback):
@@ -59,9 +60,9 @@ class Sweep(Callback):
     def _begin(self, config: DictConfig) -> None:
         folder = Path(config.hydra.sweep.dir)
         hydra: Any = GlobalHydra.instance().hydra
-        loader = hydra.config_loader = _sweep_loader(hydra.config_loader)
-        params = plain(config.hydra.sweeper).get("params") or {}
-        task = plain(config.hydra.overrides.task)
+        loader = hydra.config_loader = _make_loader(hydra.config_loader)
+        params = to_unresolved(config.hydra.sweeper).get("params") or {}
+        task = to_unresolved(config.hydra.overrides.task)
         keys = {override.partition("=")[0].lstrip("+") for override in task}
         overrides = task + [f"{k}={v}" for k, v in params.items() if k not in keys]
         is_grid = "BasicSweeper" in config.hydra.sweeper._target_  # other sweepers choose values during the sweep
@@ -71,38 +72,43 @@ class Sweep(Callback):
             )
         folder.mkdir(parents=True, exist_ok=True)
         self.lock.enter_context(lock.hold(folder))
-        if not (folder / DEFINITION).exists():
+        if not (folder / SWEEP).exists():
             writing.refuse_former(folder)
-        begun = definition(folder)
-        former = begun.get("overrides") and [secret.masked(word) for word in begun["overrides"]]
+        begun = read_sweep_definition(folder)
+        former = begun.get("overrides") and [secret.mask_option(word) for word in begun["overrides"]]
         order = [f"{k}={v}" for k, v in params.items()] + task  # the order in which the sweeper numbers jobs
         if former is not None:
             _continue_sweep(config, loader, former, order, repeated=former == overrides, is_grid=is_grid)
         with extending.fixed_shuffle():
-            total = _jobs(overrides, loader)
+            total = _count_jobs(overrides, loader)
         link_latest(folder)
-        values = {"overrides": overrides, "jobs": total, "versions": writing.versions(), "git": writing.git()}
-        values["former_defaults"] = _former_defaults(folder, begun)
+        values = {
+            "overrides": overrides,
+            "jobs": total,
+            "versions": writing.read_versions(),
+            "git": writing.read_git_state(),
+        }
+        values["former_defaults"] = _find_former_defaults(folder, begun)
         if former is not None and begun.get("git") != values["git"]:
             warnings.warn(
                 "The code has changed since this sweep began. Its jobs may not be comparable. Each record names its commit.",
                 stacklevel=2,
             )
         text = json.dumps(encode(values), indent=1) + "\n"
-        replace(folder / DEFINITION, lambda file: file.write(text.encode()))
+        write_atomically(folder / SWEEP, lambda file: file.write(text.encode()))
         Sweep.folder = folder
         launcher = config.hydra.runtime.choices["hydra/launcher"]
         print(f"sweep: {total or 'some'} jobs, hydra/launcher={launcher}", flush=True)
-        self.bar = tqdm(total=total, desc="sweep", unit="run", disable=plain(config).get("progress") is False)
+        self.bar = tqdm(total=total, desc="sweep", unit="run", disable=to_unresolved(config).get("progress") is False)
         self.lock.enter_context(extending.fixed_shuffle())
 
     def on_job_end(self, config: DictConfig, job_return: Any, **kwargs: Any) -> None:
         """Advance the bar, and show the failures and the best run so far."""
         if self.bar is not None:
             self.ended.append(progress.read(Path(config.hydra.runtime.output_dir)))
-            self._report_files(_read(Path(config.hydra.runtime.output_dir)))
+            self._report_files(_read_job(Path(config.hydra.runtime.output_dir)))
             self.bar.update()
-            self.bar.set_postfix_str(printable(progress.summary(self.ended)))
+            self.bar.set_postfix_str(printable(progress.summarize_progress(self.ended)))
 
     def _report_files(self, run: records.Run) -> None:
         """Print how a job has read its files, and its note, unless another job had the same."""
@@ -117,16 +123,16 @@ class Sweep(Callback):
     def on_multirun_end(self, config: DictConfig, **kwargs: Any) -> None:
         """Close the bar, print a line for each job that is not done, and the counts; exit with 1 if any failed."""
         folder = Path(config.hydra.sweep.dir)
-        runs = jobs(folder)
+        runs = read_jobs(folder)
         if self.bar is not None:
             self.bar.update(len(runs) - self.bar.n)
             self.bar.close()
         self.lock.close()
         for run in runs:  # also those of other processes
             self._report_files(run)
-        print(summary(folder), flush=True)
+        print(summarize_sweep(folder), flush=True)
         ended = [run.status["status"] in records.RESULTS for run in runs]
-        if not all(ended) or len(ended) < (definition(folder).get("jobs") or 0):
+        if not all(ended) or len(ended) < (read_sweep_definition(folder).get("jobs") or 0):
             sys.exit(1)
 
 
@@ -137,9 +143,9 @@ def _continue_sweep(
 
     It may have more values. It may also have more options, if these are what the recorded jobs ran with.
     """
-    folder, numbered = Path(config.hydra.sweep.dir), plain(config.hydra.sweep)["subdir"] == "${hydra.job.num}"
-    added = extending.added_options(overrides, former, loader) if is_grid else []
-    extended = is_grid and extending.extends([word for word in overrides if word not in added], former, loader)
+    folder, numbered = Path(config.hydra.sweep.dir), to_unresolved(config.hydra.sweep)["subdir"] == "${hydra.job.num}"
+    added = extending.find_added_options(overrides, former, loader) if is_grid else []
+    extended = is_grid and extending.is_extension([word for word in overrides if word not in added], former, loader)
     refusal = (
         f"{folder} holds another sweep, {printable(' '.join(former))}. A folder holds one. Give this one a folder of "
         "its own (hydra.sweep.dir), or repeat that command, which goes on where it ended, also with more values."
@@ -154,7 +160,7 @@ def _continue_sweep(
         if not extended or (added and not checked):
             raise ValueError(refusal)
     if extended and numbered:
-        extending.renumber(folder, overrides, loader)
+        extending.renumber_jobs(folder, overrides, loader)
 
 
 def _check_jobs(config: DictConfig, loader: Any, overrides: list[str]) -> int:
@@ -163,15 +169,15 @@ def _check_jobs(config: DictConfig, loader: Any, overrides: list[str]) -> int:
 
     each_job, checked = extending.overrides_of_jobs(overrides, loader), set()
     for path, number in extending.find_jobs(Path(config.hydra.sweep.dir), overrides, loader).items():
-        record = _read(path)
+        record = _read_job(path)
         if not record.header or record.setting in checked:
             continue
         try:
             job = loader.load_sweep_config(config, list(each_job[number]))
             with flag_override(job, ["struct", "readonly"], [False, False]):
                 del job["hydra"]
-            schema.trim(job, schema.CONF)
-            resolved = schema.resolved(job, each_job[number])
+            schema.remove_foreign_options(job, schema.CONF)
+            resolved = resolve_config(job, each_job[number])
         except Exception:  # such as a reference to Hydra's settings, which only the job has; it reports its own errors
             continue
         named = {group: record.config.get(group) for group in ("recipe", "study") if resolved.get(group) is None}
@@ -180,20 +186,22 @@ def _check_jobs(config: DictConfig, loader: Any, overrides: list[str]) -> int:
     return len(checked)
 
 
-def _former_defaults(folder: Path, begun: dict[str, Any]) -> list[str]:
+def _find_former_defaults(folder: Path, begun: dict[str, Any]) -> list[str]:
     """The names of the former defaults that the jobs of a sweep keep; for a sweep of an earlier release, by its records."""
     if isinstance(names := begun.get("former_defaults"), list):
         return [name for name in former_defaults.FORMER_DEFAULTS if name in names]
-    runs = jobs(folder) if begun else []
-    return former_defaults.of_sweep([run.header["config"] for run in runs if run.header.get("config")])
+    runs = read_jobs(folder) if begun else []
+    return former_defaults.find_for_sweep([run.header["config"] for run in runs if run.header.get("config")])
 
 
 def keep_former_defaults(config: dict[str, Any], folder: Path, overrides: list[str]) -> dict[str, Any]:
     """The config of a new job in the sweep of this folder, with the defaults of the release that began the sweep."""
-    return former_defaults.restore(config, _former_defaults(folder, definition(folder)), overrides)
+    return former_defaults.restore_defaults(
+        config, _find_former_defaults(folder, read_sweep_definition(folder)), overrides
+    )
 
 
-def _sweep_loader(loader: Any) -> Any:
+def _make_loader(loader: Any) -> Any:
     """A loader that keeps the config files as they are now, or Hydra's own if it lacks the internals for that."""
     try:
         from experiments.config.composing import Composer
@@ -209,11 +217,11 @@ def _sweep_loader(loader: Any) -> Any:
 
 def refuse_sweep(folder: Path) -> None:
     """Raise ValueError if the folder of a single run holds a sweep."""
-    if (folder / DEFINITION).exists():
+    if (folder / SWEEP).exists():
         raise ValueError(f"{folder} holds a sweep. A folder holds one run or one sweep. Choose another (hydra.run.dir)")
 
 
-def plain(node: Any) -> Any:
+def to_unresolved(node: Any) -> Any:
     """A node of a config as plain data, without resolving interpolations, as some have a value only in a job."""
     return OmegaConf.to_container(node, resolve=False)
 
@@ -229,15 +237,15 @@ def write_hydra_files(config: DictConfig, hydra_config: DictConfig, folder: Path
     }
     for name, node in nodes.items():
         text = OmegaConf.to_yaml(node)
-        replace(subfolder / f"{name}.yaml", lambda file, text=text: file.write(text.encode()))
+        write_atomically(subfolder / f"{name}.yaml", lambda file, text=text: file.write(text.encode()))
 
 
-def jobs(folder: Path) -> list[records.Run]:
+def read_jobs(folder: Path) -> list[records.Run]:
     """The records of a sweep, in the order of the jobs; an unreadable one has the status "unreadable"."""
-    return [_read(job) for job in sorted(records.find(folder), key=lambda path: (len(str(path)), str(path)))]
+    return [_read_job(job) for job in sorted(records.find(folder), key=lambda path: (len(str(path)), str(path)))]
 
 
-def _read(job: Path) -> records.Run:
+def _read_job(job: Path) -> records.Run:
     try:
         return records.read(job)
     except (ValueError, OSError) as error:  # the others are still shown
@@ -246,10 +254,10 @@ def _read(job: Path) -> records.Run:
         )
 
 
-def summary(folder: Path) -> str:
+def summarize_sweep(folder: Path) -> str:
     """Counts by status, and a line with overrides and reason for each run that is not done."""
     counts: dict[str, int] = {}
-    runs = jobs(folder)
+    runs = read_jobs(folder)
     lines = []
     for run in runs:
         status = run.status["status"]
@@ -259,8 +267,11 @@ def summary(folder: Path) -> str:
             reason = run.reason or f"round {run.status['done']} of {run.status['planned']}"
             lines.append(printable(f"{status:>12}  {name}: {reason}"))
     try:
-        lines += [f"        note  {key}=… has no effect, as no job has this option" for key in _unused(folder, runs)]
-        missing = (definition(folder).get("jobs") or 0) - len(runs)
+        lines += [
+            f"        note  {key}=… has no effect, as no job has this option"
+            for key in _find_unused_options(folder, runs)
+        ]
+        missing = (read_sweep_definition(folder).get("jobs") or 0) - len(runs)
     except ValueError as error:
         lines.append(printable(error))
         missing = 0
@@ -270,20 +281,20 @@ def summary(folder: Path) -> str:
     return "\n".join([*lines, f"sweep: {total}; records: {printable(folder)}"])
 
 
-def _unused(folder: Path, runs: list[records.Run]) -> list[str]:
+def _find_unused_options(folder: Path, runs: list[records.Run]) -> list[str]:
     """The options that the sweep has added (++) and that no job has."""
-    words = definition(folder).get("overrides", ())
+    words = read_sweep_definition(folder).get("overrides", ())
     added = [word.lstrip("+").partition("=")[0].replace("/", ".") for word in words if word.startswith("+")]
     if not added or not all(run.config for run in runs):
         return []
-    have = {f"{key}." for run in runs for key in flat(run.config)}
+    have = {f"{key}." for run in runs for key in flatten_config(run.config)}
     return [printable(key) for key in added if not any(name.startswith(f"{key}.") for name in have)]
 
 
-def varied(folder: Path, overrides: list[str]) -> list[str]:
+def find_varied_overrides(folder: Path, overrides: list[str]) -> list[str]:
     """Those overrides of a job for which the sweep in `folder` has several values."""
     parser = OverridesParser.create()
-    last = {word.partition("=")[0].lstrip("+"): word for word in definition(folder).get("overrides", ())}
+    last = {word.partition("=")[0].lstrip("+"): word for word in read_sweep_definition(folder).get("overrides", ())}
     own = {word.partition("=")[0].lstrip("+"): word for word in overrides}
     swept = {key for key, word in last.items() if key in own and word != own[key]}
     return [word for key, word in own.items() if key in swept and _is_sweep(parser, last[key])]
@@ -296,10 +307,10 @@ def _is_sweep(parser: OverridesParser, word: str) -> bool:
         return True
 
 
-def _jobs(overrides: list[str], loader: Any = None) -> int | None:
+def _count_jobs(overrides: list[str], loader: Any = None) -> int | None:
     """How many jobs the overrides describe; of several for a key the last one counts. None if Hydra's sweeper decides.
 
-    >>> _jobs(["algorithm=dpsgd,choco", "topology=ring", "seed=range(0,3)", "task.model.hidden=[64,32]"])
+    >>> _count_jobs(["algorithm=dpsgd,choco", "topology=ring", "seed=range(0,3)", "task.model.hidden=[64,32]"])
     6
     """
     try:
@@ -310,4 +321,4 @@ def _jobs(overrides: list[str], loader: Any = None) -> int | None:
 
 
 if __name__ == "__main__":
-    print(summary(Path(sys.argv[1])))
+    print(summarize_sweep(Path(sys.argv[1])))

@@ -10,20 +10,20 @@ from pathlib import Path
 
 from omegaconf import OmegaConf
 
-from experiments.config.options import kept
+from experiments.config.options import compose_cached
 
 
-def accepted(words: Sequence[str], conf: Path) -> list[str]:
+def mark_swept_options(words: Sequence[str], conf: Path) -> list[str]:
     """The words of a sweep, with `++` before each option that all its jobs have and the default choices lack.
 
     Raises SystemExit if only some of the jobs have such an option.
     """
     matches = (re.fullmatch(r"([\w/]+)=([\w/,.:-]+)", word) for word in words)
     choices = {match[1]: match[2].split(",") for match in matches if match and (conf / match[1]).is_dir()}
-    return [_accepted(word, choices) if re.match(r"(?!hydra\.)\w+\.[\w.]+=", word) else word for word in words]
+    return [_mark_option(word, choices) if re.match(r"(?!hydra\.)\w+\.[\w.]+=", word) else word for word in words]
 
 
-def _accepted(word: str, choices: dict[str, list[str]]) -> str:
+def _mark_option(word: str, choices: dict[str, list[str]]) -> str:
     key = word.partition("=")[0]
     fixed = [f"{group}={names[0]}" for group, names in choices.items() if len(names) == 1]
     swept = [
@@ -51,5 +51,5 @@ def _accepted(word: str, choices: dict[str, list[str]]) -> str:
 def has_option(key: str, choices: Sequence[str]) -> bool:
     """Whether the config of these options has a dotted key."""
     parent, _, name = key.rpartition(".")
-    node = OmegaConf.select(kept(tuple(choices)), parent)
+    node = OmegaConf.select(compose_cached(tuple(choices)), parent)
     return OmegaConf.is_list(node) or (OmegaConf.is_dict(node) and name in list(node))

@@ -15,16 +15,16 @@ USERS = {"topology": "schedule", "weights": "schedule", "partition": "task", "ba
 _SIGNS = {"_target_": "gossip.Sign"}
 
 
-def notes(config: Mapping[str, Any], overrides: Sequence[str]) -> Iterator[str]:
+def make_notes(config: Mapping[str, Any], overrides: Sequence[str]) -> Iterator[str]:
     """What to know of a resolved config, of which the `overrides` were given: sentences.
 
     >>> graph = {"topology": {"_target_": "graphs.torus"}, "schedule": {"_target_": "graphs.one_peer_exponential", "n": 4}}
     >>> graph |= {"resume": None, "resume_average": False}
     >>> rest = {"algorithm": {"_target_": "gossip.DPSGD"}, "task": {"_target_": "mine.task", "batch": 8}, "batch": 8}
-    >>> list(notes(graph | rest, ["topology=torus", "batch=8"]))
+    >>> list(make_notes(graph | rest, ["topology=torus", "batch=8"]))
     ['topology=… has no effect, as graphs.one_peer_exponential takes none']
     """
-    if note := _of_compressor(config):
+    if note := _note_compressor(config):
         yield note
     if _asks_for_clipping_without_flag(config["algorithm"]):
         yield "algorithm.batch does not make the task clip each example. Only a class with adds_noise = True gets that"
@@ -39,7 +39,7 @@ def notes(config: Mapping[str, Any], overrides: Sequence[str]) -> Iterator[str]:
         yield "budget=… has no effect, as rounds, epochs or tokens is given after it, and the last length counts"
     for name, part in USERS.items():
         node = config[part]
-        if name in given and name not in node and config[name] not in _values(node):
+        if name in given and name not in node and config[name] not in _list_values(node):
             yield f"{name}=… has no effect, as {node.get('_target_', part)} takes none"
 
 
@@ -51,13 +51,13 @@ def _asks_for_clipping_without_flag(algorithm: Mapping[str, Any]) -> bool:
     return cls is not None and cls.adds_noise is False
 
 
-def _values(node: Any) -> list[Any]:
+def _list_values(node: Any) -> list[Any]:
     """All values in a config's node, at any depth."""
     inner = list(node.values()) if isinstance(node, Mapping) else node if isinstance(node, list) else []
-    return [*inner, *(value for each in inner for value in _values(each))]
+    return [*inner, *(value for each in inner for value in _list_values(each))]
 
 
-def _of_compressor(config: Mapping[str, Any]) -> str:
+def _note_compressor(config: Mapping[str, Any]) -> str:
     """The algorithm does not use its compressor, or sends whole models without one."""
     if optional_compressor.applies_to(config):
         return optional_compressor.describe(config)

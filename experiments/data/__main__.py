@@ -14,8 +14,8 @@ from hydra.utils import instantiate
 from omegaconf import OmegaConf
 
 from experiments.config import command_line
-from experiments.config.options import config, number, separated
-from experiments.config.schema import suggestion
+from experiments.config.options import make_config, parse_number, split_options
+from experiments.config.schema import suggest_name
 from experiments.data.heterogeneity import heterogeneity
 from experiments.data.lazy_partition import LazyPartition
 from experiments.data.picture import draw
@@ -62,19 +62,21 @@ def main(arguments: Sequence[str]) -> int:
 
     def act() -> None:
         if {"text", "dataset", "tokenizer"} & {word.partition("=")[0] for word in arguments}:
-            _tokenise(*separated(arguments, TOKENISING))
+            _tokenise(*split_options(arguments, TOKENISING))
             return
-        own, options = separated(arguments, DEFAULTS)
-        _show(instantiate(OmegaConf.create(config(options)).task), own["out"], own["save"])
+        own, options = split_options(arguments, DEFAULTS)
+        _show(instantiate(OmegaConf.create(make_config(options)).task), own["out"], own["save"])
 
-    return command_line.exit_status(act)
+    return command_line.run_reporting_errors(act)
 
 
 def _tokenise(own: Mapping[str, str], others: Sequence[str]) -> None:
     from experiments.data import tokenising  # here, as a report on a partition does not need it
 
     if others:
-        raise ValueError(f"{others[0]} is no option for writing tokens. {suggestion(others[0].partition('=')[0], own)}")
+        raise ValueError(
+            f"{others[0]} is no option for writing tokens. {suggest_name(others[0].partition('=')[0], own)}"
+        )
     of_dataset = {name: own[name] for name in OF_DATASET if own[name]}
     if bool(own["text"]) == bool(own["dataset"]) or not (own["tokenizer"] and own["out"]):
         raise ValueError(
@@ -103,7 +105,7 @@ def _tokenise(own: Mapping[str, str], others: Sequence[str]) -> None:
 
 
 def _count(name: str, text: str) -> int:
-    if (count := number(name, text, "1e7")) < 2 or count % 1:
+    if (count := parse_number(name, text, "1e7")) < 2 or count % 1:
         raise ValueError(f"{name}={text} is no whole number of at least 2. It counts tokens. Give {name}=1e7, say.")
     return int(count)
 

@@ -18,7 +18,7 @@ def steps_per_epoch(task: Task, option: str) -> float:
     return size / (task.n * batch)
 
 
-def steps_in(task: Task, name: str, length: float) -> float:
+def convert_to_steps(task: Task, name: str, length: float) -> float:
     """The local steps, not rounded, that an option in epochs or tokens asks for."""
     option = f"{name}={length:g}"
     if "tokens" not in name:
@@ -31,10 +31,10 @@ def steps_in(task: Task, name: str, length: float) -> float:
     return length / tokens
 
 
-def steps_of(epochs: float, per_epoch: float = 1) -> int:
+def round_up_steps(epochs: float, per_epoch: float = 1) -> int:
     """The first whole number of steps that completes so many epochs.
 
-    >>> steps_of(300, 50_000 / (8 * 128)), steps_of(1.1, 100)
+    >>> round_up_steps(300, 50_000 / (8 * 128)), round_up_steps(1.1, 100)
     (14649, 110)
     """
     return max(1, math.ceil(round(epochs * per_epoch, 6)))
@@ -45,4 +45,4 @@ def count_warmup_steps(config: Mapping[str, Any], task: Task) -> float:
     name = next((name for name in ("warmup_tokens", "warmup_steps") if config.get(name) is not None), "warmup_epochs")
     if name == "warmup_steps" or not config[name]:
         return config[name]
-    return steps_in(task, name, config[name])
+    return convert_to_steps(task, name, config[name])

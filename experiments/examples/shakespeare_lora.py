@@ -73,7 +73,7 @@ class Curve(transformers.TrainerCallback):
             size = sum(p.nbytes for p in kwargs["model"].parameters() if p.requires_grad)
             self.sent = logs.get("gossip/bytes", state.global_step * size * 2 * (n - 1) / n)
         if "eval_loss" in logs:
-            axes = metrics.axes(state.global_step, 8 * self.sent, self.seconds)
+            axes = metrics.make_axes(state.global_step, 8 * self.sent, self.seconds)
             self.rows.append(axes | {"eval/average/loss": logs["eval_loss"]})
 
 
@@ -103,7 +103,7 @@ def train(method: str, folder: Path, steps: int) -> None:
     curve = Curve()
     METHODS[method](model, args, train_dataset=samples, eval_dataset=held_out, callbacks=[curve]).train()
     if args.process_index == 0:
-        header = writing.header({"algorithm": method, "n": args.world_size, "seed": args.seed})
+        header = writing.make_header({"algorithm": method, "n": args.world_size, "seed": args.seed})
         with writing.Writer(folder, header, steps) as writer:
             for row in curve.rows:
                 writer.log(row)

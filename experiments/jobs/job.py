@@ -20,9 +20,10 @@ from omegaconf import DictConfig
 
 import gossip
 from experiments.config import command_line, restarts, resuming, schema, sweep, unused
-from experiments.config.command_line import message
+from experiments.config.command_line import format_error
+from experiments.config.resolving import resolve_config
 from experiments.jobs import live_job
-from experiments.jobs.recording import recorded
+from experiments.jobs.recording import run_with_record
 from experiments.record import lock, records, writing
 from experiments.record.keys import higher_is_better, tuning_metric
 from experiments.record.latest import link_latest
@@ -54,14 +55,14 @@ def run(
     Returns the trajectory (evaluations, n, d) if `keep`; a number keeps only the last evaluations. `setup` holds the parts of the
     config if they are built already, for launch=here. `say` gets the task's report before the run and a summary after it.
     `objects` are some parts that exist already, see `build`.
-    `options` are the `choices`, `overrides` and `varied` of `experiments.jobs.recording.recorded`.
+    `options` are the `choices`, `overrides` and `varied` of `experiments.jobs.recording.run_with_record`.
 
     Raises:
         gossip.Incompatible: the algorithm refuses the schedule.
         ValueError: the config is wrong; the message names value, rule and remedy.
         OSError: the record cannot be written.
     """
-    schema.check(config)
+    schema.check_config(config)
     processes = launch.count_processes(config)
     threads = launch.count_threads(config, processes)
     log.info("%d process(es), %d thread(s) each", processes, threads)
@@ -69,7 +70,7 @@ def run(
     if setup is None:
         config = resuming.keep_former_defaults(config, options.get("overrides", ()))
         setup = build(config, objects)
-    for note in unused.notes(config, options.get("overrides", ())):
+    for note in unused.make_notes(config, options.get("overrides", ())):
         say(f"note: {note}")
     config = _resolve_gamma(config, setup, say)
     prepare = partial(_prepare_record, config, setup, folder, say, progress=progress, **options)
@@ -81,7 +82,7 @@ def run(
     config, _, write = prepare()
     if launch.under_torchrun():
         return _run_under_torchrun(config, folder, keep, write, backend_for(config, setup), say)
-    restarts.remember(folder.resolve())
+    restarts.remember_folder(folder.resolve())
     if config["launch"]["kind"] == "here":
         return write(lambda emit: train(config, setup, emit, folder=folder, keep=keep))
     devices = devices_of(config["device"], processes)
@@ -113,11 +114,13 @@ def run(
 def _prepare_record(
     config: dict[str, Any], setup: Setup, folder: Path, say: Callable[[str], object], **options: Any
 ) -> live_job.PreparedRecord:
-    """Find and check the run to resume, if there is one. `options` are those of `recorded`."""
-    if (source := resuming.source(config)) is not None:
+    """Find and check the run to resume, if there is one. `options` are those of `run_with_record`."""
+    if (source := resuming.find_source_folder(config)) is not None:
         config = config | {"resume": str(source)}
-    former_evaluations = resuming.former_rows(config, setup, folder, say)
-    write = partial(recorded, config=config, setup=setup, folder=folder, begun=former_evaluations, say=say, **options)
+    former_evaluations = resuming.read_former_evaluations(config, setup, folder, say)
+    write = partial(
+        run_with_record, config=config, setup=setup, folder=folder, begun=former_evaluations, say=say, **options
+    )
     return live_job.PreparedRecord(config, former_evaluations, write)
 
 
@@ -165,7 +168,7 @@ def _run_under_torchrun(
             raise
 
     try:
-        restarts.remember(transport.gather(str(folder.resolve()), "share the folder of the run")[0])
+        restarts.remember_folder(transport.gather(str(folder.resolve()), "share the folder of the run")[0])
         if rank == 0:
             result = write(train_share)
         else:
@@ -214,7 +217,7 @@ def _is_gamma_unstable(setup: Setup) -> bool:
     except Exception as error:
         name = type(setup.algorithm).__name__
         log.warning("γ of %s is not checked: the probe cannot run it. If the models drift apart, lower γ.", name)
-        log.debug("the probe: %s", message(error))
+        log.debug("the probe: %s", format_error(error))
         return False
 
 
@@ -238,22 +241,22 @@ def main(cfg: DictConfig, conf: Path) -> float | None:
                     sweep.refuse_sweep(folder)
                     writing.refuse_former(folder)
             except (ValueError, OSError) as error:
-                sys.exit(f"error: {message(error)}")
+                sys.exit(f"error: {format_error(error)}")
         try:
             exit_code = _run_job(cfg, conf, folder, in_sweep, rank)
         except KeyboardInterrupt as stop:
-            stop.add_note(resuming.advice(folder))
+            stop.add_note(resuming.advise_resume(folder))
             raise
         except Exception as error:
             if rank == 0:
                 log.error("%s", traceback.format_exc())
-                _record_failure(folder, cfg, sweep.plain(hydra_config.overrides.task), error)
+                _record_failure(folder, cfg, sweep.to_unresolved(hydra_config.overrides.task), error)
             elif not isinstance(error, launch.WorkerError):  # tell rank 0, which records it and may wait for this rank
                 with contextlib.suppress(RuntimeError):
                     report_ready(f"rank {rank} failed:\n{traceback.format_exc()}", 5.0)
             if in_sweep:  # the sweep goes on, and reports failures at its end
                 return None
-            if not command_line.known(error):
+            if not command_line.is_config_error(error):
                 raise
             exit_code = 1
             _print_error(error, rank, folder)
@@ -272,8 +275,8 @@ def _print_error(error: Exception, rank: int, folder: Path) -> None:
     if rank != 0 and not isinstance(error, launch.WorkerError):
         time.sleep(20.0)  # torchrun ends all ranks when one has ended, so rank 0 must print first
         return
-    where = "" if command_line.expected(error) else f" (traceback: {folder / 'log.txt'})"
-    print(f"error: {message(error)}{where}", file=sys.stderr, flush=True)
+    where = "" if command_line.is_user_error(error) else f" (traceback: {folder / 'log.txt'})"
+    print(f"error: {format_error(error)}{where}", file=sys.stderr, flush=True)
 
 
 def objective(folder: Path) -> float | None:
@@ -296,16 +299,16 @@ def objective(folder: Path) -> float | None:
 def _run_job(cfg: DictConfig, conf: Path, folder: Path, in_sweep: bool, rank: int) -> int:
     """Run the job, unless its sweep has the result already; returns the exit code."""
     hydra_config: Any = HydraConfig.get()
-    trimmed = schema.trim(cfg, conf) if in_sweep else []
+    trimmed = schema.remove_foreign_options(cfg, conf) if in_sweep else []
     files = hydra_config.runtime.choices.items()
     choices = {group: file for group, file in files if file is not None and not group.startswith(("hydra/", "study/"))}
-    overrides = sweep.plain(hydra_config.overrides.task)
+    overrides = sweep.to_unresolved(hydra_config.overrides.task)
     objects: dict[str, Any] = {}
-    config = schema.resolved(cfg, overrides, objects)
+    config = resolve_config(cfg, overrides, objects)
     for group in ("recipe", "study"):  # a user's own file need not repeat its name
         config[group] = config.get(group) or choices.get(group)
     if in_sweep and (folder / records.METRICS).exists():
-        config = resuming.continued(config, folder, overrides)
+        config = resuming.continue_job(config, folder, overrides)
         if config is None:
             return 0
     elif in_sweep:
@@ -317,13 +320,13 @@ def _run_job(cfg: DictConfig, conf: Path, folder: Path, in_sweep: bool, rank: in
     output: dict[str, Any] = {"progress": " ".join(overrides)} if in_sweep else {"say": partial(print, flush=True)}
     with contextlib.ExitStack() as stack:
         if in_sweep and config.get("device", "cpu") != "cpu":
-            schema.check(config)
+            schema.check_config(config)
             stack.enter_context(
                 reserve_gpus(
                     config["device"], launch.count_processes(config), Path(hydra_config.sweep.dir), hydra_config.job.num
                 )
             )
-        varied = sweep.varied(Path(hydra_config.sweep.dir), overrides) if in_sweep else []
+        varied = sweep.find_varied_overrides(Path(hydra_config.sweep.dir), overrides) if in_sweep else []
         run(config, folder, objects=objects, **output, choices=choices, overrides=overrides, varied=varied)
     if rank != 0 or in_sweep or "WANDB_SWEEP_ID" in os.environ:  # an agent of W&B gives up after some exit codes
         return 0
@@ -334,10 +337,10 @@ def _record_failure(folder: Path, cfg: DictConfig, overrides: list[str], error: 
     """Write run.json for a run that never began; a run that has begun writes its own, and an earlier run here keeps its."""
     if (folder / records.METRICS).exists():
         return
-    cause, reason = command_line.cause_of(error), message(error)
-    if not command_line.expected(error):
+    cause, reason = command_line.find_cause(error), format_error(error)
+    if not command_line.is_user_error(error):
         reason = f"{traceback.format_exc()}\n{reason}"
     status = "incompatible" if isinstance(cause, gossip.Incompatible) else "failed"
     with contextlib.suppress(OSError):  # the first error counts
-        planned = sweep.plain(cfg).get("rounds")
+        planned = sweep.to_unresolved(cfg).get("rounds")
         writing.write_status(folder, {"status": status, "reason": reason, "planned": planned, "overrides": overrides})

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 
 import gossip
 from experiments.config import restarts
-from experiments.config.command_line import message
+from experiments.config.command_line import format_error
 from experiments.runners import launch, live, preemption
 from experiments.runners.coordinator import Coordinator
 from experiments.runners.devices import devices_of
@@ -48,7 +48,7 @@ def run(
     """Do this process's part of a live run. Only the coordinator calls `prepare`, as only it needs the run's files."""
     if not under_torchrun():
         record = prepare()
-        restarts.remember(folder.resolve())
+        restarts.remember_folder(folder.resolve())
         with _open_coordinator(record, setup, folder, "127.0.0.1", config["n"]) as coordinator:
             record.write(lambda emit: _run_coordinator(coordinator, record.config, setup, folder, threads, None, emit))
         return
@@ -66,9 +66,9 @@ def run(
             store = serve(f"[{host}]:0" if ":" in host else f"{host}:0")  # in which neighbours find each other
             coordinator = stack.enter_context(_open_coordinator(record, setup, folder, host, 1))
         except Exception as error:  # the other ranks wait for the broadcast, so they get the error in its place
-            _broadcast_and_disconnect(transport, (f"rank 0 failed: {message(error)}", None, None))
+            _broadcast_and_disconnect(transport, (f"rank 0 failed: {format_error(error)}", None, None))
             raise
-        restarts.remember(folder.resolve())
+        restarts.remember_folder(folder.resolve())
         _broadcast_and_disconnect(transport, ("", tuple(coordinator.address), store.port))
         record.write(
             lambda emit: _run_coordinator(coordinator, record.config, setup, folder, threads, store.port, emit)
@@ -115,7 +115,7 @@ def _open_coordinator(
         elif isinstance(error, KeyboardInterrupt):
             failure = "rank 0 was interrupted, and the run was ended"
         else:
-            failure = f"rank 0 failed, and the run was ended: {message(error)}"
+            failure = f"rank 0 failed, and the run was ended: {format_error(error)}"
         raise
     finally:
         coordinator.close(failure)

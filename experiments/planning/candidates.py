@@ -9,8 +9,8 @@ from typing import Any, NamedTuple
 
 import gossip
 import graphs
-from experiments.config import schema
-from experiments.config.options import kept
+from experiments.config.options import compose_cached
+from experiments.config.resolving import resolve_config
 from gossip.planning.candidates import OUTER
 
 METHODS = {
@@ -114,7 +114,7 @@ class Candidate:
 
     def config(self, **changes: Any) -> dict[str, Any]:
         """The resolved config of its run, with some keys of the top level changed, such as `seed`."""
-        found = copy.deepcopy(kept(self.options))
+        found = copy.deepcopy(compose_cached(self.options))
         for key, value in changes.items():
             found[key] = value
         found.local_steps, found.overlap = self.local_steps, self.overlap
@@ -123,7 +123,7 @@ class Candidate:
             found.algorithm.by = self.by
         if self.made is not None:
             found.topology.edges, found.topology.directed = [], self.made.directed
-        plain = schema.resolved(found, [*self.options, *changes, "local_steps"])
+        plain = resolve_config(found, [*self.options, *changes, "local_steps"])
         if self.made is not None:
             _give(plain, self.edges)
         return plain

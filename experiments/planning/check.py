@@ -10,13 +10,13 @@ from pathlib import Path
 from statistics import median
 from typing import Any
 
-from experiments.config.options import config
+from experiments.config.options import make_config
 from experiments.planning.pilot import Target
 from experiments.planning.report import Plan
 from experiments.planning.trust import refuse_code, remember
 from experiments.record import records
-from experiments.record.files import contents, json_object, printable
-from experiments.record.keys import value
+from experiments.record.files import parse_json_object, printable, read_regular_file
+from experiments.record.keys import get_metric
 from experiments.runners import launch
 from experiments.train import run
 
@@ -63,13 +63,13 @@ def check(
         words = [o for o in options if o != "clock=asynchronous" and not o.startswith("clock.")]
         words += ["clock=live"] * live  # the same in real time
         times = 1 if seconds >= ENOUGH else 1 + math.ceil(ENOUGH / seconds)
-        run(config([*words, "launch=workers", "track=off"], rounds=times * last, evaluate_every=last), place)
+        run(make_config([*words, "launch=workers", "track=off"], rounds=times * last, evaluate_every=last), place)
         if launch.under_torchrun() and os.environ["RANK"] != "0":
             continue
         rows = records.read(place).rows
         spans = [after["seconds"] - before["seconds"] for before, after in pairwise(rows)]
         measured = median(spans[1:] or spans) * rounds / last
-        then = f"{target.metric} is {value(rows[1], target.metric):.3g} then"
+        then = f"{target.metric} is {get_metric(rows[1], target.metric):.3g} then"
         times = f"{measured / seconds:.2f} times as long"
         why = _late(place) if measured > SLOW * seconds else ""
         say(f"{name}: predicted {seconds:.3g} s, measured {measured:.3g} s, {times}; {then}{why}")
@@ -80,7 +80,7 @@ def check(
 def _read(folder: Path) -> tuple[Target, list[tuple[str, list[str], float, float]]]:
     """The target of a plan, and of each run that it chose: name, options, rounds and seconds."""
     try:
-        plan = json_object(contents(folder / FILE, 2**24))
+        plan = parse_json_object(read_regular_file(folder / FILE, 2**24))
         target = Target(float(plan["target"]), str(plan["metric"]))
         runs = [
             (printable(str(r["name"])), [str(o) for o in r["options"]], float(r["rounds"]), float(r["seconds"]))

@@ -15,7 +15,7 @@ from hydra.utils import instantiate
 import gossip
 import graphs
 from experiments.record import metrics
-from experiments.record.keys import higher_is_better, value
+from experiments.record.keys import get_metric, higher_is_better
 from experiments.runners.building import Setup, build
 from experiments.runners.trainer import start_run
 from gossip.devices import as_double
@@ -36,7 +36,7 @@ class Target(NamedTuple):
         >>> Target(0.9).missing({"eval/average/accuracy": 0.95}) < 0, Target(0.1, "error").missing({"error": 0.3}) > 0
         (True, True)
         """
-        gap = self.value - value(row, self.metric)
+        gap = self.value - get_metric(row, self.metric)
         return gap if higher_is_better(self.metric) else -gap
 
 
@@ -156,6 +156,8 @@ def _row(run: Any, metric: str) -> dict[str, float]:
         found = task.evaluate(as_double(x).mean(0, keepdim=True).to(x))
         row = {AVERAGE + name: float(each) for name, each in found.items()}
     else:
-        row = metrics.measured(task, run.net, x, run.losses, run.alive, individually=not metric.startswith(AVERAGE))
-    value(row, metric)
+        row = metrics.measure_models(
+            task, run.net, x, run.losses, run.alive, individually=not metric.startswith(AVERAGE)
+        )
+    get_metric(row, metric)
     return row | {"round": run.round, "megabytes": float(run.bits.double().mean()) / 8e6}

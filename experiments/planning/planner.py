@@ -5,7 +5,7 @@ from contextlib import suppress
 
 import gossip
 import graphs
-from experiments.config.options import config as checked
+from experiments.config.options import make_config as checked
 from experiments.planning.candidates import BASELINES, LOOSE_METHODS, METHODS, alike, every, made_graphs, named_graphs
 from experiments.planning.found import Found, without_needless_compression
 from experiments.planning.pilot import Target, built

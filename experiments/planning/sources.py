@@ -9,10 +9,10 @@ import yaml
 
 import gossip
 import graphs
-from experiments.config.cost_file import document
+from experiments.config.cost_file import format_cost_file
 from experiments.planning.candidates import Candidate
 from experiments.planning.processor import measured
-from experiments.record.settings import word
+from experiments.record.settings import format_override
 from experiments.runners import launch
 from experiments.runners.building import build
 from experiments.runners.outcome import WorkerError
@@ -44,7 +44,7 @@ def cost_options(source: str, base: Sequence[str], folder: Path, say: Callable[[
         options = [f"n={n}", "cost=internet", f"cost.links.topology._target_=graphs.{source}"]
     elif Path(source).suffix in (".csv", ".txt", ".tsv"):
         n = len(graphs.links.table(source).tables[0])
-        options = [f"n={n}", "cost=links", word("cost.links.path", str(Path(source).expanduser().resolve()))]
+        options = [f"n={n}", "cost=links", format_override("cost.links.path", str(Path(source).expanduser().resolve()))]
     elif (CONF / "cost" / f"{source}.yaml").exists() and source not in ("none", "file"):
         options = [f"cost={source}"]
     else:
@@ -78,7 +78,7 @@ def _measured(base: Sequence[str], folder: Path, say: Callable[[str], object]) -
     every, exchanges, busy = found
     folder.mkdir(parents=True, exist_ok=True)
     path = folder / "cost.yaml"
-    text = document(every, links(exchanges), config) + yaml.safe_dump({"exchange": busy}, sort_keys=False)
+    text = format_cost_file(every, links(exchanges), config) + yaml.safe_dump({"exchange": busy}, sort_keys=False)
     path.write_text(text, encoding="utf-8")
     say(f"measured {config['n']} processes: {path}")
     return [f"n={config['n']}", *_from_file(path)]
@@ -98,4 +98,4 @@ def _in_all_processes(base: Sequence[str], n: int) -> Any:
 
 def _from_file(path: Path) -> list[str]:
     """With the whole path, so that the plan runs from any folder."""
-    return ["cost=file", word("cost.path", str(path.expanduser().resolve()))]
+    return ["cost=file", format_override("cost.path", str(path.expanduser().resolve()))]

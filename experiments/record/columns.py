@@ -17,7 +17,7 @@ class Columns(Mapping[str, NDArray[Any]]):
         gaps: key → (r,) True where the evaluation has the key; only for keys that some evaluations lack.
 
     >>> columns = Columns.of([{"round": 0}, {"round": 10, "loss": 0.5}])
-    >>> columns["round"].tolist(), columns.last("loss"), columns.present("loss").tolist(), len(columns.rows())
+    >>> columns["round"].tolist(), columns.last("loss"), columns.present("loss").tolist(), len(columns.to_dicts())
     ([0, 10], 0.5, [False, True], 2)
     """
 
@@ -25,21 +25,21 @@ class Columns(Mapping[str, NDArray[Any]]):
         self._values, self.gaps = values, gaps
 
     @classmethod
-    def of(cls, rows: Sequence[dict[str, Any]]) -> "Columns":
-        """The columns of some rows, in which NaN and infinities may be strings.
+    def of(cls, evaluations: Sequence[dict[str, Any]]) -> "Columns":
+        """The columns of some evaluations, in which NaN and infinities may be strings.
 
         Raises ValueError if a value is no number.
         """
-        headers = dict.fromkeys(map(tuple, rows))  # the different tuples of keys
+        headers = dict.fromkeys(map(tuple, evaluations))  # the different tuples of keys
         if len(headers) == 1:
-            return cls(dict(zip(*headers, map(_numbers, zip(*map(dict.values, rows))))), {})
+            return cls(dict(zip(*headers, map(_to_array, zip(*map(dict.values, evaluations))))), {})
         values, gaps = {}, {}
         for key in dict.fromkeys(key for header in headers for key in header):
-            column = [row.get(key) for row in rows]
+            column = [metrics.get(key) for metrics in evaluations]
             if None in column:
                 gaps[key] = np.array([v is not None for v in column])
                 column = [0 if v is None else v for v in column]
-            values[key] = _numbers(column)
+            values[key] = _to_array(column)
         return cls(values, gaps)
 
     def present(self, *keys: str) -> NDArray[np.bool_]:
@@ -59,17 +59,17 @@ class Columns(Mapping[str, NDArray[Any]]):
         """How many evaluations there are."""
         return len(next(iter(self._values.values()), ()))
 
-    def rows(self) -> list[dict[str, float]]:
-        """The evaluations, each with the keys that it has; all NaN are `math.nan`, so that equal rows compare as equal."""
+    def to_dicts(self) -> list[dict[str, float]]:
+        """The evaluations, each with the keys that it has; all NaN are `math.nan`, so that equal ones compare as equal."""
         lists = {key: [math.nan if v != v else v for v in column.tolist()] for key, column in self._values.items()}
         gaps = {key: column.tolist() for key, column in self.gaps.items()}
         if not gaps:
-            return [dict(zip(lists, row)) for row in zip(*lists.values())]
+            return [dict(zip(lists, metrics)) for metrics in zip(*lists.values())]
         without_gaps = [True] * self.count
         masks = [gaps.get(key, without_gaps) for key in lists]
         return [
-            {key: value for key, value, present in zip(lists, row, mask) if present}
-            for row, mask in zip(zip(*lists.values()), zip(*masks))
+            {key: value for key, value, present in zip(lists, metrics, mask) if present}
+            for metrics, mask in zip(zip(*lists.values()), zip(*masks))
         ]
 
     def __getitem__(self, key: str) -> NDArray[Any]:
@@ -82,7 +82,7 @@ class Columns(Mapping[str, NDArray[Any]]):
         return len(self._values)
 
 
-def _numbers(column: Sequence[Any]) -> NDArray[Any]:
+def _to_array(column: Sequence[Any]) -> NDArray[Any]:
     if str in set(map(type, column)):
         column = decode(list(column))
     if others := set(map(type, column)) - {int, float}:

@@ -14,63 +14,68 @@ import torch
 import graphs
 
 
-def described(value: Any) -> Any:
+def describe_object(value: Any) -> Any:
     """An object in plain data, as in a config: its class with its options. Different objects have different descriptions.
 
     >>> import gossip
-    >>> config = described(gossip.DPSGD())
+    >>> config = describe_object(gossip.DPSGD())
     >>> config["_target_"], config["optimizer"]
     ('gossip.DPSGD', {'_target_': 'torch.optim.SGD', '_partial_': True, 'lr': 0.1})
-    >>> described(lambda x: x) == described(lambda x: -x)
+    >>> describe_object(lambda x: x) == describe_object(lambda x: -x)
     False
     """
     if value is None or isinstance(value, str | bool | int | float):
         return value
     if isinstance(value, partial):
-        given = {"_args_": described(value.args)} if value.args else {}
-        return {"_target_": _path(value.func), "_partial_": True} | given | described(value.keywords)
+        given = {"_args_": describe_object(value.args)} if value.args else {}
+        return {"_target_": _find_import_path(value.func), "_partial_": True} | given | describe_object(value.keywords)
     if isinstance(value, Mapping):
-        return {str(k): described(v) for k, v in value.items()}
+        return {str(k): describe_object(v) for k, v in value.items()}
     if isinstance(value, graphs.Topology):
         return {"kind": "graphs.Topology", "edges": value.messages, "digest": value.digest[:16]}
     if isinstance(value, torch.nn.Module):
         layers, start = " ".join(repr(value).split())[:2000], [*value.parameters(), *value.buffers()]
-        return {"kind": _path(type(value)), "layers": layers, "digest": digest(*start)}
+        return {"kind": _find_import_path(type(value)), "layers": layers, "digest": hash_tensors(*start)}
     if isinstance(value, torch.Tensor | np.ndarray):
-        return {"kind": _path(type(value)), "shape": list(value.shape), "digest": digest(value)}
+        return {"kind": _find_import_path(type(value)), "shape": list(value.shape), "digest": hash_tensors(value)}
     if dataclasses.is_dataclass(value) and not isinstance(value, type):
-        options = {f.name: described(getattr(value, f.name)) for f in dataclasses.fields(value) if f.name[0] != "_"}
-        return {"_target_": _path(type(value)), **options}
+        options = {
+            f.name: describe_object(getattr(value, f.name)) for f in dataclasses.fields(value) if f.name[0] != "_"
+        }
+        return {"_target_": _find_import_path(type(value)), **options}
     if isinstance(value, Sequence):
-        items = [described(v) for v in value]
+        items = [describe_object(v) for v in value]
         long = len(items) > 100  # such as the edges of a schedule
-        return {"kind": "list", "length": len(items), "digest": _digest([repr(items).encode()])} if long else items
+        return {"kind": "list", "length": len(items), "digest": _hash_bytes([repr(items).encode()])} if long else items
     if isinstance(value, FunctionType) and "<" in value.__qualname__:  # one without a name that tells it from others
         inner = [*(value.__defaults__ or ()), *(cell.cell_contents for cell in value.__closure__ or ())]
-        made = [described(v) for v in inner if not callable(v)]
-        return {"kind": _path(value), "digest": _digest([bytecode_of(value.__code__), repr(made).encode()])}
-    return {"kind": _path(value if callable(value) and hasattr(value, "__qualname__") else type(value))}
+        made = [describe_object(v) for v in inner if not callable(v)]
+        return {
+            "kind": _find_import_path(value),
+            "digest": _hash_bytes([bytecode_of(value.__code__), repr(made).encode()]),
+        }
+    return {"kind": _find_import_path(value if callable(value) and hasattr(value, "__qualname__") else type(value))}
 
 
-def digest(*values: Any) -> str:
+def hash_tensors(*values: Any) -> str:
     """A hash of tensors and arrays."""
-    return _digest(map(_contents, values))
+    return _hash_bytes(map(_to_bytes, values))
 
 
-def _digest(parts: Any) -> str:
+def _hash_bytes(parts: Any) -> str:
     hashed = hashlib.blake2b(digest_size=8)
     for part in parts:  # one at a time, as they may be all weights of a large model
         hashed.update(part)
     return hashed.hexdigest()
 
 
-def _contents(values: Any) -> bytes:
+def _to_bytes(values: Any) -> bytes:
     """The numbers of a tensor or an array."""
     if isinstance(values, torch.Tensor):
         values = values.detach().cpu()
         if values.layout != torch.strided:
             values = values.to_sparse_coo().coalesce()
-            return _contents(values.indices()) + _contents(values.values())
+            return _to_bytes(values.indices()) + _to_bytes(values.values())
         values = (values.float() if values.dtype == torch.bfloat16 else values).numpy()
     return repr(values.tolist()).encode() if values.dtype == object else np.ascontiguousarray(values).tobytes()
 
@@ -81,7 +86,7 @@ def bytecode_of(code: CodeType) -> bytes:
     return b"".join([code.co_code, repr(code.co_names).encode(), *constants])
 
 
-def _path(value: Any) -> str:
+def _find_import_path(value: Any) -> str:
     """The shortest name of a class or function: gossip.DPSGD for gossip.algorithms.dpsgd.DPSGD."""
     first, *rest = value.__module__.split(".")
     for end in range(len(rest) + 1):

@@ -8,7 +8,7 @@ _EARLY = 3  # evaluations
 
 
 class Divergence:
-    """Checks the rows of metrics of a run, one after the other.
+    """Checks the evaluations of a run, one after the other.
 
     A value has exploded when it is `GROWTH` times the largest early one. Growth from almost zero is healthy: on a complete graph,
     or after as many rounds as an exact schedule needs, all models are equal up to rounding, and differ by a whole step once a
@@ -28,28 +28,32 @@ class Divergence:
     def __init__(self) -> None:
         self._early: dict[str, list[float]] = {"consensus/distance": [], "train/loss": [], "consensus/norm": []}
 
-    def __call__(self, row: Mapping[str, float]) -> str | None:
+    def __call__(self, metrics: Mapping[str, float]) -> str | None:
         """The reason why the run has diverged, or None."""
-        if not math.isfinite(row["consensus/distance"]):
-            return f"{_models(row)} not finite at round {row['round']:g}"
-        thresholds = {"consensus/distance": row.get("consensus/norm", 1.0), "train/loss": 1e3, "consensus/norm": 1e12}
+        if not math.isfinite(metrics["consensus/distance"]):
+            return f"{_name_nonfinite_models(metrics)} not finite at round {metrics['round']:g}"
+        thresholds = {
+            "consensus/distance": metrics.get("consensus/norm", 1.0),
+            "train/loss": 1e3,
+            "consensus/norm": 1e12,
+        }
         for name, early in self._early.items():
-            value = abs(row.get(name, math.nan))
+            value = abs(metrics.get(name, math.nan))
             if not math.isfinite(value):
                 continue
             largest = max(early, default=0.0)
             if early and value > max(GROWTH * largest, thresholds[name]):
-                fact = f"{name} is {value:.3g} at round {row['round']:g}"
+                fact = f"{name} is {value:.3g} at round {metrics['round']:g}"
                 return f"{fact}, over {GROWTH:.0e} times the largest early value, {largest:.3g}"
             if len(early) < _EARLY and value:
                 early.append(value)
         return None
 
 
-def _models(row: Mapping[str, float]) -> str:
-    if "nonfinite/first" not in row:
+def _name_nonfinite_models(metrics: Mapping[str, float]) -> str:
+    if "nonfinite/first" not in metrics:
         return "the models are"
-    count, first = int(row["nonfinite/workers"]), int(row["nonfinite/first"])
+    count, first = int(metrics["nonfinite/workers"]), int(metrics["nonfinite/first"])
     return (
         f"the model of worker {first} is" if count == 1 else f"the models of {count} workers, the first is {first}, are"
     )

@@ -10,7 +10,7 @@ IDENTITY = {"_target_": "gossip.Identity"}
 GRAPH = ("topology", "weights", "schedule")
 
 
-def effective(config: Mapping[str, Any]) -> dict[str, Any]:
+def drop_unused_parts(config: Mapping[str, Any]) -> dict[str, Any]:
     """A config without the parts that its run does not use.
 
     Topology, weights and schedule are None for a method without a graph. A schedule that has its own graphs takes the place of
@@ -18,21 +18,23 @@ def effective(config: Mapping[str, Any]) -> dict[str, Any]:
 
     >>> ring, one_peer = {"_target_": "graphs.ring"}, {"_target_": "graphs.one_peer_exponential"}
     >>> config = {"algorithm": {"_target_": "gossip.DPSGD"}, "topology": ring, "weights": ring, "schedule": one_peer}
-    >>> effective(config)["topology"], effective(config | {"algorithm": {"_target_": "gossip.AllReduce"}})["topology"]
-    ({'_target_': 'graphs.one_peer_exponential'}, None)
+    >>> drop_unused_parts(config)["topology"]
+    {'_target_': 'graphs.one_peer_exponential'}
+    >>> print(drop_unused_parts(config | {"algorithm": {"_target_": "gossip.AllReduce"}})["topology"])
+    None
     """
     config = with_formulas(config)
     used = without_refused_compressor(config)
     algorithm, schedule = config.get("algorithm"), config.get("schedule")
     if not isinstance(algorithm, Mapping) or not isinstance(schedule, Mapping):  # not a config of the command
         return used
-    if "compressor" in config and "compressor" not in algorithm and not holds(algorithm, config["compressor"]):
+    if "compressor" in config and "compressor" not in algorithm and not contains_part(algorithm, config["compressor"]):
         used["compressor"] = IDENTITY
     if not uses_graph(config):
         used |= dict.fromkeys(GRAPH)
     else:
-        used["weights"] = config.get("weights") if holds(schedule, config.get("weights")) else None
-        if not holds(schedule, config.get("topology")):
+        used["weights"] = config.get("weights") if contains_part(schedule, config.get("weights")) else None
+        if not contains_part(schedule, config.get("topology")):
             used["topology"] = used["weights"] or schedule
     if config.get("faults") and used.get("topology") != config.get("topology"):  # it says who goes on after a loss
         faults = config["faults"]
@@ -91,12 +93,12 @@ def is_derived(config: Mapping[str, Any]) -> bool:
     return isinstance(schedule, Mapping) and schedule != config.get("topology") and class_of(schedule) != "as_schedule"
 
 
-def holds(node: Any, part: Any) -> bool:
+def contains_part(node: Any, part: Any) -> bool:
     """Whether a node of a config is a copy of a part, or has one at any depth."""
     if node == part:
         return part is not None
     inner = node.values() if isinstance(node, Mapping) else node if isinstance(node, list) else ()
-    return any(holds(value, part) for value in inner if isinstance(value, Mapping | list))
+    return any(contains_part(value, part) for value in inner if isinstance(value, Mapping | list))
 
 
 def class_of(node: Any) -> str:

@@ -9,11 +9,11 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any, BinaryIO
 
-DEPTH = 40  # of nested objects and lists
-DIGITS = 2**63  # the largest whole number
+MAX_DEPTH = 40  # of nested objects and lists
+MAX_INTEGER = 2**63  # the largest whole number
 
 
-def contents(path: Path, limit: int, end: bool = False) -> bytes:
+def read_regular_file(path: Path, limit: int, end: bool = False) -> bytes:
     """The bytes of a regular file of at most `limit` bytes; with `end` the last `limit` bytes of a file of any size.
 
     Raises FileNotFoundError if there is none, ValueError for a link, a pipe, a device, a folder, a larger or unreadable file.
@@ -39,31 +39,36 @@ def contents(path: Path, limit: int, end: bool = False) -> bytes:
 _SAFE_FLAGS = getattr(os, "O_NOFOLLOW", 0) | getattr(os, "O_NONBLOCK", 0)
 
 
-def json_object(data: bytes) -> dict[str, Any]:
+def parse_json_object(data: bytes) -> dict[str, Any]:
     """The JSON object in `data`.
 
-    Raises ValueError for anything else: text that is no UTF-8 or no JSON, NaN, keys given twice, more than `DEPTH` levels, whole
-    numbers beyond `DIGITS`, halves of surrogate pairs.
+    Raises ValueError for anything else: text that is no UTF-8 or no JSON, NaN, keys given twice, more than `MAX_DEPTH` levels,
+    whole numbers beyond `MAX_INTEGER`, halves of surrogate pairs.
 
-    >>> json_object(b'{"round": 3}')
+    >>> parse_json_object(b'{"round": 3}')
     {'round': 3}
     """
     try:
-        value = json.loads(data.decode(), object_pairs_hook=_unique, parse_constant=_refuse_constant, parse_int=_whole)
+        value = json.loads(
+            data.decode(),
+            object_pairs_hook=_refuse_duplicates,
+            parse_constant=_refuse_constant,
+            parse_int=_parse_integer,
+        )
         if b"\\u" in data:
             json.dumps(value, ensure_ascii=False).encode()  # fails for half of a surrogate pair
     except RecursionError:
-        raise ValueError(f"more than {DEPTH} levels") from None
+        raise ValueError(f"more than {MAX_DEPTH} levels") from None
     except UnicodeError as error:
         raise ValueError(f"no text in UTF-8 ({error})") from None
     if not isinstance(value, dict):
         raise ValueError(f"no object but a {type(value).__name__}")
-    if _depth(value) > DEPTH:
-        raise ValueError(f"more than {DEPTH} levels")
+    if _measure_depth(value) > MAX_DEPTH:
+        raise ValueError(f"more than {MAX_DEPTH} levels")
     return value
 
 
-def _unique(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+def _refuse_duplicates(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     value = dict(pairs)
     if len(value) < len(pairs):
         raise ValueError("a key is given twice")
@@ -74,20 +79,20 @@ def _refuse_constant(name: str) -> Any:
     raise ValueError(f"{name} is no JSON")
 
 
-def _whole(text: str) -> int:
-    if len(text) > 20 or abs(int(text)) > DIGITS:
+def _parse_integer(text: str) -> int:
+    if len(text) > 20 or abs(int(text)) > MAX_INTEGER:
         raise ValueError(f"{text[:20]}… is beyond 2^63")
     return int(text)
 
 
 # The fastest decoder; it accepts a key that is given twice.
-PLAIN = json.JSONDecoder(parse_constant=_refuse_constant, parse_int=_whole)
+FAST_DECODER = json.JSONDecoder(parse_constant=_refuse_constant, parse_int=_parse_integer)
 
 
-def _depth(value: Any) -> int:
+def _measure_depth(value: Any) -> int:
     """Levels of objects and lists, without recursion."""
     level, depth = [value], 0
-    while level and depth <= DEPTH:
+    while level and depth <= MAX_DEPTH:
         inner = (v for v in level if isinstance(v, dict | list))
         level = [w for v in inner for w in (v.values() if isinstance(v, dict) else v)]
         depth += 1
@@ -113,7 +118,7 @@ def say(text: str) -> None:
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
 
 
-def folders(root: Path, names: Iterable[str]) -> list[Path]:
+def find_folders(root: Path, names: Iterable[str]) -> list[Path]:
     """The folders at and under `root` that hold a file or folder with one of these names; links inside are not followed."""
     wanted, matches = set(names), []
     for folder, subfolders, files in os.walk(root):
@@ -123,7 +128,7 @@ def folders(root: Path, names: Iterable[str]) -> list[Path]:
     return matches
 
 
-def replace(path: Path, write: Callable[[BinaryIO], object]) -> None:
+def write_atomically(path: Path, write: Callable[[BinaryIO], object]) -> None:
     """Write a file atomically, by way of a temporary one. A link at `path` is replaced, its target is not touched.
 
     Raises OSError, and leaves no temporary file.
@@ -140,11 +145,15 @@ def replace(path: Path, write: Callable[[BinaryIO], object]) -> None:
         raise
 
 
-def located(path: str | Path) -> Path:
+def resolve_latest(path: str | Path) -> Path:
     """The path itself, or what it stands for if it leads through a `latest` that could not be a link."""
     path = Path(path)
     for part in (path, *path.parents):
         if part.name == "latest" and not part.exists():
             with contextlib.suppress(OSError, ValueError):
-                return part.parent / os.fsdecode(contents(part.with_suffix(".txt"), 4096)) / path.relative_to(part)
+                return (
+                    part.parent
+                    / os.fsdecode(read_regular_file(part.with_suffix(".txt"), 4096))
+                    / path.relative_to(part)
+                )
     return path

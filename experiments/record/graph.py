@@ -13,34 +13,34 @@ import numpy as np
 
 from experiments.record.effective import uses_graph
 
-LONGEST = 32  # rounds of which the graph is recorded
-LARGEST = 1024  # workers up to which the spectral gap is recorded: its time can grow with n³
+MAX_ROUNDS = 32  # rounds of which the graph is recorded
+MAX_WORKERS = 1024  # workers up to which the spectral gap is recorded: its time can grow with n³
 
 
-def mixing_fields(config: Mapping[str, Any], algorithm: Any, schedule: Any) -> dict[str, Any]:
+def describe_mixing(config: Mapping[str, Any], algorithm: Any, schedule: Any) -> dict[str, Any]:
     """The header's `gamma` of a prepared algorithm, and its `mixing` and `spectral_gap`, which are None without a graph."""
     import graphs
 
     fields: dict[str, Any] = {"gamma": algorithm.get_gamma(), "mixing": None, "spectral_gap": None}
     if not uses_graph(config):
         return fields
-    fields["mixing"] = mixing = mixing_of(schedule)
+    fields["mixing"] = mixing = average_weights(schedule)
     if mixing and "contraction" in mixing:
         fields["spectral_gap"] = 1 - mixing["contraction"]
-    elif schedule.n <= (LARGEST if schedule.period is not None and schedule.period <= LONGEST else 128):
+    elif schedule.n <= (MAX_WORKERS if schedule.period is not None and schedule.period <= MAX_ROUNDS else 128):
         with contextlib.suppress(graphs.Incompatible):  # weights that were forced may have no gap
             fields["spectral_gap"] = 1 - graphs.contraction(schedule)
     return fields
 
 
-def mixing_of(schedule: Any) -> dict[str, Any] | None:
+def average_weights(schedule: Any) -> dict[str, Any] | None:
     """The mean weights over the rounds, from which the graph is drawn later; None for a large graph.
 
     Their eigenvalues say nothing about rounds that differ, so these are recorded with their contraction.
     """
     import graphs
 
-    n, rounds = schedule.n, min(schedule.period or LONGEST, LONGEST)
+    n, rounds = schedule.n, min(schedule.period or MAX_ROUNDS, MAX_ROUNDS)
     if len(graphs.properties.entries(schedule(0))[2]) > 2000 or (rounds > 1 and n > 128):
         return None
     mean = sum((schedule(k).to_dense() for k in range(1, rounds)), schedule(0).to_dense()) / rounds
@@ -49,14 +49,14 @@ def mixing_of(schedule: Any) -> dict[str, Any] | None:
     return found | ({"contraction": graphs.contraction(schedule)} if rounds > 1 else {})
 
 
-def weights(mixing: dict[str, Any]) -> Any:
+def read_weights(mixing: dict[str, Any]) -> Any:
     """W (n, n) from {"n", "entries": [[i, j, W_ij], …]}; ValueError if these are no weights."""
     import torch
 
-    return torch.from_numpy(_matrix(mixing))
+    return torch.from_numpy(_read_matrix(mixing))
 
 
-def _matrix(mixing: dict[str, Any]) -> np.ndarray:
+def _read_matrix(mixing: dict[str, Any]) -> np.ndarray:
     n, entries = int(mixing["n"]), mixing["entries"]
     if not 0 < n <= 1000 or not all(0 <= i < n and 0 <= j < n and math.isfinite(w) for i, j, w in entries):
         raise ValueError("no weights of a graph")
@@ -77,7 +77,7 @@ def recorded_gap(mixing: Any) -> float | None:
             return 1 - float(mixing["contraction"])
         if mixing["n"] > 256:
             return None
-        moduli = [0.0, *np.sort(np.abs(np.linalg.eigvals(_matrix(mixing))))]
+        moduli = [0.0, *np.sort(np.abs(np.linalg.eigvals(_read_matrix(mixing))))]
         return round(1 - float(moduli[-2]), 12)
     except (ValueError, TypeError, LookupError, ArithmeticError):  # a record may hold anything
         return None
@@ -101,7 +101,7 @@ def spectral_summary(W: Any, contraction: float | None = None) -> dict[str, str]
     }
 
 
-def picture(W: Any, format: str = "svg") -> bytes:
+def draw_graph(W: Any, format: str = "svg") -> bytes:
     """The graph as an image."""
     from matplotlib.backends.backend_agg import FigureCanvasAgg
     from matplotlib.figure import Figure

@@ -42,18 +42,18 @@ def tuning_metric(names: Collection[str]) -> str:
     return default_metric(name for name in names if "/val_" in name) or default_metric(names)
 
 
-def value(row: Mapping[str, float], metric: str) -> float:
+def get_metric(metrics: Mapping[str, float], metric: str) -> float:
     """A metric of an evaluation; ValueError if there is no such metric."""
-    if metric not in row:
-        measured = ", ".join(key for key in row if key.startswith("eval/"))
+    if metric not in metrics:
+        measured = ", ".join(key for key in metrics if key.startswith("eval/"))
         raise ValueError(f"metric={metric} is not measured by this task. It measures {measured}. Choose one of these.")
-    return row[metric]
+    return metrics[metric]
 
 
-def title(key: str) -> str:
+def format_title(key: str) -> str:
     """A metric or an axis in words.
 
-    >>> title("megabytes"), title("eval/average/accuracy"), title("eval/mean/accuracy")
+    >>> format_title("megabytes"), format_title("eval/average/accuracy"), format_title("eval/mean/accuracy")
     ('MB sent per worker', 'accuracy of the averaged model', 'mean accuracy of the workers')
     """
     units = {"bits": "bits sent per worker", "megabytes": "MB sent per worker"}

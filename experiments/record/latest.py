@@ -5,16 +5,15 @@ import os
 import sys
 from pathlib import Path
 
-from experiments.record.definition import DEFINITION
-from experiments.record.files import located as located
-from experiments.record.files import replace
+from experiments.record.files import write_atomically
+from experiments.record.records import SWEEP
 
 
 def link_latest(folder: Path) -> None:
     """Let runs/latest point to this run or sweep, if its folder is runs/name or runs/date/time. A sweep's jobs leave it."""
     folder = folder.resolve()
     runs = next((path for path in folder.parents[:2] if path.name == "runs"), None)
-    if runs is None or (folder.parent / DEFINITION).exists():
+    if runs is None or (folder.parent / SWEEP).exists():
         return
     latest, note = runs / "latest", runs / "latest.txt"
     if latest.exists() and not latest.is_symlink():
@@ -28,7 +27,7 @@ def link_latest(folder: Path) -> None:
             for stale in (temporary, latest):
                 stale.unlink(missing_ok=True)
             first = not note.exists()
-            replace(note, lambda file: file.write(os.fsencode(folder.relative_to(runs))))
+            write_atomically(note, lambda file: file.write(os.fsencode(folder.relative_to(runs))))
             if first:
                 print(
                     f"note: {latest} cannot be a link here ({error.strerror}). {note.name} names the newest run instead, "

@@ -37,7 +37,7 @@ def hold(folder: Path) -> Iterator[None]:
     if fcntl is None or folder in _held:
         yield
         return
-    handle = _locked(folder / LOCK)
+    handle = _acquire(folder / LOCK)
     _held.add(folder)
     try:
         yield
@@ -49,7 +49,7 @@ def hold(folder: Path) -> Iterator[None]:
         os.close(handle)
 
 
-def _locked(path: Path) -> int:
+def _acquire(path: Path) -> int:
     """Take the lock; returns its open file."""
     flags = os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_NONBLOCK
     while True:

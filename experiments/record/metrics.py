@@ -1,7 +1,7 @@
 """The metrics of an evaluation: of the averaged model, and the mean, the worst and the best over the workers' models.
 
 Under heterogeneous data these differ by tens of percent, so every evaluation reports all of them, with the consensus distance
-and every x-axis, in one row. The functions do not depend on which process hosts which worker.
+and every x-axis. The functions do not depend on which process hosts which worker.
 
 | key | meaning |
 |---|---|
@@ -15,7 +15,7 @@ and every x-axis, in one row. The functions do not depend on which process hosts
 | `train/compression` | how many times smaller than a model the sent messages are, on average (algorithms with a compressor) |
 | `nonfinite/workers`, `nonfinite/first` | how many models hold NaN or an infinity, and the first such worker |
 | `workers` | how many workers are left, in a run with faults or under the live clock |
-| `live/…` | statistics of the live clock's exchanges, mean over workers, and the shares of all steps; in the last row |
+| `live/…` | statistics of the live clock's exchanges, mean over workers, and the shares of all steps; only at the end |
 | `staleness/mean`, `staleness/worst` | gradients that others applied while one was computed (clock=asynchronous) |
 | `idle/mean`, `idle/worst` | the share of the simulated seconds in which a worker computes nothing |
 | `round`, `epoch`, `samples`, `bits`, `megabytes`, `seconds`, `simulated` | x-axes; work and traffic are means per worker |
@@ -31,7 +31,7 @@ from torch import Tensor
 
 from experiments.data.protocols import HoldsOut, Task, batch_and_size, supports, tokens_per_step
 from experiments.record.keys import higher_is_better
-from experiments.record.workers import MOST, Evaluation
+from experiments.record.workers import MAX_WORKERS, Evaluation
 from gossip import devices
 from gossip.oracle.average_model import average_buffers
 from gossip.oracle.buffers import buffers_of
@@ -47,27 +47,27 @@ def squared_distances(x: Tensor, center: Tensor, chunk: int = 64) -> Tensor:
     return torch.cat(pieces) if pieces else devices.as_double(x.new_zeros(0))
 
 
-def summary(workers: Mapping[str, Tensor], averaged: Mapping[str, Tensor]) -> dict[str, float]:
+def summarize_workers(workers: Mapping[str, Tensor], averaged: Mapping[str, Tensor]) -> dict[str, float]:
     """Per-worker metrics {name: (n,)} and those of the averaged model {name: (1,)} -> the `eval/…` keys. NaN is the worst value.
 
     >>> accuracy, loss = torch.tensor([0.5, 0.75]), torch.tensor([1.0, 2.0])
-    >>> row = summary({"accuracy": accuracy, "loss": loss}, {"accuracy": torch.tensor([0.875])})
-    >>> row["eval/average/accuracy"], row["eval/mean/accuracy"], row["eval/worst/accuracy"], row["eval/worst/loss"]
-    (0.875, 0.625, 0.5, 2.0)
+    >>> metrics = summarize_workers({"accuracy": accuracy, "loss": loss}, {"accuracy": torch.tensor([0.875])})
+    >>> [metrics[f"eval/{key}"] for key in ("average/accuracy", "mean/accuracy", "worst/accuracy", "worst/loss")]
+    [0.875, 0.625, 0.5, 2.0]
     """
-    row = {f"eval/average/{name}": float(value.reshape(())) for name, value in averaged.items()}
+    metrics = {f"eval/average/{name}": float(value.reshape(())) for name, value in averaged.items()}
     for name, values in workers.items():
         values = values.cpu().double()
         sign = 1.0 if higher_is_better(name) else -1.0
         score = (sign * values).nan_to_num(nan=float("-inf"), posinf=float("inf"), neginf=float("-inf"))
-        row[f"eval/mean/{name}"] = float(values.mean())
-        row[f"eval/worst/{name}"] = float(values[score.argmin()]) if not values.isnan().any() else float("nan")
-        row[f"eval/best/{name}"] = float(values[score.argmax()])
-    return row
+        metrics[f"eval/mean/{name}"] = float(values.mean())
+        metrics[f"eval/worst/{name}"] = float(values[score.argmin()]) if not values.isnan().any() else float("nan")
+        metrics[f"eval/best/{name}"] = float(values[score.argmax()])
+    return metrics
 
 
-def axes(round: float, bits: float, seconds: float, simulated: float | None = None) -> dict[str, float]:
-    """The x-axes of one evaluation, without those of `work`.
+def make_axes(round: float, bits: float, seconds: float, simulated: float | None = None) -> dict[str, float]:
+    """The x-axes of one evaluation, without those of `count_work`.
 
     Args:
         round: rounds done.
@@ -75,14 +75,14 @@ def axes(round: float, bits: float, seconds: float, simulated: float | None = No
         seconds: wall time of training, without evaluation.
         simulated: seconds by the cost model, until the last worker is done.
 
-    >>> axes(10, bits=16e6, seconds=1.5)
+    >>> make_axes(10, bits=16e6, seconds=1.5)
     {'round': 10, 'bits': 16000000.0, 'megabytes': 2.0, 'seconds': 1.5}
     """
-    row: dict[str, float] = {"round": round, "bits": bits, "megabytes": bits / 8e6, "seconds": seconds}
-    return row if simulated is None else row | {"simulated": simulated}
+    metrics: dict[str, float] = {"round": round, "bits": bits, "megabytes": bits / 8e6, "seconds": seconds}
+    return metrics if simulated is None else metrics | {"simulated": simulated}
 
 
-def work(task: Task, steps: float, n: int) -> dict[str, float]:
+def count_work(task: Task, steps: float, n: int) -> dict[str, float]:
     """The axes `samples`, of a worker, and `epoch`, how often it has seen its own samples; both are means over n workers.
 
     A language model also has the axis `tokens`, of all workers together.
@@ -93,7 +93,7 @@ def work(task: Task, steps: float, n: int) -> dict[str, float]:
         n: workers at the start of the run.
 
     >>> from types import SimpleNamespace
-    >>> work(SimpleNamespace(batch_size=32, size=1280), steps=20, n=4)
+    >>> count_work(SimpleNamespace(batch_size=32, size=1280), steps=20, n=4)
     {'samples': 640, 'epoch': 2.0}
     """
     batch, size = batch_and_size(task)
@@ -103,10 +103,10 @@ def work(task: Task, steps: float, n: int) -> dict[str, float]:
     return found | ({"tokens": steps * tokens} if (tokens := tokens_per_step(task)) else {})
 
 
-def idleness(idle: Tensor, seconds: float) -> dict[str, float]:
+def summarize_idle_time(idle: Tensor, seconds: float) -> dict[str, float]:
     """(n,) seconds in which each worker has computed nothing, and all seconds -> the `idle/…` keys; none at the start.
 
-    >>> idleness(torch.tensor([1.0, 3.0]), seconds=4.0)
+    >>> summarize_idle_time(torch.tensor([1.0, 3.0]), seconds=4.0)
     {'idle/mean': 0.5, 'idle/worst': 0.75}
     """
     if not seconds:
@@ -114,10 +114,10 @@ def idleness(idle: Tensor, seconds: float) -> dict[str, float]:
     return {"idle/mean": float(idle.mean()) / seconds, "idle/worst": float(idle.max()) / seconds}
 
 
-def staleness(counts: Mapping[int, int]) -> dict[str, float]:
+def summarize_staleness(counts: Mapping[int, int]) -> dict[str, float]:
     """{staleness of a gradient: how often} -> the `staleness/…` keys; none before the first gradient.
 
-    >>> staleness({0: 1, 2: 3})
+    >>> summarize_staleness({0: 1, 2: 3})
     {'staleness/mean': 1.5, 'staleness/worst': 2.0}
     """
     if not counts:
@@ -129,18 +129,17 @@ def staleness(counts: Mapping[int, int]) -> dict[str, float]:
     }
 
 
-def evaluation(
+def summarize_models(
     workers: Mapping[str, Tensor], averaged: Mapping[str, Tensor], squared: Tensor, losses: Tensor | None = None
 ) -> dict[str, float]:
-    """One row without its axes: `summary`, `consensus/distance` from all workers' ‖xᵢ − x̄‖², and `train/loss` from
-    their last losses."""
-    row = summary(workers, averaged) | {"consensus/distance": float(squared.cpu().double().mean())}
+    """`summarize_workers`, with `consensus/distance` from all workers' ‖xᵢ − x̄‖² and `train/loss` from their last losses."""
+    metrics = summarize_workers(workers, averaged) | {"consensus/distance": float(squared.cpu().double().mean())}
     if losses is not None:
-        row["train/loss"] = float(losses.cpu().double().mean())
-    return row
+        metrics["train/loss"] = float(losses.cpu().double().mean())
+    return metrics
 
 
-def traffic(net: Any) -> tuple[int, int]:
+def count_traffic(net: Any) -> tuple[int, int]:
     """The messages and the bits that all workers of a network have sent. Every process must call it."""
     counts = torch.stack((net.meter.messages, net.meter.bits), 1)[net.workers]
     messages, bits = net.gather(counts).sum(0).tolist()
@@ -154,13 +153,13 @@ def compression_ratio(x: Tensor, messages: int, bits: int) -> dict[str, float]:
     >>> net, x = gossip.Network(graphs.as_schedule(graphs.ring(4))), torch.ones(4, 1000)
     >>> net.send(gossip.TopK(0.01)(x))
     >>> net.receive(x)
-    >>> round(compression_ratio(x, *traffic(net))["train/compression"], 1)
+    >>> round(compression_ratio(x, *count_traffic(net))["train/compression"], 1)
     76.9
     """
     return {"train/compression": messages * x.shape[1] * 8 * x.element_size() / bits} if bits else {}
 
 
-class Here:
+class LocalNetwork:
     """Replaces a network if all rows are in this process."""
 
     def mean(self, x: Tensor) -> Tensor:
@@ -175,7 +174,7 @@ class Here:
 def final_average(net: Any, x: Tensor, n: int) -> tuple[Tensor, float]:
     """The rows x (m, d) after an exact average of all n workers, and the bits that each sends for it in a ring all-reduce.
 
-    >>> final_average(Here(), torch.tensor([[1.0], [3.0]]), 2)[1]
+    >>> final_average(LocalNetwork(), torch.tensor([[1.0], [3.0]]), 2)[1]
     32.0
     """
     return net.mean(devices.widen(x)).to(x.dtype).repeat(len(x), 1), all_reduce_bits(x, n)
@@ -186,7 +185,7 @@ def all_reduce_bits(x: Tensor, n: int) -> float:
     return 2 * (n - 1) / n * 8 * x.shape[1] * x.element_size()
 
 
-def measured(
+def measure_models(
     task: Task,
     net: Any,
     x: Tensor,
@@ -196,7 +195,7 @@ def measured(
     individually: bool = True,
     merged: bool = False,
 ) -> Evaluation:
-    """The `evaluation` of all workers' models, of which this process hosts the rows x (m, d); every process must call it.
+    """The evaluation of all workers' models, of which this process hosts the rows x (m, d); every process must call it.
 
     Args:
         workers: the numbers of the workers in `net`, if they are not 0 … n − 1.
@@ -204,23 +203,25 @@ def measured(
         merged: the workers have made a final average, so each has the buffers of the averaged model.
     """
     if getattr(net, "honest", None) is not None:  # under an attack only the honest workers count
-        x, losses, net, workers = x[net.honest], losses[net.honest], Here(), net.honest.tolist()
+        x, losses, net, workers = x[net.honest], losses[net.honest], LocalNetwork(), net.honest.tolist()
     average = net.mean(devices.as_double(x))  # in float32 the mean of equal rows is not one of them
     squared = squared_distances(x, average[0])
     norm = float(average[0].square().sum())
     average = average.to(x)
-    buffers, rows = buffers_of(task), range(len(x)) if isinstance(net, Here) else net.workers.tolist()
+    buffers, rows = buffers_of(task), range(len(x)) if isinstance(net, LocalNetwork) else net.workers.tolist()
     hosted = [workers[i] for i in rows] if workers else rows
     common = average_buffers(task, average[0], hosted, net)
     own = [common] * len(x) if merged else buffers.of(hosted)
-    found = _common_tests(task, x, own) | _own_tests(task, x, own, hosted) if individually else {}
+    found = _test_on_common_data(task, x, own) | _test_on_own_data(task, x, own, hosted) if individually else {}
     per_worker = {name: net.gather(values) for name, values in found.items()}
-    local = _own_tests(task, average.expand_as(x), [common] * len(x), hosted)
-    of_average = _common_tests(task, average, [common]) | {name: net.gather(v).mean() for name, v in local.items()}
-    row = _assemble(per_worker, of_average, net.gather(squared), net.gather(losses), norm, workers, individually)
-    if not math.isfinite(row["consensus/distance"]):
-        row |= _nonfinite(net.gather(x.isfinite().all(1)), workers)
-    return row
+    local = _test_on_own_data(task, average.expand_as(x), [common] * len(x), hosted)
+    of_average = _test_on_common_data(task, average, [common]) | {
+        name: net.gather(v).mean() for name, v in local.items()
+    }
+    metrics = _assemble(per_worker, of_average, net.gather(squared), net.gather(losses), norm, workers, individually)
+    if not math.isfinite(metrics["consensus/distance"]):
+        metrics |= _report_nonfinite(net.gather(x.isfinite().all(1)), workers)
+    return metrics
 
 
 def measure_in_turn(
@@ -232,7 +233,7 @@ def measure_in_turn(
     individually: bool = True,
     merged: bool = False,
 ) -> Evaluation:
-    """The row of `measured`, with memory for a few models whatever the number of workers. It reads each model twice.
+    """As `measure_models`, with memory for a few models whatever the number of workers. It reads each model twice.
 
     Args:
         load: a position in `workers` -> that worker's model (1, d) and its buffers, which become the task's.
@@ -249,22 +250,24 @@ def measure_in_turn(
     average = center.to(x)
     if merged:
         center, finite = devices.as_double(average), [all(finite)] * len(workers)
-    common = average_buffers(task, average[0], workers, Here())
+    common = average_buffers(task, average[0], workers, LocalNetwork())
     tests, local, distances = [], [], []
     for position, worker in enumerate(workers):
         x, own = (average, common) if merged else (load(position)[0], buffers[worker])
         distances.append(squared_distances(x, center[0]))
         if individually:
-            tests.append(_common_tests(task, x, [own]) | _own_tests(task, x, [own], [worker]))
-        local.append(_own_tests(task, average, [common], [worker]))
-    of_average = _common_tests(task, average, [common]) | {name: v.mean() for name, v in _joined(local).items()}
+            tests.append(_test_on_common_data(task, x, [own]) | _test_on_own_data(task, x, [own], [worker]))
+        local.append(_test_on_own_data(task, average, [common], [worker]))
+    of_average = _test_on_common_data(task, average, [common]) | {
+        name: v.mean() for name, v in _concatenate(local).items()
+    }
     norm = float(center[0].square().sum())
-    row = _assemble(_joined(tests), of_average, torch.cat(distances), losses, norm, workers, individually)
-    row |= _nonfinite(torch.tensor(finite), workers)
-    return row
+    metrics = _assemble(_concatenate(tests), of_average, torch.cat(distances), losses, norm, workers, individually)
+    metrics |= _report_nonfinite(torch.tensor(finite), workers)
+    return metrics
 
 
-def _joined(each: Sequence[Mapping[str, Tensor]]) -> dict[str, Tensor]:
+def _concatenate(each: Sequence[Mapping[str, Tensor]]) -> dict[str, Tensor]:
     """The metrics of single rows as {name: (rows,)}."""
     return {name: torch.cat([own[name] for own in each]) for name in each[0]} if each else {}
 
@@ -278,17 +281,17 @@ def _assemble(
     workers: Sequence[int] | None,
     individually: bool,
 ) -> Evaluation:
-    row = Evaluation(evaluation(per_worker, of_average, squared, losses))
-    if individually and len(squared) <= MOST:
+    metrics = Evaluation(summarize_models(per_worker, of_average, squared, losses))
+    if individually and len(squared) <= MAX_WORKERS:
         each: dict[str, Sequence[float]] = {"workers": list(workers or range(len(squared)))}
-        row.each = (
+        metrics.each = (
             each | {name: values.tolist() for name, values in per_worker.items()} | {"distance": squared.tolist()}
         )
-    row["consensus/norm"] = norm
-    return row
+    metrics["consensus/norm"] = norm
+    return metrics
 
 
-def _nonfinite(finite: Tensor, workers: Sequence[int] | None) -> dict[str, float]:
+def _report_nonfinite(finite: Tensor, workers: Sequence[int] | None) -> dict[str, float]:
     """(n,) whether each model is finite -> the `nonfinite/…` keys; none if all are."""
     bad = (~finite).nonzero()[:, 0].tolist()
     if not bad:
@@ -296,7 +299,7 @@ def _nonfinite(finite: Tensor, workers: Sequence[int] | None) -> dict[str, float
     return {"nonfinite/workers": len(bad), "nonfinite/first": workers[bad[0]] if workers else bad[0]}
 
 
-def _common_tests(task: Task, x: Tensor, buffers: Sequence[Any]) -> dict[str, Tensor]:
+def _test_on_common_data(task: Task, x: Tensor, buffers: Sequence[Any]) -> dict[str, Tensor]:
     """The metrics of rows with these buffers on the test set, and on the validation set if there is one."""
     validated: dict[str, Tensor] = {}
     with buffers_of(task).by_row(buffers):
@@ -305,7 +308,7 @@ def _common_tests(task: Task, x: Tensor, buffers: Sequence[Any]) -> dict[str, Te
         return {**task.evaluate(x), **{f"val_{name}": values for name, values in validated.items()}}
 
 
-def _own_tests(task: Task, x: Tensor, buffers: Sequence[Any], workers: Sequence[int]) -> dict[str, Tensor]:
+def _test_on_own_data(task: Task, x: Tensor, buffers: Sequence[Any], workers: Sequence[int]) -> dict[str, Tensor]:
     """The metrics of each row on the test set of its worker, if workers have their own."""
     if not (supports(task, HoldsOut) and task.held_out and (tests := task.held_out.tests)):
         return {}

@@ -4,12 +4,14 @@ import hashlib
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from experiments.record.effective import GRAPH, IDENTITY, class_of, effective, is_derived
+from experiments.record.effective import GRAPH, IDENTITY, class_of, drop_unused_parts, is_derived
 from experiments.record.files import printable
-from experiments.record.settings import dump, flat, setting
+from experiments.record.settings import dump, extract_setting, flatten_config
 
-WHOLE = "gossip_sgd"  # the key in W&B's config with a copy of ours, as an agent's parameters replace whole sections
-LONGEST = 128  # letters of a name or a group in W&B
+CONFIG_KEY = (
+    "gossip_sgd"  # the key in W&B's config with a copy of ours, as an agent's parameters replace whole sections
+)
+MAX_LENGTH = 128  # letters of a name or a group in W&B
 # Keys that are newer than the names of groups, with their defaults. At these they do not count, so that groups keep their names.
 NEWER_KEYS: dict[str, Any] = {
     "warmup_steps": None,
@@ -36,27 +38,27 @@ def run_name(config: Mapping[str, Any], varied: Sequence[str] = ()) -> str:
     >>> run_name(config, ["compressor=topk", "optimizer.lr=0.1", "seed=0"])
     'Choco TopK ring n16 optimizer.lr=0.1 seed0'
     """
-    used = effective(config)
-    words = [*_parts(used), *filter(None, (_option(word, config, used) for word in varied))]
-    return _joined(words, f"seed{config['seed']}" if "seed" in config else "")
+    used = drop_unused_parts(config)
+    words = [*_name_parts(used), *filter(None, (_name_option(word, config, used) for word in varied))]
+    return _join_words(words, f"seed{config['seed']}" if "seed" in config else "")
 
 
-def group(config: Mapping[str, Any]) -> str:
-    """A name that is shared only by the repetitions of one setting (`settings.setting`), so that W&B can average them.
+def make_group_name(config: Mapping[str, Any]) -> str:
+    """A name that is shared only by the repetitions of one setting (`settings.extract_setting`), so that W&B can average them.
 
     It follows from the config alone, so runs of different commands meet in it.
 
-    >>> group({"n": 4, "seed": 0, "task": {"seed": 0}}) == group({"n": 4, "seed": 1, "task": {"seed": 1}})
+    >>> make_group_name({"n": 4, "seed": 0, "task": {"seed": 0}}) == make_group_name({"n": 4, "seed": 1, "task": {"seed": 1}})
     True
     """
-    used = effective(config)
-    lr = flat(used).get("optimizer.lr")
-    counted = _without_newer_keys(setting(used))
+    used = drop_unused_parts(config)
+    lr = flatten_config(used).get("optimizer.lr")
+    counted = _without_newer_keys(extract_setting(used))
     clock = counted.get("clock")
     if isinstance(clock, dict) and "_target_" in clock and clock.get("reweight") is False:
         del clock["reweight"]  # a newer key, too, except under the live clock
     digits = hashlib.blake2b(dump(counted).encode(), digest_size=4).hexdigest()
-    return _joined([*_parts(used), *([f"lr{lr:g}"] if isinstance(lr, int | float) else [])], digits)
+    return _join_words([*_name_parts(used), *([f"lr{lr:g}"] if isinstance(lr, int | float) else [])], digits)
 
 
 def _without_newer_keys(node: Mapping[str, Any], path: str = "") -> dict[str, Any]:
@@ -67,10 +69,10 @@ def _without_newer_keys(node: Mapping[str, Any], path: str = "") -> dict[str, An
     }
 
 
-def tags(config: Mapping[str, Any]) -> list[str]:
+def make_tags(config: Mapping[str, Any]) -> list[str]:
     """The classes of the parts that ran, such as ["Choco", "TopK", "ring", "digits"]."""
-    used = effective(config)
-    parts = [used.get("algorithm"), _compressor(used), used.get("topology"), used.get("task")]
+    used = drop_unused_parts(config)
+    parts = [used.get("algorithm"), _get_compressor(used), used.get("topology"), used.get("task")]
     parts += [used["schedule"]] if is_derived(used) else []
     return [tag[:64] for tag in dict.fromkeys(map(class_of, parts)) if tag]
 
@@ -84,20 +86,22 @@ def graph_name(used: Mapping[str, Any]) -> str:
     return class_of(graph) + (f"({inner})" if inner else "")
 
 
-def _compressor(used: Mapping[str, Any]) -> Any:
+def _get_compressor(used: Mapping[str, Any]) -> Any:
     algorithm = used.get("algorithm")
     compressor = algorithm.get("compressor") if isinstance(algorithm, Mapping) else None
     return None if class_of(compressor) == class_of(IDENTITY) else compressor
 
 
-def _parts(used: Mapping[str, Any]) -> list[str]:
+def _name_parts(used: Mapping[str, Any]) -> list[str]:
     size = f"n{used['n']}" if "n" in used else ""
     return [
-        word for word in (class_of(used.get("algorithm")), class_of(_compressor(used)), graph_name(used), size) if word
+        word
+        for word in (class_of(used.get("algorithm")), class_of(_get_compressor(used)), graph_name(used), size)
+        if word
     ]
 
 
-def _option(word: str, config: Mapping[str, Any], used: Mapping[str, Any]) -> str:
+def _name_option(word: str, config: Mapping[str, Any], used: Mapping[str, Any]) -> str:
     """A varied option for the name; empty if the name has it already."""
     key, _, value = word.lstrip("+").partition("=")
     part = key.replace("/", ".").partition(".")[0]
@@ -109,13 +113,13 @@ def _option(word: str, config: Mapping[str, Any], used: Mapping[str, Any]) -> st
         or is_shown
         and value.replace("_", "") == class_of(config.get(key)).replace("_", "").lower()
     ):
-        return "" if key != "compressor" or _compressor(used) else f"{key}={value}"
+        return "" if key != "compressor" or _get_compressor(used) else f"{key}={value}"
     return f"{key}={value}"
 
 
-def _joined(words: Sequence[str], last: str) -> str:
+def _join_words(words: Sequence[str], last: str) -> str:
     """A name within W&B's limit. One that is cut gets a digest, so that it stays distinct."""
-    text, room = " ".join(words), LONGEST - len(last) - 1
+    text, room = " ".join(words), MAX_LENGTH - len(last) - 1
     if len(text) > room:
         text = f"{text[: room - 7]}…{hashlib.blake2b(text.encode(), digest_size=3).hexdigest()}"
     return printable(f"{text} {last}".strip())

@@ -29,7 +29,7 @@ def is_private(algorithm: Any) -> bool:
     return privacy is not None and bool(privacy.sigma)
 
 
-def releases(task: Task, steps: Sequence[int], start: Sequence[int] | None = None) -> int:
+def count_releases(task: Task, steps: Sequence[int], start: Sequence[int] | None = None) -> int:
     """The most batches that any example was in, from each worker's step `start` (0 by default) to its `steps`."""
     end = torch.tensor(steps)
     begin = torch.zeros_like(end) if start is None else torch.tensor(start)
@@ -38,23 +38,23 @@ def releases(task: Task, steps: Sequence[int], start: Sequence[int] | None = Non
     return int((end - begin).max())
 
 
-def accounted(sigma: float, count: int) -> float:
+def compute_epsilon(sigma: float, count: int) -> float:
     """ε at `DELTA` by Opacus's Gaussian accountant: `count` releases are μ-GDP with μ = 2 √count / σ.
 
     Opacus solves for ε between 0 and 500. Outside this range, `gossip.privacy.epsilon` solves the same equation.
 
-    >>> round(accounted(20.0, 300), 2)
+    >>> round(compute_epsilon(20.0, 300), 2)
     8.39
     """
-    gdp, mu = _accountant(), 2 * math.sqrt(count) / sigma
+    gdp, mu = _import_accountant(), 2 * math.sqrt(count) / sigma
     if gdp.delta_eps_mu(eps=500, mu=mu) < DELTA < gdp.delta_eps_mu(eps=0, mu=mu):
         return gdp.eps_from_mu(mu=mu, delta=DELTA)
     return epsilon(sigma, count, DELTA, sensitivity=2)
 
 
-def metrics(task: Task, algorithm: Any, count: float) -> dict[str, float]:
+def summarize_privacy(task: Task, algorithm: Any, count: float) -> dict[str, float]:
     """(ε, δ) of an example that was in `count` batches; ε is infinite if the model's buffers learn without noise."""
-    spent = accounted(algorithm.sigma, int(count)) if count else 0.0
+    spent = compute_epsilon(algorithm.sigma, int(count)) if count else 0.0
     if count and _keeps_statistics(task):
         warnings.warn(
             "The model keeps running statistics of its data without noise, so privacy/epsilon is infinite. Use GroupNorm or "
@@ -66,7 +66,7 @@ def metrics(task: Task, algorithm: Any, count: float) -> dict[str, float]:
 
 
 @cache
-def _accountant() -> ModuleType:
+def _import_accountant() -> ModuleType:
     """Importing Opacus calls `logging.basicConfig`, which does nothing while the root logger has a handler."""
     logging.root.addHandler(placeholder := logging.NullHandler())
     try:

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from experiments.record import lock, records
-from experiments.record.files import contents, json_object
+from experiments.record.files import parse_json_object, read_regular_file
 from experiments.record.keys import higher_is_better, tuning_metric
 from experiments.record.settings import decode
 
@@ -27,7 +27,7 @@ class Progress:
     folder: Path
     status: str
     planned: int | None
-    row: dict[str, float]
+    metrics: dict[str, float]  # of its last evaluation
     overrides: tuple[str, ...]
     begun: float
     ended: float  # of a run that goes on: the time of its last evaluation
@@ -40,7 +40,7 @@ class Progress:
     @property
     def share(self) -> float:
         """The fraction of its rounds that are done."""
-        return min(1.0, self.row.get("round", 0) / self.planned) if self.planned else 0.0
+        return min(1.0, self.metrics.get("round", 0) / self.planned) if self.planned else 0.0
 
 
 class Watcher:
@@ -54,7 +54,7 @@ class Watcher:
         """The progress of every run, in the order of the jobs."""
         runs = {}
         for run in sorted(records.find(self.folder), key=lambda path: (len(str(path)), str(path))):
-            stamp = _stamp(run)
+            stamp = _read_stamp(run)
             former = self._known.get(run)
             same = (
                 former is not None and former[0] == stamp and not former[1].running
@@ -64,7 +64,7 @@ class Watcher:
         return [progress for _, progress in runs.values()]
 
 
-def _stamp(folder: Path) -> list[tuple[int, int]]:
+def _read_stamp(folder: Path) -> list[tuple[int, int]]:
     stamp = []
     for name in (records.RUN, records.METRICS):
         with contextlib.suppress(OSError):
@@ -76,35 +76,35 @@ def _stamp(folder: Path) -> list[tuple[int, int]]:
 def read(folder: Path) -> Progress:
     """The progress of a run, from its run.json and the last kilobytes of its record."""
     try:
-        values = json_object(contents(folder / records.RUN, records.LARGEST[records.RUN]))
-        values = records.checked_status(decode(values))
+        values = parse_json_object(read_regular_file(folder / records.RUN, records.MAX_BYTES[records.RUN]))
+        values = records.validate_status(decode(values))
         begun, ended = (float(values.get(key) or 0) for key in ("started", "ended"))
     except FileNotFoundError:
-        return Progress(folder, "running" if alive(folder) else "killed", None, {}, (), 0.0, 0.0)
+        return Progress(folder, "running" if is_alive(folder) else "killed", None, {}, (), 0.0, 0.0)
     except (ValueError, TypeError) as error:
         return Progress(folder, "unreadable", None, {}, (), 0.0, 0.0, str(error))
-    status, row = values["status"], _last(folder)
+    status, metrics = values["status"], _read_last_evaluation(folder)
     if status == "running":
-        status = status if alive(folder) else "killed"
+        status = status if is_alive(folder) else "killed"
         with contextlib.suppress(OSError):
             ended = os.stat(folder / records.METRICS).st_mtime
     overrides, reason = tuple(values.get("overrides", ())), records.last_line(values.get("reason"))
-    return Progress(folder, status, values.get("planned"), row, overrides, begun, ended, reason)
+    return Progress(folder, status, values.get("planned"), metrics, overrides, begun, ended, reason)
 
 
-def _last(folder: Path) -> dict[str, float]:
+def _read_last_evaluation(folder: Path) -> dict[str, float]:
     """The last complete evaluation."""
     with contextlib.suppress(OSError, ValueError):
-        for line in reversed(contents(folder / records.METRICS, TAIL, end=True).split(b"\n")[:-1]):
+        for line in reversed(read_regular_file(folder / records.METRICS, TAIL, end=True).split(b"\n")[:-1]):
             with contextlib.suppress(ValueError):
-                return records.checked_row(decode(json_object(line)))
+                return records.validate_evaluation(decode(parse_json_object(line)))
     return {}
 
 
-def alive(folder: Path) -> bool:
+def is_alive(folder: Path) -> bool:
     """Whether the process that holds a folder's lock may still run; True for one on another host."""
     try:
-        holder = contents(folder / lock.LOCK, 1000).decode(errors="replace")
+        holder = read_regular_file(folder / lock.LOCK, 1000).decode(errors="replace")
     except (OSError, ValueError):
         return lock.fcntl is None  # unknown on a system without locks
     process = re.fullmatch(r"process (\d{1,9}) on (.*)", holder)
@@ -138,33 +138,33 @@ def remaining_seconds(runs: Sequence[Progress], waiting: int, now: float | None 
     if not durations:
         return None
     mean = sum(durations) / len(durations)
-    rest = [max(0.0, _duration(run, mean) - (now - run.begun)) for run in active]
+    rest = [max(0.0, _estimate_duration(run, mean) - (now - run.begun)) for run in active]
     return (sum(rest) + waiting * mean) / max(1, len(active))
 
 
-def _duration(run: Progress, mean: float) -> float:
+def _estimate_duration(run: Progress, mean: float) -> float:
     return (run.ended - run.begun) / run.share if run.share > 0 and run.ended > run.begun > 0 else mean
 
 
-def ranked(runs: Sequence[Progress], metric: str = "") -> tuple[str, list[Progress]]:
+def rank_runs(runs: Sequence[Progress], metric: str = "") -> tuple[str, list[Progress]]:
     """The metric, or `tuning_metric` if it is empty, and the runs that have it, the best first."""
-    metric = metric or tuning_metric(dict.fromkeys(key for run in runs for key in run.row))
-    measured = [run for run in runs if not math.isnan(run.row.get(metric, math.nan))]
-    return metric, sorted(measured, key=lambda run: run.row[metric], reverse=higher_is_better(metric))
+    metric = metric or tuning_metric(dict.fromkeys(key for run in runs for key in run.metrics))
+    measured = [run for run in runs if not math.isnan(run.metrics.get(metric, math.nan))]
+    return metric, sorted(measured, key=lambda run: run.metrics[metric], reverse=higher_is_better(metric))
 
 
-def summary(runs: Sequence[Progress]) -> str:
+def summarize_progress(runs: Sequence[Progress]) -> str:
     """A line for a progress bar: how many runs are not done, and the best run.
 
     >>> runs = [Progress(Path(str(k)), "done", 9, {"eval/average/loss": k}, (f"seed={k}",), 0, 0) for k in (1, 2)]
-    >>> summary([*runs, Progress(Path("3"), "failed", 9, {}, ("seed=3",), 0, 0)])
+    >>> summarize_progress([*runs, Progress(Path("3"), "failed", 9, {}, ("seed=3",), 0, 0)])
     '1 failed, best eval/average/loss 1: seed=1'
     """
     parts = [f"{count} {status}" for status, count in Counter(run.status for run in runs).items() if status != "done"]
-    metric, best = ranked(runs)
+    metric, best = rank_runs(runs)
     if best:
         overrides = dict(zip((run.folder for run in runs), distinct_overrides(runs)))[best[0].folder]
-        parts.append(f"best {metric} {best[0].row[metric]:.4g}: {overrides}")
+        parts.append(f"best {metric} {best[0].metrics[metric]:.4g}: {overrides}")
     return ", ".join(parts)
 
 

@@ -12,11 +12,11 @@ from typing import Any
 import torch
 
 from experiments.record import metrics, records, tracking, writing
-from experiments.record.described import described
-from experiments.record.graph import mixing_fields
+from experiments.record.described import describe_object
+from experiments.record.graph import describe_mixing
 from experiments.record.latest import link_latest
 from experiments.record.lock import Locked
-from experiments.record.settings import flat
+from experiments.record.settings import flatten_config
 from gossip.checkpoint.transfer import catch_error, raise_together
 from gossip.integrations.training import Wrapped, at_average, metrics_of
 from gossip.network.transports.connecting import BEFORE_DISCONNECT
@@ -29,7 +29,7 @@ class Recorder:
     """Records a loop under `gossip.wrap` for `gossip-sgd compare` and W&B. Every rank makes one and calls `log`; rank 0 writes.
 
     The record ends with `close`, a `with` block, `gossip.disconnect` or the script. To continue a record, make the recorder after
-    `gossip.load`: the rows up to the checkpoint stay.
+    `gossip.load`: the evaluations up to the checkpoint stay.
 
     Args:
         optimizer: the result of `wrap`.
@@ -55,9 +55,9 @@ class Recorder:
             )
         self.optimizer, self.folder = optimizer, Path(folder)
         self._open = contextlib.ExitStack()
-        self._sinks: list[writing.Writer | tracking.Off] = []
+        self._sinks: list[writing.Writer | tracking.NullTracker] = []
         self._seconds, self._written = 0.0, True
-        self._bits = self._own_bits = 0.0  # at the last row: per worker, and of this one
+        self._bits = self._own_bits = 0.0  # at the last evaluation: per worker, and of this one
         error = catch_error(lambda: self._begin(track, config))[1] if optimizer.transport.rank == 0 else None
         if optimizer.joined and isinstance(error, Locked):  # the run began without this worker, and another writes
             error = None
@@ -67,7 +67,7 @@ class Recorder:
         self._since = time.perf_counter()
 
     def log(self, evaluate: Callable[[], Numbers] | Numbers | None = None, **train: Any) -> dict[str, float]:
-        """Record one row, at most one per step, and return it. Its own time does not count as training.
+        """Record one evaluation, at most one per step, and return it. Its own time does not count as training.
 
         Args:
             evaluate: returns the model's metrics by name, on the same test data at every rank. It is called for the worker's
@@ -95,14 +95,14 @@ class Recorder:
                 optimizer.steps,
             )
         self._written = any(writers) or alone
-        row = metrics.axes(self._round, self._count_bits(), self._seconds)
-        row |= metrics.summary(owns, {name: values.mean() for name, values in averages.items()})
-        row |= {k if k in ("epoch", "samples") else f"train/{k}": float(v.mean()) for k, v in trains.items()}
-        row["consensus/distance"] = measured["gossip/consensus_distance"]
+        evaluation = metrics.make_axes(self._round, self._count_bits(), self._seconds)
+        evaluation |= metrics.summarize_workers(owns, {name: values.mean() for name, values in averages.items()})
+        evaluation |= {k if k in ("epoch", "samples") else f"train/{k}": float(v.mean()) for k, v in trains.items()}
+        evaluation["consensus/distance"] = measured["gossip/consensus_distance"]
         for sink in () if alone else self._sinks:
-            sink.log(row)
+            sink.log(evaluation)
         self._since = time.perf_counter()
-        return row
+        return evaluation
 
     def close(self) -> None:
         """End the record with the status "done"."""
@@ -118,7 +118,7 @@ class Recorder:
         self._open.__exit__(kind, error, trace)
 
     def _count_bits(self) -> float:
-        """Bits per worker, summed row by row. A mean of the workers' totals would fall when a newcomer joins with none."""
+        """Bits per worker, summed between evaluations. A mean of the workers' totals would fall when a newcomer joins."""
         own = self.optimizer.report()["bits"]
         totals, added = zip(*self.optimizer.transport.gather((self._bits, own - self._own_bits), "count the bits"))
         self._bits, self._own_bits = max(totals) + sum(added) / len(added), own
@@ -135,27 +135,33 @@ class Recorder:
 
     def _begin(self, track: str, given: Numbers) -> None:
         run, inner = get_manager(self.optimizer).describe_run(), self.optimizer.inner
-        algorithm = {key: value for key, value in described(run.algorithm).items() if key != "optimizer"}
+        algorithm = {key: value for key, value in describe_object(run.algorithm).items() if key != "optimizer"}
         config = {
             "algorithm": algorithm,
             "compressor": algorithm.get("compressor"),
-            "optimizer": {"_target_": described(inner)["kind"], **described(inner.defaults)},
+            "optimizer": {"_target_": describe_object(inner)["kind"], **describe_object(inner.defaults)},
             "topology": run.schedule.digest[:8],
             "n": run.schedule.n,
             "local_steps": run.local_steps,
             "overlap": getattr(self.optimizer, "overlap", False),
             "clock": {"kind": self.optimizer.clock},
             "seed": run.seed,
-        } | described(given)
+        } | describe_object(given)
         resume = self.optimizer.steps > 0 and (self.folder / records.METRICS).exists()
-        begun = [row for row in records.read(self.folder).rows if row["round"] <= self._round] if resume else []
+        begun = (
+            [evaluation for evaluation in records.read(self.folder).rows if evaluation["round"] <= self._round]
+            if resume
+            else []
+        )
         self._seconds = begun[-1]["seconds"] if begun else 0.0
-        header = writing.header(config, choices={}, **mixing_fields(config, run.algorithm, run.schedule))
-        varied = [f"{key}={value}" for key, value in flat(described(given)).items()]
+        header = writing.make_header(config, choices={}, **describe_mixing(config, run.algorithm, run.schedule))
+        varied = [f"{key}={value}" for key, value in flatten_config(describe_object(given)).items()]
         with contextlib.ExitStack() as stack:
             last = stack.enter_context(contextlib.ExitStack())  # the record never waits for the tracker's server
             writer = stack.enter_context(writing.Writer(self.folder, header, None, resume, begun))
-            tracker = last.enter_context(tracking.tracker(track, config, self.folder, header=header, varied=varied))
+            tracker = last.enter_context(
+                tracking.open_tracker(track, config, self.folder, header=header, varied=varied)
+            )
             self._sinks = [writer, tracker]
             self._open = stack.pop_all()
         link_latest(self.folder)
@@ -167,7 +173,10 @@ def _floats(numbers: Numbers) -> dict[str, float]:
     return {name: float(value.detach() if torch.is_tensor(value) else value) for name, value in numbers.items()}
 
 
-def _columns(rows: tuple[dict[str, float], ...]) -> dict[str, torch.Tensor]:
+def _columns(evaluations: tuple[dict[str, float], ...]) -> dict[str, torch.Tensor]:
     """Each name with the values of the ranks that have it."""
-    names = dict.fromkeys(name for row in rows for name in row)
-    return {name: torch.tensor([row[name] for row in rows if name in row], dtype=torch.float64) for name in names}
+    names = dict.fromkeys(name for evaluation in evaluations for name in evaluation)
+    return {
+        name: torch.tensor([evaluation[name] for evaluation in evaluations if name in evaluation], dtype=torch.float64)
+        for name in names
+    }

@@ -21,12 +21,12 @@ from typing import Any
 
 from experiments.record import graph
 from experiments.record.columns import Columns
-from experiments.record.effective import effective, uses_graph
-from experiments.record.files import PLAIN, contents, folders, json_object
-from experiments.record.settings import decode, dump, setting
-from experiments.record.upgrade import upgraded
+from experiments.record.effective import drop_unused_parts, uses_graph
+from experiments.record.files import FAST_DECODER, find_folders, parse_json_object, read_regular_file
+from experiments.record.settings import decode, dump, extract_setting
+from experiments.record.upgrade import upgrade_config
 
-METRICS, RUN = "metrics.jsonl", "run.json"
+METRICS, RUN, SWEEP = "metrics.jsonl", "run.json", "sweep.json"
 FORMAT = 3  # 2 is the first with a digest, 3 the first with `gamma`, `spectral_gap` and `user_git`
 STATUSES = ("running", "done", "failed", "incompatible", "diverged", "interrupted")
 RESULTS = (
@@ -34,8 +34,8 @@ RESULTS = (
     "incompatible",
     "diverged",
 )  # outcomes that follow from the config, so that a repetition has the same
-LARGEST = {METRICS: 2**28, RUN: 2**22}  # bytes
-WIDEST = 2000  # most metrics of a row, or options of a config group
+MAX_BYTES = {METRICS: 2**28, RUN: 2**22}  # bytes
+MAX_KEYS = 2000  # most metrics of an evaluation, or options of a config group
 
 
 @dataclass(frozen=True)
@@ -50,17 +50,17 @@ class Run:
     @cached_property
     def rows(self) -> list[dict[str, Any]]:
         """The evaluations, each as a dict."""
-        return self.columns.rows()
+        return self.columns.to_dicts()
 
     @cached_property
     def setting(self) -> str:
         """A text that is equal for runs whose configs differ only in their seeds, or in parts that they do not use."""
-        return dump(setting(self.effective))
+        return dump(extract_setting(self.effective))
 
     @cached_property
     def effective(self) -> dict[str, Any]:
         """The config without the parts that the run does not use, see `experiments.record.effective`."""
-        return effective(self.config)
+        return drop_unused_parts(self.config)
 
     @cached_property
     def fields(self) -> dict[str, Any]:
@@ -70,7 +70,7 @@ class Run:
     @cached_property
     def config(self) -> dict[str, Any]:
         """The config in today's terms, with the defaults of newer keys; `header` has it as it was stored."""
-        return upgraded(self.header.get("config", {}), self.header.get("choices"))
+        return upgrade_config(self.header.get("config", {}), self.header.get("choices"))
 
     @property
     def complete(self) -> bool:
@@ -100,7 +100,7 @@ def fields_of(header: Mapping[str, Any]) -> dict[str, Any]:
     """
     gamma, gap, git = (header.get(key) for key in ("gamma", "spectral_gap", "user_git"))
     if header.get("format", 1) < 3:
-        config = upgraded(header.get("config", {}), header.get("choices"))
+        config = upgrade_config(header.get("config", {}), header.get("choices"))
         gamma = config["algorithm"].get("gamma") if isinstance(config.get("algorithm"), Mapping) else None
         gap = graph.recorded_gap(header.get("mixing")) if uses_graph(config) else None
     numbers = {"gamma": gamma, "spectral_gap": gap}
@@ -117,11 +117,11 @@ def last_line(reason: object) -> str:
 
 def find(root: Path) -> list[Path]:
     """All folders at and under `root` that hold a record; links inside are not followed."""
-    return folders(root, (METRICS, RUN))
+    return find_folders(root, (METRICS, RUN))
 
 
 def read(folder: str | Path) -> Run:
-    """The record in `folder`. An incomplete last line, after a crash, is left out; of two rows of a round the later counts.
+    """The record in `folder`. An incomplete last line, after a crash, is left out; of two lines of a round the later counts.
 
     `status` always has "status", "done" and "planned"; without a run.json the status is "unknown". For a run that was
     killed, run.json still has "running", and "done" is the last recorded round.
@@ -132,9 +132,9 @@ def read(folder: str | Path) -> Run:
     """
     folder = Path(folder)
     files = {}
-    for name, limit in LARGEST.items():
+    for name, limit in MAX_BYTES.items():
         try:
-            files[name] = contents(folder / name, limit)
+            files[name] = read_regular_file(folder / name, limit)
         except (FileNotFoundError, NotADirectoryError):
             continue
         except ValueError as error:
@@ -145,9 +145,9 @@ def read(folder: str | Path) -> Run:
     data, values, digest = files.get(METRICS, b""), {}, None
     if RUN in files:
         try:
-            values = json_object(files[RUN])
+            values = parse_json_object(files[RUN])
             digest = values.pop("digest", None)
-            status |= checked_status(decode(values))
+            status |= validate_status(decode(values))
         except ValueError as error:
             raise ValueError(f"{folder / RUN} is no JSON object ({error}). Mend it, or remove it.") from None
     header, columns = _parse_ordinary(data) or _parse_lines(folder / METRICS, data)
@@ -165,6 +165,25 @@ def read(folder: str | Path) -> Run:
     return Run(folder, header, columns, status)
 
 
+def read_sweep_definition(folder: Path) -> dict[str, Any]:
+    """The overrides of the sweep in a folder, and how many jobs they make; an empty dict if there is none.
+
+    Raises ValueError if it was not written by a sweep.
+    """
+    try:
+        values = parse_json_object(read_regular_file(folder / SWEEP, MAX_BYTES[RUN]))
+    except FileNotFoundError:
+        return {}
+    except ValueError as error:
+        raise ValueError(f"{folder / SWEEP} is no definition of a sweep ({error}). Remove it.") from None
+    overrides, total = values.get("overrides"), values.get("jobs")
+    if not isinstance(overrides, list) or not all(isinstance(o, str) for o in overrides):
+        raise ValueError(f"{folder / SWEEP} has no list of overrides. Remove it.")
+    if total is not None and (type(total) is not int or not 0 <= total < 2**31):
+        raise ValueError(f"{folder / SWEEP} has {total!r:.40} jobs. Remove it.")
+    return values
+
+
 def digest_of(metrics: bytes, status: Mapping[str, Any]) -> str:
     """32 hexadecimal digits of the bytes of `metrics.jsonl` and of the rest of `run.json`, encoded."""
     text = json.dumps({k: v for k, v in status.items() if k != "digest"}, sort_keys=True)
@@ -177,29 +196,31 @@ def _parse_ordinary(data: bytes) -> tuple[dict[str, Any], Columns] | None:
     if not rest.endswith(b"}\n"):
         return None
     try:
-        header, text = checked_header(decode(json_object(first))), rest[:-1].decode("ascii")
-        rows = PLAIN.decode(f"[{text.replace(chr(10), ',')}]")
-        columns = Columns.of(rows)
-        _names(columns)
+        header, text = validate_header(decode(parse_json_object(first))), rest[:-1].decode("ascii")
+        evaluations = FAST_DECODER.decode(f"[{text.replace(chr(10), ',')}]")
+        columns = Columns.of(evaluations)
+        _check_keys(columns)
         rounds = columns["round"]
     except (ValueError, LookupError, TypeError, AttributeError, RecursionError):
         return None
-    flat = len(rows) == text.count("{") == text.count("\n{") + 1  # one object on each line, and none inside another
-    unique = text.count('":') == sum(map(len, rows))  # no key is given twice
+    flat = (
+        len(evaluations) == text.count("{") == text.count("\n{") + 1
+    )  # one object on each line, and none inside another
+    unique = text.count('":') == sum(map(len, evaluations))  # no key is given twice
     ordered = rounds[0] >= 0 and rounds[-1] < math.inf and bool((rounds[1:] > rounds[:-1]).all())
     return (header, columns) if flat and unique and ordered and columns.present("round").all() else None
 
 
 def _parse_lines(path: Path, data: bytes) -> tuple[dict[str, Any], Columns]:
-    """Parse the header and the rows; an incomplete last line is left out, and of two rows of a round the later counts."""
+    """Parse the header and the evaluations. An incomplete last line is left out; of two lines of a round the later counts."""
     objects: list[dict[str, Any]] = []
     lines = data.split(b"\n")
     for number, line in enumerate(lines):
         if not line:
             continue
         try:
-            value = decode(json_object(line))
-            objects.append(checked_row(value) if objects else checked_header(value))
+            value = decode(parse_json_object(line))
+            objects.append(validate_evaluation(value) if objects else validate_header(value))
         except ValueError as error:
             if number == len(lines) - 1:
                 break
@@ -207,11 +228,11 @@ def _parse_lines(path: Path, data: bytes) -> tuple[dict[str, Any], Columns]:
                 f"{path}, line {number + 1} is no JSON object: {line[:60].decode(errors='replace')!r} ({error}). Mend or remove "
                 "the line."
             ) from None
-    by_round = {row["round"]: row for row in objects[1:]}
+    by_round = {evaluation["round"]: evaluation for evaluation in objects[1:]}
     return objects[0] if objects else {}, Columns.of([by_round[round] for round in sorted(by_round)])
 
 
-def checked_header(value: dict[str, Any]) -> dict[str, Any]:
+def validate_header(value: dict[str, Any]) -> dict[str, Any]:
     """Return the header; ValueError if a part of it has a wrong type."""
     for key, kind in {"config": dict, "choices": dict, "started": str, "format": int}.items():
         if not isinstance(value.get(key, kind()), kind):
@@ -220,24 +241,24 @@ def checked_header(value: dict[str, Any]) -> dict[str, Any]:
         raise ValueError("a choice is the name of a file")
     if len(repr(value.get("config"))) > 10**6:
         raise ValueError("a config of more than a million letters")
-    _names(value.get("config", {}))
+    _check_keys(value.get("config", {}))
     return value
 
 
-def _names(config: Mapping[str, Any]) -> None:
+def _check_keys(config: Mapping[str, Any]) -> None:
     """Refuse keys that are no names, and too many keys."""
-    if len(config) > WIDEST:
-        raise ValueError(f"{len(config)} keys, at most {WIDEST}")
+    if len(config) > MAX_KEYS:
+        raise ValueError(f"{len(config)} keys, at most {MAX_KEYS}")
     for key, value in config.items():
         if not key.isprintable() or len(key) > 200:
             raise ValueError(f"the key {key!r:.40}")
         if isinstance(value, Mapping):
-            _names(value)
+            _check_keys(value)
 
 
-def checked_row(value: dict[str, Any]) -> dict[str, Any]:
-    """Return the row; ValueError if it has no round, or a value that is no number."""
-    _names(value)
+def validate_evaluation(value: dict[str, Any]) -> dict[str, Any]:
+    """Return the evaluation; ValueError if it has no round, or a value that is no number."""
+    _check_keys(value)
     for key, number in value.items():
         if isinstance(number, bool) or not isinstance(number, int | float):
             raise ValueError(f"{key} is {number!r:.40}, and a row holds numbers")
@@ -246,7 +267,7 @@ def checked_row(value: dict[str, Any]) -> dict[str, Any]:
     return value
 
 
-def checked_status(value: dict[str, Any]) -> dict[str, Any]:
+def validate_status(value: dict[str, Any]) -> dict[str, Any]:
     """Return the contents of run.json; ValueError if a part of them has a wrong type."""
     if value.get("status") not in STATUSES:
         raise ValueError(f"the status is {value.get('status')!r:.40}")

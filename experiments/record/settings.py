@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from experiments.record.effective import without_refused_compressor
-from experiments.record.upgrade import upgraded
+from experiments.record.upgrade import upgrade_config
 
 _SPECIAL = {"NaN": math.nan, "Infinity": math.inf, "-Infinity": -math.inf}
 _OUTPUT = {"track", "progress", "resume", "resume_average", "checkpoint_every"}  # without influence on the results
@@ -15,7 +15,7 @@ _OUTPUT |= {"checkpoint_sharded", "checkpoint_background"}
 
 # A checkpoint can only be resumed by a run that has these in common with its own.
 _IDENTITY = {"seed", "dtype", "algorithm", "compressor", "task", "partition"}
-FREE = {
+FREE_ON_RESUME = {
     "rounds",
     "epochs",
     "tokens",
@@ -69,21 +69,23 @@ def dump(value: Any) -> str:
     return json.dumps(encode(value), sort_keys=True)
 
 
-def seeds(config: Mapping[str, Any]) -> dict[str, Any]:
+def find_seeds(config: Mapping[str, Any]) -> dict[str, Any]:
     """All seeds of a nested config, by their dotted keys.
 
-    >>> seeds({"seed": 1, "n": 4, "task": {"split_seed": 0}})
+    >>> find_seeds({"seed": 1, "n": 4, "task": {"split_seed": 0}})
     {'seed': 1, 'task.split_seed': 0}
     """
-    return {key: value for key, value in flat(config).items() if f"_{key.rpartition('.')[2]}".endswith("_seed")}
+    return {
+        key: value for key, value in flatten_config(config).items() if f"_{key.rpartition('.')[2]}".endswith("_seed")
+    }
 
 
-def setting(config: Any, seeds: bool = False) -> Any:
+def extract_setting(config: Any, seeds: bool = False) -> Any:
     """The config without its seeds (unless `seeds`), and without options that do not influence the results.
 
     Runs with equal settings are repetitions.
 
-    >>> setting({"n": 4, "seed": 1, "track": "off", "task": {"seed": 1, "batch": 32}})
+    >>> extract_setting({"n": 4, "seed": 1, "track": "off", "task": {"seed": 1, "batch": 32}})
     {'n': 4, 'task': {'batch': 32}}
     """
     left_out = _OUTPUT if seeds else _OUTPUT | {"seed"}
@@ -92,21 +94,21 @@ def setting(config: Any, seeds: bool = False) -> Any:
             config.get("code", "") is None
         ):  # a run without code of the user keeps the setting that it had before this key
             left_out = left_out | {"code"}
-        return {k: setting(v, seeds) for k, v in config.items() if k not in left_out}
-    return [setting(v, seeds) for v in config] if isinstance(config, (list, tuple)) else config
+        return {k: extract_setting(v, seeds) for k, v in config.items() if k not in left_out}
+    return [extract_setting(v, seeds) for v in config] if isinstance(config, (list, tuple)) else config
 
 
-def differences(one: Mapping[str, Any], other: Mapping[str, Any]) -> dict[str, tuple[Any, Any]]:
+def find_differences(one: Mapping[str, Any], other: Mapping[str, Any]) -> dict[str, tuple[Any, Any]]:
     """The options in which two configs differ: {dotted key: (value in one, value in other)}.
 
     Copies of an option, such as n in the topology, are listed once, under the shortest key. A key that an older config lacks
     counts as its default.
 
-    >>> differences({"n": 4, "seed": 0, "task": {"n": 4}}, {"n": 8, "seed": 0, "task": {"n": 8, "d": 3}, "track": "off"})
+    >>> find_differences({"n": 4, "seed": 0, "task": {"n": 4}}, {"n": 8, "seed": 0, "task": {"n": 8, "d": 3}, "track": "off"})
     {'n': (4, 8), 'task.d': (None, 3)}
     """
-    configs = [without_refused_compressor(upgraded(config)) for config in (one, other)]
-    options = [flat(decode(encode(setting(config, seeds=True)))) for config in configs]
+    configs = [without_refused_compressor(upgrade_config(config)) for config in (one, other)]
+    options = [flatten_config(decode(encode(extract_setting(config, seeds=True)))) for config in configs]
     pairs: dict[str, tuple[Any, Any]] = {}
     for key in sorted(options[0].keys() | options[1].keys(), key=lambda key: (key.count("."), key)):
         pair = options[0].get(key), options[1].get(key)
@@ -116,9 +118,9 @@ def differences(one: Mapping[str, Any], other: Mapping[str, Any]) -> dict[str, t
     return pairs
 
 
-def identity(config: Mapping[str, Any]) -> dict[str, Any]:
+def extract_identity(config: Mapping[str, Any]) -> dict[str, Any]:
     """The settings and seeds that a checkpoint keeps of its run."""
-    return encode(setting(config, seeds=True))
+    return encode(extract_setting(config, seeds=True))
 
 
 def refuse_another_run(table: Mapping[str, Any], config: Mapping[str, Any]) -> None:
@@ -135,27 +137,28 @@ def refuse_another_run(table: Mapping[str, Any], config: Mapping[str, Any]) -> N
             f"The checkpoint in {config['resume']} was written by gossip.save. The command resumes only its own runs. "
             "Continue this one by gossip.load in its training loop, or take its model by `gossip-sgd export`."
         )
-    for key, (saved, current) in differences(table["run"], config).items() if table.get("run") else ():
+    for key, (saved, current) in find_differences(table["run"], config).items() if table.get("run") else ():
         if key.partition(".")[0] in _IDENTITY and key.rpartition(".")[2] not in ("n", "device"):
             raise CheckpointError(
                 f"The checkpoint in {config['resume']} is of a run with {key}={saved}, and this one has {key}={current}. "
-                f"A run goes on as it was begun. Resume with {option_for(key, saved)}, or start a run of its own."
+                f"A run goes on as it was begun. Resume with {suggest_option(key, saved)}, or start a run of its own."
             )
 
 
-def option_for(key: str, value: Any) -> str:
+def suggest_option(key: str, value: Any) -> str:
     """The option that gives a key its stored value again.
 
-    >>> option_for("seed", 0), option_for("compressor._target_", "gossip.Identity")
+    >>> suggest_option("seed", 0), suggest_option("compressor._target_", "gossip.Identity")
     ('seed=0', 'compressor=identity')
     """
     return "compressor=identity" if (key, value) == ("compressor._target_", "gossip.Identity") else f"{key}={value}"
 
 
-def word(key: str, value: Any) -> str:
+def format_override(key: str, value: Any) -> str:
     """An option as Hydra reads it, in quotes if needed. Raises TypeError for a value that is no plain data.
 
-    >>> word("optimizer.lr", 0.1), word("clip", None), word("task.path", "my data.csv"), word("resume", "Müller/a")
+    >>> options = {"optimizer.lr": 0.1, "clip": None, "task.path": "my data.csv", "resume": "Müller/a"}
+    >>> tuple(format_override(key, value) for key, value in options.items())
     ('optimizer.lr=0.1', 'clip=null', 'task.path="my data.csv"', 'resume="Müller/a"')
     """
     plain = isinstance(value, str) and re.fullmatch(r"[\w./-]+", value, re.ASCII)
@@ -172,9 +175,9 @@ def _of_numpy(value: Any) -> Any:
     raise TypeError(f"{type(value).__name__} is no plain data")
 
 
-def flat(config: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
+def flatten_config(config: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
     """The options of a nested config: {dotted key: value}."""
     options: dict[str, Any] = {}
     for key, value in config.items():
-        options |= flat(value, f"{prefix}{key}.") if isinstance(value, Mapping) else {f"{prefix}{key}": value}
+        options |= flatten_config(value, f"{prefix}{key}.") if isinstance(value, Mapping) else {f"{prefix}{key}": value}
     return options

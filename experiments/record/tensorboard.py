@@ -34,17 +34,17 @@ class Events:
         indented = "    " + text.replace("\n", "\n    ")  # a code block in Markdown
         self._writers["round"].add_text("config", indented)
 
-    def log(self, row: Mapping[str, Any]) -> None:
+    def log(self, metrics: Mapping[str, Any]) -> None:
         """Write all numbers of an evaluation."""
         for axis in (*STEPS, "simulated"):
-            if axis not in row:
+            if axis not in metrics:
                 continue
             if axis not in self._writers:
                 self._writers[axis] = self._open(axis)
             writer, simulated = self._writers[axis], axis == "simulated"
-            step = row["round" if simulated else axis]
-            time_ = self._begun + row.get("simulated" if simulated else "seconds", 0.0)
-            for key, value in row.items():
+            step = metrics["round" if simulated else axis]
+            time_ = self._begun + metrics.get("simulated" if simulated else "seconds", 0.0)
+            for key, value in metrics.items():
                 writer.add_scalar(key, value, int(step), walltime=time_)
             writer.flush()
 

@@ -1,6 +1,6 @@
 """Sends metrics to W&B or TensorBoard: one run per job, opened in the process that started it. Its errors never end a training.
 
-`tracker` returns an object with `log` and `finish`; with track=off these do nothing. The run's own record
+`open_tracker` returns an object with `log` and `finish`; with track=off these do nothing. The run's record
 (`experiments.record.records`) does not need it. W&B's variables (WANDB_MODE, WANDB_PROJECT, WANDB_ENTITY, WANDB_DIR, WANDB_NAME,
 WANDB_RUN_GROUP, …) work as usual. WANDB_FINISH_TIMEOUT limits the last upload. W&B's system monitor is always off. If an offline
 run is resumed in its own folder, `wandb sync` joins the parts into one run.
@@ -24,9 +24,9 @@ from pathlib import Path
 from typing import Any
 
 from experiments.record import keys, names, records, tensorboard, workers
-from experiments.record.effective import effective
-from experiments.record.names import WHOLE, group
-from experiments.record.settings import FREE, differences, encode
+from experiments.record.effective import drop_unused_parts
+from experiments.record.names import CONFIG_KEY, make_group_name
+from experiments.record.settings import FREE_ON_RESUME, encode, find_differences
 
 GROUPS = ("eval", "consensus", "train", "idle", "staleness", "live", "nonfinite", "privacy")  # plotted over rounds
 _QUIET: dict[str, Any] = {"silent": True, "console": "off", "save_code": False, "disable_git": True}
@@ -37,27 +37,27 @@ FINISH_TIMEOUT = 30.0  # seconds for the last uploads, unless WANDB_FINISH_TIMEO
 log = logging.getLogger(__name__)
 
 
-class Off:
+class NullTracker:
     """A tracker that does nothing, for `track=off`."""
 
-    def log(self, row: Mapping[str, Any]) -> None:
+    def log(self, metrics: Mapping[str, Any]) -> None:
         """Do nothing."""
 
     def finish(self, failed: bool = False) -> None:
         """Do nothing."""
 
-    def __enter__(self) -> "Off":
+    def __enter__(self) -> "NullTracker":
         return self
 
     def __exit__(self, kind, error, trace) -> None:
         self.finish(failed=error is not None)
 
 
-class Tracker(Off):
+class Tracker(NullTracker):
     """A W&B run, or TensorBoard's files, bound to the process that opened them.
 
     Calls from another process or after `finish` are ignored, and so are all errors of the service, each with one warning in the
-    log. Leaving a `with` block finishes the run, as failed if an exception passes. Rows up to the round `sent` are
+    log. Leaving a `with` block finishes the run, as failed if an exception passes. Evaluations up to the round `sent` are
     skipped, because a resumed online run has them already.
     """
 
@@ -69,15 +69,15 @@ class Tracker(Off):
         self._finished = False
         self._begun = time.monotonic()
 
-    def log(self, row: Mapping[str, Any]) -> None:
+    def log(self, metrics: Mapping[str, Any]) -> None:
         """Log an evaluation. `nonfinite` counts its values that are NaN or infinite.
 
         All x-axes are in the same call, as metrics without them would be missing in a plot over another axis.
         """
-        if self._usable("log") and (self._sent is None or row["round"] > self._sent):
-            self._safely(lambda: self._note_order(row))
-            count = sum(isinstance(v, float) and not math.isfinite(v) for v in row.values())
-            self._safely(lambda: self._run.log({**row, "nonfinite": count} if count else dict(row)))
+        if self._usable("log") and (self._sent is None or metrics["round"] > self._sent):
+            self._safely(lambda: self._note_order(metrics))
+            count = sum(isinstance(v, float) and not math.isfinite(v) for v in metrics.values())
+            self._safely(lambda: self._run.log({**metrics, "nonfinite": count} if count else dict(metrics)))
 
     def finish(self, failed: bool = False) -> None:
         """Close the run; a second call does nothing."""
@@ -90,11 +90,11 @@ class Tracker(Off):
         if parts := offline_parts(self._folder) or self._shared_part():
             log.info("to upload: wandb sync %s", " ".join(map(str, parts)))
 
-    def _note_order(self, row: Mapping[str, Any]) -> None:
-        """Keep the order of the metrics in W&B's summary. Its rows lose it, and `compare` shows the first one by default."""
-        if hasattr(self._run, "summary") and not self._order.keys() >= row.keys():
-            self._order |= dict.fromkeys(row)
-            self._run.summary[WHOLE] = json.dumps(list(self._order))
+    def _note_order(self, metrics: Mapping[str, Any]) -> None:
+        """Keep the order of the metrics in W&B's summary. Its history loses it, and `compare` shows the first one by default."""
+        if hasattr(self._run, "summary") and not self._order.keys() >= metrics.keys():
+            self._order |= dict.fromkeys(metrics)
+            self._run.summary[CONFIG_KEY] = json.dumps(list(self._order))
 
     def _close(self, failed: bool) -> None:
         try:
@@ -108,7 +108,7 @@ class Tracker(Off):
             os.environ[OFFLINE] = "1"
 
     def _log_media(self) -> None:
-        if items := media(self._folder, time.monotonic() - self._begun):
+        if items := make_media(self._folder, time.monotonic() - self._begun):
             # A table makes W&B ask its server at once, and `finish_timeout` does not cover that wait.
             thread = threading.Thread(target=self._safely, args=(lambda: self._run.log(items),), daemon=True)
             thread.start()
@@ -141,7 +141,7 @@ class Tracker(Off):
             log.warning(text)
 
 
-def tracker(
+def open_tracker(
     track: str,
     config: Mapping[str, Any],
     folder: str | Path,
@@ -150,7 +150,7 @@ def tracker(
     *,
     header: Mapping[str, Any] | None = None,
     varied: Sequence[str] = (),
-) -> Off:
+) -> NullTracker:
     """The tracker of a run; call it once per run, in the parent process.
 
     Args:
@@ -167,7 +167,7 @@ def tracker(
     this process and its children (variable `OFFLINE`), so that a sweep waits only once; an offline run goes on without W&B. The
     same holds for the runs after one whose last uploads have timed out. A run that the user has opened stays open.
 
-    >>> tracker("off", {}, ".").log({"round": 1})
+    >>> open_tracker("off", {}, ".").log({"round": 1})
     """
     if track not in keys.TRACKERS:
         raise ValueError(
@@ -179,19 +179,19 @@ def tracker(
             return Tracker(tensorboard.Events(config, Path(folder)), Path(folder), "TensorBoard")
         except Exception as error:  # from its packages or the disk
             _warn_once(f"TensorBoard did not start, the run goes on without it ({type(error).__name__}: {error})")
-            return Off()
+            return NullTracker()
     mode = os.environ.get("WANDB_MODE") or ("online" if "WANDB_SWEEP_ID" in os.environ else track)
     mode = {"dryrun": "offline", "run": "online"}.get(mode, mode)
     mode = "offline" if mode == "online" and OFFLINE in os.environ else mode
     if track == "off" or mode in ("off", "disabled"):
-        return Off()
+        return NullTracker()
     try:
         import wandb
 
         if wandb.setup().settings.mode == "disabled":  # by `wandb disabled` in this folder
-            return Off()
+            return NullTracker()
         if mode == "online":
-            if reason := _unreachable(wandb.setup().settings.base_url, timeout / 2):
+            if reason := _find_connection_problem(wandb.setup().settings.base_url, timeout / 2):
                 raise ConnectionError(reason)
             _log_in(timeout)
         id, continued = _identify(config, Path(folder), mode == "online", swept)
@@ -199,17 +199,17 @@ def tracker(
             project=os.environ.get("WANDB_PROJECT") or "gossip-sgd",
             entity=os.environ.get("WANDB_ENTITY") or None,
             dir=os.environ.get("WANDB_DIR") or str(folder),
-            group=os.environ.get("WANDB_RUN_GROUP") or group(config),
+            group=os.environ.get("WANDB_RUN_GROUP") or make_group_name(config),
             job_type=os.environ.get("WANDB_JOB_TYPE") or str(config.get("study") or "train"),
-            tags=os.environ["WANDB_TAGS"].split(",") if os.environ.get("WANDB_TAGS") else names.tags(config),
+            tags=os.environ["WANDB_TAGS"].split(",") if os.environ.get("WANDB_TAGS") else names.make_tags(config),
             name=os.environ.get("WANDB_NAME") or names.run_name(config, varied or _agent_options()) or None,
             id=id,
             resume="allow" if continued else None,
             allow_val_change=True if continued else None,
-            config=_uploaded(config, header or {}),
+            config=_make_wandb_config(config, header or {}),
             mode=mode,  # type: ignore[arg-type]
             reinit="create_new",
-            settings=_settings(timeout, mode == "online"),
+            settings=_make_settings(timeout, mode == "online"),
         )
         for axis in keys.AXES:
             run.define_metric(axis)
@@ -225,22 +225,24 @@ def tracker(
         log.warning("%s. Its record is in %s all the same. track=off silences this.", text, folder)
         _warn_once(text)
         if mode != "online":
-            return Off()
+            return NullTracker()
         os.environ[OFFLINE] = "1"
-        return tracker(track, config, folder, timeout, swept, header=header, varied=varied)
+        return open_tracker(track, config, folder, timeout, swept, header=header, varied=varied)
     log.info("W&B: %s", run.url if mode == "online" else mode)  # an offline run warns that it has none
     return Tracker(run, Path(folder), sent=sent)
 
 
-def _uploaded(config: Mapping[str, Any], header: Mapping[str, Any]) -> dict[str, Any]:
-    """W&B's config: ours, the fields that follow from it, and under `WHOLE` what `experiments.comparison.remote` reads."""
-    fields = records.fields_of({"config": config, **header}) | {"graph": names.graph_name(effective(config)) or None}
+def _make_wandb_config(config: Mapping[str, Any], header: Mapping[str, Any]) -> dict[str, Any]:
+    """W&B's config: ours, the fields that follow from it, and under `CONFIG_KEY` what `experiments.comparison.remote` reads."""
+    fields = records.fields_of({"config": config, **header}) | {
+        "graph": names.graph_name(drop_unused_parts(config)) or None
+    }
     kept = {key: header[key] for key in ("format", "choices", "gamma", "spectral_gap", "user_git") if key in header}
     exact = json.dumps(encode(kept | {"config": config}))  # as text, because W&B sorts keys and turns 1.0 into 1
-    return encode({**fields, **config, WHOLE: {"config": config, "header": exact}})
+    return encode({**fields, **config, CONFIG_KEY: {"config": config, "header": exact}})
 
 
-def _settings(timeout: float, online: bool) -> Any:
+def _make_settings(timeout: float, online: bool) -> Any:
     import wandb
 
     settings = wandb.Settings(init_timeout=timeout, login_timeout=timeout, **_QUIET)
@@ -294,8 +296,8 @@ def _online_id(config: Mapping[str, Any], folder: Path) -> str | None:
     """The id of the online run that this one continues. A resume with other settings, in another folder, is a new run."""
     sources = [folder]
     if config.get("resume") and not config.get("resume_average") and Path(config["resume"], records.METRICS).exists():
-        changed = differences(records.read(config["resume"]).config, config)
-        if all(FREE.intersection(key.split(".")) for key in changed):
+        changed = find_differences(records.read(config["resume"]).config, config)
+        if all(FREE_ON_RESUME.intersection(key.split(".")) for key in changed):
             sources.append(Path(config["resume"]))
     for source in sources:
         if stored := _stored_id(source):
@@ -305,7 +307,7 @@ def _online_id(config: Mapping[str, Any], folder: Path) -> str | None:
     return None
 
 
-def media(folder: Path, seconds: float) -> dict[str, Any]:
+def make_media(folder: Path, seconds: float) -> dict[str, Any]:
     """Tables and images for W&B: the metrics of all workers, the graph with its spectral properties, and the partition.
 
     Graph and partition are drawn only for runs that took longer than the drawing.
@@ -325,26 +327,26 @@ def media(folder: Path, seconds: float) -> dict[str, Any]:
     if mixing := header.get("mixing"):
         from experiments.record import graph
 
-        W = graph.weights(mixing)
+        W = graph.read_weights(mixing)
         summary = graph.spectral_summary(W, mixing.get("contraction"))
         caption = ", ".join(f"{name}: {value}" for name, value in summary.items())
-        items["graph"] = _image(graph.picture(W, "png"), caption)
+        items["graph"] = _make_image(graph.draw_graph(W, "png"), caption)
     if split := header.get("split"):
         from experiments.data import picture
 
         drawn = picture.image(picture.from_record(split), "png")
-        items["split"] = _image(drawn, "samples of each label at each worker")
+        items["split"] = _make_image(drawn, "samples of each label at each worker")
     return items
 
 
-def _image(png: bytes, caption: str) -> Any:
+def _make_image(png: bytes, caption: str) -> Any:
     import wandb
     from PIL import Image
 
     return wandb.Image(Image.open(io.BytesIO(png)), caption=caption)
 
 
-def _unreachable(url: str, seconds: float) -> str | None:
+def _find_connection_problem(url: str, seconds: float) -> str | None:
     """The reason why no server answers within so many seconds; W&B itself would try for a minute.
 
     None if one answers, whatever it says, and if only W&B can tell (certificates, other kinds of proxy).

@@ -18,31 +18,31 @@ from experiments.record.effective import IDENTITY
 CONF = Path(__file__).parent.parent / "conf"
 
 
-def upgraded(config: Mapping[str, Any], choices: Mapping[str, str] | None = None) -> dict[str, Any]:
+def upgrade_config(config: Mapping[str, Any], choices: Mapping[str, str] | None = None) -> dict[str, Any]:
     """A copy of a resolved config, as the same command would compose it today.
 
     `choices` names the file that was chosen in each group. Without it, files are recognised by their `_target_` or `kind`.
 
     >>> stored = {"algorithm": {"_target_": "gossip.ExactDiffusion"}, "task": {}, "launch": {"kind": "here"}}
-    >>> config = upgraded(stored)
+    >>> config = upgrade_config(stored)
     >>> config["algorithm"]["nids"], config["objective"], config["attack"]
     (False, 'workers', {})
     """
-    root = _renamed(config)
+    root = _rename_targets(config)
     if not {"algorithm", "task", "launch"} <= root.keys():  # not a config of `experiments.train`
         return root
     if isinstance(root["algorithm"], dict) and root["algorithm"].get("secret"):
         root["algorithm"]["secret"] = True  # the number itself was once recorded
     if pooled_batchnorm(root) and may_have_batchnorm(root):
         root["batchnorm"] = "pool"
-    _share_copies(root, {key: node for key, node in root.items() if isinstance(node, dict) and _kind(node)})
+    _share_copies(root, {key: node for key, node in root.items() if isinstance(node, dict) and _get_kind(node)})
     added: list[tuple[dict[str, Any], str]] = []
-    _complete(root, _file("", "train"), "", choices or {}, added)
+    _add_defaults(root, _load_file("", "train"), "", choices or {}, added)
     for node, key in added:
-        node[key] = _resolved(node[key], root)
+        node[key] = _resolve_references(node[key], root)
         if node is root["algorithm"] and key == "compressor":  # it used none before it had this option
             node[key] = dict(IDENTITY)
-    return _renamed(root)  # a copy in which no two keys share a node
+    return _rename_targets(root)  # a copy in which no two keys share a node
 
 
 def pooled_batchnorm(stored: Mapping[str, Any]) -> bool:
@@ -62,29 +62,31 @@ def may_have_batchnorm(config: Mapping[str, Any]) -> bool:
         return False
     model = task.get("model")
     if model is None:  # the task has none, or its own
-        kind = str(_kind(task))
+        kind = str(_get_kind(task))
         return kind.endswith(".own.python") or not kind.startswith("experiments.data.tasks.")
     if isinstance(model, str):  # a name in place of a choice
-        return model not in _names("task/model") or may_have_batchnorm({"task": {"model": _file("task/model", model)}})
+        return model not in _list_choices("task/model") or may_have_batchnorm(
+            {"task": {"model": _load_file("task/model", model)}}
+        )
     if not isinstance(model, Mapping):
         return True
     if isinstance(layers := model.get("layers"), str):  # the text of a module, which may have been cut
         return "BatchNorm" in layers or len(layers) >= 2000
     if "norm" in model:
         return model["norm"] == "batch"
-    kind = str(_kind(model))
+    kind = str(_get_kind(model))
     return kind.startswith("experiments.data.libraries.") or not kind.startswith("experiments.data.")
 
 
-def _renamed(node: Any, key: str = "") -> Any:
+def _rename_targets(node: Any, key: str = "") -> Any:
     if isinstance(node, Mapping):
-        return {key: _renamed(value, key) for key, value in node.items()}
+        return {key: _rename_targets(value, key) for key, value in node.items()}
     if isinstance(node, list):
-        return [_renamed(value) for value in node]
+        return [_rename_targets(value) for value in node]
     return deprecated.present(node) if key in ("_target_", "kind") and isinstance(node, str) else node
 
 
-def _kind(node: Mapping[str, Any]) -> Any:
+def _get_kind(node: Mapping[str, Any]) -> Any:
     return node.get("_target_", node.get("kind"))
 
 
@@ -97,7 +99,7 @@ def _share_copies(node: dict[str, Any], groups: Mapping[str, dict[str, Any]]) ->
                 node[key] = next((group for group in groups.values() if group == value), value)
 
 
-def _complete(
+def _add_defaults(
     node: dict[str, Any],
     file: Mapping[str, Any],
     group: str,
@@ -111,19 +113,19 @@ def _complete(
         if key not in node:
             node[key] = copy.deepcopy(default)
             added.append((node, key))
-        elif isinstance(default, dict) and isinstance(node[key], dict) and _kind(default) == _kind(node[key]):
-            _complete(node[key], default, group, choices, added)
+        elif isinstance(default, dict) and isinstance(node[key], dict) and _get_kind(default) == _get_kind(node[key]):
+            _add_defaults(node[key], default, group, choices, added)
     for key, default in file.get("defaults", {}).items():
         inner = f"{group}/{key}".lstrip("/")
         if key not in node and default is None:
             node[key] = None
         elif key not in node:
-            _complete(node.setdefault(key, {}), _file(inner, default), inner, choices, added)
+            _add_defaults(node.setdefault(key, {}), _load_file(inner, default), inner, choices, added)
         elif isinstance(node[key], dict):
-            _complete(node[key], _source(node[key], inner, choices.get(inner)), inner, choices, added)
+            _add_defaults(node[key], _find_source_file(node[key], inner, choices.get(inner)), inner, choices, added)
 
 
-def _source(node: Mapping[str, Any], group: str, choice: str | None) -> dict[str, Any]:
+def _find_source_file(node: Mapping[str, Any], group: str, choice: str | None) -> dict[str, Any]:
     """The chosen file, or else the one most like the node; nothing for a user's own file."""
 
     def distance(file: Mapping[str, Any]) -> tuple[int, int, int]:
@@ -131,17 +133,17 @@ def _source(node: Mapping[str, Any], group: str, choice: str | None) -> dict[str
         changed = sum(file[key] != node[key] for key in node if key in file)
         return unknown, changed, sum(bool(file[key]) for key in file if key not in node)
 
-    files = [_file(group, name) for name in _names(group) if choice in (None, name)]
-    return min((file for file in files if _kind(file) == _kind(node)), key=distance, default={})
+    files = [_load_file(group, name) for name in _list_choices(group) if choice in (None, name)]
+    return min((file for file in files if _get_kind(file) == _get_kind(node)), key=distance, default={})
 
 
 @cache
-def _names(group: str) -> list[str]:
+def _list_choices(group: str) -> list[str]:
     return sorted(path.stem for path in (CONF / group).glob("*.yaml"))
 
 
 @cache
-def _file(group: str, name: str) -> dict[str, Any]:
+def _load_file(group: str, name: str) -> dict[str, Any]:
     """A config file merged with those it extends; its "defaults" are {group inside it: default choice}."""
     from omegaconf import OmegaConf  # here, as a training loop records without it
 
@@ -150,8 +152,8 @@ def _file(group: str, name: str) -> dict[str, Any]:
     for entry in own.get("defaults", ()):
         if isinstance(entry, dict):
             groups |= {key.removeprefix("override "): default_choice(choice) for key, choice in entry.items()}
-        elif entry in _names(group):
-            inherited |= _file(group, entry)
+        elif entry in _list_choices(group):
+            inherited |= _load_file(group, entry)
             groups |= inherited["defaults"]
     return inherited | own | {"defaults": {key: choice for key, choice in groups.items() if key.isidentifier()}}
 
@@ -165,13 +167,13 @@ def default_choice(entry: str | None) -> str | None:
     return entry and re.sub(r"\$\{\w+:(\w+),.*", r"\1", entry)
 
 
-def _resolved(value: Any, root: Mapping[str, Any]) -> Any:
+def _resolve_references(value: Any, root: Mapping[str, Any]) -> Any:
     """A default with its references, such as ${seed}, replaced by the config's values."""
     if isinstance(value, dict):
-        return {key: _resolved(inner, root) for key, inner in value.items()}
+        return {key: _resolve_references(inner, root) for key, inner in value.items()}
     if not isinstance(value, str) or not (reference := re.fullmatch(r"\$\{([\w.]+)\}", value)):
         return value
     value = root
     for key in reference[1].split("."):
         value = value.get(key) if isinstance(value, Mapping) else None
-    return _renamed(value)
+    return _rename_targets(value)

@@ -1,4 +1,4 @@
-"""The metrics of each worker, in `workers.jsonl` beside the record: one line per evaluation, for runs of up to `MOST` workers.
+"""The metrics of each worker, in `workers.jsonl` beside the record: one line per evaluation, for runs of up to 128 workers.
 
 A line is {"round": 25, "workers": [0, 1, …], "accuracy": [0.7, 0.6, …], "distance": […]}; the distance is ‖xᵢ − x̄‖².
 """
@@ -10,16 +10,16 @@ from collections.abc import Container, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from experiments.record.files import contents, json_object, replace
+from experiments.record.files import parse_json_object, read_regular_file, write_atomically
 from experiments.record.settings import decode, encode
 
 NAME = "workers.jsonl"
-MOST = 128
-LARGEST = 2**27  # bytes
+MAX_WORKERS = 128
+MAX_BYTES = 2**27  # bytes
 
 
 class Evaluation(dict[str, float]):
-    """A row of metrics with those of each worker: `each` maps a metric to a list of numbers, and "workers" to their numbers.
+    """Metrics, with those of each worker: `each` maps a metric to a list of numbers, and "workers" to their ids.
 
     `steps` are the local steps of a worker so far, from which the learning rate follows.
     """
@@ -28,22 +28,22 @@ class Evaluation(dict[str, float]):
     steps: float = 0.0
 
 
-def write(folder: Path, row: Mapping[str, float]) -> None:
-    """Append a line, if the row has metrics of each worker."""
-    each = getattr(row, "each", None)
-    if each and len(each["workers"]) <= MOST:
+def write(folder: Path, metrics: Mapping[str, float]) -> None:
+    """Append a line, if the evaluation has metrics of each worker."""
+    each = getattr(metrics, "each", None)
+    if each and len(each["workers"]) <= MAX_WORKERS:
         with (folder / NAME).open("a") as file:
-            file.write(json.dumps(encode({"round": row["round"], **each})) + "\n")
+            file.write(json.dumps(encode({"round": metrics["round"], **each})) + "\n")
 
 
-def cut(folder: Path, rounds: Container[float]) -> None:
+def keep_rounds(folder: Path, rounds: Container[float]) -> None:
     """Keep only the lines of these rounds; an incomplete line is removed, too."""
     with contextlib.suppress(FileNotFoundError):
         kept = []
-        for line in contents(folder / NAME, LARGEST).splitlines(keepends=True):
+        for line in read_regular_file(folder / NAME, MAX_BYTES).splitlines(keepends=True):
             with contextlib.suppress(ValueError, TypeError, KeyError):
-                kept += [line] if json_object(line)["round"] in rounds else []
-        replace(folder / NAME, lambda file: file.write(b"".join(kept)))
+                kept += [line] if parse_json_object(line)["round"] in rounds else []
+        write_atomically(folder / NAME, lambda file: file.write(b"".join(kept)))
 
 
 def read(folder: Path) -> dict[str, Any] | None:
@@ -52,7 +52,7 @@ def read(folder: Path) -> dict[str, Any] | None:
     Rounds in which other workers took part than in the first are left out.
     """
     with contextlib.suppress(OSError, ValueError, TypeError, LookupError, ArithmeticError):
-        lines = [decode(json_object(line)) for line in contents(folder / NAME, LARGEST).splitlines()]
+        lines = [decode(parse_json_object(line)) for line in read_regular_file(folder / NAME, MAX_BYTES).splitlines()]
         first = lines[0]["workers"]
         lines = [line for line in lines if line["workers"] == first]
         rounds, keys = [line.pop("round") for line in lines], [k for k in lines[0] if k != "workers"]

@@ -15,8 +15,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, BinaryIO
 
 from experiments.record import lock, records, workers
-from experiments.record.files import replace
-from experiments.record.settings import decode, encode, seeds, word
+from experiments.record.files import write_atomically
+from experiments.record.settings import decode, encode, find_seeds, format_override
 
 if TYPE_CHECKING:
     from graphs import Topology
@@ -24,16 +24,16 @@ if TYPE_CHECKING:
 _PACKAGES = ("gossip-sgd", "torch", "numpy", "torch-geometric", "hydra-core", "wandb")
 
 
-def header(config: Mapping[str, Any], topology: "Topology | None" = None, **more: Any) -> dict[str, Any]:
+def make_header(config: Mapping[str, Any], topology: "Topology | None" = None, **more: Any) -> dict[str, Any]:
     """All that is needed to repeat a run: the resolved config, the commits of this code and of the working directory (and whether
     files were changed), versions, seeds, and the digest of the topology if there is one."""
     return {
         "format": records.FORMAT,
         "config": encode(config),
-        "git": git(),
-        "user_git": git(Path.cwd()),
-        "versions": versions(),
-        "seeds": seeds(config),
+        "git": read_git_state(),
+        "user_git": read_git_state(Path.cwd()),
+        "versions": read_versions(),
+        "seeds": find_seeds(config),
         "topology": None if topology is None else topology.digest,
         "started": time.strftime("%Y-%m-%dT%H:%M:%S%z"),
         **encode(more),
@@ -41,7 +41,7 @@ def header(config: Mapping[str, Any], topology: "Topology | None" = None, **more
 
 
 @cache  # this process has loaded the code of that moment, even if more is committed while it runs
-def git(folder: Path = Path(__file__).parent) -> dict[str, Any] | None:
+def read_git_state(folder: Path = Path(__file__).parent) -> dict[str, Any] | None:
     """{"commit", "dirty"} of the repository of a folder, by default of this code; None without a repository or without git."""
 
     def run(*words: str) -> str:
@@ -55,7 +55,7 @@ def git(folder: Path = Path(__file__).parent) -> dict[str, Any] | None:
 
 
 @cache
-def versions() -> dict[str, str]:
+def read_versions() -> dict[str, str]:
     """The versions of the most important packages."""
     versions = {}
     for package in _PACKAGES:
@@ -72,8 +72,9 @@ class Writer:
         record.log({"round": 10, "eval/average/accuracy": 0.7})
     ```
     Leaving the block writes the status "done", or "failed" with the traceback; `finish` sets another.
-    The record of a resumed run begins with the rows `begun`, up to its checkpoint. With `resume` it replaces the one in the
-    folder: what was recorded after the checkpoint comes anew, perhaps with other settings. Further keywords are kept in run.json.
+    The record of a resumed run begins with the evaluations `begun`, up to its checkpoint. With `resume` it replaces the one
+    in the folder: what was recorded after the checkpoint comes anew, perhaps with other settings. Further keywords are kept in
+    run.json.
 
     Raises:
         ValueError: the folder holds a run already, and `resume` is false.
@@ -93,7 +94,7 @@ class Writer:
         self.folder = Path(folder)
         self.folder.mkdir(parents=True, exist_ok=True)
         self._path = self.folder / records.METRICS
-        self._rounds: set[float] = {row["round"] for row in begun}
+        self._rounds: set[float] = {evaluation["round"] for evaluation in begun}
         self.last: dict[str, Any] = dict(begun[-1]) if begun else {}
         self._lock = contextlib.ExitStack()
         self._lock.enter_context(lock.hold(self.folder))
@@ -101,24 +102,24 @@ class Writer:
             if not resume:
                 refuse_former(self.folder)
             (self.folder / records.RUN).unlink(missing_ok=True)  # its digest fits no other record
-            replace(self._path, lambda file: file.write(b"".join(map(_line, (header, *begun)))))
+            write_atomically(self._path, lambda file: file.write(b"".join(map(_encode_line, (header, *begun)))))
             self._inode = self._path.stat().st_ino
-            workers.cut(self.folder, self._rounds if resume else ())
+            workers.keep_rounds(self.folder, self._rounds if resume else ())
             self._status = {"status": "running", "started": time.time(), "planned": planned, "pid": os.getpid(), **more}
             self._save()
         except BaseException:
             self._lock.close()
             raise
 
-    def log(self, row: Mapping[str, Any]) -> None:
-        """Append one evaluation and flush it. A row of a recorded round is left out."""
-        if row["round"] in self._rounds:
+    def log(self, evaluation: Mapping[str, Any]) -> None:
+        """Append one evaluation and flush it. One of a recorded round is left out."""
+        if evaluation["round"] in self._rounds:
             return
-        self._rounds.add(row["round"])
-        # First the workers' file: on resume its rounds without a row are cut off, and those with a row are not written again.
-        workers.write(self.folder, row)
-        self._write(row)
-        self.last = decode(encode(row))
+        self._rounds.add(evaluation["round"])
+        # First the workers' file: a resume cuts off its rounds that the record lacks, and does not write the others again.
+        workers.write(self.folder, evaluation)
+        self._write(evaluation)
+        self.last = decode(encode(evaluation))
 
     def finish(self, status: str = "done", reason: str | None = None) -> None:
         """Write the final run.json, once; `reason` is a sentence or a traceback."""
@@ -163,7 +164,7 @@ class Writer:
 
     def _write(self, line: Mapping[str, Any]) -> None:
         with self._file() as file:
-            file.write(_line(line))
+            file.write(_encode_line(line))
 
     @contextlib.contextmanager
     def _file(self) -> Iterator[BinaryIO]:
@@ -186,7 +187,7 @@ class Writer:
         write_status(self.folder, self._status)
 
 
-def _line(values: Mapping[str, Any]) -> bytes:
+def _encode_line(values: Mapping[str, Any]) -> bytes:
     return json.dumps(encode(values), allow_nan=False).encode() + b"\n"
 
 
@@ -194,7 +195,7 @@ def refuse_former(folder: Path) -> None:
     """Raise ValueError if a folder holds a run that has begun."""
     path = folder / records.METRICS
     if os.path.lexists(path) and not (path.is_file() and not path.stat().st_size):
-        resume = shlex.quote(word("resume", str(folder)))
+        resume = shlex.quote(format_override("resume", str(folder)))
         raise ValueError(
             f"{folder} already holds a run. A record is never overwritten. Choose another folder, or resume ({resume})."
         )
@@ -210,18 +211,18 @@ def write_status(folder: str | Path, status: Mapping[str, Any]) -> None:
     values, metrics = encode(status), path.with_name(records.METRICS)
     data = None if values["status"] == "running" else metrics.read_bytes() if metrics.is_file() else b""
     try:
-        replace(path, lambda file: file.write(_text(values, data)))
+        write_atomically(path, lambda file: file.write(_encode_status(values, data)))
     except OSError as error:
         if error.errno not in (errno.ENOSPC, errno.EDQUOT) or not path.is_file():
             raise
         short = {key: values.get(key) for key in ("status", "done", "planned")}
         short["reason"] = str(values.get("reason"))[-500:]
         with open(path, "r+b", opener=lambda name, flags: os.open(name, flags | _NOFOLLOW)) as file:
-            file.write(_text(short, data))  # fits into the disk block of the former file
+            file.write(_encode_status(short, data))  # fits into the disk block of the former file
             file.truncate()
 
 
-def _text(status: dict[str, Any], data: bytes | None) -> bytes:
+def _encode_status(status: dict[str, Any], data: bytes | None) -> bytes:
     """The text of run.json, with its digest unless the run goes on."""
     signed = status if data is None else status | {"digest": records.digest_of(data, status)}
     return (json.dumps(signed, indent=1, allow_nan=False) + "\n").encode()

@@ -145,8 +145,8 @@ class EventRun:
     def collect_metrics(self) -> dict[str, float]:
         """The loss, over the workers that have done a step, idle shares and staleness."""
         values = {"train/loss": float(self.net.gather(self.losses).nanmean())}
-        values |= metrics.idleness(torch.tensor(self.queue.idle, dtype=torch.float64), self.queue.time)
-        return values | metrics.staleness(self.queue.staleness)
+        values |= metrics.summarize_idle_time(torch.tensor(self.queue.idle, dtype=torch.float64), self.queue.time)
+        return values | metrics.summarize_staleness(self.queue.staleness)
 
     def gather_checkpoint(self) -> dict[str, Any]:
         """A copy of the whole checkpoint; every process must call it."""

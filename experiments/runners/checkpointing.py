@@ -6,7 +6,7 @@ from typing import Any
 from torch import Tensor
 
 from experiments.data.protocols import Task, layout_of, model_of
-from experiments.record.settings import identity
+from experiments.record.settings import extract_identity
 from experiments.runners.data_progress import saved_stages
 from experiments.runners.setup import Setup
 from gossip.checkpoint.description import describe_model
@@ -57,7 +57,7 @@ def describe_run(config: Mapping[str, Any], setup: Setup) -> dict[str, Any]:
     """The settings that a resume compares, and what an export needs to know."""
     attackers = [] if setup.attack is None else list(setup.attack.workers)
     return {
-        "run": identity(config),
+        "run": extract_identity(config),
         "layout": _describe_layout(setup.task),
         "attackers": attackers,
         "personalized": setup.algorithm.personalizes,

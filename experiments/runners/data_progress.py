@@ -12,7 +12,7 @@ from experiments.data.continued import ContinuedBatches, Stage
 from experiments.data.protocols import HasBatches, HasPartition, Task, batch_and_size, supports, tokens_per_step
 from experiments.data.supervised.batches import Batches
 from experiments.data.supervised.sources import Stream
-from experiments.record.files import located
+from experiments.record.files import resolve_latest
 from experiments.runners.interval import has_simulated_interval, plan_intervals
 from gossip import checkpoint
 from gossip.accumulation import batches_per_step
@@ -36,7 +36,7 @@ def read_progress(config: Mapping[str, Any], task: Task) -> Progress | None:
     if config.get("resume") is None or not batch:
         return None
     try:
-        folder = located(config["resume"])
+        folder = resolve_latest(config["resume"])
         table, former = _read_checkpoint(folder.parent if folder.suffix == ".pt" else folder, config)
         n, worked = int(table["n"]), dict(table.get("worked") or {})
         end, begin = _count_steps(table, former, config, batches_per_step(task))

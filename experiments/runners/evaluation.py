@@ -16,7 +16,7 @@ class EvaluationPoint(NamedTuple):
     Attributes:
         x, losses: (m, d) and (m,), of the workers in this process.
         workers: the ids of all that are left.
-        round, bits, seconds, simulated: see `experiments.record.metrics.axes`.
+        round, bits, seconds, simulated: see `experiments.record.metrics.make_axes`.
         work: the local `steps`, with the `samples`, `epoch` and private `releases` that apply.
         traffic: the messages and the bits in the meters of all workers.
         last: whether the run is over.
@@ -44,7 +44,9 @@ def evaluate_models(
         x, sent = metrics.final_average(net, x, len(point.workers))
         bits += sent
     individually = setup.tests_workers and (point.last or config["evaluate_workers"])
-    evaluation = metrics.measured(task, net, x, point.losses, point.workers, individually=individually, merged=merged)
+    evaluation = metrics.measure_models(
+        task, net, x, point.losses, point.workers, individually=individually, merged=merged
+    )
     return _add_axes(evaluation, setup, point, bits), x
 
 
@@ -62,10 +64,10 @@ def evaluate_models_in_turn(
 
 
 def _add_axes(evaluation: Evaluation, setup: Setup, point: EvaluationPoint, bits: float) -> Evaluation:
-    evaluation |= metrics.axes(point.round, bits, point.seconds, point.simulated) | dict(point.work)
+    evaluation |= metrics.make_axes(point.round, bits, point.seconds, point.simulated) | dict(point.work)
     evaluation.steps = evaluation.pop("steps")
     if "releases" in evaluation:
-        evaluation |= privacy.metrics(setup.task, setup.algorithm, evaluation.pop("releases"))
+        evaluation |= privacy.summarize_privacy(setup.task, setup.algorithm, evaluation.pop("releases"))
     if setup.algorithm.get_compressor() is not None:
         evaluation |= metrics.compression_ratio(point.x, *point.traffic)
     return evaluation

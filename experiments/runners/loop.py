@@ -287,7 +287,7 @@ class TrainingLoop:
             seconds=self.seconds,
             simulated=run.simulated,
             work=self._count_work(),
-            traffic=metrics.traffic(net),
+            traffic=metrics.count_traffic(net),
             last=run.finished,
         )
         evaluation, models = evaluate_models(self.config, run.setup, net, point)
@@ -313,7 +313,7 @@ class TrainingLoop:
     def _count_work_of_rounds(self) -> dict[str, float]:
         """The steps, samples and epochs that the rounds so far come to with this config."""
         steps = self.run.mean_steps
-        return {"steps": steps} | metrics.work(self.run.setup.task, steps, self.config["n"])
+        return {"steps": steps} | metrics.count_work(self.run.setup.task, steps, self.config["n"])
 
     def _count_work(self) -> dict[str, float]:
         """The steps, samples, epochs and private releases since the very start, also of a resumed run."""
@@ -324,6 +324,6 @@ class TrainingLoop:
 
     def _count_releases(self) -> float:
         """The most noisy gradients that any example was part of."""
-        return self._former_releases + privacy.releases(
+        return self._former_releases + privacy.count_releases(
             self.run.setup.task, self.run.step_counts, self._steps_at_resume
         )

@@ -10,7 +10,7 @@ from hydra.utils import instantiate
 from torch.optim.lr_scheduler import CosineAnnealingLR
 
 import gossip
-from experiments.data.lengths import count_warmup_steps, steps_of, steps_per_epoch
+from experiments.data.lengths import count_warmup_steps, round_up_steps, steps_per_epoch
 from experiments.data.protocols import Task, layout_of, model_of
 from experiments.runners.interval import count_steps, has_simulated_interval
 from experiments.schedulers import Warmup, cosine, multistep
@@ -67,7 +67,7 @@ def _build_scheduler(config: Mapping[str, Any], task: Task) -> Callable[..., Any
         scheduler = partial(cosine, T_max=scheduler.keywords["T_max"], floor=floor)
     if not (warmup := count_warmup_steps(config, task)):
         return scheduler
-    steps = steps_of(warmup)
+    steps = round_up_steps(warmup)
     if is_cosine:  # it starts at its peak after the warm-up, and still ends with the run
         scheduler = partial(scheduler, T_max=max(1, scheduler.keywords["T_max"] - steps))
     return partial(Warmup, steps=steps, start=config["warmup_from"], scheduler=scheduler, delay=is_cosine)

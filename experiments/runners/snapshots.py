@@ -145,7 +145,7 @@ def evaluate_snapshots(config: Mapping[str, Any], setup: Setup, round: int, snap
         bits=bits / count,
         seconds=sum(each.seconds for each in stats) / count,
         simulated=None,
-        work={"steps": steps} | add_surplus(setup.task, metrics.work(setup.task, steps, config["n"])),
+        work={"steps": steps} | add_surplus(setup.task, metrics.count_work(setup.task, steps, config["n"])),
         traffic=(sum(each.messages for each in stats), bits),
         last=round >= config["rounds"],
     )

@@ -80,7 +80,7 @@ class SynchronousRun(LockstepRun):
         """Idle shares if seconds are simulated, and how often workers were left out because their rows were not finite."""
         values: dict[str, float] = {}
         if self.watch is not None:
-            values = metrics.idleness(self.watch.timeline.idle, self.watch.timeline.seconds)
+            values = metrics.summarize_idle_time(self.watch.timeline.idle, self.watch.timeline.seconds)
         if self.options.nonfinite == "skip":
             counts = torch.cat((self.net.gather(self.counts), self.retired))
             values["nonfinite/left_out"] = int(counts[:, LEFT_OUT].sum())

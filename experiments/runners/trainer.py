@@ -9,7 +9,7 @@ import torch
 
 import gossip
 from experiments.data.protocols import HasDigest, supports
-from experiments.record.settings import flat, refuse_another_run
+from experiments.record.settings import flatten_config, refuse_another_run
 from experiments.runners import live, preemption
 from experiments.runners.asynchronous import EventRun
 from experiments.runners.building import Setup, build
@@ -147,7 +147,9 @@ def train(
 
 def agree_on_run(transport: gossip.Transport, config: Mapping[str, Any], setup: Setup) -> None:
     """Refuse to start unless all processes have the same options and training data."""
-    options = flat(config) | {"code": None}  # a user's file may differ between hosts, as in the path of its data
+    options = flatten_config(config) | {
+        "code": None
+    }  # a user's file may differ between hosts, as in the path of its data
     transport.agree({**options, "data": setup.task.digest if supports(setup.task, HasDigest) else ""})
 
 

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from experiments.compare import Comparison, compare
-from experiments.config.options import answered
+from experiments.config.options import run_command
 from experiments.record import records
 from experiments.record.keys import higher_is_better
 from experiments.result import Result
@@ -33,7 +33,7 @@ def command(main: Callable[..., object]) -> None:
             raise ValueError(f"{words[0]} has no effect, as this study takes no options. Leave it out.")
         main(words) if takes else main()
 
-    sys.exit(answered(sys.modules["__main__"].__doc__ or "", words or ["all"], print, act))
+    sys.exit(run_command(sys.modules["__main__"].__doc__ or "", words or ["all"], print, act))
 
 
 def sweep(study: str, overrides: list[str]) -> Path:

@@ -60,7 +60,7 @@ def placements(overrides: list[str]) -> float:
                 "progress=false",
                 *overrides,
             ]
-            config = options.config(chosen)
+            config = options.make_config(chosen)
             start = time.perf_counter()
             trajectories.append(train.run(config, Path(temporary, launch), keep=True))
             where = "one process" if launch == "here" else "four processes over torch.distributed"

@@ -27,7 +27,7 @@ MEMORY = Path("runs/tune/scores.jsonl")
 
 def config(overrides: Sequence[str]) -> dict[str, Any]:
     """Of a run on digits split by Dirichlet(0.1) over 16 workers."""
-    return options.config([DEMO, *overrides])
+    return options.make_config([DEMO, *overrides])
 
 
 def score(overrides: Sequence[str]) -> float:

@@ -11,7 +11,7 @@ from pathlib import Path
 import torch
 
 from experiments import train
-from experiments.config.options import config
+from experiments.config.options import make_config
 from experiments.record import records
 from experiments.studies import command
 
@@ -36,14 +36,14 @@ def runs(rounds: int) -> dict[str, list[str]]:
 def sweep(folder: Path, overrides: list[str]) -> dict[str, dict[str, list[list[tuple[int, float]]]]]:
     """Data → way → for each seed the accuracy by round; real processes with the first seed only."""
     found: dict[str, dict[str, list[list[tuple[int, float]]]]] = {}
-    common = config(["study=worker_killed", *overrides])
+    common = make_config(["study=worker_killed", *overrides])
     seeds = [common["seed"]] if any(word.startswith("seed=") for word in overrides) else SEEDS
     for data, split in DATA.items():
         for way, more in runs(common["rounds"]).items():
             for seed in seeds if "launch=workers" not in more else seeds[:1]:
                 chosen = ["study=worker_killed", f"seed={seed}", *split, *more, *overrides]
                 place = folder / data / way / str(seed)
-                train.run(config(chosen), place)
+                train.run(make_config(chosen), place)
                 rows = records.read(place).rows
                 found.setdefault(data, {}).setdefault(way, []).append([(r["round"], r[ACCURACY]) for r in rows])
     return found

@@ -14,10 +14,10 @@ from omegaconf import OmegaConf
 
 import gossip
 from experiments.config import own_code, own_files
-from experiments.config.command_line import message
-from experiments.config.options import config, kept
-from experiments.record.keys import higher_is_better, value
-from experiments.record.settings import word
+from experiments.config.command_line import format_error
+from experiments.config.options import compose_cached, make_config
+from experiments.record.keys import get_metric, higher_is_better
+from experiments.record.settings import format_override
 from experiments.runners.building import build
 from experiments.runners.trainer import train
 
@@ -58,16 +58,16 @@ def measured(options: Sequence[str], rounds: int | None, seeds: Iterable[int], m
     for seed in seeds:
         evaluations: list[dict[str, float]] = []
         try:
-            chosen = config(options, seed=seed, **length)
+            chosen = make_config(options, seed=seed, **length)
             setup = build(chosen)._replace(tests_workers=not metric.startswith("eval/average/"))
             train(chosen, setup, evaluations.append)
         except gossip.NotFinite:
             return math.nan
         except (ValueError, InstantiationException) as error:  # as text, which also another process can send
-            raise RefusedOptions(f"{' '.join(options)}: {message(error)}") from None
+            raise RefusedOptions(f"{' '.join(options)}: {format_error(error)}") from None
         if evaluations[-1]["round"] != chosen["rounds"]:
             return math.nan
-        found.append(value(evaluations[-1], metric))
+        found.append(get_metric(evaluations[-1], metric))
     return sum(found) / len(found)
 
 
@@ -161,7 +161,7 @@ class Tuner:
     def _run_missing(self, method: Sequence[str], points: Sequence[Point], rounds: int) -> list[float | None]:
         """The metric of each point, from the file where it is known; None if the point is refused."""
         jobs = [(*self.plan_trial(method, point, rounds), self.seeds, self.metric) for point in points]
-        digests = own_files.register(method) + _code_version(method)  # trials of other code do not count
+        digests = own_files.register_choices(method) + _code_version(method)  # trials of other code do not count
         names = [json.dumps(job + digests) for job in jobs]
         missing = {name: job for name, job in zip(names, jobs) if name not in self.known}
         results = self.run(list(missing.values()))
@@ -181,10 +181,10 @@ class Tuner:
 def _code_version(method: Sequence[str]) -> tuple[str, ...]:
     """The version of the user's code that these options name, if they name any."""
     try:
-        unresolved: Any = OmegaConf.to_container(kept(tuple(method)))
+        unresolved: Any = OmegaConf.to_container(compose_cached(tuple(method)))
     except (ValueError, HydraException):  # the first trial reports it
         return ()
-    version = unresolved["code"] or own_code.version(unresolved)
+    version = unresolved["code"] or own_code.compute_version(unresolved)
     return (version,) if version else ()
 
 
@@ -194,4 +194,4 @@ def words(point: Point) -> list[str]:
     >>> words({"optimizer.lr": 0.1, "overlap": True})
     ['optimizer.lr=0.1', 'overlap=true']
     """
-    return [word(key, value) for key, value in point.items()]
+    return [format_override(key, value) for key, value in point.items()]

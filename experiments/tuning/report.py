@@ -5,7 +5,7 @@ from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING
 
 from experiments.comparison.styles import assign_styles
-from experiments.record.keys import title
+from experiments.record.keys import format_title
 from experiments.tuning.halving import Trial, words
 from experiments.tuning.ranges import Values, is_number, value_at
 
@@ -107,7 +107,7 @@ def figure(found: Mapping[str, Sequence[Trial]], metric: str) -> "Figure":
         panel.set_xlabel(key)
         panel.grid(True, color="0.9", linewidth=0.6)
     for panel in panels[::columns]:
-        panel.set_ylabel(title(metric))
+        panel.set_ylabel(format_title(metric))
     fullest = max(reversed(drawn.axes), key=lambda panel: len(panel.get_legend_handles_labels()[0]))
     if fullest.get_legend_handles_labels()[0]:  # none where all trials diverged
         fullest.legend(frameon=False, fontsize="small")

@@ -8,7 +8,7 @@ from hydra.errors import HydraException
 from omegaconf import OmegaConf
 from omegaconf.errors import OmegaConfBaseException
 
-from experiments.config.options import config, kept
+from experiments.config.options import compose_cached, make_config
 from experiments.config.schema import GROUPS
 from experiments.config.swept_options import has_option
 from experiments.record.keys import higher_is_better
@@ -97,20 +97,22 @@ def plan_trial(method: Sequence[str], point: Point, rounds: int) -> tuple[tuple[
 @lru_cache(256)
 def count_rounds(options: tuple[str, ...]) -> int:
     """The full length of a run with these options."""
-    return config(options)["rounds"]
+    return make_config(options)["rounds"]
 
 
 @lru_cache(256)
 def _read_budget(options: tuple[str, ...]) -> str | None:
-    return config(options).get("budget")
+    return make_config(options).get("budget")
 
 
 def find_start(method: Sequence[str], space: Mapping[str, Values]) -> dict[str, object]:
     """Where a local search begins: the values that the method has, or the nearest that `space` allows."""
-    chosen = kept(tuple(method), hydra=True).hydra.runtime.choices
+    chosen = compose_cached(tuple(method), hydra=True).hydra.runtime.choices
     start: dict[str, object] = {}
     for key, values in space.items():
-        given = chosen.get(key) if _is_group(key) else OmegaConf.select(kept(tuple(method)), key, default=None)
+        given = (
+            chosen.get(key) if _is_group(key) else OmegaConf.select(compose_cached(tuple(method)), key, default=None)
+        )
         if isinstance(values, list):
             if is_number(given) and all(map(is_number, values)):
                 distances = [abs(value - given) for value in values]
@@ -158,12 +160,12 @@ def _belongs_to_another_choice(
 def _takes_whole_numbers(options: tuple[str, ...], key: str, fraction: float) -> bool:
     """Whether an option has a whole number now and refuses a fraction, as `local_steps` does and `optimizer.lr=1` does not."""
     try:
-        if type(OmegaConf.select(kept(options), key, default=None)) is not int:
+        if type(OmegaConf.select(compose_cached(options), key, default=None)) is not int:
             return False
     except BAD_OPTIONS:  # the trial reports it
         return False
     try:
-        check_parts(config([*options, *words({key: fraction})]))
+        check_parts(make_config([*options, *words({key: fraction})]))
     except BAD_OPTIONS:
         return True
     return False

@@ -14,7 +14,7 @@ from pathlib import Path
 
 from tqdm import tqdm
 
-from experiments.record.writing import git, versions
+from experiments.record.writing import read_git_state, read_versions
 
 from .harness import Row, compared, head, line
 
@@ -72,7 +72,11 @@ def run(groups: list[str]) -> None:
     missed = [row for found in rows.values() for row in found if not row.met]
     print(f"\n{len(missed)} goals missed" + "".join(f"\n  {r.figure}: {r.ratio:.3g}, goal {r.goal}" for r in missed))
     machine = {"processor": platform.processor() or platform.machine(), "cores": os.cpu_count()}
-    KEPT.write_text(json.dumps({"machine": machine, "versions": versions(), **(git() or {}), "rows": rows}, indent=1))
+    KEPT.write_text(
+        json.dumps(
+            {"machine": machine, "versions": read_versions(), **(read_git_state() or {}), "rows": rows}, indent=1
+        )
+    )
 
 
 def read(path: Path) -> dict:

@@ -51,7 +51,7 @@ def evaluations(kind: int) -> bytes:
 def make(root: Path, runs: int = RUNS) -> None:
     """The records of a sweep."""
     kinds = [evaluations(kind) for kind in range(2 * SEEDS)]
-    common = writing.header({}, choices={"algorithm": "choco", "compressor": "topk", "optimizer": "sgd"})
+    common = writing.make_header({}, choices={"algorithm": "choco", "compressor": "topk", "optimizer": "sgd"})
     for number in range(runs):
         (root / str(number)).mkdir(parents=True)
         header = json.dumps(common | {"config": config(number)}).encode()

@@ -58,4 +58,4 @@ def check(module: str, arguments: list[str]) -> None:
         own = getattr(importlib.import_module(home), name)
         check("experiments.train", [word for word in arguments if word.partition("=")[0] not in own])
     elif module == "experiments.train":
-        schema.check(configs.config(*first_job(arguments)))
+        schema.check_config(configs.config(*first_job(arguments)))

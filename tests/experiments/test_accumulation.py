@@ -12,7 +12,7 @@ from torch.nn.utils.rnn import pack_sequence
 import gossip
 import graphs
 from experiments import train
-from experiments.config.options import config
+from experiments.config.options import make_config
 from experiments.data.partition import iid, reshuffled
 from experiments.data.supervised.task import Supervised
 from experiments.planning import planner
@@ -29,7 +29,7 @@ slow = partial(pytest.param, marks=pytest.mark.slow)
 
 
 def commanded(folder, *words):
-    return train.run(config([*COMMON, *words]), folder, keep=1), records.read(folder).rows[-1] | {"seconds": 0}
+    return train.run(make_config([*COMMON, *words]), folder, keep=1), records.read(folder).rows[-1] | {"seconds": 0}
 
 
 @pytest.mark.parametrize(
@@ -131,21 +131,21 @@ def test_a_model_with_its_own_loss_sees_only_the_small_batch():
 
 
 def test_any_task_accumulates_the_gradients_of_successive_steps():
-    task = build(config([*COMMON, "task=quadratic", "task.sigma=1"])).task
+    task = build(make_config([*COMMON, "task=quadratic", "task.sigma=1"])).task
     x, workers = torch.zeros(3, 10).double(), torch.arange(3)
     expected = (task.gradient(x, workers, 4)[0].clone() + task.gradient(x, workers, 5)[0]) / 2
-    accumulated = build(config([*COMMON, "task=quadratic", "task.sigma=1", "accumulate=2", "epochs=4"])).task
+    accumulated = build(make_config([*COMMON, "task=quadratic", "task.sigma=1", "accumulate=2", "epochs=4"])).task
     same(accumulated.gradient(x, workers, 2)[0], expected)
-    assert config([*COMMON, "task=quadratic", "accumulate=2", "epochs=4"])["rounds"] == 2
+    assert make_config([*COMMON, "task=quadratic", "accumulate=2", "epochs=4"])["rounds"] == 2
 
 
 def test_simulated_time_and_the_planner_count_every_batch(monkeypatch):
-    cost, setup = gossip.Cost(gossip.work.Constant(0.01)), build(config([*COMMON, "cost=compute", *SMALL]))
+    cost, setup = gossip.Cost(gossip.work.Constant(0.01)), build(make_config([*COMMON, "cost=compute", *SMALL]))
     assert setup.cost.first_steps(3).tolist() == pytest.approx([0.03] * 3)
-    task = build(config(COMMON)).task
+    task = build(make_config(COMMON)).task
     (last,) = gossip.simulate(task, gossip.DPSGD(), graphs.ring(3), 2, every=2, cost=cost, accumulate=3)
     assert last.seconds == pytest.approx(0.06)
-    full = build(config([*COMMON, "cost=compute", "batch=null", "accumulate=3"]))
+    full = build(make_config([*COMMON, "cost=compute", "batch=null", "accumulate=3"]))
     assert full.cost.first_steps(3).tolist() == pytest.approx([0.01] * 3)
 
     def search(cost, *args, **options):
@@ -158,7 +158,7 @@ def test_simulated_time_and_the_planner_count_every_batch(monkeypatch):
 
 @pytest.mark.parametrize("task", ["digits", "logistic"])
 def test_a_full_batch_is_divided(task):
-    whole = build(config([*COMMON, f"task={task}", "batch=null"])).task
+    whole = build(make_config([*COMMON, f"task={task}", "batch=null"])).task
     x = whole.initial().expand(3, -1) + 0.01
     found = [t.clone() for t in with_accumulation(whole, 7).gradient(x, torch.arange(3), 0)]
     same(found, list(whole.gradient(x, torch.arange(3), 0)))
@@ -166,13 +166,13 @@ def test_a_full_batch_is_divided(task):
 
 def test_a_run_resumes_exactly(tmp_path):
     words = [*COMMON, *SMALL, "checkpoint_every=2", "optimizer=momentum"]
-    trainer.train(config([*words, "rounds=2"]), build(config(words)), lambda row: None, folder=tmp_path)
-    resumed = train.run(config(words, resume=str(tmp_path)), tmp_path / "rest", keep=1)
-    assert torch.equal(resumed[-1], train.run(config(words), tmp_path / "whole", keep=1)[-1])
+    trainer.train(make_config([*words, "rounds=2"]), build(make_config(words)), lambda row: None, folder=tmp_path)
+    resumed = train.run(make_config(words, resume=str(tmp_path)), tmp_path / "rest", keep=1)
+    assert torch.equal(resumed[-1], train.run(make_config(words), tmp_path / "whole", keep=1)[-1])
 
 
 def _loop(rank, transport, send):
-    task, models = build(config([*COMMON, *LARGE])).task, []
+    task, models = build(make_config([*COMMON, *LARGE])).task, []
     for algorithm, buckets in ((gossip.DPSGD(), 1), (gossip.DPSGD(), 2), (gossip.DIGing(), 2)):
         model = copy.deepcopy(task.oracle.model)
         sgd = torch.optim.SGD(model.parameters(), lr=0.1)
@@ -193,7 +193,7 @@ def _loop(rank, transport, send):
 
 
 def test_all_three_entry_points_agree(tmp_path):
-    task = build(config([*COMMON, "batch=50"])).task
+    task = build(make_config([*COMMON, "batch=50"])).task
     *_, last = gossip.simulate(task, gossip.DPSGD(), graphs.ring(3), 4, accumulate=3, label_smoothing=0.1)
     same(commanded(tmp_path, *SMALL, "label_smoothing=0.1")[0][-1], last.x)
     *_, tracked = gossip.simulate(task, gossip.DIGing(), graphs.ring(3), 4, accumulate=3, label_smoothing=0.1)
@@ -203,7 +203,7 @@ def test_all_three_entry_points_agree(tmp_path):
 
 @pytest.mark.parametrize("name", ["digits", "logistic", slow("karate")])
 def test_label_smoothing_changes_the_gradient_of_the_loss_but_no_test(name):
-    plain = build(config([*COMMON, f"task={name}"])).task
+    plain = build(make_config([*COMMON, f"task={name}"])).task
     smoothed, workers = with_label_smoothing(plain, 0.2), torch.arange(3)
     x = plain.initial().expand(3, -1) + 0.1 * torch.linspace(-1, 1, len(plain.initial())).double()
     g, loss = (t.clone() for t in smoothed.gradient(x, workers, 0))

@@ -85,10 +85,10 @@ def test_the_schedule_keeps_its_shares(words, expected):
 
 def test_the_last_length_on_the_command_line_counts():
     words = ["task=random_quadratic", "n=4", "cost=wan"]
-    first = options.config([*words, "budget=simulated:1", "rounds=7"])
+    first = options.make_config([*words, "budget=simulated:1", "rounds=7"])
     assert (first["rounds"], first["budget"], first["fitted"]) == (7, None, None)
-    assert "budget=… has no effect" in next(unused.notes(first, ["budget=simulated:1", "rounds=7"]))
-    assert options.config([*words, "budget=simulated:1", "rounds=7"], budget="simulated:1.0")["rounds"] == 49
+    assert "budget=… has no effect" in next(unused.make_notes(first, ["budget=simulated:1", "rounds=7"]))
+    assert options.make_config([*words, "budget=simulated:1", "rounds=7"], budget="simulated:1.0")["rounds"] == 49
 
 
 @pytest.mark.parametrize(
@@ -112,7 +112,7 @@ def test_seeds_of_different_lengths_are_repetitions(here, tmp_path):  # noqa: F8
     here("-m", *words, "budget=simulated:0.3,simulated:0.6", "seed=0,1,2")
     runs = [records.read(folder) for folder in sorted((tmp_path / "sweep").glob("[0-9]"))]
     assert len({run.config["rounds"] for run in runs}) > 2
-    assert len({run.setting for run in runs}) == len({names.group(run.config) for run in runs}) == 2
+    assert len({run.setting for run in runs}) == len({names.make_group_name(run.config) for run in runs}) == 2
     result = compare(tmp_path / "sweep", x="simulated", figure=False)
     assert [len(members) for members in result.members.values()] == [3, 3]
     assert result.by == "algorithm,budget"

@@ -221,7 +221,7 @@ def test_a_sweep_that_is_repeated_in_its_folder_does_what_is_left_and_another_is
         SystemExit, match="error: s holds another sweep, .*seed=0,1,2. .*Give this one a folder of its own"
     ):
         here(*swept[:-1], "seed=3,4,5")
-    monkeypatch.setattr(writing, "git", lambda *_: {"commit": "another", "dirty": False})
+    monkeypatch.setattr(writing, "read_git_state", lambda *_: {"commit": "another", "dirty": False})
     with pytest.warns(UserWarning, match="The code has changed since this sweep began"):
         here(*swept)
     assert (tmp_path / "s" / "0" / records.METRICS).read_text() == whole["0"]
@@ -309,7 +309,7 @@ def test_a_repeated_study_moves_nothing(here, tmp_path, monkeypatch):
 
 def test_a_kill_between_two_numbers_is_put_right(tmp_path, monkeypatch):
     def numbered(*seeds):
-        extending.renumber(tmp_path, [f"seed={','.join(map(str, seeds))}"])
+        extending.renumber_jobs(tmp_path, [f"seed={','.join(map(str, seeds))}"])
         return [json.loads((tmp_path / str(k) / records.RUN).read_text())["overrides"][0] for k in range(len(seeds))]
 
     for seed in range(4):
@@ -336,7 +336,7 @@ def test_a_job_that_was_killed_before_its_run_json_moves_too(tmp_path):
     (tmp_path / "0" / ".hydra").mkdir(parents=True)
     (tmp_path / "0" / ".hydra" / "overrides.yaml").write_text("- seed=0\n")
     (tmp_path / "0" / records.METRICS).touch()
-    extending.renumber(tmp_path, ["seed=1,0"])
+    extending.renumber_jobs(tmp_path, ["seed=1,0"])
     assert [path.name for path in tmp_path.iterdir()] == ["1"]
 
 
@@ -405,10 +405,10 @@ def test_a_sweep_is_summed_up_however_deep_its_folders_are(tmp_path):
         writing.write_status(tmp_path / name, {"status": status, "reason": "no disk", "planned": 4})
     (tmp_path / "sweep.json").write_text('{"overrides": [], "jobs": 4}')
     expected = f"      failed  seed=0: no disk\nsweep: 1 done, 1 failed, 2 without a record; records: {tmp_path}"
-    assert sweep.summary(tmp_path) == expected
+    assert sweep.summarize_sweep(tmp_path) == expected
     (tmp_path / "a b" / "seed=1" / records.RUN).write_text("{torn")
-    assert "unreadable  seed=1:" in sweep.summary(tmp_path)
-    assert "sweep: 1 failed, 1 unreadable, 2 without" in sweep.summary(tmp_path)
+    assert "unreadable  seed=1:" in sweep.summarize_sweep(tmp_path)
+    assert "sweep: 1 failed, 1 unreadable, 2 without" in sweep.summarize_sweep(tmp_path)
 
 
 def test_an_interval_is_nothing_to_sweep_over(here):
@@ -503,16 +503,16 @@ def test_a_model_where_none_is_chosen_and_one_instead_of_the_file_s(here):
 
 def test_an_optimizer_that_the_algorithm_would_not_use_is_refused():
     with pytest.raises(ValueError, match="optimizer=… would have no effect.*leave out ~algorithm.optimizer"):
-        schema.check(config("~algorithm.optimizer", "optimizer.lr=0.5"))
+        schema.check_config(config("~algorithm.optimizer", "optimizer.lr=0.5"))
 
 
 def test_the_words_of_a_sweep_agent_are_overrides(monkeypatch):
-    words = command_line.words(["n=4", "--optimizer.lr=0.1", "--seed=3", "-m", "--config-dir=conf"], CONF)
+    words = command_line.translate_arguments(["n=4", "--optimizer.lr=0.1", "--seed=3", "-m", "--config-dir=conf"], CONF)
     assert words == ["-m", "n=4", "optimizer.lr=0.1", "seed=3", "--config-dir=conf"]
     monkeypatch.setenv("RANK", "1")
     monkeypatch.setenv("WORLD_SIZE", "2")
-    words = command_line.words(["--config-dir=conf", "n=4"], CONF)
-    assert words == ["n=4", *command_line.FOLLOWER, "--config-dir=conf"]
+    words = command_line.translate_arguments(["--config-dir=conf", "n=4"], CONF)
+    assert words == ["n=4", *command_line.OTHER_RANK_OVERRIDES, "--config-dir=conf"]
 
 
 def test_processes_of_srun_do_one_run_if_it_has_several_processes(monkeypatch):
@@ -521,9 +521,12 @@ def test_processes_of_srun_do_one_run_if_it_has_several_processes(monkeypatch):
         monkeypatch.delenv(name)
     monkeypatch.setenv("SLURM_PROCID", "1")
     monkeypatch.setenv("SLURM_STEP_NUM_TASKS", "2")
-    assert command_line.words(["seed=1"], CONF) == ["seed=1"]
-    assert any("launch=workers makes it one run" in note for note in unused.notes(configs.config(), []))
-    assert command_line.words(["launch=workers"], CONF) == ["launch=workers", *command_line.FOLLOWER]
+    assert command_line.translate_arguments(["seed=1"], CONF) == ["seed=1"]
+    assert any("launch=workers makes it one run" in note for note in unused.make_notes(configs.config(), []))
+    assert command_line.translate_arguments(["launch=workers"], CONF) == [
+        "launch=workers",
+        *command_line.OTHER_RANK_OVERRIDES,
+    ]
 
 
 def test_a_diverged_run_does_not_end_the_sweep_of_an_agent(here, monkeypatch):

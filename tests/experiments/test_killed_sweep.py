@@ -120,7 +120,7 @@ def test_five_kills_one_after_the_other(here, tmp_path, monkeypatch):  # noqa: F
             with contextlib.suppress(ProcessLookupError):
                 os.killpg(process.pid, signal.SIGKILL)
             process.wait()
-        cut += any(run.status["status"] == "running" for run in sweep.jobs(apart / "s"))
+        cut += any(run.status["status"] == "running" for run in sweep.read_jobs(apart / "s"))
     assert cut > 0
     monkeypatch.chdir(apart)
     here(*SWEEP, *jobs)

@@ -11,7 +11,7 @@ from torch import nn
 import gossip
 from experiments import train
 from experiments.config import epochs
-from experiments.config.options import config
+from experiments.config.options import make_config
 from experiments.record import records
 from experiments.runners import launch, trainer
 from experiments.runners.building import build
@@ -27,7 +27,7 @@ def cifar(tmp_path):
 
 
 def first_round(folder, *options):
-    chosen = config([*options, *QUIET, "rounds=1", "evaluate_workers=false"])
+    chosen = make_config([*options, *QUIET, "rounds=1", "evaluate_workers=false"])
     train.run(chosen, folder / "run")
     record = records.read(folder / "run")
     assert record.complete
@@ -37,11 +37,13 @@ def first_round(folder, *options):
 @pytest.mark.parametrize(("recipe", "peak"), [("allreduce", 1.6), ("dpsgd", 0.6), ("choco_sign", 1.6)])
 def test_the_learning_rates_of_the_ring_table(cifar, recipe, peak):
     words = ["study=choco_cifar10", f"recipe={recipe}", cifar]
-    task = build(config(words)).task
+    task = build(make_config(words)).task
     task.size = 50_000
-    lengths = epochs.lengths(config(words), task)
+    lengths = epochs.convert_lengths(make_config(words), task)
     assert lengths == {"rounds": 14_649, "evaluate_every": 49}
-    algorithm = with_protocol(gossip.DPSGD(instantiate(config(words)["optimizer"])), config(words, **lengths), task)
+    algorithm = with_protocol(
+        gossip.DPSGD(instantiate(make_config(words)["optimizer"])), make_config(words, **lengths), task
+    )
     local = gossip.LocalOptimizer(algorithm.optimizer, torch.zeros(1, 1))
     rates = {
         0: 0.1,
@@ -118,7 +120,7 @@ def test_all_reduce_is_plain_ddp(tmp_path, real):
         options = [f"warmup_epochs={2 * 8 * 32 / 60_000}"]
     else:
         options = [f"task.path={datasets.put(datasets.mnist(), tmp_path)}", "n=2", "batch=5", "warmup_epochs=1"]
-    chosen = config(
+    chosen = make_config(
         ["study=fashion_ring", "recipe=allreduce", "rounds=8", "dtype=float64", "task.test_samples=2", *options]
     )
     setup = build(chosen)
@@ -142,7 +144,7 @@ ROWS = {  # the peak learning rate, γ, and the bits that are sent of a tensor o
 @pytest.mark.parametrize("row", ROWS)
 def test_each_row_of_the_authors_has_its_settings(row):
     peak, gamma, bits = ROWS[row]
-    chosen = config(["study=choco_authors", f"study/row={row}"])
+    chosen = make_config(["study=choco_authors", f"study/row={row}"])
     assert (chosen["optimizer"]["lr"], chosen["algorithm"].get("gamma")) == (peak, gamma)
     assert (chosen["rounds"], chosen["overlap"]) == (300 * 49, row != "allreduce")
     if bits is not None:
@@ -157,7 +159,7 @@ def test_each_row_of_the_authors_has_its_settings(row):
 
 
 def test_the_authors_rates_weight_decay_and_public_copies(cifar):
-    setup = build(config(["study=choco_authors", "study/row=top1", cifar]))
+    setup = build(make_config(["study=choco_authors", "study/row=top1", cifar]))
     x = torch.ones(8, setup.task.layout.d)
     state = setup.algorithm.init(x, gossip.Network(setup.schedule))
     assert not state.hat.any()

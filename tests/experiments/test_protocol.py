@@ -15,7 +15,7 @@ import experiments
 import gossip
 from experiments import train, tune
 from experiments.config import epochs
-from experiments.config.options import config
+from experiments.config.options import make_config
 from experiments.data.supervised.held_out import hold_out
 from experiments.data.tasks import own
 from experiments.record import metrics, records
@@ -31,20 +31,20 @@ SMALL = ["n=3", "batch=479", "task.model=logreg", "partition=iid", *QUIET]  # 1,
 
 
 def rows_of(folder, *options):
-    train.run(config([*SMALL, *options]), folder)
+    train.run(make_config([*SMALL, *options]), folder)
     return records.read(folder).rows
 
 
 def test_epochs_set_rounds_and_all_that_refers_to_them():
     lengths = ["epochs=10", "local_epochs=0.5", "evaluate_every_epochs=2"]
-    found = config(["n=4", "batch=18", "scheduler=cosine", "faults=cut", *lengths])  # 19.96 steps an epoch
+    found = make_config(["n=4", "batch=18", "scheduler=cosine", "faults=cut", *lengths])  # 19.96 steps an epoch
     assert (found["local_steps"], found["rounds"], found["evaluate_every"]) == (10, 20, 4)
     assert (found["scheduler"]["T_max"], found["faults"]["round"]) == (200, 10)
 
 
 def test_the_later_of_epochs_and_rounds_counts():
-    assert config([*SMALL, "rounds=7", "epochs=2"])["rounds"] == 2
-    for found in (config([*SMALL, "epochs=2", "rounds=7"]), config([*SMALL, "epochs=2"], rounds=7)):
+    assert make_config([*SMALL, "rounds=7", "epochs=2"])["rounds"] == 2
+    for found in (make_config([*SMALL, "epochs=2", "rounds=7"]), make_config([*SMALL, "epochs=2"], rounds=7)):
         assert (found["rounds"], found["epochs"]) == (7, None)
 
 
@@ -89,7 +89,7 @@ def test_learning_rates_follow_their_formulas(tmp_path, options, rates):
 
 
 def test_a_warm_up_in_steps_needs_no_samples():
-    setup = build(config(["task=quadratic", "warmup_steps=3"]))
+    setup = build(make_config(["task=quadratic", "warmup_steps=3"]))
     assert gossip.LocalOptimizer(setup.algorithm.optimizer, torch.zeros(1, 1)).lr == pytest.approx(0.1 / 4)
 
 
@@ -120,15 +120,15 @@ def test_without_rounds_a_schedule_stays_at_its_final_rate(scheduler):
 def test_a_run_that_is_interrupted_in_its_warm_up_resumes_exactly(tmp_path, options):
     words = [*SMALL, "epochs=8", "warmup_epochs=3", "checkpoint_every=2", "evaluate_every=1", *options.split()]
     words += ["optimizer=momentum", "optimizer.weight_decay=0.1", "decay_biases=false", "partition=reshuffled"]
-    whole = train.run(config(words), tmp_path / "whole", keep=1)
+    whole = train.run(make_config(words), tmp_path / "whole", keep=1)
 
     def interrupt(row):
         if row["round"] == 3:
             raise KeyboardInterrupt
 
     with pytest.raises(KeyboardInterrupt):
-        trainer.train(config(words), build(config(words)), interrupt, folder=tmp_path)
-    assert torch.equal(train.run(config(words, resume=str(tmp_path)), tmp_path / "rest", keep=1), whole)
+        trainer.train(make_config(words), build(make_config(words)), interrupt, folder=tmp_path)
+    assert torch.equal(train.run(make_config(words, resume=str(tmp_path)), tmp_path / "rest", keep=1), whole)
 
 
 @pytest.mark.parametrize(
@@ -157,7 +157,7 @@ def test_per_layer_sends_a_scale_for_each_tensor(tmp_path):
 
 
 def test_reshuffled_workers_share_every_epoch_anew_whoever_else_is_hosted():
-    batches, everyone = build(config([*SMALL, "partition=reshuffled"])).task.batches, torch.arange(3)
+    batches, everyone = build(make_config([*SMALL, "partition=reshuffled"])).task.batches, torch.arange(3)
     first, second = batches(everyone, 0), batches(everyone, 1)
     for epoch in (first, second):
         assert epoch.flatten().sort().values.tolist() == list(range(1437))
@@ -167,9 +167,9 @@ def test_reshuffled_workers_share_every_epoch_anew_whoever_else_is_hosted():
 
 def test_adpsgd_is_dpsgd_under_the_clock_of_its_launch(tmp_path):
     common = [*SMALL, "rounds=5", "cost=stragglers", "clock.wait=false"]
-    named = train.run(config([*common, "algorithm=adpsgd"]), tmp_path / "a", keep=1)
-    assert torch.equal(named, train.run(config([*common, "clock=asynchronous"]), tmp_path / "b", keep=1))
-    assert config(["algorithm=adpsgd", "clock=swarm"])["clock"]["geometric"]
+    named = train.run(make_config([*common, "algorithm=adpsgd"]), tmp_path / "a", keep=1)
+    assert torch.equal(named, train.run(make_config([*common, "clock=asynchronous"]), tmp_path / "b", keep=1))
+    assert make_config(["algorithm=adpsgd", "clock=swarm"])["clock"]["geometric"]
     assert rows_of(tmp_path / "c", "recipe=adpsgd", "launch=workers", "epochs=30")[-1]["live/exchanges"] > 0
 
 
@@ -192,12 +192,12 @@ def test_adpsgd_is_dpsgd_under_the_clock_of_its_launch(tmp_path):
 )
 def test_wrong_options_are_refused(options, words):
     with pytest.raises(ValueError, match=words):
-        build(config(options.split()))
+        build(make_config(options.split()))
 
 
 def test_a_task_without_samples_has_no_epochs():
     with pytest.raises(ValueError, match="epochs=2 counts epochs.*no fixed number of samples"):
-        epochs.lengths(config([]) | {"epochs": 2}, SimpleNamespace(n=16))
+        epochs.convert_lengths(make_config([]) | {"epochs": 2}, SimpleNamespace(n=16))
 
 
 def test_held_out_samples_are_not_trained_on_and_are_of_their_worker():
@@ -211,7 +211,7 @@ def test_held_out_samples_are_not_trained_on_and_are_of_their_worker():
     ]
     assert torch.cat([part.flatten() for part in used]).sort().values.tolist() == list(range(200))
     experts = torch.tensor([[0.0, 0, 2, 0], [0, 0, 0, 1]])  # each always predicts its own class
-    row = metrics.measured(task, metrics.Here(), experts, torch.zeros(2))
+    row = metrics.measure_models(task, metrics.LocalNetwork(), experts, torch.zeros(2))
     assert (row["eval/worst/local_accuracy"], row["eval/average/local_accuracy"]) == (1, 0.5)
     assert row["eval/mean/val_accuracy"] == row["eval/mean/accuracy"] == 0.5
 
@@ -251,6 +251,6 @@ def test_a_folder_of_images_is_standardised_and_augmented(tmp_path):
         (tmp_path / str(k % 2)).mkdir(exist_ok=True)
         Image.new("L", (8, 8), 100 + 50 * (k % 2)).save(tmp_path / str(k % 2) / f"{k}.png")
     options = ["task=images", f"task.path={tmp_path}", "task.standardise=true", "task.augment=true", "n=2"]
-    task = build(config(options)).task
+    task = build(make_config(options)).task
     assert task.tested(0, 2)[0].unique().tolist() == pytest.approx([-1, 1], abs=1e-5)
     assert task.batch(torch.arange(2), 0)[0].unique().tolist() == pytest.approx([-5, -1, 1], abs=1e-5)  # −5: black

@@ -119,7 +119,7 @@ def test_a_bad_run_is_named_and_left_out(runs, capsys, kind):
         "1",
         "1",
     ]
-    assert "2 done, 1 unreadable" in sweep.summary(runs)
+    assert "2 done, 1 unreadable" in sweep.summarize_sweep(runs)
 
 
 def test_an_unsigned_record_of_old_is_read(runs):
@@ -190,12 +190,12 @@ def test_the_summary_of_a_sweep_resolves_and_loads_nothing(runs, tmp_path, monke
     monkeypatch.setenv("FUZZ_SECRET", fuzzed.SECRET)
     writing.write_status(runs / "1", {"status": "failed", "reason": "a\n\x1b[2Jb ${oc.env:FUZZ_SECRET}", "planned": 3})
     (runs / "1" / ".hydra" / "overrides.yaml").write_text(fuzzed.BOMB)
-    assert "�[2Jb ${oc.env:FUZZ_SECRET}" in sweep.summary(runs)
+    assert "�[2Jb ${oc.env:FUZZ_SECRET}" in sweep.summarize_sweep(runs)
     (runs / sweep.DEFINITION).write_text('{"overrides": "x", "jobs": []}')
-    assert "sweep.json has no list of overrides" in sweep.summary(runs)
+    assert "sweep.json has no list of overrides" in sweep.summarize_sweep(runs)
     (runs / sweep.DEFINITION).unlink()
     os.mkfifo(runs / sweep.DEFINITION)
-    assert "sweep.json is a pipe" in sweep.summary(runs)
+    assert "sweep.json is a pipe" in sweep.summarize_sweep(runs)
 
 
 @pytest.mark.parametrize(
@@ -228,7 +228,7 @@ def test_a_file_is_written_whole_or_not_at_all(tmp_path):
 
     (tmp_path / "a").write_text("before")
     with pytest.raises(OSError, match="No space left"):
-        files.replace(tmp_path / "a", full)
+        files.write_atomically(tmp_path / "a", full)
     assert {p.name: p.read_text() for p in tmp_path.iterdir()} == {"a": "before"}
 
 

@@ -10,7 +10,7 @@ import pytest
 import yaml
 
 from experiments import tune
-from experiments.config.options import config
+from experiments.config.options import make_config
 from experiments.jobs import job
 from experiments.runners.building import build
 from experiments.tuning import ranges, report, sampling
@@ -71,8 +71,8 @@ def test_the_processes_are_as_many_as_asked_for_and_values_need_not_be_numbers(t
 
 
 def test_without_a_metric_it_is_one_that_the_task_measures():
-    assert tune._metric("", build(config(QUADRATIC)).task) == "eval/average/suboptimality"
-    assert tune._metric("", build(config(["task=digits", "n=4"])).task) == "eval/average/accuracy"
+    assert tune._metric("", build(make_config(QUADRATIC)).task) == "eval/average/suboptimality"
+    assert tune._metric("", build(make_config(["task=digits", "n=4"])).task) == "eval/average/accuracy"
 
 
 def test_a_method_whose_trials_all_diverge_is_said_to():
@@ -96,7 +96,7 @@ def test_the_command_tunes_each_method_and_leaves_options_that_run(tmp_path, cap
     assert (tmp_path / "tuned.png").stat().st_size > 5_000
     for name in ("dpsgd", "exact_diffusion"):
         options = yaml.safe_load((tmp_path / f"algorithm-{name}.yaml").read_text())
-        best = config(options)["optimizer"]["lr"]
+        best = make_config(options)["optimizer"]["lr"]
         values = {json.loads(line)[1] for line in (tmp_path / "trials.jsonl").read_text().splitlines()}
         assert measured(options, 12, [1000], DISTANCE) in values
         assert best > 0.05  # of the quadratic, whose curvature is 1
@@ -131,11 +131,11 @@ def test_what_cannot_be_tuned_is_said_before_anything_runs(words, said, capsys, 
 
 
 def test_a_sweeper_gets_the_accuracy_of_a_run_that_is_done(tmp_path):
-    chosen = config([*QUADRATIC, "rounds=3", "evaluate_every=3"])
+    chosen = make_config([*QUADRATIC, "rounds=3", "evaluate_every=3"])
     job.run(chosen, tmp_path)
     last = json.loads((tmp_path / "metrics.jsonl").read_text().splitlines()[-1])
     assert job.objective(tmp_path) == last["eval/average/suboptimality"]
-    job.run(config([*QUADRATIC, "rounds=60", "evaluate_every=20", "optimizer.lr=100"]), tmp_path / "diverged")
+    job.run(make_config([*QUADRATIC, "rounds=60", "evaluate_every=20", "optimizer.lr=100"]), tmp_path / "diverged")
     assert job.objective(tmp_path / "diverged") == math.inf  # at a NaN Optuna's sweeper would end with an error
     assert job.objective(tmp_path / "none") is None
 

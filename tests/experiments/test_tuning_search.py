@@ -8,7 +8,7 @@ import pytest
 import yaml
 
 from experiments import tune
-from experiments.config.options import config
+from experiments.config.options import make_config
 from experiments.tuning import ranges, report
 from experiments.tuning.halving import Trial, Tuner, measured
 from experiments.tuning.local import search_locally
@@ -99,7 +99,7 @@ def test_ranges_of_counts_give_whole_numbers_and_bits_belong_to_their_compressor
 
 def test_more_local_steps_or_accumulation_get_no_more_epochs():
     method = [*DIGITS, "epochs=16", "batch=10"]
-    full = config(method)["rounds"]
+    full = make_config(method)["rounds"]
     for point, rounds in [({"local_steps": 4}, full / 4), ({"accumulate": 2}, full / 2), ({"optimizer.lr": 1}, full)]:
         assert plan_trial(method, point, full)[1] == math.ceil(rounds)
         assert plan_trial(method, point, full // 3)[1] == pytest.approx(rounds / 3, abs=1)
@@ -195,5 +195,5 @@ def test_a_tuned_recipe_works_in_a_copy_of_the_project_and_is_tracked(tmp_path, 
     monkeypatch.chdir(tmp_path)
     shutil.move("first", "copy")
     monkeypatch.chdir("copy")
-    chosen = config(["recipe=tuned/all.yaml"])
+    chosen = make_config(["recipe=tuned/all.yaml"])
     assert (chosen["rounds"], chosen["optimizer"]["lr"], chosen["track"]) == (3, 0.02, "offline")

@@ -6,14 +6,14 @@ import os
 import pytest
 
 from experiments import watch
-from experiments.record import definition, lock, progress, records, writing
+from experiments.record import lock, progress, records, writing
 
 WORDS = ["n=4", "algorithm=dpsgd"]
 
 
 def begun(folder, seed, *accuracies, planned=40):
     """A run that goes on: an evaluation every ten rounds."""
-    record = writing.Writer(folder, writing.header({"seed": seed}), planned, overrides=[*WORDS, f"seed={seed}"])
+    record = writing.Writer(folder, writing.make_header({"seed": seed}), planned, overrides=[*WORDS, f"seed={seed}"])
     for k, accuracy in enumerate(accuracies):
         record.log({"round": 10 * (k + 1), "eval/average/accuracy": accuracy, "eval/average/loss": 1 - accuracy})
     return record
@@ -22,7 +22,7 @@ def begun(folder, seed, *accuracies, planned=40):
 @pytest.fixture
 def folder(tmp_path):
     """Two jobs of six are done, one runs, one was killed, one failed."""
-    (tmp_path / definition.DEFINITION).write_text('{"overrides": ["seed=range(0,6)"], "jobs": 6}')
+    (tmp_path / records.SWEEP).write_text('{"overrides": ["seed=range(0,6)"], "jobs": 6}')
     for seed, accuracy in ((0, 0.75), (1, 0.875)):
         begun(tmp_path / str(seed), seed, 0.5, 0.6, 0.7, accuracy).finish()
     running, killed = begun(tmp_path / "2", 2, 0.25), begun(tmp_path / "3", 3, 0.5)
@@ -89,12 +89,12 @@ def test_of_a_long_record_only_the_end_is_read_and_of_one_that_has_ended_nothing
         record._rounds.clear()
     read = []
     contents = progress.contents
-    monkeypatch.setattr(progress, "contents", lambda *a, **k: read.append(contents(*a, **k)) or read[-1])
+    monkeypatch.setattr(progress, "read_regular_file", lambda *a, **k: read.append(contents(*a, **k)) or read[-1])
     watcher = progress.Watcher(tmp_path)
-    assert watcher.scan()[0].row["round"] == 8999
+    assert watcher.scan()[0].metrics["round"] == 8999
     assert sum(map(len, read)) < 80_000 < (tmp_path / records.METRICS).stat().st_size
     count = len(read)
-    assert watcher.scan()[0].row["round"] == 8999
+    assert watcher.scan()[0].metrics["round"] == 8999
     assert len(read) == count
 
 

@@ -160,7 +160,9 @@ def template(root: Path) -> None:
         part = {"_target_": f"gossip.{algorithm}", "compressor": {"_target_": "gossip.TopK", "ratio": 0.1}}
         config = {"n": 4, "seed": seed, "algorithm": part, "clip": float("inf"), "hidden": [64, 32], "clock": None}
         folder, choices = root / str(number), {"algorithm": algorithm.lower()}
-        with writing.Writer(folder, writing.header(config, choices=choices), 20, overrides=[f"seed={seed}"]) as record:
+        with writing.Writer(
+            folder, writing.make_header(config, choices=choices), 20, overrides=[f"seed={seed}"]
+        ) as record:
             for k in (0, 10, 20):
                 record.log(
                     {"round": k, "bits": 1e6 * k, "eval/average/accuracy": 0.04 * k, "consensus/distance": 1 / (k + 1)}
@@ -215,7 +217,7 @@ def trial(rng: random.Random, root: Path, outside: Path, truth: records.Run) -> 
             if "<script>" in said.getvalue() and "format=markdown" in arguments:
                 return "HTML in Markdown"
             compare.main([str(root), "--list"])
-            print(sweep.summary(root))
+            print(sweep.summarize_sweep(root))
         with contextlib.suppress(ValueError, FileNotFoundError):
             run = records.read(root / "1")
             if same and run.status["status"] != "unknown" and meaning(run) != meaning(truth):

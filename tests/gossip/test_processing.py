@@ -73,7 +73,7 @@ def test_a_cost_file_takes_the_option(tmp_path):
 def test_the_default_keeps_the_name_of_a_group():
     cost = {"_target_": "gossip.Cost", "average": "ring"}
     former, default, other = (
-        names.group({"n": 4, "cost": cost | more}) for more in ({}, {"processing": 0.0}, {"processing": 0.1})
+        names.make_group_name({"n": 4, "cost": cost | more}) for more in ({}, {"processing": 0.0}, {"processing": 0.1})
     )
     assert former == default != other
 

@@ -16,7 +16,7 @@ from experiments.compare import compare
 from experiments.config import extending, options
 from experiments.data.token_files import open_corpus
 from experiments.record import records, upgrade
-from experiments.record.settings import differences, dump, encode, identity
+from experiments.record.settings import dump, encode, extract_identity, find_differences
 from tests.releases.snapshot import SNAPSHOTS, SWEEP, TUNE, resolved
 from tests.support import script
 
@@ -31,10 +31,10 @@ def releases(file: str = ""):
 def test_a_stored_config_is_what_its_command_composes_today(release):
     for command, stored in json.loads((release / "configs.json").read_text()).items():
         today = resolved(command)
-        assert upgrade.upgraded(stored) == today == upgrade.upgraded(today), command
-        assert dump(upgrade.upgraded(stored)) == dump(today), "train.yaml writes a float as 0.0, not as 0"
-        assert differences(identity(stored), today) == {}
-        assert differences(stored, today | {"objective": "samples"}) == {"objective": ("workers", "samples")}
+        assert upgrade.upgrade_config(stored) == today == upgrade.upgrade_config(today), command
+        assert dump(upgrade.upgrade_config(stored)) == dump(today), "train.yaml writes a float as 0.0, not as 0"
+        assert find_differences(extract_identity(stored), today) == {}
+        assert find_differences(stored, today | {"objective": "samples"}) == {"objective": ("workers", "samples")}
 
 
 def test_a_missing_key_gets_the_default_of_the_chosen_file_only():
@@ -42,8 +42,8 @@ def test_a_missing_key_gets_the_default_of_the_chosen_file_only():
     stored = json.loads(json.dumps(today))
     del stored["task"]["seed"], stored["task"]["model"]["hidden"], stored["clock"]["geometric"], stored["faults"]
     del stored["compressor"]["ratio"], stored["algorithm"]["compressor"]["ratio"]
-    assert upgrade.upgraded(stored, {"clock": "swarm"}) == today
-    assert "ratio" not in upgrade.upgraded(stored, {"compressor": "own_file"})["algorithm"]["compressor"]
+    assert upgrade.upgrade_config(stored, {"clock": "swarm"}) == today
+    assert "ratio" not in upgrade.upgrade_config(stored, {"compressor": "own_file"})["algorithm"]["compressor"]
 
 
 @releases()
@@ -70,7 +70,7 @@ def test_the_targets_of_a_stored_config_are_found(release):
 
 @releases()
 def test_files_of_costs_and_graphs(release):
-    cost = instantiate(options.config(["n=2", "cost=file", f"cost.path='{release / 'cost.yaml'}'"])["cost"])
+    cost = instantiate(options.make_config(["n=2", "cost=file", f"cost.path='{release / 'cost.yaml'}'"])["cost"])
     stored = yaml.safe_load((release / "cost.yaml").read_text())
     assert (cost.links.latency, cost.links.nic) == (stored["links"]["latency"], stored["links"]["nic"])
     assert gossip.Cost(links=gossip.links.table(release / "links.csv", 3)).message(2, 1, 2e6) == pytest.approx(1.02)
@@ -84,7 +84,9 @@ def test_files_of_costs_and_graphs(release):
 
 @releases("split.json")
 def test_a_split(release):
-    task = instantiate(options.config(["n=4", "partition=file", f"partition.path='{release / 'split.json'}'"])["task"])
+    task = instantiate(
+        options.make_config(["n=4", "partition=file", f"partition.path='{release / 'split.json'}'"])["task"]
+    )
     assert [part.tolist() for part in task.partition] == json.loads((release / "split.json").read_text())["workers"]
 
 
@@ -99,7 +101,7 @@ def test_token_files(release):
 @releases("tuned")
 def test_a_search_continues_and_its_recipe_is_read(release, tmp_path, monkeypatch):
     (recipe,), (trials,) = (release / "tuned").glob("*.yaml"), (release / "tuned").glob("*.jsonl")
-    assert options.config([f"recipe={recipe}"])["rounds"] == 9
+    assert options.make_config([f"recipe={recipe}"])["rounds"] == 9
     shutil.copytree(release / "tuned", tmp_path / "tuned")
     monkeypatch.chdir(tmp_path)
     assert tune.main(TUNE, print) == 0
@@ -108,11 +110,11 @@ def test_a_search_continues_and_its_recipe_is_read(release, tmp_path, monkeypatc
 
 @releases("plan")
 def test_the_recipe_and_the_candidates_of_a_plan_are_read(release):
-    config = options.config([f"recipe={release / 'plan' / 'planned.yaml'}"])
+    config = options.make_config([f"recipe={release / 'plan' / 'planned.yaml'}"])
     assert (config["n"], config["overlap"], config["optimizer"]["lr"]) == (4, True, 0.2)
     assert isinstance(instantiate(config["algorithm"]), gossip.Choco | gossip.CorrectedChoco)
     for run in json.loads((release / "plan" / "plan.json").read_text())["runs"]:
-        assert isinstance(instantiate(options.config(run["options"])["algorithm"]), gossip.Algorithm)
+        assert isinstance(instantiate(options.make_config(run["options"])["algorithm"]), gossip.Algorithm)
 
 
 @pytest.mark.slow
@@ -125,5 +127,5 @@ def test_a_plan_is_checked(release, tmp_path, capsys):
 
 def test_a_sweep_continues_with_the_former_seed_of_its_schedule():
     former = ["schedule=matchings", "seed=0,1"]
-    assert extending.extends([*former, "schedule.seed=0"], former)
-    assert not extending.extends([*former, "schedule.seed=1"], former)
+    assert extending.is_extension([*former, "schedule.seed=0"], former)
+    assert not extending.is_extension([*former, "schedule.seed=1"], former)

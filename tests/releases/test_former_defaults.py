@@ -9,7 +9,7 @@ import torch
 import gossip
 from experiments import export
 from experiments.compare import compare
-from experiments.config.options import config
+from experiments.config.options import make_config
 from experiments.jobs.job import run
 from experiments.record import records, upgrade
 from tests.releases import former_runs
@@ -63,16 +63,16 @@ def test_a_checkpoint_without_its_record_is_resumed_alike(tmp_path):
     shutil.copy(tmp_path / "sweep" / "1" / "checkpoint.pt", tmp_path / "alone")
     words = [*former_runs.options("optional_compressor"), "algorithm=diloco", "seed=1", "rounds=4"]
     for folder, more in {"named": [], "as advised by 0.3.0": ["compressor=identity"]}.items():
-        run(config([*words, *more], resume=str(tmp_path / "alone")), tmp_path / folder)
+        run(make_config([*words, *more], resume=str(tmp_path / "alone")), tmp_path / folder)
         last = former_runs.results(tmp_path / folder)["gossip.DiLoCo 1 4"]
         assert last == pytest.approx(expected["gossip.DiLoCo 1 4"], rel=1e-8)
 
 
 def test_a_run_without_a_compressor_is_not_resumed_with_one(tmp_path):
     words = ["task=quadratic", "n=4", "algorithm=diloco", "track=off", "progress=false"]
-    run(config([*words, "rounds=1", "checkpoint_every=1"]), tmp_path / "first")
+    run(make_config([*words, "rounds=1", "checkpoint_every=1"]), tmp_path / "first")
     with pytest.raises(gossip.CheckpointError, match="Resume with compressor=identity"):
-        run(config([*words, "rounds=2", "compressor=sign"], resume=str(tmp_path / "first")), tmp_path / "second")
+        run(make_config([*words, "rounds=2", "compressor=sign"], resume=str(tmp_path / "first")), tmp_path / "second")
 
 
 def test_pooled_statistics_are_read_and_exported_as_such_unless_an_option_overrules_them(here, tmp_path, capsys):
@@ -103,9 +103,9 @@ def test_pooled_statistics_are_read_and_exported_as_such_unless_an_option_overru
     ],
 )
 def test_only_a_model_that_may_have_batchnorm_is_read_as_pooled(options, read_as):
-    stored = config(options.split())
+    stored = make_config(options.split())
     del stored["batchnorm"]
-    assert upgrade.upgraded(stored)["batchnorm"] == read_as
+    assert upgrade.upgrade_config(stored)["batchnorm"] == read_as
 
 
 def test_a_refused_extension_changes_nothing_and_the_option_that_an_error_asks_for_is_taken(here, tmp_path):

@@ -15,7 +15,7 @@ import pytest
 import torch
 
 import gossip
-from experiments.config.options import config
+from experiments.config.options import make_config
 from experiments.jobs import job
 from experiments.record import records
 from experiments.studies import (
@@ -181,7 +181,7 @@ def after_a_kill(way):
         if "clock=live" not in command:
             found[data] = 100 * mean_of(MEAN, ends(command, worker_killed.SEEDS)), {"abs": 0.5}
         elif data == "IID data":  # in real time, the result on skewed data depends on the machine's load
-            job.run(config(command.split()), Path("live"))
+            job.run(make_config(command.split()), Path("live"))
             found[data] = 100 * records.read(Path("live")).rows[-1][MEAN], {"abs": 3.0}
     return found
 

@@ -3,7 +3,7 @@
 import contextlib
 import warnings
 
-from experiments.config.options import config
+from experiments.config.options import make_config
 from experiments.runners.building import build
 from experiments.runners.trainer import train
 
@@ -19,7 +19,7 @@ def last_row(command, until=lambda row: False):
 
 def evaluations(command, until):
     """The metrics of all evaluations up to the `last_row`."""
-    chosen, rows = config([*command.split(), "track=off", "progress=false"]), []
+    chosen, rows = make_config([*command.split(), "track=off", "progress=false"]), []
 
     def keep(row):
         if "round" in row and "event" not in row:

@@ -10,7 +10,7 @@ from hydra.core.override_parser.overrides_parser import OverridesParser
 from omegaconf import DictConfig
 
 from experiments import train
-from experiments.config import schema
+from experiments.config.resolving import resolve_config
 
 
 def composed(*overrides: str) -> DictConfig:
@@ -32,4 +32,4 @@ def config(*overrides: str) -> dict[str, Any]:
         (files if (train.CONF / override.key_or_group).is_dir() else values).append(override)
     made = pickle.loads(_kept(*(str(override.input_line) for override in files)))
     ConfigLoaderImpl._apply_overrides_to_config(values, made)
-    return schema.resolved(made)
+    return resolve_config(made)

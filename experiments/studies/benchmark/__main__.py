@@ -24,7 +24,7 @@ from typing import NamedTuple
 
 import torch
 
-from experiments.config.options import config, separated, whole
+from experiments.config.options import make_config, parse_count, split_options
 from experiments.record.keys import higher_is_better
 from experiments.runners.building import build
 from experiments.runners.pool import parallel_map
@@ -69,11 +69,11 @@ class Request(NamedTuple):
 
 def main(words: list[str]) -> None:
     """Tune and run the entries, and print a table for each scenario."""
-    given, options = separated(words, OWN)
+    given, options = split_options(words, OWN)
     names = _choose("scenario", given["scenario"], SCENARIOS)
     own = _read_own_entry(given, options)
-    counts = {key: whole(key, given[key], "8") for key in ("trials", "seeds") if given[key]}
-    jobs = whole("jobs", given["jobs"], "2", least=0)
+    counts = {key: parse_count(key, given[key], "8") for key in ("trials", "seeds") if given[key]}
+    jobs = parse_count("jobs", given["jobs"], "2", least=0)
     request = Request(own, given["only"], () if own else options, counts, jobs, Path(given["out"]))
     for name in names:  # what is wrong is said before anything runs
         _check_entries(name, request)
@@ -133,7 +133,7 @@ def _check_entries(name: str, request: Request) -> None:
     scenario = SCENARIOS[name]
     for entry in _select_entries(scenario, request).values():
         start, _ = plan_search(scenario, entry, entry.options, request.common)
-        build(config([*scenario.options.split(), *request.common, *start]))
+        build(make_config([*scenario.options.split(), *request.common, *start]))
     if request.own and any(entry.name == request.own.name for entry in scenario.entries.values()):
         raise ValueError(f"name={request.own.name} is that of another entry. Each needs its own. Give another name.")
 

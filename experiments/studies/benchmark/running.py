@@ -9,7 +9,7 @@ from pathlib import Path
 
 from experiments.comparison.standings import read_scores
 from experiments.config import own_files
-from experiments.config.options import config
+from experiments.config.options import make_config
 from experiments.jobs import job
 from experiments.runners.building import build, check_parts, clock_of
 from experiments.studies import run_once
@@ -42,7 +42,7 @@ def plan_search(
 
 def _can_take_interval(options: Sequence[str]) -> bool:
     """Whether the workers take local steps in lockstep. Under the other clocks nobody waits for a straggler."""
-    chosen = config(options)
+    chosen = make_config(options)
     return clock_of(chosen) is None and check_parts(chosen).algorithm.steps_locally
 
 
@@ -71,7 +71,7 @@ def run_entry(
     tuned = merge_options([*start, *words(trials[0].point)])
     options = [*shared, *tuned]
 
-    identity = json.dumps([options, own_files.register(options), config(options)["code"]])
+    identity = json.dumps([options, own_files.register_choices(options), make_config(options)["code"]])
     place = folder / "runs" / f"{key}-{hashlib.blake2b(identity.encode(), digest_size=4).hexdigest()}"
     seeds = range(protocol.FIRST_REPORTED_SEED, protocol.FIRST_REPORTED_SEED + scenario.seeds)
     for seed in seeds:
@@ -90,5 +90,5 @@ def _tune(scenario: Scenario, method: Sequence[str], space: Space, memory: Path)
 
 
 def _record_run(options: list[str], folder: Path) -> None:
-    chosen = config(options)
+    chosen = make_config(options)
     job.run(chosen, folder, setup=build(chosen), overrides=options)

@@ -21,8 +21,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from experiments.config.options import config, separated, whole
-from experiments.record.settings import differences
+from experiments.config.options import make_config, parse_count, split_options
+from experiments.record.settings import find_differences
 from experiments.runners.building import build
 from experiments.runners.pool import parallel_map
 from experiments.studies import command
@@ -48,11 +48,11 @@ FREE |= {"local_steps", "local_epochs", "rounds", "evaluate_every", "final_avera
 
 def main(words: list[str]) -> None:
     """Tune and run the entries, print a table for each split, and write the figure."""
-    own, options = separated(words, OWN)
+    own, options = split_options(words, OWN)
     if own["benchmark"] not in BENCHMARKS:
         raise ValueError(f"benchmark={own['benchmark']} is unknown. Choose one of {', '.join(BENCHMARKS)}.")
     benchmark = BENCHMARKS[own["benchmark"]]
-    splits, jobs = _chosen("split", own["split"], benchmark.splits), whole("jobs", own["jobs"], "2", least=0)
+    splits, jobs = _chosen("split", own["split"], benchmark.splits), parse_count("jobs", own["jobs"], "2", least=0)
     method = next((word.partition("=")[2] for word in options if word.startswith(("algorithm=", "recipe="))), None)
     if method is None and (own["tune"] or own["name"]):
         raise ValueError(
@@ -73,7 +73,7 @@ def main(words: list[str]) -> None:
         entries, common, stored = {"own": entry}, [], _rivals(benchmark, entry, splits)
     for entry in entries.values():  # what is wrong is said before anything runs
         measuring.start_of(entry, first := measuring.options_of(entry, splits[0], common))
-        build(config(first))
+        build(make_config(first))
     folder = Path(own["out"])
     todo = [
         (key, entry, split, common, folder)
@@ -100,11 +100,13 @@ def _chosen(option: str, text: str, known: Any) -> list[str]:
 
 def _rivals(benchmark: Benchmark, entry: Entry, splits: Sequence[str]) -> list[scores.Score]:
     """The stored scores, unless the entry changes the protocol, so that they would be no fair comparison."""
-    protocol, own = (config(measuring.options_of(e, splits[0], ())) for e in (benchmark.entries["allreduce"], entry))
+    protocol, own = (
+        make_config(measuring.options_of(e, splits[0], ())) for e in (benchmark.entries["allreduce"], entry)
+    )
     free = {*FREE, *benchmark.free, measuring.RATE, "code"}
     changed = [
         key
-        for key in differences(protocol, own)
+        for key in find_differences(protocol, own)
         if not (free & {key, key.partition(".")[0]} or key.endswith(".device"))
     ]
     if abs(own["rounds"] * own["local_steps"] - protocol["rounds"]) >= own["local_steps"]:

@@ -15,10 +15,10 @@ from hydra.errors import InstantiationException
 
 import gossip
 from experiments.config import own_files
-from experiments.config.options import config
+from experiments.config.options import make_config
 from experiments.jobs import job
 from experiments.record import records
-from experiments.record.settings import dump, flat, setting
+from experiments.record.settings import dump, extract_setting, flatten_config
 from experiments.runners.building import Setup, build, clock_of, task_of
 from experiments.runners.trainer import train
 from experiments.studies import remembered, run_once, search_best_first
@@ -41,7 +41,7 @@ def options_of(entry: Entry, split: str, common: Sequence[str]) -> list[str]:
 
 def start_of(entry: Entry, options: Sequence[str]) -> Point:
     """The values from which an entry is tuned: those of its config."""
-    values, keys = flat(config(options)), dict.fromkeys((RATE, *entry.tuned))
+    values, keys = flatten_config(make_config(options)), dict.fromkeys((RATE, *entry.tuned))
     for key in keys:
         if isinstance(value := values.get(key), bool) or not isinstance(value, int | float) or not value > 0:
             raise ValueError(
@@ -53,10 +53,12 @@ def start_of(entry: Entry, options: Sequence[str]) -> Point:
 def score(key: str, entry: Entry, split: str, common: Sequence[str], folder: Path) -> Score:
     """The result of an entry on a split. Trials and runs that are in the folder already are not repeated."""
     benchmark, options = benchmark_of(split), options_of(entry, split, common)
-    resolved = config(options)
+    resolved = make_config(options)
     # They spare counting the samples again.
     lengths = {key: resolved[key] for key in ("local_steps", "rounds", "evaluate_every")}
-    digest = hashlib.blake2b(dump([setting(resolved), own_files.register(options)]).encode(), digest_size=4).hexdigest()
+    digest = hashlib.blake2b(
+        dump([extract_setting(resolved), own_files.register_choices(options)]).encode(), digest_size=4
+    ).hexdigest()
 
     memory = folder / "trials" / f"{key}-{split}-{digest}.jsonl"
     point = start_of(entry, options)
@@ -87,7 +89,7 @@ def _tune(benchmark: Benchmark, options: list[str], start: Point, lengths: dict[
     @cache
     def build_at(powers: str) -> tuple[dict[str, Any], Setup] | None:
         try:
-            chosen = config([*options, *words(point_at(json.loads(powers)))], seed=TUNING_SEED, **lengths)
+            chosen = make_config([*options, *words(point_at(json.loads(powers)))], seed=TUNING_SEED, **lengths)
             return chosen, _build(chosen)
         except (ValueError, InstantiationException):  # a value that the method refuses costs no trial
             return None
@@ -126,7 +128,7 @@ def _task(text: str) -> Any:
 
 
 def _run(benchmark: Benchmark, options: list[str], folder: Path, **changes: int) -> FinalValues:
-    chosen = config(options, **changes)
+    chosen = make_config(options, **changes)
     setup = _build(chosen)
     run_once(folder, lambda: job.run(chosen, folder, setup=setup, overrides=options))
     record = records.read(folder)

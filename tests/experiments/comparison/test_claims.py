@@ -27,7 +27,7 @@ def write_runs(root, name, finals, *, megabytes=1.0, first_seed=0, every=10, cha
     """For each final accuracy a run that climbs to it in 100 rounds; for None one that stops halfway, at 0.99."""
     for seed, final in enumerate(finals, first_seed):
         setting = config(seed, name) | (change(seed) if change else {})
-        record = writing.Writer(root / name / str(seed), writing.header(setting), planned=100)
+        record = writing.Writer(root / name / str(seed), writing.make_header(setting), planned=100)
         for k in range(0, 51 if final is None else 101, every):
             accuracy = 0.99 * k / 50 if final is None else final * k / 100
             record.log({"round": k, "megabytes": megabytes * k / 100, ACCURACY: accuracy})

@@ -33,7 +33,7 @@ def write(
     folder: Path, setting: dict, rounds: int = 50, stop: int | None = None, gain=0.0, cost=1e6, choices=None, **odd
 ) -> Path:
     """A run whose accuracy climbs with the round to 0.8 + gain + seed/100, and which sends `cost` bits a round."""
-    record = writing.Writer(folder, writing.header(setting, choices=choices or {}), planned=rounds)
+    record = writing.Writer(folder, writing.make_header(setting, choices=choices or {}), planned=rounds)
     for k in range(0, (stop or rounds) + 1, 10):
         reached = (0.8 + gain + setting["seed"] / 100) * k / rounds
         row = {"round": k, "bits": cost * k, "megabytes": cost * k / 8e6, "seconds": k * (1 + setting["seed"])}
@@ -344,7 +344,7 @@ def test_curves_differ_in_color_and_dash(tmp_path):
 
 
 def test_a_metric_may_have_a_comma_in_its_name(tmp_path):
-    record = writing.Writer(tmp_path, writing.header(config()), planned=1)
+    record = writing.Writer(tmp_path, writing.make_header(config()), planned=1)
     record.log({"round": 1, "eval/average/hits, %": 50.0})
     record.finish()
     assert "eval/average/hits, %" in compare(tmp_path, figure=False).rows[0]

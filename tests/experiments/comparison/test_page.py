@@ -16,7 +16,7 @@ from experiments.comparison.comparison import compare
 from experiments.comparison.page import page
 from experiments.data import picture
 from experiments.record import graph, workers, writing
-from experiments.record.graph import mixing_of
+from experiments.record.graph import average_weights
 
 EVIL = "</script><script>alert(1)</script><img src=x onerror=alert(2)><b>bold</b>"
 
@@ -28,7 +28,7 @@ def made(tmp_path_factory) -> str:
         config = {"n": 2, "seed": 0, "algorithm": {"_target_": "gossip.X", "name": name}}
         mixing = {"n": 2, "entries": [[0, 0, 0.5], [0, 1, 0.5], [1, 0, 0.5], [1, 1, 0.5]]}
         split = {"classes": [0, 1], "counts": [[3, 0], [1, 2]] if k else [["3", 0]]}  # of which one can be drawn
-        header = writing.header(config, mixing=mixing, split=split, choices={"topology": name, "partition": name})
+        header = writing.make_header(config, mixing=mixing, split=split, choices={"topology": name, "partition": name})
         with writing.Writer(root / str(k), header, overrides=[f"algorithm.name={name}", "seed=0"]) as record:
             for round in (0, 1):
                 row = workers.Evaluation({"round": round, "eval/average/accuracy": round / 2, f"train/{name}": 1.0})
@@ -76,8 +76,8 @@ def test_the_curves_are_those_of_the_table_and_of_the_workers(made):
 
 
 def test_the_graph_of_rounds_that_differ_has_the_speed_of_their_product():
-    mixing = mixing_of(graphs.base_graph(6))  # the first round alone connects nobody
-    numbers = graph.spectral_summary(graph.weights(mixing), mixing["contraction"])
+    mixing = average_weights(graphs.base_graph(6))  # the first round alone connects nobody
+    numbers = graph.spectral_summary(graph.read_weights(mixing), mixing["contraction"])
     assert numbers["spectral gap"] == "1"
     assert numbers["rounds to a thousandth of the disagreement"] == "within a period"
     assert numbers["neighbours"] == "2–3"
@@ -94,11 +94,11 @@ def test_weights_that_are_none_are_left_out(made):
     assert made.count("<figure>") == 1
     for entries in ([[0, 5, 1.0]], [[0, 0]], "x", [[0, 0, float("nan")]], [["a", 0, 1]]):
         with pytest.raises((ValueError, TypeError, LookupError)):
-            graph.weights({"n": 2, "entries": entries})
+            graph.read_weights({"n": 2, "entries": entries})
 
 
 def test_the_page_begins_with_the_axes_that_were_asked_for(tmp_path):
-    with writing.Writer(tmp_path, writing.header({"n": 2, "seed": 0, "algorithm": "a"})) as record:
+    with writing.Writer(tmp_path, writing.make_header({"n": 2, "seed": 0, "algorithm": "a"})) as record:
         record.log({"round": 0, "megabytes": 0.0, "consensus/distance": 1.0})
     (tmp_path / workers.NAME).write_text('{"round": 0, "workers": ["Infinity"], "accuracy": [1]}')  # somebody else's
     made = page(compare(tmp_path, x="consensus/distance", y="megabytes", figure=False))

@@ -5,7 +5,7 @@ import random
 import pytest
 
 from experiments.comparison.styles import assign_styles
-from experiments.record.keys import title
+from experiments.record.keys import format_title
 
 METHODS = ["allreduce", "dpsgd", "adpsgd", "choco_sign", "choco_topk", "powersgd", "diloco", "sparseloco", "local_sgd"]
 
@@ -29,7 +29,7 @@ def test_variants_of_a_method_differ(keyed):
 
 
 def test_axes_say_whose_accuracy_they_show():
-    assert title("eval/average/accuracy") == "accuracy of the averaged model"
-    assert title("eval/mean/accuracy") == "mean accuracy of the workers"
-    assert title("eval/worst/val_loss") == "validation loss of the worst worker"
-    assert title("train/loss") == "train loss"
+    assert format_title("eval/average/accuracy") == "accuracy of the averaged model"
+    assert format_title("eval/mean/accuracy") == "mean accuracy of the workers"
+    assert format_title("eval/worst/val_loss") == "validation loss of the worst worker"
+    assert format_title("train/loss") == "train loss"

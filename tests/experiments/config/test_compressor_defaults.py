@@ -4,7 +4,7 @@ import pytest
 from hydra.utils import instantiate
 
 import gossip
-from experiments.config.unused import notes
+from experiments.config.unused import make_notes
 from experiments.train import CONF
 from tests.support.configs import config
 
@@ -17,9 +17,9 @@ def test_the_default_is_that_of_the_class_and_the_advice_works(name):
     algorithm = instantiate(chosen["algorithm"])
     assert algorithm.compressor == type(algorithm).compressor
     if name in ("diloco", "noloco"):  # their papers use no compressor, so there is nothing to advise
-        assert not list(notes(chosen, []))
+        assert not list(make_notes(chosen, []))
     elif algorithm.compressor == gossip.Identity():
-        (note,) = notes(chosen, [])
+        (note,) = make_notes(chosen, [])
         advised = config(f"algorithm={name}", *note.partition("Try ")[2].split())
         assert instantiate(advised["algorithm"]).compressor != gossip.Identity()
 

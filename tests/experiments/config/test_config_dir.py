@@ -7,7 +7,7 @@ import pytest
 import yaml
 
 from experiments import export, plan, train, tune
-from experiments.config.options import config, replace_config_dir
+from experiments.config.options import make_config, replace_config_dir
 from experiments.data import __main__ as data
 from experiments.record import records
 
@@ -37,7 +37,7 @@ def run_train(monkeypatch, *words):
 @pytest.mark.parametrize("flag", [["--config-dir", FOLDER], [f"--config-dir={FOLDER}"], ["-cd", FOLDER]])
 def test_the_flag_adds_to_a_search_path(flag):
     words = ["optimizer=mine", *flag, "topology=mine", "hydra.searchpath=[file://other]"]
-    found = config(replace_config_dir(words))
+    found = make_config(replace_config_dir(words))
     assert (found["optimizer"]["lr"], found["topology"]["_target_"]) == (0.25, "graphs.star")
 
 
@@ -72,7 +72,7 @@ def test_a_plan_keeps_the_folder():
     assert plan.main([*words, "--config-dir", FOLDER]) == 0
     planned = yaml.safe_load(Path("p/planned.yaml").read_text())
     assert "task=mine" in planned
-    assert config(planned)["task"]["_target_"] == config(["task=digits"])["task"]["_target_"]
+    assert make_config(planned)["task"]["_target_"] == make_config(["task=digits"])["task"]["_target_"]
 
 
 def test_data_and_export_find_the_task(monkeypatch):

@@ -10,8 +10,8 @@ from hydra.core.override_parser.overrides_parser import OverridesParser
 
 import experiments
 import graphs
-from experiments.config.options import config
-from experiments.record.settings import word
+from experiments.config.options import make_config
+from experiments.record.settings import format_override
 from experiments.runners.building import build
 from graphs.__main__ import main
 from tests.graphs.mixing.test_given_weights import RING
@@ -31,17 +31,17 @@ def words(path, *more):
 @pytest.mark.parametrize("text", ["a b\nb c\n", "0 1\n1 2\n", "1 2\n2 3\n"])
 def test_n_is_that_of_the_file_unless_it_is_given(folder, text):
     (folder / "net.txt").write_text(text)
-    setup = build(config(words("net.txt")))
+    setup = build(make_config(words("net.txt")))
     assert (setup.task.n, setup.topology.degree.tolist()) == (3, [1, 2, 1])
-    assert config(words("net.txt", "n=16"))["n"] == config(words("net.txt"), n=16)["n"] == 16
+    assert make_config(words("net.txt", "n=16"))["n"] == make_config(words("net.txt"), n=16)["n"] == 16
 
 
 def test_weights_given_mixes_by_the_file_and_the_default_warns():
-    np.testing.assert_allclose(build(config(words("W.npy", "weights=given"))).schedule(0).to_dense(), RING)
+    np.testing.assert_allclose(build(make_config(words("W.npy", "weights=given"))).schedule(0).to_dense(), RING)
     with pytest.warns(UserWarning, match="not used.*weights=given"):
-        default = build(config(words("W.npy"))).schedule
+        default = build(make_config(words("W.npy"))).schedule
     assert default.digest == graphs.as_schedule(graphs.ring(4)).digest  # so that stored checkpoints fit
-    assert build(config(words("W.npy", "weights=metropolis"))).schedule.digest == default.digest
+    assert build(make_config(words("W.npy", "weights=metropolis"))).schedule.digest == default.digest
 
 
 def test_a_run_on_given_weights_is_the_run_on_the_matrix():
@@ -56,14 +56,14 @@ def test_a_run_on_given_weights_is_the_run_on_the_matrix():
 def test_named_hosts_of_links_are_the_workers_of_the_topology(folder):
     (folder / "net.txt").write_text("Pisa Graz\nGraz Ulm\n")
     (folder / "links.txt").write_text("Ulm Graz 250ms 8Mbit\nGraz Pisa 500ms 8Mbit\n")
-    links = build(config(words("net.txt", "cost=links", "cost.links.path=links.txt"))).cost.links
+    links = build(make_config(words("net.txt", "cost=links", "cost.links.path=links.txt"))).cost.links
     assert [links.message(0, 1, 0), links.message(1, 2, 0)] == [0.5, 0.25]
 
 
 def test_a_file_of_latencies_gets_its_bandwidth_from_the_config(folder):
     (folder / "links.txt").write_text("0 1 250ms\n")
     options = ["task=quadratic", "n=2", "cost=links", "cost.links.path=links.txt", "cost.links.bandwidth=1e6"]
-    assert build(config(options)).cost.links.message(0, 1, 1e6) == 1.25
+    assert build(make_config(options)).cost.links.message(0, 1, 1e6) == 1.25
 
 
 @pytest.mark.parametrize("name", ["W (1).txt", 'it\'s, "ü".txt', "n=2 $x.txt", "a\\b.txt", "1.txt"])
@@ -71,10 +71,10 @@ def test_the_command_that_graphs_suggests_runs(folder, capsys, name):
     (folder / name).write_text("0/1/0.25\n1/2/0.5\n")
     assert main([name, "separator=/", "columns=[source,target,weight]", "--no-figure"]) == 0
     command = re.search("To train with them: gossip-sgd train (.*)", capsys.readouterr().out)[1]
-    setup = build(config(["task=quadratic", *shlex.split(command)]))
+    setup = build(make_config(["task=quadratic", *shlex.split(command)]))
     assert setup.schedule(0).to_dense()[1].tolist() == [0.25, 0.25, 0.5]
 
 
 @pytest.mark.parametrize("text", ["runs/a (1)", "a\\b", "a\\", 'a\\"b', "a\tb"])
 def test_hydra_reads_back_the_text_of_an_option(text):
-    assert OverridesParser.create().parse_override(word("resume", text)).value() == text
+    assert OverridesParser.create().parse_override(format_override("resume", text)).value() == text

@@ -8,7 +8,7 @@ import pytest
 import experiments
 import gossip
 from experiments.compare import compare
-from experiments.config.options import config
+from experiments.config.options import make_config
 from experiments.data.tasks.quadratic import random_quadratic
 from experiments.record import records
 from experiments.tuning.halving import Tuner
@@ -71,19 +71,19 @@ def files(tmp_path, monkeypatch):
     ],
 )
 def test_the_version_follows_the_files_that_a_run_uses(options, file):
-    before = config(options.split())["code"]
+    before = make_config(options.split())["code"]
     edit("unused.py")
-    assert config(options.split())["code"] == before
+    assert make_config(options.split())["code"] == before
     edit(file)
-    assert config(options.split())["code"] not in (before, None)
+    assert make_config(options.split())["code"] not in (before, None)
 
 
 def test_libraries_have_no_version_and_a_loaded_module_keeps_its_own():
-    assert config(["task.model=torch.nn.Linear", "scheduler=cosine", "recipe=choco_topk"])["code"] is None
-    assert config(["task.model=sklearn.svm.SVC"])["code"] is None
-    before = config(["algorithm._target_=leaky.Leaky"])["code"]
+    assert make_config(["task.model=torch.nn.Linear", "scheduler=cosine", "recipe=choco_topk"])["code"] is None
+    assert make_config(["task.model=sklearn.svm.SVC"])["code"] is None
+    before = make_config(["algorithm._target_=leaky.Leaky"])["code"]
     Path("rates.py").write_text("LEAK = 0.5\n")
-    assert config(["algorithm._target_=leaky.Leaky"])["code"] == before
+    assert make_config(["algorithm._target_=leaky.Leaky"])["code"] == before
 
 
 def test_a_sweep_is_not_continued_with_other_code_unless_its_version_is_given(here, tmp_path):

@@ -6,7 +6,7 @@ import pytest
 import torch
 
 import experiments
-from experiments.config.options import config
+from experiments.config.options import make_config
 from experiments.record import records
 from experiments.runners.building import build
 from experiments.train import run
@@ -63,7 +63,7 @@ def command(folder, *words):
 
 def test_arguments_are_options():
     options = "algorithm.boost=2", "algorithm.pair=[3]", "compressor.ratio=0.25", "topology.hub=1", "optimizer.lr=0.5"
-    setup = build(config([*SMALL, *ALL, *options]))
+    setup = build(make_config([*SMALL, *ALL, *options]))
     algorithm = setup.algorithm
     assert (algorithm.boost, algorithm.pair, algorithm.compressor.ratio) == (2, (3,), 0.25)
     assert (type(algorithm.compressor).__name__, algorithm.optimizer.keywords["lr"]) == ("Few", 0.5)
@@ -75,7 +75,8 @@ def test_any_path(path, tmp_path):
     Path("my ideas").mkdir()
     Path("my ideas/v1.2.py").write_text(SOURCE, encoding="utf-8")
     assert (
-        build(config([*SMALL, f'algorithm="{path.format(tmp_path)}:Mine"', "algorithm.boost=3"])).algorithm.boost == 3
+        build(make_config([*SMALL, f'algorithm="{path.format(tmp_path)}:Mine"', "algorithm.boost=3"])).algorithm.boost
+        == 3
     )
 
 
@@ -95,13 +96,13 @@ def test_any_path(path, tmp_path):
 )
 def test_mistakes_are_named(options, error):
     with pytest.raises(ValueError, match=error):
-        config([*SMALL, *options.split()])
+        make_config([*SMALL, *options.split()])
 
 
 def test_an_edit_makes_another_config_and_leaves_the_former_alone():
-    before = config([*SMALL, *ALL])
+    before = make_config([*SMALL, *ALL])
     Path("mine.py").write_text(SOURCE + "Mine.edited = True\n", encoding="utf-8")
-    after = config([*SMALL, *ALL])
+    after = make_config([*SMALL, *ALL])
     assert before != after
     assert [hasattr(build(each).algorithm, "edited") for each in (before, after)] == [False, True]
 
@@ -109,7 +110,7 @@ def test_an_edit_makes_another_config_and_leaves_the_former_alone():
 def test_a_sweep_against_a_baseline_records_the_source(tmp_path):
     swept = "algorithm=mine.py:Mine,choco", "++algorithm.boost=0.5"
     command(tmp_path, "-m", *SMALL, *swept, *ALL[1:], "hydra.sweep.dir=sweep")
-    run(config([*SMALL, *ALL, "algorithm.boost=0.5", "launch=workers"]), tmp_path / "real")
+    run(make_config([*SMALL, *ALL, "algorithm.boost=0.5", "launch=workers"]), tmp_path / "real")
     Path("mine.py").unlink()  # reading records runs no file
     mine, choco, real = (records.read(tmp_path / name) for name in ("sweep/0", "sweep/1", "real"))
     assert mine.header["sources"] == {"mine.py": SOURCE}
@@ -130,22 +131,22 @@ OWN = (
 
 def test_a_schedule_and_an_optimizer_run_and_resume_like_those_of_the_library(tmp_path):
     same = "schedule=matchings", "optimizer=momentum", "optimizer.lr=0.1", "optimizer.momentum=0.5", *OWN[3:]
-    expected = run(config([*SMALL, *same]), tmp_path / "library", keep=1)[-1]
-    run(config([*SMALL, *OWN, "rounds=2", "checkpoint_every=2"]), tmp_path / "half")
+    expected = run(make_config([*SMALL, *same]), tmp_path / "library", keep=1)[-1]
+    run(make_config([*SMALL, *OWN, "rounds=2", "checkpoint_every=2"]), tmp_path / "half")
     assert records.read(tmp_path / "half").header["sources"] == {"mine.py": SOURCE}
     assert torch.equal(
-        run(config([*SMALL, *OWN], resume=str(tmp_path / "half")), tmp_path / "rest", keep=1)[-1], expected
+        run(make_config([*SMALL, *OWN], resume=str(tmp_path / "half")), tmp_path / "rest", keep=1)[-1], expected
     )
-    assert build(config([*SMALL, "schedule=mine.py:uniform"])).schedule.period == 1
+    assert build(make_config([*SMALL, "schedule=mine.py:uniform"])).schedule.period == 1
     Path("mine.py").write_text(SOURCE + "# edited\n", encoding="utf-8")
     with pytest.raises(ValueError, match="_digest_"):
-        run(config([*SMALL, *OWN], resume=str(tmp_path / "half")), tmp_path / "edited")
+        run(make_config([*SMALL, *OWN], resume=str(tmp_path / "half")), tmp_path / "edited")
 
 
 @pytest.mark.slow
 def test_a_schedule_and_an_optimizer_are_swept_and_run_in_processes(tmp_path):
     swept = "optimizer=mine.py:Heavy,sgd", "++optimizer.betas=[0.5,0.0]", "schedule=mine.py:sparse", *OWN[3:]
     command(tmp_path, "-m", *SMALL, *swept, "hydra.sweep.dir=sweep")
-    run(config([*SMALL, *OWN, "launch=workers"]), tmp_path / "real")
+    run(make_config([*SMALL, *OWN, "launch=workers"]), tmp_path / "real")
     mine, sgd, real = (records.read(tmp_path / name).rows[-1]["train/loss"] for name in ("sweep/0", "sweep/1", "real"))
     assert real == pytest.approx(mine) != sgd

@@ -5,7 +5,7 @@ import sys
 import pytest
 
 from experiments.comparison.comparison import compare
-from experiments.config.options import config
+from experiments.config.options import make_config
 from experiments.jobs import job
 from experiments.record import records
 from experiments.train import CONF, cli
@@ -16,7 +16,9 @@ RECIPES = sorted(path.stem for path in CONF.glob("recipe/*.yaml"))
 
 @pytest.mark.parametrize("recipe", [slow_unless(recipe == "muloco", recipe) for recipe in RECIPES])
 def test_recipes_run(recipe, tmp_path):
-    job.run(config([f"recipe={recipe}", "task=digits", "n=4", "rounds=2", "track=off", "progress=false"]), tmp_path)
+    job.run(
+        make_config([f"recipe={recipe}", "task=digits", "n=4", "rounds=2", "track=off", "progress=false"]), tmp_path
+    )
     assert records.read(tmp_path).status["status"] == "done"
 
 
@@ -40,7 +42,7 @@ def test_a_sweep_over_files_of_options_runs_each_as_it_would_run_alone(tmp_path,
     assert runs[1].status == first.status
     for run, name in zip(runs, ("b ü.yml", "a.yaml", "dpsgd"), strict=True):
         assert run.complete
-        assert run.header["config"] == config([*files.get(name, [f"recipe={name}"]), *rest]) | {"recipe": name}
+        assert run.header["config"] == make_config([*files.get(name, [f"recipe={name}"]), *rest]) | {"recipe": name}
     assert [row["label"] for row in compare("s", by="recipe", figure=False).rows] == ["b ü.yml", "a.yaml", "dpsgd"]
     with pytest.raises(SystemExit, match="gives several values. .* Add -m"):
         sweep("a.yaml,dpsgd")

@@ -3,7 +3,7 @@
 import pytest
 
 from experiments.config import unused
-from experiments.config.options import config
+from experiments.config.options import make_config
 from experiments.runners.building import build
 
 
@@ -23,15 +23,15 @@ from experiments.runners.building import build
 )
 def test_it_is_used_or_noted(options, used):
     words = ["task=quadratic", "n=4", "compressor=sign", *options.split()]
-    chosen = config(words)
+    chosen = make_config(words)
     assert type(build(chosen).algorithm.compressor).__name__ == ("Sign" if used else "Identity")
-    assert any("gossip.Sign is not used" in note for note in unused.notes(chosen, words)) != used
-    assert any("compresses its messages by gossip.Sign" in note for note in unused.notes(chosen, words)) == used
+    assert any("gossip.Sign is not used" in note for note in unused.make_notes(chosen, words)) != used
+    assert any("compresses its messages by gossip.Sign" in note for note in unused.make_notes(chosen, words)) == used
 
 
 def test_the_note_says_why():
-    chosen = config(["task=quadratic", "n=4", "algorithm=noloco", "compressor=warmup", "clock=asynchronous"])
-    (note,) = unused.notes(chosen, [])
+    chosen = make_config(["task=quadratic", "n=4", "algorithm=noloco", "compressor=warmup", "clock=asynchronous"])
+    (note,) = unused.make_notes(chosen, [])
     assert "so gossip.WarmUp is not used. With one: WarmUp" in note
 
 
@@ -45,7 +45,7 @@ def test_the_note_says_why():
 )
 def test_other_mistakes_are_still_refused(options, error):
     with pytest.raises(Exception, match=error):
-        build(config(["task=quadratic", "n=4", "algorithm=noloco", "compressor=topk", *options.split()]))
+        build(make_config(["task=quadratic", "n=4", "algorithm=noloco", "compressor=topk", *options.split()]))
 
 
 def test_a_sweep_says_it_once_for_each_algorithm(here, capsys):

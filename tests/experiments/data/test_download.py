@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 import torch
 
-from experiments.config.options import config
+from experiments.config.options import make_config
 from experiments.data import download
 from experiments.data.tasks import cifar, fashion, wikitext
 from experiments.runners.building import task_of
@@ -73,12 +73,12 @@ def server(tmp_path, monkeypatch):
 def test_images_are_downloaded_once_and_standardised(server, capsys, name, source, files, shape, classes):
     server.offer(source, files)
     words = [f"task={name}", "n=2", "batch=4", "task.model=lenet"]
-    inputs, targets = task_of(config(words)).tested(0, datasets.COUNT)
+    inputs, targets = task_of(make_config(words)).tested(0, datasets.COUNT)
     torch.testing.assert_close(inputs, torch.from_numpy(datasets.pixels(*shape)) / 255)
     assert targets.max() == classes - 1
     assert f"{next(iter(files))}: " in capsys.readouterr().err  # the progress bar
 
-    task = task_of(config([*words, "task.standardise=true", "task.augment=true"]))
+    task = task_of(make_config([*words, "task.standardise=true", "task.augment=true"]))
     assert len(server.asked) == len(files)
     channels = task.tested(0, datasets.COUNT)[0].view(datasets.COUNT, 3 if "cifar" in name else 1, -1)
     assert channels.mean((0, 2)).abs().max() < 1e-5
@@ -90,7 +90,7 @@ def test_images_are_downloaded_once_and_standardised(server, capsys, name, sourc
 def test_wikitext_is_words_and_articles(server):
     server.offer(wikitext.SOURCE, datasets.wikitext())
     task = task_of(
-        config(["task=wikitext2", "n=4", "task.model.width=4", "partition=by_column", "partition.column=article"])
+        make_config(["task=wikitext2", "n=4", "task.model.width=4", "partition=by_column", "partition.column=article"])
     )
     inputs, targets = task.tested(0, 1)
     assert inputs[0, :6].tolist() == [0, 1, 2, 1, 0, 0]  # <eos> = Title = <eos> <eos>

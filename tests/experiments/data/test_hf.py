@@ -10,7 +10,7 @@ from hydra.errors import InstantiationException
 from PIL import Image
 from torch import nn
 
-from experiments.config.options import config
+from experiments.config.options import make_config
 from experiments.data.own_model import maker
 from experiments.data.tasks import hf
 from experiments.runners import trainer
@@ -45,7 +45,7 @@ def saved(datasets, tmp_path):
 
 def trained(*options):
     common = ["task=hf", "n=2", "batch=6", "partition=iid", "rounds=20", "optimizer=adam", "optimizer.lr=0.03"]
-    chosen, rows = config([*common, *options]), []
+    chosen, rows = make_config([*common, *options]), []
     trainer.train(chosen, build(chosen), rows.append)
     return rows
 
@@ -130,7 +130,7 @@ def test_a_named_model_gets_the_classes_and_images_of_the_task(monkeypatch, libr
     monkeypatch.setitem(
         sys.modules, library, SimpleNamespace(create_model=make, models=SimpleNamespace(get_model=make))
     )
-    task = build(config([f"task.model={library}", "task.model.name=net", "n=2"])).task
+    task = build(make_config([f"task.model={library}", "task.model.name=net", "n=2"])).task
     assert task.layout.shapes[0] == (10, 1 if library == "timm" else 3, 8, 8)
     assert task.gradient(task.initial().repeat(2, 1), torch.arange(2), 0)[0].any()
     monkeypatch.setitem(sys.modules, library, None)

@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from experiments import export, train
-from experiments.config.options import config
+from experiments.config.options import make_config
 from experiments.data import __main__ as data
 from experiments.data import pretrained
 from experiments.runners.building import build
@@ -43,7 +43,7 @@ def corpus(tmp_path_factory):
 
 def pretrain(folder, model):
     words = "task=tokens task.path=tokens task.context=6 n=2 batch=2 rounds=3 optimizer=adamw optimizer.lr=0.05"
-    chosen = config(f"{words} {model} checkpoint_every=10 track=off progress=false".split())
+    chosen = make_config(f"{words} {model} checkpoint_every=10 track=off progress=false".split())
     return chosen, train.run(chosen, folder, keep=1)[-1]
 
 

@@ -8,7 +8,7 @@ import torch
 
 import experiments
 from experiments import train
-from experiments.config.options import config
+from experiments.config.options import make_config
 from experiments.data.continued import ContinuedBatches, Stage
 from experiments.data.partition import dirichlet, iid, reshuffled
 from experiments.data.supervised.batches import batches_of
@@ -52,7 +52,7 @@ def run(tmp_path):
     def run(options):
         number = next(numbers)
         resume = [f"resume={tmp_path / str(number - 1)}"] * bool(number)
-        train.run(config([*common.split(), *options.split(), *resume]), tmp_path / str(number))
+        train.run(make_config([*common.split(), *options.split(), *resume]), tmp_path / str(number))
         return records.read(tmp_path / str(number)).rows[-1]
 
     return run

@@ -14,7 +14,7 @@ from torch import nn
 
 import gossip
 from experiments import compare, export, train, tune
-from experiments.config.options import config
+from experiments.config.options import make_config
 from experiments.data import __main__ as data
 from experiments.data.feature_skew import by_column
 from experiments.data.lazy_partition import permute
@@ -58,7 +58,7 @@ def small(tmp_path_factory):
 
 
 def run(folder, *words):
-    models = train.run(config(words), folder, keep=True)
+    models = train.run(make_config(words), folder, keep=True)
     return models, records.read(folder).rows
 
 
@@ -185,14 +185,14 @@ def test_a_resume_is_exact_also_in_another_placement_and_the_run_exports(tmp_pat
     assert [row["tokens"] for row in same] == [row["tokens"] for row in rows] == list(range(0, 481, 96))
     assert rows[-1]["eval/average/val_loss"] < 0.8 * rows[0]["eval/average/val_loss"]
     assert export.main([str(tmp_path / "first"), f"out={tmp_path / 'model.pt'}", *small]) == 0
-    model = model_of(task_of(config(small)))
+    model = model_of(task_of(make_config(small)))
     model.load_state_dict(torch.load(tmp_path / "model.pt"))
     torch.testing.assert_close(gossip.Layout.of(model).flatten(model), middle[-1].mean(0))
 
 
 @pytest.mark.slow
 def test_the_live_clock(tmp_path, small):
-    train.run(config([*small, "launch=workers", "clock=live", "tokens=960"]), tmp_path)
+    train.run(make_config([*small, "launch=workers", "clock=live", "tokens=960"]), tmp_path)
     first, *_, last = records.read(tmp_path).rows
     assert last["tokens"] == 24 * last["samples"] > 0
     assert last["eval/average/loss"] < first["eval/average/loss"]
@@ -211,7 +211,7 @@ def test_tune_compare_and_data(tmp_path, small, monkeypatch, capsys):
 
 def test_lengths_in_tokens(small):
     def lengths(*words):
-        chosen = config([*small, *words])
+        chosen = make_config([*small, *words])
         return chosen["rounds"], chosen["evaluate_every"]
 
     assert lengths("tokens=481", "evaluate_every_tokens=1e2") == (11, 3)
@@ -223,11 +223,11 @@ def test_lengths_in_tokens(small):
         ["warmup_epochs=1", "warmup_tokens=144"],
         ["warmup_tokens=9", "warmup_steps=3"],
     ):
-        local = gossip.LocalOptimizer(build(config([*small, *words])).algorithm.optimizer, torch.zeros(1, 1))
+        local = gossip.LocalOptimizer(build(make_config([*small, *words])).algorithm.optimizer, torch.zeros(1, 1))
         assert [local.catch_up(step) or local.lr for step in (0, 2, 3)] == pytest.approx([0.0075, 0.0225, 0.03])
     for word, message in (("tokens=1e6", "does not predict a fixed number"), ("tokens=-1", "tokens of all workers")):
         with pytest.raises(ValueError, match=message):
-            config([word])
+            make_config([word])
 
 
 def test_accumulated_batches_count_as_the_large_one(tmp_path, small):
@@ -260,7 +260,7 @@ def test_a_llama_learns_and_its_export_loads_in_transformers(tmp_path, small, la
     models, rows = run(tmp_path / "run", *words, f"launch={launch}", "checkpoint_every=10")
     assert rows[0]["eval/average/loss"] == pytest.approx(math.log(23), abs=0.1)
     assert rows[-1]["eval/average/loss"] < 2.5
-    model = transformers.LlamaForCausalLM(model_of(task_of(config(words))).config).double()
+    model = transformers.LlamaForCausalLM(model_of(task_of(make_config(words))).config).double()
     model.load_state_dict(gossip.export(tmp_path / "run"))
     tokens = (torch.arange(24 * 8 + 1) % 23).unfold(0, 9, 8)
     assert model(tokens, labels=tokens).loss.item() == pytest.approx(rows[-1]["eval/average/loss"], abs=1e-4)
@@ -278,9 +278,11 @@ def c4(tmp_path):
 
 def test_tiny_llm_has_the_size_the_rates_and_the_tokens_of_the_protocol(c4):
     with torch.device("meta"):
-        model = instantiate(config([*c4, "rounds=1", "evaluate_every=1"])["task"]["model"])(1024, 32_000)
+        model = instantiate(make_config([*c4, "rounds=1", "evaluate_every=1"])["task"]["model"])(1024, 32_000)
     assert sum(p.numel() for p in model.parameters()) == 20_403_520
-    chosen = config([*c4, "task.vocabulary=16", "task.model.layers=1", "task.model.width=10", "task.model.ffn_width=4"])
+    chosen = make_config(
+        [*c4, "task.vocabulary=16", "task.model.layers=1", "task.model.width=10", "task.model.ffn_width=4"]
+    )
     setup = build(chosen)
     assert (tokens_per_step(setup.task), chosen["rounds"], chosen["evaluate_every"]) == (131_072, 3114, 78)
     assert setup.schedule.product(3).unique().tolist() == [1 / 8]
@@ -297,7 +299,7 @@ def test_tiny_llm_starts_and_clips_then_mixes_then_steps(tmp_path, c4):
     words = [*c4, "task.vocabulary=16", "task.model.layers=1", "task.model.width=10", "task.context=4", "clip=0.1"]
     assert run(tmp_path / "bf16", *words, "rounds=1", "task.test_samples=2")[1][-1]["tokens"] == 8 * 16 * 4
     words += ["precision=full", "dtype=float64", "rounds=4", "task.test_samples=2", "scheduler=constant"]
-    setup = build(config(words))
+    setup = build(make_config(words))
     x = setup.task.initial().repeat(8, 1)
     decay = setup.task.layout.flatten(model_of(setup.task)).detach().clone()
     for view in setup.task.layout.views(decay).values():

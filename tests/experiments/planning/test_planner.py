@@ -236,7 +236,7 @@ def test_the_command_writes_a_file_that_the_run_takes(tmp_path, capsys, monkeypa
     assert "all-reduce" in printed
     assert "gossip.wrap(optimizer, gossip." in printed
     assert (tmp_path / "plan.png").stat().st_size > 10_000
-    from experiments.config.command_line import words as read
+    from experiments.config.command_line import translate_arguments as read
     from experiments.train import CONF
 
     options = read([f"recipe={tmp_path / 'planned.yaml'}"], CONF)

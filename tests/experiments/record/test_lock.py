@@ -132,7 +132,7 @@ def test_a_full_disk_is_one_line_and_on_record(here, tmp_path, monkeypatch, caps
 
     def fills(config, setup, emit, **options):
         emit({"round": 0, "consensus/distance": 0.0})
-        monkeypatch.setattr(writing, "replace", full)
+        monkeypatch.setattr(writing, "write_atomically", full)
         full()
 
     monkeypatch.setattr(job, "train", fills)

@@ -15,7 +15,7 @@ from experiments.record.divergence import Divergence
 
 def test_four_numbers_for_one_metric():
     workers = {"accuracy": torch.tensor([0.2, 0.9, 0.4]), "loss": torch.tensor([3.0, 0.1, 2.0])}
-    row = metrics.summary(workers, {"accuracy": torch.tensor([0.95]), "loss": torch.tensor([0.05])})
+    row = metrics.summarize_workers(workers, {"accuracy": torch.tensor([0.95]), "loss": torch.tensor([0.05])})
     assert {k: round(v, 6) for k, v in row.items()} == {
         "eval/average/accuracy": 0.95,
         "eval/average/loss": 0.05,
@@ -29,17 +29,17 @@ def test_four_numbers_for_one_metric():
 
 
 def test_the_worst_of_what_grows_is_the_lowest():
-    row = metrics.summary({"AUC": torch.tensor([0.6, 0.9]), "macro_f1": torch.tensor([0.1, 0.4])}, {})
+    row = metrics.summarize_workers({"AUC": torch.tensor([0.6, 0.9]), "macro_f1": torch.tensor([0.1, 0.4])}, {})
     assert (row["eval/worst/AUC"], row["eval/best/macro_f1"]) == (pytest.approx(0.6), pytest.approx(0.4))
 
 
 def test_a_worker_that_diverged_is_the_worst():
-    row = metrics.summary({"loss": torch.tensor([1.0, math.nan, math.inf])}, {})
+    row = metrics.summarize_workers({"loss": torch.tensor([1.0, math.nan, math.inf])}, {})
     assert math.isnan(row["eval/worst/loss"])
     assert row["eval/best/loss"] == 1
-    row = metrics.summary({"loss": torch.tensor([1.0, math.inf])}, {})
+    row = metrics.summarize_workers({"loss": torch.tensor([1.0, math.inf])}, {})
     assert (row["eval/worst/loss"], row["eval/best/loss"]) == (math.inf, 1)
-    assert math.isnan(metrics.summary({"loss": torch.tensor([math.nan])}, {})["eval/best/loss"])
+    assert math.isnan(metrics.summarize_workers({"loss": torch.tensor([math.nan])}, {})["eval/best/loss"])
 
 
 def test_consensus_distance_is_a_mean_over_workers_wherever_their_rows_are():
@@ -50,7 +50,7 @@ def test_consensus_distance_is_a_mean_over_workers_wherever_their_rows_are():
     assert torch.equal(here, parts)
     truth = float((x.double() - x.double().mean(0)).square().sum()) / 150
     assert math.isclose(gossip.consensus_distance(x), truth, rel_tol=1e-12)
-    assert math.isclose(metrics.evaluation({}, {}, here)["consensus/distance"], truth, rel_tol=1e-6)
+    assert math.isclose(metrics.summarize_models({}, {}, here)["consensus/distance"], truth, rel_tol=1e-6)
     assert gossip.consensus_distance(x[:1]) == 0
 
 
@@ -62,14 +62,14 @@ def test_small_disagreement_on_large_parameters_is_not_lost():
 
 def test_every_axis_is_in_every_row():
     task = SimpleNamespace(batch_size=32, size=1437, n=16, tokens_per_sample=8)
-    row = metrics.axes(100, bits=8e6, seconds=2.0, simulated=2.5) | metrics.work(task, steps=200, n=16)
+    row = metrics.make_axes(100, bits=8e6, seconds=2.0, simulated=2.5) | metrics.count_work(task, steps=200, n=16)
     assert {*row} == set(keys.AXES)
     assert (row["samples"], row["megabytes"], round(row["epoch"], 3)) == (6400, 1.0, 71.26)
-    assert set(metrics.axes(1, 0, 0) | metrics.work(None, 1, 1)) == {"round", "bits", "megabytes", "seconds"}
+    assert set(metrics.make_axes(1, 0, 0) | metrics.count_work(None, 1, 1)) == {"round", "bits", "megabytes", "seconds"}
 
 
 def test_the_last_batch_losses_are_averaged():
-    row = metrics.evaluation({}, {}, torch.zeros(2), torch.tensor([1.0, 2.0]))
+    row = metrics.summarize_models({}, {}, torch.zeros(2), torch.tensor([1.0, 2.0]))
     assert row == {"consensus/distance": 0.0, "train/loss": 1.5}
 
 
@@ -84,7 +84,7 @@ class Task:
 
 def test_the_norm_of_the_average_says_whether_a_distance_is_much():
     x = torch.tensor([[3.0, 0.0], [3.0, 8.0], [3.0, 4.0]])
-    row = metrics.measured(Task(), network(3), x, torch.zeros(3))
+    row = metrics.measure_models(Task(), network(3), x, torch.zeros(3))
     assert (row["consensus/norm"], row["consensus/distance"]) == (25.0, pytest.approx(32 / 3))
 
 
@@ -92,10 +92,10 @@ def test_the_norm_of_the_average_says_whether_a_distance_is_much():
 def test_the_first_worker_that_is_not_finite_is_named(bad):
     x = torch.zeros(5, 2)
     x[3, 1] = x[4, 0] = bad
-    row = metrics.measured(Task(), network(5), x, torch.zeros(5)) | {"round": 10}
+    row = metrics.measure_models(Task(), network(5), x, torch.zeros(5)) | {"round": 10}
     assert (row["nonfinite/workers"], row["nonfinite/first"]) == (2, 3)
     assert Divergence()(row) == "the models of 2 workers, the first is 3, are not finite at round 10"
-    row = metrics.measured(Task(), network(4), x[:4], torch.zeros(4), workers=[0, 2, 5, 7]) | {"round": 10}
+    row = metrics.measure_models(Task(), network(4), x[:4], torch.zeros(4), workers=[0, 2, 5, 7]) | {"round": 10}
     assert Divergence()(row) == "the model of worker 7 is not finite at round 10"
 
 

@@ -13,12 +13,12 @@ from experiments.comparison.comparison import compare
 from experiments.config import options, sweep
 from experiments.jobs import job
 from experiments.record import names, records, writing
-from experiments.record.described import described
+from experiments.record.described import describe_object
 from experiments.record.effective import uses_graph
 
 
 def config(*words):
-    return options.config(["n=4", "rounds=2", "task=quadratic", "track=off", "progress=false", *words])
+    return options.make_config(["n=4", "rounds=2", "task=quadratic", "track=off", "progress=false", *words])
 
 
 def write(folder, *words):
@@ -31,7 +31,7 @@ def write(folder, *words):
         "schedule": "static",
     }
     choices |= {key: value for key, value in (word.split("=") for word in words) if key in choices}
-    with writing.Writer(folder / "_".join(words), writing.header(config(*words), choices=choices)) as record:
+    with writing.Writer(folder / "_".join(words), writing.make_header(config(*words), choices=choices)) as record:
         record.log({"round": 2, "eval/average/loss": 1.0})
 
 
@@ -60,14 +60,16 @@ def test_a_name_says_what_ran_and_what_varies(words, name):
 
 def test_tags_and_groups_leave_out_what_is_not_used():
     one_peer = config("schedule=one_peer_exponential", "compressor=sign")
-    assert names.tags(one_peer)[:2] == ["DPSGD", "one_peer_exponential"]
-    assert names.group(one_peer) == names.group(config("schedule=one_peer_exponential", "topology=path", "seed=1"))
-    assert names.group(one_peer).startswith("DPSGD one_peer_exponential n4 lr")
+    assert names.make_tags(one_peer)[:2] == ["DPSGD", "one_peer_exponential"]
+    assert names.make_group_name(one_peer) == names.make_group_name(
+        config("schedule=one_peer_exponential", "topology=path", "seed=1")
+    )
+    assert names.make_group_name(one_peer).startswith("DPSGD one_peer_exponential n4 lr")
 
 
 def test_long_names_are_cut_and_stay_distinct():
     first, second = (names.run_name(config(), [f"task.path={'a' * 200}{end}"]) for end in "12")
-    assert (len(first), first[-6:]) == (names.LONGEST, " seed0")
+    assert (len(first), first[-6:]) == (names.MAX_LENGTH, " seed0")
     assert first != second
 
 
@@ -82,7 +84,7 @@ def test_the_varied_options_are_those_with_several_values(tmp_path):
     ]
     (tmp_path / "sweep.json").write_text(json.dumps({"overrides": [*given, "seed=2"]}))
     own = ["n=4", "optimizer.lr=0.8", "++compressor.ratio=0.3", "task.hidden=[1,2]", "clip=1.0", "seed=2"]
-    assert sweep.varied(tmp_path, own) == ["optimizer.lr=0.8", "++compressor.ratio=0.3"]
+    assert sweep.find_varied_overrides(tmp_path, own) == ["optimizer.lr=0.8", "++compressor.ratio=0.3"]
 
 
 def test_a_method_is_said_to_use_no_graph_exactly_if_the_graph_changes_nothing():
@@ -95,7 +97,7 @@ def test_a_method_is_said_to_use_no_graph_exactly_if_the_graph_changes_nothing()
             for graph in (graphs.ring(4), graphs.path(4))
         )
         same = torch.equal(ring.x, path.x) and ring.bits == path.bits
-        assert uses_graph({"algorithm": described(method)}) != same, method
+        assert uses_graph({"algorithm": describe_object(method)}) != same, method
 
 
 def test_labels_name_the_graph_that_ran(tmp_path):
@@ -156,7 +158,7 @@ def test_a_record_has_gamma_gap_and_the_users_commit(tmp_path, monkeypatch):
 
 
 def test_a_record_of_a_later_format_is_refused(tmp_path):
-    writing.Writer(tmp_path, writing.header({}) | {"format": records.FORMAT + 1}).finish()
+    writing.Writer(tmp_path, writing.make_header({}) | {"format": records.FORMAT + 1}).finish()
     with pytest.raises(ValueError, match=f"This version reads formats up to {records.FORMAT}. Update"):
         records.read(tmp_path)
 
@@ -172,5 +174,5 @@ def test_a_record_of_a_later_format_is_refused(tmp_path):
 )
 def test_groups_keep_their_names_when_the_config_gets_new_keys(words, digest):
     """A new key needs an entry in `NEWER_KEYS`."""
-    assert names.group(options.config(words.split())).endswith(digest)
-    assert not names.group(options.config([*words.split(), "warmup_steps=3"])).endswith(digest)
+    assert names.make_group_name(options.make_config(words.split())).endswith(digest)
+    assert not names.make_group_name(options.make_config([*words.split(), "warmup_steps=3"])).endswith(digest)

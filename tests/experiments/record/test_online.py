@@ -26,7 +26,9 @@ def server(monkeypatch, tmp_path):
         variables |= {f"{kind}_DIR": str(tmp_path / "home") for kind in ("CONFIG", "CACHE", "DATA")}
         for name, value in variables.items():
             monkeypatch.setenv(f"WANDB_{name}", value)
-        monkeypatch.setattr(tracking.tracker, "__defaults__", (120.0, False))  # seconds to start, on a busy machine
+        monkeypatch.setattr(
+            tracking.open_tracker, "__defaults__", (120.0, False)
+        )  # seconds to start, on a busy machine
         os.environ.pop(tracking.OFFLINE, None)
         yield served
         wandb.teardown()
@@ -45,7 +47,7 @@ def test_runs_of_an_agent_are_compared_from_the_server_as_from_their_folders(ser
     monkeypatch.setenv("WANDB_SWEEP_ID", "abc")
     monkeypatch.setenv("WANDB_SWEEP_PARAM_PATH", str(tmp_path / "chosen.yaml"))
     for gamma in (0.1, 0.2):
-        config = options.config(
+        config = options.make_config(
             [*SMALL, "algorithm=choco", "compressor=sign", "optimizer.lr=0.05", f"algorithm.gamma={gamma}"]
         )
         job.run(config, tmp_path / "runs" / str(gamma), choices={"algorithm": "choco"})
@@ -65,11 +67,13 @@ def test_runs_of_an_agent_are_compared_from_the_server_as_from_their_folders(ser
 
 
 def test_a_resumed_run_goes_on_under_its_id(server, tmp_path):
-    job.run(options.config([*SMALL, "checkpoint_every=2"]), tmp_path / "run")
-    job.run(options.config([*SMALL, "checkpoint_every=2", "rounds=8"], resume=str(tmp_path / "run")), tmp_path / "run")
+    job.run(options.make_config([*SMALL, "checkpoint_every=2"]), tmp_path / "run")
+    job.run(
+        options.make_config([*SMALL, "checkpoint_every=2", "rounds=8"], resume=str(tmp_path / "run")), tmp_path / "run"
+    )
     (run,) = server.runs.values()
     assert [row["round"] for row in run.rows if "round" in row] == [0, 2, 4, 6, 8]
-    assert run.config[names.WHOLE]["config"]["rounds"] == 8
+    assert run.config[names.CONFIG_KEY]["config"]["rounds"] == 8
 
 
 @pytest.mark.parametrize("failing", ["file_stream", pytest.param(".", marks=pytest.mark.slow)])
@@ -91,7 +95,7 @@ def test_a_server_that_fails_in_mid_run_delays_neither_record_nor_result(
 
     monkeypatch.setattr(tracking.Tracker, "log", fail)
     monkeypatch.setattr(tracking.Tracker, "finish", look)
-    job.run(options.config(SMALL), tmp_path / "run", say=said.append)
+    job.run(options.make_config(SMALL), tmp_path / "run", say=said.append)
     assert at_finish[0] == ("done", True)
     (line,) = [line for line in capsys.readouterr().err.splitlines() if "wandb sync /" in line]
     assert list(Path(line.rpartition("wandb sync ")[2]).glob("run-*.wandb"))
@@ -100,9 +104,9 @@ def test_a_server_that_fails_in_mid_run_delays_neither_record_nor_result(
 
 def test_a_login_that_nobody_answers_ends_offline(server, tmp_path):
     pty = pytest.importorskip("pty")
-    code = "from experiments.record import tracking as t; t._unreachable = lambda *_: None; s = t._settings\n"
-    code += "t._settings = lambda _, online: s(120, online)\n"  # only the login is short
-    code += f"t.tracker('online', {{}}, {str(tmp_path / 'run')!r}, timeout=1).finish()"
+    code = "from experiments.record import tracking as t; t._find_connection_problem = lambda *_: None; s = t._make_settings\n"
+    code += "t._make_settings = lambda _, online: s(120, online)\n"  # only the login is short
+    code += f"t.open_tracker('online', {{}}, {str(tmp_path / 'run')!r}, timeout=1).finish()"
     env = {name: value for name, value in os.environ.items() if name != "WANDB_API_KEY"} | {"TERM": "xterm"}
     ours, theirs = pty.openpty()
     subprocess.run(
@@ -119,6 +123,6 @@ def test_the_parts_of_an_offline_run_share_their_id(shared, server, tmp_path, mo
     monkeypatch.setenv(*(("WANDB_DIR", str(tmp_path)) if shared else ("WANDB_RUN_ID", "job-77")))
     ids = []
     for _ in range(2):
-        with tracking.tracker("offline", {}, tmp_path / "run") as track:
+        with tracking.open_tracker("offline", {}, tmp_path / "run") as track:
             ids.append(track._run.id)
     assert ids == [ids[0] if shared else "job-77"] * 2

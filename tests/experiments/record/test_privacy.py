@@ -79,11 +79,13 @@ def test_a_run_records_the_epsilon_of_its_worst_worker_also_when_resumed(tmp_pat
 @pytest.mark.parametrize("sigma", [0.01, 0.07, 0.08, 1, 20, 1e4, 1e9])
 @pytest.mark.parametrize("count", [1, 300])
 def test_the_accountant_agrees_with_the_closed_form_for_any_noise(sigma, count):
-    assert privacy.accounted(sigma, count) == pytest.approx(epsilon(sigma, count, sensitivity=2), rel=1e-7, abs=1e-10)
+    assert privacy.compute_epsilon(sigma, count) == pytest.approx(
+        epsilon(sigma, count, sensitivity=2), rel=1e-7, abs=1e-10
+    )
 
 
 def test_the_accountant_does_not_configure_logging(tmp_path):
-    program = "import logging; from experiments.record import privacy; privacy.accounted(1, 1)\n"
+    program = "import logging; from experiments.record import privacy; privacy.compute_epsilon(1, 1)\n"
     exitcode, printed = script(program + "assert (logging.root.handlers, logging.root.level) == ([], 30)", tmp_path)
     assert exitcode == 0, printed
 

@@ -21,7 +21,7 @@ def rows_of(folder: Path) -> list[int]:
 
 def test_header_rows_and_status_come_back(tmp_path):
     config = {"n": 4, "seed": 3, "task": {"split_seed": 0}, "clip": math.inf, "gamma": None}
-    with writing.Writer(tmp_path, writing.header(config, graphs.ring(4), note="x"), planned=20) as record:
+    with writing.Writer(tmp_path, writing.make_header(config, graphs.ring(4), note="x"), planned=20) as record:
         record.log({"round": 0, "eval/average/accuracy": torch.tensor(0.25), "loss": float("nan")})
         assert records.read(tmp_path).status["status"] == "running"
         record.log({"round": 10, "eval/average/accuracy": 0.5, "loss": -math.inf})
@@ -45,17 +45,17 @@ def test_the_commit_and_its_changes_are_named(tmp_path):
         identity = ["-c", "user.name=a", "-c", "user.email=a@b"]
         subprocess.run(["git", "-C", str(tmp_path), *identity, *words], check=True, capture_output=True)
 
-    assert writing.git(tmp_path / "nowhere") is None
+    assert writing.read_git_state(tmp_path / "nowhere") is None
     git("init", "-q")
     (tmp_path / "f").write_text("1")
     git("add", "f")
     git("commit", "-q", "-m", "m")
-    found = writing.git(tmp_path)
+    found = writing.read_git_state(tmp_path)
     assert found is not None
     assert (len(found["commit"]), found["dirty"]) == (40, False)
     (tmp_path / "f").write_text("2")
-    writing.git.cache_clear()  # it is asked once a process
-    assert writing.git(tmp_path) == {"commit": found["commit"], "dirty": True}
+    writing.read_git_state.cache_clear()  # it is asked once a process
+    assert writing.read_git_state(tmp_path) == {"commit": found["commit"], "dirty": True}
 
 
 def test_a_failure_leaves_its_traceback(tmp_path):
@@ -188,14 +188,14 @@ def test_run_json_is_replaced_whole(tmp_path, monkeypatch):
 
 
 def long_record(folder: Path, rounds: int = 1500) -> None:
-    with writing.Writer(folder, writing.header({"n": 4, "seed": 0}), planned=rounds) as record:
+    with writing.Writer(folder, writing.make_header({"n": 4, "seed": 0}), planned=rounds) as record:
         for k in range(rounds):
             extra = {"idle/mean": 0.5} if k else {"loss": math.nan}
             record.log({"round": k, "eval/average/accuracy": 1 / (k + 3), "bits": 8 * k} | extra)
 
 
 def test_a_long_record_is_read_from_its_cache_until_it_changes(tmp_path, monkeypatch):
-    monkeypatch.setattr(cache, "LONG", 100)
+    monkeypatch.setattr(cache, "MIN_BYTES", 100)
     long_record(tmp_path, 20)
     truth = records.read(tmp_path)
     with monkeypatch.context() as patch:
@@ -213,7 +213,7 @@ def test_a_long_record_is_read_from_its_cache_until_it_changes(tmp_path, monkeyp
 
 def test_a_cache_of_somebody_else_is_never_believed(tmp_path, monkeypatch):
     """Copied with all its times, it belongs to other files; cut or changed, it is no cache."""
-    monkeypatch.setattr(cache, "LONG", 100)
+    monkeypatch.setattr(cache, "MIN_BYTES", 100)
     long_record(tmp_path / "a", 20)
     truth = repr(cache.read(tmp_path / "a").rows)
     shutil.copytree(tmp_path / "a", tmp_path / "b")

@@ -76,7 +76,7 @@ def parsed(data: bytes) -> tuple[dict, list[dict], list, bool]:
 def test_an_offline_run_holds_config_group_axes_and_rows(tmp_path, caplog):
     caplog.set_level(logging.INFO)
     start = time.perf_counter()
-    with tracking.tracker("offline", CONFIG, tmp_path) as track:
+    with tracking.open_tracker("offline", CONFIG, tmp_path) as track:
         track.log(ROW)
         track.log({**ROW, "round": 20, "train/loss": float("nan")})
     assert time.perf_counter() - start < 60  # W&B waits 90 for a server
@@ -92,17 +92,17 @@ def test_an_offline_run_holds_config_group_axes_and_rows(tmp_path, caplog):
 def test_the_workers_own_metrics_are_a_table_and_the_graph_a_picture(tmp_path):
     mixing = {"n": 2, "entries": [[0, 0, 0.5], [0, 1, 0.5], [1, 0, 0.5], [1, 1, 0.5]]}
     split = {"classes": [0, 1], "counts": [[3, 0], [1, 2]]}
-    with writing.Writer(tmp_path, writing.header(CONFIG, mixing=mixing, split=split)) as record:
+    with writing.Writer(tmp_path, writing.make_header(CONFIG, mixing=mixing, split=split)) as record:
         for round in (0, 10):
             row = workers.Evaluation({"round": round})
             row.each = {"workers": [0, 3], "accuracy": [0.25, round / 20]}
             record.log(row)
-    shown = tracking.media(tmp_path, seconds=60)
+    shown = tracking.make_media(tmp_path, seconds=60)
     assert shown["workers"].columns == ["round", "worker", "accuracy"]
     assert sorted(shown["workers"].data) == [[0, 0, 0.25], [0, 3, 0.0], [10, 0, 0.25], [10, 3, 0.5]]
     assert shown["graph"]._caption.startswith("neighbours: 1, spectral gap: 1, ")
     assert shown["split"]._caption == "samples of each label at each worker"
-    assert "graph" not in tracking.media(tmp_path, seconds=1)
+    assert "graph" not in tracking.make_media(tmp_path, seconds=1)
 
 
 class Api:
@@ -132,7 +132,7 @@ def test_runs_of_a_server_are_compared_with_those_on_disk(tmp_path, monkeypatch)
     import wandb
 
     monkeypatch.setattr(wandb, "Api", lambda timeout: Api())
-    with writing.Writer(tmp_path / "here", writing.header(CONFIG | {"seed": 7, "rounds": 20})) as record:
+    with writing.Writer(tmp_path / "here", writing.make_header(CONFIG | {"seed": 7, "rounds": 20})) as record:
         record.log({"round": 20, "eval/average/accuracy": 1.0})
     result = compare(["wandb:us/gossip", tmp_path / "here"], figure=False)
     (row,) = result.rows
@@ -174,10 +174,10 @@ def test_a_workspace_needs_a_project_and_its_package(monkeypatch):
 
 
 def test_a_second_part_is_listed_beside_the_first(tmp_path):
-    tracking.tracker("offline", CONFIG, tmp_path).finish()
+    tracking.open_tracker("offline", CONFIG, tmp_path).finish()
     (part,) = tracking.offline_parts(tmp_path)
     part.rename(part.with_name(f"offline-run-20260101_000000-{part.name.split('-')[-1]}"))  # of a while ago
-    tracking.tracker("offline", CONFIG, tmp_path).finish()
+    tracking.open_tracker("offline", CONFIG, tmp_path).finish()
     first, second = tracking.offline_parts(tmp_path)
     assert first.name.split("-")[-1] == second.name.split("-")[-1]  # one run of W&B, not two repetitions
 
@@ -185,7 +185,7 @@ def test_a_second_part_is_listed_beside_the_first(tmp_path):
 def test_a_job_of_a_sweep_has_a_run_of_its_own(tmp_path, monkeypatch, capsys):
     monkeypatch.setenv("WANDB_RUN_ID", "mine")
     for name, swept in (("single", False), ("a", True), ("b", True)):
-        tracking.tracker("offline", CONFIG, tmp_path / name, swept=swept).finish()
+        tracking.open_tracker("offline", CONFIG, tmp_path / name, swept=swept).finish()
     ids = [tracking.offline_parts(tmp_path / name)[0].name.rpartition("-")[2] for name in ("single", "a", "b")]
     assert ids[0] == "mine"
     assert len(set(ids)) == 3
@@ -198,7 +198,7 @@ def test_the_environment_is_honoured(tmp_path, monkeypatch, caplog):
     monkeypatch.setenv("WANDB_PROJECT", "mine")
     monkeypatch.setenv("WANDB_ENTITY", "us")
     monkeypatch.setenv("WANDB_MODE", "offline")
-    track = tracking.tracker("online", CONFIG, tmp_path)
+    track = tracking.open_tracker("online", CONFIG, tmp_path)
     track.finish()
     run, _, _ = offline(tmp_path)
     assert (run["project"], track._run.settings.entity) == ("mine", "us")
@@ -207,18 +207,18 @@ def test_the_environment_is_honoured(tmp_path, monkeypatch, caplog):
     monkeypatch.setenv("WANDB_TAGS", "draft,second")
     monkeypatch.setenv("WANDB_DIR", str(tmp_path / "scratch"))
     caplog.set_level(logging.INFO)
-    track = tracking.tracker("offline", CONFIG, tmp_path / "run")
+    track = tracking.open_tracker("offline", CONFIG, tmp_path / "run")
     track.finish()
     run, _, _ = offline(tmp_path / "scratch")
     assert (run["name"], run["group"], track._run.tags) == ("first", "ours", ("draft", "second"))
     assert f"wandb sync {tmp_path}/scratch/wandb/offline-run-" in caplog.text
     monkeypatch.setenv("WANDB_MODE", "disabled")
-    assert type(tracking.tracker("online", CONFIG, tmp_path)) is tracking.Off
+    assert type(tracking.open_tracker("online", CONFIG, tmp_path)) is tracking.NullTracker
     monkeypatch.setenv("WANDB_MODE", "online")
-    assert type(tracking.tracker("off", CONFIG, tmp_path)) is tracking.Off
+    assert type(tracking.open_tracker("off", CONFIG, tmp_path)) is tracking.NullTracker
     monkeypatch.delenv("WANDB_MODE")
     monkeypatch.setattr(wandb.setup().settings, "mode", "disabled")  # as `wandb disabled` sets it for a folder
-    assert type(tracking.tracker("offline", CONFIG, tmp_path)) is tracking.Off
+    assert type(tracking.open_tracker("offline", CONFIG, tmp_path)) is tracking.NullTracker
 
 
 def test_a_run_that_the_user_has_opened_stays_open(tmp_path, monkeypatch):
@@ -226,8 +226,8 @@ def test_a_run_that_the_user_has_opened_stays_open(tmp_path, monkeypatch):
 
     quiet = wandb.Settings(silent=True, x_disable_stats=True)
     with wandb.init(mode="offline", dir=tmp_path / "mine", settings=quiet) as mine:
-        monkeypatch.setattr(tracking, "_unreachable", lambda *_: "no answer")
-        track = tracking.tracker("online", CONFIG, tmp_path / "ours")
+        monkeypatch.setattr(tracking, "_find_connection_problem", lambda *_: "no answer")
+        track = tracking.open_tracker("online", CONFIG, tmp_path / "ours")
         track.log(ROW)
         track.finish()
         assert track._run.id != mine.id
@@ -238,10 +238,10 @@ def test_a_run_that_the_user_has_opened_stays_open(tmp_path, monkeypatch):
 
 def test_runs_of_a_sweep_agent_are_online(tmp_path, monkeypatch, capsys):
     monkeypatch.setenv("WANDB_SWEEP_ID", "abc")
-    monkeypatch.setattr(tracking, "_unreachable", lambda *_: "no answer to the agent")
-    tracking.tracker("offline", CONFIG, tmp_path).finish()
+    monkeypatch.setattr(tracking, "_find_connection_problem", lambda *_: "no answer to the agent")
+    tracking.open_tracker("offline", CONFIG, tmp_path).finish()
     assert "goes on offline (ConnectionError: no answer to the agent)" in capsys.readouterr().err
-    assert type(tracking.tracker("off", CONFIG, tmp_path)) is tracking.Off
+    assert type(tracking.open_tracker("off", CONFIG, tmp_path)) is tracking.NullTracker
 
 
 def test_runs_that_differ_in_their_seed_share_a_group():
@@ -286,15 +286,15 @@ def test_a_tracker_that_cannot_start_is_one_warning_and_offline_where_it_was_onl
         return start(mode=mode, **options)
 
     monkeypatch.setattr(wandb, "init", refuse)
-    monkeypatch.setattr(tracking, "_unreachable", lambda *_: None)
+    monkeypatch.setattr(tracking, "_find_connection_problem", lambda *_: None)
     monkeypatch.setenv("WANDB_MODE", "online")
-    tracking.tracker("online", CONFIG, tmp_path / "job").finish()
+    tracking.open_tracker("online", CONFIG, tmp_path / "job").finish()
     assert "the run goes on offline (TimeoutError: no network)" in caplog.text
     (part,) = tracking.offline_parts(tmp_path / "job")
     assert not part.name.endswith("in_use")
     start = json.loads  # fails too
     for _ in range(2):  # jobs of a sweep: they do not wait for the network again, and tell once
-        track = tracking.tracker("online", CONFIG, tmp_path / "next job")
+        track = tracking.open_tracker("online", CONFIG, tmp_path / "next job")
         track.log(ROW)
         track.finish()
     assert tried == ["online", "offline", "offline", "offline"]
@@ -306,12 +306,12 @@ def test_a_server_that_is_not_there_or_says_nothing_is_noticed_in_time(tmp_path,
     monkeypatch.setenv("WANDB_MODE", "online")  # to be restored
     with socket.create_server(("127.0.0.1", 0)) as silent:
         url = f"http://127.0.0.1:{silent.getsockname()[1]}"
-        assert tracking._unreachable(url, 0.3) == f"no answer from {url} within 0.3 s"
-    assert "refused" in (tracking._unreachable(url, 5.0) or "")
+        assert tracking._find_connection_problem(url, 0.3) == f"no answer from {url} within 0.3 s"
+    assert "refused" in (tracking._find_connection_problem(url, 5.0) or "")
     monkeypatch.setenv("WANDB_BASE_URL", url)
     monkeypatch.setenv("WANDB_API_KEY", "a" * 40)
     begun = time.monotonic()
-    track = tracking.tracker("online", CONFIG, tmp_path)  # W&B itself would try for half a minute
+    track = tracking.open_tracker("online", CONFIG, tmp_path)  # W&B itself would try for half a minute
     track.finish()
     assert time.monotonic() - begun < 20
     assert "goes on offline (ConnectionError: " in caplog.text
@@ -328,7 +328,7 @@ def test_a_server_that_refuses_the_question_is_there():
 
     with http.server.HTTPServer(("127.0.0.1", 0), Refuses) as server:
         threading.Thread(target=server.handle_request, daemon=True).start()
-        assert tracking._unreachable(f"http://127.0.0.1:{server.server_port}", 20.0) is None
+        assert tracking._find_connection_problem(f"http://127.0.0.1:{server.server_port}", 20.0) is None
 
 
 class Counting:
@@ -371,12 +371,12 @@ def test_an_exception_marks_the_run_as_failed(tmp_path):
 
 def test_other_ranks_get_the_same_face():
     names = {n for n in dir(tracking.Tracker) if not n.startswith("_")}
-    assert names == {n for n in dir(tracking.Off) if not n.startswith("_")}
-    with tracking.tracker("off", CONFIG, ".") as track:
+    assert names == {n for n in dir(tracking.NullTracker) if not n.startswith("_")}
+    with tracking.open_tracker("off", CONFIG, ".") as track:
         track.log(ROW)
         track.finish()
     with pytest.raises(ValueError, match="track='on' is not one of off, offline, online"):
-        tracking.tracker("on", CONFIG, ".")
+        tracking.open_tracker("on", CONFIG, ".")
 
 
 def test_tensorboard_gets_the_same_metrics_over_each_axis(tmp_path):
@@ -384,7 +384,7 @@ def test_tensorboard_gets_the_same_metrics_over_each_axis(tmp_path):
     from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
     for _ in range(2):  # as a run that is resumed in its folder sends all again
-        with tracking.tracker("tensorboard", CONFIG, tmp_path) as track:
+        with tracking.open_tracker("tensorboard", CONFIG, tmp_path) as track:
             for k in (1, 2):
                 row = {key: k * value for key, value in ROW.items()}
                 track.log(row | {"simulated": 30.0 * k, "train/loss": float("nan") if k == 2 else 2.0})
@@ -407,7 +407,7 @@ def test_a_run_goes_on_where_tensorboard_cannot_start(tmp_path, capsys, monkeypa
 
     monkeypatch.setattr(tracking, "tensorboard", SimpleNamespace(Events=broken))
     monkeypatch.setattr(tracking.keys, "check_installed", lambda track: None)
-    tracking.tracker("tensorboard", CONFIG, tmp_path).log(ROW)
+    tracking.open_tracker("tensorboard", CONFIG, tmp_path).log(ROW)
     said = capsys.readouterr().err
     assert "TensorBoard did not start, the run goes on without it (ImportError: protobuf is too old)" in said
 
@@ -415,4 +415,4 @@ def test_a_run_goes_on_where_tensorboard_cannot_start(tmp_path, capsys, monkeypa
 def test_without_tensorboard_the_extra_is_named(tmp_path, monkeypatch):
     monkeypatch.setattr("importlib.util.find_spec", lambda name: None)
     with pytest.raises(ValueError, match=r"TensorBoard is not installed. .* pip install '\.\[tensorboard\]'"):
-        tracking.tracker("tensorboard", CONFIG, tmp_path)
+        tracking.open_tracker("tensorboard", CONFIG, tmp_path)

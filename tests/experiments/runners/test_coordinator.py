@@ -255,7 +255,7 @@ def test_models_in_turn_give_the_row_of_models_together(tmp_path, case):
         x[1, 0] = torch.nan
     now = EvaluationPoint(x, losses, workers, 5, 100.0, 1.0, None, {"steps": 5}, (3, 300), last=case == "final average")
     with torch.no_grad():
-        together, _ = evaluate_models(config, setup, metrics.Here(), now)
+        together, _ = evaluate_models(config, setup, metrics.LocalNetwork(), now)
         buffers_of(setup.task).reset()
         in_turn = evaluate_models_in_turn(config, setup, lambda i: (x[i : i + 1], buffers[i]), now._replace(x=x[:1]))
     assert {"eval/average/local_loss", "eval/average/val_loss"} <= together.keys()

@@ -9,7 +9,7 @@ from torch.optim.lr_scheduler import CosineAnnealingLR
 import gossip
 from experiments import train
 from experiments.record import records
-from experiments.record.settings import setting
+from experiments.record.settings import extract_setting
 from experiments.runners.building import build
 from tests.support import configs
 
@@ -60,7 +60,7 @@ def test_epochs_count_the_samples_of_all_workers(accumulate, steps_per_round):
 
 def test_seeds_with_random_step_times_share_a_setting_and_each_schedule_ends_with_its_run(tmp_path):
     options = [(*RANDOM, "epochs=2", f"seed={seed}") for seed in (1, 2)]
-    assert setting(config(*options[0])) == setting(config(*options[1]))
+    assert extract_setting(config(*options[0])) == extract_setting(config(*options[1]))
     one, other = (run(tmp_path / str(k), *words)[1][-1] for k, words in enumerate(options))
     assert one["samples"] != other["samples"]
     assert one["train/lr"] == other["train/lr"] == pytest.approx(0)

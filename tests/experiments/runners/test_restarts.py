@@ -21,12 +21,12 @@ OPTIONS = ("task=quadratic", "n=2", "dtype=float64", "optimizer=momentum", "opti
 def test_a_later_attempt_continues_in_the_folder_of_the_first(tmp_path, monkeypatch):
     def attempt(number, *words):
         monkeypatch.setenv("TORCHELASTIC_ERROR_FILE", str(tmp_path / f"attempt_{number}" / "0" / "error.json"))
-        return restarts.continued(words)
+        return restarts.add_restart_options(words)
 
     for name, value in {"RANK": "0", "TORCHELASTIC_MAX_RESTARTS": "3", restarts.NOTE: ""}.items():
         monkeypatch.setenv(name, value)
     assert attempt(0, "resume=old") == ["resume=old"]
-    restarts.remember(tmp_path)
+    restarts.remember_folder(tmp_path)
     (tmp_path / records.METRICS).write_text("cut")
     assert attempt(1, "resume=old") == [f"hydra.run.dir={tmp_path}", "resume=old"]
     assert (tmp_path / f"cut.{records.METRICS}").read_text() == "cut"
@@ -52,7 +52,7 @@ def test_a_run_that_was_killed_after_its_final_checkpoint_only_ends_its_record(t
     (tmp_path / "run.json").unlink()
     train.run(again, tmp_path)
     monkeypatch.setenv(restarts.NOTE, str(tmp_path / "note"))  # torchrun also restarts ranks that have finished
-    restarts.remember(tmp_path)
+    restarts.remember_folder(tmp_path)
     train.run(again, tmp_path)
     assert records.read(tmp_path).complete
     assert str(list(records.read(tmp_path).rows)) == str(list(whole.rows))
@@ -71,8 +71,8 @@ def test_a_resumed_online_run_keeps_its_id_and_sends_each_row_once(tmp_path, mon
 
     monkeypatch.setattr(wandb, "init", init)
     monkeypatch.setattr(wandb, "setup", mock.Mock())
-    monkeypatch.setattr(tracking, "_unreachable", lambda *_: None)
-    monkeypatch.setattr(tracking, "media", lambda *_: {})
+    monkeypatch.setattr(tracking, "_find_connection_problem", lambda *_: None)
+    monkeypatch.setattr(tracking, "make_media", lambda *_: {})
     monkeypatch.setenv("WANDB_MODE", "online")
     monkeypatch.delenv(tracking.OFFLINE, raising=False)
     resume = f"resume={tmp_path / 'a'}"

@@ -8,7 +8,7 @@ import torch
 
 import gossip
 from experiments.config import resuming
-from experiments.config.command_line import message
+from experiments.config.command_line import format_error
 from experiments.data.tasks.quadratic import Quadratic
 from experiments.record import records, tracking, writing
 from experiments.runners import building, launch, trainer
@@ -190,7 +190,7 @@ def test_the_same_n_starts_at_the_average_on_request_too_and_on_another_graph(tm
     (tmp_path / records.METRICS).write_text("".join(lines[:3]))  # as if it had been interrupted
     writing.write_status(tmp_path, {"status": "interrupted", "planned": 8})
     job = config(*CHOCO, "resume=elsewhere", "resume_average=true")  # of a sweep that is repeated
-    assert resuming.continued(job, tmp_path)["resume_average"] is False
+    assert resuming.continue_job(job, tmp_path)["resume_average"] is False
 
 
 def refused(overrides, tmp_path, monkeypatch):
@@ -203,7 +203,7 @@ def refused(overrides, tmp_path, monkeypatch):
     cause = caught.value.__cause__ if "Instantiation" in type(caught.value).__name__ else caught.value
     assert isinstance(cause, (ValueError, FileNotFoundError)), repr(caught.value)
     assert not (tmp_path / "refused").exists()
-    text = message(caught.value)
+    text = format_error(caught.value)
     assert "Traceback" not in text
     assert len(text.splitlines()) == 1
     return text
@@ -388,7 +388,7 @@ def test_a_run_that_only_recovers_ends(monkeypatch):
 
 def test_a_run_whose_models_are_not_finite_stops_and_says_so(tmp_path, monkeypatch):
     said, ended = [], []
-    monkeypatch.setattr(tracking.Off, "finish", lambda self, failed=False: ended.append(failed))
+    monkeypatch.setattr(tracking.NullTracker, "finish", lambda self, failed=False: ended.append(failed))
     run(config("task=quadratic", "optimizer.lr=1e9", "rounds=100"), tmp_path / "run", say=said.append)
     status = records.read(tmp_path / "run").status
     assert status["status"] == "diverged"

@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from experiments.config.options import composed
+from experiments.config.options import compose_config
 from experiments.record import records
 from experiments.studies import SEEDS
 from experiments.studies.frontier import __main__ as study
@@ -36,7 +36,7 @@ def small(monkeypatch):
 
 @pytest.mark.parametrize("key", ENTRIES)
 def test_every_entry_has_the_same_means(key):
-    config = composed(measuring.options_of(ENTRIES[key], "skewed", ()))
+    config = compose_config(measuring.options_of(ENTRIES[key], "skewed", ()))
     if key == "diloco_4bit":
         assert (config.optimizer.momentum, config.algorithm.outer.momentum) == (0, 0.85)
     else:
@@ -108,7 +108,7 @@ def test_the_stored_results_are_complete(benchmark):
 
 @pytest.mark.parametrize("key", LANGUAGE.entries | LANGUAGE.further)
 def test_every_entry_of_the_language_model_has_the_same_means(key):
-    config = composed(measuring.options_of((LANGUAGE.entries | LANGUAGE.further)[key], "roles", ()))
+    config = compose_config(measuring.options_of((LANGUAGE.entries | LANGUAGE.further)[key], "roles", ()))
     assert (config.tokens, config.warmup_steps, config.clip) == (640 * config.n * config.batch * 32, 32, 1)
     assert 640 % config.local_steps == 0
     assert config.optimizer.get("others", config.optimizer)._target_.endswith("AdamW")

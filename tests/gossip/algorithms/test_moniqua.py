@@ -254,7 +254,7 @@ def configured(*overrides):
 def test_the_command_wants_theta_and_runs(tmp_path):
     with pytest.raises(Exception, match="theta=None") as caught:
         train.run(configured("algorithm=moniqua"), tmp_path)
-    assert "MoniquaSGD needs a bound" in command_line.message(caught.value)
+    assert "MoniquaSGD needs a bound" in command_line.format_error(caught.value)
     train.run(configured("algorithm=moniqua", "algorithm.theta=20", "rounds=20"), tmp_path, say=(said := []).append)
     assert records.read(tmp_path).status["status"] == "done"
     assert not [line for line in said if "warning" in line]

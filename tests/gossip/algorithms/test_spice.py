@@ -9,7 +9,7 @@ from hydra.utils import instantiate
 
 import gossip
 import graphs
-from experiments.config.options import config
+from experiments.config.options import make_config
 from gossip import SPICE
 from gossip.attacks import SignFlip
 from gossip.compress.coding.blockwise import BlockwiseSparse
@@ -65,7 +65,7 @@ def test_spice_follows_its_formula(peers, local_steps, overlap):
 
 
 def test_the_recipe_gasloc_is_algorithm_1_of_its_paper():
-    recipe = config(["recipe=gasloc", f"n={N}"])
+    recipe = make_config(["recipe=gasloc", f"n={N}"])
     assert recipe["optimizer"]["_target_"] == "torch.optim.AdamW"
     algorithm = instantiate({**recipe["algorithm"], "optimizer": None}, optimizer=sgd(0.1))
     circle, outer = instantiate(recipe["schedule"]), recipe["algorithm"]["outer"]

@@ -128,7 +128,7 @@ def test_a_live_run_resumes_from_its_workers_checkpoints(before, tmp_path):
         f"live-{w}{k}.pt" for w in range(3) for k in ("", ".1", ".2")
     }
     with pytest.raises(ValueError, match=r"former checkpoint. A run goes on from its live-0.pt"):
-        resuming.source({"resume": before / "live-0.1.pt"})
+        resuming.find_source_folder({"resume": before / "live-0.1.pt"})
     train.run(configured(*LIVE, "rounds=40", "evaluate_every=5", f"resume={before}"), tmp_path)
     record = records.read(tmp_path)
     rounds = [row["round"] for row in record.rows]

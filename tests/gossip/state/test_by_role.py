@@ -14,7 +14,7 @@ from torch.optim.lr_scheduler import StepLR
 import gossip
 import graphs
 from experiments import train
-from experiments.config.options import config
+from experiments.config.options import make_config
 from experiments.data.models import lstm
 from experiments.data.transformer import GPT
 from experiments.runners.building import build
@@ -98,7 +98,7 @@ def test_all_three_entry_points_take_the_steps_of_torch(tmp_path):
         "scheduler.step_size=2",
         "scheduler.gamma=0.5",
     ]
-    task, schedule = build(config(words)).task, partial(StepLR, step_size=2, gamma=0.5)
+    task, schedule = build(make_config(words)).task, partial(StepLR, step_size=2, gamma=0.5)
     split = gossip.ByRole(MUON, ADAM, lr=2)
 
     def run(model, optimizers, steps=range(4), schedulers=None):
@@ -117,7 +117,7 @@ def test_all_three_entry_points_take_the_steps_of_torch(tmp_path):
     expected = run(model, [Muon(list(hidden), lr=0.04), AdamW(others, lr=0.002)])
     same = partial(torch.testing.assert_close, expected=expected, rtol=0, atol=1e-6)
 
-    same(train.run(config(words), tmp_path / "run", keep=1)[-1])
+    same(train.run(make_config(words), tmp_path / "run", keep=1)[-1])
     *_, last = gossip.simulate(task, gossip.DPSGD(gossip.scheduled(split, schedule)), graphs.complete(1), 4)
     same(last.x)
 

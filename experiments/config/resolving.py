@@ -1,0 +1,75 @@
+"""Turns a composed config into plain data, with the values that follow from its files, its task and its budget."""
+
+import copy
+import warnings
+from collections.abc import Mapping, Sequence
+from typing import Any, cast
+
+from omegaconf import DictConfig, OmegaConf, flag_override
+
+from experiments.config import epochs, optional_compressor, own_code
+from experiments.config.schema import KEYS, check_config
+from experiments.config.secret import mask_config
+
+
+def resolve_config(
+    config: DictConfig, given: Sequence[str] = (), objects: dict[str, Any] | None = None
+) -> dict[str, Any]:
+    """A composed config as plain data, with every interpolation resolved and its length converted into rounds.
+
+    Args:
+        given: the overrides, or their keys. Of `budget`, `tokens`, `epochs` and `rounds` the last one counts.
+        objects: parts that exist already, as for `build`. A task that is loaded to count its samples is added to them.
+    """
+    mask_config(config)
+    if (n := _count_file_workers(config, given)) is not None:
+        with flag_override(config, "readonly", False):
+            config.n = n
+    given = [word for word in given if word not in KEYS or config.get(word) is not None]  # null overrules nothing
+    overruled = {name: None for name in epochs.find_overruled(given) if name in config}
+    plain: dict[str, Any] = cast("dict[str, Any]", OmegaConf.to_container(config, resolve=True)) | overruled
+    if all(plain.get(name) is None for name in (*epochs.REPLACES, "budget")):
+        return _complete_config(plain, objects)
+    from experiments.runners.building import task_of  # here, as it imports torch, which --help does not need
+
+    check_config(plain)
+    if "device" in plain["task"]:  # this process has not chosen its GPU yet
+        plain["task"]["device"] = "cpu"
+    task = task_of(plain, (objects or {}).get("task"))
+    config = copy.deepcopy(config)
+    with flag_override(config, "readonly", False):
+        config.update(overruled | epochs.convert_lengths(plain, task))
+    if plain["budget"] is None:
+        converted = cast("dict[str, Any]", OmegaConf.to_container(config, resolve=True))
+    else:
+        from experiments.config.budget import fit_to_budget
+
+        converted = fit_to_budget(config, task, objects or {})
+    if objects is not None and converted["task"] == plain["task"]:
+        objects["task"] = task
+    return _complete_config(converted, objects)
+
+
+def _complete_config(config: dict[str, Any], objects: Mapping[str, Any] | None) -> dict[str, Any]:
+    """Fill in the version of the user's code, and leave out an optional compressor that the run cannot take."""
+    if "code" in config and config["code"] is None:
+        config["code"] = own_code.compute_version(config)
+    return optional_compressor.drop_if_refused(config, objects)
+
+
+def _count_file_workers(config: DictConfig, given: Sequence[str]) -> int | None:
+    """How many workers the topology's file names; None if there is no such file, or if n is settled otherwise."""
+    keys = {word.lstrip("+").partition("=")[0] for word in given}
+    if OmegaConf.select(config, "topology._target_") != "graphs.from_file" or keys & {"n", "topology.n"}:
+        return None
+    if config.force:  # it lets workers without edges train
+        return None
+    import graphs  # here, as it imports torch, which --help does not need
+
+    node: Any = OmegaConf.to_container(config.topology, resolve=True, throw_on_missing=False)
+    options = {key: value for key, value in node.items() if not key.startswith("_")}
+    try:
+        with warnings.catch_warnings(action="ignore"):
+            return graphs.from_file(**options | {"n": None, "renumber": True}).n
+    except (ValueError, TypeError, OSError):  # the run reads the file again, and reports what is wrong
+        return None
