@@ -140,6 +140,7 @@ class Algorithm(ABC):
     Attributes:
         requires: properties that the schedule must have (see `graphs.Schedule`).
         overlaps: whether `overlap` is allowed. The docstring then states the overlapped formula and its stability limit.
+        concurrent_exchanges: whether, if it `overlaps`, several exchanges may be in flight at once, as under the live clock.
         steps_locally: whether several local steps between exchanges are defined. False if the class sets `one_step`.
         one_step: the reason why they are not: what the algorithm does in every step.
         needs_progress: whether an exchange is only correct after a local step. The asynchronous clock then refuses groups.
@@ -179,6 +180,7 @@ class Algorithm(ABC):
     # The runs that it accepts
     requires: ClassVar[frozenset[str]] = frozenset({"doubly_stochastic", "contractive"})
     overlaps: ClassVar[bool] = False
+    concurrent_exchanges: ClassVar[bool] = True
     steps_locally: ClassVar[bool] = True
     one_step: ClassVar[str] = "exchanges after every step"
     needs_progress: ClassVar[bool] = False

@@ -15,7 +15,7 @@ from gossip.byzantine.attacks import Attack, LabelFlip
 from gossip.clocks.asynchronous.options import Asynchronous
 from gossip.clocks.interval import check_interval
 from gossip.membership.schedules import drop_messages, links_of
-from gossip.privacy import clipped_batch, with_clipped_examples
+from gossip.privacy import with_clipped_examples
 from gossip.runs import RunOptions
 from gossip.step_size.search import prepare
 from graphs import Schedule, Topology
@@ -75,8 +75,9 @@ def prepare_run(
         task = _flip_labels(task, attack.workers)
     task = with_label_smoothing(task, label_smoothing)
     algorithm = scale_private_batch(algorithm, task)
-    if (batch := clipped_batch(algorithm)) > 1:
-        task = with_clipped_examples(task, cast("Any", algorithm).clip, batch)
+    privacy = algorithm.get_privacy()
+    if privacy is not None and privacy.batch > 1:
+        task = with_clipped_examples(task, cast("float", privacy.clip), privacy.batch)
     return task, prepare(algorithm, schedule, d, getattr(task, "layout", None))
 
 

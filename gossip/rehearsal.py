@@ -125,7 +125,7 @@ class _Replay:
     def __init__(self, algorithm: Algorithm, drifts: bool) -> None:
         self._algorithm, self._drifts = algorithm, drifts
         self._generator = torch.Generator().manual_seed(0)
-        has_stages = counting(getattr(algorithm, "compressor", None)) is not None
+        has_stages = counting(algorithm.get_compressor()) is not None
         self.period = None if has_stages else algorithm.traffic_period
         self._seen: dict[int, list[tuple[object, ...]]] = {}  # by the place in the period
         self._known: dict[int, list[_Message]] = {}

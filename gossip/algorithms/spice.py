@@ -49,7 +49,8 @@ class SPICE(Algorithm):
 
     H is the run's `local_steps`. The paper has H = 1; for more, φ − θ is the change by all of them, as in `SparseLoCo`. With
     `density=1` it is `NoLoCo(pull=1)`. The mean of the models is not conserved, and a number that no worker moves is hardly ever
-    mixed, so all workers must start equal. The fewer peers, the fewer numbers are mixed in a round.
+    mixed, so all workers must start equal. With few peers, few numbers are mixed in a round, and on
+    heterogeneous data the models stay far apart.
 
     With `overlap`, which the paper does not have, the message is made before the local steps, and their change δ_i is kept:
     θ_i ← φ_i + δ_i. Gradients are then taken before the exchange. With `density=1` and an outer rate of 1 without momentum, this
@@ -78,7 +79,9 @@ class SPICE(Algorithm):
 
     requires = frozenset({"row_stochastic", "nonnegative", "contractive"})
     overlaps = True
+    concurrent_exchanges = False  # each would take the same φ − θ
     reads_gradient = False
+    errors_vanish = False
     unites = False
     anchors = ("phi", "sent")
     momenta = ()

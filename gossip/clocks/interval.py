@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 from gossip.algorithm import Algorithm, Gradient, State
-from gossip.clocks.asynchronous.row_optimizers import RowOptimizers, is_outer_optimizer
+from gossip.clocks.asynchronous.row_optimizers import RowOptimizers
 from gossip.clocks.asynchronous.subset_state import write_back
 from gossip.clocks.rounds import Rounds
 from gossip.cost.intervals import Intervals
@@ -41,8 +41,9 @@ def check_interval(interval: float, algorithm: Algorithm, has_seconds: bool) -> 
 def with_row_optimizers(algorithm: Algorithm, state: State) -> State:
     """The state in which every row has a local optimizer of its own, with its own step count."""
     separate: dict[str, RowOptimizer] = {}
+    outer = algorithm.list_outer_optimizers(state)
     for name, optimizer in tree.optimizers(state).items():
-        if isinstance(optimizer, LocalOptimizer) and not is_outer_optimizer(optimizer, algorithm):
+        if isinstance(optimizer, LocalOptimizer) and name not in outer:
             (like,) = optimizer.optimizer.param_groups[0]["params"]
             separate[name] = RowOptimizers(optimizer.factory, like.detach())
     return tree.replace_optimizers(state, separate)

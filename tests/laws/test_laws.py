@@ -303,8 +303,9 @@ def test_law_4_something_is_conserved(cls):
     net = Network(schedule_for(algorithm))
     state = algorithm.init(start(), net)
     before = algorithm.params(state).sum(0).clone()
-    oracle = lambda x, step: torch.zeros_like(x)  # noqa: E731
-    *_, (_, state) = lockstep(algorithm, oracle, net, state, 3)
+    # Without gradients, all workers of SPICE would send the same numbers. These gradients sum to zero.
+    gradients = (start() - start().mean(0)) * (cls is gossip.SPICE)
+    *_, (_, state) = lockstep(algorithm, lambda x, step: gradients, net, state, 1 if cls is gossip.SPICE else 3)
     moved = (algorithm.params(state).sum(0) - before).abs().max() > 1e-12
     assert algorithm.invariant(state) or moved
 

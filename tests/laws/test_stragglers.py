@@ -63,6 +63,9 @@ def test_in_virtual_time_the_mean_ends_where_the_theory_says(cls, reweight):
         adaptive(algorithm) or cls is gossip.AdaGossip
     ):  # normalised steps lead from the mean of the b_i towards their median
         assert -0.05 < mean < OPTIMUM + 0.05
+    elif cls is gossip.SPICE:  # a number that is not sent stays near each worker's own b_i
+        assert BY_SHARE < mean < OPTIMUM
+        assert final_mean(dataclasses.replace(algorithm, density=1.0)) == pytest.approx(BY_SHARE, abs=0.08)
     else:
         assert mean == pytest.approx(BY_SHARE, abs=0.08)
 

@@ -205,6 +205,8 @@ def compressor_of(algorithm: Algorithm) -> Any:
 def lossy(algorithm: Algorithm) -> bool:
     """Whether its messages are compressed with errors."""
     compressor, x = compressor_of(algorithm), start()
+    if isinstance(algorithm, gossip.SPICE):
+        return algorithm.density < 1
     return not torch.equal(compressor(x, rng.key(0, "lossy", torch.arange(N))).dense(), x)
 
 

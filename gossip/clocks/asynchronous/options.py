@@ -231,7 +231,7 @@ class Asynchronous:
     def _refuse_incompatible(self, algorithm: Algorithm, schedule: Schedule) -> None:
         name, meet = type(algorithm).__name__, choose_exchange_kind(algorithm)
         if meet == "server":
-            if getattr(algorithm, "by", "server") == "neighbours":
+            if algorithm.get_collective() == "neighbours":
                 raise Incompatible(
                     'AllReduce(by="neighbours") under the asynchronous clock. There AllReduce is a parameter server. Use '
                     'by="server", or DPSGD for neighbours.'

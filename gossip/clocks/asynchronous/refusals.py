@@ -29,7 +29,7 @@ def refuse_without_rounds(algorithm: Algorithm) -> None:
             f"{name} under the asynchronous clock. With these options it sends other parts in other rounds, and here there are "
             "none. Use clock=lockstep, or options by which all rounds are alike."
         )
-    if (found := counting(getattr(algorithm, "compressor", None))) is not None:
+    if (found := counting(algorithm.get_compressor())) is not None:
         raise Incompatible(
             f"{type(found).__name__} under the asynchronous clock. The size of its messages depends on how many went before, "
             f"and two workers that meet have sent different numbers. Use {', '.join(map(repr, made_of(found)))} alone."

@@ -6,7 +6,6 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from gossip.algorithm import Algorithm
 from gossip.clocks.reweighting import scale_step_
 from gossip.state.optimizer import (
     LocalOptimizer,
@@ -16,12 +15,6 @@ from gossip.state.optimizer import (
     count_scheduler_steps,
     get_final_step,
 )
-
-
-def is_outer_optimizer(optimizer: RowOptimizer, algorithm: Algorithm) -> bool:
-    """Whether an optimizer is made from another option of the algorithm than `optimizer`. It then steps once a round."""
-    is_option = any(optimizer.factory is option for option in vars(algorithm).values())
-    return is_option and optimizer.factory is not getattr(algorithm, "optimizer", None)
 
 
 class ScheduleTable:

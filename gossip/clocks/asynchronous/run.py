@@ -3,7 +3,7 @@
 import math
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 import torch
 from torch import Tensor
@@ -12,7 +12,7 @@ from gossip import checkpoint
 from gossip.algorithm import Algorithm, State
 from gossip.checkpoint.schema import explain_load_errors
 from gossip.clocks.asynchronous.events import Event, EventQueue
-from gossip.clocks.asynchronous.row_optimizers import RowOptimizers, is_outer_optimizer
+from gossip.clocks.asynchronous.row_optimizers import RowOptimizers
 from gossip.clocks.asynchronous.subset_state import (
     GatherBuffers,
     expand_state,
@@ -109,7 +109,7 @@ class AsynchronousRun:
         self._memory = algorithm.memory
         self._slot_count = 2 + max(map(len, self.graph.neighbours))  # one for each neighbour, the group, and all
         if self.meet == "server":
-            factory: OptimizerFactory = getattr(algorithm, "optimizer")  # noqa: B009
+            factory = cast("OptimizerFactory", algorithm.get_optimizer())
             state: State = ServerState(x, x.clone(), RowOptimizers(factory, x))
         else:
             state = expand_state(algorithm.init(x, net), self._slot_count, self._memory)
@@ -316,9 +316,10 @@ class AsynchronousRun:
     def _find_scheduled_optimizers(self, state: State) -> list[tuple[RowOptimizers, int]]:
         """Each optimizer with a scheduler, and how many gradients of all workers make one step of it."""
         found = []
-        for optimizer in tree.optimizers(state).values():
+        outer = self.algorithm.list_outer_optimizers(state)
+        for name, optimizer in tree.optimizers(state).items():
             if isinstance(optimizer, RowOptimizers) and optimizer.scheduler is not None:
-                local_steps = self.queue.local_steps if is_outer_optimizer(optimizer, self.algorithm) else 1
+                local_steps = self.queue.local_steps if name in outer else 1
                 found.append((optimizer, self.graph.n * local_steps))
         return found
 

@@ -178,13 +178,17 @@ def refuse_unless_pairwise(algorithm: Algorithm) -> None:
         raise Incompatible(
             f"{name} has no overlapped form. Under the live clock models move while a message is in flight. {others}"
         )
+    if not algorithm.concurrent_exchanges:
+        raise Incompatible(
+            f"{name} can have one exchange in flight. Under the live clock a worker has one with each neighbour. {others}"
+        )
     if not algorithm.steps_locally:
         raise Incompatible(
             f"{name} {algorithm.one_step}. Under the live clock workers exchange whenever a neighbour is free. {others}"
         )
     if algorithm.reevaluates:
         raise needs_lockstep(algorithm)
-    if (part := counting(getattr(algorithm, "compressor", None))) is not None:
+    if (part := counting(algorithm.get_compressor())) is not None:
         raise Incompatible(
             f"{type(part).__name__} cannot run under the live clock. The size of its messages changes with their number, and "
             f"live messages have one length. Use {', '.join(map(repr, made_of(part)))} alone."

@@ -12,6 +12,7 @@ import graphs
 from experiments.config.options import make_config
 from gossip import SPICE
 from gossip.attacks import SignFlip
+from gossip.clocks.live.pair import refuse_unless_pairwise
 from gossip.compress.coding.blockwise import BlockwiseSparse
 from gossip.faults import Faults, Kill
 from gossip.testing import check_algorithm
@@ -116,6 +117,11 @@ def test_an_attack_changes_the_values_and_not_their_places():
         lambda *_: steps, algorithm, graphs.complete(2), 1, x0=torch.zeros(3), attack=SignFlip((1,))
     )
     assert last.x[0].tolist() == [-2.0, 2.0, -1.0]
+
+
+def test_the_live_clock_is_refused():
+    with pytest.raises(gossip.Incompatible, match="one exchange in flight"):
+        refuse_unless_pairwise(SPICE())
 
 
 def test_a_worker_fails_and_returns():
