@@ -19,9 +19,11 @@ from gossip.algorithm import Algorithm, State
 from gossip.clocks.live.clock import Live
 from gossip.compress import Identity
 from gossip.cost.timeline import Timeline
+from gossip.network.block import Block
 from gossip.network.message import row_bits, spec
 from gossip.network.meter import Meter
 from gossip.network.network import Network
+from gossip.network.staging import Staging
 from gossip.network.transports.transport import Transport
 from gossip.oracle.buffers import WorkerBuffers, training_norms
 from gossip.oracle.gradients import Oracle
@@ -385,6 +387,8 @@ def _open_former_pickles() -> None:
     _extend(Oracle, accumulate=1, _smoothing=0.0, __setstate__=_restore_oracle)
     add_attributes(Oracle, _scratch=attrgetter("_room"))
     _extend(Network, __setstate__=_restore_network)
+    _extend(Staging, background=False, _direct=False)
+    add_attributes(Block, _uploaded=lambda block: {})
     _extend(Timeline, __setstate__=_restore_timeline)
     _extend(WorkerBuffers, pools=True)  # before there was a choice, BatchNorm's statistics were pooled
     add_attributes(WorkerBuffers, has_batchnorm=lambda buffers: bool(training_norms(buffers._model)))

@@ -159,7 +159,7 @@ class Network:
         self.round = round
         self._draws = 0
         self.at_once = False
-        self._exchange.begin_round(round, 1000 * self.channel)
+        self._exchange.begin_round(round, 1000 * self.channel)  # each network numbers its messages apart
         self._select_plan(self.schedule(round))
 
     def follow(self, W: Tensor) -> None:

@@ -32,3 +32,17 @@ def test_a_pickle_of_each_release_works(expression):
             torch.testing.assert_close(
                 result, expected, rtol=0, atol=1e-12, equal_nan=True, msg=lambda text, name=release: f"{name}: {text}"
             )
+
+
+@pytest.mark.filterwarnings("error:.*room")
+@pytest.mark.parametrize("release", STORED)
+def test_a_pickled_network_has_all_its_buffers(release):
+    """`mix` alone, as above, needs none of them. `room` is the former name of `scratch`."""
+    (expression,) = pickles.CASES[pickles.exchange]
+    net, new, x = pickle.loads(STORED[release][expression]), pickles.make(expression), pickles.START
+    for each in (net, new):
+        each.send(x)
+    assert torch.equal(net.receive_each()[0], new.receive_each()[0])
+    net.settle()
+    assert net.room(x) is net.scratch(x)
+    assert net.nbytes == new.nbytes + x.nbytes
