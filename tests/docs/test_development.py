@@ -1,0 +1,163 @@
+"""Every path, module and name in the pages for developers, and in their figure, exists. A former name does not count."""
+
+import ast
+import builtins
+import functools
+import re
+from pathlib import Path
+from xml.etree import ElementTree
+
+import pytest
+
+from experiments.train import CONF
+from tests.support.guides import FENCE, ROOT, page
+
+PACKAGES = ("graphs", "gossip", "experiments")
+ARCHITECTURE, CONTRIBUTING, FIGURE = (
+    "development/architecture.md",
+    "development/contributing.md",
+    "figures/architecture.svg",
+)
+FILES = [path.relative_to(ROOT) for folder in (*PACKAGES, "tests") for path in (ROOT / folder).rglob("*.py")]
+SOURCES = [path for path in FILES if path.parts[0] in PACKAGES]
+MODULE_NAMES = {part for path in SOURCES for part in path.with_suffix("").parts} | {CONF.name}
+# What is in code type, but is no part of the source: pytest's marks, an environment variable, and the folder that Sphinx writes.
+NOT_IN_THE_SOURCE = {"slow", "GOSSIP_EXPECT_DATA", "docs/site"}
+
+
+def is_module(path: Path) -> bool:
+    """Whether a path without a suffix is a Python file, or a folder with more than caches."""
+    return path.with_suffix(".py").is_file() or any(path.rglob("*.py")) or any(path.rglob("*.yaml"))
+
+
+@functools.cache
+def read_source(file: Path) -> str:
+    return (ROOT / file).read_text(encoding="utf-8")
+
+
+def defines(source: str, name: str) -> bool:
+    """Whether a source has a function, class, method or constant of this name."""
+    return name in source and bool(re.search(rf"^ *(def|class) {name}\b|^{name}\b(: .*)? = ", source, re.MULTILINE))
+
+
+def has_member(file: Path, cls: str, member: str) -> bool:
+    source = read_source(file)
+    if f"class {cls}" not in source:
+        return False
+    classes = [node for node in ast.parse(source).body if isinstance(node, ast.ClassDef) and node.name == cls]
+    return any(getattr(node, "name", None) == member for found in classes for node in found.body)
+
+
+def name_exists(name: str) -> bool:
+    """Whether the source has this module, definition, `Class.method` or `package.module.name`."""
+    owner, _, last = name.rpartition(".")
+    if not owner:
+        return last in MODULE_NAMES or any(defines(read_source(file), last) for file in SOURCES)
+    if name.partition(".")[0] not in (*PACKAGES, "tests"):
+        return any(has_member(file, owner, last) for file in SOURCES)
+    parent = Path(*owner.split("."))
+    if is_module(ROOT / parent / last):
+        return True
+    if parent / "__init__.py" in FILES:  # which exports it
+        return f'"{last}"' in read_source(parent / "__init__.py")
+    return parent.with_suffix(".py") in FILES and defines(read_source(parent.with_suffix(".py")), last)
+
+
+def path_exists(path: str) -> bool:
+    """Whether a path exists, from the root or from a folder of the source. NAME and VERSION stand for any."""
+    pattern = re.sub("NAME|VERSION", "*", path).rstrip("/")
+    folders = (ROOT / folder for folder in (*PACKAGES, "tests"))
+    return any(ROOT.glob(pattern)) or any(any(folder.rglob(pattern)) for folder in folders)
+
+
+@functools.cache
+def exists(code: str) -> bool:
+    """Whether what a span of code names is there. Other commands, options and directives are left to `test_pages.py`."""
+    if code in NOT_IN_THE_SOURCE or code.startswith(("torch.", "__")) or hasattr(builtins, code):
+        return True
+    if found := re.fullmatch(r"make ([\w-]+)", code):
+        return bool(re.search(rf"^{found[1]}:", (ROOT / "Makefile").read_text(encoding="utf-8"), re.MULTILINE))
+    if found := re.match(r"python -m ([\w.]+)", code):
+        return name_exists(found[1]) and all(path_exists(word) for word in code.split() if "/" in word)
+    if re.fullmatch(r"[\w./-]*(/[\w.-]*|\.(py|md|yaml|json|toml))", code):
+        return path_exists(code)
+    if found := re.fullmatch(r"([A-Za-z_][\w.]*)(\(\))?", code):
+        return name_exists(found[1])
+    return True
+
+
+def list_parts(text: str) -> list[str]:
+    """The paths, without a suffix, in the first column of each table "part of PACKAGE"."""
+    parts = []
+    for package, rows in re.findall(r"^\| part of `(\w+)`.*\n((?:\|.*\n)+)", text, re.MULTILINE):
+        for row in rows.splitlines():
+            parts += [f"{package}/{name}" for name in re.findall(r"`([^`]+)`", row.split("|")[1])]
+    return parts
+
+
+def find_missing(text: str) -> list[str]:
+    """What a page names, and the repository lacks."""
+    prose = FENCE.sub("", text)
+    missing = [part for part in list_parts(prose) if not is_module(ROOT / part)]
+    missing += [code for code in re.findall(r"`([^`\n]+)`", prose) if not exists(code)]
+    for label, target in re.findall(r"\[([\w/]+\.py)\]\(([^)]+)\)", prose):  # `test_pages.py` follows the link itself
+        if not target.endswith(f"/{label}"):
+            missing.append(label)
+    return list(dict.fromkeys(missing))
+
+
+def list_figure_names(svg: str) -> list[str]:
+    """The texts of the class "code", and all other words in CamelCase."""
+    root = ElementTree.fromstring(svg)
+    marked = [element.text for element in root.iter() if element.get("class") == "code"]
+    return marked + re.findall(r"\b(?:[A-Z][a-z]+){2,}\b", " ".join(root.itertext()))
+
+
+@pytest.mark.parametrize("name", [ARCHITECTURE, CONTRIBUTING])
+def test_what_a_page_names_exists(name):
+    assert find_missing(page(name)) == []
+
+
+def test_what_the_figure_names_exists():
+    names = list_figure_names(page(FIGURE))
+    assert {"gossip", "simulate", "Network", "send"} <= set(names)
+    assert [name for name in names if not exists(name)] == []
+
+
+def test_the_tables_list_every_folder_of_the_packages():
+    folders = {"/".join(file.parts[:2]) for file in SOURCES if len(file.parts) > 2}
+    assert folders - set(list_parts(page(ARCHITECTURE))) == set()
+
+
+@pytest.mark.parametrize(
+    ("name", "right", "wrong", "found"),
+    [
+        (
+            ARCHITECTURE,
+            "`network/transports/channels.py`",
+            "`network/transports/links.py`",
+            "network/transports/links.py",
+        ),
+        (ARCHITECTURE, "| `rng` |", "| `mixing` |", "gossip/mixing"),  # a part of another package
+        (
+            ARCHITECTURE,
+            "| `rng` |",
+            "| `lockstep` |",
+            "gossip/lockstep",
+        ),  # a former module, which can still be imported
+        (ARCHITECTURE, "`BoundedStore`", "`Crossing`", "Crossing"),
+        (ARCHITECTURE, "`Exchange.start`", "`Exchange.mix`", "Exchange.mix"),
+        (ARCHITECTURE, "[network/block.py]", "[network/blocks.py]", "network/blocks.py"),
+        (CONTRIBUTING, "`make verify`", "`make check`", "make check"),
+        (CONTRIBUTING, "`python -m tests.chaos`", "`python -m tests.havoc`", "python -m tests.havoc"),
+        (CONTRIBUTING, "`graphs.aliases.warn`", "`graphs.aliases.mix`", "graphs.aliases.mix"),
+        (
+            CONTRIBUTING,
+            "conf/algorithm/NAME.yaml",
+            "conf/algorithms/NAME.yaml",
+            "experiments/conf/algorithms/NAME.yaml",
+        ),
+    ],
+)
+def test_a_wrong_path_or_name_is_found(name, right, wrong, found):
+    assert found in find_missing(page(name).replace(right, wrong))
