@@ -17,6 +17,7 @@ from gossip.compress.coding.blockwise import BlockwiseSparse
 from gossip.faults import Faults, Kill
 from gossip.testing import check_algorithm
 from tests.support.placed import Problem, sgd
+from tests.support.wrapped_threads import wrapped_in_threads
 
 N, D = 6, 21
 PROBLEM, WORKERS = Problem.drawn(N, D), torch.arange(N)
@@ -63,6 +64,23 @@ def test_spice_follows_its_formula(peers, local_steps, overlap):
     circle = graphs.random_circle(N, peers, seed=2)
     found = models(SMALL(), circle, local_steps=local_steps, overlap=overlap)
     assert (found - reference(circle, local_steps, 0.25, 0.9, 0.2, overlap=overlap)).abs().max() < 1e-12
+
+
+@pytest.mark.parametrize("overlap", [False, True])
+def test_under_wrap_it_follows_its_formula_too(overlap):
+    circle = graphs.random_circle(N, 3, seed=2)
+
+    def train(transport):
+        x = torch.nn.Parameter(X0.clone())
+        options = {"transport": transport, "local_steps": 2, "overlap": overlap}
+        optimizer = gossip.wrap(torch.optim.SGD([x], lr=0.1), SMALL(), circle, **options)
+        for step in range(6):
+            x.grad = PROBLEM.gradient(x.detach()[None], WORKERS[[transport.rank]], step)[0]
+            optimizer.step()
+        return x.detach().clone()
+
+    wanted = reference(circle, 2, 0.25, 0.9, 0.2, rounds=3, overlap=overlap)[-1]
+    assert (torch.stack(wrapped_in_threads(N, train)) - wanted).abs().max() < 1e-12
 
 
 def test_the_recipe_gasloc_is_algorithm_1_of_its_paper():
