@@ -53,7 +53,7 @@ class Setting(NamedTuple):
     seed: int
 
 
-class Choice(NamedTuple):
+class Configuration(NamedTuple):
     """A choice of the planner."""
 
     method: str
@@ -71,27 +71,27 @@ FITTED = [
 ]
 OTHER_SIZES = [Setting(16, 0.1, "momentum", 4), Setting(4, 0.1, "momentum", 6)]
 RUNS = [
-    *(Choice("D-PSGD", "ring", *options) for options in ((1, False), (1, True), (4, False), (8, True))),
-    *(Choice("D-PSGD", "one-peer exponential", *options) for options in ((1, False), (2, True), (8, False))),
-    Choice("D-PSGD", "complete", 4, True),
-    *(Choice("local SGD", "", steps) for steps in (2, 8, 32)),
+    *(Configuration("D-PSGD", "ring", *options) for options in ((1, False), (1, True), (4, False), (8, True))),
+    *(Configuration("D-PSGD", "one-peer exponential", *options) for options in ((1, False), (2, True), (8, False))),
+    Configuration("D-PSGD", "complete", 4, True),
+    *(Configuration("local SGD", "", steps) for steps in (2, 8, 32)),
     *(
-        Choice("DiLoCo, 8 bits", "", *options)
+        Configuration("DiLoCo, 8 bits", "", *options)
         for options in ((2, False), (8, False), (32, False), (4, True), (16, True))
     ),
 ]
 COMPRESSED = [  # in the fitted settings only
-    Choice("D-PSGD, 16 bits", "one-peer exponential", 1, True),
-    Choice("CHOCO, block signs", "exponential", 1, True),
-    Choice("CHOCO, block signs", "complete", 4),
-    Choice("CHOCO, 3 bits", "ring", 1, True),
-    Choice("PowerSGD, rank 4"),
-    Choice("DiLoCo, 4 bits", "", 8),
-    *(Choice("corrected CHOCO, 3 bits", graph) for graph in ("ring", "exponential")),
+    Configuration("D-PSGD, 16 bits", "one-peer exponential", 1, True),
+    Configuration("CHOCO, block signs", "exponential", 1, True),
+    Configuration("CHOCO, block signs", "complete", 4),
+    Configuration("CHOCO, 3 bits", "ring", 1, True),
+    Configuration("PowerSGD, rank 4"),
+    Configuration("DiLoCo, 4 bits", "", 8),
+    *(Configuration("corrected CHOCO, 3 bits", graph) for graph in ("ring", "exponential")),
 ]
 
 
-def runs(setting: Setting) -> list[Choice]:
+def runs(setting: Setting) -> list[Configuration]:
     """What runs in a setting."""
     return RUNS + COMPRESSED * (setting in FITTED)
 
@@ -107,7 +107,7 @@ def task(setting: Setting) -> Supervised:
     return Supervised(MODEL, data[0], data[1], split, setting.n, 32, setting.seed)
 
 
-def accuracy(setting: Setting, run: Choice, steps: int = STEPS[-1]) -> float:
+def accuracy(setting: Setting, run: Configuration, steps: int = STEPS[-1]) -> float:
     """Of the average model at the end."""
 
     def simulated() -> float:
@@ -123,9 +123,9 @@ def accuracy(setting: Setting, run: Choice, steps: int = STEPS[-1]) -> float:
 
 
 @cache
-def measured(setting: Setting, run: Choice) -> float:
+def measured(setting: Setting, run: Configuration) -> float:
     """The slowdown; beyond the runs of the all-reduce, its curve over the logarithm of steps continues straight."""
-    curve = [accuracy(setting, Choice("all-reduce"), steps) for steps in STEPS]
+    curve = [accuracy(setting, Configuration("all-reduce"), steps) for steps in STEPS]
     return STEPS[-1] / math.exp(float(make_interp_spline(curve, np.log(STEPS), k=1)(accuracy(setting, run))))
 
 
@@ -139,12 +139,12 @@ def difference(setting: Setting) -> float:
 
 
 @cache
-def lags(n: int, run: Choice) -> Lags:
+def lags(n: int, run: Configuration) -> Lags:
     """As the planner computes them."""
     return METHODS[run.method].lags(GRAPHS[run.graph](n))
 
 
-def predicted(setting: Setting, run: Choice, law: Law = LAW) -> float:
+def predicted(setting: Setting, run: Configuration, law: Law = LAW) -> float:
     """The slowdown by a law."""
     known = lags(setting.n, run), run.local_steps, run.overlap, difference(setting)
     return METHODS[run.method].slowdown(*known, adaptive=setting.optimizer == "Adam", law=law)

@@ -256,10 +256,10 @@ def of_fashion_and_cora():
         yield Row("topologies", "A partitioned graph as data", label, partial(on_cora, n), n == 8, "cora")
     study = planning_slowdown
     cases = {
-        "D-PSGD, ring of 8": (study.FITTED[0], study.Choice("D-PSGD", "ring")),
+        "D-PSGD, ring of 8": (study.FITTED[0], study.Configuration("D-PSGD", "ring")),
         "DiLoCo, 4 workers, 16 local steps, overlap": (
             study.OTHER_SIZES[1],
-            study.Choice("DiLoCo, 8 bits", "", 16, True),
+            study.Configuration("DiLoCo, 8 bits", "", 16, True),
         ),
     }
     for label, case in cases.items():
