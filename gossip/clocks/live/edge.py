@@ -80,7 +80,7 @@ class Edge:
         return self.open and not self.pending and not self.sending
 
     def connect(
-        self, store: dist.Store, restarts: str, timeout: float, has_died: Callable[[], bool] = lambda: False
+        self, store: "dist.Store", restarts: str, timeout: float, has_died: Callable[[], bool] = lambda: False
     ) -> None:
         """Connect to the neighbour in a group of two. Its name contains `restarts`: restarted workers need a new group.
 
@@ -102,7 +102,7 @@ class Edge:
             else:
                 self.wait([work])
 
-    def send(self, buffer: Tensor, tag: int) -> dist.Work:
+    def send(self, buffer: Tensor, tag: int) -> "dist.Work":
         """Start to send a message. Keep its buffer and the returned handle until it has left."""
         self.last_sent = time.monotonic()
         return self.group.send([buffer], self.peer_rank, tag)
@@ -112,7 +112,7 @@ class Edge:
         with _raising_edge_closed():
             self.wait(self.works)
 
-    def wait(self, works: list[dist.Work]) -> None:
+    def wait(self, works: "list[dist.Work]") -> None:
         """Wait for these handles; raises a RuntimeError if the connection ends."""
         cast("Channel", self._channel).wait(works, [(self.peer_rank,)] * len(works), self.timeout)
 
