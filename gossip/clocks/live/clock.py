@@ -628,6 +628,7 @@ class Live:
                     for name, own in optimizers.items()
                 },
                 "steps": int(self.step_counts[self.rank]),
+                "meter": {name: counts.clone() for name, counts in self.meter.state_dict().items()},
             }
 
     def load_state_dict(self, saved: dict[str, Any]) -> None:
@@ -653,6 +654,8 @@ class Live:
             for name, (tensors, plain) in saved["optimizers"].items():
                 optimizers[name].load({k: v.clone() for k, v in tensors.items()}, plain)
             self.step_counts[self.rank] = saved["steps"]
+            if "meter" in saved:  # earlier releases did not save the meter
+                self.meter.load_state_dict(saved["meter"], torch.tensor([self.rank]))
 
     def saved_parts(self) -> tuple[dict[str, Tensor], dict[str, LocalOptimizer]]:
         """The leaves that belong to no edge, and the optimizers, except the user's own, which `wrap` saves."""

@@ -140,6 +140,7 @@ def test_a_live_run_resumes_from_its_workers_checkpoints(before, tmp_path):
     assert max(error[reached:]) < 0.5 * error[0]  # it went on from there, and did not start anew
     assert rounds[reached + 1] > 20
     assert record.rows[reached + 1]["seconds"] > former.rows[-2]["seconds"]
+    assert record.rows[reached + 1]["bits"] >= former.rows[-1]["bits"]
 
 
 @pytest.mark.parametrize(
