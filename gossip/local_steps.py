@@ -16,8 +16,8 @@ def keep_distance(distance: float, most: int = 100) -> Callable[[int, Tensor], i
     .. math:: H ← H \\sqrt{Ξ^* / Ξ}, \\quad Ξ = \\frac1n Σ_i ‖x_i − \\bar x‖^2
 
     H starts at 1, stays between 1 and `most`, and at most doubles from round to round. Models drift apart in proportion to H, so
-    Ξ grows like H². Runs that take turns need a function each. For rounds of equal time see `gossip.Asynchronous(interval=…)` and
-    `gossip.wrap(…, interval=…)`.
+    Ξ grows like H². Runs that take turns need a function each. For rounds of equal time see `interval` of `gossip.simulate` and
+    `gossip.wrap`.
 
     Args:
         distance: Ξ* > 0.

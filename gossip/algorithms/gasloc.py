@@ -44,7 +44,7 @@ class GASLoC(Algorithm):
     an outer optimizer, and in the command `recipe=gasloc`.
 
     The paper gives slow workers fewer local steps. Nothing in the rule depends on H, so a worker counts by its steps. Workers
-    take as many steps as fit into a time with `clock=paced`, and under `wrap` with `interval`.
+    take as many steps as fit into a time with `interval`.
 
     The mean of the models takes DiLoCo's outer step, Nesterov's with λ and β, along the mean pseudo-gradient. With λ = 1, β = 0
     and c = 1 it is periodic gossip. The momentum also holds past gossip steps, so the models meet only if c < 2 (1 − β²) over

@@ -84,6 +84,8 @@ def _equalise_buffers(optimizer: RowOptimizer, net: Network) -> None:
     elif tensors:
         equal = {}
         for name, tensor in tensors.items():
-            is_step_count = tensor.ndim == 0
-            equal[name] = net.gather(tensor[None]).max() if is_step_count else net.common(tensor)
+            if tensor.ndim < 2:  # a step count, of all rows or of each
+                equal[name] = net.gather(tensor.reshape(1)).max().reshape(tensor.shape)
+            else:
+                equal[name] = net.common(tensor)
         optimizer.load(equal, optimizer.plain)

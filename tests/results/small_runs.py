@@ -51,6 +51,7 @@ def commands():
         for name in choices("clock")
         if name != "live"
     ]
+    runs += [f"algorithm=diloco interval=0.03 scheduler=cosine optimizer=momentum {STRAGGLER}"]
     runs += [
         f"algorithm=adpsgd scheduler={name} warmup_steps=2 optimizer=momentum {STRAGGLER}"
         for name in choices("scheduler")

@@ -13,6 +13,8 @@ from torch.optim.lr_scheduler import CosineAnnealingLR, LambdaLR
 import gossip
 import graphs
 from gossip.cost.intervals import Intervals
+from gossip.membership.group import Status, View
+from gossip.membership.recovery import recover
 from gossip.runs import LockstepRun, RunOptions
 from gossip.state import tree
 from tests.docs.tables_algorithms import ALGORITHMS, N, made, mixing
@@ -161,6 +163,21 @@ def test_a_worker_that_returns_has_its_donors_optimizer_and_its_own_pace():
     run.advance_to(3)
     assert tree.leaves(run.engine.state)["opt.step"].tolist() == [9, 7, 9, 9]
     assert run.simulated == 9.0
+
+
+def test_after_a_loss_in_mid_exchange_all_go_on_with_the_largest_step_count():
+    options = RunOptions(interval=3.0, cost=gossip.Cost(gossip.work.Constant([1.0, 3.0])))
+    schedule = graphs.as_schedule(graphs.complete(2))
+
+    def train(placement, transport):
+        run = LockstepRun(gradient, gossip.DiLoCo(ADAMW), schedule, X0[None].clone(), options, placement, transport)
+        run.advance_to(1)
+        view = View(0, (0, 1), schedule, transport, dict.fromkeys((0, 1), Status(1, phase="interrupted")))
+        recover(run.engine, view, run.connect((0, 1), schedule), run.models)
+        run.advance_to(2)
+        return tree.leaves(run.engine.state)["opt.step"].tolist()
+
+    assert in_threads([[0], [1]], train) == [[6], [4]]
 
 
 def test_a_worker_that_is_left_out_forgets_buffers_that_are_not_finite():
