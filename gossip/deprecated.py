@@ -28,7 +28,7 @@ from gossip.network.transports.transport import Transport
 from gossip.oracle.buffers import WorkerBuffers, training_norms
 from gossip.oracle.gradients import Oracle
 from gossip.state import tree
-from gossip.state.optimizer import LocalOptimizer
+from gossip.state.optimizer import LocalOptimizer, RowOptimizer
 from graphs.aliases import Aliases, add_attributes, warn
 
 # A module that was moved, merged or split: the modules that now define its names.
@@ -166,7 +166,6 @@ RENAMED: dict[str, str] = {
 # An attribute of a class's instances: its present name.
 ATTRIBUTES: dict[type, dict[str, str]] = {
     Network: {"rows": "workers"},
-    LocalOptimizer: {"heal": "reset_nonfinite"},
     Transport: {"whole": "ends_with_barrier"},
     Live: {"known": "step_counts", "whole": "all_finished", "adopted": "received_model", "life": "restarts"},
 }
@@ -200,7 +199,14 @@ def install() -> None:
     _extend(Algorithm, __init_subclass__=classmethod(_adapt_subclass), columnwise=columnwise, resend=_resend)
     _extend(Network, exchange=_exchange, room=_room)
     _extend(Live, __init__=_algorithm_optional(Live.__init__), scale=_with_most(Live.scale))
+    _extend(RowOptimizer, heal=_heal)
     _open_former_pickles()
+
+
+def _heal(self: RowOptimizer) -> None:
+    """Deprecated: see `reset_nonfinite`."""
+    warn("LocalOptimizer.heal", "LocalOptimizer.reset_nonfinite")
+    self.reset_nonfinite()
 
 
 def _extend(cls: type, **members: Any) -> None:
