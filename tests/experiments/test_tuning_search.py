@@ -11,7 +11,7 @@ from experiments import tune
 from experiments.config.options import make_config
 from experiments.tuning import ranges, report
 from experiments.tuning.halving import Trial, Tuner, measured
-from experiments.tuning.local import search_locally
+from experiments.tuning.local import choose_with_margin, search_locally
 from experiments.tuning.search import find_start, normalise_point, plan_trial, search
 
 QUADRATIC = ["task=quadratic", "n=4", "progress=false"]
@@ -78,6 +78,12 @@ def test_local_search_keeps_a_distance_from_a_learning_rate_that_broke_down(beyo
     trials = search(tuner, [*QUADRATIC, "optimizer.lr=0.1"], {"optimizer.lr": (0.01, 1, True)}, 4, "local")
     assert sorted(trial.point["optimizer.lr"] for trial in trials) == [0.1, 0.15, 0.184, 0.225]
     assert trials[0].point == {"optimizer.lr": chosen}
+
+
+@pytest.mark.parametrize(("beyond", "chosen"), [(0.9, 0.1), (math.nan, 0.1), (0.7, 0.15)])
+def test_a_loss_that_doubles_or_diverges_has_broken_down(beyond, chosen):
+    trials = [Trial((), {"lr": lr}, 9, loss) for lr, loss in ((0.15, 0.4), (0.1, 0.5), (0.18, beyond))]
+    assert choose_with_margin(trials, {"lr": (0.01, 1, True)}, higher_is_better=False).point == {"lr": chosen}
 
 
 def test_local_search_begins_at_the_options_given_or_the_nearest_allowed():

@@ -100,6 +100,15 @@ def test_a_cost_that_depends_on_the_data_is_found_by_the_run_itself():
     assert check_lengths(gossip.DPSGD(SGD), RING, axes=["simulated"], cost=WAN, local_steps=keep_distance(1e-2)) > 0
 
 
+def test_trials_with_gradients_leave_the_global_generator_as_it_was():
+    def gradient_with_dropout(x, workers, step):
+        return nn.functional.dropout(x - 1)
+
+    before = torch.get_rng_state()
+    assert gossip.fit_rounds("megabytes:0.001", gradient_with_dropout, Triggered(SGD), RING, x0=torch.zeros(D)) == 5
+    assert torch.equal(torch.get_rng_state(), before)
+
+
 def test_simulate_fits_the_scheduler_to_messages_of_variable_length():
     def make_algorithm(rounds):
         optimizer = gossip.scheduled(SGD, partial(CosineAnnealingLR, T_max=rounds))

@@ -154,6 +154,11 @@ def test_intervals_are_those_of_the_paired_test_or_else_of_welch(tmp_path):
     assert find_note(result, "difference:").endswith("(unpaired for Leader); better: Leader")
 
 
+@pytest.mark.parametrize(("shared", "count"), [(2, 5), (3, 3)])
+def test_samples_are_paired_only_if_they_share_half_of_their_seeds(shared, count):
+    assert difference(dict(enumerate(LEADER)), dict(enumerate(LEVEL, 5 - shared))).n == count
+
+
 def test_runs_are_paired_by_another_seed_if_that_one_was_swept(tmp_path):
     for name, finals in (("Leader", LEADER), ("Behind", BEHIND)):
         write_runs(tmp_path, name, finals, change=lambda seed: {"seed": 0})  # task.seed still differs

@@ -68,9 +68,10 @@ def test_a_message_that_is_not_relayed_follows_the_steps():
     assert timeline.seconds == pytest.approx(11)
 
 
-def test_overlapped_sparseloco_follows_its_formula():
+@pytest.mark.parametrize("over_senders", [True, False])
+def test_overlapped_sparseloco_follows_its_formula(over_senders):
     problem, workers = Problem.drawn(N, 24), torch.arange(N)
-    algorithm = SparseLoCo(sgd(0.1), TopK(0.25), sgd(0.6), beta=0.8)
+    algorithm = SparseLoCo(sgd(0.1), TopK(0.25), sgd(0.6), beta=0.8, over_senders=over_senders)
     phi = torch.linspace(-1, 1, 24, dtype=torch.float64)
     theta, e = phi.expand(N, -1), 0
     for k, record in enumerate(gossip.simulate(problem.gradient, algorithm, RING, 6, x0=phi, local_steps=3, overlap=2)):
@@ -80,7 +81,7 @@ def test_overlapped_sparseloco_follows_its_formula():
         e = 0.8 * e + phi - sent
         q = e * (e.abs() >= e.abs().topk(6).values[:, -1:])
         e = e - q
-        phi = phi - 0.6 * q.sum(0) / (q != 0).sum(0).clamp(min=1)
+        phi = phi - 0.6 * q.sum(0) / ((q != 0).sum(0).clamp(min=1) if over_senders else N)
         theta = phi + theta - sent
         assert (record.x - theta).abs().max() < 1e-12
 

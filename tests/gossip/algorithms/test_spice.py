@@ -31,7 +31,7 @@ def models(algorithm, mixing, rounds=8, **options):
     return torch.stack([record.x.clone() for record in records])
 
 
-def reference(schedule, local_steps, density, rate, momentum, rounds=8, overlap=False):
+def reference(schedule, local_steps, density, rate, momentum, rounds=8, overlap=False, beta=0.95):
     """The models after each round. With density 1 it is Algorithm 1 of GASLoC."""
     x, history = X0.repeat(N, 1), []
     y, error, velocity = x.clone(), torch.zeros_like(x), torch.zeros_like(x)
@@ -40,11 +40,11 @@ def reference(schedule, local_steps, density, rate, momentum, rounds=8, overlap=
         for t in range(k * local_steps, (k + 1) * local_steps):
             stepped = stepped - 0.1 * PROBLEM.gradient(stepped, WORKERS, t)
         y = y if overlap else stepped
-        accumulated, mask = 0.95 * error + x - y, torch.zeros_like(x)
+        accumulated, mask = beta * error + x - y, torch.zeros_like(x)
         for block, marks in zip(accumulated.split(8, 1), mask.split(8, 1)):
             order = block.abs().argsort(dim=1, descending=True, stable=True)
             marks.scatter_(1, order[:, : round(density * block.shape[1])], 1.0)
-        z, error = y - mask * 0.95 * error, (1 - mask) * accumulated
+        z, error = y - mask * beta * error, (1 - mask) * accumulated
         residual, W = torch.empty_like(x), schedule(k).to_dense()
         for i in range(N):
             for c in range(D):
@@ -81,6 +81,11 @@ def test_under_wrap_it_follows_its_formula_too(overlap):
 
     wanted = reference(circle, 2, 0.25, 0.9, 0.2, rounds=3, overlap=overlap)[-1]
     assert (torch.stack(wrapped_in_threads(N, train)) - wanted).abs().max() < 1e-12
+
+
+def test_beta_sets_the_decay_of_the_error_feedback():
+    circle = graphs.random_circle(N, 2, seed=2)
+    assert (models(SMALL(beta=0.5), circle) - reference(circle, 1, 0.25, 0.9, 0.2, beta=0.5)).abs().max() < 1e-12
 
 
 def test_the_recipe_gasloc_is_algorithm_1_of_its_paper():

@@ -201,6 +201,11 @@ def test_many_rounds_of_random_steps_follow_the_rule():
     assert [intervals.count_steps(k + 1)[0] for k in range(len(ends))] == ends
 
 
+def test_a_number_of_steps_that_whole_rounds_reach_exactly_needs_no_further_round():
+    intervals = Intervals(gossip.work.Constant([1.0, 3.0]), 2, 3.0)  # a mean of two steps in a round
+    assert [intervals.count_rounds(steps) for steps in (5.9, 6, 6 + 1e-12, 6.1)] == [3, 3, 3, 4]
+
+
 def test_rounding_of_the_step_times_adds_no_step():
     assert Intervals(gossip.work.Constant(0.1), 1, 1.0).count_steps(3).tolist() == [30]
 
