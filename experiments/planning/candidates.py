@@ -11,7 +11,7 @@ import gossip
 import graphs
 from experiments.config.options import compose_cached
 from experiments.config.resolving import resolve_config
-from gossip.planning.candidates import OUTER
+from gossip.planning.candidates import OUTER, has_hypercube
 
 METHODS = {
     "D-PSGD": ("recipe=dpsgd",),
@@ -160,6 +160,8 @@ def named_graphs(n: int) -> dict[str, tuple[str, ...]]:
         found["complete"] = ("topology=complete",)
     if n > 8:
         found["exponential"] = ("topology=exponential", "topology.directed=false")
+    if has_hypercube(n):
+        found["hypercube"] = ("topology=hypercube",)
     if any(n % k == 0 for k in range(3, int(n**0.5) + 1)):
         found["torus"] = ("topology=torus",)
     return found

@@ -15,6 +15,7 @@ import graphs
 from experiments.planning.candidates import Candidate
 from experiments.planning.found import Found
 from experiments.planning.pilot import Target
+from gossip.planning.candidates import UNTUNED_RIVAL
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
@@ -94,6 +95,8 @@ class Plan:
         exact = any(f is self.best for f in self.baselines)
         if self.best.seconds < math.inf:
             lines += ["", f"Best: {best}." + " It averages over all workers: gossip does not win here." * exact]
+            if not exact:
+                lines.append(UNTUNED_RIVAL)
         if tied := self.tied():
             lines.append(f"May be as fast as {best}: {', '.join(tied)}. More pilots (seeds=) would tell.")
         return "\n".join(lines)

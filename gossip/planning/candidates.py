@@ -21,6 +21,11 @@ from graphs import Schedule, Topology
 LOCAL_STEPS = (1, 2, 4, 8, 16, 32)
 # The paper's momentum of 0.9 is for rounds of hundreds of steps.
 OUTER = partial(torch.optim.SGD, lr=0.7, momentum=0.5, nesterov=True)
+# What both planners add when they advise gossip; see docs/results/benchmark.md.
+UNTUNED_RIVAL = (
+    "DiLoCo was tried with one outer optimizer only. With 4 bits and both momenta tuned it may win: it did on the "
+    "benchmark's images."
+)
 
 
 class Method(NamedTuple):
@@ -137,6 +142,15 @@ def retime(choice: Choice, cost: Cost, bytes: float, profile: Profile) -> Choice
     return replace(choice, seconds=timing.round(choice.local_steps, choice.overlap))
 
 
+def has_hypercube(n: int) -> bool:
+    """Whether n workers form a hypercube other than a ring.
+
+    >>> [n for n in range(40) if has_hypercube(n)]
+    [8, 16, 32]
+    """
+    return n >= 8 and n.bit_count() == 1
+
+
 def _mixings(cost: Cost, n: int, bytes: float) -> dict[str, Schedule | Topology]:
     mixings: dict[str, Schedule | Topology] = {
         "ring": graphs.ring(n),
@@ -144,6 +158,8 @@ def _mixings(cost: Cost, n: int, bytes: float) -> dict[str, Schedule | Topology]
         "exponential": graphs.exponential(n, directed=False),
         "complete": graphs.complete(n),
     }
+    if has_hypercube(n):
+        mixings["hypercube"] = graphs.hypercube(n=n)
     if cost.links.n is not None:
         compute = cost.first_steps(n).tolist()
         mixings["ring along the links"] = graphs.design.ring(cost.links, bytes, compute, directed=False, n=n)

@@ -19,7 +19,7 @@ from gossip.cost.model import Cost
 from gossip.devices import CPU
 from gossip.network.transports.connecting import connect
 from gossip.network.transports.transport import Transport
-from gossip.planning.candidates import METHODS, Choice, choices, retime
+from gossip.planning.candidates import METHODS, UNTUNED_RIVAL, Choice, choices, retime
 from gossip.planning.profile import Loss, measure_heterogeneity, time_exchange, time_gradient, trained
 from gossip.planning.seconds import Profile
 from gossip.planning.slowdown import UNKNOWN
@@ -83,6 +83,8 @@ class Planned:
             else f"The heterogeneity of the workers' gradients is {h:.2f}, where 0 is the same data.",
             f"Best: {best.name}." + " It averages over all workers: gossip does not win here." * (not best.graph),
         ]
+        if best.graph:
+            lines.append(UNTUNED_RIVAL)
         if adaptive is not best:
             lines.append(f"Best with Adam and the like: {adaptive.name}.")
         if best.options:

@@ -38,6 +38,14 @@ def test_an_all_reduce_is_advised_where_messages_take_no_time():
     planned = planned_for(at(latency=1e-5, nic=1e10))
     assert planned.choices[0].name == "all-reduce"
     assert "Best: all-reduce. It averages over all workers: gossip does not win here." in str(planned)
+    assert "DiLoCo was tried" not in str(planned)
+
+
+def test_on_a_wan_a_hypercube_is_advised_with_a_warning_that_a_tuned_diloco_may_win():
+    cost = gossip.Cost(gossip.work.Constant(0.01), gossip.Links(latency=0.01, nic=12.5e6))
+    planned = Planned(tuple(choices(cost, 8, 220_000)), cost, 220_000)
+    assert planned.choices[0].name == "CHOCO, block signs, hypercube, overlap"
+    assert "DiLoCo was tried with one outer optimizer only" in str(planned)
 
 
 def test_slow_links_ask_for_options_and_unpacking_gives_the_best_without():

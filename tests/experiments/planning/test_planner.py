@@ -211,6 +211,7 @@ def test_the_plan_says_when_gossip_does_not_win(planned):
         table = str(replace(planned, found=tuple(replace(f, luck=factor) for f in planned.found)))
         assert (f"Best: {first.candidate.name}. It averages over all workers: gossip does not win" in table) == wins
         assert ("gossip does not win" in table) == wins
+        assert ("DiLoCo was tried with one outer optimizer only" in table) != wins
 
 
 def test_half_the_latency_halves_the_messages_of_empty_links():
