@@ -140,9 +140,9 @@ _ON_LANGUAGE = {
     ),
     "spice": _entry(
         "SPICE",
-        "algorithm=spice schedule=random_circle schedule.peers=4 algorithm.density=0.0625 local_steps=2 overlap=2 "
-        "optimizer.lr=0.048",
-        f"{_RATE}, {_OVERLAP}, {_STEPS}, algorithm.density: [0.015625, 0.03125, 0.0625, 0.125, 0.25], {_PEERS}",
+        "algorithm=spice schedule=random_circle schedule.peers=4 algorithm.density=0.0625 local_steps=1 overlap=0 "
+        "optimizer.lr=0.032",
+        f"{_RATE}, algorithm.density: [0.015625, 0.03125, 0.0625, 0.125, 0.25], {_OVERLAP}, {_PEERS}, {_STEPS}",
     ),
 }
 
