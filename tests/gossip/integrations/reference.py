@@ -4,7 +4,6 @@ Two epochs of four steps, each of two accumulated batches, with AdamW, clipping 
 """
 
 import contextlib
-import gc
 import os
 import pickle
 import traceback
@@ -142,8 +141,6 @@ def _check_all(check, names, folder):
         for number, name in enumerate(names):
             check(name, folder / str(number))
             found[name] = ""
-            gc.collect()
-            gc.freeze()  # `wrap` searches all other objects for DDP, and the first case has imported a framework
     except Exception:
         found[name] = traceback.format_exc()
     (folder / f"{rank()}.pickle").write_bytes(pickle.dumps(found))
