@@ -9,7 +9,7 @@ unexport PYTHONDONTWRITEBYTECODE
 # One more than the two cores that the suite is measured on: some tests wait. Neighbours in a file share what they have started.
 AT_ONCE := -n 3 --dist worksteal --max-worker-restart 0
 
-.PHONY: demo test test-gpu test-data test-all test-oldest verify lint bench docs data clean
+.PHONY: demo test test-quick test-gpu test-data test-all test-oldest verify lint bench docs data clean
 
 $(VENV)/.installed: pyproject.toml constraints.txt
 	$(PYTHON) -m venv $(VENV)
@@ -27,6 +27,12 @@ lint: $(VENV)/.installed
 
 test: lint
 	$(RUN) -m pytest -m "not slow" -rfEs -o faulthandler_timeout=630 $(AT_ONCE)
+
+# The doctests, the formulas of the algorithms, compressors and mixing matrices, and the laws. A test that would start a process skips.
+QUICK := graphs gossip experiments tests/gossip/algorithms tests/gossip/compress tests/graphs/mixing \
+	tests/laws/test_laws.py tests/laws/test_compress_laws.py tests/laws/test_identities.py
+test-quick: lint
+	$(RUN) -m pytest -m "not slow and not data" -rfE --no-processes -n 2 --dist worksteal $(QUICK)
 
 # The tests that need data sets from outside: those of `make data`, and those in $GOSSIP_DATA.
 test-data: $(VENV)/.installed
