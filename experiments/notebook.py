@@ -11,7 +11,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import torch
 from hydra.errors import InstantiationException
@@ -32,6 +32,7 @@ from experiments.record import records
 from experiments.record.described import describe_object, hash_tensors
 from experiments.record.settings import format_override
 from experiments.result import Result
+from experiments.run_config import RunConfig
 from experiments.runners.building import build
 from gossip.oracle.calls import tensors
 
@@ -134,21 +135,21 @@ def run(
             made = dataclasses.replace(made, compressor=instantiate(config["compressor"]))
         given["algorithm"], config["algorithm"] = made, describe_object(made)
     if "topology" in given:
-        config |= dict.fromkeys(("topology", "weights", "schedule"), describe_object(graph))
+        config["topology"] = config["weights"] = config["schedule"] = describe_object(graph)
     if whole:
         given["task"], config["task"] = model, describe_object(model)
     else:
         given["task"] = _task(config, model, train, test, partition, data or {})
     if options.keys() & needs_task:
-        converted = _composed(asked, given)
+        converted: Mapping[str, Any] = _composed(asked, given)
         derived = (*epochs.REPLACES.values(), "warmup_steps", "warmup_tokens", "scheduler", "faults", "fitted")
-        config |= {key: converted[key] for key in (*needs_task, *derived)}
+        config.update(cast("RunConfig", {key: converted[key] for key in (*needs_task, *derived)}))
     config["code"] = options.get("code") or own_code.compute_version(config)  # now with the objects that were described
     config = resuming.keep_former_defaults(config, [*options, *["compressor"] * ("algorithm" in given)])
     return _recorded(config, given, folder, choices)
 
 
-def _task(config: dict[str, Any], model: Any, train: Any, test: Any, partition: Any, data: Mapping[str, Any]) -> Any:
+def _task(config: RunConfig, model: Any, train: Any, test: Any, partition: Any, data: Mapping[str, Any]) -> Any:
     """The task of the user's model and data, which is then described in the config."""
     split = instantiate(config["partition"]) if isinstance(partition, str) else partition
     config["partition"] = config["partition"] if isinstance(partition, str) else describe_object(partition)
@@ -216,7 +217,7 @@ def _refuse_kinds(algorithm: Any, optimizer: Any, partition: Any) -> None:
         )
 
 
-def _recorded(config: dict[str, Any], given: dict[str, Any], folder: Any, choices: dict[str, str]) -> Result:
+def _recorded(config: RunConfig, given: dict[str, Any], folder: Any, choices: dict[str, str]) -> Result:
     setup = build(config, given)
     now = time.strftime("%Y-%m-%d/%H-%M-%S") + f"-{time.time_ns() // 1000 % 10**6:06d}"
     place = Path(tempfile.mkdtemp(prefix="gossip-")) if folder is None else Path(folder).expanduser() / now
@@ -242,7 +243,7 @@ def _recorded(config: dict[str, Any], given: dict[str, Any], folder: Any, choice
     return result
 
 
-def _composed(options: Mapping[str, Any], objects: dict[str, Any] | None = None) -> dict[str, Any]:
+def _composed(options: Mapping[str, Any], objects: dict[str, Any] | None = None) -> RunConfig:
     """The command's config with these options."""
     config = resolve_config(
         compose_config([_word(key, value) for key, value in options.items()]), list(options), objects

@@ -10,6 +10,7 @@ import time
 from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 import torch
 import yaml
@@ -73,7 +74,7 @@ def _planned(arguments: Sequence[str], say: Callable[[str], None]) -> None:
     folder.mkdir(parents=True, exist_ok=True)  # not after a search of minutes
     costs = [*words, *(word for word in options if word.startswith("cost"))]
     options = [word for word in (*options, *words) if not word.startswith("cost")]
-    node = Candidate("", "", (*options, *costs)).config()["cost"]
+    node: Any = Candidate("", "", (*options, *costs)).config()["cost"]
     cost, exchange = instantiate(node), exchange_seconds(node["path"]) if "cost=file" in costs else {}
     found = plan(options, cost, target, local_steps=local_steps, seeds=seeds, exchange=exchange, say=say)
     say(f"\n{found}\n")

@@ -22,11 +22,12 @@ from omegaconf import DictConfig
 from experiments.config import command_line, restarts
 from experiments.config.schema import CONF
 from experiments.record.settings import format_override
+from experiments.run_config import RunConfig
 from experiments.runners.outcome import under_torchrun
 
 
 # What imports torch is imported when a job begins: --help and misspelt words are answered at once.
-def run(config: dict[str, Any], folder: Path, *more: Any, **options: Any) -> Any:
+def run(config: RunConfig, folder: Path, *more: Any, **options: Any) -> Any:
     """One run of a resolved config, recorded in `folder`: see `experiments.jobs.job.run`."""
     from experiments.jobs import job
 

@@ -160,6 +160,7 @@ def test_rooms_of_gossip_import_in_one_order():
 # `runners`, because it resolves lengths and budgets by building the run.
 LAYERS = (
     "deprecated",
+    "run_config",
     "data",
     "record",
     "comparison",

@@ -15,6 +15,7 @@ from experiments.record import records
 from experiments.record.effective import class_of
 from experiments.record.metrics import all_reduce_bits
 from experiments.record.settings import FREE_ON_RESUME, find_differences, flatten_config
+from experiments.run_config import RunConfig
 from experiments.runners import trainer
 from experiments.runners.asynchronous import EventRun
 from experiments.runners.building import build
@@ -26,7 +27,7 @@ from gossip.support import check_support
 _OF_LEARNING_RATE = {"rounds", "warmup_steps", "scheduler", "optimizer", "outer", "evaluate_every", "checkpoint_every"}
 
 
-def fit_to_budget(config: DictConfig, task: Task, objects: Mapping[str, Any]) -> dict[str, Any]:
+def fit_to_budget(config: DictConfig, task: Task, objects: Mapping[str, Any]) -> RunConfig:
     """The resolved config with the most rounds that its budget pays for.
 
     Its key `fitted` has a formula for each key that follows from these rounds.
@@ -39,7 +40,7 @@ def fit_to_budget(config: DictConfig, task: Task, objects: Mapping[str, Any]) ->
     budget = Budget.parse(config.budget)
     _refuse_real_time(lengths.nominal, budget)
     formulas = lengths.find_formulas()
-    rounds = _find_former_rounds(lengths)
+    rounds = _find_former_rounds(lengths, budget)
     if rounds is None:
         follows_length = any(_OF_LEARNING_RATE.isdisjoint(key.split(".")) for key in formulas)
         averages = lengths.nominal["final_average"]
@@ -50,7 +51,7 @@ def fit_to_budget(config: DictConfig, task: Task, objects: Mapping[str, Any]) ->
             guess=lengths.nominal["rounds"],
             final_bits=partial(all_reduce_bits, task.initial()[None]) if averages else lambda workers: 0.0,
         )
-    return lengths.resolve(rounds) | {"budget": str(budget), "fitted": formulas}
+    return {**lengths.resolve(rounds), "budget": str(budget), "fitted": formulas}
 
 
 class _Lengths:
@@ -63,7 +64,7 @@ class _Lengths:
 
     def __init__(self, config: DictConfig, task: Task) -> None:
         self._config = copy.deepcopy(config)
-        self.nominal = cast("dict[str, Any]", OmegaConf.to_container(config, resolve=True))
+        self.nominal = cast("RunConfig", OmegaConf.to_container(config, resolve=True))
         self._unresolved = flatten_config(cast("dict[str, Any]", OmegaConf.to_container(config)))
         self.shares: dict[str, float | list[float]] = {}
         short, long = flatten_config(self.resolve(1)), flatten_config(self.resolve(1000))
@@ -74,8 +75,8 @@ class _Lengths:
         config, scheduler = self.nominal, self.nominal["scheduler"] or {}
         total: float = count_steps(config)
         for name in ("epochs", "tokens"):
-            if config[name] is not None:
-                total = convert_to_steps(task, name, config[name])  # not rounded up to whole rounds
+            if (length := config[name]) is not None:
+                total = convert_to_steps(task, name, length)  # not rounded up to whole rounds
 
         steps: dict[str, float | list[float]] = {}
         if warmup := count_warmup_steps(config, task):
@@ -101,9 +102,9 @@ class _Lengths:
             for key, value in steps.items()
         }
 
-    def resolve(self, rounds: int) -> dict[str, Any]:
+    def resolve(self, rounds: int) -> RunConfig:
         """The resolved config of a run of so many rounds."""
-        config, steps = self._config, count_steps(self.nominal | {"rounds": rounds})
+        config, steps = self._config, count_steps({**self.nominal, "rounds": rounds})
         with flag_override(config, ["readonly", "struct"], [False, False]):
             config.update(rounds=rounds, epochs=None, tokens=None)
             for key, share in self.shares.items():
@@ -115,7 +116,7 @@ class _Lengths:
                 config.warmup_tokens = None
             if "scheduler.milestones" in self.shares and class_of(self.nominal["scheduler"]) == "multistep":
                 config.scheduler.unit = "steps"
-        return cast("dict[str, Any]", OmegaConf.to_container(config, resolve=True))
+        return cast("RunConfig", OmegaConf.to_container(config, resolve=True))
 
     def find_formulas(self) -> dict[str, str]:
         """For each key that changes with the length, a text that does not. Records are compared by these texts."""
@@ -128,7 +129,7 @@ class _Lengths:
         return formulas | {"rounds": "by the budget"}
 
 
-def _refuse_real_time(config: Mapping[str, Any], budget: Budget) -> None:
+def _refuse_real_time(config: RunConfig, budget: Budget) -> None:
     """Refuse runs whose cost depends on how fast their processes are."""
     faults = config["faults"] or []
     events = faults.get("events", [faults]) if isinstance(faults, Mapping) else faults
@@ -141,13 +142,13 @@ def _refuse_real_time(config: Mapping[str, Any], budget: Budget) -> None:
     check_support("command", settings)
 
 
-def _find_former_rounds(lengths: _Lengths) -> int | None:
+def _find_former_rounds(lengths: _Lengths, budget: Budget) -> int | None:
     """The rounds of the run that is resumed, if it had the same budget and settings. It then ends as it would have."""
     folder = resuming.find_source_folder(lengths.nominal)
     if folder is None or lengths.nominal["resume_average"] or not (folder / records.METRICS).exists():
         return None
     former = records.read(folder).config
-    if not former.get("budget") or Budget.parse(former["budget"]) != Budget.parse(lengths.nominal["budget"]):
+    if former.get("budget") != str(budget):
         return None
     config = lengths.resolve(former["rounds"])
     changed = {key for key in find_differences(former, config) if FREE_ON_RESUME.isdisjoint(key.split("."))} - {"code"}
@@ -156,16 +157,16 @@ def _find_former_rounds(lengths: _Lengths) -> int | None:
     return None if changed else former["rounds"]
 
 
-def _start_run(config: dict[str, Any], objects: Mapping[str, Any]) -> AnyRun:
+def _start_run(config: RunConfig, objects: Mapping[str, Any]) -> AnyRun:
     """The run of a config with all its workers in this process, at its start or at the checkpoint that it resumes."""
-    config = optional_compressor.drop_if_refused(config | {"device": "cpu", "compile": False}, objects)
+    config = optional_compressor.drop_if_refused({**config, "device": "cpu", "compile": False}, objects)
     config = resuming.keep_former_defaults(config, ())
     setup = build(config, objects)
     table = None
     if (folder := resuming.find_source_folder(config)) is not None:
         if config["algorithm"].get("gamma") == "auto":  # the checkpoint has the number
             config["algorithm"] = config["algorithm"] | {"gamma": cast("Any", setup.algorithm).gamma}
-        table = trainer.read_checkpoint(config | {"resume": str(folder)}, setup.algorithm, setup.schedule)
+        table = trainer.read_checkpoint({**config, "resume": str(folder)}, setup.algorithm, setup.schedule)
     run = trainer.start_run(config, setup, resumed=table)
     if table is not None:
         run.restore(table)

@@ -7,7 +7,6 @@ import re
 import signal
 import sys
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import fields
 from pathlib import Path
 from typing import Any
 
@@ -36,7 +35,7 @@ OTHER_RANK_OVERRIDES = [
     "hydra/hydra_logging=none",
     "hydra.run.dir=.",
 ]
-INTEGER_KEYS = [field.name for field in fields(schema.Schema) if field.type in (int, int | None)]
+INTEGER_KEYS = [name for name, hint in schema.TYPES.items() if hint in (int, int | None)]
 DISK_ERROR = r"(?:OSError|PermissionError|FileNotFoundError): (\[Errno \d+\] .*)"
 
 
@@ -269,7 +268,7 @@ def explain_hydra_error(error: Exception) -> str:
             bool | int: "true, false or a whole number",
             bool | str: "true, false or auto",
         }
-        kind = next(kinds.get(field.type, "text") for field in fields(schema.Schema) if field.name == cause.full_key)
+        kind = kinds.get(schema.TYPES.get(cause.full_key), "text")
         return f"{cause.full_key}={cause.value} is of the wrong kind. {cause.full_key} is {kind}."
     if group := re.match(r"Could not override '(.*?)'\. No match", str(error)):
         return f"{group[1]}=… has no effect on what is chosen here, which has no such group. Leave it out."

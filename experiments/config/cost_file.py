@@ -3,7 +3,7 @@
 import os
 import shlex
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -14,6 +14,7 @@ import yaml
 import gossip
 import graphs
 from experiments.record.files import read_regular_file
+from experiments.run_config import RunConfig
 from gossip.cost.compute import Constant
 from gossip.cost.model import AVERAGES
 
@@ -21,7 +22,7 @@ FIELDS = ("latency", "bandwidth", "nic", "crowding", "burst", "per_message", "ha
 LARGEST = 2**26  # bytes; two tables for 1,000 workers have 40 MB
 
 
-def format_cost_file(steps: Sequence[Sequence[float]], links: gossip.Links, config: Mapping[str, Any]) -> str:
+def format_cost_file(steps: Sequence[Sequence[float]], links: gossip.Links, config: RunConfig) -> str:
     """The text of the cost file, from the seconds of each worker's steps and the links between the workers."""
     means = torch.tensor([sum(s) / len(s) for s in steps], dtype=torch.float64)
     similar = float(means.max()) <= 1.25 * float(means.min())

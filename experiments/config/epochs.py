@@ -6,6 +6,7 @@ from typing import Any
 
 from experiments.data.lengths import convert_to_steps, round_up_steps
 from experiments.data.protocols import Task
+from experiments.run_config import RunConfig
 from experiments.runners.interval import has_simulated_interval, plan_intervals
 
 # an option in epochs or tokens, and the option that it sets; of two that set the same, the second counts
@@ -47,7 +48,7 @@ def check_lengths(config: Mapping[str, Any]) -> None:
             raise ValueError(f"{name}={config[name]:g} is negative or not finite. Give 0 or more, or leave it out.")
 
 
-def convert_lengths(config: Mapping[str, Any], task: Task) -> dict[str, int]:
+def convert_lengths(config: RunConfig, task: Task) -> dict[str, int]:
     """The values that a resolved config's options in epochs or tokens give to `local_steps`, `rounds` and `evaluate_every`.
 
     What a resumed run has done counts with the batches and workers that it had.
@@ -55,12 +56,13 @@ def convert_lengths(config: Mapping[str, Any], task: Task) -> dict[str, int]:
     from experiments.runners.data_progress import read_progress  # here, as it imports torch, which --help does not need
     from gossip.accumulation import batches_per_step
 
-    asked = [name for name in REPLACES if config[name] is not None]
+    options: Mapping[str, Any] = config
+    asked = {name: options[name] for name in REPLACES if options[name] is not None}
     found: dict[str, int] = {}
-    for name in asked:
+    for name, length in asked.items():
         unit = 1 if name == "local_epochs" else found.get("local_steps", config["local_steps"])
-        length = config[name]
-        if REPLACES[name] == "rounds" and (progress := read_progress({**config, **found}, task)):
+        so_far: RunConfig = {**config, "local_steps": unit}
+        if REPLACES[name] == "rounds" and (progress := read_progress(so_far, task)):
             length -= progress.surplus.get("epoch" if name == "epochs" else name, 0)
         steps = convert_to_steps(task, name, length)
         if name != "local_epochs" and has_simulated_interval(config):

@@ -11,8 +11,9 @@ from typing import Any, NamedTuple
 from experiments.config import optional_compressor, own_files
 from experiments.record.effective import IDENTITY, class_of
 from experiments.record.upgrade import may_have_batchnorm, pooled_batchnorm
+from experiments.run_config import RunConfig
 
-Config = Mapping[str, Any]
+StoredConfig = Mapping[str, Any]
 
 
 class FormerDefault(NamedTuple):
@@ -26,35 +27,35 @@ class FormerDefault(NamedTuple):
     """
 
     options: tuple[str, ...]
-    predates: Callable[[Config], bool]
-    shown_by: Callable[[Config], bool]
-    restore: Callable[[Config], Config]
+    predates: Callable[[StoredConfig], bool]
+    shown_by: Callable[[StoredConfig], bool]
+    restore: Callable[[RunConfig], RunConfig]
 
 
-def _seed_schedule_by_0(config: Config) -> Config:
+def _seed_schedule_by_0(config: RunConfig) -> RunConfig:
     schedule = config["schedule"]
     follows_seed = schedule.get("seed") == config["seed"] and "_file_" not in schedule
     return {**config, "schedule": schedule | {"seed": 0}} if follows_seed else config
 
 
-def _drop_paper_compressor(config: Config) -> Config:
+def _drop_paper_compressor(config: RunConfig) -> RunConfig:
     is_built_in = config["algorithm"].get("_target_", "").startswith("gossip.")
     cls = own_files.find_algorithm_class(config["algorithm"]) if is_built_in else None
     if cls is None or not cls.compresses_by_default():
         return config
-    return optional_compressor.with_compressor(config, IDENTITY) | {"compressor": dict(IDENTITY)}
+    return {**optional_compressor.with_compressor(config, IDENTITY), "compressor": dict(IDENTITY)}
 
 
-def _drop_optional_compressor(config: Config) -> Config:
+def _drop_optional_compressor(config: RunConfig) -> RunConfig:
     return optional_compressor.with_compressor(config, IDENTITY) if optional_compressor.applies_to(config) else config
 
 
-def _ignored_its_compressor(stored: Config) -> bool:
+def _ignored_its_compressor(stored: StoredConfig) -> bool:
     used = stored["algorithm"].get("compressor", IDENTITY)
     return class_of(used) == class_of(IDENTITY) != class_of(stored["compressor"])
 
 
-def _pool_batchnorm(config: Config) -> Config:
+def _pool_batchnorm(config: RunConfig) -> RunConfig:
     return {**config, "batchnorm": "pool"} if may_have_batchnorm(config) else config
 
 
@@ -93,7 +94,7 @@ FORMER_DEFAULTS = {
 }
 
 
-def find_for_run(stored: Config) -> list[str]:
+def find_for_run(stored: StoredConfig) -> list[str]:
     """The names of the former defaults that a run had, by its config as it was stored."""
     names = []
     for name, default in FORMER_DEFAULTS.items():
@@ -102,12 +103,12 @@ def find_for_run(stored: Config) -> list[str]:
     return names
 
 
-def find_for_sweep(stored: Sequence[Config]) -> list[str]:
+def find_for_sweep(stored: Sequence[StoredConfig]) -> list[str]:
     """The names of the defaults of the release that began a sweep, by the configs of its jobs as they were stored."""
     return [name for name, default in FORMER_DEFAULTS.items() if any(map(default.predates, stored))]
 
 
-def restore_defaults(config: Config, names: Iterable[str], overrides: Iterable[str]) -> dict[str, Any]:
+def restore_defaults(config: RunConfig, names: Iterable[str], overrides: Iterable[str]) -> RunConfig:
     """Today's config with those of these former defaults that the overrides, or their keys, do not overrule.
 
     >>> config = {"seed": 3, "schedule": {"_target_": "graphs.matchings", "seed": 3}}
@@ -119,4 +120,4 @@ def restore_defaults(config: Config, names: Iterable[str], overrides: Iterable[s
     for name in names:
         if given.isdisjoint(FORMER_DEFAULTS[name].options):
             config = FORMER_DEFAULTS[name].restore(config)
-    return dict(config)
+    return config.copy()

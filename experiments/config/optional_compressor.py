@@ -12,9 +12,10 @@ from hydra.utils import instantiate
 
 from experiments.config import own_files
 from experiments.record.effective import IDENTITY, class_of
+from experiments.run_config import RunConfig
 
 
-def applies_to(config: Mapping[str, Any]) -> bool:
+def applies_to(config: RunConfig) -> bool:
     """Whether the algorithm of a config has an optional compressor."""
     node = config.get("algorithm")
     if not isinstance(node, Mapping) or "compressor" not in node:
@@ -23,19 +24,19 @@ def applies_to(config: Mapping[str, Any]) -> bool:
     return cls is not None and cls.compression_is_optional is True
 
 
-def with_compressor(config: Mapping[str, Any], compressor: Any) -> dict[str, Any]:
+def with_compressor(config: RunConfig, compressor: Any) -> RunConfig:
     """The config whose algorithm has this compressor."""
     return {**config, "algorithm": config["algorithm"] | {"compressor": dict(compressor)}}
 
 
-def drop_if_refused(config: dict[str, Any], objects: Mapping[str, Any] | None = None) -> dict[str, Any]:
+def drop_if_refused(config: RunConfig, objects: Mapping[str, Any] | None = None) -> RunConfig:
     """The config without an optional compressor that its run cannot take. `objects` are parts that exist, as for `build`."""
     if _is_identity((config.get("algorithm") or {}).get("compressor")) or not applies_to(config):
         return config
     return with_compressor(config, IDENTITY) if _find_refusal(config, objects) else config
 
 
-def describe(config: Mapping[str, Any]) -> str:
+def describe(config: RunConfig) -> str:
     """A sentence on whether an optional compressor is used; empty if the run names none."""
     named: Any = config.get("compressor")
     if _is_identity(named) or not applies_to(config):
@@ -52,7 +53,7 @@ def _is_identity(node: Any) -> bool:
     return not isinstance(node, Mapping) or node.get("_target_") == IDENTITY["_target_"]
 
 
-def _find_refusal(config: Mapping[str, Any], objects: Mapping[str, Any] | None = None) -> str:
+def _find_refusal(config: RunConfig, objects: Mapping[str, Any] | None = None) -> str:
     """Why the run is refused because of its compressor; empty if it is not."""
     from experiments.runners.building import check_parts  # here, as --help does not need torch
 
@@ -64,7 +65,7 @@ def _find_refusal(config: Mapping[str, Any], objects: Mapping[str, Any] | None =
             return str(error.__cause__ or error)
         return ""
 
-    unforced = {**config, "force": False}
+    unforced: RunConfig = {**config, "force": False}
     error = error_of(check_parts, unforced, objects)
     if not error or error_of(instantiate, config["algorithm"]["compressor"]):
         return ""

@@ -22,6 +22,7 @@ from experiments.config.resolving import resolve_config
 from experiments.config.schema import CONF
 from experiments.record import settings
 from experiments.record.files import printable
+from experiments.run_config import RunConfig
 from experiments.runners.outcome import WorkerError
 
 
@@ -63,7 +64,7 @@ def _compose_cached(options: tuple[str, ...], hydra: bool, digests: tuple[str, .
     return compose_config(options, hydra)
 
 
-def make_config(options: Sequence[str], **changes: Any) -> dict[str, Any]:
+def make_config(options: Sequence[str], **changes: Any) -> RunConfig:
     """The resolved and checked config, with changes of keys at the top level, such as `seed`.
 
     >>> c = make_config(["task=quadratic", "n=4"], seed=3)

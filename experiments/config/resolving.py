@@ -10,11 +10,10 @@ from omegaconf import DictConfig, OmegaConf, flag_override
 from experiments.config import epochs, optional_compressor, own_code
 from experiments.config.schema import KEYS, check_config
 from experiments.config.secret import mask_config
+from experiments.run_config import RunConfig
 
 
-def resolve_config(
-    config: DictConfig, given: Sequence[str] = (), objects: dict[str, Any] | None = None
-) -> dict[str, Any]:
+def resolve_config(config: DictConfig, given: Sequence[str] = (), objects: dict[str, Any] | None = None) -> RunConfig:
     """A composed config as plain data, with every interpolation resolved and its length converted into rounds.
 
     Args:
@@ -27,7 +26,7 @@ def resolve_config(
             config.n = n
     given = [word for word in given if word not in KEYS or config.get(word) is not None]  # null overrules nothing
     overruled = {name: None for name in epochs.find_overruled(given) if name in config}
-    plain: dict[str, Any] = cast("dict[str, Any]", OmegaConf.to_container(config, resolve=True)) | overruled
+    plain = cast("RunConfig", cast("dict[str, Any]", OmegaConf.to_container(config, resolve=True)) | overruled)
     if all(plain.get(name) is None for name in (*epochs.REPLACES, "budget")):
         return _complete_config(plain, objects)
     from experiments.runners.building import task_of  # here, as it imports torch, which --help does not need
@@ -40,7 +39,7 @@ def resolve_config(
     with flag_override(config, "readonly", False):
         config.update(overruled | epochs.convert_lengths(plain, task))
     if plain["budget"] is None:
-        converted = cast("dict[str, Any]", OmegaConf.to_container(config, resolve=True))
+        converted = cast("RunConfig", OmegaConf.to_container(config, resolve=True))
     else:
         from experiments.config.budget import fit_to_budget
 
@@ -50,7 +49,7 @@ def resolve_config(
     return _complete_config(converted, objects)
 
 
-def _complete_config(config: dict[str, Any], objects: Mapping[str, Any] | None) -> dict[str, Any]:
+def _complete_config(config: RunConfig, objects: Mapping[str, Any] | None) -> RunConfig:
     """Fill in the version of the user's code, and leave out an optional compressor that the run cannot take."""
     if "code" in config and config["code"] is None:
         config["code"] = own_code.compute_version(config)

@@ -14,6 +14,7 @@ from experiments.config import former_defaults, restarts
 from experiments.record import records
 from experiments.record.files import printable, resolve_latest
 from experiments.record.settings import FREE_ON_RESUME, find_differences, format_override, suggest_option
+from experiments.run_config import RunConfig
 from experiments.runners.loop import CHECKPOINT
 from experiments.runners.trainer import Setup, find_resume_round
 from gossip import CheckpointError
@@ -34,11 +35,15 @@ OPTIMIZER_KEYS = {
 }  # must not change
 
 
-def find_source_folder(config: Mapping[str, Any]) -> Path | None:
+def find_source_folder(config: RunConfig) -> Path | None:
     """The folder of the run to resume, which `resume` names directly or by its checkpoint."""
-    if config["resume"] is None:
+    return _find_folder(config["resume"])
+
+
+def _find_folder(resume: str | None) -> Path | None:
+    if resume is None:
         return None
-    path = resolve_latest(config["resume"]).resolve()
+    path = resolve_latest(resume).resolve()
     if path.suffix == ".pt" and "." in path.stem:
         raise ValueError(
             f"resume={path} is a former checkpoint. A run goes on from its {path.stem.partition('.')[0]}.pt. Copy the "
@@ -47,7 +52,7 @@ def find_source_folder(config: Mapping[str, Any]) -> Path | None:
     return path.parent if path.suffix == ".pt" else path
 
 
-def keep_former_defaults(config: dict[str, Any], overrides: Iterable[str]) -> dict[str, Any]:
+def keep_former_defaults(config: RunConfig, overrides: Iterable[str]) -> RunConfig:
     """The config with the defaults that the run to resume had, where these have changed since and no override sets them."""
     if (folder := find_source_folder(config)) is None:
         return config
@@ -79,11 +84,11 @@ def advise_resume(folder: Path) -> str:
 def resumes_in(folder: Path, config: DictConfig) -> bool:
     """Whether a config, not resolved yet, resumes the run in `folder` itself."""
     options: Any = OmegaConf.to_container(config, resolve=False)
-    return find_source_folder({"resume": options.get("resume")}) == folder.resolve()
+    return _find_folder(options.get("resume")) == folder.resolve()
 
 
 def read_former_evaluations(
-    config: dict[str, Any], setup: Setup, folder: Path, say: Callable[[str], object]
+    config: RunConfig, setup: Setup, folder: Path, say: Callable[[str], object]
 ) -> list[dict[str, Any]]:
     """The recorded evaluations of the resumed run up to its checkpoint, so that the new record is complete.
 
@@ -106,7 +111,7 @@ def read_former_evaluations(
     return [evaluation for evaluation in record.rows if evaluation["round"] <= round]
 
 
-def _refuse_other_options(record: records.Run, config: dict[str, Any], say: Callable[[str], object]) -> None:
+def _refuse_other_options(record: records.Run, config: RunConfig, say: Callable[[str], object]) -> None:
     """Refuse other options of the optimizer, which are in the checkpoint with its state; warn of all other differences."""
     free = FREE_ON_RESUME | ({"n"} if config["resume_average"] else set())
     changed = {
@@ -126,7 +131,7 @@ def _refuse_other_options(record: records.Run, config: dict[str, Any], say: Call
         say(warning)
 
 
-def continue_job(config: dict[str, Any], folder: Path, overrides: Iterable[str] = ()) -> dict[str, Any] | None:
+def continue_job(config: RunConfig, folder: Path, overrides: Iterable[str] = ()) -> RunConfig | None:
     """The config with which a job of a repeated sweep goes on, from its checkpoint or anew; None if it has its result.
 
     Raises SystemExit if the folder holds the run of another config. This ends the sweep, which would leave jobs without a record.
@@ -139,12 +144,12 @@ def continue_job(config: dict[str, Any], folder: Path, overrides: Iterable[str] 
     if record.status["status"] in records.RESULTS:
         return None
     if (folder / CHECKPOINT).exists() or (any(folder.glob("live-*.pt")) and record.status["done"] < config["rounds"]):
-        return config | {"resume": str(folder), "resume_average": False}  # it began at the average
+        return {**config, "resume": str(folder), "resume_average": False}  # it began at the average
     os.replace(folder / records.METRICS, folder / f"cut.{records.METRICS}")
     return config
 
 
-def match_job(config: dict[str, Any], record: records.Run, overrides: Iterable[str]) -> dict[str, Any]:
+def match_job(config: RunConfig, record: records.Run, overrides: Iterable[str]) -> RunConfig:
     """A job's config with the former defaults that its record had; SystemExit if that is the record of another config."""
     config = former_defaults.restore_defaults(
         config, former_defaults.find_for_run(record.header.get("config", {})), overrides

@@ -7,89 +7,26 @@ import re
 import types
 import typing
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, fields
+from dataclasses import make_dataclass
 from pathlib import Path
 from typing import Any
 
 from hydra.core.config_store import ConfigStore
-from omegaconf import DictConfig, OmegaConf, flag_override
+from omegaconf import MISSING, DictConfig, OmegaConf, flag_override
 
 from experiments.config import epochs, own_files
 from experiments.record import keys
+from experiments.run_config import GROUPS, RunConfig
 from experiments.runners.interval import resolve_steps
 
 CONF = Path(__file__).parent.parent / "conf"
 
 
-@dataclass
-class Schema:
-    """Every key of `conf/train.yaml`. Groups are Any here: their options are checked against the classes that they name."""
-
-    n: int = 16
-    rounds: int = 300
-    seed: int = 0
-    batch: int | None = 32
-    objective: str = "workers"
-    clip: float | None = None
-    local_steps: int = 1
-    overlap: bool | int = False
-    compile: bool | str = False
-    dtype: str = "float32"
-    precision: str = "full"
-    buffers: str = "local"
-    device: str = "cpu"
-    force: bool = False
-    nonfinite: str = "stop"
-    evaluate_every: int = 25
-    checkpoint_every: int = 0
-    checkpoint_sharded: bool = False
-    checkpoint_background: bool = False
-    resume: str | None = None
-    resume_average: bool = False
-    track: str = "offline"
-    progress: bool = True
-    algorithm: Any = None
-    compressor: Any = None
-    optimizer: Any = None
-    scheduler: Any = None
-    topology: Any = None
-    weights: Any = None
-    schedule: Any = None
-    task: Any = None
-    partition: Any = None
-    launch: Any = None
-    cost: Any = None
-    faults: Any = None
-    attack: Any = None
-    clock: Any = None
-    recipe: Any = None
-    study: Any = None
-    epochs: float | None = None
-    local_epochs: float | None = None
-    evaluate_every_epochs: float | None = None
-    warmup_epochs: float = 0.0
-    warmup_from: float | None = None
-    decay_norms: bool = True
-    decay_biases: bool = True
-    per_layer: bool = False
-    validation: float = 0.0
-    worker_tests: float = 0.0
-    evaluate_workers: bool = True
-    final_average: bool = False
-    backend: str = "auto"
-    batchnorm: str = "estimate"
-    warmup_steps: int | None = None
-    cosine_floor: float = 0.0
-    accumulate: int = 1
-    decay_also: str | None = None
-    label_smoothing: float = 0.0
-    tokens: float | None = None
-    warmup_tokens: float | None = None
-    evaluate_every_tokens: float | None = None
-    code: str | None = None
-    budget: str | None = None
-    fitted: dict[str, str] | None = None
-    interval: float | None = None
+TYPES = RunConfig.__annotations__
+KEYS = tuple(TYPES)
+# `RunConfig` as Hydra's structured config. Groups are Any here: their options are checked against the classes that they name.
+Schema = make_dataclass("Schema", [(key, Any, None) if key in GROUPS else (key, TYPES[key], MISSING) for key in KEYS])
+Schema.__module__ = __name__  # composed configs are pickled
 
 
 def _choose_clock(default: str, algorithm: str, launch: str) -> str:
@@ -110,8 +47,6 @@ ConfigStore.instance().store(name="schema", node=Schema)
 OmegaConf.register_new_resolver("mul", lambda a, b: a * b, replace=True)
 OmegaConf.register_new_resolver("steps", resolve_steps, replace=True)
 OmegaConf.register_new_resolver("share", lambda part, whole: int(part * whole), replace=True)
-KEYS = tuple(field.name for field in fields(Schema))
-GROUPS = tuple(field.name for field in fields(Schema) if field.type is Any)
 REQUIRED_GROUPS = ("algorithm", "schedule", "task", "launch")
 CHECKED_FIRST = (
     "topology",
@@ -131,7 +66,7 @@ MINIMUM = {
 }
 
 
-def check_config(config: dict[str, Any]) -> None:
+def check_config(config: Mapping[str, Any]) -> None:
     """Refuse what the types above cannot: unknown keys, values out of range, and text in place of a number or null."""
     for name in config:
         if name not in KEYS:

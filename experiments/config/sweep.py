@@ -23,6 +23,7 @@ from experiments.record.files import printable, write_atomically
 from experiments.record.latest import link_latest
 from experiments.record.records import SWEEP, read_sweep_definition
 from experiments.record.settings import encode, flatten_config
+from experiments.run_config import RunConfig
 
 
 class Sweep(Callback):
@@ -180,8 +181,10 @@ def _check_jobs(config: DictConfig, loader: Any, overrides: list[str]) -> int:
             resolved = resolve_config(job, each_job[number])
         except Exception:  # such as a reference to Hydra's settings, which only the job has; it reports its own errors
             continue
-        named = {group: record.config.get(group) for group in ("recipe", "study") if resolved.get(group) is None}
-        resuming.match_job(resolved | named, record, each_job[number])
+        for group in ("recipe", "study"):
+            if resolved.get(group) is None:
+                resolved[group] = record.config.get(group)
+        resuming.match_job(resolved, record, each_job[number])
         checked.add(record.setting)
     return len(checked)
 
@@ -194,7 +197,7 @@ def _find_former_defaults(folder: Path, begun: dict[str, Any]) -> list[str]:
     return former_defaults.find_for_sweep([run.header["config"] for run in runs if run.header.get("config")])
 
 
-def keep_former_defaults(config: dict[str, Any], folder: Path, overrides: list[str]) -> dict[str, Any]:
+def keep_former_defaults(config: RunConfig, folder: Path, overrides: list[str]) -> RunConfig:
     """The config of a new job in the sweep of this folder, with the defaults of the release that began the sweep."""
     return former_defaults.restore_defaults(
         config, _find_former_defaults(folder, read_sweep_definition(folder)), overrides

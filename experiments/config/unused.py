@@ -8,6 +8,7 @@ from hydra.errors import InstantiationException
 from hydra.utils import instantiate
 
 from experiments.config import optional_compressor, own_files
+from experiments.run_config import RunConfig
 from gossip.network.transports.launchers import launcher_variables
 
 # an option, and the part that uses it: the part has a copy of its value, or a key of its name
@@ -15,7 +16,7 @@ USERS = {"topology": "schedule", "weights": "schedule", "partition": "task", "ba
 _SIGNS = {"_target_": "gossip.Sign"}
 
 
-def make_notes(config: Mapping[str, Any], overrides: Sequence[str]) -> Iterator[str]:
+def make_notes(config: RunConfig, overrides: Sequence[str]) -> Iterator[str]:
     """What to know of a resolved config, of which the `overrides` were given: sentences.
 
     >>> graph = {"topology": {"_target_": "graphs.torus"}, "schedule": {"_target_": "graphs.one_peer_exponential", "n": 4}}
@@ -37,9 +38,10 @@ def make_notes(config: Mapping[str, Any], overrides: Sequence[str]) -> Iterator[
     given = {re.split("[./=]", override.lstrip("+"))[0] for override in overrides}
     if config.get("budget") is None and any(re.match(r"\+*budget=(?!null)", override) for override in overrides):
         yield "budget=… has no effect, as rounds, epochs or tokens is given after it, and the last length counts"
+    options: Mapping[str, Any] = config
     for name, part in USERS.items():
-        node = config[part]
-        if name in given and name not in node and config[name] not in _list_values(node):
+        node = options[part]
+        if name in given and name not in node and options[name] not in _list_values(node):
             yield f"{name}=… has no effect, as {node.get('_target_', part)} takes none"
 
 
@@ -57,7 +59,7 @@ def _list_values(node: Any) -> list[Any]:
     return [*inner, *(value for each in inner for value in _list_values(each))]
 
 
-def _note_compressor(config: Mapping[str, Any]) -> str:
+def _note_compressor(config: RunConfig) -> str:
     """The algorithm does not use its compressor, or sends whole models without one."""
     if optional_compressor.applies_to(config):
         return optional_compressor.describe(config)
@@ -72,7 +74,7 @@ def _note_compressor(config: Mapping[str, Any]) -> str:
     return ""
 
 
-def _accepts_compressor(config: Mapping[str, Any], compressor: Mapping[str, Any]) -> bool:
+def _accepts_compressor(config: RunConfig, compressor: Mapping[str, Any]) -> bool:
     """Whether the algorithm of a config can be made with this compressor."""
     try:
         instantiate(optional_compressor.with_compressor(config, compressor)["algorithm"])

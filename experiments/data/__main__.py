@@ -65,7 +65,7 @@ def main(arguments: Sequence[str]) -> int:
             _tokenise(*split_options(arguments, TOKENISING))
             return
         own, options = split_options(arguments, DEFAULTS)
-        _show(instantiate(OmegaConf.create(make_config(options)).task), own["out"], own["save"])
+        _show(instantiate(OmegaConf.create(dict(make_config(options))).task), own["out"], own["save"])
 
     return command_line.run_reporting_errors(act)
 

@@ -1,10 +1,9 @@
 """Converts lengths in epochs or tokens into the local steps of a task. Both count what all workers together have used."""
 
 import math
-from collections.abc import Mapping
-from typing import Any
 
 from experiments.data.protocols import Task, batch_and_size, tokens_per_step
+from experiments.run_config import RunConfig
 
 
 def steps_per_epoch(task: Task, option: str) -> float:
@@ -40,9 +39,11 @@ def round_up_steps(epochs: float, per_epoch: float = 1) -> int:
     return max(1, math.ceil(round(epochs * per_epoch, 6)))
 
 
-def count_warmup_steps(config: Mapping[str, Any], task: Task) -> float:
+def count_warmup_steps(config: RunConfig, task: Task) -> float:
     """The local steps of the warm-up, not rounded."""
-    name = next((name for name in ("warmup_tokens", "warmup_steps") if config.get(name) is not None), "warmup_epochs")
-    if name == "warmup_steps" or not config[name]:
-        return config[name]
-    return convert_to_steps(task, name, config[name])
+    if (tokens := config.get("warmup_tokens")) is not None:
+        return convert_to_steps(task, "warmup_tokens", tokens) if tokens else 0
+    if (steps := config.get("warmup_steps")) is not None:
+        return steps
+    epochs = config["warmup_epochs"]
+    return convert_to_steps(task, "warmup_epochs", epochs) if epochs else 0

@@ -27,6 +27,7 @@ from experiments.jobs.recording import run_with_record
 from experiments.record import lock, records, writing
 from experiments.record.keys import higher_is_better, tuning_metric
 from experiments.record.latest import link_latest
+from experiments.run_config import RunConfig
 from experiments.runners import launch, pool
 from experiments.runners.devices import Backend, backend_for, devices_of, reserve_gpus
 from experiments.runners.loop import Emit
@@ -41,7 +42,7 @@ DIVERGED = 3
 
 @pool.start_method()  # tqdm's lock would fix the default
 def run(
-    config: dict[str, Any],
+    config: RunConfig,
     folder: Path,
     keep: bool | int = False,
     progress: str = "",
@@ -112,11 +113,11 @@ def run(
 
 
 def _prepare_record(
-    config: dict[str, Any], setup: Setup, folder: Path, say: Callable[[str], object], **options: Any
+    config: RunConfig, setup: Setup, folder: Path, say: Callable[[str], object], **options: Any
 ) -> live_job.PreparedRecord:
     """Find and check the run to resume, if there is one. `options` are those of `run_with_record`."""
     if (source := resuming.find_source_folder(config)) is not None:
-        config = config | {"resume": str(source)}
+        config = {**config, "resume": str(source)}
     former_evaluations = resuming.read_former_evaluations(config, setup, folder, say)
     write = partial(
         run_with_record, config=config, setup=setup, folder=folder, begun=former_evaluations, say=say, **options
@@ -124,7 +125,7 @@ def _prepare_record(
     return live_job.PreparedRecord(config, former_evaluations, write)
 
 
-def _announce_backend(backend: Backend, config: dict[str, Any], say: Callable[[str], object]) -> None:
+def _announce_backend(backend: Backend, config: RunConfig, say: Callable[[str], object]) -> None:
     """Say which backend a run on accelerators has. On CPUs there is no choice."""
     if config["device"] != "cpu":
         log.info("%s", backend)
@@ -132,7 +133,7 @@ def _announce_backend(backend: Backend, config: dict[str, Any], say: Callable[[s
 
 
 def _run_under_torchrun(
-    config: dict[str, Any],
+    config: RunConfig,
     folder: Path,
     keep: bool | int,
     write: Callable[[Callable[[Emit], Any]], Any],
@@ -188,7 +189,7 @@ def _read_first_failure(failures: Any) -> str:
         return ""
 
 
-def _resolve_gamma(config: dict[str, Any], setup: Setup, say: Callable[[str], object]) -> dict[str, Any]:
+def _resolve_gamma(config: RunConfig, setup: Setup, say: Callable[[str], object]) -> RunConfig:
     """The config with the γ found for "auto"; warns of a given γ if gossip alone is unstable with it."""
     algorithm: Any = setup.algorithm
     gamma = config["algorithm"].get("gamma")
@@ -196,7 +197,7 @@ def _resolve_gamma(config: dict[str, Any], setup: Setup, say: Callable[[str], ob
         text = f"algorithm.gamma={algorithm.gamma:g}, found by the probe"
         log.info("%s", text)
         say(text)
-        return config | {"algorithm": config["algorithm"] | {"gamma": algorithm.gamma}}
+        return {**config, "algorithm": config["algorithm"] | {"gamma": algorithm.gamma}}
     has_both = {"gamma", "compressor"} <= config["algorithm"].keys()
     if has_both and not lossless(algorithm.compressor) and _is_gamma_unstable(setup):
         value = f"{gamma:g}" if gamma is not None else f"null, {algorithm.gamma:g} from the compressor,"
@@ -306,7 +307,7 @@ def _run_job(cfg: DictConfig, conf: Path, folder: Path, in_sweep: bool, rank: in
     objects: dict[str, Any] = {}
     config = resolve_config(cfg, overrides, objects)
     for group in ("recipe", "study"):  # a user's own file need not repeat its name
-        config[group] = config.get(group) or choices.get(group)
+        config[group] = config[group] or choices.get(group)
     if in_sweep and (folder / records.METRICS).exists():
         config = resuming.continue_job(config, folder, overrides)
         if config is None:

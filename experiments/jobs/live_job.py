@@ -7,13 +7,14 @@ it starts all workers as its children. Under torchrun, srun or mpirun it is rank
 import contextlib
 import threading
 import traceback
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import gossip
 from experiments.config import restarts
 from experiments.config.command_line import format_error
+from experiments.run_config import RunConfig
 from experiments.runners import launch, live, preemption
 from experiments.runners.coordinator import Coordinator
 from experiments.runners.devices import devices_of
@@ -37,14 +38,12 @@ class PreparedRecord(NamedTuple):
         write: calls a training with the function that records its evaluations.
     """
 
-    config: dict[str, Any]
+    config: RunConfig
     former_evaluations: list[dict[str, Any]]
     write: Callable[[Callable[[Emit], Any]], Any]
 
 
-def run(
-    config: dict[str, Any], setup: Setup, folder: Path, threads: int, prepare: Callable[[], PreparedRecord]
-) -> None:
+def run(config: RunConfig, setup: Setup, folder: Path, threads: int, prepare: Callable[[], PreparedRecord]) -> None:
     """Do this process's part of a live run. Only the coordinator calls `prepare`, as only it needs the run's files."""
     if not under_torchrun():
         record = prepare()
@@ -75,7 +74,7 @@ def run(
         )
 
 
-def _connect_ranks(config: Mapping[str, Any], setup: Setup) -> gossip.Transport:
+def _connect_ranks(config: RunConfig, setup: Setup) -> gossip.Transport:
     """Connect all ranks, and refuse to start if they differ in their options or data."""
     timeout = config["launch"]["timeout"]
     try:
@@ -123,7 +122,7 @@ def _open_coordinator(
 
 def _run_coordinator(
     coordinator: Coordinator,
-    config: Mapping[str, Any],
+    config: RunConfig,
     setup: Setup,
     folder: Path,
     threads: int,
@@ -171,7 +170,7 @@ def _run_child_worker(
     rank: int,
     transport: None,
     send: Callable[[Any], None],
-    config: Mapping[str, Any],
+    config: RunConfig,
     coordinator: Address,
     store_port: int | None,
     supervised: SupervisedWorker,
@@ -186,9 +185,7 @@ def _run_child_worker(
             live.train_worker(config, setup, rank, uplink, store)
 
 
-def _run_torchrun_worker(
-    config: Mapping[str, Any], setup: Setup, rank: int, coordinator: Address, store_port: int
-) -> None:
+def _run_torchrun_worker(config: RunConfig, setup: Setup, rank: int, coordinator: Address, store_port: int) -> None:
     """A worker that torchrun has started. It ends only when the record is closed, see `_open_coordinator`."""
     with (
         preemption.deferred(bool(config["checkpoint_every"])),

@@ -4,7 +4,7 @@ import contextlib
 import logging
 import re
 import sys
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from copy import copy
 from pathlib import Path
 from typing import Any
@@ -22,6 +22,8 @@ from experiments.record.divergence import Divergence
 from experiments.record.graph import describe_mixing
 from experiments.record.latest import link_latest
 from experiments.record.workers import Evaluation
+from experiments.run_config import RunConfig
+from experiments.runners.interval import has_simulated_interval
 from experiments.runners.setup import Setup
 from gossip.state.by_shape import bind_layout
 from gossip.state.optimizer import get_final_step
@@ -31,7 +33,7 @@ log = logging.getLogger(__name__)
 
 def run_with_record(
     run: Callable[[Callable[[dict[str, Any]], None]], Any],
-    config: dict[str, Any],
+    config: RunConfig,
     setup: Setup,
     folder: Path,
     *,
@@ -78,7 +80,7 @@ def run_with_record(
             )
             link_latest(folder)  # not before: resume=runs/latest means the run before this one
             with tqdm(total=planned, desc=progress or "rounds", unit="round", leave=not progress, disable=quiet) as bar:
-                reporter = _Reporter(writer, tracker, bar, _make_lr_lookup(setup.algorithm, setup.clock))
+                reporter = _Reporter(writer, tracker, bar, _make_lr_lookup(config, setup))
                 result = _run_and_set_status(run, reporter, begun, config)
         say(_summarize_run(writer.last, folder))
         tracker.finish(failed=reporter.divergence is not None)  # W&B knows no other state that keeps a run out of means
@@ -86,7 +88,7 @@ def run_with_record(
 
 
 def _run_and_set_status(
-    run: Callable[["_Reporter"], Any], reporter: "_Reporter", begun: list[dict[str, Any]], config: Mapping[str, Any]
+    run: Callable[["_Reporter"], Any], reporter: "_Reporter", begun: list[dict[str, Any]], config: RunConfig
 ) -> Any:
     """The result of the training, or None if it has diverged. The record gets that status, and the events."""
     for evaluation in begun:
@@ -139,13 +141,13 @@ class _Reporter:
         self.bar.set_postfix({k: f"{v:.4g}" for k, v in shown.items()})
 
 
-def _make_lr_lookup(algorithm: Any, clock: Any) -> Callable[[float], float] | None:
+def _make_lr_lookup(config: RunConfig, setup: Setup) -> Callable[[float], float] | None:
     """Local steps done → the learning rate of the next one; None for an algorithm without a local optimizer."""
-    if (factory := algorithm.get_optimizer()) is None:
+    if (factory := setup.algorithm.get_optimizer()) is None:
         return None
     x, done = torch.zeros(1, 1), 0
     local = gossip.LocalOptimizer(bind_layout(factory, None), x, probe=False)  # of one number instead of a model
-    if isinstance(clock, gossip.Asynchronous):
+    if isinstance(setup.clock, gossip.Asynchronous) or has_simulated_interval(config):  # as in their `ScheduleTable`
         local.last_tick = get_final_step(local.scheduler)
 
     def rate(steps: float) -> float:

@@ -11,6 +11,7 @@ import gossip
 import graphs
 from experiments.config.options import compose_cached
 from experiments.config.resolving import resolve_config
+from experiments.run_config import RunConfig
 from gossip.planning.candidates import OUTER, has_hypercube
 
 METHODS = {
@@ -112,7 +113,7 @@ class Candidate:
         assert self.made is not None
         return [[i, j] for i, j in self.made.edge_index.T.tolist() if self.made.directed or i < j]
 
-    def config(self, **changes: Any) -> dict[str, Any]:
+    def config(self, **changes: Any) -> RunConfig:
         """The resolved config of its run, with some keys of the top level changed, such as `seed`."""
         found = copy.deepcopy(compose_cached(self.options))
         for key, value in changes.items():

@@ -16,6 +16,7 @@ import gossip
 import graphs
 from experiments.record import metrics
 from experiments.record.keys import get_metric, higher_is_better
+from experiments.run_config import RunConfig
 from experiments.runners.building import Setup, build
 from experiments.runners.trainer import start_run
 from gossip.devices import as_double
@@ -100,7 +101,7 @@ def hopeless(rows: Sequence[Mapping[str, float]], target: Target, rounds: float)
     return now - (before - now) / (b - a) * max(0.0, rounds - b) > short[0] / 20
 
 
-def pilot(config: Mapping[str, Any], target: Target, cost: gossip.Cost | None = None) -> Reached:
+def pilot(config: RunConfig, target: Target, cost: gossip.Cost | None = None) -> Reached:
     """Run a config until its target is reached, at most for its `rounds`. An asynchronous one needs a cost: who meets whom
     depends on it.
 
@@ -131,7 +132,7 @@ def _without_advice() -> Iterator[None]:
         log.disabled = before
 
 
-def built(config: Mapping[str, Any]) -> Setup:
+def built(config: RunConfig) -> Setup:
     """What `build` makes of it, with a task that is loaded and split once, and long lists of edges past OmegaConf."""
     objects: dict[str, Any] = {}
     if not config["attack"]:  # which changes labels
@@ -140,7 +141,7 @@ def built(config: Mapping[str, Any]) -> Setup:
     if graph.get("_target_") == "graphs.from_edges" and config["schedule"].get("mixing") == graph:
         made = graphs.from_edges(graph["edges"], graph["n"], directed=graph["directed"])
         objects |= {"topology": made, "schedule": graphs.as_schedule(made)}
-        config = dict(config) | {"topology": {}, "weights": {}, "schedule": {}}
+        config = {**config, "topology": {}, "weights": {}, "schedule": {}}
     return build(config, objects)
 
 

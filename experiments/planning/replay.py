@@ -9,6 +9,7 @@ import torch
 from torch import Tensor
 
 import gossip
+from experiments.run_config import RunConfig
 from experiments.runners.building import Setup
 from experiments.runners.synchronous import SynchronousRun
 from gossip.clocks.asynchronous.options import message_bytes
@@ -105,7 +106,7 @@ class Meetings:
         return {"steps": steps, "messages": whole - steps, "waiting": 0.0}
 
 
-def messages(config: dict[str, Any], setup: Setup) -> Messages | Meetings:
+def messages(config: RunConfig, setup: Setup) -> Messages | Meetings:
     """Record the messages of a run in rounds, over one period of its schedule. No gradient is computed."""
     if setup.clock is not None:
         return Meetings(setup)
@@ -113,7 +114,7 @@ def messages(config: dict[str, Any], setup: Setup) -> Messages | Meetings:
     period = setup.schedule.period or LONGEST
     kept = Messages(config["n"], setup.schedule.digest)
     setup = setup._replace(task=still, cost=gossip.Cost())
-    run = SynchronousRun(config | {"local_steps": 1, "overlap": bool(config["overlap"])}, setup)
+    run = SynchronousRun({**config, "local_steps": 1, "overlap": bool(config["overlap"])}, setup)
     assert run.watch is not None
     run.watch = gossip.Watch(kept, run.net)
     with torch.no_grad():

@@ -1,13 +1,14 @@
 """The seconds of a round as the hosts take them: they run many candidates in turn, some rounds at a time."""
 
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import torch
 
 import gossip
 from experiments.planning.pilot import built
+from experiments.run_config import RunConfig
 from experiments.runners.synchronous import SynchronousRun
 from gossip.clocks.live.checks import edges_of
 from gossip.clocks.live.clock import Live
@@ -16,7 +17,7 @@ WARM, MOST = 2, 20  # rounds before the clock starts, and at most after it
 
 
 def round_seconds(
-    rank: int, transport: gossip.Transport, send: Any, configs: Sequence[Mapping[str, Any]], turns: int, seconds: float
+    rank: int, transport: gossip.Transport, send: Any, configs: Sequence[RunConfig], turns: int, seconds: float
 ) -> list[list[float]]:
     """Seconds of a round of every config, once per turn. Every process must call it; rank 0 knows the configs.
 
@@ -32,9 +33,7 @@ def round_seconds(
     return found
 
 
-def _stopwatch(
-    k: int, config: Mapping[str, Any], transport: gossip.Transport, seconds: float
-) -> Callable[[int], float]:
+def _stopwatch(k: int, config: RunConfig, transport: gossip.Transport, seconds: float) -> Callable[[int], float]:
     """A function that runs the k-th config for some rounds from its start, and returns the seconds of one."""
     setup, n, rank = built(config), transport.size, transport.rank
     placement = gossip.Placement.even(n, n, rank)

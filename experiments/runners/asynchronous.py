@@ -5,7 +5,6 @@ A round is as much work as in lockstep: n · local_steps gradients, of any worke
 
 import logging
 import math
-from collections.abc import Mapping
 from functools import cached_property
 from pathlib import Path
 from typing import Any
@@ -15,6 +14,7 @@ from torch import Tensor
 
 import gossip
 from experiments.record import metrics
+from experiments.run_config import RunConfig
 from experiments.runners.checkpointing import gather_buffers, restore_buffers
 from experiments.runners.setup import Setup
 from gossip import checkpoint
@@ -29,7 +29,7 @@ class EventRun:
 
     def __init__(
         self,
-        config: Mapping[str, Any],
+        config: RunConfig,
         setup: Setup,
         placement: gossip.Placement | None = None,
         transport: gossip.Transport | None = None,

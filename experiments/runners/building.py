@@ -21,6 +21,7 @@ from experiments.data.protocols import (
     supports,
 )
 from experiments.data.supervised.held_out import hold_out
+from experiments.run_config import RunConfig
 from experiments.runners import live
 from experiments.runners.data_progress import with_progress
 from experiments.runners.devices import select_device
@@ -33,6 +34,7 @@ from gossip.attacks import Attack, LabelFlip
 from gossip.clocks.live.pair import PAIR
 from gossip.faults import Kill, Pause
 from gossip.oracle.buffers import buffers_of
+from gossip.oracle.gradients import Compile
 from gossip.preparation import check_run, prepare_run
 from gossip.privacy import clipped_batch
 from gossip.runs import RunOptions
@@ -41,7 +43,7 @@ from gossip.support import check_support
 from graphs import delimited
 
 
-def clock_of(config: Mapping[str, Any]) -> gossip.Asynchronous | Literal["live"] | None:
+def clock_of(config: RunConfig) -> gossip.Asynchronous | Literal["live"] | None:
     """The clock of a config, for `Setup.clock`."""
     node = config.get("clock") or {}
     if not node and (config.get("algorithm") or {}).get("_target_", "").endswith(".adpsgd"):
@@ -57,7 +59,7 @@ def _get_or_instantiate(nodes: Any, objects: Mapping[str, Any], name: str) -> An
     return objects[name] if name in objects else instantiate(nodes[name])
 
 
-def build(config: Mapping[str, Any], objects: Mapping[str, Any] | None = None) -> Setup:
+def build(config: RunConfig, objects: Mapping[str, Any] | None = None) -> Setup:
     """Instantiate and check all parts of a config, before any process starts.
 
     `objects` are parts that exist already, by name: topology, schedule, algorithm and task.
@@ -70,7 +72,7 @@ def build(config: Mapping[str, Any], objects: Mapping[str, Any] | None = None) -
     return setup._replace(read=tuple(dict.fromkeys(read)))
 
 
-def task_of(config: Mapping[str, Any], task: Task | None = None) -> Task:
+def task_of(config: RunConfig, task: Task | None = None) -> Task:
     """The task of a config, or the one that is given, without the samples that it holds out, and with its `accumulate`.
 
     If the config resumes a run, the task's batches go on where those of that run have ended.
@@ -85,7 +87,7 @@ def task_of(config: Mapping[str, Any], task: Task | None = None) -> Task:
     return with_progress(with_accumulation(task, config.get("accumulate", 1)), config)
 
 
-def check_parts(config: Mapping[str, Any], objects: Mapping[str, Any] | None = None) -> Setup:
+def check_parts(config: RunConfig, objects: Mapping[str, Any] | None = None) -> Setup:
     """Instantiate and check the parts that need no data. The result has no task, no cost and an unprepared algorithm."""
     nodes = OmegaConf.create(dict(config))
     part = partial(_get_or_instantiate, nodes, objects or {})
@@ -103,9 +105,16 @@ def check_parts(config: Mapping[str, Any], objects: Mapping[str, Any] | None = N
             f"of {config['n']} workers, or n={schedule.n}."
         )
     attack = instantiate(nodes.attack) if nodes.attack else None
-    shared = {key: config[key] for key in ("local_steps", "overlap", "seed", "nonfinite")}
-    shared["interval"] = config.get("interval")
-    options, real = RunOptions(**shared, attack=attack, faults=faults), config["launch"]["kind"] == "workers"
+    options = RunOptions(
+        local_steps=config["local_steps"],
+        interval=config.get("interval"),
+        overlap=config["overlap"],
+        seed=config["seed"],
+        nonfinite=config["nonfinite"],
+        attack=attack,
+        faults=faults,
+    )
+    real = config["launch"]["kind"] == "workers"
     lossy = check_run(
         algorithm,
         schedule,
@@ -122,7 +131,7 @@ def check_parts(config: Mapping[str, Any], objects: Mapping[str, Any] | None = N
 
 
 def _refuse_conflicts(
-    config: Mapping[str, Any], clock: gossip.Asynchronous | Literal["live"] | None, faults: gossip.Faults | None
+    config: RunConfig, clock: gossip.Asynchronous | Literal["live"] | None, faults: gossip.Faults | None
 ) -> None:
     """Raise `gossip.Incompatible` or `ValueError` for the first two options of a config that conflict."""
     if clock is None:
@@ -149,7 +158,7 @@ def _refuse_conflicts(
     check_support("command", settings)
 
 
-def _build_with_task(config: Mapping[str, Any], objects: Mapping[str, Any] | None) -> Setup:
+def _build_with_task(config: RunConfig, objects: Mapping[str, Any] | None) -> Setup:
     setup = check_parts(config, objects)
     schedule, clock = setup.schedule, setup.clock
     task = task_of(config, (objects or {}).get("task"))
@@ -188,7 +197,7 @@ def _build_cost(node: Any, topology: Any) -> gossip.Cost:
     return instantiate(node, links=None, _partial_=True)(links=links)
 
 
-def _configure_task(task: Task, config: Mapping[str, Any]) -> None:
+def _configure_task(task: Task, config: RunConfig) -> None:
     """Let the task weigh its workers and compile its gradients, if the config asks for it."""
     if config["objective"] == "samples":
         _weigh_workers(task)
@@ -235,10 +244,10 @@ def _set_precision(task: Task, precision: str) -> None:
         )
 
 
-def _compile_gradients(task: Task, config: Mapping[str, Any]) -> None:
+def _compile_gradients(task: Task, config: RunConfig) -> None:
     """Let the task compile its gradients if the config asks for it; "auto" passes over tasks without a model."""
     if config["compile"] and supports(task, HasOracle):
-        task.oracle.compile(config["compile"], count_steps(config) * task.oracle.accumulate)
+        task.oracle.compile(cast("Compile", config["compile"]), count_steps(config) * task.oracle.accumulate)
     elif config["compile"] is True:
         raise ValueError(
             f"compile=true with task={type(task).__name__}, which has no model. Only gradients of a model are "

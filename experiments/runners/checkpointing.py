@@ -7,6 +7,7 @@ from torch import Tensor
 
 from experiments.data.protocols import Task, layout_of, model_of
 from experiments.record.settings import extract_identity
+from experiments.run_config import RunConfig
 from experiments.runners.data_progress import saved_stages
 from experiments.runners.setup import Setup
 from gossip.checkpoint.description import describe_model
@@ -53,7 +54,7 @@ def with_estimated_statistics(task: Task, weights: dict[str, Tensor]) -> dict[st
     }
 
 
-def describe_run(config: Mapping[str, Any], setup: Setup) -> dict[str, Any]:
+def describe_run(config: RunConfig, setup: Setup) -> dict[str, Any]:
     """The settings that a resume compares, and what an export needs to know."""
     attackers = [] if setup.attack is None else list(setup.attack.workers)
     return {

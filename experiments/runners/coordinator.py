@@ -35,11 +35,12 @@ import shutil
 import socket
 import threading
 import time
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator
 from functools import partial
 from pathlib import Path
-from typing import IO, Any
+from typing import IO
 
+from experiments.run_config import RunConfig, get_resume_folder
 from experiments.runners import live, preemption
 from experiments.runners.connection import Connection, ConnectionLost, Message, receive_exactly
 from experiments.runners.loop import Emit
@@ -73,7 +74,7 @@ class Coordinator:
 
     def __init__(
         self,
-        config: Mapping[str, Any],
+        config: RunConfig,
         setup: Setup,
         folder: Path,
         host: str,
@@ -303,7 +304,7 @@ class Coordinator:
             if self._saved_steps is None or restarts:  # a restarted worker gets its state from a neighbour
                 connection.send({"kind": "welcome", "steps": None})
             else:
-                saved = live.checkpoint_file(self._config["resume"], worker)
+                saved = live.checkpoint_file(get_resume_folder(self._config), worker)
                 connection.send({"kind": "welcome", "steps": self._saved_steps}, partial(_copy_file, saved))
             connection.send(self._make_state_message())
             self._connected.add(worker)

@@ -13,6 +13,7 @@ from experiments.data.protocols import HasBatches, HasPartition, Task, batch_and
 from experiments.data.supervised.batches import Batches
 from experiments.data.supervised.sources import Stream
 from experiments.record.files import resolve_latest
+from experiments.run_config import RunConfig
 from experiments.runners.interval import has_simulated_interval, plan_intervals
 from gossip import checkpoint
 from gossip.accumulation import batches_per_step
@@ -30,7 +31,7 @@ class Progress(NamedTuple):
     surplus: dict[str, float]
 
 
-def read_progress(config: Mapping[str, Any], task: Task) -> Progress | None:
+def read_progress(config: RunConfig, task: Task) -> Progress | None:
     """That of the run which a config resumes. None for a new run, and for a checkpoint that the resume will refuse."""
     batch, size = batch_and_size(task)
     if config.get("resume") is None or not batch:
@@ -64,7 +65,7 @@ def read_progress(config: Mapping[str, Any], task: Task) -> Progress | None:
     return Progress(stages, {axis: 0.0 if abs(value) < 1e-9 else value for axis, value in surplus.items()})
 
 
-def _read_checkpoint(folder: Path, config: Mapping[str, Any]) -> tuple[dict[str, Any], Mapping[str, Any]]:
+def _read_checkpoint(folder: Path, config: RunConfig) -> tuple[dict[str, Any], Mapping[str, Any]]:
     """The table of a run, and its config. Under the live clock the table gets the steps of all workers."""
     if (config.get("clock") or {}).get("kind") == "live":
         tables = [checkpoint.read(folder / f"live-{worker}.pt", lazy=True) for worker in range(config["n"])]
@@ -80,7 +81,7 @@ def _read_checkpoint(folder: Path, config: Mapping[str, Any]) -> tuple[dict[str,
 
 
 def _count_steps(
-    table: Mapping[str, Any], former: Mapping[str, Any], config: Mapping[str, Any], batches: int
+    table: Mapping[str, Any], former: Mapping[str, Any], config: RunConfig, batches: int
 ) -> tuple[list[int], list[int]]:
     """The numbers of the workers' next steps, as the saved run would count them and as this one does."""
     if "trace" in table:
@@ -95,7 +96,7 @@ def _batch_option(config: Mapping[str, Any]) -> int | None:
     return (config.get("task") or {}).get("batch", config.get("batch"))
 
 
-def _find_former_batch(former: Mapping[str, Any], config: Mapping[str, Any], task: Task) -> int:
+def _find_former_batch(former: Mapping[str, Any], config: RunConfig, task: Task) -> int:
     """The samples of a worker's step in the saved run; 0 for a full batch."""
     if (batch := _batch_option(former)) is None:
         return 0
@@ -107,7 +108,7 @@ def _find_former_batch(former: Mapping[str, Any], config: Mapping[str, Any], tas
     return (batch if follows_option else own) * former.get("accumulate", 1)
 
 
-def with_progress(task: Task, config: Mapping[str, Any]) -> Task:
+def with_progress(task: Task, config: RunConfig) -> Task:
     """The task whose batches go on where those of the resumed run have ended. The given task is not changed."""
     progress = read_progress(config, task)
     if progress is None or len(progress.stages) == 1:

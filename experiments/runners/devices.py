@@ -4,7 +4,7 @@ import contextlib
 import hashlib
 import itertools
 import tempfile
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -12,6 +12,7 @@ import torch
 
 import gossip
 from experiments.record import lock
+from experiments.run_config import RunConfig
 from experiments.runners.setup import Setup
 from gossip.compress.compressor import made_of
 from gossip.devices import checked_device, local_device, widest
@@ -32,7 +33,7 @@ class Backend(NamedTuple):
         return f"backend: gloo, through main memory, as {self.reason}"
 
 
-def select_device(config: Mapping[str, Any]) -> None:
+def select_device(config: RunConfig) -> None:
     """Make the device of this process the current one, and refuse a dtype that it lacks."""
     device = local_device(config["device"])
     if config["dtype"] == "float64" and widest(device) != torch.float64:
@@ -53,7 +54,7 @@ def devices_of(device: str, processes: int) -> list[torch.device]:
     return [torch.device(own.type, (own.index + rank) % torch.accelerator.device_count()) for rank in range(processes)]
 
 
-def backend_for(config: Mapping[str, Any], setup: Setup, devices: list[torch.device] | None = None) -> Backend:
+def backend_for(config: RunConfig, setup: Setup, devices: list[torch.device] | None = None) -> Backend:
     """The backend of a run whose processes have these devices. Without them it may stay "auto", for `connect` to decide.
 
     Raises:

@@ -7,6 +7,7 @@ from torch import Tensor
 
 from experiments.record import metrics, privacy
 from experiments.record.workers import Evaluation
+from experiments.run_config import RunConfig
 from experiments.runners.setup import Setup
 
 
@@ -34,9 +35,7 @@ class EvaluationPoint(NamedTuple):
     last: bool
 
 
-def evaluate_models(
-    config: Mapping[str, Any], setup: Setup, net: Any, point: EvaluationPoint
-) -> tuple[Evaluation, Tensor]:
+def evaluate_models(config: RunConfig, setup: Setup, net: Any, point: EvaluationPoint) -> tuple[Evaluation, Tensor]:
     """The metrics, and the models (m, d) that they are of, which may be a final average. Every process of `net` must call it."""
     task, x, bits = setup.task, point.x, point.bits
     merged = point.last and config["final_average"]
@@ -51,7 +50,7 @@ def evaluate_models(
 
 
 def evaluate_models_in_turn(
-    config: Mapping[str, Any], setup: Setup, load: Callable[[int], tuple[Tensor, Any]], point: EvaluationPoint
+    config: RunConfig, setup: Setup, load: Callable[[int], tuple[Tensor, Any]], point: EvaluationPoint
 ) -> Evaluation:
     """The metrics of models that are not in memory together, see `metrics.measure_in_turn`. `point.x` is any one model (1, d)."""
     merged = point.last and config["final_average"]

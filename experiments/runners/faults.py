@@ -1,8 +1,8 @@
 """The command's rounds with faults: their events, and checkpoints of the workers that are left."""
 
-from collections.abc import Mapping
 from typing import Any
 
+from experiments.run_config import RunConfig
 from experiments.runners.loop import Emit
 from experiments.runners.setup import Setup
 from experiments.runners.synchronous import SynchronousRun
@@ -19,7 +19,7 @@ class FaultyRun(SynchronousRun):
         resumed: the round of the checkpoint that is about to be loaded.
     """
 
-    def __init__(self, config: Mapping[str, Any], setup: Setup, emit: Emit, resumed: int = 0) -> None:
+    def __init__(self, config: RunConfig, setup: Setup, emit: Emit, resumed: int = 0) -> None:
         self.emit, self.resumed = emit, resumed
         super().__init__(config, setup)
 

@@ -2,7 +2,6 @@
 
 import json
 import math
-from collections.abc import Mapping
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any
 
@@ -10,16 +9,18 @@ from hydra.errors import InstantiationException
 from hydra.utils import instantiate
 from omegaconf import DictConfig, OmegaConf
 
+from experiments.run_config import RunConfig
+
 if TYPE_CHECKING:
     from gossip.cost.intervals import Intervals
 
 
-def has_simulated_interval(config: Mapping[str, Any]) -> bool:
+def has_simulated_interval(config: RunConfig) -> bool:
     """Whether a config has a valid `interval`, and the cost that gives its steps their seconds."""
     return 0 < (config.get("interval") or 0) < math.inf and bool(config.get("cost"))
 
 
-def plan_intervals(config: Mapping[str, Any], batches: int | None = None, nominal: bool = False) -> "Intervals":
+def plan_intervals(config: RunConfig, batches: int | None = None, nominal: bool = False) -> "Intervals":
     """The steps in the rounds of a config for which `has_simulated_interval` holds.
 
     Args:
@@ -27,7 +28,7 @@ def plan_intervals(config: Mapping[str, Any], batches: int | None = None, nomina
         nominal: draw random step times with the seed 0. Lengths that are written into a config use these, as the runs of one
             setting may differ in their seeds only.
     """
-    cost = config["cost"]
+    cost: Any = config["cost"]
     if isinstance(cost, DictConfig):
         cost = OmegaConf.to_container(cost, resolve=True)
     if "work" in cost:  # without the links, which may need the topology
@@ -52,7 +53,7 @@ def _with_seed_0(node: Any) -> Any:
     return {key: 0 if key == "seed" else _with_seed_0(value) for key, value in node.items()}
 
 
-def count_steps(config: Mapping[str, Any], batches: int | None = None, nominal: bool = True) -> int:
+def count_steps(config: RunConfig, batches: int | None = None, nominal: bool = True) -> int:
     """The local steps of a whole run; with an `interval`, their mean over the workers, rounded down. See `plan_intervals`.
 
     >>> from experiments.runners.interval import count_steps

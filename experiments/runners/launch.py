@@ -33,6 +33,7 @@ from typing import Any, NamedTuple, cast
 import torch
 
 import gossip
+from experiments.run_config import RunConfig
 from experiments.runners import preemption
 from experiments.runners.outcome import WorkerError, under_torchrun
 from experiments.runners.pool import cores, set_environment, start_context, start_method
@@ -64,7 +65,7 @@ class ChildSettings(NamedTuple):
     preemption_file: Path | None  # see `preemption.follow_launcher`; None if the target does not save
 
 
-def count_processes(config: Mapping[str, Any]) -> int:
+def count_processes(config: RunConfig) -> int:
     """How many processes a run needs; refuses wrong options before any process starts."""
     launch, n = config["launch"], config["n"]
     _check_options(launch)
@@ -82,7 +83,7 @@ def count_processes(config: Mapping[str, Any]) -> int:
                 f"--nproc-per-node {n}, or launch=blocks."
             )
     else:
-        size = {"here": 1, "workers": n, "blocks": launch.get("processes")}[kind]
+        size = launch["processes"] if kind == "blocks" else {"here": 1, "workers": n}[kind]
     if size < 1 or size > n:
         raise ValueError(
             f"{size} processes for n={n} workers. Each process hosts at least one worker. Use 1 to {n} processes."
@@ -120,7 +121,7 @@ def _check_options(launch: Mapping[str, Any]) -> None:
             )
 
 
-def count_threads(config: Mapping[str, Any], processes: int) -> int:
+def count_threads(config: RunConfig, processes: int) -> int:
     """torch threads per process: from the config or OMP_NUM_THREADS, else cores // processes."""
     wanted = config["launch"].get("threads") or os.environ.get("OMP_NUM_THREADS", "").partition(",")[0]
     if wanted and not (str(wanted).isdecimal() and int(wanted) >= 1):

@@ -5,7 +5,6 @@ import math
 import tempfile
 import threading
 import time
-from collections.abc import Mapping
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -13,6 +12,7 @@ from typing import Any
 import torch
 
 from experiments.record.settings import refuse_another_run
+from experiments.run_config import RunConfig, get_resume_folder
 from experiments.runners import preemption
 from experiments.runners.checkpointing import describe_run, restore_buffers
 from experiments.runners.setup import Setup
@@ -36,14 +36,14 @@ SEND_AFTER_STOP = 5.0  # seconds for which a worker still sends its waiting snap
 SAVE_ALONE_AFTER = 10.0  # seconds for which a worker waits for the others after SIGTERM; torchrun allows 30
 
 
-def check_config(config: Mapping[str, Any], setup: Setup) -> None:
+def check_config(config: RunConfig, setup: Setup) -> None:
     """Refuse an algorithm, a schedule or a pace that the live clock cannot run."""
     refuse_unless_pairwise(setup.algorithm)
     edges_of(setup.schedule)
     _read_paces(config)
 
 
-def find_resume_round(config: Mapping[str, Any], setup: Setup) -> int:
+def find_resume_round(config: RunConfig, setup: Setup) -> int:
     """The round to resume from, by the steps in all workers' checkpoints; refuses those of another algorithm or model."""
     steps, planned = 0, None
     with tempfile.TemporaryDirectory(prefix="gossip-") as folder:
@@ -58,7 +58,7 @@ def find_resume_round(config: Mapping[str, Any], setup: Setup) -> int:
     return done
 
 
-def read_saved_steps(config: Mapping[str, Any]) -> list[int]:
+def read_saved_steps(config: RunConfig) -> list[int]:
     """The local steps of each worker in the checkpoints to resume from."""
     return [_read_checkpoint(config, worker)["steps"] for worker in range(config["n"])]
 
@@ -68,8 +68,8 @@ def checkpoint_file(folder: str | Path, worker: int) -> Path:
     return Path(folder, f"live-{worker}.pt")
 
 
-def _read_checkpoint(config: Mapping[str, Any], worker: int) -> dict[str, Any]:
-    state_dict = checkpoint.read(checkpoint_file(config["resume"], worker), lazy=True)
+def _read_checkpoint(config: RunConfig, worker: int) -> dict[str, Any]:
+    state_dict = checkpoint.read(checkpoint_file(get_resume_folder(config), worker), lazy=True)
     if state_dict["n"] != config["n"]:
         raise ValueError(
             f"The checkpoint in {config['resume']} holds n={state_dict['n']} workers, and this run has n={config['n']}. Each "
@@ -80,7 +80,7 @@ def _read_checkpoint(config: Mapping[str, Any], worker: int) -> dict[str, Any]:
 
 
 def train_worker(
-    config: Mapping[str, Any],
+    config: RunConfig,
     setup: Setup,
     rank: int,
     uplink: Uplink,
@@ -145,7 +145,7 @@ class WorkerLoop:
     """
 
     def __init__(
-        self, config: Mapping[str, Any], setup: Setup, uplink: Uplink, supervised: SupervisedWorker | None, clock: Live
+        self, config: RunConfig, setup: Setup, uplink: Uplink, supervised: SupervisedWorker | None, clock: Live
     ) -> None:
         self.config, self.setup, self.uplink = config, setup, uplink
         self.supervised, self.worker, self.clock = supervised, clock.rank, clock
@@ -290,7 +290,7 @@ class WorkerLoop:
         log.info("worker %d resumed at round %d", self.worker, self.saved_round)
 
 
-def _read_paces(config: Mapping[str, Any]) -> list[float | None]:
+def _read_paces(config: RunConfig) -> list[float | None]:
     """The least seconds of a step, for each worker."""
     pace, n = config["clock"].get("pace"), config["n"]
     paces = list(pace) if isinstance(pace, list | tuple) else [pace] * n

@@ -15,6 +15,7 @@ from torch import Tensor
 import gossip
 from experiments.record import metrics, privacy
 from experiments.record.divergence import Divergence
+from experiments.run_config import RunConfig
 from experiments.runners import preemption
 from experiments.runners.checkpointing import describe_run
 from experiments.runners.data_progress import read_progress
@@ -128,7 +129,7 @@ class TrainingLoop:
     def __init__(
         self,
         run: TrainingRun,
-        config: Mapping[str, Any],
+        config: RunConfig,
         emit: Emit,
         *,
         folder: Path | None = None,

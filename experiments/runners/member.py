@@ -10,6 +10,7 @@ from torch import Tensor
 
 import gossip
 import graphs
+from experiments.run_config import RunConfig
 from experiments.runners.checkpointing import restore_buffers
 from experiments.runners.faults import FaultyRun
 from experiments.runners.loop import Emit
@@ -42,7 +43,7 @@ class MemberRun(FaultyRun):
 
     def __init__(
         self,
-        config: Mapping[str, Any],
+        config: RunConfig,
         setup: Setup,
         emit: Emit,
         supervised: SupervisedWorker,

@@ -1,7 +1,7 @@
 """Applies a training protocol to an algorithm: clipping, weight decay, learning rates and layer-wise compression."""
 
 import dataclasses
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from fnmatch import fnmatchcase
 from functools import partial
 from typing import Any
@@ -12,6 +12,7 @@ from torch.optim.lr_scheduler import CosineAnnealingLR
 import gossip
 from experiments.data.lengths import count_warmup_steps, round_up_steps, steps_per_epoch
 from experiments.data.protocols import Task, layout_of, model_of
+from experiments.run_config import RunConfig
 from experiments.runners.interval import count_steps, has_simulated_interval
 from experiments.schedulers import Warmup, cosine, multistep
 from gossip.accumulation import batches_per_step
@@ -19,7 +20,7 @@ from gossip.state.decay import WithoutDecay, find_exempt_parameters
 from gossip.state.optimizer import clipped
 
 
-def with_protocol(algorithm: Any, config: Mapping[str, Any], task: Task) -> gossip.Algorithm:
+def with_protocol(algorithm: Any, config: RunConfig, task: Task) -> gossip.Algorithm:
     """The algorithm with the local optimizer and the compressor that the config asks for."""
     if config["clip"] is not None:  # first, so that the weight decay is not clipped
         algorithm = dataclasses.replace(algorithm, optimizer=clipped(algorithm.optimizer, config["clip"]))
@@ -40,7 +41,7 @@ def with_protocol(algorithm: Any, config: Mapping[str, Any], task: Task) -> goss
     return algorithm
 
 
-def _find_undecayed_names(config: Mapping[str, Any], task: Task) -> frozenset[str]:
+def _find_undecayed_names(config: RunConfig, task: Task) -> frozenset[str]:
     model = model_of(task)
     if model is None or layout_of(task) is None:
         raise ValueError(
@@ -51,7 +52,7 @@ def _find_undecayed_names(config: Mapping[str, Any], task: Task) -> frozenset[st
     return frozenset(name for name in names if not fnmatchcase(name, config.get("decay_also") or ""))
 
 
-def _build_scheduler(config: Mapping[str, Any], task: Task) -> Callable[..., Any] | None:
+def _build_scheduler(config: RunConfig, task: Task) -> Callable[..., Any] | None:
     scheduler: Any = instantiate(config["scheduler"])
     kind = getattr(scheduler, "func", None)
     if kind is not None and has_simulated_interval(config):
@@ -73,7 +74,7 @@ def _build_scheduler(config: Mapping[str, Any], task: Task) -> Callable[..., Any
     return partial(Warmup, steps=steps, start=config["warmup_from"], scheduler=scheduler, delay=is_cosine)
 
 
-def _fit_to_interval(scheduler: partial, config: Mapping[str, Any], task: Task) -> partial:
+def _fit_to_interval(scheduler: partial, config: RunConfig, task: Task) -> partial:
     """A scheduler whose length is the run's nominal one gets the steps that the step times of this seed give."""
     nominal, actual = count_steps(config), count_steps(config, batches_per_step(task), nominal=False)
     lengths = [key for key in ("T_max", "steps", "total_steps") if scheduler.keywords.get(key) == nominal]

@@ -2,7 +2,7 @@
 
 import shutil
 import threading
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -11,6 +11,7 @@ from torch import Tensor
 
 from experiments.record import metrics
 from experiments.record.workers import Evaluation
+from experiments.run_config import RunConfig
 from experiments.runners.data_progress import add_surplus
 from experiments.runners.evaluation import EvaluationPoint, evaluate_models_in_turn
 from experiments.runners.setup import Setup
@@ -127,7 +128,7 @@ class PendingEvaluations:
 
 
 @torch.no_grad()
-def evaluate_snapshots(config: Mapping[str, Any], setup: Setup, round: int, snapshots: list[Snapshot]) -> Evaluation:
+def evaluate_snapshots(config: RunConfig, setup: Setup, round: int, snapshots: list[Snapshot]) -> Evaluation:
     """The metrics and axes of a round."""
 
     def load(position: int) -> tuple[Tensor, Any]:

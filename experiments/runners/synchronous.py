@@ -1,6 +1,5 @@
 """A config's run in rounds, on the rows of all workers or on this process's share of them."""
 
-from collections.abc import Mapping
 from functools import cached_property
 from pathlib import Path
 from typing import Any
@@ -9,6 +8,7 @@ import torch
 
 import gossip
 from experiments.record import metrics
+from experiments.run_config import RunConfig
 from experiments.runners.checkpointing import gather_buffers, restore_buffers
 from experiments.runners.setup import Setup
 from gossip import checkpoint
@@ -31,14 +31,17 @@ class SynchronousRun(LockstepRun):
 
     def __init__(
         self,
-        config: Mapping[str, Any],
+        config: RunConfig,
         setup: Setup,
         placement: gossip.Placement | None = None,
         transport: gossip.Transport | None = None,
     ) -> None:
         self.config, self.setup, self.restored_schedule = config, setup, setup.schedule
         options = RunOptions(
-            **{name: config[name] for name in ("local_steps", "overlap", "seed", "nonfinite")},
+            local_steps=config["local_steps"],
+            overlap=config["overlap"],
+            seed=config["seed"],
+            nonfinite=config["nonfinite"],
             interval=config.get("interval"),
             mix_buffers=config.get("buffers") == "mix",
             cost=setup.cost,

@@ -1,13 +1,14 @@
 """Measures the seconds of local steps and of exchanges in the processes of a run."""
 
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from typing import Any
 
 import torch
 
 import gossip
 import graphs
+from experiments.run_config import RunConfig
 from experiments.runners.trainer import Setup, build
 from gossip.accumulation import batches_per_step
 from gossip.cost.measured import Measured, exchanges, settle
@@ -51,7 +52,7 @@ def steps(
 
 
 def measure(
-    rank: int, transport: gossip.Transport, send: Any, config: Mapping[str, Any], seconds: float
+    rank: int, transport: gossip.Transport, send: Any, config: RunConfig, seconds: float
 ) -> tuple[Any, Measured]:
     """Time this process's steps, then its exchanges with the others. Returns the step times of all workers, and the exchanges."""
     times = transport.gather(steps(build(config), rank, transport, seconds, config["local_steps"]))

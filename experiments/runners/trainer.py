@@ -10,6 +10,7 @@ import torch
 import gossip
 from experiments.data.protocols import HasDigest, supports
 from experiments.record.settings import flatten_config, refuse_another_run
+from experiments.run_config import RunConfig, get_resume_folder
 from experiments.runners import live, preemption
 from experiments.runners.asynchronous import EventRun
 from experiments.runners.building import Setup, build
@@ -27,7 +28,7 @@ LARGEST_TRIAL = 1 << 28  # bytes; a larger checkpoint is not tried in the launch
 
 
 def start_run(
-    config: Mapping[str, Any],
+    config: RunConfig,
     setup: Setup,
     emit: Emit = lambda entry: None,
     placement: gossip.Placement | None = None,
@@ -50,7 +51,7 @@ def start_run(
     return SynchronousRun(config, setup, placement, transport)
 
 
-def find_resume_round(config: Mapping[str, Any], setup: Setup, closing: bool = False) -> int:
+def find_resume_round(config: RunConfig, setup: Setup, closing: bool = False) -> int:
     """The round to resume from; refuses a file that is no checkpoint, one of another run, and one with no rounds left to do.
 
     With `closing`, the last round is accepted: the run was killed after its final checkpoint, and only has to end its record.
@@ -70,7 +71,7 @@ def find_resume_round(config: Mapping[str, Any], setup: Setup, closing: bool = F
     return _refuse_finished(config, done, closing)
 
 
-def _refuse_finished(config: Mapping[str, Any], done: int, closing: bool = False) -> int:
+def _refuse_finished(config: RunConfig, done: int, closing: bool = False) -> int:
     if done > config["rounds"] or (done == config["rounds"] and not closing):
         raise ValueError(
             f"rounds={config['rounds']}, but the checkpoint in {config['resume']} is at round {done} already. Nothing is "
@@ -79,9 +80,9 @@ def _refuse_finished(config: Mapping[str, Any], done: int, closing: bool = False
     return done
 
 
-def read_checkpoint(config: Mapping[str, Any], algorithm: gossip.Algorithm, schedule: Schedule) -> dict[str, Any]:
+def read_checkpoint(config: RunConfig, algorithm: gossip.Algorithm, schedule: Schedule) -> dict[str, Any]:
     """The checkpoint to resume from; with `resume_average`, this run's workers at the average of the saved ones."""
-    state_dict = checkpoint.read(Path(config["resume"]) / CHECKPOINT, lazy=True)
+    state_dict = checkpoint.read(get_resume_folder(config) / CHECKPOINT, lazy=True)
     state_dict.setdefault("local_steps", config["local_steps"])
     refuse_another_run(state_dict, config)
     if ("worker_steps" in state_dict) != bool(config.get("interval")) and "trace" not in state_dict:
@@ -99,7 +100,7 @@ def read_checkpoint(config: Mapping[str, Any], algorithm: gossip.Algorithm, sche
 
 
 def train(
-    config: Mapping[str, Any],
+    config: RunConfig,
     setup: Setup,
     emit: Emit,
     placement: gossip.Placement | None = None,
@@ -145,7 +146,7 @@ def train(
     return torch.stack(tuple(loop.trajectory)) if loop.trajectory else None
 
 
-def agree_on_run(transport: gossip.Transport, config: Mapping[str, Any], setup: Setup) -> None:
+def agree_on_run(transport: gossip.Transport, config: RunConfig, setup: Setup) -> None:
     """Refuse to start unless all processes have the same options and training data."""
     options = flatten_config(config) | {
         "code": None
@@ -157,7 +158,7 @@ def run_rank(
     rank: int,
     transport: gossip.Transport,
     emit: Emit,
-    config: Mapping[str, Any],
+    config: RunConfig,
     folder: str | None,
     keep: bool | int,
     supervised: SupervisedWorker | None = None,

@@ -9,7 +9,7 @@ run on seeds that neither has seen. Pilots are kept in runs/planning.jsonl, so t
 import hashlib
 import json
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -21,6 +21,7 @@ import gossip
 from experiments.planning.pilot import AROUND, Reached, Target, pilot
 from experiments.planning.planner import concluded, entries
 from experiments.planning.search import Search
+from experiments.run_config import RunConfig
 from experiments.studies import command
 from experiments.studies.published import designed_graphs
 
@@ -69,7 +70,7 @@ class Memory:
             key, most, found = json.loads(line)
             self.known[key] = most, Reached(*found)
 
-    def __call__(self, config: Mapping[str, Any], target: Target, cost: gossip.Cost | None = None) -> Reached:
+    def __call__(self, config: RunConfig, target: Target, cost: gossip.Cost | None = None) -> Reached:
         """The pilot of a config."""
         most, told = config["rounds"], json.dumps([{**config, "rounds": 0}, target, repr(cost)])
         key = hashlib.blake2b(told.encode(), digest_size=12).hexdigest()

@@ -10,12 +10,12 @@ written into `conf/recipe/` by hand. What has run is kept in `runs/tune`.
 import math
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any
 
 import torch
 
 from experiments.config import optional_compressor, options
 from experiments.record.effective import IDENTITY
+from experiments.run_config import RunConfig
 from experiments.studies import climbed, command, remembered
 from experiments.tune import methods
 from experiments.tuning.halving import measured
@@ -25,7 +25,7 @@ STEPS, GRAPHS, SEEDS = 300, ("ring", "torus"), (100, 101)
 MEMORY = Path("runs/tune/scores.jsonl")
 
 
-def config(overrides: Sequence[str]) -> dict[str, Any]:
+def config(overrides: Sequence[str]) -> RunConfig:
     """Of a run on digits split by Dirichlet(0.1) over 16 workers."""
     return options.make_config([DEMO, *overrides])
 

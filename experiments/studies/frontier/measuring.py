@@ -19,6 +19,7 @@ from experiments.config.options import make_config
 from experiments.jobs import job
 from experiments.record import records
 from experiments.record.settings import dump, extract_setting, flatten_config
+from experiments.run_config import RunConfig
 from experiments.runners.building import Setup, build, clock_of, task_of
 from experiments.runners.trainer import train
 from experiments.studies import remembered, run_once, search_best_first
@@ -87,7 +88,7 @@ def _tune(benchmark: Benchmark, options: list[str], start: Point, lengths: dict[
         return {key: float(f"{start[key] * 2**power:.3g}") for key, power in powers.items()}
 
     @cache
-    def build_at(powers: str) -> tuple[dict[str, Any], Setup] | None:
+    def build_at(powers: str) -> tuple[RunConfig, Setup] | None:
         try:
             chosen = make_config([*options, *words(point_at(json.loads(powers)))], seed=TUNING_SEED, **lengths)
             return chosen, _build(chosen)
@@ -116,7 +117,7 @@ def _tune(benchmark: Benchmark, options: list[str], start: Point, lengths: dict[
         return point_at(search_best_first(value, [dict.fromkeys(start, 0.0)], neighbours, benchmark.trials))
 
 
-def _build(chosen: dict[str, Any]) -> Setup:
+def _build(chosen: RunConfig) -> Setup:
     keys = "task", "n", "validation", "worker_tests", "seed"
     return build(chosen, {"task": _task(dump({key: chosen[key] for key in keys}))})
 

@@ -1,0 +1,89 @@
+"""The type of a resolved config. It stays a plain dict, so that it can be recorded, compared and sent to other processes."""
+
+from pathlib import Path
+from typing import Any, TypedDict
+
+Node = dict[str, Any]  # a part of a run: its `_target_` or `kind`, and the options of that class or function
+# The keys for which a file in `conf/` is chosen, as by `algorithm=choco`.
+GROUPS = ("algorithm", "compressor", "optimizer", "scheduler", "topology", "weights", "schedule", "task", "partition")
+GROUPS += ("launch", "cost", "faults", "attack", "clock", "recipe", "study")
+
+
+class RunConfig(TypedDict):
+    """Every key of `conf/train.yaml`, which has their defaults and meanings. Hydra checks overrides against these types.
+
+    A stored config may be of another release or of `experiments.Recorder`, so its readers take any mapping.
+    """
+
+    n: int
+    rounds: int
+    seed: int
+    batch: int | None
+    objective: str
+    clip: float | None
+    local_steps: int
+    overlap: bool | int
+    compile: bool | str
+    dtype: str
+    precision: str
+    buffers: str
+    device: str
+    force: bool
+    nonfinite: str
+    evaluate_every: int
+    checkpoint_every: int
+    checkpoint_sharded: bool
+    checkpoint_background: bool
+    resume: str | None
+    resume_average: bool
+    track: str
+    progress: bool
+    algorithm: Node
+    compressor: Node
+    optimizer: Node
+    scheduler: Node | None
+    topology: Node
+    weights: Node
+    schedule: Node
+    task: Node
+    partition: Node
+    launch: Node
+    cost: Node | None
+    faults: Node | list[Node] | None
+    attack: Node | None
+    clock: Node
+    recipe: str | None
+    study: str | None
+    epochs: float | None
+    local_epochs: float | None
+    evaluate_every_epochs: float | None
+    warmup_epochs: float
+    warmup_from: float | None
+    decay_norms: bool
+    decay_biases: bool
+    per_layer: bool
+    validation: float
+    worker_tests: float
+    evaluate_workers: bool
+    final_average: bool
+    backend: str
+    batchnorm: str
+    warmup_steps: int | None
+    cosine_floor: float
+    accumulate: int
+    decay_also: str | None
+    label_smoothing: float
+    tokens: float | None
+    warmup_tokens: float | None
+    evaluate_every_tokens: float | None
+    code: str | None
+    budget: str | None
+    fitted: dict[str, str] | None
+    interval: float | None
+
+
+def get_resume_folder(config: RunConfig) -> Path:
+    """The folder of the run that a config resumes, where the caller knows that there is one."""
+    if config["resume"] is None:
+        raise ValueError("resume=null, so there is no checkpoint to read. Give resume=FOLDER.")
+    return Path(config["resume"])
