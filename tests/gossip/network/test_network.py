@@ -330,7 +330,7 @@ def test_a_large_row_needs_two_chunks_per_peer_and_never_a_row_per_neighbour(top
         chunks = -(-row // (chunk // 64 * 64))  # 16 columns of float32 at least
         kept = 0 if in_place else 1 + background
         assert most <= row * kept + HEADER + peers * (2 * chunk + HEADER)
-        assert buffers == 1 + chunks + 3 * peers  # a lead each way, and two rooms for what comes
+        assert buffers == 1 + chunks + 3 * peers  # a head each way, and two buffers for what comes
 
 
 def test_identity_payloads_travel_in_packets_too():
