@@ -6,11 +6,12 @@ from typing import Any, TypeVar
 
 from torch import Tensor
 
+from gossip.algorithm import Algorithm
 from gossip.oracle.objective import Smoothing, checked_smoothing
 from gossip.privacy import clipped_batch
 from graphs.numbers import whole
 
-A = TypeVar("A")
+A = TypeVar("A", bound=Algorithm)
 
 
 def with_accumulation(task: Any, accumulate: int) -> Any:

@@ -52,20 +52,17 @@ class MultiGossip(Algorithm):
     def __post_init__(self) -> None:
         whole("gossip_steps", self.gossip_steps, 1)
 
-    @conditional_flag(Algorithm.overlaps)
-    def overlaps(self, declared: bool) -> bool:  # type: ignore[bad-override]
-        """Only a single exchange can be in flight during the local steps."""
+    def _require_single_exchange(self, declared: bool) -> bool:
+        """Only a single exchange can be in flight during the local steps, or leave out a worker."""
         return declared and self._single
 
-    @conditional_flag(Algorithm.may_be_left_out)
-    def may_be_left_out(self, declared: bool) -> bool:  # type: ignore[bad-override]
-        """Only a single exchange can leave out a worker."""
-        return declared and self._single
-
-    @conditional_flag(Algorithm.requires)
-    def requires(self, declared: frozenset[str]) -> frozenset[str]:  # type: ignore[bad-override]
+    def _add_requirements(self, declared: frozenset[str]) -> frozenset[str]:
         """The momentum of `accelerated` is computed from one symmetric W."""
         return declared | {"static", "symmetric"} if self.accelerated else declared
+
+    overlaps = conditional_flag(Algorithm.overlaps)(_require_single_exchange)
+    may_be_left_out = conditional_flag(Algorithm.may_be_left_out)(_require_single_exchange)
+    requires = conditional_flag(Algorithm.requires)(_add_requirements)
 
     @property
     def _single(self) -> bool:

@@ -1,30 +1,57 @@
-"""The tables of the benchmark and of the ranking, made from the stored scores of these studies."""
+"""The tables of the benchmarks and of the ranking, made from the stored results of these studies."""
 
-from experiments.comparison.statistics import Stat
 from experiments.studies import ranking
+from experiments.studies.benchmark.protocol import SCENARIOS
+from experiments.studies.benchmark.results import format_results, load_results, rank_results
 from experiments.studies.frontier import scores
 from experiments.studies.frontier.entries import benchmark_of
 from tests.tables import table
 
-HEADLINE = ("allreduce", "diloco_4bit", "allreduce_2_epochs", "choco", "allreduce_1_epoch")
+IMAGES = [name for name, scenario in SCENARIOS.items() if scenario.metric == "accuracy" and load_results(name)]
 
 
 def frontier(split):
-    return scores.table(scores.load_stored(benchmark_of(split)), split)
+    return scores.table(scores.load_stored(benchmark_of(split)), split, brief=True)
 
 
-def headline():
-    """Some entries on the skewed data, each against CHOCO-SGD with the same seeds."""
-    benchmark = benchmark_of("skewed")
-    stored = {score.name: score for score in scores.load_stored(benchmark) if score.split == "skewed"}
-    choco, rows = stored[benchmark.entries["choco"].name], []
-    for score in (stored[benchmark.entries[key].name] for key in HEADLINE):
-        gain = Stat.over(own.average - other.average for own, other in zip(score.runs["WAN"], choco.runs["WAN"]))
-        difference = "" if score is choco else f"{gain.mean:+.2f} ± {gain.error:.2f}".replace("-", "−")
-        rows.append([score.name, score.quality(), difference, f"{score.point('WAN')[0]:.1f}"])
-    return table("method | accuracy, % | less CHOCO-SGD's | seconds", rows)
+def in_full(name):
+    return format_results(SCENARIOS[name], load_results(name))
+
+
+def against_diloco(names, entries=None):
+    """A column for each scenario: DiLoCo's result, and the paired difference of the other entries."""
+    columns = []
+    for name in names:
+        digits = 2 if SCENARIOS[name].metric == "accuracy" else 3
+        standings = rank_results(SCENARIOS[name], load_results(name))
+        columns.append({standing.name: describe(standing, digits) for standing in standings})
+    entries = entries or ["DiLoCo", *(entry for entry in columns[0] if entry != "DiLoCo")]
+    head = " | ".join(["method", *(title_of(name, names) for name in names)])
+    return table(head, [[entry, *(column[entry] for column in columns)] for entry in entries])
+
+
+def title_of(name, names):
+    scenario = SCENARIOS[name]
+    if len({SCENARIOS[other].metric for other in names}) == 1:
+        return scenario.title
+    return f"{'images, %' if scenario.metric == 'accuracy' else 'language, loss'}: {scenario.title}"
+
+
+def describe(standing, digits):
+    value, difference = standing.value, standing.difference
+    if value.n < value.of:
+        return f"{value.of - value.n} of {value.of} diverged"
+    if difference is None:
+        text = f"{value.mean:.{digits}f} ± {value.error:.{digits}f}"
+    else:
+        text = f"{difference.mean:+.{digits}f} ± {difference.error:.{digits}f}".replace("-", "−")
+    return f"**{text}**" if standing.leading else text
 
 
 TABLES = {"ranking_digits": lambda: ranking.table(ranking.load("digits"), brief=True)}
-TABLES |= {f"frontier_{split}": lambda split=split: frontier(split) for split in ("even", "skewed", "roles")}
-TABLES["frontier_headline"] = headline
+TABLES |= {f"frontier_{split}": lambda split=split: frontier(split) for split in ("even", "roles")}
+TABLES |= {f"benchmark_{name}": lambda name=name: in_full(name) for name in ("images_8", "language_32")}
+TABLES["benchmark_variants"] = lambda: against_diloco(IMAGES[1:])
+TABLES["benchmark_headline"] = lambda: against_diloco(
+    ["images_8", "images_32", "language_32"], ["DiLoCo", "CHOCO-SGD", "all-reduce"]
+)

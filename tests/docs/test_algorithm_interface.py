@@ -4,12 +4,12 @@ import inspect
 import re
 
 from gossip import Algorithm
-from tests.support.guides import ROOT, page
+from tests.support.guides import page
 
 TABLE = page("reference/algorithm-interface.md").partition("## Attributes and methods")[2].partition("\n## ")[0]
 ROWS = re.findall(r"^\| `(\w+)(?:\((.*?)\))?` \| (.*?) \|(.*?)\|", TABLE, re.MULTILINE)
 DESCRIBED = re.findall(r"^    (\w+): ", inspect.getdoc(Algorithm), re.MULTILINE)
-OPTIONAL = re.findall(r"^- `(\w+)", inspect.getdoc(Algorithm), re.MULTILINE)
+OPTIONAL = re.findall(r"`(\w+)`", " ".join(re.findall(r"^- (`.*?): ", inspect.getdoc(Algorithm), re.MULTILINE)))
 MEMBERS = {
     name: value
     for name, value in vars(Algorithm).items()
@@ -18,10 +18,13 @@ MEMBERS = {
 
 
 def test_every_member_has_a_row_of_its_kind_or_is_described_by_a_docstring():
-    kinds = {name: "method" if inspect.isfunction(value) else "flag" for name, value in MEMBERS.items()}
+    kinds = {name: "method" if inspect.isroutine(value) else "flag" for name, value in MEMBERS.items()}
     listed = {name: kind for name, _, kind, _ in ROWS if kind != "optional"}
-    methods = {name: "method" for name, value in MEMBERS.items() if inspect.isfunction(value) and value.__doc__}
-    assert dict.fromkeys(DESCRIBED, "flag") | methods | listed == kinds
+    with_code = {
+        name: value for name, value in MEMBERS.items() if inspect.isroutine(value) or isinstance(value, property)
+    }
+    with_docstring = {name: kinds[name] for name, value in with_code.items() if value.__doc__}
+    assert dict.fromkeys(DESCRIBED, "flag") | with_docstring | listed == kinds
 
 
 def test_signatures_and_defaults_are_those_of_the_class():
@@ -33,8 +36,7 @@ def test_signatures_and_defaults_are_those_of_the_class():
             assert default.strip(" `") == repr(value.fget(None) if isinstance(value, property) else value), name
 
 
-def test_every_name_that_an_engine_looks_up_is_documented():
-    source = "".join(page(path) for package in ("gossip", "experiments") for path in (ROOT / package).rglob("*.py"))
-    looked_up = set(re.findall(r'(?:get|has)attr\([\w.]*algorithm, "([a-z]\w*)"', source))
+def test_every_attribute_that_the_base_class_looks_up_is_documented():
+    looked_up = set(re.findall(r'(?:get|has)attr\((?:self|cls), "([a-z]\w*)"', inspect.getsource(Algorithm)))
     assert "compressor" in looked_up
     assert looked_up <= {*DESCRIBED, *OPTIONAL, *(name for name, *_ in ROWS)}

@@ -252,7 +252,7 @@ def test_a_sweep_with_more_values_runs_only_what_is_missing(here, tmp_path, monk
 def test_a_sweep_from_before_demo_compressed_continues_with_or_without_naming_it(here, tmp_path, capsys):
     swept = ("-m", *SMALL, "progress=false", "hydra.sweep.dir=s", "algorithm=demo", "checkpoint_every=2")
     here(*swept, "compressor=identity", "seed=0")
-    for file in (tmp_path / "s" / sweep.DEFINITION, tmp_path / "s" / "0" / records.RUN):
+    for file in (tmp_path / "s" / records.SWEEP, tmp_path / "s" / "0" / records.RUN):
         stored = json.loads(file.read_text())
         stored["overrides"].remove("compressor=identity")  # it was the default
         file.write_text(json.dumps(stored))

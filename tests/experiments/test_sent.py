@@ -191,10 +191,10 @@ def test_the_summary_of_a_sweep_resolves_and_loads_nothing(runs, tmp_path, monke
     writing.write_status(runs / "1", {"status": "failed", "reason": "a\n\x1b[2Jb ${oc.env:FUZZ_SECRET}", "planned": 3})
     (runs / "1" / ".hydra" / "overrides.yaml").write_text(fuzzed.BOMB)
     assert "�[2Jb ${oc.env:FUZZ_SECRET}" in sweep.summarize_sweep(runs)
-    (runs / sweep.DEFINITION).write_text('{"overrides": "x", "jobs": []}')
+    (runs / records.SWEEP).write_text('{"overrides": "x", "jobs": []}')
     assert "sweep.json has no list of overrides" in sweep.summarize_sweep(runs)
-    (runs / sweep.DEFINITION).unlink()
-    os.mkfifo(runs / sweep.DEFINITION)
+    (runs / records.SWEEP).unlink()
+    os.mkfifo(runs / records.SWEEP)
     assert "sweep.json is a pipe" in sweep.summarize_sweep(runs)
 
 

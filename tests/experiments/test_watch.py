@@ -88,7 +88,7 @@ def test_of_a_long_record_only_the_end_is_read_and_of_one_that_has_ended_nothing
             file.writelines(json.dumps(row | {"round": k}) + "\n" for k in range(1, 9000))
         record._rounds.clear()
     read = []
-    contents = progress.contents
+    contents = progress.read_regular_file
     monkeypatch.setattr(progress, "read_regular_file", lambda *a, **k: read.append(contents(*a, **k)) or read[-1])
     watcher = progress.Watcher(tmp_path)
     assert watcher.scan()[0].metrics["round"] == 8999

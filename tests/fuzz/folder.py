@@ -151,7 +151,7 @@ def alter_folder(rng: random.Random, root: Path, outside: Path) -> None:
         text = rng.choice((BOMB, "- ${oc.env:FUZZ_SECRET}", f"!!python/object/apply:os.system ['touch {outside}.ran']"))
         (run / ".hydra" / "overrides.yaml").write_text(text)
     else:
-        (root / sweep.DEFINITION).write_text(json.dumps(nasty(rng, outside)))
+        (root / records.SWEEP).write_text(json.dumps(nasty(rng, outside)))
 
 
 def template(root: Path) -> None:
@@ -169,7 +169,7 @@ def template(root: Path) -> None:
                 )
         (folder / ".hydra").mkdir()
         (folder / ".hydra" / "overrides.yaml").write_text(f"- seed={seed}\n")
-    (root / sweep.DEFINITION).write_text('{"overrides": ["seed=0,1"], "jobs": 3}')
+    (root / records.SWEEP).write_text('{"overrides": ["seed=0,1"], "jobs": 3}')
 
 
 def alter(rng: random.Random, root: Path, outside: Path) -> bool:

@@ -29,6 +29,8 @@ from experiments.studies import (
     where_gossip_wins,
     worker_killed,
 )
+from experiments.studies.benchmark.protocol import FIRST_REPORTED_SEED, SCENARIOS
+from experiments.studies.benchmark.results import load_results
 from experiments.studies.frontier import measuring, scores
 from experiments.studies.frontier.entries import BENCHMARKS, seeds_of
 from experiments.tuning.halving import words
@@ -278,7 +280,7 @@ def in_ranking(score):
     return {"workers": (found.mean(), tolerance), "gradients": (found.mean("gradients"), EXACT | {"nan_ok": True})}
 
 
-def in_benchmark(benchmark, entry, score, network):
+def in_frontier(benchmark, entry, score, network):
     """The first seed of an entry."""
     options = [*measuring.options_of(entry, score.split, ()), *words(score.tuned), *benchmark.networks[network]]
     row = last_row(" ".join([*options, f"seed={seeds_of(score.split)[0]}"]))
@@ -293,19 +295,43 @@ def of_stored_scores():
         label = f"{score.algorithm}, {score.graph}, {score.budget}"
         quick = label in ("Choco, ring, bytes", "DiLoCo, none, gradients")
         yield Row("algorithms", "ranking_digits", label, partial(in_ranking, score), quick, stored=stored)
-    quick = {("skewed", "adpsgd"), ("skewed", "choco"), ("even", "diloco"), ("roles", "diloco")}
+    quick = {("skewed", "adpsgd"), ("even", "diloco"), ("roles", "diloco")}
     for benchmark in BENCHMARKS.values():
         for score in scores.load_stored(benchmark):
             key, entry = next((key, entry) for key, entry in benchmark.entries.items() if entry.name == score.name)
             network = "straggler" if key == "adpsgd" else "WAN"
-            compute, stored = partial(in_benchmark, benchmark, entry, score, network), score.runs[network][0]._asdict
+            compute, stored = partial(in_frontier, benchmark, entry, score, network), score.runs[network][0]._asdict
             data = "fashion" if benchmark.metric == "accuracy" else "shakespeare"
             yield Row(
                 "frontier", f"frontier_{score.split}", score.name, compute, (score.split, key) in quick, data, stored
             )
 
 
-ROWS = [*of_networks(), *of_robustness(), *of_fashion_and_cora(), *of_stored_scores()]
+def in_benchmark(scenario, result):
+    """The first seed of an entry."""
+    row = last_row(" ".join([scenario.options, *result.options, f"seed={FIRST_REPORTED_SEED}"]))
+    metric = f"eval/average/{scenario.metric}"
+    tolerance = {"abs": 0.015 if scenario.metric == "accuracy" else 0.03}
+    return {
+        metric: (row[metric], tolerance),
+        "simulated": (row["simulated"], EXACT),
+        "megabytes": (row["megabytes"], EXACT),
+    }
+
+
+def of_benchmark():
+    quick = {("images_8", "diloco"), ("images_8", "choco"), ("straggler", "diloco"), ("language_32", "allreduce")}
+    for name, scenario in SCENARIOS.items():
+        section = "benchmark_variants" if scenario.parent == "images_8" else f"benchmark_{name}"
+        data = "fashion" if scenario.metric == "accuracy" else "shakespeare"
+        for result in load_results(name):
+            stored = {key: by_seed[str(FIRST_REPORTED_SEED)] for key, by_seed in result.scores.items()}
+            if stored["simulated"] is not None:  # whether a run diverges may depend on the processor
+                compute, is_quick = partial(in_benchmark, scenario, result), (name, result.key) in quick
+                yield Row("benchmark", section, f"{name}, {result.name}", compute, is_quick, data, stored.copy)
+
+
+ROWS = [*of_networks(), *of_robustness(), *of_fashion_and_cora(), *of_stored_scores(), *of_benchmark()]
 
 
 def differences(row):

@@ -7,7 +7,7 @@ from tests.support.outside import require
 
 # Real seconds and memory, which `make bench` measures, and tables without results.
 NOT_SIMULATED = {"race", "large-models", "fine-tuning", "published"}
-NOT_RESULTS = {("frontier", "Protocol")}
+NOT_RESULTS = {("benchmark", "Protocol")}
 HEADS = {"bits a parameter", "γ"}  # rows of settings
 
 

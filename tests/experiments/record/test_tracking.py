@@ -82,7 +82,11 @@ def test_an_offline_run_holds_config_group_axes_and_rows(tmp_path, caplog):
     assert time.perf_counter() - start < 60  # W&B waits 90 for a server
     run, rows, defined = offline(tmp_path)
     assert run["config"]["algorithm"] == CONFIG["algorithm"]
-    assert (run["project"], run["group"], run["name"]) == ("gossip-sgd", tracking.group(CONFIG), "DPSGD ring n4 seed0")
+    assert (run["project"], run["group"], run["name"]) == (
+        "gossip-sgd",
+        tracking.make_group_name(CONFIG),
+        "DPSGD ring n4 seed0",
+    )
     assert {k: rows[0][k] for k in ROW} == ROW
     assert rows[1]["nonfinite"] == 1
     assert {"round", "bits", "seconds", "epoch", "eval/*", "idle/*", "staleness/*", "train/*"} <= set(defined)
@@ -247,7 +251,7 @@ def test_runs_of_a_sweep_agent_are_online(tmp_path, monkeypatch, capsys):
 def test_runs_that_differ_in_their_seed_share_a_group():
     seeds = [{**CONFIG, "seed": s, "task": {"seed": s, "split_seed": 0}} for s in (0, 1, 2)]
     graphs = [{**c, "topology": {"_target_": "graphs.path"}} for c in seeds]
-    assert len({tracking.group(c) for c in seeds + graphs}) == 2
+    assert len({tracking.make_group_name(c) for c in seeds + graphs}) == 2
 
 
 class Broken:

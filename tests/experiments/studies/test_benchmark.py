@@ -66,7 +66,9 @@ def test_a_scenario_begins_at_its_parents_options_and_gives_rounds_of_equal_time
     line = {"key": "diloco", "name": "DiLoCo", "trials": 1, "validation": 0.5, "scores": {}}
     options = ["algorithm=diloco", "local_steps=4", "overlap=2", "accumulate=2", "optimizer.lr=0.0123"]
     (tmp_path / "images_8.jsonl").write_text(json.dumps(line | {"options": options}))
-    study.main(["scenario=straggler", "only=diloco", "trials=1", "seeds=1", "jobs=1", f"out={tmp_path}"])
+    study.main(
+        ["scenario=straggler", "only=diloco", "trials=1", "seeds=1", "budget=simulated:1", "jobs=1", f"out={tmp_path}"]
+    )
     (folder,) = records.find(tmp_path / "straggler/runs")
     config = records.read(folder).config
     assert (config["optimizer"]["lr"], config["interval"], config["accumulate"]) == (0.0123, 0.1, 1)

@@ -13,6 +13,7 @@ import socket
 import sys
 import tarfile
 import tempfile
+import warnings
 from pathlib import Path
 
 import torch
@@ -105,8 +106,11 @@ def command(folder, *words):
     """The models (n, d) at the end of a run of the command."""
     common = ["task=quadratic", "task.d=4", f"n={N}", "topology=path", "dtype=float64", "track=off", "progress=false"]
     schema = importlib.import_module(f"experiments.{'config.' * (gossip.checkpoint.VERSION > 1)}schema")
+    # Every release has this name, which today's code has deprecated.
+    with warnings.catch_warnings(action="ignore", category=DeprecationWarning):
+        resolve = schema.resolved
     with initialize_config_dir(str(train.CONF), version_base="1.3"):
-        config = schema.resolved(compose("train", [*common, "optimizer=momentum", "optimizer.lr=0.01", *words]))
+        config = resolve(compose("train", [*common, "optimizer=momentum", "optimizer.lr=0.01", *words]))
     folder.mkdir(parents=True)
     trajectory = train.run(config, folder, keep=True)
     return None if trajectory is None else trajectory[-1].clone()
