@@ -19,6 +19,7 @@ def test_every_study_has_its_command_which_is_one():
     commands = "".join(blocks(TEXT, "bash"))
     named = set(re.findall(r"-m experiments\.studies\.(\w+)", commands))
     modules = {path.stem: path.stem for path in FOLDER.glob("[!_]*.py")}
+    del modules["choco_authors"]  # the resolvers of study=choco_authors, which `gossip-sgd train` runs
     modules |= {path.parent.name: f"{path.parent.name}.__main__" for path in FOLDER.glob("*/__main__.py")}
     assert sorted(named) == sorted(modules)
     assert all(callable(importlib.import_module(f"experiments.studies.{name}").main) for name in modules.values())

@@ -131,10 +131,10 @@ def test_runs_latest_is_the_newest_run_or_sweep_and_no_job_of_a_sweep(tmp_path):
     assert (tmp_path / "runs" / "latest").resolve() == newest
 
 
-def test_help(here, tmp_path, capsys):
-    with pytest.raises(SystemExit, match="^0$"):
-        here("--help")
-    said = capsys.readouterr().out
+def test_help(tmp_path):
+    # In a process of its own: the choices that Hydra lists depend on what earlier tests have registered.
+    command = [sys.executable, "-m", "experiments.train", "--help"]
+    said = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=True, timeout=120).stdout
     for line in (
         *(
             f"{group}: {', '.join(sorted(p.stem for p in (CONF / group).glob('*.yaml')))}"
