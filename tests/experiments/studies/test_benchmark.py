@@ -64,7 +64,14 @@ def test_entries_have_equal_seconds_and_trials_and_are_reported_on_other_seeds(s
 
 def test_a_scenario_begins_at_its_parents_options_and_gives_rounds_of_equal_time(small, tmp_path):
     line = {"key": "diloco", "name": "DiLoCo", "trials": 1, "validation": 0.5, "scores": {}}
-    options = ["algorithm=diloco", "local_steps=4", "overlap=2", "accumulate=2", "optimizer.lr=0.0123"]
+    options = [
+        "algorithm=diloco",
+        "compressor=nearest",
+        "local_steps=4",
+        "overlap=2",
+        "accumulate=2",
+        "optimizer.lr=0.0123",
+    ]
     (tmp_path / "images_8.jsonl").write_text(json.dumps(line | {"options": options}))
     study.main(
         ["scenario=straggler", "only=diloco", "trials=1", "seeds=1", "budget=simulated:1", "jobs=1", f"out={tmp_path}"]
