@@ -121,9 +121,11 @@ class _FormerLoader:
         name = module.__name__
         if name not in self.aliases.quiet:
             warn(name, " and ".join(self.aliases.moved[name]))
-        names = {key for home in self.aliases.successors(name) for key in vars(home) if not key.startswith("_")}
+        homes = self.aliases.successors(name)
+        names = {key for home in homes for key in vars(home) if not key.startswith("_")}
         names |= {key.rpartition(".")[2] for key in self.aliases.renamed if key.rpartition(".")[0] == name}
         vars(module)["__all__"] = sorted(names)
+        module.__file__, module.__doc__ = homes[0].__file__, homes[0].__doc__
         self.aliases.extend(module)
         parent, _, child = name.rpartition(".")
         if child in vars(sys.modules[parent]):

@@ -1,10 +1,12 @@
 """Programs written with former names and signatures give the right results, and are told the replacement."""
 
+import importlib
 import pickle
 import runpy
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
+from pathlib import Path
 
 import pytest
 import torch
@@ -46,6 +48,15 @@ def test_pickles_and_records_find_the_private_names_of_a_moved_module():
         assert pickle.loads(f"c{former}\n{name}\n.".encode()) is vars(sys.modules[home])[name]
         assert present(f"{former}.{name}") == f"{home}.{name}"
     assert present("graphs.real") == "graphs.real"  # the function, not the former module
+
+
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")
+@pytest.mark.parametrize("package", ["graphs", "gossip", "experiments"])
+def test_a_former_module_has_a_file_in_the_project(package):
+    """Programs read it to learn which installation they have imported."""
+    for former in importlib.import_module(f"{package}.deprecated").MOVED:
+        file = Path(importlib.import_module(former).__file__)
+        assert file.is_file() and file.is_relative_to(Path(gossip.__file__).parents[1]), former
 
 
 def test_a_former_command_runs_the_present_one(monkeypatch, tmp_path, capsys):
