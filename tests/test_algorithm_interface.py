@@ -37,7 +37,7 @@ def is_violation(node):
     """A name may be a label for people, among others in a table, but nothing may be decided by it."""
     match node:
         case ast.Constant(value=str(text)):
-            return text.startswith("gossip.") and text.rpartition(".")[2] in CLASSES and " " not in text
+            return text.startswith(("gossip.", ".")) and text.rpartition(".")[2] in CLASSES and " " not in text
         case ast.Compare(left=left, comparators=others, ops=ops):
             sides = [left, *others]
             parts = [part for side in sides for part in getattr(side, "elts", [side])]
@@ -82,6 +82,7 @@ def test_no_code_knows_an_algorithm_by_its_name_or_probes_it():
         'type(a).__name__ in ("DiLoCo", "mine")',
         'ADVICE = {"LEAD": 1, "ECDPSGD": 2}',
         'name.endswith("Choco")',
+        'target.endswith(".PrivateSGD")',
         "type(algorithm) is gossip.AllReduce",
         'hasattr(self.algorithm, "rank")',
         'getattr(type(algorithm), "by", None)',

@@ -203,6 +203,8 @@ def _refuse_options(node: Any, path: str) -> None:
         if options is not None and name not in options:
             others = [o for o in options if o != "params" and not o.startswith("_")] or ["nothing"]
             raise ValueError(f"{path}.{name} is no option of {target}. {suggest_name(name, others)}")
+        if value is True and f"{path}.{name}" == "algorithm.secret":  # it may mask a number, see `secret.mask_config`
+            continue
         hint = hints.get(name)
         kinds = typing.get_args(hint) if typing.get_origin(hint) in (typing.Union, types.UnionType) else (hint,)
         kind = "a number" if float in kinds else "a whole number" if int in kinds else "true or false"

@@ -4,6 +4,8 @@ import re
 
 from omegaconf import DictConfig, flag_override
 
+from experiments.config.own_files import find_algorithm_class
+
 
 def mask_option(option: str) -> str:
     """An option of the command with true in place of a secret number.
@@ -17,10 +19,9 @@ def mask_option(option: str) -> str:
 def mask_config(config: DictConfig) -> None:
     """The same in a composed config, whose secret may come from a file or from the environment."""
     algorithm = config.get("algorithm")
-    if (
-        isinstance(algorithm, DictConfig)
-        and algorithm.get("_target_", "").endswith(".PrivateSGD")
-        and algorithm.get("secret")
-    ):
+    if not isinstance(algorithm, DictConfig) or not algorithm.get("secret"):
+        return
+    cls = find_algorithm_class(algorithm)
+    if cls is not None and cls.adds_noise:
         with flag_override(algorithm, "readonly", False):
             algorithm.secret = True

@@ -10,6 +10,7 @@ import experiments
 import gossip
 import graphs
 from experiments import train
+from experiments.config.options import make_config
 from experiments.data.partition import Partition
 from experiments.data.supervised.batches import Batches, Reshuffled
 from experiments.data.supervised.task import Supervised
@@ -95,6 +96,23 @@ def test_the_secret_does_not_reach_wandb(here, tmp_path):  # noqa: F811
     (run,) = tmp_path.rglob("*.wandb")
     assert b"privacy/epsilon" in run.read_bytes()
     assert not [path for path in tmp_path.rglob("*") if path.is_file() and b"918273645" in path.read_bytes()]
+
+
+OWN = """
+import dataclasses, gossip
+
+@dataclasses.dataclass(frozen=True)
+class Mine(gossip.{base}):
+    secret: int = 918273645
+"""
+
+
+@pytest.mark.parametrize(("base", "recorded"), [("PrivateSGD", True), ("DPSGD", 918273645)])
+def test_an_algorithm_that_adds_noise_has_its_secret_masked_whatever_its_name(tmp_path, monkeypatch, base, recorded):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / f"{base}_variant.py").write_text(OWN.format(base=base))
+    secret = make_config(["task=quadratic", f"algorithm={base}_variant.py:Mine"])["algorithm"]["secret"]
+    assert (secret, type(secret)) == (recorded, type(recorded))
 
 
 def test_running_statistics_have_no_privacy():
