@@ -9,7 +9,7 @@ import weakref
 from abc import ABC, abstractmethod
 from collections import defaultdict
 from collections.abc import Callable, Mapping
-from typing import Any, Generic, NamedTuple, TypeVar, cast
+from typing import Any, Generic, NamedTuple, Protocol, TypeVar, cast
 
 import torch
 from torch import Tensor
@@ -52,6 +52,12 @@ class StateHooks(NamedTuple):
     after_save: Mapping[int, Callable[..., Any]]
     before_load: Mapping[int, Callable[..., Any]]
     after_load: Mapping[int, Callable[..., Any]]
+
+
+class CapturesState(Protocol):
+    """The optimizer that owns a `StateManager`."""
+
+    def worker_state(self) -> WorkerState: ...
 
 
 class StateManager(ABC, Generic[ClockManager]):
@@ -100,7 +106,7 @@ class StateManager(ABC, Generic[ClockManager]):
         """The state as a dict, passed through the user's hooks. Without `copy`, its tensors are views until the next step."""
         for hook in self._hooks.before_save.values():
             hook(self._optimizer)
-        state = self.capture_state()
+        state = cast("CapturesState", self._optimizer).worker_state()  # which a subclass may have extended
         if copy or self._hooks.after_save:  # a hook may change the tensors
             state = state.copied()
         return self._apply_hooks(self._hooks.after_save, state.to_dict())

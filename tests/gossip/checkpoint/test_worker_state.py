@@ -1,6 +1,7 @@
 """A worker's state is matched by name, knows whose it is, and carries any optimizer and any buffers."""
 
 import copy
+import dataclasses
 import warnings
 
 import pytest
@@ -168,6 +169,21 @@ def test_all_four_hooks_run_once(wrap, tmp_path, clock):
     gossip.save(tmp_path / "run.pt", optimizer)
     gossip.load(tmp_path / "run.pt", optimizer)
     assert calls == ["saving", "loading", "loaded"] * 2
+
+
+def test_a_subclass_decides_what_is_saved(wrap, tmp_path):
+    class Forgetful(gossip.GossipOptimizer):
+        def worker_state(self):
+            return dataclasses.replace(super().worker_state(), steps=0)
+
+    model, other = Layers(), wrap(Layers())
+    inner = torch.optim.Adam(model.parameters())
+    schedule = graphs.as_schedule(graphs.complete(1))
+    optimizer = Forgetful(inner, gossip.DPSGD(), schedule, model=model, transport=other.transport)
+    train(model, optimizer)
+    gossip.save(tmp_path / "run.pt", optimizer)
+    gossip.load(tmp_path / "run.pt", other)
+    assert (optimizer.steps, WorkerState.from_dict(optimizer.state_dict()).steps, other.steps) == (3, 0, 0)
 
 
 @pytest.mark.parametrize("clock", ["lockstep", "live"])
