@@ -22,7 +22,7 @@ from experiments.runners.uplink import Uplink
 from gossip import checkpoint
 from gossip.checkpoint.lazy import load_tensors
 from gossip.checkpoint.transfer import to_plain_types
-from gossip.clocks.finite import finite
+from gossip.clocks.finite import is_finite
 from gossip.clocks.gradient import StaleGradient
 from gossip.clocks.live.checks import edges_of
 from gossip.clocks.live.clock import Live
@@ -200,7 +200,7 @@ class WorkerLoop:
                 time.sleep(max(0.0, pace - (time.perf_counter() - step_start)))
             with clock.hold() as x:
                 clock.step(StaleGradient(gradient, x, clock.algorithm), model_copy, clock.scale() if reweight else 1.0)
-            if (repairs := clock.left_out) > self._repairs and finite(model_copy):
+            if (repairs := clock.left_out) > self._repairs and is_finite(model_copy):
                 self._repairs = repairs
                 self.buffers.renew(workers)
             ends_round = int(clock.step_counts[worker]) % local_steps == 0
@@ -252,7 +252,7 @@ class WorkerLoop:
         due = list(range(self.snapshots_sent * every, reached + 1, every))
         if not due:
             return
-        if self.config["nonfinite"] == "skip" and not finite(self.clock.x):  # until an exchange repairs it
+        if self.config["nonfinite"] == "skip" and not is_finite(self.clock.x):  # until an exchange repairs it
             return
         self._send_snapshot(due)
         self.snapshots_sent += len(due)

@@ -80,8 +80,7 @@ def plan_trial(method: Sequence[str], point: Point, rounds: int) -> tuple[tuple[
     `budget`, `epochs` or `tokens` give it.
     """
     options = (*method, *words(point))
-    full = count_rounds(tuple(method))
-    budget = _read_budget(tuple(method))
+    full, budget = _read_length(tuple(method))
     if budget is not None:
         if rounds == full:
             return options, None
@@ -94,15 +93,16 @@ def plan_trial(method: Sequence[str], point: Point, rounds: int) -> tuple[tuple[
     return options, max(1, round(own * rounds / full))
 
 
-@lru_cache(256)
 def count_rounds(options: tuple[str, ...]) -> int:
     """The full length of a run with these options."""
-    return make_config(options)["rounds"]
+    return _read_length(options)[0]
 
 
 @lru_cache(256)
-def _read_budget(options: tuple[str, ...]) -> str | None:
-    return make_config(options).get("budget")
+def _read_length(options: tuple[str, ...]) -> tuple[int, str | None]:
+    """The rounds of a run, and the budget from which they follow, if it has one."""
+    config = make_config(options)
+    return config["rounds"], config.get("budget")
 
 
 def find_start(method: Sequence[str], space: Mapping[str, Values]) -> dict[str, object]:

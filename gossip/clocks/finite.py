@@ -34,11 +34,11 @@ def describe_step(worker: int, step: int) -> str:
     return f"{worker} (worker {worker}) at step {step}"
 
 
-def finite(x: Tensor) -> bool:
+def is_finite(x: Tensor) -> bool:
     """Whether all numbers are finite. Their sum is looked at first, and each number only where the sum overflows.
 
     >>> import torch
-    >>> finite(torch.tensor([3e38, 3e38])), finite(torch.tensor([0.0, torch.inf, -torch.inf]))
+    >>> is_finite(torch.tensor([3e38, 3e38])), is_finite(torch.tensor([0.0, torch.inf, -torch.inf]))
     (True, False)
     """
     return not x.is_floating_point() or bool(x.sum().isfinite()) or bool(x.isfinite().all())
@@ -69,5 +69,5 @@ class FiniteNetwork(Network):
 
     def _check(self, parts: tuple[Tensor | Payload, ...]) -> None:
         for part in parts:
-            if isinstance(part, Tensor) and not finite(part):
+            if isinstance(part, Tensor) and not is_finite(part):
                 self.refuse(part)

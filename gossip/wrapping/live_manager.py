@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 
 from gossip.algorithm import Algorithm, State
-from gossip.clocks.finite import finite
+from gossip.clocks.finite import is_finite
 from gossip.clocks.live.clock import Live
 from gossip.membership.live import LiveMember, LiveWorker
 from gossip.network.transports.transport import Transport
@@ -157,7 +157,7 @@ class LiveManager(Manager):
         if self.row.model is None:
             return
         repairs = self.live.left_out
-        if repairs > self._repairs and finite(self.z):
+        if repairs > self._repairs and is_finite(self.z):
             self._repairs = repairs
             reset_nonfinite_statistics(self.row.model)
 

@@ -56,7 +56,8 @@ def test_a_former_module_has_a_file_in_the_project(package):
     """Programs read it to learn which installation they have imported."""
     for former in importlib.import_module(f"{package}.deprecated").MOVED:
         file = Path(importlib.import_module(former).__file__)
-        assert file.is_file() and file.is_relative_to(Path(gossip.__file__).parents[1]), former
+        assert file.is_file(), former
+        assert file.is_relative_to(Path(gossip.__file__).parents[1]), former
 
 
 def test_a_former_command_runs_the_present_one(monkeypatch, tmp_path, capsys):

@@ -56,13 +56,9 @@ def load_results(scenario: str, folder: Path = Path(__file__).parent) -> list[Re
         ) from None
 
 
-def rank_results(scenario: Scenario, results: Sequence[Result], of: str = "average") -> list[Standing]:
-    """The entries from the best to the worst, each against DiLoCo if that is among them, and otherwise against the best.
-
-    Args:
-        of: "average" for the averaged model, or "mean" for the mean over the workers' own models.
-    """
-    metric = f"eval/{of}/{scenario.metric}"
+def rank_results(scenario: Scenario, results: Sequence[Result]) -> list[Standing]:
+    """The entries from the best to the worst, each against DiLoCo if that is among them, and otherwise against the best."""
+    metric = f"eval/average/{scenario.metric}"
     scores = {result.name: {key: result.scores[key] for key in (metric, *COSTS)} for result in results}
     baseline = next((result.name for result in results if result.key == RIVAL), None)
     return rank_entries(scores, metric, baseline=baseline, scale=100 if scenario.metric == "accuracy" else 1)

@@ -16,7 +16,7 @@ from gossip.algorithm import Algorithm, Gradient, State, refuse_to_skip
 from gossip.checkpoint.newcomer import Handover, load_optimizers
 from gossip.checkpoint.schema import drop_former_scratch
 from gossip.clocks.asynchronous.subset_state import write_back
-from gossip.clocks.finite import WorkerNotFinite, finite
+from gossip.clocks.finite import WorkerNotFinite, is_finite
 from gossip.clocks.live.checks import check_arguments
 from gossip.clocks.live.edge import BODY, HEADER, Edge, EdgeClosed, EdgeThread, count_last_rounds, mix_last_rounds
 from gossip.clocks.live.handover import encode_handover, receive_handover
@@ -264,7 +264,7 @@ class Live:
             scale: factor of the change of the model by this step, see the method `scale`.
         """
         with self.hold() as x, torch.no_grad():
-            if self.nonfinite == "skip" and snapshot is not None and not finite(snapshot):
+            if self.nonfinite == "skip" and snapshot is not None and not is_finite(snapshot):
                 grad = None  # taken before an exchange has repaired the model, which it would spoil again
             # The leaf x is scaled: under push-sum the model is computed from it, so scaling the model would not last.
             before = getattr(self.state, "x", x).clone() if scale != 1 else None
@@ -365,7 +365,7 @@ class Live:
         begun = time.perf_counter()
         if self.nonfinite == "skip":
             self._repair_model()
-        if not finite(self.x):
+        if not is_finite(self.x):
             self.leave()
             self._refuse_to_send(self.x)
         self._end_exchanges()
@@ -415,7 +415,7 @@ class Live:
         for edge in self.edges.values():
             with self.hold(), torch.no_grad():
                 self._wait_for(lambda edge=edge: edge.free or not edge.open, self.timeout)
-                if edge.free and not finite(self.x):
+                if edge.free and not is_finite(self.x):
                     self._begin_exchange(edge)
                     self._wait_for(lambda edge=edge: not edge.pending, self.timeout)
 

@@ -9,7 +9,7 @@ from torch import Tensor
 
 from gossip import rng
 from gossip.algorithm import Algorithm, State
-from gossip.clocks.finite import FiniteNetwork, finite
+from gossip.clocks.finite import FiniteNetwork, is_finite
 from gossip.clocks.gradient import needs_lockstep
 from gossip.compress.compressor import counting, made_of
 from gossip.network.meter import Meter
@@ -237,7 +237,7 @@ def _is_in_flight_leaf(algorithm: Algorithm, x: Tensor, name: str) -> bool:
         algorithm.send(state, net)
     except ValueError:  # a compressor has refused the NaN
         return False
-    if not finite(leaf):
+    if not is_finite(leaf):
         return False
     try:
         leaf.fill_(math.nan)
@@ -245,7 +245,7 @@ def _is_in_flight_leaf(algorithm: Algorithm, x: Tensor, name: str) -> bool:
     except ValueError:
         return True
     return any(
-        not finite(node) for other, node in tree.nodes(after).items() if isinstance(node, Tensor) and other != name
+        not is_finite(node) for other, node in tree.nodes(after).items() if isinstance(node, Tensor) and other != name
     )
 
 
