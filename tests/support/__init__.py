@@ -4,6 +4,7 @@ import contextlib
 import ctypes
 import fcntl
 import gc
+import importlib
 import io
 import multiprocessing
 import os
@@ -22,6 +23,7 @@ import numpy as np
 import pytest
 import torch
 
+from gossip.network.transports.transport import OPEN_TRANSPORTS
 from gossip.testing.threads import in_threads as in_threads
 from tests.support.preloaded import PRELOADED
 
@@ -46,13 +48,37 @@ class Outcome(NamedTuple):
     exitcode: int | None
 
 
-def launch(function, size: int, folder: Path, *args, timeout: float = 60.0) -> list[Outcome]:
+def import_for_good(*modules: str) -> None:
+    """Import modules without garbage collection, and exempt them from later ones, also in forked processes."""
+    gc.disable()
+    for module in modules:
+        importlib.import_module(module)
+    gc.freeze()
+    gc.enable()
+
+
+def launch(function, size: int, folder: Path, *args, timeout: float = 60.0, imports=()) -> list[Outcome]:
     """Call `function(rank, size, store, *args)` in `size` processes and return their outcomes by rank.
 
     `store` is a `file://` rendezvous for `gossip.connect`. The test fails if a process has not ended after `timeout` seconds.
+    `imports` are large modules that the fork server lacks. One process then imports them, and forks the others.
     """
+    if imports:
+        arguments = imports, function, size, folder, args, timeout
+        return values(launch(_import_and_fork, 1, folder, *arguments, timeout=timeout + 120))[0]
     context = multiprocessing.get_context("forkserver")
     context.set_forkserver_preload(PRELOADED)
+    return _run_ranks(context, function, size, folder, args, timeout)
+
+
+def _import_and_fork(_rank, _size, _store, imports, *arguments) -> list[Outcome]:
+    with warnings.catch_warnings(action="ignore"):  # libraries warn of each other's deprecations
+        import_for_good(*imports)
+    multiprocessing.current_process().daemon = False  # a daemon may have no children
+    return _run_ranks(multiprocessing.get_context("fork"), *arguments)
+
+
+def _run_ranks(context, function, size, folder, args, timeout) -> list[Outcome]:
     store = f"file://{folder / f'store-{time.monotonic_ns()}'}"
     pipes = [context.Pipe(duplex=False) for _ in range(size)]
     processes = [
@@ -83,6 +109,17 @@ def launch(function, size: int, folder: Path, *args, timeout: float = 60.0) -> l
                 process.join(10)
     assert len(outcomes) == size, f"ranks {sorted(set(range(size)) - set(outcomes))} did not end within {timeout:g} s"
     return [outcomes[rank] for rank in range(size)]
+
+
+def close_transports() -> None:
+    """End the transports of a finished case, and keep the default group. Every rank must call it.
+
+    They would last until `gossip.disconnect`, and each has threads that wake a hundred times a second.
+    """
+    if torch.distributed.is_initialized():
+        torch.distributed.barrier()
+    while OPEN_TRANSPORTS:
+        OPEN_TRANSPORTS.pop().close(abort=False)
 
 
 def made_once(factory: pytest.TempPathFactory, name: str, make) -> Any:
@@ -121,7 +158,7 @@ def _child(function, rank, size, store, args, writer) -> None:
     os._exit(int(failed))  # without destructors, which might wait for a dead peer
 
 
-def under_torchrun(size: int, folder: Path, function, *args, timeout: float = 110) -> list[str]:
+def under_torchrun(size: int, folder: Path, function, *args, timeout: float = 110, imports=()) -> list[str]:
     """What `function(*args)` prints in each of `size` processes with the environment variables of torchrun.
 
     It takes 1 s. Torchrun itself takes 14 s, because it starts interpreters that import everything again.
@@ -129,7 +166,7 @@ def under_torchrun(size: int, folder: Path, function, *args, timeout: float = 11
     with socket.socket() as free:
         free.bind(("127.0.0.1", 0))
         port = free.getsockname()[1]
-    return values(launch(_torchrun, size, folder, port, folder, function, args, timeout=timeout))
+    return values(launch(_torchrun, size, folder, port, folder, function, args, timeout=timeout, imports=imports))
 
 
 def _torchrun(rank, size, store, port, folder, function, args) -> str:

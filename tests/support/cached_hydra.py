@@ -1,6 +1,7 @@
 """Keeps Hydra from repeating its work. Composing a config takes five times as long as a small run.
 
-Only functions of Hydra and OmegaConf are replaced, and only in pytest's own processes.
+Only functions of Hydra and OmegaConf are replaced, in pytest's processes and those of its fork server. A new
+interpreter has the real ones.
 """
 
 import collections
@@ -28,6 +29,12 @@ def install():
     omegaconf.base.parse = omegaconf._utils.parse = functools.cache(omegaconf.grammar_parser.parse)
     omegaconf.base.Metadata.__deepcopy__ = copy_metadata
     defaults_list._create_interpolation_map = create_interpolation_map
+
+
+def load_all():
+    """Parse every shipped file now."""
+    for path in schema.CONF.rglob("*.yaml"):
+        _loaded(path.read_text(encoding="utf-8"))
 
 
 def copy_metadata(metadata, memo):

@@ -15,10 +15,15 @@ from torch import nn
 
 import gossip
 import graphs
-from tests.support import made_once, under_torchrun
+from tests.support import close_transports, made_once, under_torchrun
 
 SIZE, STEPS, LR, CLIP = 3, 8, 0.01, 0.5
 TOKENS = torch.randint(16, (16 * SIZE, 5), generator=torch.Generator().manual_seed(1))
+
+# What one process imports for all ranks. Lightning itself reads the rank when it is imported, so each rank does that.
+ACCELERATE = ("accelerate", "datasets")
+LIGHTNING = ("torchmetrics",)
+TRANSFORMERS = ("transformers.trainer", "transformers.models.gpt2.modeling_gpt2", "peft")
 
 
 class Case(NamedTuple):
@@ -117,12 +122,12 @@ def assert_logged(logged, expected):
     assert logged["gossip/seconds_waited"] >= 0
 
 
-def failures(factory, check, names):
+def failures(factory, check, names, imports):
     """For each name, the tracebacks of `check(name, folder)` at all ranks. One launch serves all, as imports take long."""
 
     def run():
         folder = factory.mktemp("framework")
-        under_torchrun(SIZE, folder, _check_all, check, list(names), folder, timeout=280)
+        under_torchrun(SIZE, folder, _check_all, check, list(names), folder, timeout=280, imports=imports)
         found = [pickle.loads((folder / f"{r}.pickle").read_bytes()) for r in range(SIZE)]
         return {name: "".join(each.get(name, "not run after a failure\n") for each in found) for name in names}
 
@@ -141,6 +146,7 @@ def _check_all(check, names, folder):
         for number, name in enumerate(names):
             check(name, folder / str(number))
             found[name] = ""
+            close_transports()
     except Exception:
         found[name] = traceback.format_exc()
     (folder / f"{rank()}.pickle").write_bytes(pickle.dumps(found))

@@ -9,5 +9,6 @@ from tests.gossip.integrations import reference as ref
 @pytest.mark.slow
 @pytest.mark.parametrize("name", callbacks.NAMES)
 def test_callbacks_work_as_under_ddp(name, tmp_path_factory):
-    failure = ref.failures(tmp_path_factory, callbacks.check, callbacks.NAMES)[name]
+    imports = (*ref.LIGHTNING, *ref.TRANSFORMERS)
+    failure = ref.failures(tmp_path_factory, callbacks.check, callbacks.NAMES, imports)[name]
     assert not failure, failure

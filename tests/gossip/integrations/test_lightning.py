@@ -117,5 +117,5 @@ def compare(name, folder):
 
 @pytest.mark.parametrize("name", NAMES)
 def test_lightning_equals_the_plain_loop(name, tmp_path_factory):
-    failure = ref.failures(tmp_path_factory, check, NAMES)[name]
+    failure = ref.failures(tmp_path_factory, check, NAMES, ref.LIGHTNING)[name]
     assert not failure, failure
