@@ -7,7 +7,7 @@ import shutil
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from functools import partial
 from itertools import chain
 from pathlib import Path
@@ -34,6 +34,18 @@ def command(main: Callable[..., object]) -> None:
         main(words) if takes else main()
 
     sys.exit(run_command(sys.modules["__main__"].__doc__ or "", words or ["all"], print, act))
+
+
+def parse_choices(option: str, text: str, known: Collection[str]) -> list[str]:
+    """The distinct names in the value of an option such as `only=a,b`; all known ones if it is empty.
+
+    >>> parse_choices("only", "b,a,b", ["a", "b", "c"]), parse_choices("only", "", ["a", "b"])
+    (['b', 'a'], ['a', 'b'])
+    """
+    names = list(dict.fromkeys(text.split(","))) if text else list(known)
+    if unknown := [name for name in names if name not in known]:
+        raise ValueError(f"{option}={unknown[0]} is not part of the benchmark. Choose from {', '.join(known)}.")
+    return names
 
 
 def sweep(study: str, overrides: list[str]) -> Path:

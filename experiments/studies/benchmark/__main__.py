@@ -18,7 +18,7 @@ jobs=0          processes; 0: one per core
 out=FOLDER      for the trials, records and results (runs/benchmark). Repeat the command to resume
 """
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
@@ -28,7 +28,7 @@ from experiments.config.options import make_config, parse_count, split_options
 from experiments.record.keys import higher_is_better
 from experiments.runners.building import build
 from experiments.runners.pool import parallel_map
-from experiments.studies import command
+from experiments.studies import command, parse_choices
 from experiments.studies.benchmark.protocol import LEARNING_RATE, SCENARIOS, Entry, Scenario
 from experiments.studies.benchmark.results import Result, format_options, format_results, load_results, save_results
 from experiments.studies.benchmark.running import plan_search, run_entry
@@ -70,7 +70,7 @@ class Request(NamedTuple):
 def main(words: list[str]) -> None:
     """Tune and run the entries, and print a table for each scenario."""
     given, options = split_options(words, OWN)
-    names = _choose("scenario", given["scenario"], SCENARIOS)
+    names = parse_choices("scenario", given["scenario"], SCENARIOS)
     own = _read_own_entry(given, options)
     counts = {key: parse_count(key, given[key], "8") for key in ("trials", "seeds") if given[key]}
     jobs = parse_count("jobs", given["jobs"], "2", least=0)
@@ -110,7 +110,7 @@ def run_scenario(name: str, request: Request) -> list[Result]:
 def _select_entries(scenario: Scenario, request: Request) -> dict[str, Entry]:
     if request.own:
         return {"own": request.own}
-    return {key: scenario.entries[key] for key in _choose("only", request.only, scenario.entries)}
+    return {key: scenario.entries[key] for key in parse_choices("only", request.only, scenario.entries)}
 
 
 def _find_starts(scenario: Scenario, entries: Mapping[str, Entry], request: Request) -> dict[str, list[str]]:
@@ -136,13 +136,6 @@ def _check_entries(name: str, request: Request) -> None:
         build(make_config([*scenario.options.split(), *request.common, *start]))
     if request.own and any(entry.name == request.own.name for entry in scenario.entries.values()):
         raise ValueError(f"name={request.own.name} is that of another entry. Each needs its own. Give another name.")
-
-
-def _choose(option: str, text: str, known: Collection[str]) -> list[str]:
-    names = list(dict.fromkeys(text.split(","))) if text else list(known)
-    if unknown := [name for name in names if name not in known]:
-        raise ValueError(f"{option}={unknown[0]} is not part of the benchmark. Choose from {', '.join(known)}.")
-    return names
 
 
 def _read_own_entry(given: Mapping[str, str], options: Sequence[str]) -> Entry | None:

@@ -25,7 +25,7 @@ from experiments.config.options import make_config, parse_count, split_options
 from experiments.record.settings import find_differences
 from experiments.runners.building import build
 from experiments.runners.pool import parallel_map
-from experiments.studies import command
+from experiments.studies import command, parse_choices
 from experiments.studies.frontier import measuring, scores
 from experiments.studies.frontier.entries import BENCHMARKS, Benchmark, Entry
 
@@ -52,7 +52,8 @@ def main(words: list[str]) -> None:
     if own["benchmark"] not in BENCHMARKS:
         raise ValueError(f"benchmark={own['benchmark']} is unknown. Choose one of {', '.join(BENCHMARKS)}.")
     benchmark = BENCHMARKS[own["benchmark"]]
-    splits, jobs = _chosen("split", own["split"], benchmark.splits), parse_count("jobs", own["jobs"], "2", least=0)
+    splits = parse_choices("split", own["split"], benchmark.splits)
+    jobs = parse_count("jobs", own["jobs"], "2", least=0)
     method = next((word.partition("=")[2] for word in options if word.startswith(("algorithm=", "recipe="))), None)
     if method is None and (own["tune"] or own["name"]):
         raise ValueError(
@@ -64,7 +65,7 @@ def main(words: list[str]) -> None:
         )
     if method is None:
         known = {**benchmark.entries, **benchmark.further} if own["only"] else benchmark.entries
-        entries = {key: known[key] for key in _chosen("only", own["only"], known)}
+        entries = {key: known[key] for key in parse_choices("only", own["only"], known)}
         common, stored = options, []
     else:
         entry = Entry(
@@ -89,13 +90,6 @@ def main(words: list[str]) -> None:
     scores.save(found, folder / scores.file_of(benchmark))
     scores.figure(found).savefig(picture := folder / f"{benchmark.study}.png", dpi=130)
     print(f"figure: {picture}")
-
-
-def _chosen(option: str, text: str, known: Any) -> list[str]:
-    names = list(dict.fromkeys(text.split(","))) if text else list(known)
-    if unknown := [name for name in names if name not in known]:
-        raise ValueError(f"{option}={unknown[0]} is not part of the benchmark. Choose from {', '.join(known)}.")
-    return names
 
 
 def _rivals(benchmark: Benchmark, entry: Entry, splits: Sequence[str]) -> list[scores.Score]:
