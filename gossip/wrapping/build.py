@@ -91,6 +91,7 @@ def wrap(
         interval: the time between two exchanges in seconds, in place of `local_steps`: the first step that ends later
             exchanges. Slow workers then take fewer steps, and the others hardly wait for them. Put the loop into
             `with optimizer.join():`, as the workers' loops end at different exchanges. The live clock needs no `join`.
+            A worker weighs as much as its share of the steps, even under ExactDiffusion, EXTRA and LEAD. KGT stays exact.
         buckets: the number of groups of parameters. Each group is stepped and sent as soon as its gradients are complete, so
             the exchange of the last layers starts while the backward pass works on the first ones. The result is the same, to the
             last bit. For algorithms whose exchange is x ← W x (DPSGD, SGP, gradient tracking), in the last step of a round.

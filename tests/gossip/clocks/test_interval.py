@@ -124,6 +124,25 @@ def test_methods_that_divide_by_the_steps_of_a_round_stay_exact(name):
     torch.testing.assert_close(last.x, B.mean(0).expand(N, -1), rtol=0, atol=1e-3)
 
 
+@pytest.mark.parametrize(("name", "end"), [("KGT", 0.5), *((name, 0.75) for name in SHARED_COUNT)])
+def test_under_wrap_only_kgt_gives_a_slow_worker_its_full_weight(name, end, monkeypatch):
+    """Worker i has its optimum at i, and worker 1 takes three of four steps."""
+    clock = threading.local()
+    monkeypatch.setattr("time.perf_counter", lambda: getattr(clock, "now", 0.0))
+
+    def train(transport):
+        x, algorithm = torch.nn.Parameter(X0[:1].clone()), getattr(gossip, name)()
+        sgd = torch.optim.SGD([x], lr=0.1)
+        optimizer = gossip.wrap(sgd, algorithm, graphs.complete(2), interval=3.0, transport=transport)
+        while optimizer.rounds < 100:
+            clock.now = getattr(clock, "now", 0.0) + (3.0, 1.0)[transport.rank]
+            x.grad = x.detach() - transport.rank
+            optimizer.step()
+        return x.item()
+
+    assert wrapped_in_threads(2, train) == pytest.approx([end, end], abs=1e-3)
+
+
 def test_each_worker_takes_its_own_batches_in_order_and_the_round_waits_for_the_last_step():
     taken = [[] for _ in range(N)]
 
