@@ -350,8 +350,11 @@ class Algorithm(ABC):
             if name.partition(".")[0] == "outer" or any(optimizer.factory is option for option in other_options)
         ]
 
-    def adopt_gradient_buffer(self, state: State, buffer: Tensor) -> State:
-        """The state, which may from now on work in the buffer (1, d) where `wrap` collects the gradients, to save copies."""
+    def adopt_gradient_buffer(self, state: State, get_buffer: Callable[[], Tensor]) -> State:
+        """The state, which may from now on work in the buffer (1, d) where `wrap` collects the gradients, to save copies.
+
+        `get_buffer` allocates it. Most algorithms never need one, as the user's optimizer reads the gradients where they are.
+        """
         return state
 
     # -- its options -------------------------------------------------------------------------------------------------

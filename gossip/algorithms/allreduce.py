@@ -1,5 +1,6 @@
 """All-reduce SGD: the centralized baseline, in which every worker applies the average gradient."""
 
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
@@ -86,9 +87,9 @@ class AllReduce(Algorithm):
     def init(self, x: Tensor, net: Network) -> State:
         return State(x, torch.zeros_like(x), LocalOptimizer(self.optimizer, x))
 
-    def adopt_gradient_buffer(self, state: State, buffer: Tensor) -> State:
+    def adopt_gradient_buffer(self, state: State, get_buffer: Callable[[], Tensor]) -> State:
         """Average in that buffer, which saves two copies in each step. A subclass may need its gradient for longer."""
-        return state._replace(g=buffer) if type(self) is AllReduce else state
+        return state._replace(g=get_buffer()) if type(self) is AllReduce else state
 
     def compute(self, state: State, grad: Gradient) -> State:
         state.g.copy_(grad(state.x))

@@ -425,7 +425,7 @@ def _start_rounds(row: ModelRow, algorithm: Algorithm, net: Network, options: Lo
     state = row.init_state(algorithm, net)
     # A run that outlives a failed exchange cannot lend its buffer, as that exchange may still write to it.
     if options["on_loss"] == "stop":
-        state = algorithm.adopt_gradient_buffer(state, row.g)
+        state = algorithm.adopt_gradient_buffer(state, lambda: row.g)
     timing = {"local_steps": options["local_steps"], "overlap": options["overlap"], "where": row.describe_nonfinite}
     if options["buckets"] > 1:
         return BucketRounds(

@@ -1376,7 +1376,6 @@ def _memory(rank, size, store):
     return said
 
 
-@pytest.mark.slow
 def test_no_row_per_neighbour_is_held(tmp_path):
     """Two neighbours, two chunks of each, and scratch space for payloads."""
     chunks = 2 * 2 * CHUNK / (4 * WIDE)
