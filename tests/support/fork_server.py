@@ -2,8 +2,11 @@
 
 import gc
 
+import torch
+
 from tests.support import import_for_good
 
+torch.set_num_threads(1)  # once OpenMP has started threads here, a forked process would wait for them for ever
 gc.set_threshold(20_000, 20, 20)  # as in pytest's own processes
 import_for_good(
     # The import of sklearn takes seconds, and so does that of torch._dynamo, which torch.optim needs for the first optimizer.
