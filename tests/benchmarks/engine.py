@@ -13,6 +13,7 @@ from torch.nn.functional import cross_entropy
 import gossip
 import graphs
 from experiments.data.models import cnn
+from gossip.oracle.objective import Objective
 from gossip.oracle.vectorised import Vectorised
 from gossip.state.layout import Layout
 
@@ -134,7 +135,8 @@ def convolutions(n: int) -> tuple[Callable[[], object], Callable[[], object]]:
     oracle, together = gossip.Oracle(model, cross_entropy), Vectorised(model, gossip.Layout.of(model))
     x = oracle.layout.flatten(model).expand(n, -1).clone()
     batch = torch.rand(n, BATCH, 784), torch.randint(10, (n, BATCH))
-    return lambda: oracle(x, *batch), lambda: together.gradients(cross_entropy, x, batch, None, (), torch.empty_like(x))
+    objective = Objective(cross_entropy)
+    return lambda: oracle(x, *batch), lambda: together.gradients(objective, x, batch, None, (), torch.empty_like(x))
 
 
 def threaded(n: int, threads: int) -> Callable[[], object]:

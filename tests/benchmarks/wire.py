@@ -96,7 +96,7 @@ class _Nothing:
 
     rank, size, staged = 0, 3, False
 
-    def prepare(self, outgoing: dict, incoming: dict, first: bool = True) -> dict:
+    def prepare(self, outgoing: dict, incoming: dict, headers: bool = True) -> dict:
         return incoming
 
     def start(self, batch: dict, round: int) -> None:
@@ -113,9 +113,10 @@ def own_python(d: int) -> Callable[[], object]:
     net = gossip.Network(graphs.as_schedule(graphs.ring(3)), gossip.Placement.even(3, 3, 0), cast(Any, _Nothing()))
     x, rounds = torch.randn(1, d), iter(range(10**9))
 
-    def exchange() -> None:
+    def exchange() -> gossip.Network:
         net.begin(next(rounds))
         net.mix(x)
+        return net
 
     return exchange
 
