@@ -1,5 +1,6 @@
 """The assumptions that `gossip.network.transports.gloo` lists, in their order, with both ranks of a group in this process."""
 
+import os
 import sys
 from concurrent.futures import ThreadPoolExecutor
 
@@ -28,6 +29,10 @@ def sockets_of(store, ranks):
     return found
 
 
+def list_inodes(is_wanted):
+    return {os.fstat(each.fileno()).st_ino for _, each in sockets._tcp_sockets() if is_wanted(each)}
+
+
 def connected_pair(lazy):
     store = dist.HashStore()
 
@@ -53,8 +58,11 @@ def test_a_lazy_group_is_made_alone_and_publishes_where_it_listens():
 def test_a_pair_has_one_connection_for_each_interface_which_gloo_closes_when_it_ends(lazy):
     groups, found = connected_pair(lazy)
     assert found.count_connections() == 4  # both ends of two
+    ends = list_inodes(lambda each: each in found and not sockets._is_listening(each))
     found.shut_down()
-    until(lambda: found.count_connections() == 0)
+    # A connection that was reset has no peer, so it is no longer counted even before gloo has noticed and closed it.
+    until(lambda: not ends & list_inodes(lambda each: True))
+    assert (len(ends), found.count_connections()) == (4, 0)
     with pytest.raises(RuntimeError, match="closed|reset"):
         groups[0].recv([torch.empty(1)], 1, gloo.UNUSED_TAG)
 
