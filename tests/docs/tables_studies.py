@@ -6,7 +6,7 @@ from experiments.studies.benchmark.protocol import SCENARIOS
 from experiments.studies.benchmark.results import format_results, load_results, rank_results
 from tests.tables import table
 
-HEADLINE = {"images_8": "WAN, 8 workers", "images_32": "WAN, 32 workers", "ring_16": "ring of 16"}
+HEADLINE = {"images_8": "WAN, 8 workers", "images_32": "WAN, 32 workers", "ring_16": "ring of 16", "geant": "GÉANT, 37"}
 
 
 def in_full(name):
@@ -18,7 +18,8 @@ def describe_setup(entry):
     setups = [result.setup for name in HEADLINE for result in load_results(name) if result.name == entry]
     optimizer, compression = (" or ".join(sorted({s[key] for s in setups})) for key in ("optimizer", "compression"))
     overlap = {"yes": "overlap", "no": "no overlap"}.get(" ".join({s["overlap"] for s in setups}), "overlap as tuned")
-    return f"{optimizer}; {compression.replace(' bits or', ' or')}; {overlap}"
+    compression = compression.replace(" bits or", " or").replace("none", "no compression")
+    return f"{optimizer}; {compression}; {overlap}"
 
 
 def headline(entries):
