@@ -6,7 +6,12 @@ from experiments.studies.benchmark.protocol import SCENARIOS
 from experiments.studies.benchmark.results import format_results, load_results, rank_results
 from tests.tables import table
 
-HEADLINE = {"images_8": "WAN, 8 workers", "images_32": "WAN, 32 workers", "ring_16": "ring of 16", "geant": "GÉANT, 37"}
+HEADLINE = {
+    "images_8": "WAN, 8 workers",
+    "images_32": "WAN, 32 workers",
+    "ring_16": "ring, 16 workers",
+    "geant": "GÉANT, 37 workers",
+}
 
 
 def in_full(name):
