@@ -97,8 +97,10 @@ def test_programs_get_the_front_whether_or_not_its_rows_have_an_asterisk(tmp_pat
     assert [line["pareto"] for line in csv.DictReader(result.table("csv").splitlines())] == ["megabytes"] * 2
 
 
-def test_notes_of_one_kind_share_a_line(tmp_path):
-    for copy in ("old", "new"):
+def test_notes_of_one_kind_share_a_line(tmp_path, monkeypatch):
+    make_header = writing.make_header
+    for copy, day in {"old": "2026-01-01", "new": "2026-01-02"}.items():  # the clock's whole seconds may tie
+        monkeypatch.setattr(writing, "make_header", lambda setting, day=day: make_header(setting) | {"started": day})
         for name in ("One", "Two"):
             write_runs(tmp_path / copy, name, [*LEADER, None], change=lambda seed: {"batch": seed % 2})
         writing.write_status(tmp_path / copy / "refused", {"status": "incompatible", "reason": "W is not symmetric"})

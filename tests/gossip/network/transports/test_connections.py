@@ -153,6 +153,7 @@ def test_a_message_that_nobody_awaits_any_more_does_not_block_the_end(end, tmp_p
 
 INTERRUPTED = """
 import os, signal, sys, threading, time, torch, gossip
+signal.signal(signal.SIGINT, signal.default_int_handler)  # a shell's background jobs ignore it
 rank = int(os.fork() == 0)
 transport = gossip.connect(rank, 2, sys.argv[1], timeout=60)
 if rank:
