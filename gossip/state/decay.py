@@ -9,6 +9,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from gossip.state.blocks import BlockHook, Edit, Index
 from gossip.state.by_shape import bind_layout
 from gossip.state.layout import Layout
 from gossip.state.optimizer import OptimizerFactory, refuse_unless_row_wise
@@ -76,14 +77,26 @@ class WithoutDecay:
             if name in self.names:
                 view.zero_()
         group["weight_decay"] = 0.0
-
-        def apply(optimizer: torch.optim.Optimizer, args: Any, kwargs: Any) -> None:
-            (group,) = optimizer.param_groups
-            (x,) = group["params"]
-            if group.get("decoupled_weight_decay", isinstance(optimizer, torch.optim.AdamW)):
-                x.data.addcmul_(x.data, decay, value=-group["lr"])
-            else:  # a new tensor, because the gradient is borrowed
-                x.grad = torch.addcmul(x.grad, x.data, decay, value=-1 if group.get("maximize") else 1)
-
-        optimizer.register_step_pre_hook(apply)
+        optimizer.register_step_pre_hook(_Decay(decay, isinstance(optimizer, torch.optim.AdamW)))
         return made
+
+
+class _Decay(BlockHook):
+    """Weight decay with a factor (d,) for each number. It is decoupled if the optimizer's options or its class say so."""
+
+    def __init__(self, factors: Tensor, decoupled: bool) -> None:
+        self.factors, self.decoupled = factors, decoupled
+
+    def __call__(self, optimizer: torch.optim.Optimizer, args: Any, kwargs: Any) -> None:
+        (group,) = optimizer.param_groups
+        self._decay(group, (slice(None), slice(None)))
+
+    def prepare(self, g: Tensor) -> Edit:
+        return self._decay
+
+    def _decay(self, group: dict[str, Any], index: Index) -> None:
+        (x,), factors = group["params"], self.factors[index[1]]
+        if group.get("decoupled_weight_decay", self.decoupled):
+            x.data.addcmul_(x.data, factors, value=-group["lr"])
+        else:  # a new tensor, because the gradient is borrowed
+            x.grad = torch.addcmul(x.grad, x.data, factors, value=-1 if group.get("maximize") else 1)

@@ -13,6 +13,7 @@ import torch
 from torch import Tensor
 from torch.optim.lr_scheduler import ChainedScheduler, CosineAnnealingLR, OneCycleLR, SequentialLR
 
+from gossip.state.blocks import BlockHook, Edit, Index, can_step_in_blocks, step_in_blocks
 from gossip.state.layout import Layout
 from gossip.state.memory import split_for_cache
 from gossip.state.sums import Sum, try_sums
@@ -98,13 +99,34 @@ def clipped(optimizer: OptimizerFactory, norm: float) -> OptimizerFactory:
 
 
 def _clip(optimizer: OptimizerFactory, norm: float, params: Iterable[Tensor]) -> Any:
-    def clip(optimizer: torch.optim.Optimizer, args: Any, kwargs: Any) -> None:
-        for p in optimizer.param_groups[0]["params"]:  # a new tensor, because the gradient is borrowed
-            p.grad = p.grad * (norm / torch.linalg.vector_norm(p.grad, dim=1, keepdim=True)).clamp_(max=1)
-
     made = optimizer(params)
-    (made[0] if isinstance(made, tuple) else made).register_step_pre_hook(clip)
+    (made[0] if isinstance(made, tuple) else made).register_step_pre_hook(_Clipping(norm))
     return made
+
+
+class _Clipping(BlockHook):
+    """Scales each row of the gradient down to a norm."""
+
+    reads_rows = True
+
+    def __init__(self, norm: float) -> None:
+        self.norm = norm
+
+    def __call__(self, optimizer: torch.optim.Optimizer, args: Any, kwargs: Any) -> None:
+        for p in optimizer.param_groups[0]["params"]:  # a new tensor, because the gradient is borrowed
+            p.grad = p.grad * self._compute_factors(p.grad)
+
+    def prepare(self, g: Tensor) -> Edit:
+        factors = self._compute_factors(g)
+
+        def scale(group: dict[str, Any], index: Index) -> None:
+            (block,) = group["params"]
+            block.grad = block.grad * factors[index[0]]
+
+        return scale
+
+    def _compute_factors(self, g: Tensor) -> Tensor:
+        return (self.norm / torch.linalg.vector_norm(g, dim=1, keepdim=True)).clamp_(max=1)
 
 
 def skip_unused(optimizer: OptimizerFactory, layout: Layout) -> OptimizerFactory:
@@ -247,7 +269,8 @@ class LocalOptimizer(RowOptimizer):
             group = self.optimizer.param_groups[0]
             _step_with_momentum(x, g, velocity, group["lr"], group["momentum"])
         else:
-            step_without_wrappers(self.optimizer)
+            _step_rows(self.optimizer)
+        self._param.grad = None  # it is borrowed, and its owner may free it
         if self.scheduler is not None:
             vars(self.optimizer)["_opt_called"] = True  # a scheduler warns unless the optimizer has stepped first
             if self.progress is not None:
@@ -279,7 +302,7 @@ class LocalOptimizer(RowOptimizer):
         before = {
             name: [piece.clone() for piece in get_unused_pieces(rows)] for name, rows in get_stepped_rows().items()
         }
-        step_without_wrappers(self.optimizer)
+        _step_rows(self.optimizer)
         for name, rows in get_stepped_rows().items():
             start = float(self.optimizer.param_groups[0].get(BEGINS_AT.get(name, ""), 0))
             for i, piece in enumerate(get_unused_pieces(rows)):
@@ -339,6 +362,15 @@ class LocalOptimizer(RowOptimizer):
         return new
 
 
+def _step_rows(optimizer: torch.optim.Optimizer) -> None:
+    """One step of an optimizer whose parameter is a stack of rows; block by block if that is large."""
+    hooks: list[Any] = [*getattr(optimizer, "_optimizer_step_pre_hooks", {0: None}).values()]
+    if can_step_in_blocks(optimizer, hooks) and _has_only_pre_hooks(optimizer):
+        step_in_blocks(optimizer, hooks, _unwrap_step(type(optimizer).step))
+    else:
+        step_without_wrappers(optimizer)
+
+
 def step_without_wrappers(optimizer: torch.optim.Optimizer) -> None:
     """`optimizer.step()`, but without torch's wrappers if they have nothing to do. They take longer than a small model's step."""
     optimizer_class: Any = type(optimizer)
@@ -377,9 +409,12 @@ def is_plain_sgd(optimizer: torch.optim.Optimizer) -> bool:
 
 def _has_plain_step(optimizer: torch.optim.Optimizer) -> bool:
     """Whether a step calls the method of the class, perhaps through a learning-rate scheduler, and no functions of the user."""
-    pre_hooks = getattr(optimizer, "_optimizer_step_pre_hooks", True)
-    post_hooks = getattr(optimizer, "_optimizer_step_post_hooks", True)
-    if pre_hooks or post_hooks or any(_GLOBAL_HOOKS):
+    return not getattr(optimizer, "_optimizer_step_pre_hooks", True) and _has_only_pre_hooks(optimizer)
+
+
+def _has_only_pre_hooks(optimizer: torch.optim.Optimizer) -> bool:
+    """Whether a step is plain but for the optimizer's own hooks before it."""
+    if getattr(optimizer, "_optimizer_step_post_hooks", True) or any(_GLOBAL_HOOKS):
         return False
     class_step = type(optimizer).step
     own_step = vars(optimizer).get("step", class_step)
