@@ -39,6 +39,12 @@ def train(algorithm):
     return simulated(algorithm, force=True)
 
 
+def sampled_record():
+    """A record whose model consists of some of its rows."""
+    *_, last = gossip.simulate(gradient, gossip.FedAvg(count=1), graphs.complete(N), 3, x0=START[0])
+    return last
+
+
 def train_on(task):
     *_, last = gossip.simulate(task, gossip.DPSGD(), graphs.ring(N), 2, accumulate=2)
     return last.x, task.evaluate(last.x)
@@ -126,6 +132,8 @@ CASES = {
         "gossip.DPSGD(gossip_steps=3, accelerated=True)",
         "gossip.NoLoCo(fragments=2)",
         "gossip.DiLoCo(fragments=2)",
+        "gossip.DiLoCo(by='graph')",
+        "gossip.FedAvg(count=2)",
         "gossip.MoniquaSGD(theta=4.0)",
         "gossip.PrivateSGD(clip=1.0, sigma=0.5)",
         "gossip.Decor(clip=1.0, sigma=0.5, correlated=0.5)",
@@ -163,6 +171,8 @@ CASES = {
         f"used(gossip.Cost({CONSTANT}, gossip.Links([[0.01] * 4] * 4, 1e6, hosts=[0, 0, 1, 1])), time_with)",
         f"gossip.Cost({CONSTANT}, gossip.two_level(4, 2))",
         f"gossip.Cost(gossip.work.Slow({CONSTANT}, 3.0, (1,)))",
+        f"gossip.Cost({CONSTANT}, gossip.routed(graphs.path(4), bandwidth=1e6, latency=1e-3), relay=False)",
+        f"used(gossip.Cost({CONSTANT}, gossip.routed(graphs.ring(4), bandwidth=1e6, latency=1e-3)), time_with)",
         "gossip.Cost(gossip.work.Exponential(0.1))",
         "gossip.Cost(gossip.work.LogNormal(0.1, 0.5))",
     ],
@@ -175,6 +185,7 @@ CASES = {
     ],
     (lambda layout: layout.views(START[0, :10])): ["gossip.Layout.of(linear_model())"],
     tuple: ["next(iter(gossip.simulate(gradient, gossip.DPSGD(), graphs.ring(4), 1, x0=START)))"],
+    (lambda record: (tuple(record), record.model)): ["sampled_record()"],
     follow: ["plan()"],
     differentiate: [
         "gossip.Oracle(linear_model(), torch.nn.functional.mse_loss)",
@@ -185,7 +196,10 @@ CASES = {
         f"gossip.LocalOptimizer(gossip.scheduled({MOMENTUM}, {HALVING}), START.clone())",
     ],
     exchange: ["gossip.Network(graphs.as_schedule(graphs.ring(4)))"],
-    advance: [f"used(gossip.Timeline(gossip.Cost({CONSTANT}, gossip.Links(1e-3, 1e6)), 4), advance)"],
+    advance: [
+        f"used(gossip.Timeline(gossip.Cost({CONSTANT}, gossip.Links(1e-3, 1e6)), 4), advance)",
+        f"used(gossip.Timeline(gossip.Cost({CONSTANT}, gossip.routed(graphs.ring(4), bandwidth=1e6)), 4), advance)",
+    ],
     train_on: [
         "task('quadratic.random_quadratic', d=4)",
         "task('linear.least_squares')",

@@ -142,7 +142,8 @@ def test_results_of_the_benchmark(release, tmp_path):
     found = results.load_results("images_8", release / "benchmark")
     results.save_results(found, tmp_path / "images_8.jsonl")
     assert results.load_results("images_8", tmp_path) == found
+    version, accuracy = {"0.4.0": (1, "**84.96** ± 0.67"), "0.5.0": (2, "**87.23** ± 0.45")}[release.name]
     for line, result in zip(stored, found, strict=True):
-        assert line.pop("format") == 1
+        assert line.pop("format") == version
         assert {key: result._asdict()[key] for key in line} == line
-    assert "| DiLoCo | **84.96** ± 0.67 |" in results.format_results(SCENARIOS["images_8"], found)
+    assert f"| DiLoCo | {accuracy} |" in results.format_results(SCENARIOS["images_8"], found)

@@ -30,6 +30,7 @@ ARCHIVES = {
     3: "version-3.tar.xz",
     4: "version-3-0.3.0.tar.xz",
     5: "version-3-0.4.0.tar.xz",
+    6: "version-4-0.5.0.tar.xz",
 }
 N, MIDDLE, END = 3, 3, 6
 SIGN = ["compressor=sign", "algorithm.gamma=0.3"]
@@ -62,7 +63,19 @@ def commands(release):
     runs["dpsgd-timed"] = ["cost=wan", "optimizer=adam", "scheduler=step"]
     runs["dpsgd-hybrid"] = ["clock=hybrid", "cost=lan", "n=4", "clock.groups=2"]
     runs["dpsgd-bound"] = ["clock=swarm", "cost=stragglers", "clock.bound=1", "local_steps=2"]
-    if release > 4:  # the states that this release added, and one of each clock
+    if release > 5:  # the states that this release added, and one of each clock
+        runs = {name: runs[name] for name in ("choco", "sgp-asynchronous", "dpsgd-timed")}
+        fedavg = ["algorithm=fedavg", "algorithm.count=2", "n=5", "local_steps=2"]
+        runs["fedavg"] = [*fedavg, "checkpoint_sharded=true"]
+        runs["fedavg-adam"] = [*fedavg, "optimizer=adam", "scheduler=step"]
+        runs["random_walk-adam"] = ["algorithm=random_walk", "n=5", "optimizer=adam"]
+        runs["dpsgd-asynchronous-adam"] = ["clock=asynchronous", "cost=stragglers", "optimizer=adam"]
+        runs["compressed_allreduce-overlap"] = ["algorithm=compressed_allreduce", "compressor=nearest", "overlap=true"]
+        runs["beer-overlap"] = ["algorithm=beer", *SIGN, "overlap=true"]
+        routed = ["cost=routed", "cost.links.latency=0.01", "local_steps=2", "overlap=true"]
+        runs["diloco-routed"] = ["algorithm=diloco", *routed]
+        runs["diloco-graph"] = ["algorithm=diloco", "algorithm.by=graph", "compressor=nearest", *routed]
+    elif release > 4:
         runs = {name: runs[name] for name in ("choco", "sgp-asynchronous", "dpsgd-timed")}
         runs["spice"] = [
             "algorithm=spice",
@@ -111,6 +124,13 @@ def loops(release):
         }
     if release > 4:
         runs["spice"] = gossip.SPICE(density=0.5), {}
+    if release > 5:
+        runs |= {
+            "beer": (gossip.BEER(compressor=gossip.TopK(0.3), gamma=0.3), {}),
+            "compressed_allreduce": (gossip.CompressedAllReduce(compressor=gossip.NearestRounding(4)), {}),
+            "fedavg": (gossip.FedAvg(count=2), {}),
+            "random_walk": (gossip.RandomWalk(), {}),
+        }
     for name, (algorithm, _) in list(runs.items()):
         if algorithm.overlaps and not (name == "sparseloco" and release <= 4):  # it had no overlap then
             runs[f"{name}-overlap"] = algorithm, {"overlap": True}

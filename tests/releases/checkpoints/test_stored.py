@@ -25,7 +25,7 @@ def stored(tmp_path_factory):
     folders = {release: tmp_path_factory.mktemp(f"release-{release}") for release in RELEASES}
     for release, folder in folders.items():
         extract(Path(__file__).with_name(runs.ARCHIVES[release]), folder)
-        assert torch.load(folder / "dpsgd.pt")["version"] == min(release, 3)
+        assert torch.load(folder / "dpsgd.pt")["version"] == int(runs.ARCHIVES[release].removeprefix("version-")[0])
     return folders
 
 
