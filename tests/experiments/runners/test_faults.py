@@ -181,6 +181,8 @@ def test_after_a_restart_the_survivors_agree_on_their_average(kind):
             state = last
         left = torch.tensor([0, 1, 3, 4, 5])
         x = algorithm.params(state)[left].clone()
+        if algorithm.unites and not algorithm.averages_all:  # FedAvg's models are equal here, and could not approach
+            x += rows(6)[left]
         net = gossip.Network(remaining_subgraph(graphs.ring(6), tuple(left.tolist())).schedule)
         state = algorithm.restart(state, x.clone(), left, net)
         least = gossip.consensus_distance(x) * (1e-6 if algorithm.errors_vanish else 0.05)
