@@ -33,6 +33,10 @@ from gossip.testing.threads import in_threads
 
 LAWS = Laws()
 Cases = list[Case]
+_FILTERS = (
+    "A method that filters its neighbours may reject the distant models of this law by design: pass "
+    'skip=["consensus", "restart"].'
+)
 _COMPARING = (
     "ownership",
     "rows",
@@ -292,7 +296,7 @@ def conservation(case: Case) -> None:
 @LAWS.add(
     _if(lambda a: a.unites and a.requires),
     "a wrong sign or too large a consensus step; a property of W that is missing in `requires`. Personalized methods set "
-    "unites = False.",
+    "unites = False. " + _FILTERS,
 )
 def consensus(case: Case) -> None:
     """Without gradients, models that start apart approach each other on every schedule that is accepted."""
@@ -350,7 +354,7 @@ def exact(case: Case) -> None:
 
 @LAWS.add(
     _if(lambda a: a.restarts),
-    "restart keeps memory of the former graph. If that cannot be mended, set restarts = False.",
+    "restart keeps memory of the former graph. If that cannot be mended, set restarts = False. " + _FILTERS,
 )
 def restart(case: Case) -> None:
     """After the loss of a worker, the others continue, keep what is conserved, and approach each other."""

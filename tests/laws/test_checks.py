@@ -446,3 +446,25 @@ def test_wrong_arguments_are_no_violations():
         check_compressor(gossip.Sign(), skip=["row"])
     with pytest.raises(gossip.Incompatible, match="static"):
         check_algorithm(gossip.Choco(), graphs.one_peer_exponential(4))
+
+
+class Filtering(Plain):
+    """Averages only with the neighbours that are near, as defences against Byzantine workers do."""
+
+    mixes = ()
+
+    def send(self, state, net):
+        net.send(state.x)
+
+    def receive(self, state, net):
+        (heard,), x = net.receive_each(), state.x[:, None]
+        near = (heard - x).norm(dim=2) <= 0.3 * x.norm(dim=2)
+        state.x.add_(((net.weights.to(x) * near)[..., None] * (heard - x)).sum(1))
+        return state
+
+
+@pytest.mark.parametrize("law", ["consensus", "restart"])
+def test_the_hint_for_a_filter_of_neighbours_names_the_laws_to_skip(law):
+    with pytest.raises(AssertionError, match=r'filters its neighbours.*skip=\["consensus", "restart"\]'):
+        check_algorithm(Filtering(), only=[law])
+    assert not check_algorithm(Filtering(), only=[law], skip=["consensus", "restart"]).passed
