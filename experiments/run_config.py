@@ -81,6 +81,7 @@ class RunConfig(TypedDict):
     budget: str | None
     fitted: dict[str, str] | None
     interval: float | None
+    init: str
 
 
 def get_resume_folder(config: RunConfig) -> Path:

@@ -30,6 +30,7 @@ tokens: null          # of all workers together, for a language model; sets roun
 budget: null          # simulated:7.5 (seconds) or megabytes:10 (per worker); sets rounds, and stretches warm-up and decay
 fitted: null          # written by a budget: the keys that follow from it
 seed: 0               # of the data split, the initial model and all sampling; random graphs have their own, topology.seed
+init: common          # all workers start from one model; independent: each worker draws its own
 batch: 32             # samples per worker and local step
 accumulate: 1         # batches per local step, one after the other: the step of a batch that is so many times as large
 label_smoothing: 0.0  # share of a target that goes evenly to all classes, in training
@@ -113,13 +114,14 @@ hydra:
       clip              the maximum 2-norm of each worker's gradient
       overlap           send before the gradient: the exchange is in flight meanwhile
       seed              of the data split, the start and all randomness; only random graphs have their own, topology.seed
+      init              common: all workers start from one model; independent: each worker draws its own initial model
       launch            here: all workers in this process; workers: a process each; blocks: several in each process
       clock             lockstep: rounds; asynchronous, swarm, hybrid, adaptive, paced: virtual time; live: real time,
                         with launch=workers
       cost              simulated seconds: stragglers, lan, wan, datacenter, routed, fibre, file; none
       faults            kill, rejoin, pause, cut, drop: failures of workers and links, simulated or real
       attack            sign_flip, label_flip, noise, inner_product, a_little_is_enough, dissensus, mimic: what some workers
-                        send; metrics are of the honest ones
+                        send; metrics are of the honest ones. FILE.py:NAME is an attack of your own
       compile           true: gradients are compiled, which needs a C++ compiler; auto: if the run is long enough to earn it back
       force             run although the algorithm refuses the schedule
       nonfinite         stop: a model that holds NaN ends the run, and its worker is named; skip: that worker is left out of the

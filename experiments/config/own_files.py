@@ -31,6 +31,7 @@ LINKED = {
     "optimizer": (),
     "weights": ("n", "topology", "seed"),
     "partition": (),
+    "attack": (),
 }
 _GRAPH_GROUPS = ("topology", "weights", "schedule")  # they may ask for the label histograms
 _FROM_TASK = ("seed", "inputs", "columns")  # the arguments that a task gives its partition, after the labels and n
@@ -124,6 +125,7 @@ def _make_node(group: str, choice: str) -> dict[str, Any]:
     from torch.optim import Optimizer  # here, as --help does not need torch
 
     from gossip import Algorithm
+    from gossip.attacks import Attack
 
     if not re.search(r"\.py:\w+$", choice):
         raise ValueError(f"{group}={choice} names no class or function in the file. Write {group}=FILE.py:NAME.")
@@ -135,6 +137,8 @@ def _make_node(group: str, choice: str) -> dict[str, Any]:
         )
     if group == "algorithm" and inspect.isclass(target) and not issubclass(target, Algorithm):
         raise ValueError(f"{group}={choice} is no algorithm. Name a subclass of gossip.Algorithm.")
+    if group == "attack" and inspect.isclass(target) and not issubclass(target, Attack):
+        raise ValueError(f"{group}={choice} is no attack. Name a subclass of gossip.attacks.Attack.")
     parameters = list(inspect.signature(target).parameters.items())
     if group == "optimizer":
         if not parameters or (inspect.isclass(target) and not issubclass(target, Optimizer)):

@@ -49,6 +49,7 @@ OmegaConf.register_new_resolver("unless", lambda given, value: value if given is
 OmegaConf.register_new_resolver("steps", resolve_steps, replace=True)
 OmegaConf.register_new_resolver("share", lambda part, whole: int(part * whole), replace=True)
 REQUIRED_GROUPS = ("algorithm", "schedule", "task", "launch")
+OPTIONAL_GROUPS = ("attack", "faults", "cost")  # their choice `none` is an empty node
 CHECKED_FIRST = (
     "topology",
     "optimizer",
@@ -97,6 +98,7 @@ def check_config(config: Mapping[str, Any]) -> None:
         )
     for name, choices in {
         "objective": ("workers", "samples"),
+        "init": ("common", "independent"),
         "track": keys.TRACKERS,
         "backend": ("auto", "nccl", "gloo"),
         "dtype": ("float32", "float64"),
@@ -164,7 +166,10 @@ def remove_foreign_options(config: DictConfig, conf: Path) -> list[str]:
             config.weights = "${topology}"
     for group in GROUPS:
         node = config.get(group)
-        if not isinstance(node, DictConfig) or (options := _read_signature(own_files.target_of(node))[0]) is None:
+        if not isinstance(node, DictConfig):
+            continue
+        is_none = group in OPTIONAL_GROUPS and "_target_" not in node  # it has no options
+        if (options := {} if is_none else _read_signature(own_files.target_of(node))[0]) is None:
             continue
         if not (unknown := [n for n in map(str, node) if n not in options and not n.startswith("_")]):
             continue

@@ -35,6 +35,12 @@ class Task(Protocol):
         ...
 
 
+class DrawsStarts(Task, Protocol):
+    """It draws a row (d,) like `initial()` from a seed, for `init=independent`."""
+
+    def draw_initial(self, seed: int) -> "Tensor": ...
+
+
 class HasLayout(Task, Protocol):
     """Its row consists of named parameters."""
 

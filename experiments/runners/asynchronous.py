@@ -17,6 +17,7 @@ from experiments.record import metrics
 from experiments.run_config import RunConfig
 from experiments.runners.checkpointing import gather_buffers, restore_buffers
 from experiments.runners.setup import Setup
+from experiments.runners.starts import make_initial_rows
 from gossip import checkpoint
 from gossip.membership.sigterm import SignalPoll
 from gossip.oracle.buffers import buffers_of
@@ -35,7 +36,7 @@ class EventRun:
         transport: gossip.Transport | None = None,
     ) -> None:
         clock: Any = setup.clock
-        local_workers = config["n"] if placement is None else len(placement.rows)
+        local_workers = range(config["n"]) if placement is None else placement.rows.tolist()
         self.config, self.setup, self.every_seconds = config, setup, getattr(clock, "every_seconds", None)
         self.buffers = buffers_of(setup.task)
         self.buffers.reset()
@@ -43,7 +44,7 @@ class EventRun:
             setup.algorithm,
             setup.task.gradient,
             setup.schedule,
-            setup.task.initial().expand(local_workers, -1).clone(),
+            make_initial_rows(setup.task, config, local_workers),
             cost=setup.cost,
             seed=config["seed"],
             local_steps=config["local_steps"],

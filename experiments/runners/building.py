@@ -31,6 +31,7 @@ from experiments.runners.interval import count_steps
 from experiments.runners.outcome import under_torchrun
 from experiments.runners.protocol import with_protocol
 from experiments.runners.setup import Setup, make_options
+from experiments.runners.starts import check_starts_differ, refuse_independent_starts
 from experiments.runners.undeclared_clipping import clip_if_undeclared
 from gossip.accumulation import batches_per_step, scale_private_batch, with_accumulation
 from gossip.attacks import Attack, LabelFlip
@@ -119,6 +120,7 @@ def _check_parts(config: RunConfig, objects: Mapping[str, Any] | None, load_task
     attack = instantiate(_make_node(config, "attack")) if config["attack"] else None
     options = make_options(config, attack, faults)
     _refuse_conflicts(config, clock, options)
+    refuse_independent_starts(config, algorithm)
     if schedule.n != config["n"]:
         raise ValueError(
             f"n={config['n']}, but the schedule connects {schedule.n} workers. Both must be the same. Choose a topology "
@@ -170,6 +172,7 @@ def _build_with_task(config: RunConfig, objects: Mapping[str, Any] | None) -> Se
     algorithm, start = with_protocol(setup.algorithm, config, task), task.initial()
     if not (clock == "live" and under_torchrun()):  # there, no host holds all workers
         check_rows(schedule.n, start, 1 if under_torchrun() else 2)
+    check_starts_differ(task, config)
     _require_labels(task, setup.attack)
     _require_clipping(task, algorithm)
     task, algorithm = clip_if_undeclared(task, algorithm)

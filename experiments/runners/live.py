@@ -17,6 +17,7 @@ from experiments.runners import preemption
 from experiments.runners.checkpointing import capture_average_buffers, describe_run, restore_buffers
 from experiments.runners.setup import Setup
 from experiments.runners.snapshots import WorkerStats
+from experiments.runners.starts import is_independent, make_initial_rows
 from experiments.runners.supervisor import SupervisedWorker
 from experiments.runners.uplink import Uplink
 from gossip import checkpoint
@@ -131,7 +132,7 @@ def train_worker(
     uplink.await_start()
     clock = Live(
         setup.algorithm,
-        setup.task.initial()[None].clone(),
+        make_initial_rows(setup.task, config, [rank]),
         edges_of(setup.schedule),
         rank,
         store,
@@ -142,7 +143,7 @@ def train_worker(
         returning=frozenset(kill.worker for kill in faults.kills if kill.back is not None),
         timeout=config["launch"]["timeout"],
         answers=bool(restarts),  # others first load their checkpoint, or report their model of round 0
-        common_start=True,
+        common_start=not is_independent(config),
         incidents=partial(uplink.incidents, config["n"]) if supervised is None else supervised.incidents,
         nonfinite=config["nonfinite"],
     )

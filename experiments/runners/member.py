@@ -71,8 +71,8 @@ class MemberRun(FaultyRun):
             self.apply_changes()
         self._recovery_pending = False  # all evaluate or load next, wherever a loss has found them
 
-    def count_local_workers(self, placement: gossip.Placement | None) -> int:
-        return 1
+    def list_local_workers(self, placement: gossip.Placement | None) -> list[int]:
+        return [self.supervised.worker]
 
     @property
     def finished(self) -> bool:

@@ -1,5 +1,6 @@
 """A config's run in rounds, on the rows of all workers or on this process's share of them."""
 
+from collections.abc import Sequence
 from functools import cached_property
 from pathlib import Path
 from typing import Any
@@ -13,6 +14,7 @@ from experiments.run_config import RunConfig
 from experiments.runners.activity import with_all_workers_counted
 from experiments.runners.checkpointing import gather_buffers, restore_buffers
 from experiments.runners.setup import Setup, make_options
+from experiments.runners.starts import make_initial_rows
 from gossip import checkpoint
 from gossip.checkpoint.rows import find_models_leaf
 from gossip.clocks.idle import find_model_rows, refuse_empty_model
@@ -42,13 +44,13 @@ class SynchronousRun(LockstepRun):
     ) -> None:
         self.config, self.setup, self.restored_schedule = config, setup, setup.schedule
         options = make_options(config, setup.attack, setup.faults, setup.cost)
-        x = setup.task.initial().expand(self.count_local_workers(placement), -1).clone()
+        x = make_initial_rows(setup.task, config, self.list_local_workers(placement))
         algorithm = with_all_workers_counted(setup.algorithm) if config.get("count_idle") else setup.algorithm
         super().__init__(setup.task, algorithm, setup.lossless or setup.schedule, x, options, placement, transport)
 
-    def count_local_workers(self, placement: gossip.Placement | None) -> int:
-        """The number of workers that begin in this process."""
-        return self.setup.schedule.n if placement is None else len(placement.rows)
+    def list_local_workers(self, placement: gossip.Placement | None) -> Sequence[int]:
+        """The workers that begin in this process."""
+        return range(self.setup.schedule.n) if placement is None else placement.rows.tolist()
 
     @property
     def finished(self) -> bool:

@@ -1,5 +1,6 @@
 """A network in which an attack replaces the messages of some workers."""
 
+import math
 from typing import Any
 
 import torch
@@ -120,4 +121,11 @@ class AttackedNetwork(Network):
         own_messages = flat[:, 0] if own is None else own.reshape(len(own), -1)
         keys = rng.key(self.seed, "attack", self.round, self.workers)
         seen = Seen(flat, own_messages, honest, self.weights, t, k, neighbours[t, k], keys)
-        return self.attack(seen).view(-1, *heard.shape[2:])
+        messages, shape = self.attack(seen), (len(t), flat.shape[2])
+        if not isinstance(messages, Tensor) or messages.numel() not in (shape[1], math.prod(shape)):
+            found = f"the shape {tuple(messages.shape)}" if isinstance(messages, Tensor) else type(messages).__name__
+            raise ValueError(
+                f"{type(self.attack).__name__} returned {found}. An attack returns one row for each of `seen.targets`. "
+                f"Return a tensor of the shape {shape}."
+            )
+        return messages.reshape(-1, *heard.shape[2:]).to(heard)

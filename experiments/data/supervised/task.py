@@ -16,6 +16,7 @@ from experiments import deprecated
 from experiments.data.models import seeded
 from experiments.data.partition import Partition, iid, reshuffled
 from experiments.data.protocols import HeldOut
+from experiments.data.starts import ModelFactory, draw_row
 from experiments.data.supervised import intake, losses
 from experiments.data.supervised.batches import BLANK, batches_of
 from experiments.data.supervised.defaults import Trial
@@ -86,6 +87,7 @@ class Supervised:
     batches_per_step = 1  # `batch_size` is that of so many batches, see `with_accumulation`
     inputs, targets = _part("train", "inputs"), _part("train", "targets")
     test_inputs, test_targets = _part("test", "inputs"), _part("test", "targets")
+    _factory: ModelFactory | None = None  # None if the model was given as an object
     _attackers: frozenset[int] = frozenset()  # the workers whose labels were flipped
 
     def __init__(
@@ -119,6 +121,7 @@ class Supervised:
             if isinstance(samples, Tensors):
                 intake.refuse_not_finite(name, samples, self.dtype)
         module = (copied(model) if isinstance(model, nn.Module) else seeded(seed, model)).to(self.device, self.dtype)
+        self._factory = None if isinstance(model, nn.Module) else ModelFactory(model)
         self._initial = gossip.Layout.of(module).flatten(module).detach().clone()
         self.feeder = Feeder(module, train.first(1)[0], scale, self.dtype, self.device)
         self.scale, self.train, self.test = self.feeder.scale, self.feeder.stored(train), self.feeder.stored(test)
@@ -299,6 +302,10 @@ class Supervised:
 
     def initial(self) -> Tensor:
         return self._initial.clone()
+
+    def draw_initial(self, seed: int) -> Tensor:
+        """(d,) the parameters of a model that is made with this seed. A model object is reset by `reset_parameters`."""
+        return draw_row(self.oracle.model, self.layout, self._factory, seed)
 
     def batch(self, workers: Tensor, step: int | Tensor) -> Batch:
         """Inputs (m, b, …) and targets (m, b, …) of each worker's step, valid until the next call.

@@ -17,6 +17,7 @@ from experiments.data.rows import Dense, Sparse
 from experiments.data.supervised.batches import batches_of
 from experiments.data.supervised.task import split
 from experiments.data.tasks.libsvm import read
+from gossip import rng
 from gossip.devices import as_double
 from gossip.oracle.parts import slices
 
@@ -95,6 +96,11 @@ class Linear:
 
     def initial(self) -> Tensor:
         return torch.zeros_like(self.optimum)
+
+    def draw_initial(self, seed: int) -> Tensor:
+        """(d,) the common start plus standard normal noise from this seed."""
+        start = self.initial()
+        return start + rng.normal(rng.key(seed, "start")[None], len(start))[0].to(start)
 
     def with_accumulation(self, accumulate: int) -> "Linear":
         """The same task with batches that are so many times as large, taken in as many parts. A full batch is only divided."""

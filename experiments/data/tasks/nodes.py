@@ -18,6 +18,7 @@ from experiments.data.graph_models import gcn
 from experiments.data.models import seeded
 from experiments.data.own_model import maker
 from experiments.data.partition import Partition
+from experiments.data.starts import ModelFactory, draw_row
 from gossip.devices import fork_rng, widen
 from gossip.oracle.average_model import buffers_for_rows
 from gossip.oracle.buffers import WorkerBuffers
@@ -55,6 +56,8 @@ class Nodes:
     ([8, 9, 8, 9], True, torch.Size([628]))
     """
 
+    _factory: ModelFactory | None = None  # None in a task that was pickled before 0.6.0
+
     def __init__(
         self,
         data: Any,
@@ -73,7 +76,8 @@ class Nodes:
         data = _checked(data)
         self.n, self.halo, self.about, self._seed = n, int(halo), about, seed
         self.dtype, self.device = getattr(torch, dtype), torch.device(device)
-        module = seeded(seed, maker(model, (data.x.shape[1],), int(data.y.max()) + 1)).to(self.device, self.dtype)
+        make = maker(model, (data.x.shape[1],), int(data.y.max()) + 1)
+        module, self._factory = seeded(seed, make).to(self.device, self.dtype), ModelFactory(make)
         if len(inspect.signature(module.forward).parameters) < 2:
             raise ValueError(
                 f"The model {type(module).__name__} takes no edges. A model of nodes is called with (x, edge_index). Use "
@@ -123,6 +127,10 @@ class Nodes:
 
     def initial(self) -> Tensor:
         return self._initial.clone()
+
+    def draw_initial(self, seed: int) -> Tensor:
+        """(d,) the parameters of a model that is made with this seed."""
+        return draw_row(self.model, self.layout, self._factory, seed)
 
     def gradient(self, x: Tensor, workers: Tensor, step: int | Tensor) -> tuple[Tensor, Tensor]:
         g, losses = torch.empty_like(x), x.new_empty(len(x))

@@ -73,6 +73,11 @@ class Quadratic:
     def initial(self) -> Tensor:
         return self.start.clone()
 
+    def draw_initial(self, seed: int) -> Tensor:
+        """(d,) the common start plus standard normal noise from this seed."""
+        start = self.initial()
+        return start + rng.normal(rng.key(seed, "start")[None], len(start))[0].to(start)
+
     def gradient(self, x: Tensor, workers: Tensor, step: int | Tensor) -> tuple[Tensor, Tensor]:
         difference, g = x - self.b[workers], self._g[: len(x)]
         g.copy_(self._times_h(difference, workers))

@@ -1,0 +1,59 @@
+"""Draws the initial parameters of a task's model again from another seed, for `init=independent`."""
+
+from collections.abc import Callable
+from typing import Any
+
+import cloudpickle
+from torch import Tensor, nn
+
+from experiments.data.models import seeded
+from gossip.oracle.replica import copied
+from gossip.state.layout import Layout
+
+
+class ModelFactory:
+    """The function that has made a task's model. The task can be pickled even if the function cannot."""
+
+    def __init__(self, make: Callable[[], nn.Module]) -> None:
+        self._make: Callable[[], nn.Module] | None = make
+        self._pickled: bytes | None = None
+
+    def __getstate__(self) -> dict[str, Any]:
+        try:
+            pickled = self._pickled if self._make is None else cloudpickle.dumps(self._make)
+        except Exception:  # `draw` reports it, and a run with a common start never calls that
+            pickled = None
+        return {"_make": None, "_pickled": pickled}
+
+    def draw(self, seed: int) -> nn.Module:
+        """A new model, initialized by this seed."""
+        if self._make is None and self._pickled is None:
+            raise ValueError(
+                "init=independent with a copy of a task whose model comes from a function that cannot be pickled. Each "
+                "worker's model is made by that function. Define it at the top level of a file."
+            )
+        return seeded(seed, self._make or cloudpickle.loads(self._pickled or b""))
+
+
+def draw_row(model: nn.Module, layout: Layout, factory: ModelFactory | None, seed: int) -> Tensor:
+    """(d,) new initial parameters: those of a new model from the factory, or else of a copy whose layers are reset.
+
+    >>> model = nn.Linear(2, 1)
+    >>> first, again, other = (draw_row(model, Layout.of(model), None, seed) for seed in (0, 0, 1))
+    >>> first.equal(again), first.equal(other)
+    (True, False)
+    """
+    drawn = seeded(seed, _reset_copy, model) if factory is None else factory.draw(seed)
+    trained = dict(drawn.named_parameters())
+    return layout.flatten((name, trained[name]) for name in layout.names)
+
+
+def _reset_copy(model: nn.Module) -> nn.Module:
+    """A copy on the CPU, where `seeded` sets the generator. As in construction, a module is reset after its children."""
+    drawn = copied(model, shared=()).cpu().float()
+    for module in reversed(list(drawn.modules())):
+        # torch's attention and transformer modules have the second name
+        reset = getattr(module, "reset_parameters", None) or getattr(module, "_reset_parameters", None)
+        if callable(reset):
+            reset()
+    return drawn

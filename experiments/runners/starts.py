@@ -1,0 +1,81 @@
+"""The models from which the workers of a run start: one for all (`init=common`), or one for each (`init=independent`)."""
+
+import logging
+from collections.abc import Sequence
+
+import torch
+from torch import Tensor
+
+import gossip
+from experiments.data.protocols import DrawsStarts, Task, layout_of, model_of, supports
+from experiments.data.starts import draw_row
+from experiments.run_config import RunConfig
+
+log = logging.getLogger(__name__)
+
+
+def is_independent(config: RunConfig) -> bool:
+    """Whether each worker has its own initial model."""
+    return config.get("init") == "independent"
+
+
+def make_initial_rows(task: Task, config: RunConfig, workers: Sequence[int]) -> Tensor:
+    """(m, d) the initial models of these workers. A worker's model does not depend on the process that holds it."""
+    x = task.initial().expand(len(workers), -1).clone()
+    if is_independent(config):
+        for row, worker in zip(x, workers):
+            row.copy_(_draw_start(task, config["seed"], worker))
+    return x
+
+
+def refuse_independent_starts(config: RunConfig, algorithm: gossip.Algorithm) -> None:
+    """Raise `gossip.Incompatible` if the workers start apart, and the algorithm needs equal starts."""
+    if not is_independent(config):
+        return
+    if algorithm.averages_all or algorithm.averages_gradients:
+        reason = "It keeps one common model, and applies the same update to it at all workers"
+    elif not algorithm.unites and not algorithm.personalizes:
+        reason = "It never averages the models (unites = False), so models that start apart would stay apart"
+    else:
+        return
+    raise gossip.Incompatible(
+        f"init=independent with {type(algorithm).__name__}, which needs equal starts. {reason}. Use init=common, or an "
+        "algorithm that averages models, such as algorithm=dpsgd."
+    )
+
+
+def check_starts_differ(task: Task, config: RunConfig) -> None:
+    """Refuse a task that gives two workers the same start, and name the random parameters that they have in common."""
+    if not is_independent(config):
+        return
+    first, second = (_draw_start(task, config["seed"], worker) for worker in range(2))
+    if torch.equal(first, second):
+        raise ValueError(
+            "init=independent, but the model has the same parameters for every seed: it is loaded, or it sets its own seed. "
+            "Each worker's model is drawn from a seed of its own. Give a function that initializes the model from torch's "
+            "global generator, or use init=common."
+        )
+    if (layout := layout_of(task)) is not None:
+        others = layout.views(second)
+        equal = [name for name, p in layout.views(first).items() if p.equal(others[name]) and p.min() < p.max()]
+        if equal:
+            log.warning(
+                "init=independent: %d of the model's %d tensors, such as %s, are the same at all workers, because they are "
+                "not drawn at random.",
+                len(equal),
+                len(others),
+                equal[0],
+            )
+
+
+def _draw_start(task: Task, seed: int, worker: int) -> Tensor:
+    own_seed = int(gossip.rng.key(seed, "init", worker)) % 2**63
+    if supports(task, DrawsStarts):
+        return task.draw_initial(own_seed)
+    model, layout = model_of(task), layout_of(task)
+    if model is None or layout is None:
+        raise ValueError(
+            f"init=independent with task={type(task).__name__}, which has only one initial model. Each worker needs its own. "
+            "Give the task a method draw_initial(seed) that returns a row like initial(), or use init=common."
+        )
+    return draw_row(model, layout, None, own_seed)
