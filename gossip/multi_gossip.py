@@ -7,18 +7,22 @@ from functools import lru_cache
 from torch import Tensor
 
 from gossip.algorithm import Algorithm, State, conditional_flag
+from gossip.network.codec import tensor_versions
 from gossip.network.network import Network
 from graphs import Incompatible, Schedule, accelerated_contraction, gossip_momentum, mixing_time, slem
 from graphs.numbers import whole
 
-_momentum_of = lru_cache(16)(gossip_momentum)  # a static schedule returns the same tensor in every round
+
+@lru_cache(16)  # a static schedule returns the same tensor in every round
+def _compute_momentum(W: Tensor, versions: tuple[int, ...]) -> float:
+    return gossip_momentum(W)
 
 
 class Momentum:
     """Turns exchanges z ← W z of some rows into z_{k+1} = (1 + θ) W z_k − θ z_{k−1}. It holds two copies of the rows."""
 
     def __init__(self, rows: Sequence[Tensor], W: Tensor) -> None:
-        self.rows, self.theta = rows, _momentum_of(W)
+        self.rows, self.theta = rows, _compute_momentum(W, tensor_versions((W,)))
         self._previous, self._current = ([z.clone() for z in rows] for _ in range(2))
 
     def extrapolate(self) -> None:

@@ -42,6 +42,7 @@ class Rounds:
         in_flight: whether a message was sent and not received yet.
         resumes_at: no overlapped message departs before this step, which other workers had reached when one was lost.
         stepped: (m,) bool, who has taken the last local step; None unless the algorithm has idle workers.
+        used_graph, used_own_links: whether the network has said so in `init` or any exchange, see `Network`.
 
     >>> import torch, graphs, gossip
     >>> net, x = gossip.Network(graphs.as_schedule(graphs.complete(2))), torch.tensor([[0.0], [2.0]])
@@ -72,6 +73,7 @@ class Rounds:
         self.in_flight, self._where = False, where
         self.resumes_at = 0
         self.stepped: Tensor | None = None
+        self.used_graph, self.used_own_links = net.used_graph, False
         self.count_unmixed()
 
     @property
@@ -157,6 +159,8 @@ class Rounds:
         round, because a number that is not finite stays so.
         """
         self.state = self._require_state(state, "receive")
+        self.used_graph |= self.net.used_graph
+        self.used_own_links |= self.net.used_own_links
         if self.net.n == 1:
             x = self.models
             first = self.rounds % (1 + x.shape[1] // CHECKED_PER_ROUND) * CHECKED_PER_ROUND

@@ -156,7 +156,7 @@ class CompressedAverage:
                 memory.unsent.copy_(means.memory.unsent)
                 tree.map_nodes(lambda _, leaf, new: leaf.copy_(new), memory.mean, means.memory.mean)
             self._write_means(means, out, net)
-        net.follow(net.schedule(net.round))
+        net.follow_schedule()
 
     def _exchange_means(self, net: Network, memory: Memory) -> Means:
         """Average the received segments, and exchange the compressed means."""

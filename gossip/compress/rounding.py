@@ -122,7 +122,7 @@ def finish_average(x: Tensor, net: Network, dtype: torch.dtype) -> Tensor:
     """
     if net.gathers:
         mean = mean_of_all(net)
-        net.follow(net.schedule(net.round))
+        net.follow_schedule()
         return mean[:, : x.shape[1]].expand_as(x)
     means = net.finish_relay(functools.partial(_exchange_means, x, net, dtype))
     m, segments, (others, own) = len(x), _segments(x, net.n), segment_rows(net)
@@ -133,7 +133,7 @@ def finish_average(x: Tensor, net: Network, dtype: torch.dtype) -> Tensor:
     mean = _decode(message, torch.empty_like(segments))
     _put(segments, own, means.shares)
     _merge(segments, x)
-    net.follow(net.schedule(net.round))
+    net.follow_schedule()
     return mean.view(m, -1)[:, : x.shape[1]]
 
 
@@ -141,7 +141,7 @@ def finish_change(x: Tensor, unsent: Tensor | None, net: Network, dtype: torch.d
     """`finish_average`; then subtract the shares x from `unsent`, and overwrite them with minus the mean."""
     if not net.gathers and (compiled := _compiled(x, net, dtype)):
         compiled.join(*net.finish_relay(functools.partial(_exchange_means, x, net, dtype)), unsent)
-        net.follow(net.schedule(net.round))
+        net.follow_schedule()
         return
     mean = finish_average(x, net, dtype)
     if unsent is not None:

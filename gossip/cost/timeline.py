@@ -19,6 +19,7 @@ from gossip.cost.lines import Bookings
 from gossip.cost.model import Cost
 from gossip.cost.repeats import Repeats
 from gossip.cost.server import RoutedServer
+from gossip.network.codec import tensor_versions
 from gossip.network.collectives import WAYS, refuse_way
 from gossip.network.paths import Paths, paths_of
 from graphs import Schedule, Topology, as_schedule
@@ -100,7 +101,7 @@ class Timeline:
         cost.check(n)
         self.cost, self.n, self.local_steps, self.overlap = cost, n, local_steps, overlap
         self.clock, self.idle = torch.zeros(n, dtype=torch.float64), torch.zeros(n, dtype=torch.float64)
-        self._exchanges: OrderedDict[int, TimedExchange] = OrderedDict()
+        self._exchanges: OrderedDict[tuple[int, ...], TimedExchange] = OrderedDict()
         self._collectives = Collectives(cost, n, np.arange(n))
         self._server_transfers: tuple[TimedExchange, ...] = ()
         self._present = torch.ones(n, dtype=torch.bool)
@@ -224,11 +225,12 @@ class Timeline:
             self.idle = torch.full_like(self.idle, float(state["idle"].mean()))
 
     def _exchange_along(self, W: Tensor) -> TimedExchange:
-        exchange = self._exchanges.get(id(W))
+        key = id(W), *tensor_versions((W,))
+        exchange = self._exchanges.get(key)
         if exchange is None:
             coo = W.to_sparse_coo().coalesce()
             i, j = coo.indices()[:, coo.values() != 0].numpy()
-            exchange = self._exchanges[id(W)] = TimedExchange(self._message_cost, self.n, j[i != j], i[i != j], W)
+            exchange = self._exchanges[key] = TimedExchange(self._message_cost, self.n, j[i != j], i[i != j], W)
             if len(self._exchanges) > _CACHED:
                 self._exchanges.popitem(last=False)
         return exchange

@@ -8,6 +8,7 @@ import torch
 from torch import Tensor
 
 from gossip.cost.timeline import Sent, Timeline
+from gossip.network.codec import tensor_versions
 from gossip.network.network import Network
 from gossip.network.paths import Paths, paths_of
 from gossip.network.routing import Edges
@@ -35,7 +36,7 @@ class Watch:
     def __init__(self, timeline: Timeline, net: Network, workers: Sequence[int] | None = None) -> None:
         self._timeline, self.net = timeline, net
         self._workers = torch.arange(net.n) if workers is None else torch.tensor(workers)
-        self._embedded: dict[int, tuple[Tensor, Tensor]] = {}  # id of W: W, and W with a row for every worker
+        self._embedded: dict[tuple[int, ...], tuple[Tensor, Tensor]] = {}  # W, and W with a row for every worker
         timeline.only(self._workers.tolist())
         self._pending: list[tuple[int, Tensor, int, range | None]] = []  # round, W, messages, local steps
         self._sent: list[Sent] = []  # with the bytes of the hosted workers
@@ -110,8 +111,9 @@ class Watch:
         n = self._timeline.n
         if len(self._workers) == n:
             return W
-        if id(W) not in self._embedded:
+        key = id(W), *tensor_versions((W,))
+        if key not in self._embedded:
             coo = W.to_sparse_coo().coalesce()
             rows, columns = self._workers[coo.indices()]
-            self._embedded[id(W)] = W, matrix(rows, columns, coo.values(), n)
-        return self._embedded[id(W)][1]
+            self._embedded[key] = W, matrix(rows, columns, coo.values(), n)
+        return self._embedded[key][1]

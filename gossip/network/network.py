@@ -36,6 +36,7 @@ from gossip.network.staging import WINDOW, Places, Route, SlotBuffers, Staging, 
 from gossip.network.transports.collectives import start_gather, start_sum
 from gossip.network.transports.transport import Transport
 from graphs import Schedule
+from graphs.copies import MatrixCopies
 
 T = TypeVar("T")
 _CACHED_PLANS = 64  # compiled rounds in memory: more than the period of usual schedules
@@ -66,6 +67,8 @@ class Network:
         meter: counts the sent messages.
         channel: a number for each network on a transport, the same in every process. Messages of other networks are refused.
         at_once: whether sent rows do not change until they are received, so that a simulation need not copy them.
+        used_graph: whether the schedule, or the neighbours or weights of its W, were read or sent along since `begin`.
+        used_own_links: whether messages were routed in another way since `begin`: by `follow`, or among all workers.
         healed: whether a hosted worker got its neighbours' average in the last exchange, see `SkippingNetwork`.
         background: whether a thread sums a large message while the caller computes between `send` and `receive` (overlap). It
             needs memory for one more row. Small messages, and the first chunks of large ones, are always sent in the background.
@@ -84,11 +87,13 @@ class Network:
     [1.0, 3.0, 5.0]
     """
 
-    plan: RoutingPlan
     round: int
     channel = 0
     healed = False
     at_once = False
+    used_graph = used_own_links = False
+    _scheduled: Tensor | None = None  # the schedule's W of this round
+    _on_schedule = True  # whether the plan is of that W
     _averaged: tuple[Tensor, Callable[[], Tensor]] | None = None  # rows in flight, and a wait for their sum
     # the own payload, and a wait for the parts of all processes
     _gathered: tuple[Payload, Callable[[], list[tuple[Tensor, ...]]]] | None = None
@@ -144,6 +149,27 @@ class Network:
     # -- the round ---------------------------------------------------------------------------------------------------
 
     @property
+    def schedule(self) -> Schedule:
+        """The mixing matrix of each round."""
+        self.used_graph = True
+        return self.__dict__["schedule"]
+
+    @schedule.setter
+    def schedule(self, schedule: Schedule) -> None:
+        self.__dict__["schedule"] = schedule
+
+    @property
+    def plan(self) -> RoutingPlan:
+        """The compiled W by which the next message is sent."""
+        if self._on_schedule:
+            self.used_graph = True
+        return self.__dict__["plan"]
+
+    @plan.setter
+    def plan(self, plan: RoutingPlan) -> None:
+        self.__dict__["plan"] = plan
+
+    @property
     def background(self) -> bool:
         return self._staging.background
 
@@ -165,10 +191,14 @@ class Network:
         self._draws = 0
         self.at_once = False
         self._exchange.begin_round(round, 1000 * self.channel)  # each network numbers its messages apart
-        self._select_plan(self.schedule(round))
+        self._scheduled = self.schedule(round)
+        self._select_plan(self._scheduled)
+        self.used_graph = self.used_own_links = False
 
     def follow(self, W: Tensor) -> None:
         """Use this W in this round, in place of the schedule's. It must be the same in every process.
+
+        The present contents of W count, so one tensor may be overwritten from round to round.
 
         >>> import graphs, gossip
         >>> net, x = gossip.Network(graphs.as_schedule(graphs.ring(3))), torch.tensor([[1.0], [2.0], [3.0]])
@@ -177,7 +207,17 @@ class Network:
         >>> x.flatten().tolist(), int(net.meter.messages.sum())
         ([1.0, 1.0, 3.0], 1)
         """
+        if W is not self._scheduled:
+            W, self.used_own_links = self._followed.of(W), True
         self._select_plan(W)
+
+    @cached_property
+    def _followed(self) -> MatrixCopies:
+        return MatrixCopies(_CACHED_PLANS)
+
+    def follow_schedule(self) -> None:
+        """Return from `follow` or `follow_all` to the schedule's W of this round."""
+        self.follow(self.__dict__["schedule"](self.round))
 
     def follow_all(self, by: str = "ring") -> None:
         """`follow` the complete graph, for a compressed average: `send_each` of segments, and then a relay with their means.
@@ -204,15 +244,21 @@ class Network:
         """After `follow_all`: whether `send_to_all` of so many bytes from each worker is faster than the two hops."""
         return self._hops_by == "graph" and self._along_graph.paths.sends_whole(bytes, adds=False)
 
-    @cached_property
+    @property
     def _along_graph(self) -> AlongGraph:
+        self.used_graph = True
+        return self._graph_routes
+
+    @cached_property
+    def _graph_routes(self) -> AlongGraph:
         return AlongGraph(self.schedule, self.placement, self._exchange)
 
     def _select_plan(self, W: Tensor) -> None:
-        self._hops_by = None
-        plan = self._plans.get(id(W))
+        self._hops_by, self._on_schedule = None, W is self._scheduled
+        key = id(W), *tensor_versions((W,))  # an algorithm may have written to a W of the schedule
+        plan = self._plans.get(key)
         if plan is None:
-            plan = self._plans[id(W)] = RoutingPlan(W, self.placement)
+            plan = self._plans[key] = RoutingPlan(W, self.placement)
             if len(self._plans) > _CACHED_PLANS:
                 self._plans.popitem(last=False)
         self.plan = plan
@@ -250,11 +296,11 @@ class Network:
 
     @cached_property
     def _out_width(self) -> int:
-        return max(self._width, out_degree(self.schedule))
+        return max(self._width, out_degree(self.__dict__["schedule"]))
 
     @cached_property
     def _width(self) -> int:
-        return in_degree(self.schedule)
+        return in_degree(self.__dict__["schedule"])
 
     @property
     def _slots(self) -> Slots:
@@ -715,6 +761,7 @@ class Network:
         `in_place`: the rows may be overwritten, which saves a process with one worker a copy.
         """
         check_none_in_flight(self._averaged, self.round)
+        self.used_own_links = True
         refuse_way(by)
         if self._replayed is not None:
             x = self._replayed[0].to(x.device)
@@ -769,6 +816,7 @@ class Network:
         With `overlap` it is the round's message `in_flight`, and with `background` too, a thread takes these steps.
         """
         check_none_in_flight(self._gathered, self.round)
+        self.used_own_links = True
         refuse_way(by)
         if overlap and self._replayed is not None:
             device = payload.parts()[0].device

@@ -3,10 +3,10 @@
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from functools import lru_cache
 from typing import NamedTuple
 
 from gossip.algorithm import Algorithm
+from gossip.caching import cache_by_value
 from gossip.cost.compute import Constant
 from gossip.cost.model import Cost
 from gossip.cost.timeline import Sent, Timeline, seconds_per_round
@@ -68,14 +68,10 @@ def averages_whole(algorithm: Algorithm) -> bool:
 def message_sizes(algorithm: Algorithm, n: int, bytes: float, profile: Profile) -> list[float]:
     """Bytes of the messages of a round, one after the other: to each neighbour, or of each tensor that is averaged."""
     shapes = None if profile.shapes is None else tuple(map(tuple, profile.shapes))
-    try:
-        hash(algorithm)
-    except TypeError:
-        return algorithm.estimate_message_bytes(n, bytes, profile.itemsize, shapes)
     return list(_record_sizes(algorithm, n, bytes, profile.itemsize, shapes))
 
 
-@lru_cache(maxsize=256)  # a plan asks for each graph, and each answer takes some real exchanges
+@cache_by_value(256)  # a plan asks for each graph, and each answer takes some real exchanges
 def _record_sizes(
     algorithm: Algorithm, n: int, bytes: float, itemsize: int, shapes: tuple[tuple[int, ...], ...] | None
 ) -> list[float]:

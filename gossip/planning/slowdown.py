@@ -3,11 +3,11 @@
 `python -m experiments.studies.planning_slowdown` runs them, and prints the errors of the law and the constants that fit best.
 """
 
-from functools import lru_cache
 from typing import NamedTuple
 
 import torch
 
+from gossip.caching import cache_by_value
 from gossip.compress import Compressor
 from gossip.simulation import consensus
 from graphs import Schedule, Topology
@@ -62,7 +62,7 @@ class Law(NamedTuple):
 LAW = Law()
 
 
-@lru_cache(16)  # several methods ask for the same graph
+@cache_by_value(16)  # several methods ask for the same graph
 def lag(mixing: Schedule | Topology, compressor: Compressor | None = None) -> float:
     """S = Σ_{k ≥ 1} Ξ_k / Ξ_0, where Ξ_k is what k exchanges leave of a random disagreement; at most 64 are counted.
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import copy
 import dataclasses
 import logging
-from functools import lru_cache, partial
+from functools import partial
 from typing import Any, NamedTuple
 
 import torch
@@ -13,6 +13,7 @@ from torch import Tensor
 
 from gossip import rng
 from gossip.algorithm import Algorithm
+from gossip.caching import cache_by_value
 from gossip.compress.compressor import unbiased
 from gossip.compress.surrogate import surrogate_of
 from gossip.network.network import Network
@@ -147,12 +148,7 @@ def stable(algorithm: Algorithm, mixing: Schedule | Tensor | Topology, d: int, r
 
 def _stable(algorithm: Algorithm, schedule: Schedule, d: int, rounds: int, enough: int) -> bool:
     """Whether disagreement and compression error vanish within `enough` rounds; in fewer, whether the error shrinks."""
-    trial = _Trial(algorithm, schedule.digest, d, rounds, enough, schedule)
-    try:
-        hash(trial)
-    except TypeError:  # a field of the algorithm is a list, for example
-        return _outcome.__wrapped__(trial)
-    return _outcome(trial)
+    return _outcome(_Trial(algorithm, schedule.digest, d, rounds, enough, schedule))
 
 
 @dataclasses.dataclass(frozen=True)
@@ -165,7 +161,7 @@ class _Trial:
     schedule: Schedule = dataclasses.field(compare=False)
 
 
-@lru_cache(1024)  # the jobs of a sweep repeat the same trials
+@cache_by_value(1024)  # the jobs of a sweep repeat the same trials
 def _outcome(trial: _Trial) -> bool:
     algorithm, schedule, d, rounds, enough = trial.algorithm, trial.schedule, trial.d, trial.rounds, trial.enough
     net = Network(schedule, seed=0)

@@ -11,6 +11,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from graphs.copies import MatrixCopies
 from graphs.mixing.given_weights import can_mix, given, warn_of_unused_weights
 from graphs.mixing.weights import metropolis, uniform
 from graphs.numbers import whole
@@ -72,7 +73,7 @@ class Schedule:
         W = self._matrices.get(k)
         if W is None:
             made = self.make(k)
-            W = checked(made)
+            W = self._copies.of(checked(made))  # `make` may overwrite its result in the next round
             if getattr(made, "dtype", None) != torch.float64:
                 W = without_drift(W)  # of a user's function, whose weights may be float32
             if W.shape != (self.n, self.n):
@@ -87,7 +88,11 @@ class Schedule:
 
     def __getstate__(self) -> dict[str, Any]:
         # the receiving process makes the matrices again
-        return vars(self) | {"_matrices": {}}
+        return {name: value for name, value in vars(self).items() if name != "_copies"} | {"_matrices": {}}
+
+    @cached_property
+    def _copies(self) -> MatrixCopies:
+        return MatrixCopies(CACHED)
 
     @property
     def rounds(self) -> range:
@@ -266,7 +271,7 @@ def cycle(matrices: Sequence[Any]) -> Schedule:
     sizes = {W.shape[0] for W in Ws}
     if len(sizes) > 1:
         raise ValueError(f"The matrices of a cycle have sizes {sorted(sizes)}. All must mix the same n workers.")
-    return Schedule(Ws[0].shape[0], partial(operator.getitem, tuple(Ws)), len(Ws))
+    return Schedule(Ws[0].shape[0], partial(operator.getitem, tuple(Ws)), len(Ws), _matrices=dict(enumerate(Ws)))
 
 
 def as_schedule(mixing: Any) -> Schedule:

@@ -9,6 +9,7 @@ import torch
 import gossip
 import graphs
 from gossip.cost import repeats
+from gossip.cost.lines import Bookings
 from gossip.cost.timeline import Sent, Timeline
 
 RING, COMPLETE = graphs.metropolis(graphs.ring(6)), graphs.metropolis(graphs.complete(6))
@@ -52,3 +53,20 @@ def test_few_equal_rounds_are_solved_and_a_resumed_run_has_the_same_bits(monkeyp
     for timeline in (whole, resumed):
         timeline.round(200, COMPLETE, Sent(3e4))
     assert np.array_equal(whole.clock, resumed.clock)
+
+
+def test_an_equal_round_waits_for_a_line_or_a_card_that_is_busy_this_time():
+    solved = repeats.Repeats()
+
+    def end(start, line_free=0.0, card_free=0.0):
+        """Of a message of 2 s that is ready at `start`."""
+        bookings, line = Bookings(np.array([start + card_free]), 2), np.array([1])
+        if line_free:
+            bookings.book(line, np.array([start]), np.array([line_free]))
+
+        def solve(ready):
+            return bookings.book(line, np.maximum(ready, bookings.cards), np.array([2.0]))
+
+        return solved.solve("message", np.array([[start]]), bookings, solve).item()
+
+    assert [end(0.0), end(10.0, line_free=3.0), end(20.0, card_free=4.0), end(30.0)] == [2.0, 15.0, 26.0, 32.0]
