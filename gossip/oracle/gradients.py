@@ -2,6 +2,7 @@
 
 import logging
 import subprocess
+import sys
 import warnings
 from collections import defaultdict
 from collections.abc import Callable, Hashable, Iterable, Sequence
@@ -20,6 +21,7 @@ from gossip.oracle.calls import Batch, Loss, default_loss, logits, mapped, signa
 from gossip.oracle.compiled import Compile, Compiled, fastest
 from gossip.oracle.criteria import refuse_unless_mean
 from gossip.oracle.dense import BLANK, SQUARED, Dense
+from gossip.oracle.halving import Halving, is_out_of_memory
 from gossip.oracle.joining import joined_gradient
 from gossip.oracle.looped import Job, Looped, Profile
 from gossip.oracle.objective import Objective, checked_smoothing
@@ -45,7 +47,7 @@ class Oracle:
     Each row's loss depends on its own parameters only, so the gradient of Σ_i loss_i with respect to the rows is the stack
     of their gradients. Networks of linear layers with cross-entropy or squared error have a closed form (`gossip.oracle.dense`).
     Other small models run under vmap. Large ones, convolutions on a CPU and whatever vmap refuses run in a loop over rows, which
-    torch's threads share.
+    torch's threads share. If a pass over all rows runs out of device memory, it is repeated in blocks of half as many rows.
 
     Each worker has its own `buffers`, such as BatchNorm's running statistics. Frozen parameters are held once, in the memory of
     the given model. A forward pass that writes its parameters, as `nn.Embedding(max_norm=…)` does, writes them in the rows.
@@ -62,7 +64,8 @@ class Oracle:
             others with `torch.compile`. "auto" does so where that earns back its time in `steps` calls. The numbers are those of
             eager gradients up to rounding (1e-6 in float32), so "auto" may change the last digits of a run.
         steps: how many calls are to come, for compile="auto".
-        precision: "bf16" runs forward passes under `torch.autocast`; rows, gradients and losses stay float32.
+        precision: "bf16" runs forward passes under `torch.autocast`; rows, gradients and losses stay float32. On an
+            accelerator, the rows stay in one pass with the same casts (`gossip.oracle.precision`). A CPU runs them in a loop.
         accumulate: take each batch in so many parts, one after the other, with the activations of one part in memory. The
             result is that of the whole batch, or there is a warning, see `gossip.oracle.weighting`. BatchNorm sees each part
             alone, and dropout draws other masks.
@@ -106,6 +109,7 @@ class Oracle:
         self.draws = self._dense is None  # whether `keys` may matter
         self._g = self._scratch = torch.empty(0, self.layout.d, dtype=self.layout.dtype, device=self.layout.device)
         self._compiled: Compiled | None = None
+        self._gradient_blocks, self._prediction_blocks = Halving("Gradients"), Halving("Predictions")
         self.compile(compile, steps)
         self.set_precision(precision)
         self.accumulate, self._smoothing = whole("accumulate", accumulate, 1), 0.0
@@ -134,7 +138,9 @@ class Oracle:
             raise ValueError(
                 f"precision={precision} with parameters in {self.layout.dtype}. Autocast works on float32. Use dtype=float32."
             )
-        self._looped.autocast = PRECISIONS[precision]
+        if self._looped.autocast != PRECISIONS[precision]:
+            self._looped.autocast = PRECISIONS[precision]
+            vars(self).pop("_vmapped", None)
 
     def compile(self, compile: Compile = True, steps: int | None = None) -> None:
         """Compile at the next call, as the arguments `compile` and `steps` of the class say."""
@@ -339,11 +345,15 @@ class Oracle:
         """
         buffers = self.buffers.of(_ids(workers, len(x))) if buffers is None else buffers
         together = self._predicts_together and self._takes_vmap(buffers)
-        if together and self._dense is not None and self._dense.can_predict(self.model, x, inputs):
-            return self._dense.predict(x, inputs)
-        if together:
+        dense = self._dense if together and self._looped.autocast is None else None
+        if dense is not None and dense.can_predict(self.model, x, inputs):
+            return _concatenate(self._prediction_blocks.run(lambda block: dense.predict(x[block], inputs), len(x)))
+        if together and len(buffers) == len(x):
             with suppress(RuntimeError, ValueError):
-                return self._vmapped.predict(x, inputs, buffers)
+                blocks = self._prediction_blocks.run(
+                    lambda block: self._vmapped.predict(x[block], inputs, buffers[block]), len(x)
+                )
+                return _concatenate(blocks)
         outputs = [logits(self.outputs(row, inputs, own)) for row, own in zip(x, buffers, strict=True)]
         self._predicts_together &= not together
         return mapped(_stack, *outputs)
@@ -380,7 +390,7 @@ class Oracle:
         if plain and self._dense is not None and self._dense.fits(x, *batch):
             if self._wanted:
                 self._compile_dense(x, *batch)
-            losses = self._dense(x, *batch, g)
+            losses = self._in_closed_form(self._dense, x, batch, g)
             if self.accumulate == 1:
                 return g, losses
             counts = torch.ones_like(batch[1]) if self._dense.loss in SQUARED else batch[1] != BLANK
@@ -397,6 +407,13 @@ class Oracle:
                 losses = self._compiled(x, *batch, g)
         return g, losses
 
+    def _in_closed_form(self, dense: Dense, x: Tensor, batch: Batch, g: Tensor) -> Tensor:
+        if x.is_cpu:  # `Dense` itself takes as many rows at a time as fit the cache
+            return dense(x, *batch, g)
+        inputs, targets = batch
+        blocks = self._gradient_blocks.run(lambda rows: dense(x[rows], inputs[rows], targets[rows], g[rows]), len(x))
+        return _concatenate(blocks)
+
     def _examine(self, x: Tensor, batch: Batch) -> None:
         """Choose between vmap and the loop at the first batch: by sizes and never by a clock, so that runs are repeatable."""
         if self._profile is None:
@@ -411,33 +428,38 @@ class Oracle:
 
     def _takes_vmap(self, buffers: Sequence[Buffers]) -> bool:
         statistics = self.buffers.statistics.keys()
-        able = self._vectorised and self._looped.autocast is None and all(own.keys() == statistics for own in buffers)
+        if self._looped.autocast is not None and self.layout.device.type == "cpu":
+            return False  # a CPU launches no kernels, and the loop rounds exactly as a plain training loop does
+        able = self._vectorised and all(own.keys() == statistics for own in buffers)
         return able and (bool(self._wanted) or not self._large)
 
     @cached_property
     def _vmapped(self) -> Vectorised:
-        return Vectorised(self.model, self.layout)
+        return Vectorised(self.model, self.layout, self._looped.autocast)
 
     def _by_autograd(self, x: Tensor, batch: Batch, keys: Tensor | None, workers: Sequence[int]) -> Tensor:
-        refusal = None
+        refusal, too_large = None, False
         if self._takes_vmap(self.buffers.of(workers)):
             try:
                 return self._together(x, batch, keys, workers)
-            except (RuntimeError, ValueError) as error:  # out of memory, too
-                refusal = str(error)
+            except (RuntimeError, ValueError) as error:
+                refusal, too_large = str(error), is_out_of_memory(error)
         losses = self._loop(x, [take(batch, i) for i in range(len(x))], keys, workers)  # raises a user's mistake, too
-        if refusal is not None:
+        if too_large:  # even for one row, which needs a little less memory in the loop
+            self._gradient_blocks.tell(len(x))
+        elif refusal is not None:
             log.info("vmap refused this model. So gradients are taken in a loop over workers: %s", refusal)
+        if refusal is not None:
             self._vectorised, self.draws = False, True
         return losses
 
     def _together(self, x: Tensor, batch: Batch, keys: Tensor | None, workers: Sequence[int]) -> Tensor:
-        """Under vmap; on a CPU as many rows at a time as fit its cache."""
+        """Under vmap; on a CPU as many rows at a time as fit its cache, and on an accelerator as fit its memory."""
         assert self._profile is not None
-        rows = max(1, TOGETHER // max(1, self._profile.nbytes)) if x.is_cpu else len(x)
-        losses, buffers = x.new_empty(len(x), *self._objective.shape), []
-        for begin in range(0, len(x), rows):
-            block = slice(begin, begin + rows)
+        rows = max(1, TOGETHER // max(1, self._profile.nbytes)) if x.is_cpu else sys.maxsize
+        losses = x.new_empty(len(x), *self._objective.shape)
+
+        def differentiate(block: slice) -> list[Buffers]:
             losses[block], written = self._vmapped.gradients(
                 self._objective,
                 x[block],
@@ -446,7 +468,9 @@ class Oracle:
                 self.buffers.of(workers[block]),
                 self._g[block],
             )
-            buffers += written
+            return written
+
+        buffers = [own for written in self._gradient_blocks.run(differentiate, len(x), rows) for own in written]
         if buffers:
             self.buffers.update(workers, buffers)
         self.draws = bool(self._vmapped.masks.layers)  # vmap refuses other random layers
@@ -533,6 +557,13 @@ def _ids(workers: Tensor | None, rows: int) -> Sequence[int]:
     if workers is not None and len(workers) != rows:
         raise ValueError(f"There are {rows} rows and {len(workers)} workers. Give one worker for each row.")
     return range(rows) if workers is None else torch.as_tensor(workers).tolist()
+
+
+def _concatenate(blocks: Sequence[Any]) -> Any:
+    """The results of all rows, from those of consecutive blocks."""
+    if len(blocks) == 1:
+        return blocks[0]
+    return mapped(lambda *parts: torch.cat(parts), *blocks)
 
 
 def _stack(*parts: Tensor) -> Tensor:

@@ -2,7 +2,7 @@
 
 import contextlib
 import warnings
-from collections.abc import Iterator, Sequence
+from collections.abc import Hashable, Iterator, Sequence
 from functools import partial
 from typing import Any
 
@@ -13,16 +13,23 @@ from torch.nn.attention import SDPBackend, sdpa_kernel
 
 from gossip.devices import copy_all
 from gossip.oracle import modules
-from gossip.oracle.calls import Batch, arguments, logits, mapped, signature, take
+from gossip.oracle.calls import Batch, arguments, logits, mapped, signature, take, tensors, widened
 from gossip.oracle.objective import Objective
+from gossip.oracle.precision import Casts
 from gossip.oracle.replica import Buffers, Replica, copied
 from gossip.state.layout import Layout
 
 
 class Vectorised:
-    """Runs a model on a stack of rows. Its methods raise RuntimeError or ValueError for what vmap cannot do, or does slowly."""
+    """Runs a model on a stack of rows. Its methods raise RuntimeError or ValueError for what vmap cannot do, or does slowly.
 
-    def __init__(self, model: nn.Module, layout: Layout) -> None:
+    A call that fails leaves the rows, the batch, the buffers and torch's generator unchanged, so it can be repeated.
+
+    Args:
+        autocast: the dtype of mixed precision, or None.
+    """
+
+    def __init__(self, model: nn.Module, layout: Layout, autocast: torch.dtype | None = None) -> None:
         self.layout, self._evaluating = layout, Replica(model, training=False)
         model = copied(model, [*model.parameters(), *model.buffers()])
         modules.keep_padding(model)
@@ -31,21 +38,54 @@ class Vectorised:
         self._training = Replica(model)
         self.masks = modules.Masks(self._training.module if layout.device.type == "cpu" else nn.Module())
         self._tried: set[Replica] = set()
+        self._writes_batch = False
+        self._casts = None if autocast is None else Casts(layout.device, autocast)
+        self._learnt: set[Hashable] = set()  # the replicas and shapes of inputs whose casts are known
 
     def loss_of_row(self, loss: Objective, tensors: dict[str, Tensor], inputs: Any, targets: Any) -> Tensor:
         """The loss of one worker, whose parameters and buffers are `tensors`."""
-        return loss(lambda given: functional_call(self._training.module, tensors, *arguments(given)), inputs, targets)
+        return loss(partial(self._forward, self._training, tensors), inputs, targets)
+
+    def _forward(self, replica: Replica, tensors: dict[str, Tensor], inputs: Any) -> Any:
+        if self._casts is None:
+            return functional_call(replica.module, tensors, *arguments(inputs))
+        with self._casts.applied():
+            outputs = functional_call(replica.module, tensors, *arguments(inputs))
+        return widened(outputs)
+
+    def _learn_casts(self, replica: Replica, x: Tensor, stacks: dict[str, Tensor], inputs: Any) -> None:
+        """Let the first row show the casts of autocast, once for each shape of its inputs."""
+        if self._casts is None or (key := (replica, signature(inputs))) in self._learnt:
+            return
+        row = self.layout.views(x[0].detach().clone()) | {name: b[0].clone() for name, b in stacks.items()}
+        self._casts.learn(partial(functional_call, replica.module, row, *arguments(mapped(torch.clone, inputs))))
+        self._learnt.add(key)
 
     def gradients(
         self, loss: Objective, x: Tensor, batch: Batch, keys: Tensor | None, buffers: Sequence[Buffers], g: Tensor
     ) -> tuple[Tensor, list[Buffers]]:
         """Losses (m,) and new buffers of rows x (m, d); their gradients are written into g (m, d)."""
-        of_row, stacks, masks = partial(self.loss_of_row, loss), _stacked(buffers), {}
-        if (
-            self._training not in self._tried
-        ):  # a pass that works in place and then fails must leave the batch to the loop
+        start = torch.get_rng_state() if self.masks.layers and keys is None else None
+        copies = self._writes_batch or self._training not in self._tried
+        if copies:
             batch = mapped(torch.clone, batch)
+        try:
+            result = self._differentiate(loss, x, batch, keys, buffers, g)
+        except (RuntimeError, ValueError):
+            if start is not None:
+                torch.set_rng_state(start)
+            raise
+        if copies:
+            self._writes_batch |= any(t.is_inference() or t._version for t in tensors(batch))
+        return result
+
+    def _differentiate(
+        self, loss: Objective, x: Tensor, batch: Batch, keys: Tensor | None, buffers: Sequence[Buffers], g: Tensor
+    ) -> tuple[Tensor, list[Buffers]]:
+        of_row, stacks, masks = partial(self.loss_of_row, loss), _stacked(buffers), {}
         with self._guarded(self._training), torch.enable_grad():
+            if self._casts is not None:
+                self._learn_casts(self._training, x, stacks, take(batch[0], 0))
             if self.masks.layers:
                 first = mapped(torch.clone, take(batch, 0))
                 row = self.layout.views(x[0]) | {k: b[0].clone() for k, b in stacks.items()}
@@ -60,10 +100,11 @@ class Vectorised:
 
     def predict(self, x: Tensor, inputs: Any, buffers: Sequence[Buffers]) -> Any:
         """Outputs (k, b, …) of k rows on the same inputs, in evaluation mode."""
-        module, tensors = self._evaluating.module, self.layout.views(x) | _stacked(buffers)
-        inputs = mapped(torch.clone, inputs)  # a first layer may work in place
-        with self._guarded(self._evaluating), torch.no_grad():
-            return vmap(lambda own: logits(functional_call(module, own, *arguments(inputs))))(tensors)
+        replica, stacks = self._evaluating, _stacked(buffers)
+        with self._guarded(replica), torch.no_grad():
+            self._learn_casts(replica, x, stacks, inputs)
+            inputs = mapped(torch.clone, inputs)  # a first layer may work in place
+            return vmap(lambda own: logits(self._forward(replica, own, inputs)))(self.layout.views(x) | stacks)
 
     @contextlib.contextmanager
     def _guarded(self, replica: Replica) -> Iterator[None]:

@@ -1,0 +1,76 @@
+"""Passes over blocks of workers, which are halved until they fit the memory of the device."""
+
+import gc
+import logging
+import sys
+from collections.abc import Callable
+from typing import TypeVar
+
+import torch
+
+log = logging.getLogger(__name__)
+T = TypeVar("T")
+
+# MPS, cuDNN, cuBLAS and the CPU's allocator raise a plain RuntimeError with one of these texts.
+_TEXTS = "out of memory", "ALLOC_FAILED", "can't allocate memory"
+
+
+def is_out_of_memory(error: BaseException) -> bool:
+    """Whether torch raised this error because an allocation failed."""
+    return isinstance(error, torch.OutOfMemoryError) or any(text in str(error) for text in _TEXTS)
+
+
+class Halving:
+    """Runs one kind of pass over all workers, as many at a time as fit the memory.
+
+    Args:
+        name: what the pass computes, for the notice.
+
+    Attributes:
+        limit: the largest number of workers in a block. It never grows, so that later rounds do not fail again.
+
+    >>> Halving("Gradients").run(lambda block: block, 5, most=3)
+    [slice(0, 3, None), slice(3, 5, None)]
+    """
+
+    def __init__(self, name: str) -> None:
+        self.name, self.limit, self._told = name, sys.maxsize, False
+
+    def run(self, compute: Callable[[slice], T], rows: int, most: int = sys.maxsize) -> list[T]:
+        """The results of `compute` for consecutive blocks of at most `most` rows.
+
+        A call that runs out of memory is repeated with half the rows, so it must change nothing that the next call reads. The
+        error of a single row is raised.
+        """
+        results: list[T] = []
+        begin = failed = 0
+        while begin < rows or not results:
+            size = min(self.limit, most, rows - begin)
+            try:
+                results.append(compute(slice(begin, begin + size)))
+                begin += size
+                continue
+            except RuntimeError as error:
+                if not is_out_of_memory(error):
+                    raise
+                self.limit = max(1, (size + 1) // 2)
+                if size <= 1:
+                    raise
+            # Outside the handler, the traceback no longer holds the activations of the failed pass.
+            gc.collect()
+            failed = max(failed, size)
+        if failed:
+            self.tell(failed)
+        return results
+
+    def tell(self, failed: int) -> None:
+        """Say that so many workers did not fit: the first time as a warning."""
+        log.log(
+            logging.INFO if self._told else logging.WARNING,
+            "%s of %d workers at once do not fit the device's memory, so they are computed for %d at a time. The results are the "
+            "same up to rounding, but a round takes longer.",
+            self.name,
+            failed,
+            self.limit,
+        )
+        self._told = True
