@@ -135,6 +135,8 @@ def _tune(arguments: Sequence[str], say: Callable[[str], None]) -> None:
     say(f"\n{table(found, metric, over)}\n")
     for note in notes:
         say(note)
+    for reason in tuner.trials.outdated:
+        say(f"note: trials that {tuner.memory} has already were repeated, because {reason}")
     if tuner.refusals:
         say(f"note: some trials were refused and left out, such as {next(iter(tuner.refusals.values()))}")
     if seeds == 1:
@@ -306,7 +308,7 @@ def methods(options: Sequence[str]) -> dict[str, list[str]]:
 
 
 def _expand_recipes(options: Sequence[str]) -> list[str]:
-    """The options of each `recipe=FILE.yaml` in its place. Trials are remembered by them, and a tuned recipe lists them."""
+    """The options of each `recipe=FILE.yaml` in its place. A tuned recipe lists them."""
     expanded = []
     for option in options:
         expanded += command_line.translate_arguments([option], CONF) if option.startswith("recipe=") else [option]

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from experiments.comparison import against, curves, labels, marks, notes, personal
+from experiments.comparison import against, curves, labels, marks, notes, personal, versions
 from experiments.comparison import runs as selection
 from experiments.comparison.curves import Curve
 from experiments.comparison.figure import Look, draw
@@ -128,8 +128,8 @@ def compare(
     for key in bys:
         selection.check_config_key(key, all_runs)
     groups = selection.groups(unique, bys, chosen)
-    if any(map(_mixes_versions, groups.values())):
-        bys = [*bys, "code"]
+    if mixed := versions.find_mixed_keys(groups.values()):
+        bys = [*bys, *mixed]
         groups = selection.groups(unique, bys, chosen)
     finished = complete([r for members in groups.values() for r in complete(members)])  # others would give empty axes
     pareto = plot == "pareto"
@@ -144,7 +144,7 @@ def compare(
     result = Comparison([], {}, [], by=",".join(bys), interval=interval)
     labelled = {labels.joined(words): members for words, members in groups.items()}
     counted = {label: complete(members) for label, members in labelled.items()}
-    result.notes += [*notes.merge_unusable(unusable), *refuted, *missing, *more]
+    result.notes += [*notes.merge_unusable(unusable), *refuted, *missing, *more, *versions.describe_versions(unique)]
     result.notes += notes.describe_incomplete(labelled) + notes.describe_mixed(counted, bys, chosen)
     result.notes += curves.describe_early_ends(counted, at) + notes.describe_misses(counted)
     seeds, failure_remarks, style_keys, incomplete = {}, {}, {}, 0
@@ -227,11 +227,6 @@ def _without_claims(
         on_average.add(f"best {_column_name(ys[0], at)}")
         on_average |= {name for name in columns if target is not None and name.endswith(f" to {target:g}")}
     return {name: personal.without_claim(stat) if name in on_average else stat for name, stat in columns.items()}
-
-
-def _mixes_versions(runs: Sequence[Run]) -> bool:
-    """Whether runs of a user's own code differ in its version. No choice of `by` may average these."""
-    return len({str(run.effective["code"]) for run in runs if run.effective.get("code") is not None}) > 1
 
 
 class _Row(dict[str, Any]):

@@ -13,7 +13,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from experiments.comparison import labels, remote
+from experiments.comparison import labels, remote, versions
 from experiments.comparison.marks import join_labels
 from experiments.record import cache, records
 from experiments.record.effective import GRAPH, OWN_MIXING, class_of, is_derived
@@ -79,7 +79,7 @@ def find(runs: str | Path | Sequence[str | Path]) -> tuple[list[Run], list[str]]
             f"There are no runs in {names}. A run's folder has a {records.METRICS} with evaluations."
             + "".join(f" {note}." for note in notes[:5])
         )
-    return list(found.values()), notes
+    return versions.reconcile(list(found.values())), notes
 
 
 def _natural(path: Path) -> list[tuple[bool, int, str]]:

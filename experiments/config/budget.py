@@ -14,6 +14,7 @@ from typing import Any, cast
 from omegaconf import DictConfig, OmegaConf, flag_override
 
 from experiments.config import optional_compressor, resuming
+from experiments.config.former_defaults import DEFAULT_ROUNDS
 from experiments.data.lengths import convert_to_steps, count_warmup_steps, round_up_steps, steps_per_epoch
 from experiments.data.protocols import Task
 from experiments.record import records
@@ -33,11 +34,14 @@ from gossip.run.support import check_support
 # Keys that follow the length of a run, and do not change what a round without gradients costs.
 _OF_LEARNING_RATE = {"rounds", "warmup_steps", "scheduler", "optimizer", "outer", "evaluate_every", "checkpoint_every"}
 
-DEFAULT_ROUNDS = 300  # of train.yaml
-
 
 def fit_to_budget(
-    config: DictConfig, task: Task, objects: Mapping[str, Any], given: Sequence[str] = (), folder: Path | None = None
+    config: DictConfig,
+    task: Task,
+    objects: Mapping[str, Any],
+    given: Sequence[str] = (),
+    folder: Path | None = None,
+    stretches: bool = False,
 ) -> RunConfig:
     """The resolved config with the most rounds that its budget pays for.
 
@@ -48,12 +52,13 @@ def fit_to_budget(
         objects: parts that exist already, as for `build`.
         given: the overrides, or their keys. If nobody has given a length, the warm-up and the stages are not stretched.
         folder: of a sweep's job. If it holds the run already, that keeps its length.
+        stretches: whether a new run is stretched even without a length, as in a sweep that 0.4.0 has begun.
     """
     has_length = config.rounds != DEFAULT_ROUNDS or config.epochs is not None or config.tokens is not None
     has_length = has_length or any(word.lstrip("+").partition("=")[0] == "rounds" for word in given)
     former = _read_former_config(config, folder)
     was_stretched = any(str(formula).endswith(" of the run") for formula in (former.get("fitted") or {}).values())
-    lengths = _Lengths(config, task, stretches=has_length or was_stretched)  # 0.4.0 needed no length for that
+    lengths = _Lengths(config, task, stretches=has_length or was_stretched or (stretches and not former))
     budget = Budget.parse(config.budget)
     _refuse_real_time(lengths.nominal, budget)
     formulas = lengths.find_formulas()

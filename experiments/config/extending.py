@@ -5,7 +5,7 @@ import itertools
 import os
 import random
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from functools import cache
 from pathlib import Path
 from typing import Any
@@ -15,7 +15,9 @@ from hydra.core.override_parser.overrides_parser import OverridesParser
 from hydra.errors import HydraException
 
 from experiments.record import records
+from experiments.record.data_files import digest_files
 from experiments.record.files import parse_json_object, read_regular_file
+from experiments.record.identity import get_option, read_origin, replace_options
 
 MOVED = "moved."  # prefix of folders between their old and their new number
 # Versions 0.2.0 and 0.3.0 asked for these to continue an earlier sweep, which now continues with or without them.
@@ -60,14 +62,47 @@ def _identify_job(words: Sequence[str]) -> frozenset[str]:
     return frozenset(str(word).removeprefix("++") for word in words) - FORMER_DEFAULTS
 
 
-def is_extension(overrides: Sequence[str], former: Sequence[str], loader: Any = None) -> bool:
-    """Whether a sweep has all jobs of a former one, and perhaps more.
+def find_moved_files(folder: Path, overrides: Sequence[str], loader: Any = None) -> dict[str, str]:
+    """For each override of a recorded job that names a data file, the override of this sweep that names a copy of it instead."""
+    words = dict.fromkeys(word.removeprefix("++") for job in overrides_of_jobs(overrides, loader) for word in job)
+    moved: dict[str, str] = {}
+    checked = set(words)
+    for job in records.find(folder):
+        with contextlib.suppress(OSError, ValueError, KeyError):  # the job reports a damaged record
+            header = records.read_header(job)
+            for old in sorted((_read_overrides(job) or frozenset()) - checked):
+                checked.add(old)
+                new = (word for word in words if _get_key(word) == _get_key(old) and _names_same_data(word, header))
+                if (word := next(new, None)) is not None:
+                    moved[old] = word
+    return moved
+
+
+def _names_same_data(word: str, header: Mapping[str, Any]) -> bool:
+    """Whether an override names the data that a recorded run had under the same key."""
+    key, stored = _get_key(word), read_origin(header).files
+    keys = [each for each in stored if f"{each}.".startswith(f"{key}.")]
+    if not keys:
+        return False
+    value = {key: OverridesParser.create().parse_override(word).value()}
+    files = digest_files(replace_options(header["config"], {each: get_option(value, each) for each in keys}))
+    return all(files.get(each) == stored[each] for each in keys)
+
+
+def is_extension(
+    overrides: Sequence[str], former: Sequence[str], loader: Any = None, moved: Mapping[str, str] | None = None
+) -> bool:
+    """Whether a sweep has all jobs of a former one, and perhaps more. `moved` is from `find_moved_files`.
 
     >>> [is_extension(words.split(), ["seed=1,0"]) for words in ("seed=0,1,2", "seed=1,2", "n=4 seed=0,1")]
     [True, False, False]
     """
-    before = set(identify_jobs(former, loader))
+    before = {_follow(words, moved or {}) for words in identify_jobs(former, loader)}
     return bool(before) and before <= set(identify_jobs(overrides, loader))
+
+
+def _follow(words: frozenset[str], moved: Mapping[str, str]) -> frozenset[str]:
+    return frozenset(moved.get(word, word) for word in words)
 
 
 def find_added_options(overrides: Sequence[str], former: Sequence[str], loader: Any = None) -> list[str]:
@@ -101,12 +136,14 @@ def find_jobs(folder: Path, overrides: Sequence[str], loader: Any = None) -> dic
         return numbers
 
     exact, found = {words: number for number, words in enumerate(all_jobs)}, {}
+    moved = find_moved_files(folder, overrides, loader)
     for path in folder.iterdir():
         if (
             path.name.removeprefix(MOVED).isdecimal()
             and not path.is_symlink()
             and (words := _read_overrides(path)) is not None
         ):
+            words = _follow(words, moved)
             number = exact[words] if words in exact else numbers_by(frozenset(map(_get_key, words))).get(words)
             if number is not None:
                 found[path] = number

@@ -6,16 +6,18 @@ overrules a former default. `experiments.record.upgrade` reads stored configs ac
 
 import contextlib
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 from omegaconf import DictConfig, flag_override
 
 from experiments.config import optional_compressor, own_files
 from experiments.record.effective import IDENTITY, class_of
-from experiments.record.upgrade import counted_idle_workers, may_have_batchnorm, pooled_batchnorm
+from experiments.record.upgrade import counted_idle_workers, is_walk, may_have_batchnorm, pooled_batchnorm
 from experiments.run_config import RunConfig
 
 StoredConfig = Mapping[str, Any]
+DEFAULT_ROUNDS = 300  # of train.yaml
+STRETCHED = "stretched_schedule"  # a budget stretched the warm-up and the stages, even if no length was given
 
 
 class FormerDefault(NamedTuple):
@@ -93,7 +95,26 @@ FORMER_DEFAULTS = {
         shown_by=lambda stored: stored.get("code") is None,
         restore=lambda config: {**config, "code": None},
     ),
+    STRETCHED: FormerDefault(  # 0.4.0. Lengths depend on it, so `sweep.resolve_job` restores it
+        options=(),
+        predates=lambda stored: bool(stored.get("budget")) and "count_idle" not in stored,
+        shown_by=lambda stored: False,  # a run's own formulas say so
+        restore=lambda config: config,
+    ),
 }
+
+
+def may_have_differed(config: StoredConfig) -> bool:
+    """Whether the options of a config had another meaning in some release. It is resolved, but not fitted to its budget."""
+    if is_walk(config["algorithm"]) and not config["count_idle"]:
+        return True
+    has_stages = {"T_max", "step_size", "milestones"} & (config["scheduler"] or {}).keys()
+    has_warmup = config["warmup_epochs"] or config["warmup_steps"] or config["warmup_tokens"]
+    has_length = config["rounds"] != DEFAULT_ROUNDS or config["epochs"] or config["tokens"]
+    if config["budget"] and not has_length and (has_warmup or has_stages):
+        return True
+    names = FORMER_DEFAULTS.keys() - {"no_code_version"}  # the version changes no result
+    return restore_defaults(cast("RunConfig", config), sorted(names), ()) != config
 
 
 def keep_idle_counts(

@@ -15,7 +15,11 @@ from experiments.run_config import RunConfig
 
 
 def resolve_config(
-    config: DictConfig, given: Sequence[str] = (), objects: dict[str, Any] | None = None, folder: Path | None = None
+    config: DictConfig,
+    given: Sequence[str] = (),
+    objects: dict[str, Any] | None = None,
+    folder: Path | None = None,
+    stretches: bool = False,
 ) -> RunConfig:
     """A composed config as plain data, with every interpolation resolved and its length converted into rounds.
 
@@ -23,18 +27,10 @@ def resolve_config(
         given: the overrides, or their keys. Of `budget`, `tokens`, `epochs` and `rounds` the last one counts.
         objects: parts that exist already, as for `build`. A task that is loaded to count its samples is added to them.
         folder: of a sweep's job, which may hold its run already.
+        stretches: see `fit_to_budget`.
     """
-    mask_config(config)
-    if (n := _count_file_workers(config, given)) is not None:
-        with flag_override(config, "readonly", False):
-            config.n = n
-    if config.get("resume") is not None:
-        from experiments.config import resuming  # here, as it imports torch, which --help does not need
-
-        former_defaults.keep_idle_counts(config, lambda: [resuming.read_resumed_config(config.resume)], given)
-    given = [word for word in given if word not in KEYS or config.get(word) is not None]  # null overrules nothing
-    overruled = {name: None for name in epochs.find_overruled(given) if name in config}
-    plain = cast("RunConfig", cast("dict[str, Any]", OmegaConf.to_container(config, resolve=True)) | overruled)
+    given = _list_effective(config, given)
+    plain, overruled = _resolve_as_given(config, given)
     if all(plain.get(name) is None for name in (*epochs.REPLACES, "budget")):
         return _complete_config(plain, objects)
     from experiments.runners.building import task_of  # here, as it imports torch, which --help does not need
@@ -51,10 +47,35 @@ def resolve_config(
     else:
         from experiments.config.budget import fit_to_budget
 
-        converted = fit_to_budget(config, task, objects or {}, given, folder)
+        converted = fit_to_budget(config, task, objects or {}, given, folder, stretches)
     if objects is not None and converted["task"] == plain["task"]:
         objects["task"] = task
     return _complete_config(converted, objects)
+
+
+def resolve_nominal(config: DictConfig, given: Sequence[str] = ()) -> RunConfig:
+    """Like `resolve_config`, but with the lengths as they were given, so that no task is loaded and no budget is fitted."""
+    plain, _ = _resolve_as_given(config, _list_effective(config, given))
+    return {**plain, "code": plain["code"] or own_code.compute_version(plain)}
+
+
+def _list_effective(config: DictConfig, given: Sequence[str]) -> list[str]:
+    return [word for word in given if word not in KEYS or config.get(word) is not None]  # null overrules nothing
+
+
+def _resolve_as_given(config: DictConfig, given: Sequence[str]) -> tuple[RunConfig, dict[str, None]]:
+    """The config as plain data, and the lengths in it that a later option has overruled."""
+    mask_config(config)
+    if (n := _count_file_workers(config, given)) is not None:
+        with flag_override(config, "readonly", False):
+            config.n = n
+    if config.get("resume") is not None:
+        from experiments.config import resuming  # here, as it imports torch, which --help does not need
+
+        former_defaults.keep_idle_counts(config, lambda: [resuming.read_resumed_config(config.resume)], given)
+    overruled = dict.fromkeys(name for name in epochs.find_overruled(given) if name in config)
+    plain = cast("dict[str, Any]", OmegaConf.to_container(config, resolve=True))
+    return cast("RunConfig", plain | overruled), overruled
 
 
 def _complete_config(config: RunConfig, objects: Mapping[str, Any] | None) -> RunConfig:

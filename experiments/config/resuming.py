@@ -14,8 +14,11 @@ from omegaconf import DictConfig, OmegaConf
 from experiments.config import former_defaults, restarts
 from experiments.record import records
 from experiments.record.advice import advise_options
+from experiments.record.corrections import describe_corrections
+from experiments.record.data_files import digest_files
 from experiments.record.files import printable, resolve_latest
-from experiments.record.settings import FREE_ON_RESUME, find_differences, format_override, suggest_option
+from experiments.record.identity import find_changes, follow_moves, read_origin
+from experiments.record.settings import FREE_ON_RESUME, format_override, suggest_option
 from experiments.run_config import RunConfig
 from experiments.runners.loop import CHECKPOINT
 from experiments.runners.trainer import Setup, find_resume_round
@@ -151,9 +154,10 @@ def _advising_options(config: RunConfig, folder: Path, record: records.Run | Non
 def _refuse_other_options(record: records.Run, config: RunConfig, say: Callable[[str], object]) -> None:
     """Refuse other options of the optimizer, which are in the checkpoint with its state; warn of all other differences."""
     free = FREE_ON_RESUME | ({"n"} if config["resume_average"] else set())
+    changes = find_changes(record.config, read_origin(record.header), config)
     changed = {
         key: printable(f"{key}={former} there and {current} here", 200)
-        for key, (former, current) in find_differences(record.config, config).items()
+        for key, (former, current) in changes.options.items()
         if free.isdisjoint(key.split("."))
     }
     fixed = [text for key, text in changed.items() if OPTIMIZER_KEYS & set(key.split("."))]
@@ -162,10 +166,25 @@ def _refuse_other_options(record: records.Run, config: RunConfig, say: Callable[
             f"resume={config['resume']} with {', '.join(fixed)}. The optimizer goes on as it was saved. Give the same "
             "options, or start a run of its own."
         )
+    warnings = []
     if changed:
-        warning = f"warning: the run is resumed with other settings than it had: {', '.join(changed.values())}"
-        log.warning("%s", warning)
-        say(warning)
+        warnings.append(f"the run is resumed with other settings than it had: {', '.join(changed.values())}")
+    if changes.edited:
+        warnings.append(printable(f"the content of {', '.join(changes.edited)} has changed since the run began"))
+    if changes.corrections:
+        warnings.append(f"{describe_corrections(changes.corrections)} since the run began, so it mixes two methods")
+    for warning in warnings:
+        log.warning("warning: %s", warning)
+        say(f"warning: {warning}")
+
+
+def list_revisions(config: RunConfig) -> list[int]:
+    """The revisions under which the rounds before a resume ran; none for a run that is not resumed."""
+    if (folder := find_source_folder(config)) is None:
+        return []
+    with contextlib.suppress(OSError, ValueError):  # a checkpoint may be there without its record
+        return read_origin(records.read_header(folder)).revisions
+    return []
 
 
 def continue_job(config: RunConfig, folder: Path, overrides: Iterable[str] = ()) -> RunConfig | None:
@@ -191,14 +210,21 @@ def match_job(config: RunConfig, record: records.Run, overrides: Iterable[str]) 
     config = former_defaults.restore_defaults(
         config, former_defaults.find_for_run(record.header.get("config", {})), overrides
     )
-    stored, wanted = record.config, config
-    if config["algorithm"].get("gamma") == "auto":
-        wanted = config | {"algorithm": config["algorithm"] | {"gamma": stored.get("algorithm", {}).get("gamma")}}
-    changed = find_differences(stored, wanted)
+    stored, origin = record.config, read_origin(record.header)
+    changed, edited, _ = find_changes(stored, origin, config)
     if record.status["status"] not in records.RESULTS and not any(record.folder.glob("*.pt")):
         changed.pop("code", None)  # it starts anew, perhaps because its mistake has been mended
+        edited = []
+    if edited and not changed:
+        raise SystemExit(
+            printable(f"error: the content of {', '.join(edited)} has changed since {record.folder} ran. ", 4000)
+            + "The jobs of a sweep share their data. Restore it, or give the sweep a folder of its own (hydra.sweep.dir)."
+        )
     if not changed:
         return config
+    wanted = follow_moves(stored, origin, config, digest_files(config))
+    if config["algorithm"].get("gamma") == "auto":
+        wanted["algorithm"]["gamma"] = stored.get("algorithm", {}).get("gamma")
     key = next((key for key in changed if key != "code"), "code")  # another choice of one's own also is other code
     former, current = changed[key]
     cause = "Your code has changed since. " if key == "code" else ""

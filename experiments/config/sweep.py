@@ -20,7 +20,9 @@ from experiments.config import extending, former_defaults, schema, secret
 from experiments.config.resolving import resolve_config
 from experiments.record import lock, progress, records, writing
 from experiments.record.columns import Columns
+from experiments.record.corrections import REVISION, describe_corrections, find_corrections
 from experiments.record.files import printable, write_atomically
+from experiments.record.identity import compute_identity, read_origin
 from experiments.record.latest import link_latest
 from experiments.record.records import SWEEP, read_sweep_definition
 from experiments.record.settings import encode, flatten_config
@@ -82,6 +84,7 @@ class Sweep(Callback):
         order = [f"{k}={v}" for k, v in params.items()] + task  # the order in which the sweeper numbers jobs
         if former is not None:
             _continue_sweep(config, loader, former, order, repeated=former == overrides, is_grid=is_grid)
+            _warn_of_corrections(folder)
         with extending.fixed_shuffle():
             total = _count_jobs(overrides, loader)
         link_latest(folder)
@@ -148,7 +151,8 @@ def _continue_sweep(
     """
     folder, numbered = Path(config.hydra.sweep.dir), to_unresolved(config.hydra.sweep)["subdir"] == "${hydra.job.num}"
     added = extending.find_added_options(overrides, former, loader) if is_grid else []
-    extended = is_grid and extending.is_extension([word for word in overrides if word not in added], former, loader)
+    moved = extending.find_moved_files(folder, overrides, loader) if is_grid else {}
+    extended = is_grid and extending.is_extension([w for w in overrides if w not in added], former, loader, moved)
     refusal = (
         f"{folder} holds another sweep, {printable(' '.join(former))}. A folder holds one. Give this one a folder of "
         "its own (hydra.sweep.dir), or repeat that command, which goes on where it ended, also with more values."
@@ -166,6 +170,22 @@ def _continue_sweep(
         extending.renumber_jobs(folder, overrides, loader)
 
 
+def _warn_of_corrections(folder: Path) -> None:
+    """Warn if recorded jobs lack a correction of results that new jobs will have."""
+    lacking = []
+    for job in records.find(folder):
+        with contextlib.suppress(OSError, ValueError):  # the job reports a damaged record
+            if (revision := min(read_origin(records.read_header(job)).revisions)) < REVISION:
+                lacking += filter(None, [find_corrections(records.read(job).config, revision)])
+    if lacking:
+        corrected = describe_corrections([correction for each in lacking for correction in each])
+        warnings.warn(
+            f"{corrected} since {len(lacking)} of this sweep's jobs ran. They are not repeated, and compare keeps them "
+            "apart from new ones. To repeat them, give the sweep a new folder (hydra.sweep.dir).",
+            stacklevel=2,
+        )
+
+
 def _check_jobs(config: DictConfig, loader: Any, overrides: list[str]) -> int:
     """Raise SystemExit if a recorded job would now have another config; returns how many settings were compared."""
     from experiments.config import resuming  # here, as it imports torch, which a summary does not need
@@ -173,47 +193,53 @@ def _check_jobs(config: DictConfig, loader: Any, overrides: list[str]) -> int:
     each_job, checked = extending.overrides_of_jobs(overrides, loader), set()
     for path, number in extending.find_jobs(Path(config.hydra.sweep.dir), overrides, loader).items():
         record = _read_job(path)
-        if not record.header or record.setting in checked:
+        identity = compute_identity(record.effective, read_origin(record.header), seeds=False)
+        if not record.header or identity in checked:
             continue
         try:
             job = loader.load_sweep_config(config, list(each_job[number]))
             with flag_override(job, ["struct", "readonly"], [False, False]):
                 del job["hydra"]
             schema.remove_foreign_options(job, schema.CONF)
-            keep_idle_counts(job, Path(config.hydra.sweep.dir), each_job[number])
-            resolved = resolve_config(job, each_job[number], folder=path)
+            resolved = resolve_job(job, Path(config.hydra.sweep.dir), path, each_job[number])
         except Exception:  # such as a reference to Hydra's settings, which only the job has; it reports its own errors
             continue
         for group in ("recipe", "study"):
             if resolved.get(group) is None:
                 resolved[group] = record.config.get(group)
         resuming.match_job(resolved, record, each_job[number])
-        checked.add(record.setting)
+        checked.add(identity)
     return len(checked)
 
 
 def _find_former_defaults(folder: Path, begun: dict[str, Any]) -> list[str]:
-    """The names of the former defaults that the jobs of a sweep keep; for a sweep of an earlier release, by its records."""
-    if isinstance(names := begun.get("former_defaults"), list):
-        return [name for name in former_defaults.FORMER_DEFAULTS if name in names]
+    """The names of the former defaults that the jobs of a sweep keep: those that it lists, and those that its records show."""
     runs = read_jobs(folder) if begun else []
-    return former_defaults.find_for_sweep([run.header["config"] for run in runs if run.header.get("config")])
+    shown = former_defaults.find_for_sweep([run.header["config"] for run in runs if run.header.get("config")])
+    return [name for name in former_defaults.FORMER_DEFAULTS if name in shown or name in _list_former_defaults(begun)]
 
 
-def keep_idle_counts(config: DictConfig, folder: Path, overrides: Sequence[str]) -> None:
-    """Let a job of a walk count as the recorded walks of its sweep do. The config is not resolved yet."""
+def _list_former_defaults(definition: dict[str, Any]) -> list[str]:
+    names = definition.get("former_defaults")
+    return [name for name in former_defaults.FORMER_DEFAULTS if isinstance(names, list) and name in names]
+
+
+def resolve_job(
+    config: DictConfig, sweep: Path, folder: Path, overrides: Sequence[str], objects: dict[str, Any] | None = None
+) -> RunConfig:
+    """The resolved config of the job in `folder`, whose lengths are counted as in the recorded jobs of its sweep."""
     algorithm = config.get("algorithm")
     if isinstance(algorithm, DictConfig) and is_walk(cast("dict[str, Any]", OmegaConf.to_container(algorithm))):
         former_defaults.keep_idle_counts(
-            config, lambda: (run.header.get("config", {}) for run in read_jobs(folder)), overrides
+            config, lambda: (run.header.get("config", {}) for run in read_jobs(sweep)), overrides
         )
+    stretches = former_defaults.STRETCHED in _list_former_defaults(read_sweep_definition(sweep))
+    return resolve_config(config, overrides, objects, folder, stretches)
 
 
 def keep_former_defaults(config: RunConfig, folder: Path, overrides: list[str]) -> RunConfig:
     """The config of a new job in the sweep of this folder, with the defaults of the release that began the sweep."""
-    return former_defaults.restore_defaults(
-        config, _find_former_defaults(folder, read_sweep_definition(folder)), overrides
-    )
+    return former_defaults.restore_defaults(config, _list_former_defaults(read_sweep_definition(folder)), overrides)
 
 
 def _make_loader(loader: Any) -> Any:

@@ -306,8 +306,9 @@ def _run_job(cfg: DictConfig, conf: Path, folder: Path, in_sweep: bool, rank: in
     overrides = sweep.to_unresolved(hydra_config.overrides.task)
     objects: dict[str, Any] = {}
     if in_sweep:
-        sweep.keep_idle_counts(cfg, Path(hydra_config.sweep.dir), overrides)
-    config = resolve_config(cfg, overrides, objects, folder if in_sweep else None)
+        config = sweep.resolve_job(cfg, Path(hydra_config.sweep.dir), folder, overrides, objects)
+    else:
+        config = resolve_config(cfg, overrides, objects)
     for group in ("recipe", "study"):  # a user's own file need not repeat its name
         config[group] = config[group] or choices.get(group)
     if in_sweep and (folder / records.METRICS).exists():

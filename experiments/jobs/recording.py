@@ -13,7 +13,7 @@ import torch
 from tqdm import tqdm
 
 import gossip
-from experiments.config import optional_compressor, own_code, own_files, unused
+from experiments.config import optional_compressor, own_code, own_files, resuming, unused
 from experiments.config.network import describe_unshared_lines
 from experiments.data import picture
 from experiments.data.lengths import count_warmup_steps
@@ -72,6 +72,7 @@ def run_with_record(
     mixing = describe_mixing(config, setup.algorithm, setup.schedule, d=len(setup.task.initial()))
     header = writing.make_header(config, setup.topology, choices=choices or {}, split=split, **mixing)
     header["read"] = list(setup.read)
+    header["revisions"] = sorted({*resuming.list_revisions(config), *header["revisions"]})
     if sources := own_files.read_sources(config) | own_code.read_sources(config):
         header["sources"] = sources
     notes = (optional_compressor.describe(config), unused.describe_inherited_factor(config, overrides or ()))

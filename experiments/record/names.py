@@ -4,31 +4,15 @@ import hashlib
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from experiments.deprecated import WITH_NEWER_MESSAGE_DTYPE
 from experiments.record.effective import GRAPH, IDENTITY, class_of, drop_unused_parts, is_derived
 from experiments.record.files import printable
-from experiments.record.settings import dump, extract_setting, flatten_config
+from experiments.record.identity import Origin, compute_identity, find_origin, replace_options
+from experiments.record.settings import flatten_config
 
 CONFIG_KEY = (
     "gossip_sgd"  # the key in W&B's config with a copy of ours, as an agent's parameters replace whole sections
 )
 MAX_LENGTH = 128  # letters of a name or a group in W&B
-# Keys that are newer than the names of groups, with their defaults. At these they do not count, so that groups keep their names.
-NEWER_KEYS: dict[str, Any] = {
-    "warmup_steps": None,
-    "tokens": None,
-    "warmup_tokens": None,
-    "evaluate_every_tokens": None,
-    "cosine_floor": 0.0,
-    "accumulate": 1,
-    "interval": None,
-    "decay_also": None,
-    "label_smoothing": 0.0,
-    "cost.processing": 0.0,
-    "cost.relay": True,
-    "budget": None,
-    "fitted": None,
-}
 
 
 def run_name(config: Mapping[str, Any], varied: Sequence[str] = ()) -> str:
@@ -45,34 +29,19 @@ def run_name(config: Mapping[str, Any], varied: Sequence[str] = ()) -> str:
     return _join_words(words, f"seed{config['seed']}" if "seed" in config else "")
 
 
-def make_group_name(config: Mapping[str, Any]) -> str:
-    """A name that is shared only by the repetitions of one setting (`settings.extract_setting`), so that W&B can average them.
+def make_group_name(config: Mapping[str, Any], origin: Origin | None = None) -> str:
+    """A name that is shared only by the repetitions of one setting, so that W&B can average them.
 
-    It follows from the config alone, so runs of different commands meet in it.
+    It follows from the run's identity alone, so runs of different commands meet in it. `origin` is by default that of a new run.
 
     >>> make_group_name({"n": 4, "seed": 0, "task": {"seed": 0}}) == make_group_name({"n": 4, "seed": 1, "task": {"seed": 1}})
     True
     """
-    used = drop_unused_parts(config)
+    origin = origin or find_origin(config)
+    used = drop_unused_parts(replace_options(config, origin.files))  # first, as a part may move to another key
     lr = flatten_config(used).get("optimizer.lr")
-    counted = _without_newer_keys(extract_setting(used))
-    clock = counted.get("clock")
-    if isinstance(clock, dict) and "_target_" in clock and clock.get("reweight") is False:
-        del clock["reweight"]  # a newer key, too, except under the live clock
-    algorithm = counted.get("algorithm")
-    is_newer = class_of(algorithm) in WITH_NEWER_MESSAGE_DTYPE
-    if is_newer and isinstance(algorithm, dict) and algorithm.get("message_dtype", "") is None:
-        del algorithm["message_dtype"]  # newer in this algorithm only
-    digits = hashlib.blake2b(dump(counted).encode(), digest_size=4).hexdigest()
+    digits = compute_identity(used, origin, seeds=False, size=4)
     return _join_words([*_name_parts(used), *([f"lr{lr:g}"] if isinstance(lr, int | float) else [])], digits)
-
-
-def _without_newer_keys(node: Mapping[str, Any], path: str = "") -> dict[str, Any]:
-    return {
-        key: _without_newer_keys(value, f"{path}{key}.") if isinstance(value, Mapping) else value
-        for key, value in node.items()
-        if (f"{path}{key}", value) not in NEWER_KEYS.items()
-    }
 
 
 def make_tags(config: Mapping[str, Any]) -> list[str]:

@@ -10,7 +10,8 @@ A record may come from somebody else. So `read` treats it as plain data: it foll
 type. `experiments.record.writing` writes records.
 
 Format 2 added the digest, and format 3 added `gamma`, `spectral_gap` and `user_git` to the header. Format 4 added
-`personalized` and `own_mixing`. Readers accept up to 256 MiB for `metrics.jsonl` and 4 MiB for `run.json`.
+`personalized` and `own_mixing`, and format 5 `files` and `revisions`, see `experiments.record.identity`.
+Readers accept up to 256 MiB for `metrics.jsonl` and 4 MiB for `run.json`.
 """
 
 import hashlib
@@ -26,13 +27,14 @@ from experiments.record import graph
 from experiments.record.columns import Columns
 from experiments.record.effective import drop_unused_parts, uses_graph, with_own_mixing
 from experiments.record.files import FAST_DECODER, find_folders, parse_json_object, read_regular_file
+from experiments.record.identity import replace_options
 from experiments.record.personal import is_personalized
 from experiments.record.settings import decode, dump, extract_setting
 from experiments.record.upgrade import upgrade_config
 
 METRICS, RUN, SWEEP = "metrics.jsonl", "run.json", "sweep.json"
-# 2 is the first with a digest, 3 with `gamma`, `spectral_gap` and `user_git`, 4 with `personalized` and `own_mixing`.
-FORMAT = 4
+FORMAT = 5
+SAME_FILES = "same_files"  # in the header of a compared run: the paths under which other runs have read its data
 STATUSES = ("running", "done", "failed", "incompatible", "diverged", "interrupted")
 RESULTS = (
     "done",
@@ -65,7 +67,10 @@ class Run:
     @cached_property
     def effective(self) -> dict[str, Any]:
         """The config without the parts that the run does not use, see `experiments.record.effective`."""
-        return drop_unused_parts(with_own_mixing(self.config, self.header))
+        config = self.config
+        if SAME_FILES in self.header:
+            config = replace_options(config, self.header[SAME_FILES])
+        return drop_unused_parts(with_own_mixing(config, self.header))
 
     @cached_property
     def personalized(self) -> bool:
@@ -255,6 +260,13 @@ def validate_header(value: dict[str, Any]) -> dict[str, Any]:
             raise ValueError(f"{key} is {value[key]!r:.40}")
     if not all(isinstance(name, str) for name in value.get("choices", {}).values()):
         raise ValueError("a choice is the name of a file")
+    for key in ("files", SAME_FILES):
+        files = value.get(key, {})
+        if not isinstance(files, dict) or len(files) > MAX_KEYS or not all(isinstance(v, str) for v in files.values()):
+            raise ValueError(f"{key} is {files!r:.40}")
+    revisions = value.get("revisions", [0])
+    if not isinstance(revisions, list) or {*map(type, revisions)} != {int}:
+        raise ValueError(f"revisions is {revisions!r:.40}")
     if len(repr(value.get("config"))) > 10**6:
         raise ValueError("a config of more than a million letters")
     _check_keys(value.get("config", {}))

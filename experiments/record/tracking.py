@@ -25,6 +25,7 @@ from typing import Any
 
 from experiments.record import keys, names, records, tensorboard, workers
 from experiments.record.effective import drop_unused_parts, with_own_mixing
+from experiments.record.identity import read_origin
 from experiments.record.names import CONFIG_KEY, make_group_name
 from experiments.record.settings import FREE_ON_RESUME, encode, find_differences
 
@@ -210,7 +211,7 @@ def open_tracker(
             project=os.environ.get("WANDB_PROJECT") or "gossip-sgd",
             entity=os.environ.get("WANDB_ENTITY") or None,
             dir=os.environ.get("WANDB_DIR") or str(folder),
-            group=os.environ.get("WANDB_RUN_GROUP") or make_group_name(named),
+            group=os.environ.get("WANDB_RUN_GROUP") or make_group_name(named, read_origin(header) if header else None),
             job_type=os.environ.get("WANDB_JOB_TYPE") or str(config.get("study") or "train"),
             tags=os.environ["WANDB_TAGS"].split(",") if os.environ.get("WANDB_TAGS") else names.make_tags(named),
             name=os.environ.get("WANDB_NAME") or names.run_name(named, varied or _agent_options()) or None,
@@ -248,7 +249,17 @@ def _make_wandb_config(config: Mapping[str, Any], header: Mapping[str, Any]) -> 
     fields = records.fields_of({"config": config, **header}) | {
         "graph": names.graph_name(drop_unused_parts(with_own_mixing(config, header))) or None
     }
-    read = ("format", "choices", "gamma", "spectral_gap", "user_git", "personalized", "own_mixing")
+    read = (
+        "format",
+        "choices",
+        "gamma",
+        "spectral_gap",
+        "user_git",
+        "personalized",
+        "own_mixing",
+        "files",
+        "revisions",
+    )
     kept = {key: header[key] for key in read if key in header}
     exact = json.dumps(encode(kept | {"config": config}))  # as text, because W&B sorts keys and turns 1.0 into 1
     return encode({**fields, **config, CONFIG_KEY: {"config": config, "header": exact}})

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, BinaryIO
 
 from experiments.record import lock, records, workers
 from experiments.record.files import write_atomically
+from experiments.record.identity import find_origin
 from experiments.record.settings import decode, encode, find_seeds, format_override
 
 if TYPE_CHECKING:
@@ -26,7 +27,7 @@ _PACKAGES = ("gossip-sgd", "torch", "numpy", "torch-geometric", "hydra-core", "w
 
 def make_header(config: Mapping[str, Any], topology: "Topology | None" = None, **more: Any) -> dict[str, Any]:
     """All that is needed to repeat a run: the resolved config, the commits of this code and of the working directory (and whether
-    files were changed), versions, seeds, and the digest of the topology if there is one."""
+    files were changed), versions, seeds, the digests of its data files, and that of the topology if there is one."""
     return {
         "format": records.FORMAT,
         "config": encode(config),
@@ -34,6 +35,7 @@ def make_header(config: Mapping[str, Any], topology: "Topology | None" = None, *
         "user_git": read_git_state(Path.cwd()),
         "versions": read_versions(),
         "seeds": find_seeds(config),
+        **find_origin(config)._asdict(),
         "topology": None if topology is None else topology.digest,
         "started": time.strftime("%Y-%m-%dT%H:%M:%S%z"),
         **encode(more),

@@ -1,5 +1,6 @@
 """Studies: fixed questions with their commands, tables and figures."""
 
+import contextlib
 import inspect
 import math
 import shutil
@@ -15,9 +16,10 @@ from typing import Any
 from experiments.compare import Comparison, compare
 from experiments.config.options import run_command
 from experiments.record import records
+from experiments.record.identity import compute_identity, find_changes, read_origin
 from experiments.record.keys import higher_is_better
 from experiments.result import Result
-from experiments.tuning.trials import add_trial, read_trials
+from experiments.tuning.trials import Trials, add_trial, make_key, read_trials
 
 SEEDS, TUNING = (0, 1, 2), 100  # of the runs that are reported, and of those that tune
 Options = dict[str, Any]
@@ -78,13 +80,31 @@ def titled(comparison: Comparison, columns: Mapping[str, str]) -> str:
     return "\n".join(f"| {' | '.join(line)} |" for line in lines)
 
 
-def remembered(memory: Path, point: str, compute: Callable[[], Any]) -> Any:
-    """What `compute` returns, or what the file `memory` (JSON lines) has of this point: a study that was interrupted goes on."""
+def remembered(memory: Path, point: str, compute: Callable[[], Any], configs: Sequence[Mapping[str, Any]] = ()) -> Any:
+    """What `compute` returns, or what the file `memory` (JSON lines) has of this point: a study that was interrupted goes on.
+
+    A point that depends on the user's options gives the `configs` of its runs, and is found by their identity.
+    """
+    if configs:
+        trials, key = Trials(memory), make_key([point], configs)
+        if key not in trials:
+            trials.add(key, compute())
+        return trials.get(key)
     if point in (known := read_trials(memory)):
         return known[point]
     found = compute()
     add_trial(memory, point, found)
     return found
+
+
+def find_place(parent: Path, name: str, config: Mapping[str, Any]) -> Path:
+    """The folder for the runs of a setting, with a subfolder for each seed: one that has the run of this config, or a new one."""
+    for place in sorted(parent.glob(f"{name}-{'[0-9a-f]' * 8}")):
+        with contextlib.suppress(OSError, ValueError):
+            record = records.read(place / str(config["seed"]))
+            if not any(find_changes(record.config, read_origin(record.header), config)):
+                return place
+    return parent / f"{name}-{compute_identity(config, size=4)}"
 
 
 def run_once(folder: Path, run: Callable[[], object]) -> None:

@@ -21,6 +21,7 @@ import gossip
 from experiments.planning.pilot import AROUND, Reached, Target, pilot
 from experiments.planning.planner import concluded, entries
 from experiments.planning.search import Search
+from experiments.record.identity import compute_identity
 from experiments.run_config import RunConfig
 from experiments.studies import command
 from experiments.studies.published import designed_graphs
@@ -72,7 +73,7 @@ class Memory:
 
     def __call__(self, config: RunConfig, target: Target, cost: gossip.Cost | None = None) -> Reached:
         """The pilot of a config."""
-        most, told = config["rounds"], json.dumps([{**config, "rounds": 0}, target, repr(cost)])
+        most, told = config["rounds"], json.dumps([compute_identity({**config, "rounds": 0}), target, repr(cost)])
         key = hashlib.blake2b(told.encode(), digest_size=12).hexdigest()
         ran, found = self.known.get(key, (0, Reached()))
         if found.rounds == math.inf and ran < most:

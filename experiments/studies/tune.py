@@ -30,11 +30,16 @@ def config(overrides: Sequence[str]) -> RunConfig:
     return options.make_config([DEMO, *overrides])
 
 
+def _list_cases(overrides: Sequence[str]) -> list[list[str]]:
+    """The further options of each run: one of the demo's graphs, unless the overrides choose a graph."""
+    own = any(o.startswith("topology=") for o in overrides) or config(overrides)["topology"] != config([])["topology"]
+    return [[]] if own else [[f"topology={graph}"] for graph in GRAPHS]
+
+
 def score(overrides: Sequence[str]) -> float:
     """Mean over workers' accuracy, over the graphs and the seeds; 0 if a run diverges."""
     total, rounds = 0.0, max(1, STEPS // config(overrides)["local_steps"])
-    own = any(o.startswith("topology=") for o in overrides) or config(overrides)["topology"] != config([])["topology"]
-    cases = [[]] if own else [[f"topology={graph}"] for graph in GRAPHS]
+    cases = _list_cases(overrides)
     for case in cases:
         reached = measured([DEMO, *overrides, *case], rounds, SEEDS, "eval/mean/accuracy")
         if math.isnan(reached):
@@ -55,7 +60,8 @@ def tuned(overrides: Sequence[str]) -> dict[str, float]:
 
         def value(option: float, key: str = key) -> float:
             point = [*overrides, *(f"{k}={v:g}" for k, v in (found | {key: option}).items())]
-            reached = remembered(MEMORY, " ".join(point), lambda: score(point))
+            configs = [config([*point, *case]) for case in _list_cases(point)]
+            reached = remembered(MEMORY, " ".join(point), lambda: score(point), configs)
             print(f"{key}={option:g}: {reached:.4f}", flush=True)
             return reached
 

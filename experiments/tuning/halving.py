@@ -2,7 +2,6 @@
 
 import contextlib
 import itertools
-import json
 import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
@@ -10,12 +9,12 @@ from pathlib import Path
 from typing import Any
 
 from hydra.errors import HydraException, InstantiationException
-from omegaconf import OmegaConf
+from omegaconf.errors import OmegaConfBaseException
 
 import gossip
-from experiments.config import own_code, own_files
 from experiments.config.command_line import format_error
 from experiments.config.options import compose_cached, make_config
+from experiments.config.resolving import resolve_nominal
 from experiments.data.lengths import count_warmup_steps
 from experiments.record.divergence import Divergence
 from experiments.record.keys import get_metric, higher_is_better
@@ -24,7 +23,7 @@ from experiments.run_config import RunConfig
 from experiments.runners.building import Setup, build
 from experiments.runners.interval import count_steps
 from experiments.runners.trainer import train
-from experiments.tuning.trials import add_trial, read_trials
+from experiments.tuning.trials import TrialKey, Trials, make_key
 
 THIRD = 3
 LEAST = 5  # rounds of the shortest trial
@@ -65,7 +64,7 @@ def measured(
     With `rounds=None` the options set the length. With a `share` below 1, the run keeps its schedule, and stops after its
     warm-up and this share of the other rounds.
     """
-    length = {"evaluate_every": NEVER} if rounds is None else {"rounds": rounds, "evaluate_every": rounds}
+    length = _choose_length(rounds)
     found = []
     for seed in seeds:
         try:
@@ -81,6 +80,26 @@ def measured(
             return math.nan
         found.append(get_metric(last, metric))
     return sum(found) / len(found)
+
+
+def _choose_length(rounds: int | None) -> dict[str, int]:
+    return {"evaluate_every": NEVER} if rounds is None else {"rounds": rounds, "evaluate_every": rounds}
+
+
+def identify_trial(options: Sequence[str], rounds: int | None, seeds: Sequence[int], *measure: Any) -> TrialKey:
+    """The key of the trial with these arguments of `run_trial`."""
+    arguments, configs = (options, rounds, seeds, *measure), []
+    try:
+        unresolved = compose_cached(tuple(options))
+        for seed in seeds:
+            changes = {"seed": seed, **_choose_length(rounds)}
+            unresolved.update(changes)
+            configs.append(resolve_nominal(unresolved, [*options, *changes]))
+    except (ValueError, OSError, HydraException, OmegaConfBaseException):  # the trial reports it
+        return make_key(arguments, [], arguments)
+    # A budget stretches the schedule if `rounds` is given, even at its default.
+    has_rounds = rounds is not None or any(option.lstrip("+").startswith("rounds=") for option in options)
+    return make_key(arguments, configs, [*measure, has_rounds])
 
 
 def _train_to_end(config: RunConfig, setup: Setup) -> dict[str, float] | None:
@@ -145,6 +164,7 @@ class Tuner:
 
     Attributes:
         refusals: why trials did not run, by their options.
+        trials: those in the file.
     """
 
     def __init__(
@@ -157,7 +177,8 @@ class Tuner:
     ) -> None:
         self.memory, self.metric, self.seeds = memory, metric, tuple(seeds)
         self.run, self.plan_trial = run, plan_trial
-        self.known: dict[str, float] = read_trials(memory)
+        self.trials = Trials(memory)
+        self.known: dict[str, float] = self.trials.known
         self.refusals: dict[tuple[str, ...], str] = {}
 
     def __call__(self, method: Sequence[str], points: Sequence[Point], rounds: int, count: int = 0) -> list[Trial]:
@@ -198,39 +219,25 @@ class Tuner:
     ) -> list[float | None]:
         """For each seed, the metric of a trial that is stopped early (see `measured`); None if it is refused."""
         planned = self.plan_trial(method, point, rounds)
-        return self._run_jobs(method, [(*planned, (seed,), self.metric, share) for seed in seeds])
+        return self._run_jobs([(*planned, (seed,), self.metric, share) for seed in seeds])
 
     def _run_missing(self, method: Sequence[str], points: Sequence[Point], rounds: int) -> list[float | None]:
         """The metric of each point, from the file where it is known; None if the point is refused."""
         jobs = [(*self.plan_trial(method, point, rounds), self.seeds, self.metric) for point in points]
-        return self._run_jobs(method, jobs)
+        return self._run_jobs(jobs)
 
-    def _run_jobs(self, method: Sequence[str], jobs: Sequence[tuple]) -> list[float | None]:
+    def _run_jobs(self, jobs: Sequence[tuple]) -> list[float | None]:
         """The result of `run_trial` for each list of arguments, from the file where it is known; None if it is refused."""
-        digests = own_files.register_choices(method) + _code_version(method)  # trials of other code do not count
-        names = [json.dumps(job + digests) for job in jobs]
-        missing = {name: job for name, job in zip(names, jobs) if name not in self.known}
-        results = self.run(list(missing.values()))
-        for result, name in zip(results, missing):  # in this order the bar comes to its end
+        keys = [identify_trial(*job) for job in jobs]
+        missing = {key.identity: key for key in keys if key not in self.trials}
+        results = self.run([tuple(key.arguments) for key in missing.values()])
+        for result, key in zip(results, missing.values()):  # in this order the bar comes to its end
             if isinstance(result, str):
-                self.refusals[missing[name][0]] = result
-                continue
-            self.known[name] = result
-            add_trial(self.memory, name, result)
-        for name, job in zip(names, jobs):
-            if name in self.known:
-                self.refusals.pop(job[0], None)
-        return [self.known.get(name) for name in names]
-
-
-def _code_version(method: Sequence[str]) -> tuple[str, ...]:
-    """The version of the user's code that these options name, if they name any."""
-    try:
-        unresolved: Any = OmegaConf.to_container(compose_cached(tuple(method)))
-    except (ValueError, HydraException):  # the first trial reports it
-        return ()
-    version = unresolved["code"] or own_code.compute_version(unresolved)
-    return (version,) if version else ()
+                self.refusals[key.arguments[0]] = result
+            else:
+                self.trials.add(key, result)
+                self.refusals.pop(key.arguments[0], None)
+        return [self.trials.get(key) for key in keys]
 
 
 def words(point: Point) -> list[str]:

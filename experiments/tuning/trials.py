@@ -1,9 +1,19 @@
-"""The file of trials of the tuner and the studies: a line of JSON, [name, result], for each trial."""
+"""The file of trials of the tuner and the studies: a line of JSON, [name, result], for each trial.
+
+The name of a trial is a JSON list: the arguments that describe it to a reader, and then {"identity": …}, by which it is found.
+Before 0.6.0, the list ended with the digests of the user's code instead.
+"""
 
 import contextlib
 import json
+from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
+
+from experiments.config import former_defaults
+from experiments.record.corrections import describe_corrections, find_corrections
+from experiments.record.identity import compute_identity, find_origin
+from experiments.record.settings import dump, flatten_config
 
 
 def read_trials(path: Path) -> dict[str, Any]:
@@ -25,3 +35,113 @@ def add_trial(path: Path, name: str, result: Any) -> None:
         if file.read(1) not in (b"", b"\n"):
             line = b"\n" + line
         file.write(line)
+
+
+class TrialKey(NamedTuple):
+    """What a trial is looked up by.
+
+    Attributes:
+        arguments: its options and the like, as plain data.
+        configs: those of its runs, resolved.
+        identity: that of these runs, and of what is measured.
+        has_files: whether the runs read any of the user's files.
+    """
+
+    arguments: Sequence[Any]
+    configs: Sequence[Mapping[str, Any]]
+    identity: str
+    has_files: bool
+
+
+def make_key(arguments: Sequence[Any], configs: Sequence[Mapping[str, Any]], measured: Any = None) -> TrialKey:
+    """The key of a trial that would begin now. `measured` is plain data on all that counts beside the configs."""
+    origins = [find_origin(config) for config in configs]
+    identity = dump([*map(compute_identity, configs, origins), measured])
+    has_files = any(origin.files or _list_code(config) for config, origin in zip(configs, origins))
+    return TrialKey(arguments, configs, identity, has_files)
+
+
+def _list_code(config: Mapping[str, Any]) -> set[str]:
+    """The digests of the user's code in a config."""
+    options = flatten_config(config)
+    return {value for key, value in options.items() if value and (key == "code" or key.endswith("._digest_"))}
+
+
+class Trials:
+    """The trials in a file, by their identity.
+
+    A trial of an earlier release has none. It is found by its arguments, unless its method may have changed since.
+
+    Attributes:
+        known: the results by name.
+        outdated: why trials that the file has under the same arguments were not taken.
+    """
+
+    def __init__(self, path: Path) -> None:
+        self.path, self.known = path, read_trials(path)
+        self.outdated: list[str] = []
+        self._results: dict[str, Any] = {}  # by identity
+        self._identified: set[str] = set()  # the arguments of these
+        self._former: list[tuple[list[Any], Any]] = []
+        for name, result in self.known.items():
+            items = _parse_name(name)
+            if isinstance(items[-1], dict) and isinstance(items[-1].get("identity"), str):
+                self._results.setdefault(items[-1]["identity"], result)
+                self._identified.add(dump(items[:-1]))
+            else:
+                self._former.append((items, result))
+
+    def __contains__(self, key: TrialKey) -> bool:
+        if key.identity not in self._results:
+            self._adopt(key)
+        return key.identity in self._results
+
+    def get(self, key: TrialKey) -> Any:
+        """The result of a trial that was added or found; None for another."""
+        return self._results.get(key.identity)
+
+    def add(self, key: TrialKey, result: Any) -> None:
+        """Keep a result, also in the file."""
+        name = json.dumps([*key.arguments, {"identity": key.identity}])
+        self.known[name] = self._results[key.identity] = result
+        self._identified.add(dump(key.arguments))
+        add_trial(self.path, name, result)
+
+    def _adopt(self, key: TrialKey) -> None:
+        """Take the trial of an earlier release with these arguments, if there is one that still holds."""
+        if dump(key.arguments) in self._identified:
+            self._note("your data, code or config files, or a result of the library, have changed since")
+            return
+        arguments, code = json.loads(json.dumps(key.arguments)), set().union(*map(_list_code, key.configs))
+        for items, result in self._former:
+            digests = items[len(arguments) :]
+            if items[: len(arguments)] != arguments or not all(isinstance(d, str) and d in code for d in digests):
+                continue
+            if reason := next(filter(None, map(_explain_change, key.configs)), ""):
+                self._note(reason)
+            elif key.has_files:  # so that a later edit is noticed
+                self.add(key, result)
+            else:
+                self._results[key.identity] = result
+            return
+
+    def _note(self, reason: str) -> None:
+        if reason not in self.outdated:
+            self.outdated.append(reason)
+
+
+def _parse_name(name: Any) -> list[Any]:
+    """The items of a name. The studies of earlier releases have written a plain text, which is its only item."""
+    with contextlib.suppress(ValueError, TypeError):
+        if isinstance(items := json.loads(name), list) and items:
+            return items
+    return [name]
+
+
+def _explain_change(config: Mapping[str, Any]) -> str:
+    """Why a trial of an unknown earlier release may have another result than this config has now; empty if it has the same."""
+    if corrections := find_corrections(config):
+        return describe_corrections(corrections)
+    if former_defaults.may_have_differed(config):
+        return "they are of an earlier release, in which these options may have had another meaning"
+    return ""

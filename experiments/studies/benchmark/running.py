@@ -1,7 +1,5 @@
 """Tunes one entry in one scenario as `gossip-sgd tune` does, and then records its runs on the reported seeds."""
 
-import hashlib
-import json
 import platform
 import warnings
 from collections.abc import Sequence
@@ -12,12 +10,11 @@ from typing import Any
 import torch
 
 from experiments.comparison.standings import read_scores
-from experiments.config import own_files
 from experiments.config.options import make_config
 from experiments.jobs import job
 from experiments.record import records
 from experiments.runners.building import build, check_parts, clock_of
-from experiments.studies import run_once
+from experiments.studies import find_place, run_once
 from experiments.studies.benchmark import protocol
 from experiments.studies.benchmark.entries import CEILING, Entry, uses_muon
 from experiments.studies.benchmark.protocol import Scenario
@@ -106,9 +103,8 @@ def run_entry(
     tuned, trials, validation, stress = _tune(scenario, shared, starts, folder / "trials" / f"{key}.jsonl")
     options = [*shared, *tuned]
 
-    identity = json.dumps([options, own_files.register_choices(options), make_config(options)["code"]])
-    place = folder / "runs" / f"{key}-{hashlib.blake2b(identity.encode(), digest_size=4).hexdigest()}"
     seeds = range(protocol.FIRST_REPORTED_SEED, protocol.FIRST_REPORTED_SEED + scenario.seeds)
+    place = find_place(folder / "runs", key, make_config([*options, f"seed={seeds[0]}"]))
     runs = [place / str(seed) for seed in seeds]
     for seed, run in zip(seeds, runs):
         run_once(run, partial(_record_run, [*options, f"seed={seed}"], run))

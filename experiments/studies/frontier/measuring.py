@@ -1,7 +1,6 @@
 """Tunes one entry on one split of the data, and then runs it with other seeds on each network."""
 
 import contextlib
-import hashlib
 import itertools
 import json
 import math
@@ -14,11 +13,11 @@ from typing import Any
 from hydra.errors import InstantiationException
 
 import gossip
-from experiments.config import own_files
 from experiments.config.options import make_config
 from experiments.jobs import job
 from experiments.record import records
-from experiments.record.settings import dump, extract_setting, flatten_config
+from experiments.record.identity import compute_identity
+from experiments.record.settings import dump, flatten_config
 from experiments.run_config import RunConfig
 from experiments.runners.building import Setup, build, clock_of, task_of
 from experiments.runners.trainer import train
@@ -57,9 +56,7 @@ def score(key: str, entry: Entry, split: str, common: Sequence[str], folder: Pat
     resolved = make_config(options)
     # They spare counting the samples again.
     lengths = {key: resolved[key] for key in ("local_steps", "rounds", "evaluate_every")}
-    digest = hashlib.blake2b(
-        dump([extract_setting(resolved), own_files.register_choices(options)]).encode(), digest_size=4
-    ).hexdigest()
+    digest = compute_identity(resolved, seeds=False, size=4)
 
     memory = folder / "trials" / f"{key}-{split}-{digest}.jsonl"
     point = start_of(entry, options)

@@ -1,0 +1,113 @@
+"""The results that releases have corrected, so that runs from before and after a correction are never taken for repetitions.
+
+Each release that corrects results begins a new revision. A record's header lists under `revisions` those under which its rounds
+ran: one, or several if it was resumed by a later release. A record without the key has revision 0.
+
+Whether a correction concerns a run is decided by its config alone, as records are read without running anything that they name.
+Where the config cannot tell, as for a user's own algorithm, the correction counts.
+"""
+
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any, NamedTuple
+
+from experiments.deprecated import AVERAGED_ALL_WITHOUT_BY
+from experiments.record.effective import class_of
+from experiments.record.upgrade import is_walk, may_have_batchnorm
+
+Config = Mapping[str, Any]
+RELEASES = {1: "0.6.0"}  # revision → the release that began it
+REVISION = max(RELEASES)
+
+
+class Correction(NamedTuple):
+    """A change of what some runs compute.
+
+    Attributes:
+        revision: the first one that has it.
+        subject: what was corrected, for notes.
+        concerns: whether it may change the results of a config.
+    """
+
+    revision: int
+    subject: str
+    concerns: Callable[[Config], bool]
+
+
+def _list_parts(node: Any) -> Iterator[Config]:
+    """The nodes at any depth that name a class or a function."""
+    if isinstance(node, Mapping):
+        if class_of(node):
+            yield node
+        node = list(node.values())
+    if isinstance(node, list):
+        for inner in node:
+            yield from _list_parts(inner)
+
+
+def _is_built_in(part: Config) -> bool:
+    return "_file_" not in part and str(part.get("_target_", part.get("kind"))).startswith(("gossip.", "torch.optim."))
+
+
+def _get_part(config: Config, key: str) -> Config:
+    part = config.get(key)
+    return part if isinstance(part, Mapping) else {}
+
+
+def _is_fedavg(config: Config) -> bool:
+    """Whether the algorithm is FedAvg, or has its options, as a subclass does."""
+    algorithm = _get_part(config, "algorithm")
+    return class_of(algorithm) == "FedAvg" or algorithm.keys() >= {"count", "samples"}
+
+
+def _has_cut(config: Config) -> bool:
+    return any(class_of(part) == "Cut" for part in _list_parts(config.get("faults")))
+
+
+def _steps_own_optimizer_with_idle_workers(config: Config) -> bool:
+    algorithm = _get_part(config, "algorithm")
+    may_idle = _is_fedavg(config) or is_walk(algorithm) or not _is_built_in(algorithm)
+    optimizers = _list_parts([config.get("optimizer"), algorithm.get("optimizer")])
+    return may_idle and not config.get("count_idle") and not all(map(_is_built_in, optimizers))
+
+
+def _routes_over_map(config: Config) -> bool:
+    links = _get_part(_get_part(config, "cost"), "links")
+    paths = (str(part.get("path")).lower() for part in _list_parts(links))
+    return class_of(links) == "routed" and any(".gml" in path or ".graphml" in path for path in paths)
+
+
+def _takes_fastest_average(config: Config) -> bool:
+    if _get_part(config, "cost").get("average") != "fastest":
+        return False
+    algorithm = _get_part(config, "algorithm")
+    if "by" in algorithm:
+        return algorithm["by"] == "ring"
+    return class_of(algorithm) in AVERAGED_ALL_WITHOUT_BY or not _is_built_in(algorithm)
+
+
+CORRECTIONS = (
+    Correction(1, "FedAvg under objective=samples", lambda c: _is_fedavg(c) and c.get("objective") == "samples"),
+    Correction(1, "FedAvg's BatchNorm statistics", lambda c: _is_fedavg(c) and may_have_batchnorm(c)),
+    Correction(1, "FedAvg with a cut link", lambda c: _is_fedavg(c) and _has_cut(c)),
+    Correction(1, "optimizers that count steps, with idle workers", _steps_own_optimizer_with_idle_workers),
+    Correction(1, "the latencies and rates of maps", _routes_over_map),
+    Correction(1, "the bytes under cost.average=fastest", _takes_fastest_average),
+)
+
+
+def find_corrections(config: Config, since: int = 0) -> list[Correction]:
+    """The corrections that concern a config, and that came after the revision `since`.
+
+    >>> config = {"algorithm": {"_target_": "gossip.FedAvg"}, "objective": "samples"}
+    >>> describe_corrections(find_corrections(config)), find_corrections(config, since=1)
+    ('0.6.0 has corrected FedAvg under objective=samples', [])
+    """
+    return [each for each in CORRECTIONS if each.revision > since and each.concerns(config)]
+
+
+def describe_corrections(corrections: list[Correction]) -> str:
+    """A clause that names these corrections and their releases."""
+    subjects: dict[str, list[str]] = {}
+    for correction in dict.fromkeys(corrections):
+        subjects.setdefault(RELEASES[correction.revision], []).append(correction.subject)
+    return ", and ".join(f"{release} has corrected {' and '.join(each)}" for release, each in subjects.items())

@@ -1,0 +1,162 @@
+"""Digests of the data files and folders that the options of a config name.
+
+A digest depends on the content, and in a folder on the names below it. It does not depend on where the data are, or on when they
+were written. A task that parses a whole file gets a digest of all its bytes, which takes less time than the parsing. Other data
+may be mapped into memory and never be read in full. Beyond `WHOLE_BYTES`, their digest covers the size and evenly spaced blocks
+of each file.
+"""
+
+import contextlib
+import fnmatch
+import glob
+import hashlib
+import os
+import re
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from experiments.record.effective import class_of
+
+WHOLE_BYTES = 2**28  # of one option, up to which every byte is read
+SAMPLED_BYTES = 2**25  # that are read of larger data
+BLOCK_BYTES = 2**14
+CACHED_BYTES = 2**20  # from which a digest is kept in the cache folder
+SETTLED_SECONDS = 2.0  # a file system may give two writes within this time the same timestamp
+
+_BUILT_IN = ("gossip.", "graphs.", "experiments.", "torch.")
+# The options of built-in parts that name files. Others, such as task.target=label, may equal a file's name by chance.
+_FILE_OPTIONS = {"path", "data", "data_files", "tokenizer", "model"}
+_MORE_FILE_OPTIONS = {"libsvm": "test", "movielens": "test", "transformers": "name"}
+# Any option of a user's own part may name a file, unless its name says that the part writes there.
+_OUTPUT_OPTION = re.compile(r"(^|_)(out(put)?|logs?|save|cache|dump|checkpoints?|results?)(file|dir|path)?(_|$)")
+_FOLDER_OPTION = re.compile(r"path|root|dir|folder|data|model")
+# What a task reads of a folder that may also hold other things, such as the working directory.
+_READ_IN_FOLDER = {
+    "Tokens": ("*.bin", "*.npy", "tokens.json", "meta.pkl"),
+    "fashion": ("*-ubyte*",),
+    "mnist": ("*-ubyte*",),
+    "cifar10": ("data_batch_*", "test_batch*", "cifar-10-*.tar.gz"),
+    "cifar100": ("train", "train.bin", "test", "test.bin", "cifar-100-*.tar.gz"),
+    "wikitext2": ("wiki.*.tokens", "wikitext-2-*.zip"),
+}
+_OF_OUTPUT_FOLDER = {"run.json", "sweep.json", "trials.jsonl"}
+
+
+def digest_files(config: Mapping[str, Any]) -> dict[str, str]:
+    """For each option that names an existing file or folder, by its dotted key, 16 hexadecimal digits.
+
+    Python files are left out, as the key `code` covers them.
+
+    >>> digest_files({"task": {"_target_": "experiments.data.tasks.table.csv", "path": "no such file.csv"}})
+    {}
+    """
+    digests = {}
+    for group, node in config.items():
+        if not isinstance(node, Mapping | list) or group == "fitted":
+            continue
+        for key, text, part, option in _list_texts(node, group, {}, group):
+            with contextlib.suppress(OSError):  # the part reports what it cannot read
+                if digest := _digest_option(text, part, option):
+                    digests[key] = digest
+    return digests
+
+
+def _list_texts(
+    node: Any, key: str, part: Mapping[str, Any], option: str
+) -> Iterator[tuple[str, str, Mapping[str, Any], str]]:
+    """Each text of a node with its dotted key, the part that gets it, and the name of that part's option."""
+    if isinstance(node, str):
+        yield key, node, part, option
+    elif isinstance(node, Mapping) and "_target_" in node:
+        for name, value in node.items():
+            yield from _list_texts(value, f"{key}.{name}", node, str(name))
+    elif isinstance(node, Mapping | list | tuple):
+        for name, value in node.items() if isinstance(node, Mapping) else enumerate(node):
+            yield from _list_texts(value, f"{key}.{name}", part, option)
+
+
+def _digest_option(text: str, part: Mapping[str, Any], option: str) -> str | None:
+    if not part or not text or option.startswith("_") or text.endswith(".py"):
+        return None
+    name = class_of(part)
+    is_built_in = "_file_" not in part and str(part["_target_"]).startswith(_BUILT_IN)
+    if is_built_in:
+        if option not in _FILE_OPTIONS and option != _MORE_FILE_OPTIONS.get(name):
+            return None
+        if option == "model":
+            text = text.removeprefix("transformers:") if text.startswith("transformers:") else ""
+    elif _OUTPUT_OPTION.search(option):
+        return None
+    path = os.path.expanduser(text)
+    if name == "hf" and option == "data_files" and not os.path.isfile(path):
+        matches = sorted(filter(os.path.isfile, glob.glob(path, recursive=True)))
+        return _digest([(os.path.basename(file), file) for file in matches])
+    if os.path.isfile(path):
+        return _digest([("", path)], whole=is_built_in and name != "hf")
+    if not os.path.isdir(path):
+        return None
+    if is_built_in and option != "data":  # task.data=digits is a name, even beside a folder digits
+        return _digest(_list_folder(path, _READ_IN_FOLDER.get(name, ("*",))))
+    if not is_built_in and _FOLDER_OPTION.search(option) and not Path.cwd().is_relative_to(Path(path).resolve()):
+        return _digest(_list_folder(path, ("*",)))
+    return None
+
+
+def _list_folder(root: str, patterns: Sequence[str]) -> list[tuple[str, str]]:
+    """The relative name and the path of each file that matches a pattern, without hidden ones and the records of runs."""
+    wanted = re.compile("|".join(map(fnmatch.translate, patterns)), re.IGNORECASE)
+    files, visited = [], set()
+    for folder, subfolders, names in os.walk(root, followlinks=True):
+        real = os.path.realpath(folder)
+        if real in visited or (visited and _OF_OUTPUT_FOLDER.intersection(names)):
+            subfolders.clear()
+            continue
+        visited.add(real)
+        subfolders[:] = sorted(name for name in subfolders if not name.startswith((".", "__pycache__", "__MACOSX")))
+        relative = Path(folder).relative_to(root).as_posix()
+        for name in sorted(names):
+            path = os.path.join(folder, name)
+            is_cache = fnmatch.fnmatch(name, "cache-*.arrow")  # which `datasets` writes beside its data
+            if wanted.match(name) and not name.startswith(".") and not is_cache and os.path.isfile(path):
+                files.append((f"{relative}/{name}", path))
+    return files
+
+
+def _digest(files: Sequence[tuple[str, str]], whole: bool = False) -> str | None:
+    """The digest of files with their names; None without any. That of large files is kept until one of them changes."""
+    from gossip.cache_folder import cache_folder, keep  # here, as it imports torch, which `compare` does not need
+
+    if not files:
+        return None
+    stats = [os.stat(path) for _, path in files]
+    sizes = [stat.st_size for stat in stats]
+    if sum(sizes) < CACHED_BYTES:
+        return _read_digest(files, sizes, whole)
+    stamps = [(s.st_dev, s.st_ino, s.st_size, s.st_mtime_ns, s.st_ctime_ns) for s in stats]
+    kept = cache_folder() / "digests" / hashlib.sha256(ascii((files, stamps, whole)).encode()).hexdigest()[:32]
+    with contextlib.suppress(OSError, ValueError):
+        if re.fullmatch(r"[0-9a-f]{16}", digest := kept.read_text(encoding="ascii")):
+            return digest
+    is_settled = time.time() - max(stat.st_ctime for stat in stats) > SETTLED_SECONDS
+    digest = _read_digest(files, sizes, whole)
+    if is_settled:
+        keep(kept, lambda part: part.write_text(digest, encoding="ascii"))
+    return digest
+
+
+def _read_digest(files: Sequence[tuple[str, str]], sizes: Sequence[int], whole: bool) -> str:
+    is_sampled = not whole and sum(sizes) > WHOLE_BYTES
+    blocks = max(2, SAMPLED_BYTES // BLOCK_BYTES // len(files))
+    digest = hashlib.sha256()
+    for (name, path), size in zip(files, sizes):
+        digest.update(os.fsencode(f"{name}\0{size}\0"))
+        with open(path, "rb") as file:
+            if not is_sampled or size <= blocks * BLOCK_BYTES:
+                digest.update(hashlib.file_digest(file, "sha256").digest())
+                continue
+            for block in range(blocks):
+                file.seek(block * (size - BLOCK_BYTES) // (blocks - 1))
+                digest.update(file.read(BLOCK_BYTES))
+    return digest.hexdigest()[:16]

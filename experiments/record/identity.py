@@ -1,0 +1,149 @@
+"""The identity of a run, by which searches, sweeps, studies and comparisons decide whether two runs are the same.
+
+It covers the resolved config, which holds the version of the user's code, and the run's `Origin`: the content of its data files,
+and the corrections of results that it has. `compute_identity` gives it as a digest. `find_changes` says in what a stored run
+differs, and lets the path stand in where a record has no digest of a file.
+"""
+
+import hashlib
+from collections.abc import Mapping
+from typing import Any, NamedTuple
+
+from experiments.deprecated import WITH_NEWER_MESSAGE_DTYPE
+from experiments.record.corrections import REVISION, Correction, find_corrections
+from experiments.record.data_files import digest_files
+from experiments.record.effective import class_of
+from experiments.record.settings import dump, extract_setting, find_differences, flatten_config
+
+Config = Mapping[str, Any]
+# Keys that are newer than the first release, with their defaults. At these they do not count, so that runs keep their identities.
+NEWER_KEYS: dict[str, Any] = {
+    "warmup_steps": None,
+    "tokens": None,
+    "warmup_tokens": None,
+    "evaluate_every_tokens": None,
+    "cosine_floor": 0.0,
+    "accumulate": 1,
+    "interval": None,
+    "decay_also": None,
+    "label_smoothing": 0.0,
+    "cost.processing": 0.0,
+    "cost.relay": True,
+    "budget": None,
+    "fitted": None,
+}
+
+
+class Origin(NamedTuple):
+    """What the results of a run depend on beside its config. A record's header has both fields.
+
+    Attributes:
+        files: the digest of each data file or folder, by the dotted key of its option.
+        revisions: those under which its rounds ran, see `experiments.record.corrections`.
+    """
+
+    files: Mapping[str, str]
+    revisions: list[int]
+
+
+class Changes(NamedTuple):
+    """In what a run that began now would differ from a stored one.
+
+    Attributes:
+        options: dotted key → the stored and the present value. The path of a moved file is no change.
+        edited: the paths of the files whose content has changed.
+        corrections: those that the stored run lacks.
+    """
+
+    options: dict[str, tuple[Any, Any]]
+    edited: list[str]
+    corrections: list[Correction]
+
+
+def find_origin(config: Config) -> Origin:
+    """The origin of a run that begins now."""
+    return Origin(digest_files(config), [REVISION])
+
+
+def read_origin(header: Mapping[str, Any]) -> Origin:
+    """The origin of a recorded run. Before format 5, records have no digests, and revision 0."""
+    return Origin(header.get("files", {}), header.get("revisions", [0]))
+
+
+def compute_identity(config: Config, origin: Origin | None = None, seeds: bool = True, size: int = 12) -> str:
+    """A digest that is equal for runs with the same results.
+
+    Args:
+        config: resolved.
+        origin: by default, that of a run that begins now.
+        seeds: if false, the repetitions of a setting share the digest.
+        size: of the digest in bytes.
+
+    >>> here, there = ({"task": {"path": path}, "seed": 0} for path in ("a.csv", "copy.csv"))
+    >>> same, edited = (Origin({"task.path": digest}, [REVISION]) for digest in ("1f", "2e"))
+    >>> compute_identity(here, same) == compute_identity(there, same) != compute_identity(here, edited)
+    True
+    """
+    origin = origin or find_origin(config)
+    counted = _without_newer_keys(extract_setting(replace_options(config, origin.files), seeds))
+    clock, algorithm = counted.get("clock"), counted.get("algorithm")
+    if isinstance(clock, dict) and "_target_" in clock and clock.get("reweight") is False:
+        del clock["reweight"]  # a newer key, too, except under the live clock
+    is_newer = class_of(algorithm) in WITH_NEWER_MESSAGE_DTYPE
+    if is_newer and isinstance(algorithm, dict) and algorithm.get("message_dtype", "") is None:
+        del algorithm["message_dtype"]  # newer in this algorithm only
+    for correction in find_corrections(config):
+        if correction.revision <= max(origin.revisions):
+            counted[correction.subject] = "corrected" if correction.revision <= min(origin.revisions) else "in part"
+    return hashlib.blake2b(dump(counted).encode(), digest_size=size).hexdigest()
+
+
+def _without_newer_keys(node: Config, path: str = "") -> dict[str, Any]:
+    return {
+        key: _without_newer_keys(value, f"{path}{key}.") if isinstance(value, Mapping) else value
+        for key, value in node.items()
+        if (f"{path}{key}", value) not in NEWER_KEYS.items()
+    }
+
+
+def find_changes(stored: Config, origin: Origin, config: Config) -> Changes:
+    """In what a run of `config` would differ from the run with this stored config and origin."""
+    files = digest_files(config) if origin.files else {}
+    options = find_differences(stored, follow_moves(stored, origin, config, files))
+    if config["algorithm"].get("gamma") == "auto":  # a record has the number that was found
+        options.pop("algorithm.gamma", None)
+    edited = [key for key, digest in files.items() if origin.files.get(key, digest) != digest]
+    paths = [get_option(config, key) for key in edited if get_option(config, key) == get_option(stored, key)]
+    return Changes(options, list(dict.fromkeys(paths)), find_corrections(config, since=min(origin.revisions)))
+
+
+def follow_moves(stored: Config, origin: Origin, config: Config, files: Mapping[str, str]) -> dict[str, Any]:
+    """A config, whose data have the digests `files`, with the stored paths of those data that were only moved or copied."""
+    unchanged = (key for key, digest in files.items() if origin.files.get(key) == digest)
+    return replace_options(config, {key: get_option(stored, key) for key in unchanged})
+
+
+def get_option(config: Config, key: str) -> Any:
+    """The value of a dotted key, in which a number indexes a list; None if there is none."""
+    return flatten_config(_with_indexed_lists(config)).get(key)
+
+
+def _with_indexed_lists(node: Any) -> Any:
+    if isinstance(node, list | tuple):
+        node = dict(enumerate(node))
+    if isinstance(node, Mapping):
+        return {name: _with_indexed_lists(value) for name, value in node.items()}
+    return node
+
+
+def replace_options(node: Any, values: Mapping[str, Any], prefix: str = "") -> Any:
+    """A copy of a config in which those of these dotted keys that hold a text have other values.
+
+    >>> replace_options({"task": {"files": ["a", "b"]}, "topology": None}, {"task.files.1": "c", "topology.path": "d"})
+    {'task': {'files': ['a', 'c']}, 'topology': None}
+    """
+    if isinstance(node, Mapping):
+        return {name: replace_options(value, values, f"{prefix}{name}.") for name, value in node.items()}
+    if isinstance(node, list | tuple):
+        return [replace_options(value, values, f"{prefix}{index}.") for index, value in enumerate(node)]
+    return values.get(prefix[:-1], node) if isinstance(node, str) else node

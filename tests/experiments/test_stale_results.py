@@ -1,0 +1,191 @@
+"""Searches, sweeps, studies and comparisons reuse or pool a run only if its config, code, data and method are the same."""
+
+import json
+import shutil
+from pathlib import Path
+
+import pytest
+
+from experiments.compare import compare
+from experiments.config.options import make_config
+from experiments.jobs.job import run
+from experiments.record import records
+from experiments.record.corrections import find_corrections
+from experiments.record.names import make_group_name
+from experiments.studies import find_place, remembered
+from experiments.tuning.halving import Tuner
+
+QUIET = ["n=4", "track=off", "progress=false"]
+CSV = ["task=csv", "task.target=label", "partition=iid", "rounds=2", *QUIET]
+CORRECTED = ["algorithm=fedavg", "algorithm.count=2", "objective=samples"]
+
+
+@pytest.fixture(autouse=True)
+def table(monkeypatch, tmp_path):
+    monkeypatch.chdir(tmp_path)
+    write_table(period=2)
+
+
+def write_table(period):
+    Path("d.csv").write_text("a,b,label\n" + "".join(f"{i % 7},{i % 2},{min(1, i % period)}\n" for i in range(80)))
+
+
+def make_former(folder, change=lambda header, status: None):
+    """Rewrite the records under a folder as 0.5.0 wrote them."""
+    for job in records.find(Path(folder)):
+        first, _, rest = (job / records.METRICS).read_text().partition("\n")
+        header, status = json.loads(first) | {"format": 4}, json.loads((job / records.RUN).read_text())
+        del header["files"], header["revisions"]
+        change(header, status)
+        (job / records.METRICS).write_text(f"{json.dumps(header)}\n{rest}")
+        status["digest"] = records.digest_of((job / records.METRICS).read_bytes(), status)
+        (job / records.RUN).write_text(json.dumps(status))
+
+
+def count_runs(folder, **options):
+    return sorted(row["runs"] for row in compare(folder, figure=False, **options).rows)
+
+
+def tune(method, point, result):
+    """The value of a trial, if one that runs now gives `result`, and the tuner's reasons for repeating it."""
+    tuner = Tuner(Path("trials.jsonl"), run=lambda jobs: [result] * len(jobs))
+    return tuner.values(method, [point], 5)[0], tuner.trials.outdated
+
+
+def store_former_trial(options, result):
+    name = json.dumps([options, 5, [1000], "eval/average/accuracy"])
+    Path("trials.jsonl").write_text(json.dumps([name, result]) + "\n")
+
+
+def test_a_trial_is_repeated_after_an_edit_of_its_data_but_not_after_a_move():
+    assert tune([*CSV, "task.path=d.csv"], {}, 1.0) == (1.0, [])
+    shutil.copy("d.csv", "copy.csv")
+    assert tune([*CSV, "task.path=copy.csv"], {}, 2.0) == (1.0, [])
+    write_table(period=3)
+    value, (reason,) = tune([*CSV, "task.path=d.csv"], {}, 3.0)
+    assert (value, "have changed" in reason) == (3.0, True)
+
+
+def test_a_trial_is_repeated_after_an_edit_of_code_that_only_its_point_names():
+    for factor, result, expected in [(0, 1.0, 1.0), (0, 2.0, 1.0), (10, 3.0, 3.0)]:
+        Path("mine.py").write_text(f"import gossip\nclass A(gossip.DPSGD):\n    FACTOR = {factor}\n")
+        assert tune(["task=quadratic"], {"algorithm": "mine.py:A"}, result)[0] == expected
+
+
+def test_a_former_trial_matches_and_a_later_edit_of_its_data_is_noticed():
+    store_former_trial([*CSV, "task.path=d.csv"], 1.0)
+    assert tune([*CSV, "task.path=d.csv"], {}, 2.0) == (1.0, [])
+    write_table(period=3)
+    assert tune([*CSV, "task.path=d.csv"], {}, 3.0)[0] == 3.0
+
+
+@pytest.mark.parametrize(
+    ("options", "is_kept"),
+    [
+        (["algorithm=random_walk"], False),
+        (["algorithm=random_walk", "count_idle=true"], True),
+        (CORRECTED, False),
+        (["algorithm=fedavg"], True),
+    ],
+)
+def test_a_former_trial_of_a_changed_method_is_repeated_once_with_a_note(options, is_kept):
+    store_former_trial(options, 1.0)
+    value, reasons = tune(options, {}, 2.0)
+    assert (value, len(reasons)) == ((1.0, 0) if is_kept else (2.0, 1))
+    assert tune(options, {}, 3.0) == (value, [])
+
+
+def test_a_sweep_follows_a_moved_file_and_is_refused_after_an_edit(here):
+    here("-m", *CSV, "hydra.sweep.dir=sweep", "task.path=d.csv", "seed=0")
+    first = Path("sweep/0/metrics.jsonl").read_bytes()
+    Path("d.csv").rename("moved.csv")
+    here("-m", *CSV, "hydra.sweep.dir=sweep", "task.path=moved.csv", "seed=1,0")
+    assert Path("sweep/1/metrics.jsonl").read_bytes() == first
+    assert count_runs("sweep") == [2]
+    write_table(period=3)
+    Path("d.csv").replace("moved.csv")
+    for seeds in ("seed=1,0", "seed=2,1,0"):
+        with pytest.raises(SystemExit, match=r"the content of moved\.csv has changed"):
+            here("-m", *CSV, "hydra.sweep.dir=sweep", "task.path=moved.csv", seeds)
+    assert len(records.find(Path("sweep"))) == 2
+
+
+def test_runs_on_an_edited_file_are_never_pooled():
+    groups = []
+    for seed, period in enumerate([2, 2, 3]):
+        write_table(period)
+        config = make_config([*CSV, "task.path=d.csv"], seed=seed)
+        run(config, Path(f"runs/{seed}"))
+        groups.append(make_group_name(config))
+    assert groups[0] == groups[1] != groups[2]
+    assert count_runs("runs") == count_runs("runs", by="algorithm") == [1, 2]
+    assert any("the content of d.csv differs" in note for note in compare("runs", figure=False).notes)
+
+
+def test_a_former_sweep_is_extended_and_only_a_corrected_method_is_kept_apart(here):
+    words = ["-m", *CSV, "task.path=d.csv", *CORRECTED, "objective=samples,workers", "hydra.sweep.dir=sweep"]
+    words.remove("objective=samples")
+    here(*words, "seed=0")
+    make_former("sweep")
+    with pytest.warns(UserWarning, match="corrected FedAvg under objective=samples since 1 of this sweep's jobs"):
+        here(*words, "seed=0,1")
+    assert count_runs("sweep") == [1, 1, 2]
+    assert count_runs("sweep", by="algorithm", where={"objective": "samples"}) == [1, 1]
+
+
+def test_a_resumed_run_says_what_has_changed_and_keeps_its_revisions():
+    words, said = [*CSV, "task.path=d.csv", *CORRECTED, "checkpoint_every=2"], []
+    run(make_config(words), Path("first"))
+    shutil.copytree("first", "former")
+    make_former("former")
+    run(make_config(words, rounds=3, resume="former"), Path("mixed"), say=said.append)
+    assert records.read(Path("mixed")).header["revisions"] == [0, 1]
+    Path("d.csv").write_text(Path("d.csv").read_text().replace("6,", "5,"))
+    run(make_config(words, rounds=3, resume="first"), Path("edited"), say=said.append)
+    assert "mixes two methods" in "".join(said)
+    assert "the content of d.csv has changed" in "".join(said)
+
+
+def test_seeds_that_are_added_to_a_sweep_of_0_4_0_repeat_its_stretched_warm_up(here):
+    def drop_length(header, status):
+        del header["config"]["count_idle"]
+        status["overrides"].remove("rounds=300")
+
+    words = ["task=quadratic", *QUIET, "cost=wan", "warmup_steps=10", "budget=simulated:1", "hydra.sweep.dir=sweep"]
+    here("-m", "rounds=300", *words, "seed=0")
+    make_former("sweep", drop_length)
+    definition = json.loads(Path("sweep/sweep.json").read_text())
+    definition["overrides"].remove("rounds=300")
+    Path("sweep/sweep.json").write_text(json.dumps(definition))
+    here("-m", *words, "seed=0,1")
+    assert count_runs("sweep") == [2]
+
+
+def test_a_study_finds_its_points_and_runs_until_their_data_change():
+    config = make_config([*CSV, "task.path=d.csv"])
+    run(config, Path("runs/own-0123abcd/0"))
+    assert find_place(Path("runs"), "own", config).name == "own-0123abcd"
+    assert [remembered(Path("memory"), "a", lambda x=x: x, [config]) for x in (1, 2)] == [1, 1]
+    write_table(period=3)
+    assert find_place(Path("runs"), "own", config).name != "own-0123abcd"
+    assert remembered(Path("memory"), "a", lambda: 3, [config]) == 3
+
+
+@pytest.mark.parametrize(
+    ("words", "count"),
+    [
+        ("", 0),
+        ("algorithm=fedavg", 0),
+        ("objective=samples faults=cut", 0),
+        ("algorithm=fedavg faults=cut", 1),
+        ("algorithm=fedavg task/model=resnet task.model.norm=batch", 1),
+        ("algorithm=fedavg optimizer=adam", 0),
+        ("algorithm=fedavg optimizer._target_=schedulefree.AdamWScheduleFree", 1),
+        ("cost=routed", 0),
+        ("cost=routed cost.links.path=map.gml", 1),
+        ("cost=routed algorithm=allreduce", 1),
+        ("cost=routed algorithm=allreduce algorithm.by=graph", 0),
+    ],
+)
+def test_a_correction_concerns_only_the_runs_that_it_may_change(words, count):
+    assert len(find_corrections(make_config(words.split()))) == count
