@@ -6,7 +6,7 @@ differs, and lets the path stand in where a record has no digest of a file.
 """
 
 import hashlib
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from typing import Any, NamedTuple
 
 from experiments.deprecated import WITH_NEWER_MESSAGE_DTYPE
@@ -31,6 +31,14 @@ NEWER_KEYS: dict[str, Any] = {
     "cost.relay": True,
     "budget": None,
     "fitted": None,
+    "init": "common",
+    "task.lora": None,
+}
+# Likewise options that are newer only in these classes and functions, wherever a config has them.
+NEWER_OPTIONS: dict[str, tuple[Any, Collection[str]]] = {
+    "kernels": (False, {"ByRole", "ByShape"}),
+    "message_dtype": (None, WITH_NEWER_MESSAGE_DTYPE),
+    "size": (None, {"cifar10", "cifar100", "digits", "fashion", "mnist"}),
 }
 
 
@@ -86,12 +94,9 @@ def compute_identity(config: Config, origin: Origin | None = None, seeds: bool =
     """
     origin = origin or find_origin(config)
     counted = _without_newer_keys(extract_setting(replace_options(config, origin.files), seeds))
-    clock, algorithm = counted.get("clock"), counted.get("algorithm")
+    clock = counted.get("clock")
     if isinstance(clock, dict) and "_target_" in clock and clock.get("reweight") is False:
         del clock["reweight"]  # a newer key, too, except under the live clock
-    is_newer = class_of(algorithm) in WITH_NEWER_MESSAGE_DTYPE
-    if is_newer and isinstance(algorithm, dict) and algorithm.get("message_dtype", "") is None:
-        del algorithm["message_dtype"]  # newer in this algorithm only
     for correction in find_corrections(config):
         if correction.revision <= max(origin.revisions):
             counted[correction.subject] = "corrected" if correction.revision <= min(origin.revisions) else "in part"
@@ -99,10 +104,11 @@ def compute_identity(config: Config, origin: Origin | None = None, seeds: bool =
 
 
 def _without_newer_keys(node: Config, path: str = "") -> dict[str, Any]:
+    newer = [(key, default) for key, (default, classes) in NEWER_OPTIONS.items() if class_of(node) in classes]
     return {
         key: _without_newer_keys(value, f"{path}{key}.") if isinstance(value, Mapping) else value
         for key, value in node.items()
-        if (f"{path}{key}", value) not in NEWER_KEYS.items()
+        if (f"{path}{key}", value) not in NEWER_KEYS.items() and (key, value) not in newer
     }
 
 
