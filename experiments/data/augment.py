@@ -1,5 +1,6 @@
-"""The usual preprocessing of images: a random crop and flip (He et al. 2016, arXiv 1512.03385), and standardised channels."""
+"""The usual preprocessing of images: a random crop and flip (He et al. 2016, arXiv 1512.03385), standardising and resizing."""
 
+import math
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -12,6 +13,7 @@ import gossip
 from gossip.devices import upload
 
 SHIFT = 4  # pixels
+MAX_SIZE = 2048  # pixels of a resized image's side
 
 
 def shifted_and_mirrored(images: Tensor, keys: Tensor, shift: int = SHIFT, mirror: bool = True) -> Tensor:
@@ -86,16 +88,65 @@ def _sum_bytes(images: Tensor) -> Tensor:
     return sums.sum((2, 3))
 
 
+@dataclass(frozen=True)
+class Resize:
+    """Scales a batch of images to `size` × `size` pixels, bilinearly and with antialiasing, as PIL and torchvision do.
+
+    Args:
+        shape: (c, h, w) of an image. A flat batch, (b, c h w), stays flat.
+        standardise: is applied first, while the images are small.
+
+    >>> Resize((1, 2, 2), 4)(torch.tensor([[0.0, 4.0, 0.0, 4.0]]))[0, :4].tolist()
+    [0.0, 1.0, 3.0, 4.0]
+    """
+
+    shape: tuple[int, ...]
+    size: int
+    standardise: Standardise | None = None
+
+    def __call__(self, images: Tensor) -> Tensor:
+        if self.standardise is not None:
+            images = self.standardise(images)
+        shrinks = self.size < max(self.shape[1:])  # otherwise antialiasing changes nothing, and is slower
+        resized = functional.interpolate(
+            images.reshape(len(images), *self.shape), (self.size, self.size), mode="bilinear", antialias=shrinks
+        )
+        return resized.flatten(1) if images.ndim == 2 else resized
+
+
+def resized_shape(shape: tuple[int, ...], size: int | None, flat: bool = False) -> tuple[int, ...]:
+    """The shape in which a model gets an image of the shape (c, h, w) under `task.size`.
+
+    >>> resized_shape((3, 32, 32), 56), resized_shape((1, 28, 28), None, flat=True)
+    ((3, 56, 56), (784,))
+    """
+    if size is not None:
+        if isinstance(size, bool) or not isinstance(size, int) or not 1 <= size <= MAX_SIZE:
+            raise ValueError(
+                f"task.size={size}. It is the side of an image, a whole number of pixels from 1 to {MAX_SIZE}. Use 224, say."
+            )
+        shape = (shape[0], size, size)
+    return (math.prod(shape),) if flat else shape
+
+
 def preprocessing(
-    images: Tensor, standardise: bool, augment: bool, scale: float = 1 / 255, mirror: bool = True
+    images: Tensor,
+    standardise: bool,
+    augment: bool,
+    scale: float = 1 / 255,
+    mirror: bool = True,
+    *,
+    size: int | None = None,
 ) -> dict[str, Any]:
     """The arguments `scale`, `normalise` and `augment` of `Supervised` for (N, c, h, w) training images; batches may be flat.
 
-    Images are shifted by up to an eighth of their side: 4 pixels for CIFAR and MNIST.
+    Images are shifted by up to an eighth of their side: 4 pixels for CIFAR and MNIST. With a `size`, each batch is resized
+    after that, so the data set takes no more memory.
     """
+    normalise = Standardise.of(images, scale) if standardise else None
     return {
         "scale": scale,
-        "normalise": Standardise.of(images, scale) if standardise else None,
+        "normalise": normalise if size is None else Resize(tuple(images.shape[1:]), size, normalise),
         "augment": partial(_augmented, images.shape[1:], mirror) if augment else None,
     }
 

@@ -2,6 +2,7 @@
 
 import importlib
 import math
+import traceback
 import warnings
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -15,13 +16,36 @@ from experiments.data.models import image_shape, norm_layer
 
 
 def imported(library: str, install: str = "") -> Any:
-    """An optional library; ValueError says how to install it."""
+    """An optional library, or a module of one; ValueError says how to install or to mend it."""
     try:
         return importlib.import_module(library)
-    except (ImportError, RuntimeError) as error:  # the latter if it was built for another torch
+    except (ImportError, RuntimeError, AttributeError, OSError) as error:  # all occur in a build for another torch
+        name = library.partition(".")[0]
         raise ValueError(
-            f"{library} cannot be imported ({error}). This model or task needs it. Run: pip install {install or library}"
+            f"{name} cannot be imported ({error}). This model or task needs it. {_advise(name, install, error)}"
         ) from error
+
+
+def import_transformers() -> Any:
+    """The library transformers with the code of its models, which it would import only when one is built."""
+    imported("transformers.modeling_utils", "'.[hf]'")
+    return imported("transformers")
+
+
+def _advise(library: str, install: str, error: BaseException) -> str:
+    """The remedy for a failed import, by the package in which it began."""
+    while error.__cause__ is not None:
+        error = error.__cause__
+    missing = (error.name or "").partition(".")[0] if isinstance(error, ModuleNotFoundError) else None
+    if missing == library:
+        return f"Run: pip install {install or library}"
+    modules = {frame.f_globals.get("__name__") for frame, _ in traceback.walk_tb(error.__traceback__)}
+    if missing == "torchvision" or (missing is None and "torchvision" in modules):
+        return (
+            f"Install the torchvision that was built for torch {torch.__version__}: it must come from the same index as "
+            "torch, see https://pytorch.org/get-started/locally"
+        )
+    return f"It is installed, but it or a package that it needs is missing or broken. Run: pip install -U {install or library}"
 
 
 def torchvision(
@@ -106,7 +130,7 @@ def transformers(
         pretrained: load the weights; else they are random.
         options: of the model's config, such as `num_hidden_layers`.
     """
-    library = imported("transformers", "'.[hf]'")
+    library = import_transformers()
     if vocabulary is None:
         kind, needed = library.AutoModelForImageClassification, {"num_labels": classes}
     elif padding is None:

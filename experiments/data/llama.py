@@ -5,7 +5,7 @@ import math
 import torch
 from torch import nn
 
-from experiments.data.libraries import imported
+from experiments.data.libraries import import_transformers
 
 
 def llama(
@@ -36,7 +36,7 @@ def llama(
             f"layers = {layers}, width = {width}, heads = {heads}, kv_heads = {kv_heads}, ffn_width = {ffn_width}. All are at "
             "least 1, each head gets an even share of the width, and kv_heads divides heads. Use width=128 heads=4."
         )
-    library = imported("transformers", "'.[hf]'")
+    library = import_transformers()
     config = library.LlamaConfig(
         vocab_size=vocabulary,
         max_position_embeddings=context,

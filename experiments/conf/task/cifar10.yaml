@@ -4,6 +4,7 @@ defaults:
   - _self_
 _target_: experiments.data.tasks.cifar.cifar10
 path: null  # a folder with the files; null: find or download them
+size: null  # pixels a side to which images are scaled, as for a pretrained model; null: their own
 standardise: false  # each channel to mean 0 and deviation 1
 augment: true  # shift and mirror the training images at random
 n: ${n}

@@ -2,6 +2,7 @@ defaults:
   - model: mlp
   - _self_
 _target_: experiments.data.tasks.digits.digits
+size: null  # pixels a side to which images are scaled, as for a pretrained model; null: their own
 standardise: false  # each channel to mean 0 and deviation 1
 augment: false  # shift the training images at random
 n: ${n}

@@ -11,7 +11,7 @@ import torch
 from torch import Tensor, nn
 
 from experiments.data import models
-from experiments.data.augment import preprocessing
+from experiments.data.augment import preprocessing, resized_shape
 from experiments.data.download import Source
 from experiments.data.own_model import maker
 from experiments.data.partition import iid
@@ -103,16 +103,17 @@ def cifar10(
     *,
     augment: bool = True,
     standardise: bool = False,
+    size: int | None = None,
     classes: int = 10,
     dtype: str = "float32",
     device: str = "cpu",
 ) -> Supervised:
     """The task, with pixels in [0, 1]. `augment` shifts and mirrors the training images at random. `test_samples` uses only so
-    many of the 10,000 test images."""
+    many of the 10,000 test images. `size` scales the images to so many pixels a side."""
+    make = maker(model, resized_shape((3, 32, 32), size), classes)
     train, test = load(path, classes)
     test = (test[0][:test_samples], test[1][:test_samples])
-    make = maker(model, (3, 32, 32), classes)
-    run = preprocessing(train[0], standardise, augment) | {"dtype": dtype, "device": device}
+    run = preprocessing(train[0], standardise, augment, size=size) | {"dtype": dtype, "device": device}
     return Supervised(make, train, test, partition, n, batch, seed, **run)
 
 

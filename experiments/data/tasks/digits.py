@@ -8,7 +8,7 @@ import torch
 from torch import Tensor, nn
 
 from experiments.data import models
-from experiments.data.augment import preprocessing
+from experiments.data.augment import preprocessing, resized_shape
 from experiments.data.kept import kept
 from experiments.data.own_model import maker
 from experiments.data.partition import iid
@@ -48,9 +48,13 @@ def digits(
     *,
     standardise: bool = False,
     augment: bool = False,
+    size: int | None = None,
 ) -> Supervised:
-    """The task: `model(inputs=64, classes=10)`, by default the MLP 64-128-10 with 9,610 parameters."""
+    """The task: `model(inputs=64, classes=10)`, by default the MLP 64-128-10 with 9,610 parameters.
+
+    `size` scales the images to so many pixels a side.
+    """
     train, test = load(split_seed)
-    make = maker(model, (64,), 10)
-    pixels = preprocessing(train[0].reshape(-1, 1, 8, 8), standardise, augment, scale=1.0, mirror=False)
+    make = maker(model, resized_shape((1, 8, 8), size, flat=True), 10)
+    pixels = preprocessing(train[0].reshape(-1, 1, 8, 8), standardise, augment, scale=1.0, mirror=False, size=size)
     return Supervised(make, train, test, partition, n, batch, seed, **pixels, dtype=dtype, device=device)

@@ -16,7 +16,7 @@ import torch
 from torch import Tensor, nn
 
 from experiments.data import models
-from experiments.data.augment import preprocessing
+from experiments.data.augment import preprocessing, resized_shape
 from experiments.data.download import Source
 from experiments.data.kept import kept
 from experiments.data.own_model import maker
@@ -144,6 +144,7 @@ def fashion(
     standardise: bool = False,
     augment: bool = False,
     flat: bool = True,
+    size: int | None = None,
     path: str | None = None,
     source: Source = FASHION,
 ) -> Supervised:
@@ -151,14 +152,15 @@ def fashion(
     batch.
 
     `test_samples` uses only so many of the 10,000 test samples, the first ones (they are in random order). On all of them a CNN
-    takes 1.6 s per worker on one core. Without `flat`, models get images of the shape (1, 28, 28).
+    takes 1.6 s per worker on one core. Without `flat`, models get images of the shape (1, 28, 28). `size` scales them to
+    so many pixels a side.
     """
     train, test = load(path, source)
     if not flat:
         train, test = ((x.view(-1, 1, 28, 28), y) for x, y in (train, test))
     test = (test[0][:test_samples], test[1][:test_samples])
-    make = maker(model, train[0].shape[1:], 10)
-    pixels = preprocessing(train[0].view(-1, 1, 28, 28), standardise, augment, mirror=source is not MNIST)
+    make = maker(model, resized_shape((1, 28, 28), size, flat), 10)
+    pixels = preprocessing(train[0].view(-1, 1, 28, 28), standardise, augment, mirror=source is not MNIST, size=size)
     return Supervised(make, train, test, partition, n, batch, seed, **pixels, dtype=dtype, device=device)
 
 
