@@ -11,7 +11,8 @@ import torch
 from torch import nn
 from torch.optim import Optimizer
 
-from gossip.state.by_shape import ByShape
+from gossip.state.by_shape import ByShape, warn_of_no_matrices
+from gossip.state.kernels import flattened
 from gossip.state.layout import Layout
 
 
@@ -20,8 +21,9 @@ class ByRole(ByShape):
     """Makes a local optimizer with one rule for the hidden matrices, and another for embeddings, output layer and the rest.
 
     This is the split that `torch.optim.Muon` asks for, and that of MuLoCo (Thérien et al. 2025, arXiv 2505.23725).
-    `gossip.hidden_matrices` says how the layers are told apart. Convolutions go to `others`, as torch's Muon takes only
-    parameters with two axes. Give this object to an algorithm for `simulate`, and `for_model(model)` to `wrap`.
+    `gossip.hidden_matrices` says how the layers are told apart. Convolutions go to `others`, unless `kernels` is set. If
+    `matrices` gets no parameter, a warning says so. Give this object to an algorithm for `simulate`, and `for_model(model)` to
+    `wrap`.
 
     Args:
         matrices: makes the optimizer for the hidden matrices, for example `functools.partial(torch.optim.Muon, lr=0.02)`.
@@ -29,7 +31,9 @@ class ByRole(ByShape):
         lr: a factor for both learning rates, which schedulers change.
         layout: the parameters of a row, which the trainer fills in. Without a layout, a row is one vector.
         hidden: patterns of names, such as `["blocks.*"]`. If given, the hidden matrices are the parameters with two axes that
-            match one of them.
+            match one of them, and with `kernels` also those with more axes.
+        kernels: whether `matrices` also steps the hidden convolution kernels. It sees a kernel (out, in, h, w) as a matrix
+            (out, in · h · w), as in the code of Muon's authors (https://github.com/KellerJordan/Muon).
 
     >>> import gossip, torch
     >>> from functools import partial
@@ -45,19 +49,19 @@ class ByRole(ByShape):
     def select_matrices(self, layout: Layout) -> list[bool]:
         """For each parameter, whether it is a hidden matrix."""
         if self.hidden is None:
-            if layout.hidden is None:
+            if (hidden := layout.get_hidden(self.kernels)) is None:
                 raise ValueError(
                     "The layout was not made from a module, so it does not know the embeddings and the output layer. Pass "
                     "layout=gossip.Layout.of(model), or name the hidden matrices: hidden=['blocks.*']."
                 )
-            return [name in layout.hidden for name in layout.names]
-        matrices = [name for name, shape in zip(layout.names, layout.shapes) if len(shape) == 2]
+            return [name in hidden for name in layout.names]
+        matrices = [name for name, is_matrix in zip(layout.names, super().select_matrices(layout)) if is_matrix]
         chosen: set[str] = set()
         for pattern in [self.hidden] if isinstance(self.hidden, str) else self.hidden:
             if not (matches := [name for name in matrices if fnmatchcase(name, pattern)]):
                 raise ValueError(
                     f"hidden has the pattern {pattern!r}, which matches no trainable parameter with two axes. Their names "
-                    f"begin with {matrices[:4]}. Give a pattern of these, such as 'blocks.*'."
+                    f"begin with {matrices[:4]}. Give a pattern of these, such as 'blocks.*'. Convolutions need kernels=True."
                 )
             chosen.update(matches)
         return [name in chosen for name in layout.names]
@@ -70,8 +74,14 @@ class ByRole(ByShape):
         is_matrix = self.select_matrices(shapes.with_roles_of(model))
         matrices = [pair for pair, chosen in zip(named, is_matrix) if chosen]
         others = [pair for pair, chosen in zip(named, is_matrix) if not chosen]
+        if not matrices:
+            warn_of_no_matrices(self, shapes)
+        kernels = [p for _, p in matrices if self.kernels and p.ndim > 2]
         parts: list[tuple[Any, list[Any]]] = [(self.matrices, matrices), (self.others, others)]
-        optimizer = Combined([make(params) for make, params in parts if params])
+        with flattened(kernels, state := {}):
+            made = [make(params) for make, params in parts if params]
+            state.update(made[0].state)
+        optimizer = (WithFlatKernels if kernels else Combined)(made)
         for group in optimizer.param_groups:
             group["lr"] = group["lr"] * self.lr
         return optimizer
@@ -106,5 +116,17 @@ class Combined(Optimizer):
         for i, part in enumerate(self.optimizers):  # `load_state_dict` replaces both the groups and the state
             part.param_groups = [group for group in self.param_groups if group["optimizer"] == i]
             part.state = self.state
-            part.step()
+            self._step_part(part)
         return loss
+
+    def _step_part(self, part: Optimizer) -> None:
+        part.step()
+
+
+class WithFlatKernels(Combined):
+    """Several optimizers as one, of which the first sees convolution kernels as matrices. Buffers have the kernels' shapes."""
+
+    def _step_part(self, part: Optimizer) -> None:
+        groups = part.param_groups if part is self.optimizers[0] else []
+        with flattened([p for group in groups for p in group["params"]], part.state):
+            part.step()

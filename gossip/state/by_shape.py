@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import itertools
+import warnings
 from collections.abc import Iterable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, cast
 
 import torch
 from torch import Tensor
 
+from gossip.state.kernels import view_as_matrices
 from gossip.state.layout import Layout
 from gossip.state.memory import are_rows_equal
 from gossip.state.muon import BatchedMuon
@@ -31,6 +33,8 @@ class ByShape:
         others: makes the optimizer for all other parameters.
         lr: a factor for both learning rates, which schedulers change.
         layout: the parameters of a row, which the trainer fills in. Without a layout, a row is one vector.
+        kernels: whether `matrices` also steps the parameters with more than two axes, each as a matrix of its first axis by
+            all the others.
 
     >>> import gossip, graphs
     >>> layout = gossip.Layout.of(torch.nn.Linear(3, 2))
@@ -45,6 +49,7 @@ class ByShape:
     others: OptimizerFactory
     lr: float = 1.0
     layout: Layout | None = None
+    kernels: bool = field(default=False, kw_only=True)
 
     row_wise = True  # by construction, so it is not tested
 
@@ -55,7 +60,7 @@ class ByShape:
 
     def select_matrices(self, layout: Layout) -> list[bool]:
         """For each parameter, whether `matrices` steps it."""
-        return [len(shape) == 2 for shape in layout.shapes]
+        return [len(shape) == 2 or (self.kernels and len(shape) > 2) for shape in layout.shapes]
 
     def bind(self, layout: Layout | None) -> ByShape:
         """The same factory for the parameters of a model, unless it already has a layout; None removes that."""
@@ -69,18 +74,23 @@ class RowsByShape(torch.optim.Optimizer):
         super().__init__([rows], {"lr": factory.lr})
         self._rows, layout = rows, factory.layout
         is_matrix = [False] if layout is None else factory.select_matrices(layout)
+        if not any(is_matrix) and rows.shape[1] > 1:  # rows of one number only serve to look up learning rates
+            warn_of_no_matrices(factory, layout)
         # Stacks round differently, so runs with torch's Muon step each row alone, and keep their bits.
         stacked = _get_class(factory.matrices) is BatchedMuon
         parts = [
-            (factory.matrices, is_matrix, stacked),
+            (factory.matrices, is_matrix, stacked, factory.kernels),
             (
                 factory.others,
                 [not matrix for matrix in is_matrix],
                 stacked and _get_class(factory.others) in _STACKABLE,
+                False,
             ),
         ]
         self._parts = [
-            _Part(make, rows.data, layout, chosen, stack) for make, chosen, stack in parts if any(chosen) and len(rows)
+            _Part(make, rows.data, layout, chosen, stack, flattens)
+            for make, chosen, stack, flattens in parts
+            if any(chosen) and len(rows)
         ]
         self._shared: Any = None  # the buffers of which both optimizers hold views
 
@@ -107,13 +117,24 @@ class RowsByShape(torch.optim.Optimizer):
 
 
 class _Part:
-    """One optimizer for the chosen parameters of all rows. Its leaves are their stacks (m, …), or each one of each row."""
+    """One optimizer for the chosen parameters of all rows. Its leaves are their stacks (m, …), or each one of each row.
+
+    With `flattens`, the optimizer sees each parameter as a matrix.
+    """
+
+    flattens = False  # in pickles from before this attribute
 
     def __init__(
-        self, make: OptimizerFactory, rows: Tensor, layout: Layout | None, chosen: list[bool], stacked: bool
+        self,
+        make: OptimizerFactory,
+        rows: Tensor,
+        layout: Layout | None,
+        chosen: list[bool],
+        stacked: bool,
+        flattens: bool,
     ) -> None:
-        self.layout, self.chosen, self.stacked = layout, chosen, stacked
-        self.leaves = [torch.nn.Parameter(view) for view in self._views(rows)]
+        self.layout, self.chosen, self.stacked, self.flattens = layout, chosen, stacked, flattens
+        self.leaves = [view.detach() if stacked else torch.nn.Parameter(view) for view in self._views(rows)]
         self.optimizer = make(self.leaves)
         self.rates = [group["lr"] for group in self.optimizer.param_groups]
         self.buffers: dict[str, Tensor] = {}
@@ -123,7 +144,8 @@ class _Part:
 
     def _stacks(self, rows: Tensor) -> list[Tensor]:
         stacks = [rows] if self.layout is None else self.layout.views(rows).values()
-        return list(itertools.compress(stacks, self.chosen))
+        chosen = itertools.compress(stacks, self.chosen)
+        return list(map(view_as_matrices, chosen) if self.flattens else chosen)
 
     def _views(self, rows: Tensor) -> list[Tensor]:
         """The view of the rows for each leaf."""
@@ -174,6 +196,32 @@ class _Part:
                 if (value := self.optimizer.state.get(leaf, {}).get(key)) is not None:
                     self.optimizer.state[leaf][key] = view.copy_(value)
         return self.buffers
+
+
+def warn_of_no_matrices(factory: ByShape, layout: Layout | None) -> None:
+    """Say that `factory.matrices` steps no parameter of this layout, and how to give it some."""
+    if layout is None:
+        remedy = (
+            "A row without a layout is one vector. Pass layout=gossip.Layout.of(model), or use a task with a model."
+        )
+    elif not factory.kernels and any(len(shape) > 2 for shape in layout.shapes):
+        remedy = (
+            "Convolution kernels count as matrices only with kernels=True. In the command, give optimizer.kernels=true, or "
+            "+algorithm.outer.optimizer.kernels=true for an outer optimizer."
+        )
+    elif any(len(shape) > 1 for shape in layout.shapes):
+        remedy = "The model has no hidden matrix. To choose other matrices, name them: hidden=['*'] takes all."
+    else:
+        remedy = "The model has no trainable matrix. Choose an element-wise optimizer."
+    matrices, others = _get_name(factory.matrices, "matrices"), _get_name(factory.others, "others")
+    warnings.warn(f"{matrices} gets no parameter, so {others} steps all of them. {remedy}", stacklevel=1)
+
+
+def _get_name(factory: Any, role: str) -> str:
+    """The name of the optimizer's class, or else of the argument that gave it."""
+    while isinstance(factory, partial):
+        factory = factory.func
+    return factory.__name__ if isinstance(factory, type) else f"the optimizer `{role}`"
 
 
 def _get_class(factory: Any) -> Any:

@@ -35,6 +35,7 @@ class Layout:
     device: torch.device
     _unused: set[int] | None = field(default=None, compare=False, repr=False, kw_only=True)
     _hidden: frozenset[str] | None = field(default=None, compare=False, repr=False, kw_only=True)
+    _hidden_with_kernels: frozenset[str] | None = field(default=None, compare=False, repr=False, kw_only=True)
 
     @classmethod
     def of(cls, model: nn.Module | Iterable[tuple[str, Tensor]]) -> "Layout":
@@ -66,12 +67,16 @@ class Layout:
 
     def with_roles_of(self, model: nn.Module) -> "Layout":
         """An equal layout that knows the `hidden` matrices of this model."""
-        return replace(self, _hidden=hidden_matrices(model))
+        return replace(self, _hidden=hidden_matrices(model), _hidden_with_kernels=hidden_matrices(model, kernels=True))
 
     @property
     def hidden(self) -> frozenset[str] | None:
         """The names of `gossip.hidden_matrices`; None unless the layout was made from a module."""
         return self._hidden
+
+    def get_hidden(self, kernels: bool) -> frozenset[str] | None:
+        """The names in `hidden`, and with `kernels` also those of the hidden convolution kernels."""
+        return self._hidden_with_kernels if kernels else self.hidden
 
     @cached_property
     def d(self) -> int:

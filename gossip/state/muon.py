@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import warnings
 from collections.abc import Callable
 from typing import Any
 
@@ -32,7 +33,8 @@ class BatchedMuon(torch.optim.Optimizer):
     has, is orthogonalised once. A GPU skips that comparison, for which the host would have to wait.
 
     Args:
-        params: the matrices, or groups of them.
+        params: the matrices, or groups of them. A `torch.nn.Parameter` with three axes gives a warning, as it may be a
+            convolution kernel, for which there is `gossip.ByRole(…, kernels=True)`.
         lr: η.
         weight_decay: λ.
         momentum: μ.
@@ -87,7 +89,14 @@ class BatchedMuon(torch.optim.Optimizer):
                 self.param_groups.pop()
                 raise ValueError(
                     f"BatchedMuon got a parameter of shape {tuple(p.shape)} and {p.dtype}. It steps real matrices, and stacks "
-                    "of them. Let gossip.ByRole give the other parameters to AdamW."
+                    "of them. Let gossip.ByRole give the other parameters to AdamW. Its kernels=True flattens convolutions."
+                )
+        for p in self.param_groups[-1]["params"]:
+            if p.ndim == 3 and isinstance(p, torch.nn.Parameter):
+                warnings.warn(
+                    f"BatchedMuon steps a parameter of shape {tuple(p.shape)} as {len(p)} separate matrices. If it is a "
+                    "convolution kernel, use gossip.ByRole(…, kernels=True).for_model(model), which flattens it to one matrix.",
+                    stacklevel=1,
                 )
 
     @torch.no_grad()

@@ -10,3 +10,4 @@ others:
   lr: 0.001
 lr: 1.0  # factor of both
 layout: null  # the model's
+kernels: false  # true: Muon also steps the parameters with more than two axes, flattened to matrices

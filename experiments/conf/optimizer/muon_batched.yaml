@@ -12,3 +12,4 @@ others:
 lr: 1.0  # factor of both
 layout: null  # the model's
 hidden: null  # patterns of the hidden matrices' names, such as ['blocks.*']; null: see gossip.hidden_matrices
+kernels: false  # true: Muon also steps the hidden convolution kernels, flattened to matrices

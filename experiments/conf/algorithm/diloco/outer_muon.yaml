@@ -1,4 +1,5 @@
 # DiLoCo whose outer optimizer is Muon, with a cosine decay over the rounds. Give it plain SGD with a small rate for the local steps.
+# For a conv net, add +algorithm.outer.optimizer.kernels=true, so that Muon steps the convolution kernels too.
 _target_: gossip.DiLoCo
 optimizer: ${optimizer}
 outer:
