@@ -36,6 +36,7 @@ def test_the_python_runs(shown):
     assert torch.isfinite(last.x).all()
 
 
+@pytest.mark.filterwarnings("ignore:.*Muon gets no parameter")  # a quadratic has no matrices
 @pytest.mark.parametrize("recipe", sorted(path.stem for path in (train.CONF / "recipe").glob("*.yaml")))
 def test_every_recipe_runs(recipe):
     config = configs.config(f"recipe={recipe}", "task=quadratic", "n=8")
