@@ -13,6 +13,7 @@ from torch import Tensor
 
 from gossip.compress.compressor import Compressor, lossless
 from gossip.compress.rounding import MessageDtype, rounded
+from gossip.former_signatures import adapt_former_algorithm, net_optional
 from gossip.network.collectives import WAYS
 from gossip.network.network import Network
 from gossip.run.message_sizes import measure_message_bytes
@@ -21,7 +22,7 @@ from gossip.state.layout import Layout
 from gossip.state.optimizer import OptimizerFactory
 from graphs import Incompatible, Schedule, slem
 from graphs.numbers import WHOLE
-from graphs.subclasses import InitSignature
+from graphs.subclasses import InitSignature, adapt_subclass, shadowable
 
 T = TypeVar("T")
 Gradient = Callable[[Tensor], Tensor]  # rows (m, d) → their stochastic gradients (m, d), borrowed until the next call
@@ -208,6 +209,8 @@ class Algorithm(ABC):
         if "one_step" in vars(cls) and "steps_locally" not in vars(cls):
             cls.steps_locally = False
         _inherit_conditional_flags(cls)
+        adapt_former_algorithm(cls)
+        adapt_subclass(cls, Algorithm)
 
     if not TYPE_CHECKING:  # type checkers, like `inspect`, keep the signature of __init__
         __signature__ = InitSignature()
@@ -220,12 +223,12 @@ class Algorithm(ABC):
                 )
             return super().__new__(cls)
 
-    @property
+    @shadowable
     def follows_rounds(self) -> bool:
         """Whether an exchange depends on the number of its round. The asynchronous clock, which has no rounds, refuses that."""
         return False
 
-    @property
+    @shadowable
     def traffic_period(self) -> int | None:
         """After how many rounds the sizes of its messages repeat; None if they may never. A budget rehearses two periods."""
         return None if self.follows_rounds else 1
@@ -233,6 +236,7 @@ class Algorithm(ABC):
     # -- a round -----------------------------------------------------------------------------------------------------
 
     @abstractmethod
+    @net_optional
     def init(self, x: Tensor, net: Network) -> State:
         """The state of hosted workers that start at x (m, d). The state owns x from now on; `net` knows the neighbours."""
 
@@ -244,6 +248,7 @@ class Algorithm(ABC):
         """Replaces `compute` if a local step is left out (overflow, no data left). By default it does nothing."""
         return state
 
+    @net_optional
     def restart(self, state: State, x: Tensor, rows: Tensor, net: Network) -> State:
         """The state of workers that continue from models x (m', d) after a worker or a link was lost or has returned.
 

@@ -1,23 +1,19 @@
-"""The former modules, names and signatures of `gossip`. They keep working, with a DeprecationWarning.
+"""The former modules and names of `gossip`. They keep working, with a DeprecationWarning.
 
-The engine knows none of this: `install` adds it to the classes when the package is imported.
+`install` adds members to the classes when the package is imported, but never replaces one. A present method that also takes
+former arguments has a decorator, from `gossip.former_signatures` or `gossip.clocks.live.former_arguments`.
 """
 
-import inspect
 import math
 from collections.abc import Callable
-from contextvars import ContextVar
-from functools import wraps
 from operator import attrgetter
 from typing import Any
 
-import torch
 from torch import Tensor
 
-from gossip import algorithms, deprecated_subclasses
+from gossip import deprecated_subclasses
 from gossip.algorithm import Algorithm, State
 from gossip.clocks.live.clock import Live
-from gossip.compress import Identity
 from gossip.cost.timeline import Timeline
 from gossip.network.block import Block
 from gossip.network.message import row_bits, spec
@@ -175,37 +171,17 @@ ATTRIBUTES: dict[type, dict[str, str]] = {
     Transport: {"whole": "ends_with_barrier"},
     Live: {"known": "step_counts", "whole": "all_finished", "adopted": "received_model", "life": "restarts"},
 }
-# The methods of an algorithm that had no `net`, with their other parameters; and the algorithms of that time.
-WITHOUT_NET = {"init": ("x",), "restart": ("state", "x", "rows")}
-FIRST_ALGORITHMS = (
-    algorithms.AllReduce,
-    algorithms.Choco,
-    algorithms.DeepSqueeze,
-    algorithms.DPSGD,
-    algorithms.EFDPSGD,
-    algorithms.ExactDiffusion,
-    algorithms.GradientTracking,
-    algorithms.MoniquaSGD,
-    algorithms.SGP,
-)
-_init_subclass = vars(Algorithm)["__init_subclass__"].__func__
-
-# The network that the engine gave to a method without `net`, for that method's calls of `super()`.
-_network: ContextVar[Any] = ContextVar("network", default=None)
 
 
 def install() -> None:
-    """Serve the former names and signatures."""
+    """Serve the former names."""
     Aliases(MOVED, RENAMED, QUIET).install()
     OwnFolders("gossip", MOVED).install()  # after the aliases, which it has to precede
     for cls, names in ATTRIBUTES.items():
         _extend(cls, **{former: _Attribute(former, name, attrgetter(name)) for former, name in names.items()})
-    for cls in (Algorithm, *FIRST_ALGORITHMS):
-        _extend(cls, **{name: _net_optional(vars(cls)[name], name) for name in WITHOUT_NET if name in vars(cls)})
     columnwise = _Attribute("columnwise", "mixes", lambda algorithm: bool(algorithm.mixes), of_class=True)
-    _extend(Algorithm, __init_subclass__=classmethod(_adapt_subclass), columnwise=columnwise, resend=_resend)
+    _extend(Algorithm, columnwise=columnwise, resend=_resend)
     _extend(Network, exchange=_exchange, room=_room)
-    _extend(Live, __init__=_algorithm_optional(Live.__init__), scale=_with_most(Live.scale))
     _extend(RowOptimizer, heal=_heal)
     _open_former_pickles()
     deprecated_subclasses.install()
@@ -235,82 +211,7 @@ class _Attribute:
         return self.get(instance)
 
 
-def _declare(wrapper: Any, optional: tuple[str, ...] = (), keywords: tuple[str, ...] = ()) -> Any:
-    """Show in a wrapper's signature that some parameters have become optional, and that it takes further keywords."""
-    signature = inspect.signature(wrapper)
-    parameters = [p.replace(default=None) if p.name in optional else p for p in signature.parameters.values()]
-    parameters += [inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY, default=None) for name in keywords]
-    wrapper.__signature__ = signature.replace(parameters=parameters)
-    return wrapper
-
-
 # -- algorithms ------------------------------------------------------------------------------------------------------
-
-
-class _NoNetwork:
-    """Stands in where no network was given. Nothing is known of the other workers, so public copies start at 0."""
-
-    def __init__(self, algorithm: Algorithm) -> None:
-        self.algorithm = algorithm
-
-    def together(self, x: Tensor) -> bool:
-        return False
-
-    def common(self, x: Tensor) -> Tensor:
-        return x.clone() if self.algorithm.averages_all else torch.zeros_like(x)
-
-    def gather(self, values: Tensor) -> Tensor:
-        return values
-
-
-def _warn_of_net(cls: type, name: str, stacklevel: int) -> None:
-    parameters = ", ".join(WITHOUT_NET[name])
-    warn(f"{cls.__name__}.{name}({parameters})", f"{name}({parameters}, net)", stacklevel + 1)
-
-
-def _net_optional(method: Callable[..., State], name: str) -> Callable[..., State]:
-    """A present method, for callers that give no network."""
-
-    @wraps(method)
-    def wrapper(self: Algorithm, *args: Any, **kwargs: Any) -> State:
-        if len(args) <= len(WITHOUT_NET[name]) and kwargs.get("net") is None:
-            if _network.get() is None:
-                _warn_of_net(type(self), name, 2)
-            kwargs["net"] = _network.get() or _NoNetwork(self)
-        return method(self, *args, **kwargs)
-
-    return _declare(wrapper, optional=("net",))
-
-
-def _net_ignored(method: Callable[..., State], name: str) -> Callable[..., State]:
-    """A user's method without `net`, for the engine, which gives one."""
-    count = len(WITHOUT_NET[name])
-
-    @wraps(method)
-    def wrapper(self: Algorithm, *args: Any, net: Network | None = None, **kwargs: Any) -> State:
-        token = _network.set(args[count] if len(args) > count else net or _network.get())
-        try:
-            return method(self, *args[:count], **kwargs)
-        finally:
-            _network.reset(token)
-
-    return _declare(wrapper, keywords=("net",))
-
-
-def _adapt_subclass(cls: Any, **kwargs: Any) -> None:
-    """Adapt an algorithm that defines `init(x)`, `restart(state, x, rows)` or `columnwise`."""
-    _init_subclass(cls, **kwargs)
-    for name, former in WITHOUT_NET.items():
-        method = inspect.getattr_static(cls, name)
-        if not inspect.isfunction(method):
-            continue
-        parameters = inspect.signature(method).parameters.values()
-        if len(parameters) == 1 + len(former) and all(p.kind <= p.POSITIONAL_OR_KEYWORD for p in parameters):
-            _warn_of_net(cls, name, 4)  # past the hook of `deprecated_subclasses` and ABCMeta.__new__
-            setattr(cls, name, _net_ignored(method, name))
-    if vars(cls).get("columnwise") and not cls.mixes:
-        warn(f"{cls.__name__}.columnwise", 'mixes = ("x",)', 4)
-        cls.mixes = ("x",)
 
 
 def _resend(self: Algorithm, state: State, net: Network, parts: tuple[Tensor, ...]) -> None:
@@ -356,40 +257,6 @@ def _slots(net: Network, hosted: Tensor, neighbour: Tensor) -> tuple[Tensor, Ten
     """The row and the slot of each pair of a hosted worker and its neighbour."""
     row = (hosted[:, None] == net.placement.rows).nonzero()[:, 1]
     return row, (net.neighbours[row] == neighbour[:, None]).nonzero()[:, 1]
-
-
-# -- the live clock --------------------------------------------------------------------------------------------------
-
-
-def _algorithm_optional(init: Callable[..., None]) -> Callable[..., None]:
-    """`Live(x, topology, rank, store, compressor=…, gamma=…, life=…)`."""
-
-    @wraps(init)
-    def wrapper(self: Live, *args: Any, **kwargs: Any) -> None:
-        if "life" in kwargs:
-            warn("Live(life=…)", "Live(restarts=…)")
-            kwargs["restarts"] = kwargs.pop("life")
-        if "algorithm" not in kwargs and (not args or isinstance(args[0], Tensor)):
-            warn("Live(x, …)", "Live(gossip.DPSGD(), x, …) or Live(gossip.Choco(compressor=…, gamma=…), x, …)")
-            compressor, gamma = kwargs.pop("compressor", None) or Identity(), kwargs.pop("gamma", None)
-            plain = isinstance(compressor, Identity) and gamma in (None, 1)
-            args = (algorithms.DPSGD() if plain else algorithms.Choco(compressor=compressor, gamma=gamma), *args)
-        init(self, *args, **kwargs)
-
-    return _declare(wrapper, ("algorithm", "x", "topology", "rank", "store"), ("compressor", "gamma", "life"))
-
-
-def _with_most(scale: Callable[..., float]) -> Callable[..., float]:
-    """`Live.scale(most=…)`."""
-
-    @wraps(scale)
-    def wrapper(self: Live, *args: float, **kwargs: float) -> float:
-        if "most" in kwargs:
-            warn("Live.scale(most=…)", "Live.scale(limit=…)")
-            kwargs["limit"] = kwargs.pop("most")
-        return scale(self, *args, **kwargs)
-
-    return _declare(wrapper, keywords=("most",))
 
 
 # -- pickles ---------------------------------------------------------------------------------------------------------

@@ -13,20 +13,18 @@ from gossip import algorithms
 from gossip.algorithm import Algorithm
 from gossip.clocks.asynchronous.options import Asynchronous
 from gossip.compress import TopK
+from gossip.compress.rounding import HALVES
 from gossip.cost.compute import Trace
 from gossip.cost.links import Links
 from gossip.cost.model import Cost
 from gossip.network.network import Network
 from gossip.planning import Planned
-from gossip.simulation import Record
-from gossip.state.layout import Layout
 from gossip.state.optimizer import RowOptimizer
 from gossip.wrapping.base import WrappedOptimizer
-from gossip.wrapping.live import LiveOptimizer
 from graphs.subclasses import (
-    allow_shadowing,
     find_new_member,
     is_built_in,
+    is_redefined,
     on_subclass,
     warn_of_shifted_fields,
     warn_user,
@@ -44,13 +42,10 @@ FIELD_COUNTS: dict[type, tuple[int, ...]] = {
     TopK: (2,),
     Trace: (1,),
 }
-# Read-only properties that a release added to a class of an earlier one.
-LATER_PROPERTIES: dict[type, tuple[str, ...]] = {
-    Algorithm: ("follows_rounds", "traffic_period"),
-    algorithms.NoLoCo: ("step",),
-    Layout: ("hidden",),
-    LiveOptimizer: ("mean_steps", "most_steps"),
-    Record: ("model", "metrics"),
+# {field that 0.5.0 added to a class of an earlier release: that class, and whether the library takes a value as that field}
+LATER_FIELDS: dict[str, tuple[type, Callable[[Any], bool]]] = {
+    "message_dtype": (algorithms.AllReduce, lambda value: value is None or str(value).removeprefix("torch.") in HALVES),
+    "relay": (Cost, lambda value: isinstance(value, bool)),
 }
 # {former method: its class and its present name}. The library calls the latter, which reaches an override of the former.
 RENAMED_METHODS: dict[str, tuple[type, str]] = {"heal": (RowOptimizer, "reset_nonfinite"), "room": (Network, "scratch")}
@@ -74,9 +69,8 @@ def install() -> None:
     """Adapt the subclasses that are defined from now on."""
     for cls, counts in FIELD_COUNTS.items():
         warn_of_shifted_fields(cls, *counts)
-    for cls, names in LATER_PROPERTIES.items():
-        for name in names:
-            allow_shadowing(cls, name)
+    for name, (cls, is_taken) in LATER_FIELDS.items():
+        on_subclass(cls, partial(_warn_of_namesake_field, base=cls, name=name, is_taken=is_taken))
     for former, (cls, present) in RENAMED_METHODS.items():
         on_subclass(cls, partial(_forward_to_override, base=cls, former=former, present=present))
     for name, (cls, successor) in UNCALLED_METHODS.items():
@@ -108,6 +102,22 @@ def call_renamed(instance: Any, present: str, *args: Any) -> Any:
 def _warn_of_uncalled(cls: type, base: type, name: str, successor: str) -> None:
     if inspect.isfunction(find_new_member(cls, base, name)):
         warn_user(f"The library no longer calls {cls.__name__}.{name}. Override {successor}.", DeprecationWarning)
+
+
+# -- a subclass's own field with the name of a newer one -------------------------------------------------------------
+
+
+def _warn_of_namesake_field(cls: type, base: type, name: str, is_taken: Callable[[Any], bool]) -> None:
+    member = find_new_member(cls, base, name)
+    if isinstance(member, dataclasses.Field) and member.kw_only is True and is_taken(member.default):
+        return  # it only changes the default
+    inherits = any(issubclass(each, base) and is_redefined(each, name) for each in cls.__bases__)
+    if name in vars(cls) or (is_redefined(cls, name) and not inherits):
+        warn_user(
+            f"{cls.__name__}.{name} has the name of a field that gossip.{base.__name__} has had since 0.5.0. The library uses "
+            "values that are valid for that field, and ignores others. If it is an option of your own, rename it, and until then "
+            "pass your own options by name. To change only the default, write dataclasses.field(default=…, kw_only=True)."
+        )
 
 
 # -- an algorithm's own members with the names of newer ones ---------------------------------------------------------

@@ -6,7 +6,7 @@ import math
 import warnings
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import chain
-from typing import Any, NamedTuple, ParamSpec, Protocol, cast
+from typing import Any, NamedTuple, ParamSpec, Protocol, Self, cast
 
 import torch
 from torch import Tensor, nn
@@ -39,6 +39,7 @@ from gossip.step_size.search import prepare
 from graphs import Incompatible, Schedule, Topology, as_schedule
 from graphs.limits import check_memory
 from graphs.numbers import whole
+from graphs.subclasses import shadowable
 
 P = ParamSpec("P")
 
@@ -72,13 +73,13 @@ class Record(NamedTuple):
     messages: int
     seconds: float = float("nan")
 
-    @property
+    @shadowable
     def model(self) -> Tensor:
         """(d,) the mean of the models of the workers that are present, or of those rows that the algorithm selects."""
         rows = getattr(self, "_model_rows", None)
         return self.x[~self.x.isnan().all(1) if rows is None else rows].mean(0)
 
-    @property
+    @shadowable
     def metrics(self) -> dict[str, float]:
         """The workers' mean of each number of the algorithm's `state_metrics`, as "algorithm/NAME"."""
         return getattr(self, "_metrics", {})
@@ -89,6 +90,13 @@ class _ExtendedRecord(Record):
 
     _model_rows: list[int] | None
     _metrics: dict[str, float]
+
+    def _replace(self, **changes: Any) -> Self:  # pyrefly: ignore
+        replaced = super()._replace(**changes)
+        vars(replaced).update(vars(self))
+        return replaced
+
+    __replace__ = _replace  # for `copy.replace`
 
 
 def _extend_record(record: Record, metrics: dict[str, float], model_rows: list[int] | None = None) -> Record:
@@ -243,7 +251,7 @@ def fit_rounds(
         budget: "simulated:7.5" for simulated seconds, "megabytes:10" for the mean that a worker sends, or a `gossip.Budget`.
         task: as for `simulate`; or, for a loop under `wrap`, its model. A model cannot be tried, as it comes without data.
         algorithm: or a function that makes the algorithm for a run of so many rounds.
-        options: those of `simulate`, such as `cost`, `local_steps` and `seed`.
+        options: those of `simulate`, such as `cost`, `local_steps` and `seed`. `every` is ignored.
 
     Raises:
         ValueError: the run has no such cost, or the budget buys no round, or more than a million.
@@ -261,6 +269,11 @@ def fit_rounds(
     own_names = options.keys() & {"x0", "force", "clock", "accumulate", "label_smoothing"}
     own = {name: options.pop(name) for name in own_names}
     mix_buffers = should_mix(options.pop("buffers", "local"))
+    options.pop("every", None)
+    if unknown := sorted(options.keys() - {field.name for field in dataclasses.fields(RunOptions)}):
+        raise TypeError(
+            f"fit_rounds got the option {unknown[0]}. It takes the options of simulate, except for rounds. Leave it out."
+        )
     simulation = _Simulation(task, schedule, RunOptions(mix_buffers=mix_buffers, **options), **own)
     return simulation.fit(Budget.parse(budget), algorithm).rounds
 

@@ -4,10 +4,11 @@ import inspect
 import sys
 import warnings
 from collections.abc import Callable
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 # {dataclass: how many positional fields it had in the earlier releases that had fewer than it has now}
 FORMER_FIELD_COUNTS: dict[type, tuple[int, ...]] = {}
+_ADAPTERS: dict[type, list[Callable[[Any], None]]] = {}
 
 
 def is_built_in(cls: type) -> bool:
@@ -24,18 +25,28 @@ def warn_user(message: str, category: type[Warning] = UserWarning) -> None:
 
 
 def on_subclass(base: Any, adapt: Callable[[Any], None]) -> None:
-    """Call `adapt` with each subclass that a user defines."""
-    former = vars(base).get("__init_subclass__")
+    """Call `adapt` with each subclass that a user defines. If `base` has an __init_subclass__, that calls `adapt_subclass`."""
+    _ADAPTERS.setdefault(base, []).append(adapt)
 
     def __init_subclass__(cls: Any, **options: Any) -> None:
-        if former is None:
-            super(base, cls).__init_subclass__(**options)
-        else:
-            former.__func__(cls, **options)
-        if not is_built_in(cls):
+        super(base, cls).__init_subclass__(**options)
+        adapt_subclass(cls, base)
+
+    if "__init_subclass__" not in vars(base):
+        base.__init_subclass__ = classmethod(__init_subclass__)
+
+
+def adapt_subclass(cls: type, base: type) -> None:
+    """Apply to a user's new class what `on_subclass` has registered for this base class."""
+    if not is_built_in(cls):
+        for adapt in _ADAPTERS.get(base, ()):
             adapt(cls)
 
-    base.__init_subclass__ = classmethod(__init_subclass__)
+
+def is_redefined(cls: type, name: str) -> bool:
+    """Whether a user's class, or one of its bases that a user wrote, has a field or another member of this name."""
+    own = (base for base in cls.__mro__ if not is_built_in(base))
+    return any(name in vars(base) or name in inspect.get_annotations(base) for base in own)
 
 
 def find_new_member(cls: type, base: type, name: str) -> Any:
@@ -96,29 +107,27 @@ def _list_positional(cls: Any) -> list[str]:
 # -- properties ------------------------------------------------------------------------------------------------------
 
 
-class shadowable(property):
-    """A read-only property that is newer than its class: an instance of a user's subclass may set its own value."""
+if TYPE_CHECKING:
+    shadowable = property
+else:
 
-    def __set_name__(self, owner: type, name: str) -> None:
-        self.name = name
+    class shadowable(property):
+        """A property that is newer than its class. Older code may assign to this name, and then reads its own value."""
 
-    def __get__(self, instance: Any, owner: type | None = None, /) -> Any:
-        if instance is not None and self.name in vars(instance):
-            return vars(instance)[self.name]
-        return super().__get__(instance, owner)
+        def __get__(self, instance: Any, owner: type | None = None, /) -> Any:
+            own = getattr(instance, "__dict__", ())  # a named tuple has none
+            if self.fget.__name__ in own:
+                return own[self.fget.__name__]
+            return super().__get__(instance, owner)
 
-    def __set__(self, instance: Any, value: Any, /) -> None:
-        if is_built_in(type(instance)):
-            raise AttributeError(f"property {self.name!r} of {type(instance).__name__!r} object has no setter")
-        vars(instance)[self.name] = value
+        def __set__(self, instance: Any, value: Any, /) -> None:
+            if self.fset is None and hasattr(instance, "__dict__"):
+                vars(instance)[self.fget.__name__] = value
+            else:
+                super().__set__(instance, value)
 
-
-def allow_shadowing(cls: type, name: str) -> None:
-    """Make the read-only property of this name `shadowable`, in a class and in its present subclasses."""
-    member = vars(cls).get(name)
-    if type(member) is property and member.fset is None:
-        replacement = shadowable(member.fget)
-        replacement.__set_name__(cls, name)
-        setattr(cls, name, replacement)
-    for subclass in cls.__subclasses__():
-        allow_shadowing(subclass, name)
+        def __delete__(self, instance: Any, /) -> None:
+            if self.fget.__name__ in getattr(instance, "__dict__", ()):
+                del vars(instance)[self.fget.__name__]
+            else:
+                super().__delete__(instance)

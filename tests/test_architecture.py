@@ -30,6 +30,7 @@ ROOMS = (
     "run.dry_run",
     "run.traffic",
     "run.message_sizes",
+    "former_signatures",
     "algorithm",
     "multi_gossip",
     "byzantine",

@@ -11,10 +11,12 @@ from torch import Tensor
 from gossip.algorithm import Algorithm, Gradient, require
 from gossip.compress import rounding
 from gossip.compress.rounding import MessageDtype, dtype_of, rounded
+from gossip.former_signatures import net_optional
 from gossip.network.network import Network
 from gossip.network.skipping import SkippingNetwork
 from gossip.state.optimizer import LocalOptimizer, OptimizerFactory, sgd
 from graphs import Schedule
+from graphs.subclasses import is_redefined
 
 WAYS = ("ring", "doubling", "direct", "graph", "server", "neighbours")
 
@@ -85,11 +87,21 @@ class AllReduce(Algorithm):
     def __post_init__(self) -> None:
         if self.by not in WAYS:
             raise ValueError(f"by={self.by!r} is no way to average gradients. Give one of {', '.join(WAYS)}.")
-        if dtype_of(self.message_dtype) is not None and self.by == "server":
+        if dtype_of(self._sent_dtype) is not None and self.by == "server":
             raise ValueError(
                 f"message_dtype={self.message_dtype!r} with by='server'. The server gets gradients in the dtype of the model. "
                 "Give by='direct', or no message_dtype."
             )
+
+    @property
+    def _sent_dtype(self) -> MessageDtype:
+        """`message_dtype`, unless a subclass uses that name for a value of another kind."""
+        if self.message_dtype is None or str(self.message_dtype).removeprefix("torch.") in rounding.HALVES:
+            return self.message_dtype
+        return None if is_redefined(type(self), "message_dtype") else self.message_dtype
+
+    def get_message_dtype(self) -> MessageDtype:
+        return self._sent_dtype
 
     def check(self, schedule: Schedule) -> None:
         """W is used by="neighbours" only."""
@@ -99,6 +111,7 @@ class AllReduce(Algorithm):
     def invariant(self, state: State) -> tuple[Tensor, ...]:
         return (state.x,)
 
+    @net_optional
     def init(self, x: Tensor, net: Network) -> State:
         return State(x, torch.zeros_like(x), LocalOptimizer(self.optimizer, x))
 
@@ -120,9 +133,9 @@ class AllReduce(Algorithm):
 
     def send(self, state: State, net: Network) -> None:
         if self.by == "neighbours":
-            net.send(rounded(state.g, self.message_dtype))
+            net.send(rounded(state.g, self._sent_dtype))
             return
-        if net.n > 1 and (dtype := dtype_of(self.message_dtype)) is not None:
+        if net.n > 1 and (dtype := dtype_of(self._sent_dtype)) is not None:
             with net.leaving_out(state.g) if isinstance(net, SkippingNetwork) else contextlib.nullcontext():
                 rounding.start_average(state.g, net, dtype, by=self.by)
                 state.g.copy_(rounding.finish_average(state.g, net, dtype))

@@ -12,6 +12,7 @@ from gossip.network.network import Network
 from gossip.state.optimizer import LocalOptimizer, OptimizerFactory, sgd
 from graphs import Incompatible, Schedule
 from graphs.mixing.two_state_averaging import stages
+from graphs.subclasses import shadowable
 
 
 class State(NamedTuple):
@@ -77,7 +78,7 @@ class CECA(Algorithm):
                     f"graphs.one_peer_ceca({n}), or schedule=one_peer_ceca on the command line."
                 )
 
-    @property
+    @shadowable
     def follows_rounds(self) -> bool:
         return True
 

@@ -10,6 +10,7 @@ from gossip.algorithm import Algorithm, Gradient
 from gossip.compress import Compressor, Identity
 from gossip.compress.compressor import memory_of
 from gossip.compress.difference import compress_difference
+from gossip.former_signatures import net_optional
 from gossip.network.network import Network
 from gossip.network.payload import Update
 from gossip.state.memory import maybe_offload, on_device_of
@@ -93,6 +94,7 @@ class Choco(Algorithm):
     def unsent(self, state: State) -> Tensor:
         return state.x - state.hat.to(state.x.device)
 
+    @net_optional
     def init(self, x: Tensor, net: Network) -> State:
         hat = maybe_offload(net.common(x), self.offload)
         own = memory_of(self.compressor, maybe_offload(x, self.offload))

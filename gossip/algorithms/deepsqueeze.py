@@ -9,6 +9,7 @@ from torch import Tensor
 from gossip.algorithm import Algorithm, Gradient
 from gossip.compress import Compressor, Identity
 from gossip.compress.compressor import compress, memory_of
+from gossip.former_signatures import net_optional
 from gossip.network.network import Network
 from gossip.state.optimizer import LocalOptimizer, OptimizerFactory, sgd
 from gossip.step_size.limits import check_gamma, damped_rate, step_size
@@ -80,6 +81,7 @@ class DeepSqueeze(Algorithm):
     def unsent(self, state: State) -> Tensor:
         return state.e
 
+    @net_optional
     def init(self, x: Tensor, net: Network) -> State:
         own = memory_of(self.compressor, x)
         return State(x, net.common(x), torch.zeros_like(x), own, LocalOptimizer(self.optimizer, x))

@@ -20,6 +20,7 @@ from gossip.state.memory import maybe_offload, on_device_of
 from gossip.state.optimizer import LocalOptimizer, OptimizerFactory, sgd
 from gossip.state.outer_step import add_change, step_outer
 from graphs.numbers import whole, within
+from graphs.subclasses import shadowable
 
 DTYPES = (*rounding.HALVES, "int8")
 PIECES, SMALLEST_PIECE = 32, 1 << 20  # a rounded average takes the columns in turn, which bounds its buffers
@@ -158,7 +159,7 @@ class DiLoCo(Algorithm):
         """Not with a compressor: on different data, each worker's pseudo-gradient stays away from 0."""
         return declared and not self.has_lossy_compressor()
 
-    @property
+    @shadowable
     def traffic_period(self) -> int:
         return self.fragments
 

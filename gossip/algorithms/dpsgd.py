@@ -6,6 +6,7 @@ from torch import Tensor
 
 from gossip.algorithm import Gradient, ModelState
 from gossip.compress.rounding import MessageDtype, dtype_of
+from gossip.former_signatures import net_optional
 from gossip.multi_gossip import MultiGossip
 from gossip.network.network import Network
 from gossip.state.optimizer import LocalOptimizer, OptimizerFactory, sgd
@@ -55,6 +56,7 @@ class DPSGD(MultiGossip):
         super().__post_init__()
         dtype_of(self.message_dtype)
 
+    @net_optional
     def init(self, x: Tensor, net: Network) -> ModelState:
         return ModelState(x, LocalOptimizer(self.optimizer, x))
 

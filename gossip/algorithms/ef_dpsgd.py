@@ -10,6 +10,7 @@ from gossip.algorithm import Algorithm, Gradient
 from gossip.compress import Compressor, Identity
 from gossip.compress.compressor import memory_of
 from gossip.compress.difference import compress_difference
+from gossip.former_signatures import net_optional
 from gossip.network.network import Network
 from gossip.state.optimizer import LocalOptimizer, OptimizerFactory, sgd
 from gossip.step_size.lag import LagWatch
@@ -84,6 +85,7 @@ class EFDPSGD(Algorithm):
     def unsent(self, state: State) -> Tensor:
         return state.e
 
+    @net_optional
     def init(self, x: Tensor, net: Network) -> State:
         zeros, begun = torch.zeros_like, torch.tensor(int(net.together(x)))
         own, opt = memory_of(self.compressor, x), LocalOptimizer(self.optimizer, x)

@@ -7,6 +7,7 @@ import torch
 from torch import Tensor
 
 from gossip.algorithm import Algorithm, Gradient
+from gossip.former_signatures import net_optional
 from gossip.network.network import Network
 from gossip.state.optimizer import LocalOptimizer, OptimizerFactory, sgd
 from graphs import Incompatible, Schedule
@@ -85,6 +86,7 @@ class ExactDiffusion(Algorithm):
     def invariant(self, state: State) -> tuple[Tensor, ...]:
         return state.x, state.c
 
+    @net_optional
     def init(self, x: Tensor, net: Network) -> State:
         none = torch.zeros((), dtype=torch.int64)
         return State(x, torch.zeros_like(x), none, none.clone(), LocalOptimizer(self.optimizer, x))

@@ -7,6 +7,7 @@ import torch
 from torch import Tensor
 
 from gossip.algorithm import Gradient
+from gossip.former_signatures import net_optional
 from gossip.multi_gossip import MultiGossip
 from gossip.network.network import Network
 from gossip.state.optimizer import LocalOptimizer, OptimizerFactory, sgd
@@ -50,6 +51,7 @@ class GradientTracking(MultiGossip):
     accepts_writes = True  # at a model of zeros, the initial gradient looks like a copy of it
     exact = True
 
+    @net_optional
     def init(self, x: Tensor, net: Network) -> State:
         return State(x, torch.zeros_like(x), torch.zeros_like(x), LocalOptimizer(self.optimizer, x))
 

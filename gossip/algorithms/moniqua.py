@@ -9,6 +9,7 @@ from torch import Tensor
 from gossip.algorithm import Algorithm, Gradient
 from gossip.compress import Moniqua
 from gossip.devices import as_double, upload, widest
+from gossip.former_signatures import net_optional
 from gossip.network.network import Network
 from gossip.state.memory import split_for_cache
 from gossip.state.optimizer import LocalOptimizer, OptimizerFactory, sgd
@@ -88,6 +89,7 @@ class MoniquaSGD(Algorithm):
     def invariant(self, state: State) -> tuple[Tensor, ...]:
         return (state.x,)
 
+    @net_optional
     def init(self, x: Tensor, net: Network) -> State:
         return State(x, x.clone(), x.clone(), LocalOptimizer(self.optimizer, x))
 

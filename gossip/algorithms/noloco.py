@@ -24,6 +24,7 @@ from gossip.step_size.limits import check_gamma, step_size
 from gossip.step_size.pull import largest_pull
 from graphs import Incompatible, Schedule, extremes
 from graphs.numbers import whole, within
+from graphs.subclasses import shadowable
 
 
 @dataclass(frozen=True)
@@ -107,7 +108,7 @@ class NoLoCo(Algorithm):
         """With a compressor, the public copies."""
         return Choco.memory if self.has_lossy_compressor() else declared
 
-    @property
+    @shadowable
     def step(self) -> float:
         """γ: as given, or the compressor's start value."""
         return step_size(self.gamma, self.compressor)
@@ -161,7 +162,7 @@ class NoLoCo(Algorithm):
         beta = float(group.get("initial_lr", group["lr"]))  # a schedule may begin at 0
         return beta, float(group["momentum"]), bool(group["nesterov"])
 
-    @property
+    @shadowable
     def follows_rounds(self) -> bool:
         return self.fragments > 1
 

@@ -14,6 +14,7 @@ from gossip.compress.lowrank import directions
 from gossip.network.network import Network
 from gossip.state.layout import Layout, get_matrix_shapes
 from gossip.state.optimizer import LocalOptimizer, OptimizerFactory, sgd
+from graphs.subclasses import shadowable
 
 
 class State(NamedTuple):
@@ -77,7 +78,7 @@ class PowerGossip(Algorithm):
     def invariant(self, state: State) -> tuple[Tensor, ...]:
         return (state.x,)
 
-    @property
+    @shadowable
     def traffic_period(self) -> int:
         return 2  # p and q in turn
 

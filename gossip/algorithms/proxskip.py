@@ -10,6 +10,7 @@ from torch import Tensor
 from gossip.algorithm import Algorithm, Gradient
 from gossip.network.network import Network
 from gossip.state.optimizer import LocalOptimizer, OptimizerFactory, sgd
+from graphs.subclasses import shadowable
 
 
 class State(NamedTuple):
@@ -64,7 +65,7 @@ class ProxSkip(Algorithm):
                 f"dual_step={self.dual_step!r} is not in (0, 1]. It is the step size of the control variates. Leave it out."
             )
 
-    @property
+    @shadowable
     def follows_rounds(self) -> bool:
         return True
 

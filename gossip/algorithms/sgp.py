@@ -8,6 +8,7 @@ from torch import Tensor
 
 from gossip.algorithm import Algorithm, Gradient
 from gossip.compress.rounding import MessageDtype, dtype_of
+from gossip.former_signatures import net_optional
 from gossip.network.network import Network
 from gossip.state.optimizer import LocalOptimizer, OptimizerFactory, sgd
 
@@ -55,6 +56,7 @@ class SGP(Algorithm):
     def __post_init__(self) -> None:
         dtype_of(self.message_dtype)
 
+    @net_optional
     def init(self, x: Tensor, net: Network) -> State:
         return State(x, x.new_ones(len(x), 1), x.clone(), LocalOptimizer(self.optimizer, x))
 

@@ -13,6 +13,7 @@ from gossip.network.network import Network
 from gossip.state.optimizer import LocalOptimizer, OptimizerFactory, sgd
 from graphs import Schedule
 from graphs.numbers import whole, within
+from graphs.subclasses import shadowable
 
 BUFFERS = ("keep", "reset", "average")
 
@@ -81,7 +82,7 @@ class SlowMo(Algorithm):
         if self.buffers not in BUFFERS:
             raise ValueError(f"buffers={self.buffers!r} is none of the choices. Give one of {', '.join(BUFFERS)}.")
 
-    @property
+    @shadowable
     def follows_rounds(self) -> bool:
         return self.period > 1
 

@@ -9,6 +9,7 @@ from gossip.algorithm import Algorithm, Gradient, ModelState
 from gossip.network.network import Network
 from gossip.state.optimizer import LocalOptimizer, OptimizerFactory, sgd
 from graphs.numbers import whole
+from graphs.subclasses import shadowable
 
 
 @dataclass(frozen=True)
@@ -53,7 +54,7 @@ class StateGossip(Algorithm):
         for name, rounds in self.buffers.items() if isinstance(self.buffers, Mapping) else ():
             whole(f"buffers[{name!r}]", rounds, 1)
 
-    @property
+    @shadowable
     def follows_rounds(self) -> bool:
         return isinstance(self.buffers, Mapping) and any(rounds > 1 for rounds in self.buffers.values())
 

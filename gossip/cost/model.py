@@ -13,6 +13,7 @@ from gossip.cost.links import Links
 from gossip.network.collectives import WAYS
 from graphs.numbers import NUMBER
 from graphs.routed_links import RoutedLinks
+from graphs.subclasses import is_redefined
 
 AVERAGES = (*WAYS, "fastest", "server")
 
@@ -54,7 +55,7 @@ class Cost:
                 f"processing={self.processing!r} is not a finite number of at least 0. It is the processor time of an "
                 "exchange in seconds. Give 0, or the result of gossip.measure_processing."
             )
-        if not isinstance(self.relay, bool):
+        if not isinstance(self.relay, bool) and not is_redefined(type(self), "relay"):
             raise ValueError(f"relay={self.relay!r} is neither true nor false. Give True for gloo, and False for NCCL.")
         if not callable(self.work) or not isinstance(self.links, Links):
             raise ValueError(
@@ -103,6 +104,11 @@ class Cost:
     def message(self, source: int, target: int, bytes: float) -> float:
         """Seconds until a message arrives if it is alone on the network: ℓ + 2 o + M / min(B, N), see `gossip.Links`."""
         return self.links.message(source, target, bytes)
+
+
+def hides_all_steps(cost: Cost) -> bool:
+    """The cost's `relay`. It is true, too, if a subclass uses that name for a value of another kind."""
+    return cost.relay is not False
 
 
 def all_reduce_seconds(n: int, bytes: float, latency: float, bandwidth: float) -> float:

@@ -16,7 +16,7 @@ from torch import Tensor
 from gossip.cost.collectives import Collectives
 from gossip.cost.exchange import TimedExchange, free_cards, get_cards
 from gossip.cost.lines import Bookings
-from gossip.cost.model import Cost
+from gossip.cost.model import Cost, hides_all_steps
 from gossip.cost.repeats import Repeats
 from gossip.cost.server import RoutedServer
 from gossip.network.codec import tensor_versions
@@ -165,13 +165,13 @@ class Timeline:
 
     def _send(self, W: Tensor, messages: Sequence[Sent], time: np.ndarray, computed: np.ndarray) -> np.ndarray:
         """The (n,) ends of a round's messages, of which the first begins at `time`. Local steps end at `computed`."""
-        held, forwards = None if self.cost.relay else computed, False
+        held, forwards = None if hides_all_steps(self.cost) else computed, False
         for number, message in enumerate(messages):
             size = message.bytes
             by = self.cost.average if message.by == "ring" else message.by
             if message.segment is None or not message.relayed:  # a second hop takes the way of the first
                 forwards = self._forwards(message, by, size)
-            if number > 0 and not (message.relayed and (self.cost.relay or forwards)):
+            if number > 0 and not (message.relayed and (hides_all_steps(self.cost) or forwards)):
                 time = np.maximum(time, computed)  # it is sent by `receive`, which follows the last step
             if forwards and message.segment is not None:
                 time = self._collectives.forward(

@@ -14,7 +14,6 @@ from torch import Tensor
 
 from gossip import rng
 from gossip.network.along_graph import AlongGraph, Parts
-from gossip.network.attribute import replaceable_property
 from gossip.network.block import Block
 from gossip.network.codec import (
     MessageCodec,
@@ -37,6 +36,7 @@ from gossip.network.transports.collectives import start_gather, start_sum
 from gossip.network.transports.transport import Transport
 from graphs import Schedule
 from graphs.copies import MatrixCopies
+from graphs.subclasses import shadowable
 
 T = TypeVar("T")
 _CACHED_PLANS = 64  # compiled rounds in memory: more than the period of usual schedules
@@ -235,7 +235,7 @@ class Network:
         self.follow(everyone(self.n))
         self._hops_by = by if self.n > 1 else None
 
-    @replaceable_property
+    @shadowable
     def forwards(self) -> bool:
         """Whether messages are passed on along the edges of the schedule, after `follow_all("graph")`."""
         return self._hops_by == "graph"
@@ -276,7 +276,7 @@ class Network:
         """(m, K) float64: W[i, j] of the round for worker i and neighbour j = `neighbours[i, k]`; 0 in empty slots."""
         return self._slots.weights
 
-    @replaceable_property
+    @shadowable
     def out_neighbours(self) -> Tensor:
         """(m, K') int64: the workers to which each hosted worker sends in this round, ascending, then −1.
 
@@ -856,7 +856,7 @@ class Network:
             processes = self.transport.gather(parts, "send to all")
             self._gathered = payload, lambda: processes
 
-    @replaceable_property
+    @shadowable
     def gathers(self) -> bool:
         """Whether a message of `send_to_all` is in flight."""
         return self._gathered is not None

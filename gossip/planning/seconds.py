@@ -8,7 +8,7 @@ from typing import NamedTuple
 from gossip.algorithm import Algorithm
 from gossip.caching import cache_by_value
 from gossip.cost.compute import Constant
-from gossip.cost.model import Cost
+from gossip.cost.model import Cost, hides_all_steps
 from gossip.cost.timeline import Sent, Timeline, seconds_per_round
 from gossip.network.paths import paths_of
 from graphs import Schedule, Topology, as_schedule
@@ -93,7 +93,9 @@ def time_round(
     if algorithm.has_lossy_compressor() and not algorithm.averages_all:
         # It encodes one message, and decodes those of all neighbours.
         busy *= int((schedule(0).to_dense() != 0).sum(1).max()) / 2
-    hidden = 2 if algorithm.averages_all and not averages_whole(algorithm) and cost.relay else 1  # the all-gather
+    hidden = (
+        2 if algorithm.averages_all and not averages_whole(algorithm) and hides_all_steps(cost) else 1
+    )  # the all-gather
     relayed = sum(flights[size] for size in sizes[1:hidden])
     return Timing(
         step=float(cost.first_steps(schedule.n).max()),

@@ -12,6 +12,7 @@ from torch import Tensor, nn
 
 from gossip.devices import copy_all
 from gossip.state.roles import hidden_matrices
+from graphs.subclasses import shadowable
 
 
 @dataclass(frozen=True)
@@ -69,7 +70,7 @@ class Layout:
         """An equal layout that knows the `hidden` matrices of this model."""
         return replace(self, _hidden=hidden_matrices(model), _hidden_with_kernels=hidden_matrices(model, kernels=True))
 
-    @property
+    @shadowable
     def hidden(self) -> frozenset[str] | None:
         """The names of `gossip.hidden_matrices`; None unless the layout was made from a module."""
         return self._hidden

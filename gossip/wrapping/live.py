@@ -24,16 +24,7 @@ from gossip.wrapping.state_manager import LiveStateManager, share_groups
 from gossip.wrapping.worker import WrappedWorker
 from graphs import Schedule
 from graphs.numbers import whole
-
-
-class _ShadowableProperty:
-    """A property that an attribute of the instance hides: a subclass may have had the name first."""
-
-    def __init__(self, get: Callable[[Any], int]) -> None:
-        self._get, self.__doc__ = get, get.__doc__
-
-    def __get__(self, instance: Any, owner: type | None = None) -> Any:
-        return self if instance is None else self._get(instance)
+from graphs.subclasses import shadowable
 
 
 class LiveOptimizer(WrappedOptimizer):
@@ -126,7 +117,7 @@ class LiveOptimizer(WrappedOptimizer):
         """Local steps of this worker."""
         return self._manager.steps
 
-    @_ShadowableProperty
+    @shadowable
     def mean_steps(self) -> int:
         """The run's progress, `total` // n. If workers are absent, the others make up for them."""
         return self.total // self._manager.schedule.n
@@ -134,11 +125,11 @@ class LiveOptimizer(WrappedOptimizer):
     def _read_progress(self) -> int:
         """`mean_steps`, also of a subclass that overrides the property, but no attribute of its own with that name."""
         overridden = inspect.getattr_static(type(self), "mean_steps")
-        if isinstance(overridden, property):
+        if isinstance(overridden, property) and type(overridden) is not shadowable:
             return overridden.__get__(self)
         return self.total // self._manager.schedule.n
 
-    @_ShadowableProperty
+    @shadowable
     def most_steps(self) -> int:
         """Local steps of the fastest worker, as far as this one knows."""
         return self._manager.most_steps

@@ -116,7 +116,10 @@ def test_super_without_net_gets_the_network_of_the_engine():
     torch.testing.assert_close(restarted.hat, X.mean(0).expand(4, -1))
 
 
-@pytest.mark.parametrize("name", [cls.__name__ for cls in gossip.deprecated.FIRST_ALGORITHMS])
+FIRST_ALGORITHMS = "AllReduce Choco DeepSqueeze DPSGD EFDPSGD ExactDiffusion GradientTracking MoniquaSGD SGP"
+
+
+@pytest.mark.parametrize("name", FIRST_ALGORITHMS.split())
 def test_init_and_restart_without_net(name):
     algorithm = getattr(gossip, name)(**({"theta": 20.0} if name == "MoniquaSGD" else {}))
     with pytest.warns(DeprecationWarning, match=r"Use init\(x, net\)"):

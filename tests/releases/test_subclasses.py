@@ -81,6 +81,18 @@ def test_no_dataclass_has_a_new_positional_field(release):
     assert wrong == [], "Give them field(kw_only=True)."
 
 
+@releases(4)
+def test_a_subclass_may_have_the_name_of_a_new_field(release):
+    wrong = []
+    for cls, parameters in read_classes(release)[0].items():
+        if dataclasses.is_dataclass(cls) and cls.__name__ not in RESULTS:
+            new = {field.name for field in dataclasses.fields(cls) if field.init and field.name[0] != "_"}
+            new -= {word.rstrip("=") for word in parameters.split(", ")}
+            handled = {name for name, (base, _) in deprecated_subclasses.LATER_FIELDS.items() if base is cls}
+            wrong += [f"{cls.__name__}.{name}" for name in new - handled]
+    assert wrong == [], "Add no field to a public class, or list it in LATER_FIELDS of gossip/deprecated_subclasses.py."
+
+
 @releases(2)  # what 0.1.0 kept in instances has become properties since, and the snapshots do not list it
 def test_an_instance_may_shadow_a_new_property(release):
     members, wrong = read_classes(release)[1], set()
@@ -188,15 +200,59 @@ def test_each_class_with_a_later_positional_field_warns(base):
         cls(*[None] * (count + 1))
 
 
-def test_only_a_subclass_may_shadow_a_property():
+def test_an_instance_reads_its_own_value_of_a_new_property():
     class Mine(gossip.DiLoCo):
         pass
 
     mine, built_in = Mine(), gossip.DiLoCo()
     mine.traffic_period = 7
     assert (mine.traffic_period, Mine().traffic_period) == (7, built_in.traffic_period)
-    with pytest.raises(AttributeError, match="no setter"):
-        object.__setattr__(built_in, "traffic_period", 7)
+    del mine.traffic_period
+    assert mine.traffic_period == built_in.traffic_period
+    with pytest.raises(dataclasses.FrozenInstanceError):
+        built_in.traffic_period = 7
+
+
+@pytest.mark.parametrize("value", [0.0, 0.5, "satellite", None])
+def test_a_cost_may_have_its_own_field_relay(value):
+    with pytest.warns(UserWarning, match="Mine.relay has the name of a field that gossip.Cost") as caught:
+
+        @dataclass(frozen=True)
+        class Mine(gossip.Cost):
+            relay: Any = value
+
+    def measure(cls, **options):
+        cost = cls(links=gossip.Links(latency=0.1), **options)
+        algorithm = gossip.DiLoCo(compressor=gossip.Sign())
+        *_, last = gossip.simulate(lambda x, *_: x, algorithm, graphs.ring(4), 3, x0=X[1], cost=cost, overlap=True)
+        return last.seconds
+
+    assert [warning.filename for warning in caught] == [__file__]
+    assert Mine().relay == value
+    assert measure(Mine) == measure(gossip.Cost) < measure(gossip.Cost, relay=False) == measure(Mine, relay=False)
+
+
+@pytest.mark.parametrize("value", ["fp16", torch.float32, 8])
+def test_an_all_reduce_may_have_its_own_field_message_dtype(value):
+    with pytest.warns(UserWarning, match="Mine.message_dtype has the name of a field that gossip.AllReduce"):
+        cls = dataclasses.make_dataclass(
+            "Mine", [("message_dtype", Any, value)], bases=(gossip.AllReduce,), frozen=True
+        )
+    assert cls().message_dtype == value
+    assert torch.equal(train(cls()), train(gossip.AllReduce()))
+    assert torch.equal(freeze_in_loop(cls()), freeze_in_loop(gossip.AllReduce()))
+
+
+@pytest.mark.filterwarnings("error")
+def test_a_subclass_may_change_the_default_of_a_new_field():
+    @dataclass(frozen=True)
+    class Nccl(gossip.Cost):
+        relay: bool = dataclasses.field(default=False, kw_only=True)
+
+    class Mine(Nccl):
+        pass
+
+    assert Mine().relay is False
 
 
 def test_an_own_momenta_leaves_the_flag_of_the_base_class():

@@ -19,6 +19,7 @@ from gossip.clocks.asynchronous.subset_state import write_back
 from gossip.clocks.finite import WorkerNotFinite, is_finite
 from gossip.clocks.live.checks import check_arguments
 from gossip.clocks.live.edge import BODY, HEADER, Edge, EdgeClosed, EdgeThread, count_last_rounds, mix_last_rounds
+from gossip.clocks.live.former_arguments import accepts_most, algorithm_optional
 from gossip.clocks.live.handover import encode_handover, receive_handover
 from gossip.clocks.live.pair import PairNetwork, SkippingPairNetwork, find_in_flight_leaves, refuse_unless_pairwise
 from gossip.clocks.live.protocol import ANSWER, COPY, END, MODEL, NOTE, REQUEST, StatusTable
@@ -121,6 +122,7 @@ class Live:
     ([[1.0, 1.0, 1.0]], [[1.0, 1.0, 1.0]], 1, 1)
     """
 
+    @algorithm_optional
     def __init__(
         self,
         algorithm: Algorithm,
@@ -226,9 +228,6 @@ class Live:
     @property
     def _seconds_per_exchange(self) -> float:
         return self._reply_seconds / max(1, self.exchanges)
-
-    known = property(lambda self: self.step_counts, doc="The former name of `step_counts`.")
-    whole = property(lambda self: self.all_finished, doc="The former name of `all_finished`.")
 
     def continue_from(self, former: "Live", ids: tuple[int, ...], steps: list[int]) -> None:
         """Take over the counts of the clock before a change of members, whose ids and steps are given."""
@@ -343,6 +342,7 @@ class Live:
         """(n,) the share of each worker in all local steps. AD-PSGD favours the data of workers with many steps."""
         return (self.step_counts.double() / max(1, self.total)).tolist()
 
+    @accepts_most
     def scale(self, limit: float = 8.0) -> float:
         """mean steps / own steps, in [1/limit, limit]: a factor for local steps that gives all workers' data the same weight."""
         return compute_step_scale(int(self.step_counts[self.rank]), self.total / len(self.step_counts), limit)
