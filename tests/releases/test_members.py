@@ -58,7 +58,7 @@ EXPORTED = {
 @pytest.fixture(scope="module")
 def instances(tmp_path_factory):
     """Ordinary instances of the exported classes."""
-    made = [gossip.QSGD(rescaled=True), gossip.TernGrad(rescaled=True), gossip.RangeCoded()]  # these have a `gamma`
+    made = [gossip.QSGD(bucket=512, rescaled=True), gossip.TernGrad(rescaled=True), gossip.RangeCoded()]
     for expression in (each for expressions in pickles.CASES.values() for each in expressions):
         try:
             made.append(pickles.make(expression))
