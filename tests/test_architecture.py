@@ -23,6 +23,7 @@ ROOMS = (
     "devices",
     "rng",
     "cache_folder",
+    "caching",
     "native",
     "network",
     "state",

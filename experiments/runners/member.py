@@ -174,6 +174,7 @@ class MemberRun(FaultyRun):
             retired=self.retired,
             taken=None if self.activity is None else self.activity.taken.tolist(),
             poll=self.poll.next,
+            used_links=self.used_links,
             returned=[kill in self.returned for kill in self.faults.kills],
             timeline=None if self.timeline is None else self.timeline.state_dict(),
         )
@@ -182,7 +183,7 @@ class MemberRun(FaultyRun):
         state, extra = handover
         load_optimizers(tree.optimizers(self.engine.state), state)
         self.engine.steps, self.retired = state.steps, extra["retired"].clone()
-        self.poll.next = extra["poll"]
+        self.poll.next, self.used_links = extra["poll"], extra["used_links"]
         if self.activity is not None:
             self.activity.load(extra["taken"])
         self.buffers.load([self.supervised.worker], [extra["buffers"]])

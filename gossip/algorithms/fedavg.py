@@ -103,6 +103,7 @@ class FedAvg(Algorithm):
         sampled, fetched = torch.zeros(len(x), dtype=torch.bool), torch.zeros(len(x), dtype=torch.int64)
         state = State(x, sampled, fetched, torch.tensor(0), LocalOptimizer(self.optimizer, x))
         self._draw(state, net, 0)
+        net.used_own_links = True  # so that even a cut before the first exchange is known not to concern it
         return state
 
     def restart(self, state: State, x: Tensor, rows: Tensor, net: Network) -> State:

@@ -98,6 +98,7 @@ class SlowMo(Algorithm):
         return (state.x,)
 
     def init(self, x: Tensor, net: Network) -> State:
+        net.used_graph |= self.period > 1  # its gossip steps avoid cut links
         return State(x, x.clone(), torch.zeros_like(x), LocalOptimizer(self.optimizer, x))
 
     def compute(self, state: State, grad: Gradient) -> State:

@@ -1,6 +1,6 @@
 """Counts sent messages and bits per directed edge of workers, which are the same in every placement, and the sent bytes."""
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import lru_cache
 
 import numpy as np
@@ -21,7 +21,10 @@ class Meter:
         log: None, or a list to which `record` appends its arguments.
         varies: whether a message of variable length has been sent, whose size depends on the numbers in it.
         ids: the worker id of each of the n rows; they differ from 0…n − 1 once workers are absent.
+        observer: None, or a function that `record` calls with the edges of each message.
     """
+
+    observer: Callable[[Edges], None] | None = None
 
     def __init__(self, n: int) -> None:
         self.n = n
@@ -37,6 +40,8 @@ class Meter:
         """Count `messages` messages with bits · edges.size[e] bits in total on each edge e."""
         if self.log is not None:
             self.log.append((edges, bits, messages))
+        if self.observer is not None:
+            self.observer(edges)
         entry = self._pending.setdefault(id(edges), [edges, 0, 0])
         entry[1] += messages
         entry[2] += bits

@@ -69,6 +69,7 @@ class Network:
         at_once: whether sent rows do not change until they are received, so that a simulation need not copy them.
         used_graph: whether the schedule, or the neighbours or weights of its W, were read or sent along since `begin`.
         used_own_links: whether messages were routed in another way since `begin`: by `follow`, or among all workers.
+            An algorithm's `init` may set either, to announce the links that it will use.
         healed: whether a hosted worker got its neighbours' average in the last exchange, see `SkippingNetwork`.
         background: whether a thread sums a large message while the caller computes between `send` and `receive` (overlap). It
             needs memory for one more row. Small messages, and the first chunks of large ones, are always sent in the background.
@@ -918,6 +919,7 @@ class Network:
 
     def mean(self, x: Tensor, checked: bool = True) -> Tensor:
         """The average row (1, …) over all workers; not metered, for metrics. `checked`: see `Transport.sum_`."""
+        self.used_own_links = True
         total = x.sum(0, keepdim=True)
         if self.transport is not None and not self.placement.alone:
             self.transport.sum_(total, "average over all workers", checked=checked)

@@ -31,7 +31,7 @@ from gossip.network.transports.transport import Transport
 from gossip.network.verify import verify
 from gossip.oracle.buffers import buffers_of
 from gossip.run.activity import ActiveRowsGradient, Activity
-from gossip.run.cuts import check_cuts, find_detours, get_lines, uses_graph
+from gossip.run.cuts import Cuts, find_detours, get_lines
 from gossip.run.options import RunOptions
 from gossip.state.layout import Layout
 from graphs import Schedule
@@ -44,7 +44,8 @@ BITS, MESSAGES, LEFT_OUT = range(3)  # the columns of `LockstepRun.counts`
 class LockstepRun:
     """Rounds of an algorithm on a task, for all workers or for those that this process hosts.
 
-    A planned fault takes place at the beginning of its round. The algorithm then restarts on the network that is left.
+    A planned fault takes place at the beginning of its round. The algorithm then restarts on the network that is left,
+    unless only links that it does not use have changed.
 
     Args:
         task: a `gossip.Task` or its gradient function, which may return the gradients without losses.
@@ -103,10 +104,9 @@ class LockstepRun:
         self.watch: Watch | None = None
         self.alive = tuple(range(schedule.n))
         self.retired = torch.zeros(schedule.n, 3, dtype=torch.int64)
-        self.cut: frozenset[tuple[int, int]] = frozenset()  # the links that the present network lacks
+        self.cuts = Cuts(self.faults, algorithm, schedule, options.cost)
         self.returned: set[Kill] = set()  # deaths whose return has taken place
         self._rounds_with_faults = set(self.faults.changes(math.inf))  # those that have not begun yet
-        check_cuts(self.faults, algorithm, schedule, options.cost)
         self.start(x, placement)
 
     def start(self, x: Tensor, placement: Placement | None) -> None:
@@ -119,12 +119,16 @@ class LockstepRun:
         self.apply_changes()
 
     def make_engine(self, x: Tensor, net: Network) -> Rounds:
-        """The rounds of workers that start at x."""
+        """The rounds of workers that start at x. Cuts that the algorithm cannot run with are refused."""
         layout = getattr(self.task, "layout", None)
+        net.used_graph = net.used_own_links = False
+        state = self.make_state(x, net)
+        self.cuts.note_start(net)
+        self.cuts.check()
         return Rounds(
             self.algorithm,
             net,
-            self.make_state(x, net),
+            state,
             local_steps=self.local_steps,
             overlap=self.options.overlap,
             where=layout.not_finite if isinstance(layout, Layout) else lambda rows: "",
@@ -148,6 +152,7 @@ class LockstepRun:
             net = AttackedNetwork(schedule, options.attack, options.seed)
         net.background = bool(options.overlap) and transport is not None
         net.meter.ids = workers
+        self.cuts.watch(net, workers)
         self.net, self.alive = net, workers
         self.workers = torch.tensor(workers)[net.workers]
         self.losses: Any = torch.full((len(net.workers),), math.nan)
@@ -292,10 +297,15 @@ class LockstepRun:
 
     # -- planned faults --------------------------------------------------------------------------------------------
 
+    @property
+    def cut(self) -> frozenset[tuple[int, int]]:
+        """The links that are cut now."""
+        return self.cuts.present
+
     def restrict(self, workers: tuple[int, ...], round: int) -> Subgraph:
         """The workers that go on and their schedule, with the links that work in a round."""
         self._set_cut(self.faults.cut(round))
-        cut = self.cut if uses_graph(self.algorithm) else frozenset()
+        cut = self.cuts.select_edges(self.cut, workers)
         return restrict(self.schedule, workers, self.algorithm, cut=cut, loss=self.faults.loss, seed=self.options.seed)
 
     def _set_cut(self, cut: frozenset[tuple[int, int]]) -> None:
@@ -305,7 +315,7 @@ class LockstepRun:
             if self.watch is not None:
                 _ = self.watch.timeline  # times the rounds so far on the former lines
             self.timeline.cut_lines(find_detours(cut, lines))
-        self.cut = cut
+        self.cuts.set_present(cut)
 
     def check_plan_again(self) -> None:
         """Compare the workers and links with the plan before the next round, as after a resume."""
@@ -322,11 +332,19 @@ class LockstepRun:
         returning = sorted({kill.worker for kill in due_returns} & (planned - alive))
         if dying or returning:
             return self.change_members(dying, returning)
-        if not uses_graph(self.algorithm):  # a restart would drop its memory, although its messages are the same
-            self._set_cut(self.faults.cut(round))
-        elif self.faults.cut(round) != self.cut:
-            self.restart(self.restrict(self.alive, round))
+        cut = self.faults.cut(round)
+        if self.cuts.select_edges(cut, self.alive) == self.cuts.select_edges(self.cut, self.alive):
+            self._set_cut(cut)
+        else:
+            self.change_graph(self.restrict(self.alive, round))
         return True
+
+    def change_graph(self, remaining: Subgraph) -> None:
+        """Go on with the same workers on another schedule."""
+        if self.cuts.needs_restart(self.engine) or remaining.workers != self.alive:
+            self.restart(remaining)
+        else:  # a restart would drop the algorithm's memory, although its messages stay the same
+            self.net.schedule = remaining.schedule
 
     def change_members(self, dying: list[int], returning: list[int]) -> bool:
         """Go on without some workers and with others; returns as `apply_changes`."""
@@ -359,6 +377,7 @@ class LockstepRun:
             rows = torch.tensor([0])
         self.buffers.update(donors, self.buffers.of(donors.values()))
         recover(self.engine, view, self.connect(remaining.workers, remaining.schedule), self.models[rows], rows)
+        self.cuts.check_restart(self.net)
 
     def report_loss(self, lost: list[int], remaining: Subgraph, round: int) -> None:
         """Announce deaths, and the workers that they have cut off."""

@@ -1,0 +1,152 @@
+"""Laws on cut links, over every algorithm: no data crosses a cut without a notice, and an unused link may be cut."""
+
+import pytest
+import torch
+
+import gossip
+import graphs
+from gossip.faults import Cut, Kill
+from gossip.membership.schedules import links_of
+from gossip.run.lockstep import LockstepRun
+from gossip.run.options import RunOptions
+from gossip.run.preparation import check_run
+from tests.support import slow_unless
+from tests.support.placed import SCHEDULES, D, N, Problem, sgd
+from tests.support.variants import VARIANTS, accepts, early, name_for
+
+ROUNDS, PROBLEM = 6, Problem.drawn()
+MOMENTUM = sgd(momentum=0.9)
+
+
+class Served(gossip.DPSGD):
+    """A user's algorithm that declares nothing, and sends along a star whatever the graph."""
+
+    def send(self, state, net):
+        net.follow(graphs.metropolis(graphs.star(net.n)))
+        net.send(state.x)
+
+    def restart(self, state, x, rows, net):
+        return self.init(x, net)  # which loses the momentum
+
+
+class Late(gossip.DPSGD):
+    """A user's algorithm that uses the graph only from round 3 on."""
+
+    def send(self, state, net):
+        if net.round < 3:
+            net.follow(torch.eye(net.n, dtype=torch.float64))
+        net.send(state.x)
+
+
+# Options that change which links are used, which the variants leave at their defaults.
+CASES = {name: algorithm for name, algorithm in VARIANTS.items() if algorithm.restarts} | {
+    "FedAvg(count=2)": gossip.FedAvg(MOMENTUM, count=2),
+    "SlowMo(period=3)": gossip.SlowMo(sgd(), period=3),
+    "RandomWalk(jump=0.9)": gossip.RandomWalk(sgd(), models=4, jump=0.9),
+    "Served": Served(MOMENTUM),
+    "Late": Late(sgd()),
+}
+NAMES = [slow_unless(name not in VARIANTS or early(CASES[name]), name) for name in CASES]
+
+
+def start(algorithm, schedule, *events, shift=0.0, **options):
+    """A run in which the gradients of the last worker are shifted."""
+
+    def gradient(x, workers, step):
+        return PROBLEM.gradient(x, workers, step) + shift * (workers == N - 1)[:, None]
+
+    x = torch.zeros(N, D, dtype=torch.float64)
+    options = RunOptions(faults=gossip.Faults(events), **options)
+    return LockstepRun(gradient, gossip.prepare(algorithm, schedule, x.shape[1]), schedule, x, options)
+
+
+def finish(run):
+    run.advance_to(ROUNDS)
+    return run
+
+
+def choose_schedule(algorithm):
+    return SCHEDULES[name_for(algorithm, "ring")]
+
+
+def list_links(schedule):
+    edges = links_of(schedule, gossip.Faults()).edge_index.T.tolist()
+    return sorted({(min(edge), max(edge)) for edge in edges})
+
+
+def count_messages(run, links):
+    return sum(messages for edge, (messages, _) in run.net.meter.edges.items() if tuple(sorted(edge)) in links)
+
+
+@pytest.mark.parametrize("first", [0, 2])
+@pytest.mark.parametrize("name", NAMES)
+def test_no_data_crosses_a_cut_without_a_notice(name, first, caplog):
+    """The last worker is cut off. Its later gradients must not reach the others, nor may a message be counted."""
+    algorithm = CASES[name]
+    schedule = choose_schedule(algorithm)
+    links = [link for link in list_links(schedule) if N - 1 in link]
+    cuts = [Cut(link, first, 99) for link in links]
+    try:
+        check_run(algorithm, schedule, RunOptions(faults=gossip.Faults(cuts)), None, rounds=ROUNDS)
+    except gossip.Incompatible:
+        return
+    runs = [start(algorithm, schedule, *cuts) for _ in range(2)]
+    for run in runs:
+        run.advance_to(first)
+    before = count_messages(runs[0], links)
+    runs[1].gradient = start(algorithm, schedule, shift=1.0).gradient
+    runs[1].models[-1] += 1
+    same, shifted = map(finish, runs)
+    has_crossed = count_messages(same, links) > before or not torch.equal(same.models[:-1], shifted.models[:-1])
+    if has_crossed:
+        assert "cut" in caplog.text
+    if type(algorithm) in (gossip.DPSGD, Late):
+        assert not has_crossed
+        assert not caplog.text
+
+
+@pytest.mark.parametrize("name", NAMES)
+def test_a_cut_of_an_unused_link_changes_nothing(name):
+    """Unused are links that the graph lacks, those of a dead worker, and all but its own if it sends along no edge."""
+    algorithm = CASES[name]
+    schedule = choose_schedule(algorithm)
+    links, whole = list_links(schedule), finish(start(algorithm, schedule))
+    unused = [(1, j) for j in range(2, N) if (1, j) not in links]
+    other = graphs.as_schedule(graphs.complete(N))
+    if unused and accepts(algorithm, other) and torch.equal(finish(start(algorithm, other)).models, whole.models):
+        unused.append(links[-1])
+    cut = finish(start(algorithm, schedule, *(Cut(link, 2, 4) for link in unused)))
+    assert torch.equal(cut.models, whole.models)
+    assert torch.equal(cut.bits, whole.bits)
+    dead = Kill(N - 1, round=1)
+    link = next(link for link in links if N - 1 in link)
+    whole, cut = finish(start(algorithm, schedule, dead)), finish(start(algorithm, schedule, dead, Cut(link, 2, 4)))
+    assert torch.equal(cut.models, whole.models)
+    assert torch.equal(cut.bits, whole.bits)
+
+
+def test_a_server_is_refused_on_lines_in_pieces_and_gets_a_notice_on_other_links(caplog):
+    star = graphs.star(N)
+    schedule, routed = graphs.as_schedule(star), gossip.Cost(links=gossip.routed(star, 1e4, 0.01))
+    with pytest.raises(gossip.Incompatible, match="2 pieces, and FedAvg sends from one to another"):
+        start(gossip.FedAvg(), schedule, Cut((0, 3), 1, 99), cost=routed)
+    finish(start(gossip.FedAvg(), schedule, Cut((0, 3), 2, 99), Kill(3, round=1), cost=routed))
+    assert not caplog.text
+    for algorithm, cost in ((gossip.FedAvg(), None), (Served(), routed)):
+        caplog.clear()
+        finish(start(algorithm, schedule, Cut((0, 3), 1, 99), cost=cost))
+        assert caplog.text.count(f"{type(algorithm).__name__} sends across the cut link (0, 3)") == 1
+
+
+@pytest.mark.parametrize("first", [0, 2])
+def test_a_server_goes_round_a_cut_line_and_pays(first, caplog):
+    ring = graphs.ring(N)
+    cost, algorithm = gossip.Cost(links=gossip.routed(ring, 1e4, 0.01)), gossip.FedAvg(MOMENTUM)
+    whole, cut = (
+        finish(start(algorithm, graphs.as_schedule(ring), *events, cost=cost))
+        for events in ((), [Cut((0, 1), first, 4)])
+    )
+    assert torch.equal(cut.models, whole.models)
+    assert torch.equal(cut.bits, whole.bits)
+    assert cut.simulated > whole.simulated
+    assert not caplog.text
