@@ -1,5 +1,6 @@
 """What a run in a notebook has left: its record, the models, and a page that says how it went."""
 
+import copy
 import html
 import io
 import json
@@ -55,6 +56,7 @@ class Result(os.PathLike):
         self._task, self._kept = task, kept
         self._record = records.read(folder)
         self._buffers = buffers_of(task).of(range(0 if models is None else len(models)))  # the task may be used again
+        self._sources = copy.copy(buffers_of(task))  # with the weights of this run
         file = folder / MODEL_WORKERS
         self._selected: list[int] | None = json.loads(file.read_text(encoding="utf-8")) if file.exists() else None
 
@@ -88,7 +90,8 @@ class Result(os.PathLike):
         """The model of `eval/average/*`, ready to predict. It takes inputs like those for training, bytes of pixels, too.
 
         It is the average of the honest workers that are left, or of those whose rows the algorithm selects. Its BatchNorm
-        statistics are estimated on the training batches of all, or with `batchnorm="pool"` pooled from their running statistics.
+        statistics are estimated on the training batches of all, or with `batchnorm="pool"` pooled from the running statistics
+        of those that have trained it. Each worker counts as much as its data do in the objective.
         """
         trained, layout = model_of(self._task), layout_of(self._task)
         finite = "nonfinite/workers" not in self.rows[-1]
@@ -102,10 +105,11 @@ class Result(os.PathLike):
         rows, own, pool = counted, [self._buffers[i] for i in counted], self.config["batchnorm"] == "pool"
         if self._selected is not None:
             rows = [i for i in self._selected if i not in attackers] or self._selected
-            own = [buffers_of(self._task).average([self._buffers[i] for i in rows])] * len(counted)
+            own = [self._sources.pool(own, self._sources.weigh(counted, [i in rows for i in counted]))] * len(counted)
         module = copied(trained, shared=()).eval()
+        weights = self._sources.sample_weights or [1.0] * len(self.models)
         mean = devices.widen(self.models[rows]).mean(0).to(self._task.initial())
-        assign(module, average_buffers(self._task, mean, counted, own=own, pool=pool))
+        assign(module, average_buffers(self._task, mean, counted, own=own, pool=pool, weights=weights))
         average = layout.views(mean)
         with torch.no_grad():
             for name, values in average.items():  # frozen parameters are not in it

@@ -30,7 +30,7 @@ from gossip.oracle.buffers import WorkerBuffers, buffers_of
 from gossip.run.budget import AnyRun, Budget, Fit, fit_budget, read_cost
 from gossip.run.lockstep import BITS, MESSAGES, LockstepRun
 from gossip.run.options import RunOptions
-from gossip.run.preparation import check_run, prepare_run
+from gossip.run.preparation import check_run, prepare_run, weigh_samples_once
 from gossip.run.rehearsal import ModelWithoutData
 from gossip.state.buffers import should_mix
 from gossip.state.memory import keep_freed_memory
@@ -379,6 +379,7 @@ def _record_lockstep(run: LockstepRun, recorded_rounds: Iterable[int]) -> Iterat
             seconds=math.nan if seconds is None else seconds,
         )
         model_rows = None if counted is None else run.workers[counted].tolist()
+        weigh_samples_once(run.task, run.algorithm)  # another simulation may have given the buffers its weights
         yield _extend_record(record, gather_metrics(run.algorithm, run.engine.state, run.net), model_rows)
         run.buffers.held = own_buffers  # another simulation may have used the task meanwhile
 

@@ -41,8 +41,9 @@ from gossip.oracle.buffers import buffers_of
 from gossip.oracle.gradients import Compile
 from gossip.privacy import clipped_batch
 from gossip.run.options import RunOptions
-from gossip.run.preparation import check_run, prepare_run
+from gossip.run.preparation import check_run, prepare_run, weigh_samples_once
 from gossip.simulation import check_rows
+from gossip.state.sources import get_sample_counts
 from graphs import delimited
 
 
@@ -178,7 +179,7 @@ def _build_with_task(config: RunConfig, objects: Mapping[str, Any] | None) -> Se
     task, algorithm = clip_if_undeclared(task, algorithm)
     smoothing = config.get("label_smoothing", 0.0)
     task, algorithm = prepare_run(task, algorithm, schedule, len(start), attack=setup.attack, label_smoothing=smoothing)
-    _configure_task(task, config)
+    _configure_task(task, algorithm, config)
     trial = PAIR if clock == "live" else schedule  # live exchanges are on networks of two
     try:
         # This checks the optimizer's options; on the CPU, as the rows of all workers may not fit one GPU.
@@ -206,10 +207,10 @@ def _build_cost(node: Any, topology: Any) -> gossip.Cost:
     return instantiate(node, links=None, _partial_=True)(links=links)
 
 
-def _configure_task(task: Task, config: RunConfig) -> None:
+def _configure_task(task: Task, algorithm: gossip.Algorithm, config: RunConfig) -> None:
     """Let the task weigh its workers and compile its gradients, if the config asks for it."""
     if config["objective"] == "samples":
-        _weigh_workers(task)
+        _weigh_workers(task, algorithm)
     _set_precision(task, config.get("precision", "full"))
     buffers_of(task).pools = config.get("batchnorm") == "pool"
     _compile_gradients(task, config)
@@ -229,8 +230,8 @@ def _require_clipping(task: Task, algorithm: Any) -> None:
     task.oracle.clip = algorithm.clip
 
 
-def _weigh_workers(task: Task) -> None:
-    """Let the task weigh each worker by its number of samples."""
+def _weigh_workers(task: Task, algorithm: gossip.Algorithm) -> None:
+    """Let the task weigh each worker by its number of samples, unless the algorithm does."""
     if not supports(task, WeighsWorkers):
         raise ValueError(
             f"objective=samples with task={type(task).__name__}. Only tasks of a model on samples can weigh their workers. "
@@ -241,7 +242,9 @@ def _weigh_workers(task: Task) -> None:
             "objective=samples with clipped examples. The algorithm's noise hides examples of equal weight. Use "
             "objective=workers."
         )
-    task.weigh_by_samples()
+    if get_sample_counts(algorithm) is None:
+        task.weigh_by_samples()
+        weigh_samples_once(task, algorithm)
 
 
 def _set_precision(task: Task, precision: str) -> None:

@@ -11,6 +11,7 @@ from experiments.record.settings import extract_identity
 from experiments.run_config import RunConfig
 from experiments.runners.data_progress import saved_stages
 from experiments.runners.setup import Setup
+from gossip.checkpoint.average import weigh_buffers
 from gossip.checkpoint.description import describe_model
 from gossip.checkpoint.lazy import load_tensors
 from gossip.checkpoint.schema import explain_load_errors
@@ -21,9 +22,13 @@ from gossip.state.layout import Layout
 
 
 def gather_buffers(buffers: WorkerBuffers, net: Any, workers: Tensor) -> dict[str, Any]:
-    """A checkpoint's "buffers", a dict for each worker, if the model writes any. Every process must call it."""
+    """A checkpoint's "buffers", a dict for each worker, and their weights, if it has any. Every process must call it."""
     each = buffers.gather(net, workers) if buffers else []
-    return {"buffers": portable(each)} if any(each) else {}
+    if not any(each):
+        return {}
+    if buffers.sample_weights is None:
+        return {"buffers": portable(each)}
+    return {"buffers": portable(each), "sample_weights": [float(weight) for weight in buffers.sample_weights]}
 
 
 def restore_buffers(
@@ -35,7 +40,9 @@ def restore_buffers(
         if not saved:
             return
         if average:
-            buffers.load(workers, [buffers.average(saved)] * len(rows))
+            # The table may have the present number of workers already.
+            fields = {key: state_dict[key] for key in ("alive", "trainers", "sample_weights") if key in state_dict}
+            buffers.load(workers, [buffers.pool(saved, weigh_buffers(fields | {"n": len(saved)}))] * len(rows))
         else:
             buffers.load(workers, [saved[row] for row in rows.tolist()])
 
@@ -46,13 +53,15 @@ def capture_average_buffers(task: Task) -> dict[str, Any]:
     return {"average_buffers": portable(buffers.of_average)} if buffers.has_batchnorm else {}
 
 
-def with_estimated_statistics(task: Task, weights: dict[str, Tensor], workers: Sequence[int]) -> dict[str, Tensor]:
+def with_estimated_statistics(
+    task: Task, weights: dict[str, Tensor], workers: Sequence[int], sample_weights: Sequence[float] | None = None
+) -> dict[str, Tensor]:
     """The state dict of an average model, with BatchNorm's statistics estimated on these workers' training data."""
     if not isinstance(task, EstimatesStatistics) or (model := model_of(task)) is None:
         return weights
     model = copied(model, shared=())
     model.load_state_dict(weights)
-    estimated = average_buffers(task, Layout.of(model).flatten(model).detach(), workers)
+    estimated = average_buffers(task, Layout.of(model).flatten(model).detach(), workers, weights=sample_weights)
     statistics = {model.get_buffer(name): b for name, b in estimated.items() if name.endswith(("_mean", "_var"))}
     slots = model.state_dict(keep_vars=True)  # a layer that is used twice has two names
     return {

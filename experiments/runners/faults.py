@@ -86,7 +86,9 @@ class FaultyRun(SynchronousRun):
         if saved_digest == left.schedule.digest:
             return None
         for cut in (self.cut, frozenset()) if self.cut else ():
-            former = restrict(self.schedule, alive, self.algorithm, cut=cut, loss=self.faults.loss, seed=self.options.seed)
+            former = restrict(
+                self.schedule, alive, self.algorithm, cut=cut, loss=self.faults.loss, seed=self.options.seed
+            )
             if former.schedule.digest == saved_digest:
                 return former
         if not isinstance(topology, Topology):

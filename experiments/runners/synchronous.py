@@ -91,6 +91,7 @@ class SynchronousRun(LockstepRun):
             Two masks (m,): who has taken the last step, and whose rows make up the model. Each is None for all workers.
         """
         stepped, counted = self.stepped, find_model_rows(self.algorithm, self.engine.state)
+        self.note_trainers()
         if self.activity is not None:
             self.activity.gather(self.net, self.workers)
             if stepped is None:  # at the start, and after a restart
@@ -111,6 +112,8 @@ class SynchronousRun(LockstepRun):
         _, counted = self.gather_participation()
         if counted is not None:
             state_dict["model_weights"] = self.net.gather(counted).double().tolist()
+        if self.buffers.trainers is not None:
+            state_dict["trainers"] = sorted(self.buffers.trainers)
         if self.activity is not None:
             state_dict["steps_taken"] = self.activity.taken.tolist()
         if self.intervals is not None:
@@ -128,6 +131,8 @@ class SynchronousRun(LockstepRun):
             )
         round = checkpoint.restore(state_dict, self.engine.state, self.net)
         restore_buffers(self.buffers, state_dict, self.net.workers, self.workers, self.config["resume_average"])
+        if "trainers" in state_dict and not self.config["resume_average"]:
+            self.buffers.trainers = frozenset(state_dict["trainers"])
         self.engine.steps = round * self.config["local_steps"]
         if self.activity is not None:
             self.activity.load(state_dict.get("steps_taken", self.step_counts))

@@ -1,6 +1,7 @@
 """The average of saved workers, summed one worker at a time."""
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from itertools import compress
 from typing import Any
 
 import torch
@@ -43,6 +44,18 @@ def find_model_rows(table: Mapping[str, Any]) -> list[int]:
     return [row for row in counted if workers[row] not in attackers] or counted
 
 
+def weigh_buffers(table: Mapping[str, Any]) -> list[float]:
+    """How much each row's buffers count in the model's. Those of its last `trainers` count, or else of `find_model_rows`.
+
+    >>> weigh_buffers({"n": 3, "model_weights": [0.0, 1.0, 1.0], "trainers": [0, 2], "sample_weights": [5.0, 1.0, 2.0]})
+    [5.0, 0.0, 2.0]
+    """
+    workers, weights = list_workers(table), table.get("sample_weights")
+    trainers = set(table.get("trainers", ())) - set(table.get("attackers", ()))
+    counted = trainers.intersection(workers) or {workers[row] for row in find_model_rows(table)}
+    return [float(worker in counted) * (weights[worker] if weights else 1) for worker in workers]
+
+
 def average_row(table: Mapping[str, Any], rows: Sequence[int] | None = None) -> Tensor:
     """(d,) the mean of the models in these rows, by default `find_model_rows`. Earlier versions do not name their leaf."""
     leaves = {name.removeprefix("state."): leaf for name, leaf in table["leaves"].items()}
@@ -61,26 +74,41 @@ def average_row(table: Mapping[str, Any], rows: Sequence[int] | None = None) -> 
     return mean(read("x"))
 
 
-def average_buffers(buffers: Mapping[str, Sequence[Any]]) -> dict[str, Tensor]:
+def average_buffers(buffers: Mapping[str, Sequence[Any]], weights: Sequence[float] | None = None) -> dict[str, Tensor]:
     """The average of each buffer over the workers, or the first worker's if it cannot be averaged.
 
-    Running variances include how much the workers' running means differ.
+    Running variances include how much the workers' running means differ. The workers' `weights` are equal by default.
 
     >>> average_buffers({"running_mean": torch.tensor([[-2.0], [2.0]]), "running_var": torch.ones(2, 1)})
     {'running_mean': tensor([0.]), 'running_var': tensor([5.])}
     """
     result = {}
+    if weights is not None:
+        buffers = {name: list(compress(each, weights)) for name, each in buffers.items()}
+        weights = list(filter(None, weights))
     for name, each in buffers.items():
         first, means = load_tensors(next(iter(each))), buffers.get(name.removesuffix("var") + "mean")
         floating = first.is_floating_point() and first.itemsize > 1 and name.rpartition(".")[2] not in SINGULAR
         if not floating or any(tuple(other.shape) != first.shape for other in each):
             result[name] = first.clone()
+        elif weights is not None and len(set(weights)) > 1:
+            total = _weigh(each, weights)
+            if name.endswith("running_var") and means is not None:
+                center = _weigh(means, weights)
+                total += _weigh([(own - center).square() for own in load_tensors(list(means))], weights)
+            result[name] = total.to(first.dtype)
         elif name.endswith("running_var") and means is not None:
             spread = torch.stack(load_tensors(list(means))).double().var(0, correction=0)
             result[name] = (mean(each) + spread).to(first.dtype)
         else:
             result[name] = mean(each)
     return result
+
+
+def _weigh(tensors: Sequence[Any], weights: Sequence[float]) -> Tensor:
+    """The weighted mean, in float64."""
+    parts = [load_tensors(tensor).double() * weight for tensor, weight in zip(tensors, weights)]
+    return torch.stack(parts).sum(0) / sum(weights)
 
 
 def average_nested(values: Sequence[Any]) -> Any:

@@ -11,7 +11,7 @@ import torch
 from torch import Tensor, nn
 
 from gossip.checkpoint import storage
-from gossip.checkpoint.average import average_buffers, average_row, find_model_rows, list_workers
+from gossip.checkpoint.average import average_buffers, average_row, find_model_rows, list_workers, weigh_buffers
 from gossip.checkpoint.description import describe_model, infer_description, strip_wrappers, view_parameters
 from gossip.checkpoint.draft import replace_atomically
 from gossip.checkpoint.live_files import find_worker, list_live_files, merge_live_tables, name_live_file
@@ -163,7 +163,9 @@ def _join_shards(
         layout = _find_description(table, row, model)
         for entry, view in zip(layout["parameters"], view_parameters(row, layout["parameters"])):
             _copy_parameter(weights, blocks, entry, view)
-        buffers = average_buffers(_collect_buffers(table, list(layout["buffers"]), rows))
+        shares = weigh_buffers(table) if is_average else [float(row in rows) for row in range(len(list_workers(table)))]
+        sources = [row for row, share in enumerate(shares) if share]
+        buffers = average_buffers(_collect_buffers(table, list(layout["buffers"]), sources), list(filter(None, shares)))
         if is_average:  # as the run has evaluated it
             buffers |= {name: b for name, b in table.get("average_buffers", {}).items() if name in buffers}
         for name, buffer in buffers.items():

@@ -16,7 +16,8 @@ from gossip.checkpoint.migrations import VERSION, upgrade_state_dict
 from gossip.checkpoint.schema import CheckpointError
 
 _KEYS = {"leaves": "gossip", "version": "gossip_version"}  # fields whose key in a state dict is not their name
-_OTHER_KEYS = {"live", "shadowed", "random", "extra", "wire_bytes"}  # other keys that are not the inner optimizer's
+# other keys that are not the inner optimizer's
+_OTHER_KEYS = {"live", "shadowed", "random", "extra", "wire_bytes", "is_trainer"}
 
 
 @dataclass(frozen=True, eq=False)

@@ -36,7 +36,9 @@ def read(path: str | Path, lazy: bool = False) -> dict[str, Any]:
     The field `leaves` has the tensors of the algorithm's state, with one row per worker, and `workers` has the rest of each
     wrapped worker's state. The optional field `stages` lists the numbers of workers, batch sizes and steps of a run that was
     resumed with other ones. With idle workers, `steps_taken` has the steps of each worker, and `model_weights` is 1 for each
-    row of the model. The file of a sharded checkpoint only lists its `parts`, one per process.
+    row of the model. The model's buffers are those of the workers `trainers` if that field is there, and count by
+    `sample_weights`; both go by worker id. `used_links` says whether a run with faults has used its graph, and other links.
+    The file of a sharded checkpoint only lists its `parts`, one per process.
 
     Args:
         lazy: leave the workers' tensors on disk until they are used, see `LazyTensor`.

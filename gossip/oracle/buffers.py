@@ -3,6 +3,7 @@
 import contextlib
 from collections.abc import Iterable, Iterator, Sequence
 from functools import cached_property
+from itertools import compress
 from typing import Any
 
 import torch
@@ -29,6 +30,8 @@ class WorkerBuffers:
         held: the buffers of the workers that have taken a step in this process.
         pools: the average model gets the pooled running statistics of the workers, instead of newly estimated ones.
         of_average: the buffers with which the command last evaluated the average model.
+        sample_weights: how much the data of each worker count in the run's objective, by its id; None if they count equally.
+        trainers: the workers that have trained the model last, if it has been handed on to others since; else None.
 
     >>> from gossip import Oracle
     >>> oracle = Oracle(nn.BatchNorm1d(1, momentum=1.0), nn.functional.mse_loss)
@@ -37,6 +40,9 @@ class WorkerBuffers:
     >>> oracle.buffers[1]["running_mean"], oracle.buffers.average()["running_var"]
     (tensor([5.]), tensor([6.]))
     """
+
+    sample_weights: Sequence[float] | None = None
+    trainers: frozenset[int] | None = None
 
     def __init__(self, model: nn.Module) -> None:
         self._model, self._initial = model, Slots(model).read()
@@ -69,7 +75,7 @@ class WorkerBuffers:
 
     def reset(self) -> None:
         """Let every worker start anew, with the buffers of the model."""
-        self.held = {}
+        self.held, self.trainers = {}, None
 
     @contextlib.contextmanager
     def by_row(self, each: Sequence[Buffers]) -> Iterator[None]:
@@ -124,12 +130,37 @@ class WorkerBuffers:
         found = {i: b for block, part in zip(net.placement.blocks, parts) for i, b in zip(block, part)}
         return self._here([found[i] for i in range(net.n)])
 
+    def weigh(self, workers: Sequence[int], counted: Sequence[bool] | None = None) -> list[float]:
+        """How much the buffers of these workers count in those of a model that is made up of the `counted` ones' rows.
+
+        Only the `trainers` count if there are any. Each counts by its `sample_weights`.
+        """
+        counts = [worker in (self.trainers or ()) for worker in workers]
+        if not any(counts):
+            counts = [True] * len(workers) if counted is None else counted
+        weights = self.sample_weights
+        return [float(count) * (1 if weights is None else weights[worker]) for worker, count in zip(workers, counts)]
+
     def average(self, each: Sequence[Buffers] | None = None) -> Buffers:
-        """The buffers of the average model, as in `average_model` of `gossip.wrap`; by default over the workers held here.
+        """The buffers of the average model, as in `average_model` of `gossip.wrap`.
 
         Running variances are pooled: mean(var + mean²) − mean(mean)². Buffers that cannot be mixed are the first worker's.
+
+        Args:
+            each: buffers that count equally. By default they are those of the workers held here, which count as in `weigh`.
         """
-        each = self.of(sorted(self.held)) if each is None else each
+        if each is None:
+            return self.pool(self.of(sorted(self.held)), self.weigh(sorted(self.held)))
+        return self._average(each, None)
+
+    def pool(self, each: Sequence[Buffers], weights: Sequence[float]) -> Buffers:
+        """`average` with a weight for each. Those of weight 0 are left out."""
+        each, weights = list(compress(each, weights)), list(filter(None, weights))
+        if len(set(weights)) <= 1:
+            return self.average(each)
+        return self._average(each, weights)
+
+    def _average(self, each: Sequence[Buffers], weights: Sequence[float] | None) -> Buffers:
         names = sorted({name for own in each for name in own})
         if not names:
             return self.statistics
@@ -139,9 +170,8 @@ class WorkerBuffers:
             module = self._replica.module
             shapes = {name: b.shape for name, b in get_dense_buffers(module).items() if name in first}
             alike = [n for n in shapes if all(getattr(own.get(n), "shape", None) == shapes[n] for own in each)]
-            return first | dict(
-                zip(alike, average_worker_buffers(module, [[own[n] for n in alike] for own in each], alike))
-            )
+            averaged = average_worker_buffers(module, [[own[n] for n in alike] for own in each], alike, weights)
+            return first | dict(zip(alike, averaged))
 
     def exchange(self, net: Any, workers: Tensor, mix: bool) -> None:
         """After an exchange of the models, do what `gossip.wrap` does: mix the buffers, or renew those of a healed worker."""

@@ -5,6 +5,7 @@ import logging
 import math
 from collections.abc import Callable, Collection, Iterator
 from dataclasses import replace
+from itertools import compress
 from typing import Any
 
 import torch
@@ -13,7 +14,7 @@ from torch import Tensor
 from gossip.algorithm import Algorithm, State
 from gossip.byzantine.attacked import AttackedNetwork
 from gossip.clocks.gradient import BatchGradient, SelectableGradient
-from gossip.clocks.idle import has_idle_workers
+from gossip.clocks.idle import find_model_rows, has_idle_workers
 from gossip.clocks.interval import compute_interval, with_row_optimizers
 from gossip.clocks.rounds import Rounds, checked_gradient
 from gossip.cost.intervals import Intervals
@@ -34,6 +35,7 @@ from gossip.run.activity import ActiveRowsGradient, Activity
 from gossip.run.cuts import Cuts, find_detours, get_lines
 from gossip.run.options import RunOptions
 from gossip.state.layout import Layout
+from gossip.state.sources import is_handed_on
 from graphs import Schedule
 from graphs.numbers import whole
 
@@ -264,6 +266,24 @@ class LockstepRun:
         self.engine.exchange()
         if self.buffers:
             self.buffers.exchange(self.net, self.workers, self.options.mix_buffers)
+            if (
+                self.transport is None
+            ):  # processes would have to wait for each other, so they ask only when they evaluate
+                self.note_trainers()
+
+    def note_trainers(self) -> None:
+        """Tell the buffers who has trained the model, if it was handed on without them. Every process must call it."""
+        counted = None
+        if self.activity is not None and self.buffers and not self.options.mix_buffers:
+            counted = find_model_rows(self.algorithm, self.engine.state)
+        if counted is None:
+            self.buffers.trainers = None
+            return
+        stepped = torch.zeros_like(counted) if self.stepped is None else self.stepped
+        counted, stepped = self.net.gather(torch.stack((counted, stepped), 1)).T
+        if stepped.any():  # else the former trainers stay, as after a restart
+            trainers = frozenset(compress(self.alive, stepped.tolist()))
+            self.buffers.trainers = trainers if is_handed_on(counted, stepped) else None
 
     def _evaluate(self, x: Tensor, step: int) -> Any:
         result = self.gradient(x, self.workers, step)

@@ -10,21 +10,26 @@ from collections.abc import Sequence
 from typing import Any, Literal, Protocol, cast, runtime_checkable
 
 from gossip.accumulation import scale_private_batch, with_label_smoothing
-from gossip.algorithm import Algorithm, check, refuse_local_steps
+from gossip.algorithm import Algorithm, check, has_method, refuse_local_steps
 from gossip.byzantine.attacked import AttackedNetwork
 from gossip.byzantine.attacks import Attack, LabelFlip
 from gossip.clocks.asynchronous.options import Asynchronous
 from gossip.clocks.idle import has_idle_workers
 from gossip.membership.schedules import drop_messages, links_of
+from gossip.oracle.buffers import buffers_of
 from gossip.privacy import warn_if_unclipped, with_clipped_examples
 from gossip.run.options import RunOptions
+from gossip.state.sources import get_sample_counts
 from gossip.step_size.search import prepare
 from graphs import Incompatible, Schedule, Topology
 
 
 @runtime_checkable
 class WeighsBySamples(Protocol):
-    """An algorithm that is told how many samples each worker has, if the task has a partition."""
+    """An algorithm that is told how many samples each worker has, if the task has a partition.
+
+    It keeps the counts as its attribute `samples`, and weighs its workers by them. The task then does not weigh them again.
+    """
 
     def with_sample_counts(self, counts: Sequence[int]) -> Algorithm: ...
 
@@ -103,11 +108,22 @@ def prepare_run(
     sizes = getattr(getattr(task, "partition", None), "sizes", None)
     if isinstance(algorithm, WeighsBySamples) and sizes is not None:
         algorithm = algorithm.with_sample_counts([int(size) for size in sizes])
+    task = weigh_samples_once(task, algorithm)
     warn_if_unclipped(algorithm, task)
     privacy = algorithm.get_privacy()
     if privacy is not None and privacy.batch > 1:
         task = with_clipped_examples(task, cast("float", privacy.clip), privacy.batch)
     return task, prepare(algorithm, schedule, d, getattr(task, "layout", None))
+
+
+def weigh_samples_once(task: Any, algorithm: Algorithm) -> Any:
+    """The task, without weights of its own if the algorithm weighs the workers. Its buffers get the weights that remain."""
+    weights = get_sample_counts(algorithm)
+    own = task.get_worker_weights() if has_method(task, "get_worker_weights") else None
+    if weights is not None and own is not None:
+        task = task.with_equal_workers()
+    buffers_of(task).sample_weights = weights if weights is not None else own
+    return task
 
 
 def _flip_labels(task: Any, workers: Sequence[int]) -> Any:

@@ -1,6 +1,6 @@
 """A module's floating buffers, such as BatchNorm's statistics, as one row that is mixed."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import torch
@@ -47,11 +47,14 @@ def find_mixable(model: nn.Module) -> list[str]:
 
 
 def average_worker_buffers(
-    model: nn.Module | None, workers: list[list[Tensor]], names: list[str] | None = None
+    model: nn.Module | None,
+    workers: list[list[Tensor]],
+    names: list[str] | None = None,
+    weights: Sequence[float] | None = None,
 ) -> list[Tensor]:
     """The average of the workers' buffers, with the first worker's for those that cannot be mixed.
 
-    Each worker has a list of the buffers of these `names`, by default of all dense ones.
+    Each worker has a list of the buffers of these `names`, by default of all dense ones. The `weights` are equal by default.
 
     >>> one, two = ([torch.tensor([mean]), torch.tensor([1.0]), torch.tensor(7)] for mean in (-2.0, 2.0))
     >>> average_worker_buffers(nn.BatchNorm1d(1), [one, two])
@@ -64,7 +67,10 @@ def average_worker_buffers(
     if places := [i for i, name in enumerate(names) if name in able]:
         mixed = MixedBuffers(model, [names[i] for i in places])
         rows = mixed.rows([[own[i] for i in places] for own in workers])
-        mixed.row.copy_(devices.widen(rows).mean(0))
+        rows = devices.widen(rows)
+        if weights is not None:  # `write` divides by their mean
+            rows = rows * rows.new_tensor(weights)[:, None]
+        mixed.row.copy_(rows.mean(0))
         mixed.write([result[i] for i in places])
     return result
 

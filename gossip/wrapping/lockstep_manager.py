@@ -10,6 +10,7 @@ import torch
 from torch import Tensor
 
 from gossip.algorithm import Algorithm, State
+from gossip.clocks.idle import has_idle_workers
 from gossip.devices import host_as_default
 from gossip.membership.group import View
 from gossip.membership.lockstep import LockstepMember
@@ -21,6 +22,7 @@ from gossip.network.transports.transport import Transport
 from gossip.network.verify import verify
 from gossip.state import tree
 from gossip.state.buffers import MixedBuffers, find_mixable, reset_nonfinite_statistics
+from gossip.state.sources import is_handed_on
 from gossip.step_size.search import prepare
 from gossip.wrapping.buckets import BucketRounds
 from gossip.wrapping.frozen_parameters import ModelRounds
@@ -100,6 +102,19 @@ class LockstepManager(Manager):
 
     def was_active(self) -> bool:
         return self.run.stepped is None or bool(self.run.stepped)
+
+    def note_last_step(self, has_stepped: bool) -> None:
+        self.run.stepped = torch.tensor([has_stepped], device="cpu")
+
+    def find_trainers(self, transport: Transport) -> list[int] | None:
+        run, model, weight = self.run, self.row.model, self.find_model_weight()
+        if weight is None or not has_idle_workers(run.algorithm) or self.mixed_buffers is not None:
+            return None
+        if model is None or not find_mixable(model):
+            return None
+        own = self.worker, int(weight), int(run.stepped is not None and bool(run.stepped))
+        workers, counted, stepped = torch.tensor(transport.gather(own, "name the model's trainers"), device="cpu").T
+        return workers[stepped > 0].tolist() if is_handed_on(counted > 0, stepped > 0) else None
 
     def describe_run(self) -> RunFacts:
         run, net = self.run, self.run.net

@@ -28,6 +28,7 @@ from gossip.state import tree
 from gossip.state.batchnorm import estimate_statistics
 from gossip.state.buffers import MixedBuffers, find_mixable
 from gossip.state.optimizer import RowOptimizer
+from gossip.state.sources import get_sample_counts
 from gossip.wrapping.gradient import Closure
 from gossip.wrapping.guards import DDP_WARNING, SameGradientGuard, find_ddp_modules
 from gossip.wrapping.model_row import ModelRow
@@ -264,13 +265,23 @@ class Manager(ABC):
         counted = find_model_rows(run.algorithm, run.state)
         return None if counted is None else float(counted)
 
+    def find_trainers(self, transport: Transport) -> list[int] | None:
+        """The workers that have trained the model last, if it was handed on without their buffers. Every rank must call it."""
+        return None
+
+    def note_last_step(self, has_stepped: bool) -> None:  # noqa: B027
+        """Note from a checkpoint whether this worker has taken the last local step."""
+
     def average_over_model(self, x: Tensor, what: str, transport: Transport | None = None) -> Tensor:
         """The mean of x over the workers whose rows make up the model; x is overwritten. Every rank must call it."""
-        transport = transport or self.transport
-        if (weight := self.find_model_weight()) is None:
+        return self._average_by_weight(x, self.find_model_weight(), what, transport or self.transport)
+
+    def _average_by_weight(self, x: Tensor, weight: float | None, what: str, transport: Transport) -> Tensor:
+        """The mean of x with a weight for this worker, which is None at every rank if all are equal."""
+        if weight is None:
             return transport.sum_(x, what).div_(transport.size)
         # One sum for both, as a recovery between two would change the model's rows.
-        row = torch.cat((x.flatten() if weight else torch.zeros_like(x).flatten(), x.new_full((1,), weight)))
+        row = torch.cat((x.flatten() * weight if weight else torch.zeros_like(x).flatten(), x.new_full((1,), weight)))
         count = float(transport.sum_(row, what)[-1])
         if not count and self.member is not None:  # they were lost in this very sum, or this is a newcomer
             return transport.sum_(x, what).div_(transport.size)
@@ -292,13 +303,9 @@ class Manager(ABC):
         The algorithm does not follow a write here, so a loop may swap in other weights for an evaluation.
         """
         self.refuse_inside_average("another average_model()")
-        model, weights = self.row.model, self.row.weights
-
-        def average(row: Tensor) -> Tensor:
-            return self.average_over_model(row, "average_model: average")
-
+        weights = self.row.weights
         with restoring_buffers(self.row):
-            mean = average(weights.read_weights().clone())
+            mean = self.average_over_model(weights.read_weights().clone(), "average_model: average")
             self.gradient_guard.compare_gradients(self.transport)
             with weights.borrow_row():  # only now: a loss during the sum restarts the algorithm, which may move the row
                 weights.shown.copy_(mean)
@@ -306,13 +313,30 @@ class Manager(ABC):
                 weights.refresh()
                 self._inside_average = True
                 try:
-                    if batches is not None:
-                        self.estimate_batchnorm(batches)
-                    if model is not None and find_mixable(model):
-                        MixedBuffers(model).mix(average)
+                    self._average_buffers(batches)
                     yield
                 finally:
                     self._inside_average = False
+
+    def _average_buffers(self, batches: Iterable[Any] | None) -> None:
+        """Give the model the pooled buffers of those that have trained it, or statistics from the batches of all workers."""
+        counts, weight = get_sample_counts(self.describe_run().algorithm), self.find_model_weight()
+        share = None if counts is None else float(counts[self.worker])
+        if weight is not None:
+            if (trainers := self.find_trainers(self.transport)) is not None:
+                weight = float(self.worker in trainers)
+            self._pool_buffers(weight * (share or 1))
+        if batches is not None:
+            self.estimate_batchnorm(batches)
+        if batches is not None or weight is None:
+            self._pool_buffers(share)
+
+    def _pool_buffers(self, weight: float | None) -> None:
+        model = self.row.model
+        if model is not None and find_mixable(model):
+            MixedBuffers(model).mix(
+                lambda row: self._average_by_weight(row, weight, "average_model: average", self.transport)
+            )
 
     def estimate_batchnorm(self, batches: Iterable[Any]) -> None:
         """Replace the model's BatchNorm statistics by those of the batches."""

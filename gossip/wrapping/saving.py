@@ -8,7 +8,7 @@ from typing import Any
 
 from gossip import checkpoint
 from gossip.checkpoint import BackgroundSave, WorkerState, storage
-from gossip.checkpoint.average import average_buffers, average_nested, average_row
+from gossip.checkpoint.average import average_buffers, average_nested, average_row, weigh_buffers
 from gossip.checkpoint.lazy import load_tensors
 from gossip.checkpoint.rows import average_meter, find_models_leaf, warn_of_average
 from gossip.checkpoint.schema import CheckpointError, explain_load_errors, refuse_malformed
@@ -19,6 +19,7 @@ from gossip.clocks.idle import has_idle_workers
 from gossip.devices import host_as_default
 from gossip.network.transports.transport import Transport
 from gossip.state import tree
+from gossip.state.sources import get_sample_counts
 from gossip.wrapping.base import WrappedOptimizer, get_manager, get_state_manager
 from gossip.wrapping.manager import Manager
 from gossip.wrapping.parameters import mesh_coordinates
@@ -132,6 +133,11 @@ def save(
             weight = 1.0
         if weight is not None:
             part["model_weights"] = transport.gather(weight, "save: name the rows of the model")
+        if (trainers := manager.find_trainers(transport)) is not None:
+            part["trainers"] = trainers
+            part["workers"][0]["is_trainer"] = manager.worker in trainers  # a rank loads only its own entry
+        if (counts := get_sample_counts(manager.describe_run().algorithm)) is not None:
+            part["sample_weights"] = [float(count) for count in counts]
         options: dict[str, Any] = {"keep": keep, "sharded": sharded, "background": background}
         if member is not None:
             options |= member.saving_options(background)
@@ -208,6 +214,8 @@ def load(
     with explain_load_errors("state"):
         state_manager.load_state(state, restart=average)
         manager.preemption.poll.next = 0
+        if "is_trainer" in own:
+            manager.note_last_step(bool(own["is_trainer"]))
         state_manager.load_counts(steps, own["wire_bytes"])
         if own["random"] is not None:
             checkpoint.set_random_state(own["random"])
@@ -365,7 +373,7 @@ def _average_workers(table: dict[str, Any], manager: Manager, n: int) -> list[di
     """State dicts for n workers with the average model as x. Their other leaves, from which they restart, are a saved one's."""
     states = [WorkerState.from_dict(extract_worker(table, i)) for i in range(table["n"])]
     names = (states[0].layout or describe_layout(manager.row))["buffers"]
-    buffers = average_buffers(dict(zip(names, zip(*(state.buffers or () for state in states)))))
+    buffers = average_buffers(dict(zip(names, zip(*(state.buffers or () for state in states)))), weigh_buffers(table))
     common = replace(
         states[0].for_newcomer(),
         inner=average_nested([state.inner for state in states]),

@@ -23,6 +23,7 @@ CASES = {
     "push-sum, mixed": (gossip.SGP, {"buffers": "mix"}),
     "choco": (partial(gossip.Choco, compressor=gossip.TopK(0.2), gamma=0.3), {}),
     "choco, mixed": (partial(gossip.Choco, compressor=gossip.TopK(0.2), gamma=0.3), {"buffers": "mix"}),
+    "fedavg, all": (partial(gossip.FedAvg, samples=(1, 4, 9)), {}),
 }
 same = partial(torch.testing.assert_close, rtol=0, atol=1e-10)
 
