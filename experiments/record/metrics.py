@@ -40,6 +40,8 @@ from gossip import devices
 from gossip.oracle.average_model import average_buffers
 from gossip.oracle.buffers import buffers_of
 
+COLUMNS = 1 << 20  # numbers of each model that are converted to float64 at a time
+
 
 def squared_distances(x: Tensor, center: Tensor, chunk: int = 64) -> Tensor:
     """(m, d) rows and (d,) -> (m,) float64 ‖xᵢ − center‖²; their mean over all workers is the consensus distance.
@@ -47,8 +49,28 @@ def squared_distances(x: Tensor, center: Tensor, chunk: int = 64) -> Tensor:
     >>> squared_distances(torch.tensor([[1.0, 2.0], [3.0, 0.0]]), torch.tensor([1.0, 0.0])).tolist()
     [4.0, 4.0]
     """
-    pieces = [(devices.as_double(part) - devices.as_double(center)).square().sum(1) for part in x.split(chunk)]
-    return torch.cat(pieces) if pieces else devices.as_double(x.new_zeros(0))
+    total = devices.as_double(x.new_zeros(len(x)))
+    for columns, middle in zip(x.split(COLUMNS, 1), center.split(COLUMNS)):
+        differences = (devices.as_double(rows) - devices.as_double(middle) for rows in columns.split(chunk))
+        total += torch.cat([difference.square_().sum(1) for difference in differences])
+    return total
+
+
+def measure_consensus(net: Any, x: Tensor, counted: Tensor | None = None) -> tuple[Tensor, Tensor, float]:
+    """The average x̄ (1, d) as in `average_rows`, each ‖xᵢ − x̄‖² (m,), and ‖x̄‖². Every process must call it.
+
+    It computes in float64, because in float32 the mean of equal rows is not one of them. x̄ is returned in the dtype of x.
+
+    >>> measure_consensus(LocalNetwork(), torch.tensor([[1.0], [5.0]]))
+    (tensor([[3.]]), tensor([4., 4.], dtype=torch.float64), 9.0)
+    """
+    average, distances, norms = x.new_empty(1, x.shape[1]), [], []
+    for columns, rounded in zip(x.split(COLUMNS, 1), average.split(COLUMNS, 1)):
+        center = average_rows(net, devices.as_double(columns), counted)
+        distances.append(squared_distances(columns, center[0]))
+        norms.append(center[0].square().sum())
+        rounded.copy_(center.to(x.dtype))
+    return average, torch.stack(distances).sum(0), float(torch.stack(norms).sum())
 
 
 def summarize_workers(workers: Mapping[str, Tensor], averaged: Mapping[str, Tensor]) -> dict[str, float]:
@@ -196,7 +218,10 @@ def final_average(net: Any, x: Tensor, n: int, counted: Tensor | None = None) ->
     >>> final_average(LocalNetwork(), torch.tensor([[1.0], [3.0]]), 2)[1]
     32.0
     """
-    return average_rows(net, devices.widen(x), counted).to(x.dtype).repeat(len(x), 1), all_reduce_bits(x, n)
+    rows = x.new_empty(x.shape)
+    for columns, averaged in zip(x.split(COLUMNS, 1), rows.split(COLUMNS, 1)):
+        averaged.copy_(average_rows(net, devices.widen(columns), counted))
+    return rows, all_reduce_bits(x, n)
 
 
 def all_reduce_bits(x: Tensor, n: int) -> float:
@@ -228,10 +253,7 @@ def measure_models(
     if honest is not None and (counted is None or counted[honest].any()):
         x, losses, net, workers = x[honest], losses[honest], LocalNetwork(), honest.tolist()
         counted = None if counted is None else counted[honest]
-    average = average_rows(net, devices.as_double(x), counted)  # in float32 the mean of equal rows is not one of them
-    squared = squared_distances(x, average[0])
-    norm = float(average[0].square().sum())
-    average = average.to(x)
+    average, squared, norm = measure_consensus(net, x, counted)
     buffers, rows = buffers_of(task), range(len(x)) if isinstance(net, LocalNetwork) else net.workers.tolist()
     hosted = [workers[i] for i in rows] if workers else rows
     own, selected = buffers.of(hosted), None if counted is None else net.gather(counted)
@@ -281,7 +303,8 @@ def measure_in_turn(
     for position, worker in enumerate(workers):
         x, own = load(position)
         buffers.load([worker], [own])
-        total += devices.as_double(x)
+        for sums, columns in zip(total.split(COLUMNS, 1), x.split(COLUMNS, 1)):
+            sums += devices.as_double(columns)
         finite.append(bool(x.isfinite().all()))
     center = total.div_(len(workers))
     average = center.to(x)
@@ -298,7 +321,7 @@ def measure_in_turn(
     of_average = _test_on_common_data(task, average, [common]) | {
         name: v.mean() for name, v in _concatenate(local).items()
     }
-    norm = float(center[0].square().sum())
+    norm = sum(float(part.square().sum()) for part in center[0].split(COLUMNS))
     metrics = _assemble(
         task, _concatenate(tests), of_average, torch.cat(distances), losses, norm, workers, individually
     )

@@ -9,6 +9,7 @@ from experiments.record import metrics, privacy
 from experiments.record.workers import Evaluation
 from experiments.run_config import RunConfig
 from experiments.runners.setup import Setup
+from gossip.oracle.gradients import Oracle
 
 
 class EvaluationPoint(NamedTuple):
@@ -41,6 +42,8 @@ class EvaluationPoint(NamedTuple):
 def evaluate_models(config: RunConfig, setup: Setup, net: Any, point: EvaluationPoint) -> tuple[Evaluation, Tensor]:
     """The metrics, and the models (m, d) that they are of, which may be a final average. Every process of `net` must call it."""
     task, x, bits = setup.task, point.x, point.bits
+    if x.shape[1] > metrics.COLUMNS and isinstance(oracle := getattr(task, "oracle", None), Oracle):
+        oracle.free_gradients()  # the averaged model takes their place
     if point.stepped is not None:  # a process that has not stepped yet does not know the dtype of losses
         point = point._replace(losses=point.losses.cpu().double())
     merged = point.last and config["final_average"]

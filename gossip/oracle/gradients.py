@@ -373,6 +373,10 @@ class Oracle:
         """
         return self._looped.statistics(x, list(batches), buffers or self.buffers.statistics)
 
+    def free_gradients(self) -> None:
+        """Give up the memory that is kept for gradients, to make room for other work. The next call allocates it again."""
+        self._g = self._scratch = self._scratch.new_empty(0, self.layout.d)
+
     def _room_for(self, x: Tensor) -> Tensor:
         """The memory for the gradients of these rows."""
         if self._g.shape != x.shape or self._g.dtype != x.dtype:

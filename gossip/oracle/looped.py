@@ -4,9 +4,9 @@ import contextlib
 import logging
 import os
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Generator, Sequence
 from concurrent.futures import ThreadPoolExecutor, wait
-from functools import cache, partial
+from functools import cache, cached_property, partial
 from typing import Any, NamedTuple, TypeVar
 
 import torch
@@ -23,6 +23,7 @@ log = logging.getLogger(__name__)
 T = TypeVar("T")
 
 THREADED = 1 << 14  # mean bytes of an activation from which threads gain more than they lose to the interpreter lock
+STREAMED = 1 << 18  # numbers of a parameter from which its gradient moves to the row as soon as it is known
 
 
 class Profile(NamedTuple):
@@ -60,6 +61,11 @@ class Looped:
         self._channels_last = convolves and layout.device.type == "cpu"  # saves a CPU 10 to 50 % of the time
         self._replicas: dict[tuple[int, bool], Replica] = {}
         self._threaded = layout.device.type == "cpu"
+
+    @cached_property
+    def _large(self) -> list[int]:
+        """The indices of the parameters whose gradients are streamed."""
+        return [i for i, size in enumerate(self.layout.sizes) if size >= STREAMED]
 
     def profile(self, loss: Objective, x: Tensor, batch: Batch, buffers: Buffers) -> Profile:
         """Try a step at the row x (d,). It changes neither the row, nor buffers, nor torch's random numbers."""
@@ -126,7 +132,7 @@ class Looped:
 
         def forward() -> Any:
             replica = self._replica(0, training)
-            with torch.no_grad(), replica.holding(buffers), replica.at(self.layout.pieces(x.detach().clone())):
+            with torch.no_grad(), replica.holding(buffers), self._at_copy(replica, x):
                 return self._forward(replica, mapped(torch.clone, inputs))
 
         with self._forked(training):
@@ -152,7 +158,7 @@ class Looped:
         def differentiate() -> tuple[Traced, Tensor]:
             replica = self._replica(0, training=False)
             rng.seed_torch(seed, x.device)
-            with torch.enable_grad(), replica.holding(buffers), replica.at(self.layout.pieces(x.detach().clone())):
+            with torch.enable_grad(), replica.holding(buffers), self._at_copy(replica, x):
                 traced = loss.trace(partial(_call, replica.module), *mapped(torch.clone, batch))
                 pairs = zip(_backward(traced.value, replica.parameters), replica.parameters)
                 grads = [(torch.zeros_like(p) if g is None else g.to_dense()).flatten() for g, p in pairs]
@@ -167,11 +173,18 @@ class Looped:
         def estimate() -> Buffers:
             replica = self._replica(0)
             pieces = self.layout.pieces(x.detach().clone())
-            return replica.statistics(
-                pieces, buffers, batches, lambda inputs: self._forward(replica, mapped(torch.clone, inputs))
-            )
+            with replica.restoring():
+                return replica.statistics(
+                    pieces, buffers, batches, lambda inputs: self._forward(replica, mapped(torch.clone, inputs))
+                )
 
         return self._in_any_format(estimate)
+
+    @contextlib.contextmanager
+    def _at_copy(self, replica: Replica, x: Tensor) -> Generator[None]:
+        """Inside, the replica's parameters are a copy of the row x (d,), which is freed afterwards."""
+        with replica.restoring(), replica.at(self.layout.pieces(x.detach().clone())):
+            yield
 
     def _alone(self, loss: Objective, job: Job) -> tuple[Tensor, Buffers]:
         return self._step(self._replica(0), loss, job, _backward)
@@ -183,11 +196,12 @@ class Looped:
             rng.seed_torch(job.key, job.x.device)
         with torch.enable_grad(), replica.holding(job.buffers) as written, replica.at(self.layout.pieces(job.x)):
             value = loss(partial(self._forward, replica), *job.batch)
-            grads = self.layout.filled(
-                backward(value.sum() if loss.weighed else value, replica.parameters), replica.parameters
-            )
+            pieces = self.layout.pieces(job.g)
+            with _streaming([(replica.parameters[i], pieces[i]) for i in self._large]):
+                grads = backward(value.sum() if loss.weighed else value, replica.parameters)
+            grads = self.layout.filled(grads, replica.parameters)
         with torch.no_grad():  # in older versions of torch, the zeros of unused parameters require gradients
-            copy_all(self.layout.pieces(job.g), [g.to_dense() if g.is_sparse else g for g in grads])
+            copy_all(pieces, [g.to_dense() if g.is_sparse else g for g in grads])
         return value.detach(), written
 
     def _in_threads(
@@ -288,6 +302,28 @@ def _backward(loss: Tensor, parameters: Sequence[Tensor]) -> list[Tensor | None]
     for p in parameters:
         p.grad = None
     return grads
+
+
+@contextlib.contextmanager
+def _streaming(targets: Sequence[tuple[Tensor, Tensor]]) -> Generator[None]:
+    """Inside, a backward pass puts the gradient of each parameter into the memory of its target, and frees its own.
+
+    Otherwise a second copy of the whole gradient would exist at the end of the pass.
+    """
+    moved: set[int] = set()
+
+    def move(target: Tensor, grad: Tensor | None) -> Tensor | None:
+        # Under reentrant checkpointing a parameter can get several gradients, and autograd adds the later ones.
+        is_first = id(target) not in moved
+        moved.add(id(target))
+        if is_first and grad is not None and grad.layout == torch.strided:
+            return target.copy_(grad).detach()
+        return None
+
+    with contextlib.ExitStack() as hooks:
+        for parameter, target in targets:
+            hooks.enter_context(parameter.register_hook(partial(move, target)))
+        yield
 
 
 def _channels_last(_: nn.Module, args: tuple[Any, ...]) -> tuple[Any, ...]:

@@ -2,7 +2,7 @@
 
 import contextlib
 import copy
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 from typing import Any
 
 import torch
@@ -156,6 +156,16 @@ class Replica:
         for p, view in zip(self.parameters, views):
             if p.data_ptr() != view.data_ptr():
                 view.data.copy_(p.data)
+
+    @contextlib.contextmanager
+    def restoring(self) -> Generator[None]:
+        """Afterwards, the parameters are in their present memory again, so that they keep no temporary row alive."""
+        present = [p.data for p in self.parameters]
+        try:
+            yield
+        finally:
+            for p, data in zip(self.parameters, present):
+                p.data = data
 
     def statistics(
         self, views: list[Tensor], buffers: Buffers, batches: Iterable[Any], forward: Callable[[Any], object]

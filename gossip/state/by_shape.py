@@ -165,6 +165,8 @@ class _Part:
         step_without_wrappers(self.optimizer)
         for stack in copies:
             stack[1:] = stack[0]
+        for leaf in self.leaves:
+            leaf.grad = None  # it is borrowed, and its owner may free it
 
     def _find_copies(self, x: Tensor, g: Tensor) -> list[Tensor]:
         """The stacks that a step changes, if torch's Muon would do the same to all rows, as in an all-reduce; else none."""

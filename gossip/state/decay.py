@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass, replace
+from functools import cached_property
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 
-from gossip.state.blocks import BlockHook, Edit, Index
+from gossip.state.blocks import BlockHook, Edit
 from gossip.state.by_shape import bind_layout
 from gossip.state.layout import Layout
 from gossip.state.optimizer import OptimizerFactory, refuse_unless_row_wise
@@ -72,30 +73,36 @@ class WithoutDecay:
             )
         if self.layout is None or not group["weight_decay"]:
             return made
-        decay = rows.new_full((self.layout.d,), group["weight_decay"])
-        for name, view in self.layout.views(decay).items():
+        mask = rows.new_ones(self.layout.d, dtype=torch.bool)
+        for name, view in self.layout.views(mask).items():
             if name in self.names:
                 view.zero_()
+        decay = rows.new_full((), group["weight_decay"])
         group["weight_decay"] = 0.0
-        optimizer.register_step_pre_hook(_Decay(decay, isinstance(optimizer, torch.optim.AdamW)))
+        optimizer.register_step_pre_hook(_Decay(mask, decay, isinstance(optimizer, torch.optim.AdamW)))
         return made
 
 
 class _Decay(BlockHook):
-    """Weight decay with a factor (d,) for each number. It is decoupled if the optimizer's options or its class say so."""
+    """Weight decay of the numbers in a mask (d,). It is decoupled if the optimizer's options or its class say so."""
 
-    def __init__(self, factors: Tensor, decoupled: bool) -> None:
-        self.factors, self.decoupled = factors, decoupled
+    def __init__(self, mask: Tensor, decay: Tensor, decoupled: bool) -> None:
+        self.mask, self.decay, self.decoupled = mask, decay, decoupled
+
+    @cached_property
+    def _factors(self) -> Tensor:
+        """The decay of each number. It is as large as a model, so steps in blocks do without it."""
+        return self.mask * self.decay
 
     def __call__(self, optimizer: torch.optim.Optimizer, args: Any, kwargs: Any) -> None:
         (group,) = optimizer.param_groups
-        self._decay(group, (slice(None), slice(None)))
+        self._decay(group, self._factors)
 
     def prepare(self, g: Tensor) -> Edit:
-        return self._decay
+        return lambda group, index: self._decay(group, self.mask[index[1]] * self.decay)
 
-    def _decay(self, group: dict[str, Any], index: Index) -> None:
-        (x,), factors = group["params"], self.factors[index[1]]
+    def _decay(self, group: dict[str, Any], factors: Tensor) -> None:
+        (x,) = group["params"]
         if group.get("decoupled_weight_decay", self.decoupled):
             x.data.addcmul_(x.data, factors, value=-group["lr"])
         else:  # a new tensor, because the gradient is borrowed

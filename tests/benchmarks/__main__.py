@@ -29,6 +29,7 @@ GROUPS = (
     "elastic",
     "engine",
     "exchange",
+    "finetuning",
     "hosts",
     "jobs",
     "models",
