@@ -37,6 +37,7 @@ MOVED: dict[str, list[str]] = {
     "gossip.buffers": ["gossip.state.buffers"],
     "gossip.checkpoint_file": ["gossip.checkpoint.storage", "gossip.checkpoint.migrations"],
     "gossip.clocks.asynchronous.event": ["gossip.clocks.asynchronous.events"],
+    "gossip.clocks.asynchronous.row_optimizers": ["gossip.state.row_optimizers"],
     "gossip.clocks.asynchronous.server": ["gossip.clocks.asynchronous.run"],
     "gossip.clocks.asynchronous.timing": ["gossip.clocks.asynchronous.events"],
     "gossip.clocks.asynchronous.waves": ["gossip.clocks.asynchronous.run"],

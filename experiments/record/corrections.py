@@ -17,6 +17,7 @@ from experiments.record.upgrade import is_walk, may_have_batchnorm
 Config = Mapping[str, Any]
 RELEASES = {1: "0.6.0"}  # revision → the release that began it
 REVISION = max(RELEASES)
+_TRACKERS = {"AugDGM", "BEER", "DIGing", "GradientTracking", "GTHSGD", "MomentumTracking", "PushDIGing"}
 
 
 class Correction(NamedTuple):
@@ -63,11 +64,26 @@ def _has_cut(config: Config) -> bool:
     return any(class_of(part) == "Cut" for part in _list_parts(config.get("faults")))
 
 
+def _has_own_optimizer(config: Config) -> bool:
+    optimizers = _list_parts([config.get("optimizer"), _get_part(config, "algorithm").get("optimizer")])
+    return not all(map(_is_built_in, optimizers))
+
+
 def _steps_own_optimizer_with_idle_workers(config: Config) -> bool:
     algorithm = _get_part(config, "algorithm")
     may_idle = _is_fedavg(config) or is_walk(algorithm) or not _is_built_in(algorithm)
-    optimizers = _list_parts([config.get("optimizer"), algorithm.get("optimizer")])
-    return may_idle and not config.get("count_idle") and not all(map(_is_built_in, optimizers))
+    return may_idle and not config.get("count_idle") and _has_own_optimizer(config)
+
+
+def _schedules_own_optimizer_without_rounds(config: Config) -> bool:
+    steps_apart = class_of(_get_part(config, "clock")) == "Asynchronous" or bool(config.get("interval"))
+    is_scheduled = any(map(config.get, ("scheduler", "warmup_epochs", "warmup_steps", "warmup_tokens")))
+    return steps_apart and is_scheduled and _has_own_optimizer(config)
+
+
+def _tracks_with_own_optimizer(config: Config) -> bool:
+    algorithm = _get_part(config, "algorithm")
+    return (class_of(algorithm) in _TRACKERS or not _is_built_in(algorithm)) and _has_own_optimizer(config)
 
 
 def _routes_over_map(config: Config) -> bool:
@@ -90,6 +106,8 @@ CORRECTIONS = (
     Correction(1, "FedAvg's BatchNorm statistics", lambda c: _is_fedavg(c) and may_have_batchnorm(c)),
     Correction(1, "FedAvg with a cut link", lambda c: _is_fedavg(c) and _has_cut(c)),
     Correction(1, "optimizers that count steps, with idle workers", _steps_own_optimizer_with_idle_workers),
+    Correction(1, "optimizers that count steps, with a scheduler", _schedules_own_optimizer_without_rounds),
+    Correction(1, "optimizers that overwrite a tracked gradient", _tracks_with_own_optimizer),
     Correction(1, "the latencies and rates of maps", _routes_over_map),
     Correction(1, "the bytes under cost.average=fastest", _takes_fastest_average),
 )

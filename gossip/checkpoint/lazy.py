@@ -183,6 +183,10 @@ def merge_parts(parts: list[dict[str, Any]]) -> dict[str, Any]:
         "counts": torch.cat([meter["counts"] for meter in meters], 1),
         "wire_bytes": sum(meter["wire_bytes"] for meter in meters),
     }
+    for name, plain in first.get("plain", {}).items():
+        if "rows" in plain:  # each worker has an optimizer of its own
+            rows = [parts[p]["plain"][name]["rows"][i] for _, p, i in places]
+            table["plain"] = table["plain"] | {name: plain | {"rows": rows}}
     if "workers" in first:
         table["workers"] = [parts[p]["workers"][i] for _, p, i in places]
     return table

@@ -2,10 +2,11 @@
 
 Version 1 has no seal and does not name its algorithm. Four algorithms have gained state since (see `_add_new_leaves`), the
 memory of WarmUp has new names, and CHOCO-SGD no longer stores its temporary x − x̂. Version 2 does not describe the model.
-Version 3 lacks only optional fields.
+Version 3 lacks only optional fields. Up to version 4, separate optimizers had a leaf that counted their steps.
 
 Version 2 added the checksums and the settings of the run, and version 3 the parameter names and sharding. Version 4 added idle
-workers, the traffic on routed lines, and the BatchNorm statistics of the evaluated model.
+workers, the traffic on routed lines, and the BatchNorm statistics of the evaluated model. Version 5 added what optimizers
+remember besides their buffers: `plain[name]["python"]`, or `plain[name]["rows"]` if each worker has its own optimizer.
 """
 
 import math
@@ -19,7 +20,7 @@ from torch import Tensor
 from gossip.checkpoint.lazy import compute_contiguous_strides, map_tensors
 from gossip.checkpoint.schema import drop_former_scratch
 
-VERSION = 4
+VERSION = 5
 
 
 def upgrade_table(table: dict[str, Any]) -> dict[str, Any]:
@@ -70,6 +71,12 @@ def upgrade_leaves(
     missing = {name.removeprefix(prefix) for name in needed if name.startswith(prefix)} - state.keys()
     _add_new_leaves(state, missing, steps, local_steps)
     return leaves | {prefix + name: leaf for name, leaf in state.items()}
+
+
+def drop_step_counts(leaves: Mapping[str, Any], plain: Mapping[str, Any]) -> dict[str, Any]:
+    """The leaves of versions 1 to 4 without the optimizers' "made". A worker that had made no step has buffers of zeros."""
+    counts = {f"{name}.made" for name in plain}
+    return {name: leaf for name, leaf in leaves.items() if name not in counts}
 
 
 def _add_new_leaves(state: dict[str, Tensor], missing: set[str], steps: int, local_steps: int) -> None:

@@ -11,11 +11,12 @@ from torch import Tensor
 from gossip.algorithm import Algorithm, State
 from gossip.checkpoint.average import mean
 from gossip.checkpoint.lazy import load_tensors, merge_parts
-from gossip.checkpoint.migrations import VERSION, upgrade_leaves
+from gossip.checkpoint.migrations import VERSION, drop_step_counts, upgrade_leaves
 from gossip.checkpoint.schema import CheckpointError, explain_load_errors, refuse_malformed
 from gossip.network.network import Network
 from gossip.state import tree
-from gossip.state.optimizer import LocalOptimizer, RowOptimizer
+from gossip.state.optimizer import LocalOptimizer, RowOptimizer, select_plain_rows
+from gossip.state.python_state import find_changes
 from graphs import Schedule, static
 
 
@@ -47,6 +48,8 @@ def capture_table(state: State, net: Network, round: int) -> dict[str, Any]:
 def gather_table(own: dict[str, Any], net: Network) -> dict[str, Any]:
     """The table of all workers, from the part of each process. Every process must call it."""
     rows = {key: own[key] for key in ("rows", "leaves", "meter")}
+    if any("rows" in plain for plain in own["plain"].values()):
+        rows["plain"] = own["plain"]
     parts = [rows] if net.transport is None else net.transport.gather(rows, "collect a checkpoint")
     return load_tensors(merge_parts([own | each for each in parts]))
 
@@ -97,7 +100,7 @@ def _restore_optimizer(table: dict[str, Any], name: str, nodes: Mapping[str, Any
     saved = {key.removeprefix(prefix): leaf for key, leaf in table["leaves"].items() if key.startswith(prefix)}
     buffers = {key: leaf[workers].to(device) if leaf.ndim else leaf.clone() for key, leaf in saved.items()}
     with explain_load_errors(name):
-        optimizer.load(buffers, table["plain"][name])
+        optimizer.load(buffers, load_tensors(select_plain_rows(table["plain"][name], workers)))
 
 
 def _upgrade_for_state(table: dict[str, Any], nodes: Mapping[str, Any]) -> dict[str, Any]:
@@ -105,9 +108,10 @@ def _upgrade_for_state(table: dict[str, Any], nodes: Mapping[str, Any]) -> dict[
     needed = {name: node for name, node in nodes.items() if isinstance(node, Tensor)}
     with explain_load_errors("leaves"):
         local_steps, version = table.get("local_steps", 1), table.get("migrated_from", VERSION)
-        return table | {
-            "leaves": upgrade_leaves(table["leaves"], needed, version, table["round"] * local_steps, local_steps)
-        }
+        leaves = upgrade_leaves(table["leaves"], needed, version, table["round"] * local_steps, local_steps)
+        if min(version, table.get("version", VERSION)) < 5:
+            leaves = drop_step_counts(leaves, table["plain"])
+        return table | {"leaves": leaves}
 
 
 def compare_graphs(table: dict[str, Any], schedule: Schedule, algorithm: Algorithm) -> None:
@@ -159,7 +163,15 @@ def reshard(table: dict[str, Any], algorithm: Algorithm, schedule: Schedule) -> 
         leaves[name] = mean(list(leaf)).expand(n, *leaf.shape[1:]).clone() if leaf.ndim else leaf
     warn_of_average(table, n, algorithm, nodes)
     table = {k: v for k, v in table.items() if k not in ("schedule", "model_weights")}  # they are of the former n
-    return table | {"n": n, "leaves": leaves, "meter": average_meter(table, n)}
+    plain = {name: _spread_first_row(options, n) for name, options in table["plain"].items()}
+    return table | {"n": n, "leaves": leaves, "plain": plain, "meter": average_meter(table, n)}
+
+
+def _spread_first_row(plain: dict[str, Any], n: int) -> dict[str, Any]:
+    """An optimizer's `plain` for n workers. Python values have no average, so all get those of the first that has stepped."""
+    if "rows" not in plain:
+        return plain
+    return plain | {"rows": [next(filter(None, plain["rows"]), None)] * n}
 
 
 def average_meter(table: dict[str, Any], n: int) -> dict[str, Any]:
@@ -202,11 +214,14 @@ def stack_workers(table: dict[str, Any]) -> dict[str, Any]:
         raise refuse(f"it is at step {table['steps']}, in the middle of a round")
     if len(workers[0]["param_groups"]) > 1:
         raise refuse("its optimizers have several parameter groups")
-    group = workers[0]["param_groups"][0]
-    buffers = [[worker["state"].get(i, {}) for i in group["params"]] for worker in workers]  # by worker and parameter
     may_idle = "model_weights" in table  # then workers have taken different numbers of steps, and some none
+    indices = workers[0]["param_groups"][0]["params"]
+    buffers = [  # by worker and parameter
+        [{k: v for k, v in worker["state"].get(i, {}).items() if isinstance(v, Tensor)} for i in indices]
+        for worker in workers
+    ]
     if may_idle and (stepped := next(filter(any, buffers), None)):
-        blank = [{k: v if v is None else torch.zeros_like(v) for k, v in buffer.items()} for buffer in stepped]
+        blank = [{k: torch.zeros_like(v) for k, v in buffer.items()} for buffer in stepped]
         buffers = [row if any(row) else blank for row in buffers]
     if len({tuple(buffer) for row in buffers for buffer in row}) > 1:
         raise refuse("some parameters had no gradients")
@@ -217,8 +232,6 @@ def stack_workers(table: dict[str, Any]) -> dict[str, Any]:
         plain[name] = options
     for key, value in buffers[0][0].items():
         rows: list[list[Any]] = [[buffer[key] for buffer in row] for row in buffers]
-        if value is None:
-            continue
         if value.ndim:
             leaves[f"{local}.{key}"] = torch.stack(
                 [torch.cat([_flatten_in_memory_order(p) for p in row]) for row in rows]
@@ -229,10 +242,28 @@ def stack_workers(table: dict[str, Any]) -> dict[str, Any]:
             raise refuse(f"its optimizers' {key} differ")
         else:
             leaves[f"{local}.{key}"] = value
-    options = {k: v for k, v in group.items() if k not in ("params", "foreach")}
-    plain[local] = {"kind": table["kind"], "group": options, "scheduler": None}
+    plain[local] = {"kind": table["kind"], "scheduler": None} | _describe_optimizers(workers, may_idle)
     reset = [] if any(map(any, buffers)) else [local]
     return {k: v for k, v in table.items() if k != "workers"} | {"leaves": leaves, "plain": plain, "reset": reset}
+
+
+def _describe_optimizers(workers: list[dict[str, Any]], may_idle: bool) -> dict[str, Any]:
+    """The options of real workers' optimizers, and the Python values in the state of their first parameter, as in a `plain`."""
+    saved_rows: list[dict[str, Any]] = []
+    for worker in workers:
+        group = worker["param_groups"][0]
+        state = worker["state"].get(group["params"][0], {})
+        saved_rows.append(
+            {
+                "buffers": [k for k, v in state.items() if isinstance(v, Tensor)],
+                "state": {k: v for k, v in state.items() if v is not None and not isinstance(v, Tensor)},
+                "group": {k: v for k, v in group.items() if k not in ("params", "foreach")},
+            }
+        )
+    options, state = saved_rows[0]["group"], saved_rows[0]["state"]
+    if may_idle:
+        return {"group": options, "rows": [row | {"group": find_changes(options, row["group"])} for row in saved_rows]}
+    return {"group": options, "python": {"state": state}} if state else {"group": options}
 
 
 def _flatten_in_memory_order(p: Tensor) -> Tensor:

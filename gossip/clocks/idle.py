@@ -1,18 +1,17 @@
 """Algorithms with idle workers: how they name the active ones and their model, and a local step of the active rows alone."""
 
-from typing import Protocol
+from typing import Any, Protocol
 
 import torch
 from torch import Tensor
 
 from gossip.algorithm import Algorithm, Gradient, State, has_method
-from gossip.clocks.asynchronous.row_optimizers import RowOptimizers
 from gossip.clocks.asynchronous.subset_state import scatter_rows, write_back
 from gossip.clocks.gradient import select_gradient
 from gossip.devices import upload
 from gossip.state import tree
 from gossip.state.optimizer import LocalOptimizer, RowOptimizer
-from gossip.state.waiting import ActiveOptimizer, WaitingOptimizer
+from gossip.state.row_optimizers import RowOptimizers
 from graphs import Incompatible
 
 
@@ -92,11 +91,8 @@ def compute_active_rows(algorithm: Algorithm, state: State, grad: Gradient, acti
     A tensor without axes belongs to all workers, and must change alike in every process. So if there is one, a process without
     active workers takes the step on no rows.
     """
-    state = _with_waiting_optimizers(algorithm, state)
+    state = _with_separate_optimizers(algorithm, state)
     rows, nodes = active.nonzero()[:, 0], tree.nodes(state)
-    waiting = [node for node in nodes.values() if isinstance(node, WaitingOptimizer)]
-    for optimizer in waiting:
-        optimizer.spread_buffers()
     if len(rows) or any(isinstance(node, Tensor) and not node.ndim for node in nodes.values()):
         span = _find_span(rows)
         part = tree.map_nodes(lambda _, node: _select_rows(node, rows, span), state)
@@ -108,19 +104,20 @@ def compute_active_rows(algorithm: Algorithm, state: State, grad: Gradient, acti
             for whole, own in zip(nodes.values(), tree.nodes(part).values()):
                 if isinstance(whole, Tensor) and isinstance(own, Tensor) and whole.ndim:
                     scatter_rows(whole, rows, own)
-    for optimizer in waiting:
-        optimizer.advance_schedule()
+    for node in nodes.values():
+        if isinstance(node, RowOptimizers):
+            node.advance_schedule()
     return state
 
 
-def _with_waiting_optimizers(algorithm: Algorithm, state: State) -> State:
+def _with_separate_optimizers(algorithm: Algorithm, state: State) -> State:
     """The state in which the local optimizers can step single rows. Outer ones step all rows, in the exchange."""
     shared = {name: each for name, each in tree.optimizers(state).items() if type(each) is LocalOptimizer}
     if not shared:
         return state
     of_shared = tree.map_nodes(lambda name, node: shared.get(name), state)  # the optimizer of `wrap` has no factory
     outer = algorithm.list_outer_optimizers(of_shared)
-    local = {name: WaitingOptimizer(each) for name, each in shared.items() if name not in outer}
+    local = {name: RowOptimizers.in_place_of(each) for name, each in shared.items() if name not in outer}
     return tree.replace_optimizers(state, {**local})
 
 
@@ -131,9 +128,38 @@ def _select_rows(node: Tensor | RowOptimizer, rows: Tensor, span: slice | None) 
         return node[upload(rows, node.device) if span is None else span]
     if isinstance(node, RowOptimizers):
         return node.select_rows(rows)
-    if isinstance(node, WaitingOptimizer) or not len(rows):
-        return ActiveOptimizer(node, rows)
-    return node  # that of `wrap`, which has one row, or an outer optimizer
+    return node if len(rows) else _NoRows(node)  # that of `wrap`, which has one row, or an outer optimizer
+
+
+class _NoRows(RowOptimizer):
+    """Stands in for an optimizer in a step that no hosted worker takes, and leaves it unchanged."""
+
+    def __init__(self, whole: RowOptimizer) -> None:
+        self._whole, self.optimizer = whole, whole.optimizer
+
+    def step(self, x: Tensor, g: Tensor) -> None:
+        pass
+
+    def forget(self, rows: list[int] | slice | None = None) -> None:
+        pass
+
+    def load(self, tensors: dict[str, Tensor], plain: dict[str, Any]) -> None:
+        pass
+
+    @property
+    def lr(self) -> Any:
+        return self._whole.lr
+
+    @property
+    def tensors(self) -> dict[str, Tensor]:
+        return {name: buffer[:0] if buffer.ndim else buffer for name, buffer in self._whole.tensors.items()}
+
+    @property
+    def plain(self) -> dict[str, Any]:
+        return self._whole.plain
+
+    def take(self, rows: Tensor) -> "_NoRows":
+        return self
 
 
 def _find_span(rows: Tensor) -> slice | None:

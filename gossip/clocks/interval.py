@@ -8,7 +8,6 @@ import torch
 from torch import Tensor
 
 from gossip.algorithm import Algorithm, Gradient, State
-from gossip.clocks.asynchronous.row_optimizers import RowOptimizers
 from gossip.clocks.asynchronous.subset_state import write_back
 from gossip.clocks.gradient import SelectableGradient
 from gossip.clocks.idle import has_idle_workers
@@ -16,6 +15,7 @@ from gossip.clocks.rounds import Rounds
 from gossip.cost.intervals import Intervals
 from gossip.state import tree
 from gossip.state.optimizer import LocalOptimizer, RowOptimizer
+from gossip.state.row_optimizers import RowOptimizers
 
 # Some of the hosted rows, and the numbers (k,) of their local steps → the `grad` of these steps.
 MakeGradient = Callable[[slice | Tensor, Tensor], Gradient]

@@ -16,6 +16,12 @@ from torch.optim.lr_scheduler import ChainedScheduler, CosineAnnealingLR, OneCyc
 from gossip.state.blocks import BlockHook, Edit, Index, can_step_in_blocks, step_in_blocks
 from gossip.state.layout import Layout
 from gossip.state.memory import split_for_cache
+from gossip.state.python_state import (
+    capture_python_state,
+    has_tensor_with_axes,
+    is_from_library,
+    restore_python_state,
+)
 from gossip.state.sums import Sum, try_sums
 
 OptimizerFactory = Callable[[Iterable[Tensor]], Any]  # parameters → torch optimizer, or (optimizer, LR scheduler)
@@ -153,8 +159,8 @@ def _with_layout(optimizer: OptimizerFactory, layout: Layout, params: Iterable[T
 class RowOptimizer(ABC):
     """The interface of optimizers in an algorithm's state: they step rows, and their buffers have names.
 
-    A simulation has one `LocalOptimizer` for all hosted rows, the asynchronous clock has one per row, and `gossip.wrap` has the
-    user's optimizer. Engines find optimizers in a state by this type, so a state may hold several.
+    A simulation has one `LocalOptimizer` for all hosted rows, or one per row if they step at different times. `gossip.wrap` has
+    the user's optimizer. Engines find optimizers in a state by this type, so a state may hold several.
     """
 
     factory: OptimizerFactory
@@ -237,6 +243,10 @@ class LocalOptimizer(RowOptimizer):
     tensor([-0.1000, -0.2000])
     """
 
+    _saved_rows: list[Any] | None = (
+        None  # of a checkpoint with idle workers, for the `RowOptimizers` that take its place
+    )
+
     def __init__(self, factory: OptimizerFactory, like: Tensor, probe: bool = True, *, momentum: bool = True) -> None:
         if not like.is_floating_point():
             raise ValueError(
@@ -260,7 +270,8 @@ class LocalOptimizer(RowOptimizer):
 
     def step(self, x: Tensor, g: Tensor) -> None:
         """One step of the rows x along their gradients g, in place."""
-        self._param.data, self._param.grad = x, g
+        # The gradient is borrowed, and some optimizers, such as schedule-free AdamW, compute their step in its memory.
+        self._param.data, self._param.grad = x, g if is_from_library(self.optimizer) else g.clone()
         if _only_subtracts(self.optimizer):
             x.add_(g, alpha=-self.optimizer.param_groups[0]["lr"])
         elif (layout := getattr(self.optimizer, "row_layout", None)) and layout.unused and x.shape[1] == layout.d:
@@ -331,13 +342,22 @@ class LocalOptimizer(RowOptimizer):
 
     @property
     def plain(self) -> dict[str, Any]:
-        """Everything else: the names of the classes, the options of the group, and the state of the scheduler."""
+        """Everything else: the names of the classes, the options of the group, and the state of the scheduler.
+
+        Under "python" are the numbers that the optimizer keeps outside its buffers and its group, if there are any.
+        """
         (group,) = self.optimizer.param_groups
-        return {
+        plain = {
             "kind": " with ".join(type(part).__name__ for part in (self.optimizer, self.scheduler) if part is not None),
             "group": {k: v for k, v in group.items() if k != "params"},
             "scheduler": None if self.scheduler is None else self.scheduler.state_dict(),
         }
+        python = capture_python_state(self.optimizer, self.tensors)
+        if python and not has_tensor_with_axes(python):  # all processes save the same `plain`, so it cannot hold rows
+            plain["python"] = python
+        if self._saved_rows is not None:
+            plain["rows"] = self._saved_rows
+        return plain
 
     def load(self, tensors: dict[str, Tensor], plain: dict[str, Any]) -> None:
         """Load buffers and options, for example from a checkpoint."""
@@ -346,20 +366,30 @@ class LocalOptimizer(RowOptimizer):
             self.scheduler.load_state_dict(plain["scheduler"])
         if tensors:
             self.optimizer.state[self._param] = {**self.optimizer.state.get(self._param, {}), **tensors}
+        restore_python_state(self.optimizer, plain.get("python", {}))
+        self._saved_rows = plain.get("rows")
 
     def after_a_step(self, plain: dict[str, Any]) -> dict[str, Tensor]:
         """The buffers that a step with the options `plain` would make."""
         x = torch.zeros_like(self._param)
         trial = LocalOptimizer(self.factory, x, probe=False)
-        trial.load({}, copy.deepcopy(plain))
+        trial.load({}, copy.deepcopy({key: plain[key] for key in ("group", "scheduler")}))
         trial.step(x, torch.ones_like(x))
         return trial.tensors
 
     def take(self, rows: Tensor) -> "LocalOptimizer":
         """The same optimizer for some of the rows, with copies of their buffers."""
         new = LocalOptimizer(self.factory, self._param.data[rows], probe=False)
-        new.load({k: v[rows] if v.ndim else v.clone() for k, v in self.tensors.items()}, copy.deepcopy(self.plain))
+        plain = copy.deepcopy(select_plain_rows(self.plain, rows))
+        new.load({k: v[rows] if v.ndim else v.clone() for k, v in self.tensors.items()}, plain)
         return new
+
+
+def select_plain_rows(plain: dict[str, Any], rows: Tensor) -> dict[str, Any]:
+    """The `plain` of an optimizer for some of its rows (k,)."""
+    if "rows" not in plain:
+        return plain
+    return plain | {"rows": [plain["rows"][row] for row in rows.tolist()]}
 
 
 def _step_rows(optimizer: torch.optim.Optimizer) -> None:

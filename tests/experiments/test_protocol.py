@@ -22,9 +22,9 @@ from experiments.record import metrics, records
 from experiments.runners import trainer
 from experiments.runners.building import build
 from experiments.schedulers import Warmup, cosine
-from gossip.clocks.asynchronous.row_optimizers import RowOptimizers
 from gossip.state.decay import WithoutDecay, find_exempt_parameters
 from gossip.state.optimizer import clipped
+from gossip.state.row_optimizers import RowOptimizers
 
 QUIET = ["track=off", "progress=false"]
 SMALL = ["n=3", "batch=479", "task.model=logreg", "partition=iid", *QUIET]  # 1,437 digits: a step is an epoch

@@ -12,7 +12,6 @@ from gossip import checkpoint
 from gossip.algorithm import Algorithm, State
 from gossip.checkpoint.schema import explain_load_errors
 from gossip.clocks.asynchronous.events import Event, EventQueue
-from gossip.clocks.asynchronous.row_optimizers import RowOptimizers
 from gossip.clocks.asynchronous.subset_state import (
     GatherBuffers,
     expand_state,
@@ -31,6 +30,7 @@ from gossip.network.subset import HALF, PUSH, SubsetNetwork
 from gossip.state import tree
 from gossip.state.metrics import gather_metrics
 from gossip.state.optimizer import OptimizerFactory
+from gossip.state.row_optimizers import RowOptimizers
 
 # Rows (k, d), their workers (k,) and local steps (k,) → gradients (k, d), or (gradients, losses (k,)).
 WorkerGradient = Callable[[Tensor, Tensor, Tensor], Any]

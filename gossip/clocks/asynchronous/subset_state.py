@@ -6,10 +6,10 @@ import torch
 from torch import Tensor
 
 from gossip.algorithm import State
-from gossip.clocks.asynchronous.row_optimizers import RowOptimizers, SelectedOptimizers
 from gossip.devices import upload
 from gossip.state import tree
 from gossip.state.optimizer import LocalOptimizer
+from gossip.state.row_optimizers import RowOptimizers, SelectedOptimizers
 
 
 def expand_state(state: State, slots: int, memory: frozenset[str]) -> State:

@@ -15,9 +15,9 @@ from gossip import DPSGD, SGP, AllReduce, Asynchronous, Choco, Placement
 from gossip.checkpoint.schema import CheckpointError
 from gossip.clocks.asynchronous.events import EventQueue, Graph
 from gossip.clocks.asynchronous.options import message_bytes
-from gossip.clocks.asynchronous.row_optimizers import RowOptimizers
 from gossip.clocks.asynchronous.run import AsynchronousRun
 from gossip.state import tree
+from gossip.state.row_optimizers import RowOptimizers
 from tests.experiments.runners.test_trainer import assert_same, config, rows
 from tests.support import launch, slow_unless, values
 from tests.support.placed import Problem, pushed, sgd

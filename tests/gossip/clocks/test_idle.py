@@ -8,8 +8,6 @@ import torch
 
 import gossip
 import graphs
-from gossip.state.by_shape import ByShape
-from gossip.state.waiting import WaitingOptimizer
 from tests.support import launch, values
 from tests.support.wrapped_threads import wrapped_in_threads
 
@@ -25,26 +23,6 @@ def gradient(x, workers, step):
 
 def run(algorithm, task=gradient, **options):
     return list(gossip.simulate(task, algorithm, GRAPH, 8, x0=X0, **options))
-
-
-@pytest.mark.parametrize(
-    "factory",
-    [
-        ADAMW,
-        partial(torch.optim.SGD, lr=0.1, momentum=0.9, dampening=0.5),
-        partial(torch.optim.Adagrad, initial_accumulator_value=1.0),
-        torch.optim.NAdam,
-        ByShape(ADAMW, ADAMW),
-    ],
-)
-def test_each_row_steps_as_with_an_optimizer_of_its_own(factory):
-    x, alone = B.clone(), [row[None].clone() for row in B]
-    waiting = WaitingOptimizer(gossip.LocalOptimizer(factory, x))
-    own = [gossip.LocalOptimizer(factory, row) for row in alone]
-    for i in (0, 0, 2, 0, 1, 2):
-        waiting.step_rows([i], x[i : i + 1], x[i : i + 1].cos())
-        own[i].step(alone[i], alone[i].cos())
-    assert torch.equal(x, torch.cat(alone))
 
 
 def test_fedavg_is_the_published_rule_and_computes_only_the_sampled_gradients():

@@ -1,0 +1,195 @@
+"""An optimizer for each row, against one torch optimizer for each worker."""
+
+import copy
+import gc
+import weakref
+from functools import partial
+
+import pytest
+import torch
+
+import gossip
+import graphs
+from gossip import checkpoint
+from gossip.faults import Kill
+from gossip.state.by_shape import ByShape
+from gossip.state.row_optimizers import RowOptimizers
+from gossip.testing.threads import in_threads
+from tests.support.counting import Everywhere, InAttribute, InDefaults, InGroup, InState, Lookahead, Warm
+from tests.support.wrapped_threads import wrapped_in_threads
+
+B = torch.tensor([[1.0, 0], [2, -1], [4, 3], [9, 5]], dtype=torch.float64)
+X0, GRAPH = torch.ones(2, dtype=torch.float64), graphs.complete(4)
+ADAMW = partial(torch.optim.AdamW, lr=0.1, weight_decay=0.1)
+HALVING = partial(torch.optim.lr_scheduler.StepLR, step_size=3, gamma=0.5)
+FACTORIES = {
+    "sgd": gossip.sgd,
+    "adamw": ADAMW,
+    "dampened": partial(torch.optim.SGD, lr=0.1, momentum=0.9, dampening=0.5),
+    "adagrad": partial(torch.optim.Adagrad, initial_accumulator_value=1.0),
+    "nadam": torch.optim.NAdam,
+    "by_shape": ByShape(ADAMW, ADAMW, layout=gossip.Layout.of(torch.nn.Linear(1, 1).double())),
+    **{cls.__name__: cls for cls in (InGroup, InDefaults, InState, InAttribute, Warm, Lookahead)},
+}
+assert_close = partial(torch.testing.assert_close, rtol=0, atol=1e-12)
+
+
+def gradient(x, workers, step):
+    return x - B[workers]
+
+
+def step_row(rows, x, i):
+    rows.select_rows(torch.tensor([i])).step(x[i : i + 1], x[i : i + 1].cos())
+
+
+def keep(rows, x):
+    return rows
+
+
+def read(rows, x):
+    _ = rows.tensors
+    return rows
+
+
+def take(rows, x):
+    return rows.take(torch.arange(len(x)))
+
+
+def reload(rows, x):
+    new = RowOptimizers(rows.factory, x)
+    new.load(*copy.deepcopy((rows.tensors, rows.plain)))
+    return new
+
+
+@pytest.mark.parametrize("between", [keep, read, take, reload])
+@pytest.mark.parametrize("name", FACTORIES)
+def test_each_row_steps_as_with_an_optimizer_of_its_own(name, between):
+    x, alone = B.clone(), [torch.nn.Parameter(row[None].clone()) for row in B]
+    rows = RowOptimizers.in_place_of(gossip.LocalOptimizer(FACTORIES[name], x))
+    own = [FACTORIES[name]([p]) for p in alone]
+    for i in (0, 0, 2, 0, 1, 2, 1, 0):
+        step_row(rows, x, i)
+        rows = between(rows, x)
+        alone[i].grad = alone[i].detach().cos()
+        own[i].step()
+    assert_close(x, torch.cat(alone).detach())
+
+
+@pytest.mark.parametrize("cls", [InDefaults, Warm, Lookahead, torch.optim.SGD])
+@pytest.mark.parametrize("by_progress", [False, True])
+def test_a_schedule_sets_the_rate_and_leaves_the_counts_alone(cls, by_progress):
+    x, alone = B.clone(), [torch.nn.Parameter(row[None].clone()) for row in B]
+    rows, own = RowOptimizers(gossip.scheduled(partial(cls, lr=0.1), HALVING), x), [cls([p]) for p in alone]
+    for step, i in enumerate((0, 0, 2, 0, 1, 2, 1, 0)):
+        if by_progress:
+            rows.set_progress([i], [step])
+        step_row(rows, x, i)
+        rows.advance_schedule()
+        alone[i].grad, own[i].param_groups[0]["lr"] = alone[i].detach().cos(), 0.1 * 0.5 ** (step // 3)
+        own[i].step()
+    assert_close(x, torch.cat(alone).detach())
+
+
+def test_a_write_to_the_buffers_counts_also_before_the_first_step():
+    x = torch.zeros(3, 1)
+    rows = RowOptimizers.in_place_of(gossip.LocalOptimizer(partial(torch.optim.SGD, lr=1.0, momentum=0.5), x))
+    rows.select_rows(torch.tensor([2])).load({"momentum_buffer": torch.full((1, 1), 8.0)}, {})
+    step_row(rows, x, 0)
+    rows.tensors["momentum_buffer"][:2] = 4
+    rows.step(x, torch.zeros_like(x))
+    assert x.flatten().tolist() == [-3, -2, -4]
+
+
+@pytest.mark.parametrize(("cls", "most"), [(torch.optim.SGD, 0), (torch.optim.Adam, 2)])
+def test_only_rows_with_a_state_get_an_optimizer(cls, most):
+    made = []
+
+    def factory(params):
+        made.append(cls(params, lr=0.1))
+        return made[-1]
+
+    x = torch.zeros(5000, 3)
+    rows = RowOptimizers(gossip.scheduled(factory, HALVING), x)
+    before = len(made)
+    for i in (7, 4000, 7):
+        step_row(rows, x, i)
+    assert (before, len(made) - before) == (2, most)
+
+
+@pytest.mark.parametrize("name", ["adamw", "by_shape"])
+def test_a_row_does_not_keep_the_rows_of_its_last_step_in_memory(name):
+    rows, x, g = RowOptimizers(FACTORIES[name], B), B[:2].clone(), B[:2].cos()
+    storages = [weakref.ref(tensor.untyped_storage()) for tensor in (x, g)]
+    rows.select_rows(torch.tensor([0, 3])).step(x, g)
+    del x, g
+    gc.collect()
+    assert [storage() for storage in storages] == [None, None]
+
+
+def test_fedavg_of_all_workers_is_dpsgd_on_the_complete_graph():
+    algorithms = gossip.FedAvg(Warm), gossip.DPSGD(Warm)
+    assert_close(*([*gossip.simulate(gradient, a, GRAPH, 10, x0=X0, local_steps=3)][-1].x for a in algorithms))
+
+
+class WarmByBuffer(torch.optim.Optimizer):
+    """`Warm`, with its count in a buffer."""
+
+    def __init__(self, params, lr=0.05):
+        super().__init__(params, {"lr": lr})
+
+    def step(self, closure=None):
+        (p,), lr = self.param_groups[0]["params"], self.param_groups[0]["lr"]
+        k = self.state[p].setdefault("k", p.new_zeros(len(p), 1)).add_(1)
+        p.data.sub_(lr * (k / 20).clamp(max=1) * p.grad)
+
+
+@pytest.mark.parametrize(
+    ("cls", "options"),
+    [
+        (gossip.DPSGD, {"clock": gossip.Asynchronous()}),
+        (gossip.AllReduce, {"clock": gossip.Asynchronous()}),
+        (gossip.DPSGD, {"interval": 3.0, "cost": gossip.Cost(gossip.work.Slow(gossip.work.Constant(1.0), 3, (2,)))}),
+        (gossip.DPSGD, {"faults": gossip.Faults((Kill(1, 3, back=6),))}),
+        (partial(gossip.FedAvg, count=2), {"faults": gossip.Faults((Kill(1, 3, back=6),))}),
+    ],
+)
+def test_it_does_not_matter_where_a_scheduled_optimizer_keeps_its_count(cls, options):
+    algorithms = [cls(gossip.scheduled(optimizer, HALVING)) for optimizer in (Warm, WarmByBuffer)]
+    assert_close(*([*gossip.simulate(gradient, a, GRAPH, 10, x0=X0, **options)][-1].x for a in algorithms))
+
+
+def run_fedavg(net, state, start, stop):
+    algorithm = gossip.FedAvg(Everywhere, count=2)
+    state = state or algorithm.init(X0.repeat(len(net.workers), 1), net)
+    *_, (_, state) = gossip.lockstep(algorithm, lambda x, step: x - B[net.workers], net, state, stop, start)
+    return state
+
+
+def resume_fedavg(table, stop):
+    net = gossip.Network(graphs.as_schedule(GRAPH))
+    state = gossip.FedAvg(Everywhere, count=2).init(X0.repeat(4, 1), net)
+    return run_fedavg(net, state, checkpoint.restore(table, state, net), stop).x
+
+
+def test_the_counts_of_all_processes_are_in_a_checkpoint():
+    def save(placement, transport):
+        net = gossip.Network(graphs.as_schedule(GRAPH), placement, transport)
+        return checkpoint.capture_table(run_fedavg(net, None, 0, 5), net, 5)
+
+    whole = run_fedavg(gossip.Network(graphs.as_schedule(GRAPH)), None, 0, 10)
+    assert_close(resume_fedavg(in_threads([[2], [0, 1, 3]], save)[0], 10), whole.x)
+
+
+def test_wrap_counts_as_the_simulation_does():
+    algorithm = gossip.FedAvg(Everywhere, count=2)
+
+    def train(transport):
+        x = torch.nn.Parameter(X0.clone())
+        optimizer = gossip.wrap(Everywhere([x]), algorithm, GRAPH, transport=transport)
+        for _ in range(8):
+            x.grad = x.detach() - B[transport.rank]
+            optimizer.step()
+        return x.detach().clone()
+
+    *_, last = gossip.simulate(gradient, algorithm, GRAPH, 8, x0=X0)
+    assert_close(torch.stack(wrapped_in_threads(4, train)), last.x)
