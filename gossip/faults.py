@@ -80,8 +80,9 @@ class Faults:
     stochastic. Push-sum on a directed graph gets the weights of `graphs.push`. If a death splits the graph into several
     (strongly) connected parts, only the largest goes on (of equal ones, that with the lowest worker). If a cut splits it, all
     parts go on separately. A time-varying schedule stays one, see `gossip.membership.schedules.restrict`. At each change,
-    algorithms `restart` their memory, and push-sum restarts with weights w = 1. A method that averages over all workers
-    without the graph goes on unchanged at a cut; on `gossip.routed` links, its messages go round the line.
+    algorithms `restart` their memory, and push-sum restarts with weights w = 1. A method that does not use the graph,
+    such as `AllReduce` or `FedAvg`, goes on unchanged at a cut. On `gossip.routed` links, its messages go round the line. Any
+    other message that crosses a cut gives a warning. The cut of a link that the schedule does not have restarts nothing.
 
     Args:
         events: a `Kill`, `Pause`, `Cut` or `Drop`, or a sequence of them.

@@ -27,7 +27,6 @@ and every x-axis. The functions do not depend on which process hosts which worke
 
 import math
 from collections.abc import Callable, Mapping, Sequence
-from itertools import compress
 from typing import Any
 
 import torch
@@ -260,9 +259,10 @@ def measure_models(
     if counted is not None and selected is not None:
         x, squared = torch.where(counted.to(x.device)[:, None], x, average), squared.cpu().masked_fill(~counted, 0)
         each = buffers.collect(net, own) if buffers else []
-        pooled = buffers.average(list(compress(each, selected.tolist())))
+        pooled = buffers.pool(each, buffers.weigh(workers or range(len(selected)), selected.tolist()))
         common = average_buffers(task, average[0], hosted, net, [pooled] * len(x))
-        own = [kept if counts else common for kept, counts in zip(own, counted.tolist())]
+        has_trained = buffers.trainers is None  # else the rows were handed on without their buffers
+        own = [kept if counts and has_trained else common for kept, counts in zip(own, counted.tolist())]
     else:
         common = average_buffers(task, average[0], hosted, net)
     buffers.of_average = common

@@ -10,12 +10,10 @@ from types import CodeType
 from typing import Any
 
 import torch
-from torch import Tensor
 
 from gossip.clocks.gradient import BatchGradient
 from gossip.clocks.rounds import Rounds
 from gossip.network.network import Network
-from gossip.network.routing import RoutingPlan, in_degree
 from gossip.run.dry_run import dry_run
 from gossip.state.optimizer import sgd
 from graphs import Schedule
@@ -23,51 +21,6 @@ from graphs import Schedule
 ROUNDS = 128  # of the trial
 SMALL = 16  # parameters of its model
 MOST_NUMBERS = 1 << 21  # of all models, if the algorithm needs the size of the real one
-
-
-class _GraphIsUsed(BaseException):
-    """Ends the trial, also through an algorithm's `except Exception`."""
-
-
-class _WithoutGraph(Network):
-    """A network that raises when an algorithm reads the schedule, or uses its W."""
-
-    _watching = False
-    _on_schedule = True
-    has_followed = False
-
-    def __init__(self, schedule: Schedule) -> None:
-        super().__init__(schedule)
-        self._width = self._out_width = in_degree(schedule)
-
-    def begin(self, round: int) -> None:
-        self._watching = False
-        super().begin(round)
-        self._watching = self._on_schedule = True
-
-    def follow(self, W: Tensor) -> None:
-        super().follow(W)
-        self._on_schedule, self.has_followed = False, True
-
-    @property
-    def schedule(self) -> Schedule:
-        if self._watching:
-            raise _GraphIsUsed
-        return self._schedule
-
-    @schedule.setter
-    def schedule(self, schedule: Schedule) -> None:
-        self._schedule = schedule
-
-    @property
-    def plan(self) -> RoutingPlan:
-        if self._watching and self._on_schedule:
-            raise _GraphIsUsed
-        return self._plan
-
-    @plan.setter
-    def plan(self, plan: RoutingPlan) -> None:
-        self._plan = plan
 
 
 def has_own_mixing(algorithm: Any, schedule: Schedule, d: int = SMALL) -> bool:
@@ -85,8 +38,6 @@ def has_own_mixing(algorithm: Any, schedule: Schedule, d: int = SMALL) -> bool:
         try:
             with dry_run(), contextlib.redirect_stdout(io.StringIO()):
                 return _try(algorithm, schedule, size)
-        except _GraphIsUsed:
-            return False
         except Exception:  # the run itself reports what is wrong with the algorithm
             continue
     return False
@@ -97,12 +48,14 @@ def _try(algorithm: Any, schedule: Schedule, d: int) -> bool:
         field.name == "optimizer" for field in dataclasses.fields(algorithm)
     ):
         algorithm = dataclasses.replace(algorithm, optimizer=sgd)  # that of `wrap` steps the user's model
-    algorithm, net = copy.deepcopy(algorithm), _WithoutGraph(schedule)
+    algorithm, net = copy.deepcopy(algorithm), Network(schedule)
     optima = torch.rand(schedule.n, d, generator=torch.Generator().manual_seed(0), device="cpu")
     rounds = Rounds(algorithm, net, algorithm.init(torch.ones_like(optima), net))
     for _ in range(ROUNDS):
         rounds.step(BatchGradient(lambda x: (x - optima, (x - optima).square().sum(1) / 2)))
-    return net.has_followed
+        if rounds.used_graph:
+            return False
+    return rounds.used_own_links
 
 
 def _may_follow(cls: type) -> bool:

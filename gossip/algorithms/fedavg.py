@@ -46,7 +46,7 @@ class FedAvg(Algorithm):
         optimizer: a factory of the local optimizer.
         count: K, the workers of a round; None for all. If fewer are left after a fault, all take part.
         samples: n_i of every worker. If None, `simulate` and the command take those of the task's partition, and without one
-            all are equal. Under `wrap`, give them.
+            all are equal. Under `wrap`, give them. If they differ, `objective=samples` does not scale the gradients as well.
 
     >>> import gossip, graphs
     >>> b = torch.tensor([[1.0], [2.0], [4.0], [9.0]])                           # f_i(x) = (x − b_i)² / 2
