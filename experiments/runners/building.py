@@ -6,8 +6,10 @@ from collections.abc import Callable, Mapping
 from functools import cache, partial
 from typing import Any, Literal, cast
 
+import torch
 from hydra.utils import instantiate
 from omegaconf import OmegaConf
+from torch import Tensor
 
 import gossip
 import graphs
@@ -43,8 +45,11 @@ from gossip.privacy import clipped_batch
 from gossip.run.options import RunOptions
 from gossip.run.preparation import check_run, prepare_run, weigh_samples_once
 from gossip.simulation import check_rows
+from gossip.state.by_shape import bind_layout
 from gossip.state.sources import get_sample_counts
 from graphs import delimited
+
+LARGEST_TRIAL = 1 << 28  # bytes of state that a process makes only to check it
 
 
 def clock_of(config: RunConfig) -> gossip.Asynchronous | Literal["live"] | None:
@@ -182,8 +187,7 @@ def _build_with_task(config: RunConfig, objects: Mapping[str, Any] | None) -> Se
     _configure_task(task, algorithm, config)
     trial = PAIR if clock == "live" else schedule  # live exchanges are on networks of two
     try:
-        # This checks the optimizer's options; on the CPU, as the rows of all workers may not fit one GPU.
-        algorithm.init(start.cpu().expand(trial.n, -1).clone(), gossip.Network(trial))
+        _try_start(algorithm, start, trial)
     except (ArithmeticError, TypeError) as error:
         raise ValueError(
             f"{type(algorithm).__name__} cannot start ({error}). Look at optimizer.* and scheduler.*."
@@ -196,6 +200,17 @@ def _build_with_task(config: RunConfig, objects: Mapping[str, Any] | None) -> Se
     if clock == "live":
         live.check_config(config, setup)
     return setup
+
+
+def _try_start(algorithm: gossip.Algorithm, start: Tensor, schedule: graphs.Schedule) -> None:
+    """Make the algorithm's state and drop it, to check its options. If that is large, only the local optimizer is tried.
+
+    Every process builds the run, and most host only some of the workers.
+    """
+    if schedule.n * start.nbytes <= LARGEST_TRIAL:  # on the CPU, as the rows of all workers may not fit one GPU
+        algorithm.init(start.cpu().expand(schedule.n, -1).clone(), gossip.Network(schedule))
+    elif (factory := algorithm.get_optimizer()) is not None:
+        gossip.LocalOptimizer(bind_layout(factory, None), torch.zeros(1, 1, dtype=start.dtype), probe=False)
 
 
 def _build_cost(node: Any, topology: Any) -> gossip.Cost:

@@ -8,6 +8,7 @@ from experiments.data.partition import iid
 from experiments.data.supervised.task import Supervised
 from experiments.jobs import job
 from experiments.record import metrics
+from experiments.runners import building
 from gossip.oracle import gradients, looped
 from gossip.state import blocks
 from tests.support.allocations import Allocations
@@ -43,6 +44,18 @@ def test_adamw_holds_four_copies_for_each_worker_and_two_more(tmp_path):
     """Each worker has its model, its gradient and two moments."""
     protocol = "clip=1", "decay_biases=false", "checkpoint_every=1"
     assert 4 * N < count_copies(tmp_path / "first", *protocol) < 4 * N + 3
+
+
+def test_building_a_large_run_makes_no_rows_and_still_checks_the_optimizer(monkeypatch):
+    monkeypatch.setattr(building, "LARGEST_TRIAL", MODEL)
+    data = torch.ones(32, WIDTH), torch.arange(32) % 2
+    objects = {"task": Supervised(make_model, data, data, iid, 8, 4)}
+    options = "n=8", "algorithm=choco", "algorithm.gamma=0.1", "optimizer=adamw"
+    with Allocations(smallest=MODEL // 100) as allocations:
+        building.build(config(*options), objects)
+    assert allocations.peak < 3 * MODEL
+    with pytest.raises(ValueError, match="Invalid beta"):
+        building.build(config(*options, "++optimizer.betas=[2.0,0.9]"), objects)
 
 
 @pytest.mark.parametrize("counted", [None, torch.tensor([True, False, True])])
