@@ -86,6 +86,18 @@ def download(x: Tensor) -> Tensor:
     return x.cpu().contiguous()
 
 
+def download_all(tensors: Sequence[Tensor]) -> list[Tensor]:
+    """Copies in main memory of tensors of one device, for which the host waits only once if there is pinned memory."""
+    device = tensors[0].device
+    if not pins(device):
+        return [x.to(CPU, copy=True) for x in tensors]
+    copies = [torch.empty(x.shape, dtype=x.dtype, device=CPU, pin_memory=True) for x in tensors]
+    for copy, x in zip(copies, tensors):
+        copy.copy_(x, non_blocking=True)
+    torch.accelerator.current_stream(device).synchronize()
+    return copies
+
+
 def fork_rng(device: torch.device, enabled: bool = True) -> AbstractContextManager[None]:
     """A block after which torch's generators of the CPU and of this device are as they were."""
     if device.type == "cpu":

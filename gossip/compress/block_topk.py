@@ -7,6 +7,7 @@ from dataclasses import dataclass, replace
 import torch
 from torch import Tensor
 
+from gossip.compress.coding.screening import is_screened
 from gossip.compress.coding.sparse import Sparse, check_indices, sparse
 from gossip.compress.compressor import Indexed, check_ratio, checked_rows, kept
 from gossip.compress.surrogate import Surrogate, of_sparsifier
@@ -58,7 +59,8 @@ class BlockTopK:
         b = self.size(d)
         full = d // b * b
         energy = _energy(x, full, b) if d else x
-        refuse_non_finite(energy.isfinite().all(1))
+        if not is_screened():
+            refuse_non_finite(energy.isfinite().all(1))
         index, _ = largest(energy, kept(self.ratio, energy.shape[1]))
         columns = (index[:, :, None] * b + torch.arange(b, device=x.device)).flatten(1)
         values = x.gather(1, columns.clamp(max=d - 1))
@@ -99,6 +101,8 @@ def _energy(x: Tensor, full: int, b: int) -> Tensor:
         return torch.cat(norms, 1).square_()
 
     energy = sums(x)
+    if is_screened():
+        return energy
     largest = energy.amax(1)
     if bool(((largest < torch.finfo(dtype).tiny * 2**60) | ~largest.isfinite()).any()):
         peak = x.abs().amax(1, keepdim=True).to(dtype)

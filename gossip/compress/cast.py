@@ -12,6 +12,7 @@ import torch
 from torch import Tensor
 
 from gossip.compress.coding.measure import ldexp, refuse_infinite, safe_limit, working_dtype
+from gossip.compress.coding.screening import is_screened
 from gossip.compress.coding.tiles import (
     TILE,
     Buffers,
@@ -108,12 +109,15 @@ class Cast:
                 norm = torch.linalg.vector_norm(part, form.norm, dim=-1, dtype=norms.dtype)
                 if dtype == norms.dtype and part.numel():  # without a wider type, squares may under- or overflow
                     unsafe = (norm < 1 / safe_limit(x.dtype)) | (norm > safe_limit(x.dtype))
-                    norm = torch.where(unsafe, part.abs().amax(-1), norm) if unsafe.any() else norm
+                    if not x.is_cpu or unsafe.any():  # an accelerator would make the host wait
+                        norm = torch.where(unsafe, part.abs().amax(-1), norm)
                 norms[tile.rows, tile.first : tile.last] = norm.view(len(part), -1)
                 tile.part_of(data).copy_(ldexp(part.to(dtype), (form.top - torch.frexp(norm).exponent)[..., None]))
         scale = torch.exp2(widen(torch.frexp(norms).exponent - form.top)).to(dtype)
         data = data if form.dtype.itemsize > 1 else data.view(torch.uint8)
         payload = Narrow(data, scale, self.dtype, x.dtype, bucket)
+        if is_screened():
+            return payload
         largest = float(norms.max()) if norms.numel() else 0.0
         if not math.isfinite(largest):
             refuse_non_finite(norms.isfinite().all(1))
@@ -138,7 +142,8 @@ class Cast:
         size = TILE if x.is_cpu else max(1, x.numel())
         for part, out in zip(x.reshape(-1).split(size), data.view(-1).split(size)):
             out.copy_(part)
-            unsafe = unsafe or not math.isfinite(torch.linalg.vector_norm(part, dtype=torch.float32))
+            if not is_screened():
+                unsafe = unsafe or not math.isfinite(torch.linalg.vector_norm(part, dtype=torch.float32))
         payload = Narrow(data, torch.ones(m, 1, device=x.device), self.dtype, x.dtype, None)
         if unsafe:
             refuse_non_finite(x.isfinite().all(1))

@@ -9,6 +9,7 @@ from torch import Tensor
 
 from gossip import rng
 from gossip.compress.compressor import Indexed, compress, memory_of, unbiased
+from gossip.compress.randk import Keyed
 from gossip.compress.sign import Sign
 from gossip.compress.surrogate import ROUNDS, Surrogate, of_sparsifier
 from gossip.compress.topk import TopK
@@ -105,4 +106,7 @@ class Composed(Indexed, Payload):
     def indexed(self) -> Payload:
         """The sparsifier's payload, with the values as the receiver decodes them."""
         values, parts = self.values.dense(), self.kept.parts()
-        return self.kept.like((values.view(len(values), *parts[0].shape[1:]), *parts[1:]))
+        values = values.view(len(values), *parts[0].shape[1:])
+        if isinstance(self.kept, Keyed):  # drawing its indices again would read the keys from the device
+            return replace(self.kept, values=values)
+        return self.kept.like((values, *parts[1:]))

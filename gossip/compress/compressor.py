@@ -4,13 +4,18 @@ from __future__ import annotations
 
 from abc import abstractmethod
 from dataclasses import is_dataclass
+from functools import partial
 from typing import Any, Protocol
 
 from torch import Tensor
 
+from gossip.compress.on_host import compress_on_host
 from gossip.network.block import Block
 from gossip.network.payload import Payload
 from graphs.numbers import NUMBER
+
+# Up to this many numbers, launching kernels for a layer and waiting for them costs an accelerator more than copying the layer.
+SMALL_LAYER = 1 << 19
 
 
 class Compressor(Protocol):
@@ -68,6 +73,11 @@ def made_of(compressor: Any) -> list[Any]:
     return [value for value in options if callable(value) and hasattr(value, "delta")]
 
 
+def is_built_in(compressor: Any) -> bool:
+    """Whether a compressor and all its inner ones are classes of this package, and no subclasses of a user."""
+    return type(compressor).__module__.startswith("gossip.") and all(map(is_built_in, made_of(compressor)))
+
+
 def refuse_classes(compressor: Any) -> None:
     """Raise `ValueError` if the compressor or an inner one is a class, as `TopK` without brackets, or cannot be called."""
     if isinstance(compressor, type) or not callable(compressor):
@@ -97,6 +107,8 @@ def memory_of(compressor: Any, x: Tensor) -> Any:
 def compress(compressor: Any, x: Tensor, key: Tensor | None, memory: Any) -> Payload:
     """The payload of rows x (m, d), with the memory that `memory_of` made."""
     x = checked_rows(x)
+    if not (x.is_cpu or x.is_meta) and _suits_host(compressor, x.shape[1]):
+        return compress_on_host(partial(compress, compressor), x, key, memory)
     payload = compressor(x, key) if memory is None else compressor(x, key, memory)
     if not isinstance(payload, Payload):
         raise TypeError(
@@ -108,6 +120,18 @@ def compress(compressor: Any, x: Tensor, key: Tensor | None, memory: Any) -> Pay
     if any(part.untyped_storage().data_ptr() == storage for part in parts):
         return payload.like(tuple(part.clone() for part in parts))
     return payload
+
+
+def _suits_host(compressor: Any, d: int) -> bool:
+    """Whether rows of d numbers are better compressed in main memory: their layers are small, and have a coder on the host."""
+    if not is_built_in(compressor):  # it may hold tensors on the device
+        return False
+    layers = [own for own, _ in compressor.layers(d)] if hasattr(compressor, "layers") else [compressor]
+    return d <= SMALL_LAYER * len(layers) and any(map(_codes_on_host, layers)) and all(map(is_built_in, layers))
+
+
+def _codes_on_host(compressor: Any) -> bool:
+    return getattr(compressor, "_codes_on_host", False) or any(map(_codes_on_host, made_of(compressor)))
 
 
 def checked_rows(x: Tensor) -> Tensor:

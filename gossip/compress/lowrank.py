@@ -10,6 +10,7 @@ from torch import Tensor
 
 from gossip import rng
 from gossip.compress.coding.codes import checked_key
+from gossip.compress.coding.screening import is_screened
 from gossip.compress.compressor import checked_rows
 from gossip.compress.surrogate import ROUNDS, Surrogate
 from gossip.devices import upload
@@ -78,13 +79,14 @@ class LowRank:
         M = M.reshape(m, a, b)
         Q = self.memory(x) if memory is None else memory
         zero = Q.square().sum(1, keepdim=True) == 0
-        if zero.any():
+        if (is_screened() and key is not None) or zero.any():  # drawing costs an accelerator less than a wait
             key = upload(checked_key(key, x, "LowRank"), x.device)
             Q = torch.where(zero, rng.normal(key, b * r, M.dtype).view(m, b, r), Q)
         P = orthonormal(M @ Q)
         Q = M.mT @ P
         Q_sent = Q.to(x.dtype)
-        refuse_non_finite(Q_sent.isfinite().flatten(1).all(1))
+        if not is_screened():
+            refuse_non_finite(Q_sent.isfinite().flatten(1).all(1))
         if memory is not None:
             memory.copy_(_unit(Q))
         return Factors(P.to(x.dtype), Q_sent, d)

@@ -8,6 +8,7 @@ from torch import Tensor
 
 from gossip.compress.coding.codes import Codes, Form, checked_key, random_codes
 from gossip.compress.coding.measure import norms, working_dtype
+from gossip.compress.coding.screening import is_screened
 from gossip.compress.compressor import checked_rows
 from gossip.network.payload import refuse_non_finite
 
@@ -58,7 +59,8 @@ class Moniqua:
         """Compress each row of (m, d); `key` (m,) is required."""
         x = checked_rows(x)
         key = checked_key(key, x, "Moniqua")
-        refuse_non_finite(norms(x, math.inf)[:, 0].isfinite())
+        if not is_screened():
+            refuse_non_finite(norms(x, math.inf)[:, 0].isfinite())
         count = 2 ** int(self.bits)
         form = Form(x.shape[1], count, count // 2, dtype=x.dtype, cyclic=True)
         unit = torch.full((len(x), 1), self.modulus / count, dtype=working_dtype(x.dtype), device=x.device)

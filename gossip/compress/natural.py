@@ -13,6 +13,7 @@ from gossip import rng
 from gossip.compress.coding.codes import checked_key
 from gossip.compress.coding.measure import norms, working_dtype
 from gossip.compress.coding.pack import Packer, code_bytes
+from gossip.compress.coding.screening import is_screened
 from gossip.compress.coding.tiles import (
     Buffers,
     Tile,
@@ -50,14 +51,8 @@ class Natural:
         """Compress each row of (m, d); `key` (m,) is required."""
         x = checked_rows(x)
         key, (m, d), dtype = checked_key(key, x, "Natural"), x.shape, working_dtype(x.dtype)
-        peak = norms(x, math.inf)[:, 0]
-        limit = 2.0 ** (math.frexp(torch.finfo(x.dtype).max)[1] - 1)
-        if not (peak <= limit).all():
-            refuse_non_finite(peak.isfinite())
-            raise ValueError(
-                f"A number of magnitude {float(peak.max()):.3g} is above {limit:.3g}. It would be rounded to infinity. Scale "
-                "the rows down."
-            )
+        if not is_screened():
+            _refuse_large(x)
         mantissa = _MANTISSA[dtype]
         integer = torch.int32 if dtype == torch.float32 else torch.int64
         base = 2 ** (8 * integer.itemsize - mantissa)
@@ -86,6 +81,18 @@ class Natural:
     def delta(self, d: int) -> float:
         """δ = 7/8."""
         return 7 / 8
+
+
+def _refuse_large(x: Tensor) -> None:
+    """Refuse rows that are not finite, or would not be after rounding."""
+    peak = norms(x, math.inf)[:, 0]
+    limit = 2.0 ** (math.frexp(torch.finfo(x.dtype).max)[1] - 1)
+    if not (peak <= limit).all():
+        refuse_non_finite(peak.isfinite())
+        raise ValueError(
+            f"A number of magnitude {float(peak.max()):.3g} is above {limit:.3g}. It would be rounded to infinity. Scale "
+            "the rows down."
+        )
 
 
 @dataclass(frozen=True)

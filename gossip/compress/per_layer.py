@@ -5,25 +5,28 @@ from __future__ import annotations
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
-from functools import cached_property
+from functools import cache, cached_property
+from itertools import groupby
 from typing import Any, cast
 
 import torch
 from torch import Tensor
 
 from gossip import rng
-from gossip.compress.compressor import compress, memory_of
+from gossip.compress.compressor import SMALL_LAYER, checked_rows, compress, memory_of
 from gossip.compress.identity import Identity
+from gossip.compress.stacks import Stack, compress_stacks, find_stacks, join_payloads, split_payload
 from gossip.compress.surrogate import Surrogate, surrogate_of
 from gossip.compress.topk import TopK
 from gossip.network.block import Block
-from gossip.network.payload import Payload
+from gossip.network.payload import Dense, NotFinite, Payload
 from gossip.state.layout import Layout
 
 
 class Layered(ABC):
-    """Compresses consecutive layers of a row separately."""
+    """Compresses consecutive layers of a row separately. An accelerator takes equal layers together, with the same result."""
 
     @abstractmethod
     def layers(self, d: int) -> list[tuple[Any, int]]:
@@ -39,11 +42,15 @@ class Layered(ABC):
         """Compress each row of (m, d); `key` (m,) is required if the compressor is random."""
         layers = self.layers(x.shape[1])
         sizes = tuple(size for _, size in layers)
-        payloads = []
-        for number, ((compressor, _), piece) in enumerate(zip(layers, x.split(sizes, 1))):
-            layer_key = None if key is None else rng.key(number, "layer", key)
-            payloads.append(compress(compressor, piece, layer_key, memory and memory[number]))
-        return Layers(tuple(payloads), sizes)
+        pieces = checked_rows(x).split(sizes, 1)
+        keys = [None if key is None else rng.key(number, "layer", key) for number in range(len(layers))]
+        memories = memory or [None] * len(layers)
+        if len(x) and not (x.is_cpu or x.is_meta):
+            stacks = find_stacks(layers)
+            with suppress(NotFinite):  # it names a row of a stack, so the loop below finds the worker's
+                return StackedLayers.of(stacks, compress_stacks(stacks, pieces, keys, memories), sizes)
+        compressors = [compressor for compressor, _ in layers]
+        return Layers(tuple(map(compress, compressors, pieces, keys, memories)), sizes)
 
 
 @dataclass(frozen=True)
@@ -93,13 +100,14 @@ class PerLayer(Layered):
                 "parameters. PerLayer needs the layout of this model. Pass layout=gossip.Layout.of(model)."
             )
         needs_matrix = hasattr(self.compressor, "shaped")
+        shaped = cache(lambda a, b: self.compressor.shaped(a, b))  # layers with the same compressor can be stacked
         result = []
         for shape in shapes:
             size = math.prod(shape)
             if not size or size < self.below or needs_matrix and self.shapes and len(shape) < 2:
                 result.append((self.small, size))
             elif needs_matrix and len(shape) >= 2:
-                result.append((self.compressor.shaped(shape[0], size // shape[0]), size))
+                result.append((shaped(shape[0], size // shape[0]), size))
             else:
                 result.append((self.compressor, size))
         return result
@@ -183,3 +191,53 @@ class Layers(Payload):
     def add_to(self, into: Tensor, scale: float = 1.0) -> None:
         for layer, piece in zip(self.layers, into.split(self.sizes, 1)):
             layer.add_to(piece, scale)
+
+
+@dataclass(frozen=True)
+class StackedLayers(Layers):
+    """The same message on an accelerator, which decodes each stack at once. The sender knows the payloads of the stacks."""
+
+    stacks: Sequence[Stack]
+    known_stacks: tuple[Payload, ...] | None = None
+
+    @classmethod
+    def of(cls, stacks: Sequence[Stack], payloads: tuple[Payload, ...], sizes: tuple[int, ...]) -> StackedLayers:
+        """The message with these payloads of its stacks."""
+        layers: dict[int, Payload] = {}
+        for stack, payload in zip(stacks, payloads):
+            layers.update(zip(stack.numbers, split_payload(payload, len(stack.numbers))))
+        return cls(tuple(layers[number] for number in range(len(sizes))), sizes, stacks, payloads)
+
+    def like(self, parts: tuple[Tensor, ...]) -> StackedLayers:
+        return StackedLayers(super().like(parts).layers, self.sizes, self.stacks)
+
+    @cached_property
+    def _runs(self) -> list[tuple[slice, Payload]]:
+        """Consecutive columns and their payload: that of a large layer, or the decompressed rows of all small ones in between."""
+        payloads = self.known_stacks or [join_payloads([self.layers[n] for n in s.numbers]) for s in self.stacks]
+        decoded: dict[int, Tensor] = {}
+        for stack, payload in zip(self.stacks, payloads):
+            if stack.size <= SMALL_LAYER:
+                decoded.update(zip(stack.numbers, payload.dense().chunk(len(stack.numbers))))
+        runs, stop = [], 0
+        for is_small, run in groupby(range(len(self.sizes)), decoded.__contains__):
+            if is_small:
+                rows = torch.cat([decoded[number] for number in run], 1)
+                parts = [(Dense(rows), rows.shape[1])]
+            else:
+                parts = [(self.layers[number], self.sizes[number]) for number in run]
+            for payload, size in parts:
+                stop += size
+                runs.append((slice(stop - size, stop), payload))
+        return runs
+
+    def dense(self) -> Tensor:
+        return torch.cat([payload.dense() for _, payload in self._runs], 1)
+
+    def add_into(self, into: Tensor, block: Block, scale: float = 1.0) -> None:
+        for columns, payload in self._runs:
+            payload.add_into(into[:, columns], block, scale)
+
+    def add_to(self, into: Tensor, scale: float = 1.0) -> None:
+        for columns, payload in self._runs:
+            payload.add_to(into[:, columns], scale)

@@ -8,6 +8,7 @@ from torch import Tensor
 
 from gossip import rng
 from gossip.compress.coding.codes import checked_key
+from gossip.compress.coding.screening import is_screened
 from gossip.compress.coding.sparse import Sparse
 from gossip.compress.compressor import Indexed, check_ratio, checked_rows, kept
 from gossip.devices import upload
@@ -52,7 +53,8 @@ class RandK:
         values = x.gather(1, index)
         if self.unbiased:
             values.mul_(d / max(1, k))
-        refuse_in(values)
+        if not is_screened():
+            refuse_in(values)
         return Keyed(values, upload(key, x.device)[:, None], d, index)
 
     @property

@@ -48,6 +48,7 @@ class RangeCoded:
     """
 
     compressor: Any = TopK()
+    _codes_on_host = True
 
     def memory(self, x: Tensor) -> Any:
         """The memory of the compressor."""

@@ -8,8 +8,9 @@ from torch import Tensor
 from gossip.compress.coding import quantize
 from gossip.compress.coding.blocks import round_blocks
 from gossip.compress.coding.codes import Codes, Form, sign_bits
+from gossip.compress.coding.index import pack_bits
 from gossip.compress.coding.measure import in_range, scaled_back, working_dtype
-from gossip.compress.coding.tiles import check_bucket
+from gossip.compress.coding.tiles import check_bucket, tile_size
 from gossip.compress.compressor import checked_rows
 from gossip.devices import widest
 
@@ -59,6 +60,9 @@ class Sign:
             return Codes(*parts, form)
 
         def measure(y: Tensor) -> Tensor:
+            if not y.is_cpu and y.dtype == working_dtype(y.dtype) and 0 < y.numel() <= tile_size(y.device):
+                packed[:] = [pack_bits(y >= 0)]  # a single tile needs no buffers, which saves half of the kernels
+                return y.abs().sum(1, keepdim=True)
             total = torch.zeros(len(y), 1, dtype=widest(y.device), device=y.device)
             packed[:] = [sign_bits(y, total=total)]
             return total

@@ -46,6 +46,7 @@ class Threshold:
     threshold: float = 0.5
     ratio: float = 0.1
     relative: bool = True
+    _codes_on_host = True
 
     def __post_init__(self) -> None:
         check_ratio(self.ratio)

@@ -10,6 +10,7 @@ from torch import Tensor
 
 from gossip.compress.coding import sparse_kernel
 from gossip.compress.coding.index import columns_of_ones, running_count
+from gossip.compress.coding.screening import is_screened
 from gossip.compress.coding.sparse import check_indices, sparse
 from gossip.compress.compressor import check_ratio, checked_rows, kept
 from gossip.compress.surrogate import Surrogate, of_sparsifier
@@ -64,16 +65,14 @@ class TopK:
         for count, size in self._chunks(d):
             part = x[:, start : start + count * size].reshape(len(x) * count, size)
             index, values = largest(part, k := kept(self.ratio, size))
-            offsets = start + size * torch.arange(count, device=x.device)[:, None]
-            chunks.append(
-                (
-                    (index.reshape(len(x), count, k).contiguous().add_(offsets)).flatten(1),
-                    values.view(len(x), count * k),
-                )
-            )
+            index = index.reshape(len(x), count, k).contiguous()
+            if start or count > 1:
+                index += start + size * torch.arange(count, device=x.device)[:, None]
+            chunks.append((index.flatten(1), values.view(len(x), count * k)))
             start += count * size
         index, values = chunks[0] if len(chunks) == 1 else (torch.cat(pieces, 1) for pieces in zip(*chunks))
-        refuse_in(values)
+        if not is_screened():
+            refuse_in(values)
         return sparse(values, index, d, self.indices)
 
     def _chunks(self, d: int) -> list[tuple[int, int]]:
@@ -160,7 +159,8 @@ def _numbers(bits: np.ndarray, dtype: torch.dtype) -> Tensor:
 
 def _of_rows(magnitude: Tensor, k: int) -> Tensor:
     """(m, k) ascending indices of the k largest, for all rows at once; the host reads nothing. NaN counts as the largest."""
-    magnitude = magnitude.nan_to_num(nan=torch.inf, posinf=torch.inf)
+    if not is_screened():
+        magnitude = magnitude.nan_to_num(nan=torch.inf, posinf=torch.inf)
     top = magnitude.topk(k, dim=1, sorted=False).values
     threshold = top.amin(1, keepdim=True)
     tied = magnitude == threshold

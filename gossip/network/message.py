@@ -131,8 +131,11 @@ class Packet:
     def pack(self, last: Tensor, used: Tensor) -> None:
         """Fill the last part with the first `used` (rows,) bytes of each row of `last` (rows, capacity), without gaps."""
         stop = self._last_part_start
+        in_background = (
+            not last.is_cpu and self.buffer.is_cpu and self.buffer.is_pinned()
+        )  # `Message.fill` waits for it
         for row, size in zip(last, used.tolist()):
-            self.buffer[stop : stop + size].copy_(row[:size])
+            self.buffer[stop : stop + size].copy_(row[:size], non_blocking=in_background)
             stop += size
         self.length, self.varies = stop, True
 

@@ -1,15 +1,18 @@
-"""Kernels, host waits and copied bytes of a wrapped step on the emulated accelerator, in a ring of three."""
+"""Kernels, host waits and copied bytes on the emulated accelerator: of a wrapped step, and of a simulated round."""
 
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
+import numpy as np
 import torch
 
 import gossip
 import graphs
+from experiments import train
 from tests.support import emulator, values
 from tests.support.accelerator import launch_on_accelerator
+from tests.support.configs import config
 
 from .harness import Row, at_most
 from .transformer import block_shapes
@@ -29,6 +32,40 @@ AVERAGES = {
     "2-bit DiLoCo": (gossip.DiLoCo(compressor=gossip.NearestRounding()), 1),
     "DiLoCo, local step": (gossip.DiLoCo(), 500),
 }
+
+STUDY = (
+    "study=choco_cifar10 batch=2 epochs=null warmup_epochs=0 optimizer.lr=0.01 evaluate_workers=false batchnorm=pool "
+    "evaluate_every_epochs=1000 checkpoint_every=0 track=off progress=false"
+)
+# name → (options, most kernels, most host waits) of a round of ResNet-20
+ROUNDS = {
+    "D-PSGD, 16 workers": ("n=16", 554, 0),
+    "bf16, 16 workers": ("n=16 precision=bf16", 900, 0),
+    "bf16, 64 workers": ("n=64 precision=bf16", 900, 0),
+    "CHOCO, signs, 16 workers": ("n=16 recipe=choco_sign", 700, 1),
+    "CHOCO, top-k, 16 workers": ("n=16 recipe=choco_topk algorithm.gamma=0.04", 1000, 1),
+}
+
+
+def write_cifar10(folder: Path, per_batch: int) -> None:
+    """Random images in the files of CIFAR-10."""
+    generator = np.random.default_rng(0)
+    for name, count in [("test_batch", 10)] + [(f"data_batch_{k}", per_batch) for k in range(1, 6)]:
+        images = generator.integers(0, 256, (count, 3073), dtype=np.uint8)
+        images[:, 0] = np.arange(count) % 10
+        images.tofile(folder / f"{name}.bin")
+
+
+def count_round(rank: int, size: int, store: str, kind: str, folder: Path, options: str) -> dict[str, int]:
+    """The counts of one round of the command: those of three rounds less those of two. A first run fills the caches."""
+    write_cifar10(folder, 120)
+    totals = []
+    for rounds in (1, 2, 3):
+        words = f"{STUDY} task.path={folder} device={kind} {options} rounds={rounds}".split()
+        with emulator.counting() as counts:
+            train.run(config(*words), folder / str(rounds), 1)
+        totals.append(counts)
+    return {key: totals[2][key] - totals[1][key] for key in ("kernels", "waits")}
 
 
 def count_waits(rank: int, size: int, store: str, kind: str) -> dict[str, int]:
@@ -96,6 +133,11 @@ def counted(backend: str, d: int = PARAMETERS) -> dict[str, dict[str, int]]:
 
 def rows() -> Iterator[Row]:
     """The part of the table about accelerators."""
+    for name, (options, kernels, waits) in ROUNDS.items():
+        with tempfile.TemporaryDirectory() as folder:
+            counts = values(launch_on_accelerator(count_round, 1, Path(folder), Path(folder), options))[0]
+        yield at_most(f"ResNet-20, {name}: kernels", "a round", counts["kernels"], kernels)
+        yield at_most(f"ResNet-20, {name}: host waits", "a round", counts["waits"], waits)
     for name, counts in counted("nccl").items():
         yield at_most(f"{name}, 11 M parameters, NCCL: kernels", "a step", counts["kernels"], 150)
         detail = f"{counts['transfers']} of them for the arrival of messages"

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from functools import cache
+
 import numpy as np
 import torch
 from torch import Tensor
@@ -41,7 +43,7 @@ def pack(index: Tensor, d: int) -> Tensor:
         return packed
     high = _bitmap((index >> l) + torch.arange(k, device=index.device), _high_bits(d, k, l))
     small = index.to(torch.int32) if l < 31 else index  # only the low bits are needed
-    planes = (small[:, None] & (1 << torch.arange(l, dtype=small.dtype, device=index.device))[:, None]).bool()
+    planes = (small[:, None] & _masks(l, small.dtype, index.device)).bool()
     return torch.cat((pack_bits(high), pack_bits(planes.flatten(1))), 1)
 
 
@@ -73,16 +75,30 @@ def pack_bits(bits: Tensor) -> Tensor:
     """(m, b) bool to (m, ⌈b/8⌉) uint8, lowest bit first."""
     if bits.device.type == "cpu":
         return torch.from_numpy(np.packbits(bits.numpy(), axis=1, bitorder="little"))
-    octets = torch.nn.functional.pad(bits.to(torch.uint8), (0, -bits.shape[1] % 8)).unflatten(1, (-1, 8))
-    return (octets << torch.arange(8, dtype=torch.uint8, device=bits.device)).sum(2, dtype=torch.uint8)
+    octets = bits.view(torch.uint8)
+    if padding := -bits.shape[1] % 8:
+        octets = torch.nn.functional.pad(octets, (0, padding))
+    return (octets.unflatten(1, (-1, 8)) << _places(bits.device)).sum(2, dtype=torch.uint8)
 
 
 def unpack_bits(packed: Tensor, count: int) -> Tensor:
     """(m, ⌈b/8⌉) uint8 to (m, b) zeros and ones in uint8."""
     if packed.device.type == "cpu":
         return torch.from_numpy(np.unpackbits(packed.numpy(), axis=1, count=count, bitorder="little"))
-    bits = (packed[:, :, None] >> torch.arange(8, dtype=torch.uint8, device=packed.device)) & 1
+    bits = (packed[:, :, None] >> _places(packed.device)) & 1
     return bits.flatten(1)[:, :count]
+
+
+@cache
+def _places(device: torch.device) -> Tensor:
+    """The places 0 to 7 of the bits of a byte."""
+    return torch.arange(8, dtype=torch.uint8, device=device)
+
+
+@cache
+def _masks(l: int, dtype: torch.dtype, device: torch.device) -> Tensor:
+    """(l, 1): the masks of the l lowest bits."""
+    return (1 << torch.arange(l, dtype=dtype, device=device))[:, None]
 
 
 def _high_bits(d: int, k: int, l: int) -> int:

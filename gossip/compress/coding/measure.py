@@ -11,6 +11,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from gossip.compress.coding.screening import is_screened
 from gossip.compress.coding.tiles import (
     TILE,
     Buffers,
@@ -106,6 +107,8 @@ def in_range(x: Tensor, measure: Callable[[Tensor], Tensor]) -> tuple[Tensor, Te
     """
     x = x if x.stride(1) == 1 or x.shape[1] == 1 else x.contiguous()
     size, limit = measure(x), safe_limit(x.dtype)
+    if is_screened():
+        return x, size, None
     if size.numel() and x.is_cpu:  # a shortcut, which would make the host wait for an accelerator twice
         least, most = size.abs().aminmax()
         if (least >= limit**-0.5) & (most <= limit):
