@@ -60,8 +60,24 @@ def _is_fedavg(config: Config) -> bool:
     return class_of(algorithm) == "FedAvg" or algorithm.keys() >= {"count", "samples"}
 
 
-def _has_cut(config: Config) -> bool:
-    return any(class_of(part) == "Cut" for part in _list_parts(config.get("faults")))
+def _weighs_statistics_anew(config: Config) -> bool:
+    """Whether the model may have BatchNorm, and is handed on or has workers that count unequally."""
+    algorithm = _get_part(config, "algorithm")
+    may_hand_on = _is_fedavg(config) or is_walk(algorithm) or not _is_built_in(algorithm)
+    return (may_hand_on or config.get("objective") == "samples") and may_have_batchnorm(config)
+
+
+def _feels_cut_anew(config: Config) -> bool:
+    """Whether a link is cut that the run may not use, or over which SlowMo gossips."""
+    faults, algorithm = {class_of(part) for part in _list_parts(config.get("faults"))}, _get_part(config, "algorithm")
+    if "Cut" not in faults:
+        return False
+    if _is_fedavg(config) or not _is_built_in(algorithm) or "Kill" in faults:
+        return True
+    if class_of(algorithm) == "SlowMo":
+        return algorithm.get("period", 1) != 1
+    mixing = {class_of(part) for part in _list_parts(config.get("schedule"))}
+    return "as_schedule" not in mixing or bool(mixing & {"fdla", "given"})  # these may leave out edges of the topology
 
 
 def _has_own_optimizer(config: Config) -> bool:
@@ -103,8 +119,8 @@ def _takes_fastest_average(config: Config) -> bool:
 
 CORRECTIONS = (
     Correction(1, "FedAvg under objective=samples", lambda c: _is_fedavg(c) and c.get("objective") == "samples"),
-    Correction(1, "FedAvg's BatchNorm statistics", lambda c: _is_fedavg(c) and may_have_batchnorm(c)),
-    Correction(1, "FedAvg with a cut link", lambda c: _is_fedavg(c) and _has_cut(c)),
+    Correction(1, "whose BatchNorm statistics count", _weighs_statistics_anew),
+    Correction(1, "which methods feel a cut link", _feels_cut_anew),
     Correction(1, "optimizers that count steps, with idle workers", _steps_own_optimizer_with_idle_workers),
     Correction(1, "optimizers that count steps, with a scheduler", _schedules_own_optimizer_without_rounds),
     Correction(1, "optimizers that overwrite a tracked gradient", _tracks_with_own_optimizer),
