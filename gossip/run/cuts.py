@@ -37,7 +37,8 @@ class Cuts:
         self._name = type(algorithm).__name__
         self._planned = [(min(each.link), max(each.link)) for each in faults.events if isinstance(each, Cut)]
         self.present: CutLinks = frozenset()
-        self.on_graph = not algorithm.averages_all or algorithm.get_collective() in ("graph", "neighbours")
+        self._averages_directly = algorithm.averages_all and algorithm.get_collective() not in ("graph", "neighbours")
+        self.on_graph = not self._averages_directly
         self._has_own_links = False  # whether `init` has said that the algorithm sends along its own links alone
         self._has_warned = False
         self._checked: Edges | None = None  # the last messages, which a fixed graph repeats
@@ -86,6 +87,8 @@ class Cuts:
 
     def needs_restart(self, engine: Rounds) -> bool:
         """Whether the algorithm's state may depend on the graph. It does not if only other links were used."""
+        if self._averages_directly and not self._algorithm.requires:  # it may gossip too, but on any W in any round
+            return False
         return engine.used_graph or not (engine.used_own_links or self._has_own_links)
 
     def set_present(self, cut: CutLinks) -> None:

@@ -150,3 +150,11 @@ def test_a_server_goes_round_a_cut_line_and_pays(first, caplog):
     assert torch.equal(cut.bits, whole.bits)
     assert cut.simulated > whole.simulated
     assert not caplog.text
+
+
+def test_slowmo_gossips_round_a_cut_and_keeps_its_momentum():
+    algorithm, ring = gossip.SlowMo(sgd(), period=2), SCHEDULES["ring"]
+    path = graphs.metropolis(graphs.path(N))
+    cut = finish(start(algorithm, ring, Cut((0, N - 1), 2, 4)))
+    by_hand = finish(start(algorithm, graphs.cycle([ring(0), ring(0), path, path, ring(0), ring(0)])))
+    torch.testing.assert_close(cut.models, by_hand.models)
