@@ -290,8 +290,12 @@ def _refuse_unless_fitting(table: dict[str, Any], nodes: dict[str, Tensor | RowO
     for name, node in nodes.items():
         if type(node) is LocalOptimizer:
             saved_buffers = {k: v for k, v in table["leaves"].items() if k.startswith(f"{name}.")}
+            (rows,) = node.optimizer.param_groups[0]["params"]
             with explain_load_errors(name):
-                buffers = {} if name in table.get("reset", ()) else node.after_a_step(table["plain"][name])
+                first = node.take(
+                    torch.arange(len(rows))[:1]
+                )  # a trial of all rows would need more memory than training
+                buffers = {} if name in table.get("reset", ()) else first.after_a_step(table["plain"][name])
             _refuse_other_leaves(saved_buffers, {f"{name}.{k}": v for k, v in buffers.items()})
 
 
