@@ -33,6 +33,7 @@ from gossip.run.options import RunOptions
 from gossip.run.preparation import check_run, prepare_run, weigh_samples_once
 from gossip.run.rehearsal import ModelWithoutData
 from gossip.state.buffers import should_mix
+from gossip.state.heap import reuse_large_blocks
 from gossip.state.memory import keep_freed_memory
 from gossip.state.metrics import gather_metrics
 from gossip.step_size.search import prepare
@@ -338,7 +339,9 @@ class _Simulation:
                 'buffers="local".'
             )
         if self.clock is None:
-            return LockstepRun(task, algorithm, self.schedule, x, dataclasses.replace(options, cost=cost)), buffers
+            lockstep = LockstepRun(task, algorithm, self.schedule, x, dataclasses.replace(options, cost=cost))
+            reuse_large_blocks(lockstep, x)
+            return lockstep, buffers
         buffers.reset()
         gradient: Any = getattr(task, "gradient", task)
         local_steps = cast("int", options.local_steps)

@@ -3,6 +3,8 @@
 import resource
 import time
 from collections.abc import Iterator
+from itertools import pairwise
+from statistics import median
 
 import torch
 from torch import nn
@@ -67,6 +69,25 @@ def compressed_average(n: int, d: int = 7850) -> tuple[float, float]:
     return time.process_time() - began, (resource.getrusage(resource.RUSAGE_SELF).ru_maxrss - before) * 1024 / g.nbytes
 
 
+AVERAGES = {
+    "all-reduce": gossip.AllReduce(),
+    "all-reduce with 4 bits": gossip.CompressedAllReduce(compressor=gossip.NearestRounding(bits=4)),
+}
+
+
+def time_round(name: str, n: int, d: int = 55_050) -> float:
+    """The median processor seconds of a round, with a gradient function that allocates its result."""
+    torch.set_num_threads(1)
+    targets, times = torch.randn(n, d), []
+
+    def gradient(x: torch.Tensor, *_: object) -> torch.Tensor:
+        times.append(time.process_time())
+        return x - targets
+
+    list(gossip.simulate(gradient, AVERAGES[name], graphs.ring(n), 20, x0=torch.zeros(d), every=20))
+    return median(after - before for before, after in pairwise(times))
+
+
 def rows() -> Iterator[Row]:
     """The part of the table about many workers."""
     for name in ALGORITHMS:
@@ -81,6 +102,9 @@ def rows() -> Iterator[Row]:
     figure = "DiLoCo with 4 bits and a cost, n=500, d=7,850"
     yield at_most(f"time, {figure}", "n=50", many / few, 12, f"{many:.2g} against {few:.2g} s")
     yield at_most(f"peak memory, {figure}", "the models", times, 12)
+    for name in AVERAGES:
+        many, few = (in_a_process(f"scale.time_round({name!r}, {n})") for n in (500, 50))
+        yield at_most(f"a round, {name}, n=500, d=55,050", "n=50", many / few, 14, f"{many:.2g} against {few:.2g} s")
     began = time.perf_counter()
     gossip.consensus(torch.randn(100_000, 10), graphs.random_regular(100_000, 4), rounds=20)
     taken = time.perf_counter() - began
