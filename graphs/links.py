@@ -16,6 +16,7 @@ from torch import Tensor
 from graphs import delimited
 from graphs.io.edge_checks import check_cut_text
 from graphs.io.edge_ends import names_ends
+from graphs.io.graph_formats import MAP_SUFFIXES, find_suffix
 from graphs.io.link_list import FIBRE, read_links
 from graphs.limits import check_memory
 from graphs.numbers import floats, whole, within
@@ -253,6 +254,7 @@ def table(
     names: Sequence[str] | None = None,
     bandwidth: float | None = None,
     latency: float | None = None,
+    physical: bool = False,
 ) -> Links:
     """Links from a file with one link a line: source, target, latency in seconds, bandwidth in bytes per second.
 
@@ -269,6 +271,7 @@ def table(
         names: `topology.names`, if the file names its hosts. Otherwise they are numbered in the order of their appearance.
         bandwidth: bytes per second of every link, for a file that has only latencies.
         latency: seconds of every link, for a file that has none. A column such as length_km gives those of light in glass.
+        physical: whether the lines of the file are cables, as for `routed`. Then an equal repeated line gets a warning, too.
 
     If a link has several lines, the last one counts, with a warning if they differ.
 
@@ -285,6 +288,11 @@ def table(
             f"path={str(path)!r} is no file. It has a line per link: source, target, latency, bandwidth. Give the path of "
             "one."
         )
+    if find_suffix(path) in MAP_SUFFIXES:
+        raise ValueError(
+            f"{path.name} is a map of a physical network. A file of links has one pair of workers in each line. Read a map with "
+            "gossip.routed(path), or with cost=routed cost.links.path=FILE."
+        )
     if bandwidth is not None and not (isinstance(bandwidth, Real) and float(bandwidth) > 0):
         raise ValueError(
             f"bandwidth is {bandwidth!r}. It is a number of bytes per second above 0. Give one, such as 125e6."
@@ -296,7 +304,7 @@ def table(
     check_cut_text(sheet)
     lines: list[tuple[int, int, float, float]] = []
     if sheet.lines:
-        lines, n = read_links(sheet, n, renumber, names, bandwidth, latency)
+        lines, n = read_links(sheet, n, renumber, names, bandwidth, latency, physical)
     elif n is None:
         raise ValueError(
             f"{path.name} names no link. It has a line per link: source, target, latency, bandwidth. Add them."

@@ -1,16 +1,22 @@
-"""The physical network of `cost=routed`: the run's topology, another one by its name, or a file of lines."""
+"""The physical network of `cost=routed`: the run's topology, another one by its name, a map, or a file of lines."""
 
+import math
+import warnings
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 from hydra.utils import instantiate
 from omegaconf import OmegaConf
 
 import graphs
 from experiments.run_config import RunConfig
-from graphs.routed_links import RoutedLinks
+from graphs.delimited.sheet import add_report, is_reporting
+from graphs.io.maps import get_map
+from graphs.routed_links import Assumed, RoutedLinks, build_links
 
 TOPOLOGIES = Path(__file__).parent.parent / "conf" / "topology"
+DEFAULT_RATE = 12.5e6  # bytes per second, as in routed.yaml
 
 
 def routed(
@@ -20,18 +26,55 @@ def routed(
 
     Args:
         topology: the network, or the name of a choice of `topology=`.
-        path: a file of lines, which is the network instead. If it names its sites, they are numbered as in `topology`.
+        path: a map or a file of lines, which is the network instead. If it names its sites, they are numbered as in `topology`.
         options: of the named topology, or of the file's reader.
 
     >>> routed("geant", None, 27, bandwidth=12.5e6, latency=None, year=2001).lines.n
     27
     """
+    network: graphs.Topology | str
     if path is not None:
-        options.setdefault("names", getattr(topology, "names", None))
-        return graphs.routed(path, bandwidth, latency, n=n, **options)
-    if isinstance(topology, str):
-        return graphs.routed(_build_topology(topology, n, options), bandwidth, latency)
-    return graphs.routed(topology, bandwidth, latency, **options)
+        network, options = path, {"n": n, "names": getattr(topology, "names", None), **options}
+    elif isinstance(topology, str):
+        network, options = _build_topology(topology, n, options), {}
+    else:
+        network = topology
+    links, assumed = build_links(network, bandwidth, latency, options, default_rate=DEFAULT_RATE, prefix="cost.links.")
+    add_report(describe_lines(links, assumed, has_own_rates=path is not None or bandwidth is None))
+    if assumed.doubts and not is_reporting():  # as in the planner
+        warnings.warn(" ".join(assumed.doubts), stacklevel=2)
+    return links
+
+
+def describe_lines(links: RoutedLinks, assumed: Assumed, has_own_rates: bool) -> str:
+    """One line with the range of a network's latencies and rates, and how many of them are assumed.
+
+    Args:
+        has_own_rates: whether the rates that a map states are used.
+    """
+    lines = links.lines
+    directions = 1 if lines.topology.directed else 2
+    if not len(lines.source):
+        return "routed network: one site, and no lines"
+
+    def describe(values: np.ndarray, unit: str, count: int) -> str:
+        low, high = (f"{float(f'{value:.3g}'):,g}" for value in (values.min(), values.max()))
+        extent = low if low == high else f"{low} to {high}"
+        return f"{extent} {unit} ({'all' if count == len(values) else math.ceil(count / directions) or 'none'} assumed)"
+
+    notes, found = list(assumed.doubts), None if links.underlay is None else get_map(links.underlay)
+    if found is None and assumed.latencies and not lines.latency.any():
+        notes.append("The option cost.links.latency gives the lines a latency.")
+    if found is not None and not has_own_rates and (found.has_rates or found.without_unit):
+        notes.append(f"To use the speeds that the map gives, add cost.links.path={found.path}.")
+    if found is not None and found.junctions:
+        notes.append(f"Of the sites, {len(found.junctions)} are junctions in the map, and have a worker all the same.")
+    summary = (
+        f"routed network: {lines.n} sites, {len(lines.source) // directions} lines; "
+        f"latency {describe(1e3 * lines.latency, 'ms', assumed.latencies)}; "
+        f"rate {describe(8e-6 * lines.bandwidth, 'Mbit/s', assumed.rates)}."
+    )
+    return " ".join([summary, *notes])
 
 
 def _build_topology(name: str, n: int, options: dict[str, Any]) -> graphs.Topology:

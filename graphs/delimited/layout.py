@@ -67,7 +67,25 @@ def find_separator(lines: Iterable[str]) -> str:
         return len(split) + max(Counter(split).values())
 
     best = max((separator for separator in SEPARATORS if separator != " "), key=score)
+    if best == "," and _has_commas_in_names(sample):
+        return " "
     return best if score(best) and not (best == "\t" and _is_spaced(sample)) else " "
+
+
+def _has_commas_in_names(lines: Sequence[str]) -> bool:
+    """Whether each line has two names and then numbers, all separated by spaces, and its commas stand inside the names.
+
+    >>> _has_commas_in_names(["Lyon,+France Graz,+Austria 4"]), _has_commas_in_names(["rack 1,rack 2"])
+    (True, False)
+    """
+    rows = [line.split() for line in lines]
+    if len({len(row) for row in rows}) > 1 or len(rows[0]) < 3:
+        return False
+    if "," not in lines[0] and all(map(is_word, rows[0])):  # a header
+        rows = rows[1:]
+    parts = (part for row in rows for name in row[:2] for part in name.split(","))
+    has_numbers = all(re.fullmatch(_PLAIN, cell) for row in rows for cell in row[2:])
+    return has_numbers and all(map(is_word, parts)) and any("," in row[0] and "," in row[1] for row in rows)
 
 
 def _is_spaced(lines: Sequence[str]) -> bool:

@@ -185,6 +185,7 @@ class Sheet:
                 raise ValueError(f"{self.path}: column {self.name(k)} mixes decimal marks or units. Write all alike.")
             raise ValueError(
                 f"{self.where(row)}: the {what} {cells[row]!r:.60} is no number. Correct or remove the line."
+                + f" If it holds two cells, set {self.prefix}separator." * bool(re.search(r"\S\s+[\d.]+$", cells[row]))
             )
         return values.astype(np.float64)
 

@@ -4,19 +4,18 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from graphs import delimited
-from graphs.delimited.decoding import OPENERS
 from graphs.delimited.sheet import is_reporting
 from graphs.io import edge_checks, notations
 from graphs.io.edge_ends import names_ends
 from graphs.io.edge_list import read_edges
-from graphs.io.graph_formats import read_graph
+from graphs.io.graph_formats import MAP_SUFFIXES, find_suffix, read_graph
 from graphs.io.matrix_files import STORED, read_stored_matrix, read_text_matrix
 from graphs.topology import Topology
 
 __all__ = ["from_file"]
 
 _TEXT = (".csv", ".tsv", ".txt", ".edges", ".edgelist", ".adjlist", ".dot", ".gv")
-SUFFIXES = (".graphml", ".gml", *STORED, *_TEXT)
+SUFFIXES = (*MAP_SUFFIXES, *STORED, *_TEXT)
 
 
 def from_file(
@@ -55,7 +54,8 @@ def from_file(
     skipped. Labels that are no numbers are numbered in the order in which they appear. The name of the column of lengths may have
     a unit, as in `length_m`. A third column without a name can serve as weights if no value is larger than 1.
 
-    If every node of a GraphML or GML file has a latitude and a longitude, the edges get their great-circle lengths.
+    In a GraphML or GML file, the length of an edge is its `length`, or else the great circle between the coordinates of its
+    nodes, or else its `dist` or `distance`. The topology has `lengths` only if all are known, but `routed` uses those that are.
 
     Args:
         path: the file.
@@ -76,7 +76,7 @@ def from_file(
     path = Path(path).expanduser()
     if not path.is_file():
         raise ValueError(f"{str(path)!r} is no file. Give the path of an edge list, a GraphML file or a matrix.")
-    suffix = (path.with_suffix("") if path.suffix.lower() in OPENERS else path).suffix.lower()
+    suffix = find_suffix(path)
     if suffix not in SUFFIXES:
         raise ValueError(f"{path.name!r} ends in {suffix!r}. Use one of {', '.join(SUFFIXES)}.")
     if suffix in STORED:

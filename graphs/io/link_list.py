@@ -42,6 +42,7 @@ def read_links(
     names: Sequence[str] | None,
     bandwidth: float | None = None,
     latency: float | None = None,
+    physical: bool = False,
 ) -> tuple[list[tuple[int, int, float, float]], int]:
     """(source, target, seconds, bytes per second) of each row, and the number of workers. See `graphs.links.table`."""
     _refuse_matrix(sheet)
@@ -95,7 +96,7 @@ def read_links(
     sheet.notes += [f"{role} from column {sheet.name(columns[role])}" for role in (*ENDS, *_ROLES) if role in columns]
     ids, n, _ = worker_numbers(sheet, [int(end) for end in ends.flat], n, renumber)
     links = list(zip(ids[::2], ids[1::2], seconds.tolist(), rates.tolist()))
-    _warn_of_repeats(sheet, links)
+    _warn_of_repeats(sheet, links, physical)
     return links, n
 
 
@@ -136,8 +137,8 @@ def _refuse_matrix(sheet: Sheet) -> None:
     )
 
 
-def _warn_of_repeats(sheet: Sheet, links: list[tuple[int, int, float, float]]) -> None:
-    """Warn if the lines of one link differ, as only the last one counts."""
+def _warn_of_repeats(sheet: Sheet, links: list[tuple[int, int, float, float]], physical: bool) -> None:
+    """Warn if the lines of one link differ, or may be parallel cables, as only the last one counts."""
     rows: dict[tuple[int, int], list[int]] = {}
     for row, (source, target, _, _) in enumerate(links):
         rows.setdefault((source, target), []).append(row)
@@ -149,7 +150,14 @@ def _warn_of_repeats(sheet: Sheet, links: list[tuple[int, int, float, float]]) -
             f"line {sheet.lines[last]}",
             f"the link of line {sheet.lines[first]} is repeated with other values (such links: {len(repeated)}). The last line "
             f"counts: {links[last][2]:g} s and {links[last][3]:g} B/s, where the median is {median[0]:g} s and {median[1]:g} "
-            "B/s. Keep one line for each link.",
+            "B/s. Keep one line for each link." + " For parallel cables, give it the sum of their rates." * physical,
+        )
+    equal = [own for (i, j), own in rows.items() if i != j and len(own) > 1 and len({links[row] for row in own}) == 1]
+    if physical and equal:
+        sheet.warn(
+            f"line {sheet.lines[equal[0][-1]]}",
+            f"the link of line {sheet.lines[equal[0][0]]} is repeated (such links: {len(equal)}), and counts as one cable. For "
+            "parallel cables, write one line with the sum of their rates.",
         )
 
 

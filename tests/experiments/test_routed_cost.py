@@ -10,6 +10,7 @@ from experiments.planning.report import scaled
 from experiments.planning.sources import fix_network
 from experiments.runners.building import build
 from gossip.planning.candidates import choices
+from tests.graphs.io.test_maps import speed, write_map
 from tests.support import configs
 
 
@@ -20,6 +21,31 @@ def lines_of(*options):
 def test_the_network_is_the_topology_or_another_by_name():
     assert lines_of("cost=routed", "n=9").topology == graphs.ring(9)
     assert lines_of("cost=routed", "n=9", "cost.links.topology=torus").topology.digest == graphs.torus(n=9).digest
+
+
+def summary_of(*options):
+    (line,) = [
+        line for line in build(configs.config("task=quadratic", "cost=routed", *options)).read if "routed" in line[:6]
+    ]
+    return line.removeprefix("routed network: ")
+
+
+def test_a_run_says_what_it_has_assumed(tmp_path):
+    assert summary_of("n=4") == (
+        "4 sites, 4 lines; latency 0 ms (all assumed); rate 100 Mbit/s (all assumed). The option cost.links.latency gives the "
+        "lines a latency."
+    )
+    edges = [("A", "B", speed(1)), ("B", "C", speed(10)), ("C", "D", speed(0.155))]
+    path = write_map(tmp_path, {"A": 0, "B": 9, "C": 36, "D": {}}, edges)
+    known = "4 sites, 3 lines; latency 5 to 15 ms (1 assumed); "
+    assert summary_of("n=4", f"cost.links.path='{path}'").startswith(
+        f"{known}rate 155 to 10,000 Mbit/s (none assumed)."
+    )
+    line = summary_of("n=4", "topology=file", f"topology.path='{path}'")
+    assert line.startswith(f"{known}rate 100 Mbit/s (all assumed).")
+    assert line.endswith(f"add cost.links.path={path}.")
+    path = write_map(tmp_path, {"A": 0, "B": 9}, [("A", "B", {})])
+    assert lines_of("cost=routed", "n=2", f"cost.links.path='{path}'").bandwidth.tolist() == [12.5e6] * 2
 
 
 @pytest.mark.parametrize("topology", [graphs.abilene(), graphs.ring(5, directed=True)])

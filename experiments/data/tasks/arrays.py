@@ -23,6 +23,9 @@ def arrays(path: str, kind: str = "auto", test: float = 0.2, split_seed: int = 0
     file = existing(path)
     try:
         with open(file, "rb") as opened:  # numpy itself would leave a damaged file open
+            if not opened.read(6).startswith((b"PK", b"\x93NUMPY")):  # numpy would take any other file for a pickle
+                raise ValueError("it is no .npz file")
+            opened.seek(0)
             archive = np.load(opened, allow_pickle=False)
             if not isinstance(archive, np.lib.npyio.NpzFile):
                 raise ValueError("it is a single array")

@@ -171,6 +171,9 @@ def test_a_packed_file_that_was_cut_or_damaged_is_named(tmp_path):
     (tmp_path / "a.npz").write_bytes(whole[: len(whole) // 2])
     with pytest.raises(ValueError, match="a.npz cannot be read"):
         arrays.arrays(str(tmp_path / "a.npz"), n=2)
+    (tmp_path / "a.json").write_text('{"users": []}')
+    with pytest.raises(ValueError, match=r"a.json cannot be read \(it is no .npz file\)"):
+        arrays.arrays(str(tmp_path / "a.json"), n=2)
     with open(tmp_path / "a.npz", "wb") as file:
         np.save(file, X)
     with pytest.raises(ValueError, match="it is a single array"):
