@@ -20,9 +20,11 @@ from pathlib import Path
 from typing import Any
 
 from experiments.comparison import workspace
-from experiments.comparison.comparison import Comparison, compare
+from experiments.comparison.comparison import Comparison, compare, compare_runs, list_values
+from experiments.comparison.names import read_names
+from experiments.comparison.options import Options
 from experiments.comparison.remote import PREFIX
-from experiments.comparison.runs import OPTIONS, available, find
+from experiments.comparison.runs import OPTIONS, available, find, selected
 from experiments.comparison.statistics import Stat
 from experiments.comparison.table import FORMATS, markdown
 from experiments.record import cache
@@ -102,10 +104,15 @@ def _compared(arguments: Sequence[str], say: Callable[[str], None], cores: bool)
         raise ValueError(f"out={out} ends in {path.suffix or 'nothing'}. Use .png, .svg or .pdf.")
     if view is not None:
         workspace.build(folders[0], view, ())  # what is wrong is said before anything is read
-    typed = _typed(options)
+    if options.get("names", "").startswith("{") and len(folders) > 1:
+        read_names(options["names"])  # without quotes, the shell has made folders of its words
     if cores:
         cache.write_caches(folders)
-    result = compare(folders, **typed, where=where, figure=drawn)
+    runs, unusable = find(folders)
+    for key in ("columns", "names", "percent"):  # the runs of a user's own loop may have these as config keys
+        if key in options and _is_selection(key, options[key], runs):
+            where[key] = options.pop(key)
+    result = compare_runs(runs, unusable, Options(**_typed(options), where=where, figure=drawn))
 
     def comment(text: str) -> None:
         text = printable(text)
@@ -116,7 +123,7 @@ def _compared(arguments: Sequence[str], say: Callable[[str], None], cores: bool)
         from experiments.comparison.frame import parquet
 
         table = path.with_suffix(".parquet")
-        _written(table, "table", lambda: parquet(result.rows, table, result.interval))
+        _written(table, "table", lambda: parquet(list_values(result), table))
         comment(f"table: {table}")
     else:
         say(result.table(form))
@@ -140,14 +147,24 @@ def _compared(arguments: Sequence[str], say: Callable[[str], None], cores: bool)
         comment(f"workspace of all runs: {workspace.save(workspace.build(folders[0], view, pairs))}")
 
 
+def _is_selection(key: str, value: str, runs: list[Run]) -> bool:
+    """Whether some run has this value of a config key."""
+    try:
+        selected(runs, {key: value}, {})
+    except ValueError:
+        return False
+    return True
+
+
 def _typed(options: dict[str, str]) -> dict[str, Any]:
     """The options of `compare` as it takes them."""
     found: dict[str, Any] = dict(options)
     found |= {key: _number(key, options[key]) for key in ("target", "width") if key in options}
-    if "best" in options:
-        if options["best"] not in ("true", "false"):
-            raise ValueError(f"best={options['best']} is neither true nor false. It adds a column. Give best=true.")
-        found["best"] = options["best"] == "true"
+    for key, meaning in (("best", "It adds a column"), ("percent", "It prints accuracies in percent")):
+        if key in options:
+            if options[key] not in ("true", "false"):
+                raise ValueError(f"{key}={options[key]} is neither true nor false. {meaning}. Give {key}=true.")
+            found[key] = options[key] == "true"
     if "at" in options:
         axis, _, budget = options["at"].rpartition(":")
         found["at"] = None if options["at"] == "null" else (axis or "round", _number("at", budget))
@@ -185,6 +202,10 @@ def _parse(arguments: Sequence[str]) -> tuple[list[str], dict[str, str], dict[st
             continue
         known = key.lstrip("-") in OPTIONS
         into, key = (options, key.lstrip("-")) if known else (where, key)
+        if key in into and key == "names":
+            raise ValueError(
+                "names= is given twice. Without quotes, a shell splits it at its commas. Give names='{…}'."
+            )
         if key in into:
             raise ValueError(f"{key}= is given twice. Separate several values by commas, {key}={into[key]},{value}")
         if not value.strip(", "):

@@ -28,6 +28,7 @@ def add_columns(
     target: float | None,
     *,
     judged: bool = True,
+    title: str = "",
 ) -> list[str]:
     """Add the difference and the speed-ups to the rows; returns notes with their meaning and with the verdicts.
 
@@ -35,6 +36,7 @@ def add_columns(
         column: the column with the values of the metric.
         costs: axis → the column with its cost to reach the target.
         judged: whether the notes give verdicts.
+        title: what the notes call the metric, if not by its key.
 
     Raises ValueError unless the baseline identifies one row, see `match`.
     """
@@ -57,12 +59,25 @@ def add_columns(
     if not judged:
         summary = "not judged, as it is of the averaged model"
     exceptions = f" (unpaired for {marks.join_labels(unpaired)})" if unpaired else ""
-    notes = [f"difference: {metric} less that of {base_label}, paired over seeds{exceptions}; {summary}"]
+    notes = [f"difference: {title or metric} less that of {base_label}, paired over seeds{exceptions}; {summary}"]
     if target is not None:
         notes.append(
             f"speed-up: how many times less than {base_label} it took to reach {target:g}, of the runs that did"
         )
     return notes
+
+
+def match_renamed(name: str, renamed: Mapping[str, str]) -> str:
+    """The new label of the row that a name identifies by its old or its new label; `renamed` is old → new."""
+    new_labels = list(renamed.values())
+    if name.casefold() in map(str.casefold, new_labels):
+        return match(name, new_labels)
+    try:
+        return renamed[match(name, list(renamed))]
+    except ValueError:
+        if _find_words(name.casefold(), new_labels, r"[^\W_]"):
+            return match(name, new_labels)
+        raise
 
 
 def match(name: str, labels: list[str]) -> str:

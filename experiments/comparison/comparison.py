@@ -5,45 +5,45 @@ the runs that are incomplete, were done twice, or differ in a key that is not in
 """
 
 import html
-import math
-import re
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from experiments.comparison import against, curves, labels, marks, notes, personal, versions
+from experiments.comparison import against, labels, notes, percent, sheet, versions
 from experiments.comparison import runs as selection
 from experiments.comparison.curves import Curve
 from experiments.comparison.figure import Look, draw
-from experiments.comparison.runs import available, complete, find, metric
-from experiments.comparison.statistics import Stat
+from experiments.comparison.grid import Grid, make_grid
+from experiments.comparison.layout import Layout, arrange, is_number
+from experiments.comparison.names import Names, read_names
+from experiments.comparison.options import Measures, Options, choose_measures, keys_of, split_x
+from experiments.comparison.panels import draw_panels
+from experiments.comparison.rows import Rows, add_baseline, summarize
+from experiments.comparison.runs import complete, find
 from experiments.comparison.table import best as best_rows
-from experiments.comparison.table import cells, legend, table
-from experiments.record.keys import AXES, higher_is_better
+from experiments.comparison.table import cells, check_format, format_csv, legend, name_header, plain, table
 from experiments.record.records import Run
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
-# Runs that a setting may have lost by its own fault, unlike those that were interrupted. W&B has "failed" for both.
-_FAILURES = ("diverged", "failed")
-
 
 @dataclass
 class Comparison:
-    """What `compare` returns; a notebook shows its table and its figure, `print` the table.
+    """The result of `compare`. A notebook shows its table and its figure, and `print` shows its table and its notes.
 
     Attributes:
-        rows: the table: "label" → str, "runs" → int, and every other column → `Stat`.
+        rows: the table. Each row maps "label" to a text, "runs" to a number, and every other column to a `Stat`. With
+            `columns`, there is a row for each filled cell, whose label names its method and its column.
         curves: label → (x, y) → `Curve`.
-        notes: sentences below the table.
+        notes: the sentences below the table.
         figure: a matplotlib figure, or None.
         members: label → its runs.
-        look: colours, dashes and scales of the figure.
-        interval: the kind of uncertainty in rows and curves.
-        pareto: cost axis → the labels that the seeds do not show to be beaten in both that cost and the first y. The table's
-            asterisk asks more: a row must be shown to beat every cheaper one.
+        look: the colours, dashes, scales and names of the figure.
+        interval: the kind of uncertainty that the rows and the curves have.
+        pareto: cost axis → the labels that no other row beats significantly in both that cost and the first metric. An asterisk
+            in the table asks for more: the row must be significantly better than every cheaper row.
     """
 
     rows: list[dict[str, Any]]
@@ -57,22 +57,26 @@ class Comparison:
     pareto: dict[str, list[str]] = field(default_factory=dict)
 
     def table(self, format: str = "text") -> str:
-        """The rows as aligned "text", "markdown", "latex" or "csv": see `experiments.comparison.table.table`."""
-        return table(self.rows, self.by, format, self.interval)
+        """Return the table as aligned "text", or as "markdown", "latex" or "csv"."""
+        return table(self.rows, self.by, format, self.interval, self.look.names)
 
     def __str__(self) -> str:
         return "\n".join([self.table(), *self.notes])
 
     def _repr_html_(self) -> str:
-        head, body = cells(self.rows, self.by)
-        lines = ["".join(f"<th>{html.escape(c)}</th>" for c in head)]
+        tables, explanations = self._format_html()
+        notes = "".join(f"<p>{html.escape(sentence)}</p>" for sentence in [*explanations, *self.notes])
+        return "".join(f"<table>{content}</table>" for content in tables) + notes + self._picture()
+
+    def _format_html(self) -> tuple[list[str], list[str]]:
+        """The content of each HTML table, and the sentences that explain them."""
+        head, body = cells(self.rows, self.by, self.look.names)
+        lines = ["".join(f"<th>{html.escape(c)}</th>" for c in name_header(head, self.look.names, str))]
         bold = [best_rows(self.rows, column) if k > 1 else set() for k, column in enumerate(head)]
         for i, line in enumerate(body):
             texts = (f"<b>{html.escape(c)}</b>" if i in bold[k] else html.escape(c) for k, c in enumerate(line))
             lines.append("".join(f"<td>{text}</td>" for text in texts))
-        sentences = [*legend(self.rows, self.interval, bold=True), *self.notes]
-        notes = "".join(f"<p>{html.escape(sentence)}</p>" for sentence in sentences)
-        return f"<table>{''.join(f'<tr>{line}</tr>' for line in lines)}</table>{notes}{self._picture()}"
+        return ["".join(f"<tr>{line}</tr>" for line in lines)], legend(self.rows, self.interval, bold=True)
 
     def _picture(self) -> str:
         if self.figure is None:
@@ -83,6 +87,36 @@ class Comparison:
         buffer = io.BytesIO()
         self.figure.savefig(buffer, dpi=110, format="png")
         return f'<img src="data:image/png;base64,{base64.b64encode(buffer.getvalue()).decode()}">'
+
+
+@dataclass
+class GridComparison(Comparison):
+    """A comparison whose table has a method in each row and a setting in each column."""
+
+    grid: Grid = field(kw_only=True, repr=False)
+
+    def table(self, format: str = "text") -> str:
+        """Return the table as aligned "text", or as "markdown", "latex" or "csv"."""
+        check_format(format)
+        if format == "csv":
+            return format_csv(list_values(self))
+        return sheet.format_sheet(self.make_sheet(), format)
+
+    def make_sheet(self) -> sheet.Sheet:
+        """Return the texts of the table, from which each format is written."""
+        grid = self.grid
+        return sheet.make_sheet(grid.cells, grid.methods, self.by, grid.baseline, self.interval, self.look.names)
+
+    def _format_html(self) -> tuple[list[str], list[str]]:
+        texts = self.make_sheet()
+        return sheet.format_html(texts), texts.bold_legend
+
+
+def list_values(result: Comparison) -> list[list[Any]]:
+    """The header and the lines of a comparison's table as plain values, for CSV and Parquet."""
+    if isinstance(result, GridComparison):
+        return sheet.list_values(result.grid.cells, result.grid.methods, result.interval, result.look.names)
+    return plain(result.rows, result.interval, result.look.names)
 
 
 def compare(
@@ -102,181 +136,171 @@ def compare(
     xscale: str = "auto",
     yscale: str = "auto",
     best: bool = False,
+    columns: str | Sequence[str] | None = None,
+    names: Mapping[Any, str] | str | None = None,
+    percent: bool = False,
 ) -> Comparison:
-    """Table and figure of all runs under some folders; options as in `gossip-sgd compare --help`.
+    """Compare all runs under some folders, and return a table and a figure.
 
-    Without `by`, runs are grouped by everything in which they differ, except the seed.
+    Runs that differ only in their seed form one row. The table shows the final value of every metric in `y`, and of every axis
+    in `x`, which is the cost of the run. Where an argument takes several keys, give a list or a text with commas.
 
-    The table has for each group the final value of every y, and the final x (the cost of the run). With a target it also has the
-    x at which the first y reaches the target, interpolated between evaluations. With `at=("megabytes", 10)` every run ends at
-    its last evaluation within that budget. `best` adds the best value of the first y over each run, which is optimistic: it
-    picks the evaluation by the data that it reports on.
+    Args:
+        runs: folders, results of `experiments.run`, or "wandb:ENTITY/PROJECT".
+        x: the axes of the figure, such as "round" or "megabytes". With a config key such as "n", the figure shows the final
+            metric against that key, and the table has a column for each of its values.
+        y: the metrics. The default is the accuracy of the averaged model. If the workers of any run keep their own models, it
+            is the mean accuracy of these, and the averaged model is not judged.
+        by: the config keys that tell the rows apart. The default is every key in which the runs differ, except the seed.
+        target: a value of the first metric. The table then shows the cost to reach it, interpolated between evaluations.
+        at: a budget such as `("megabytes", 10)`. Each run is then read at its last evaluation within that budget.
+        baseline: a word that identifies one row. The table then shows each row's difference from it, paired by seed.
+        interval: "se" for the standard error, "t" or "bootstrap" for a 95 % confidence interval, or "median".
+        where: config key → value. Only the runs with these values are compared.
+        plot: the metrics that the figure shows, if not all of `y`, or "pareto" for the Pareto front.
+        figure: whether to draw the figure.
+        width: the width of the figure in inches. One column of a paper is about 3.3 inches wide.
+        xscale: the scale of the x-axes: "auto", "linear" or "log".
+        yscale: the scale of the y-axes.
+        best: whether to add the best value of the first metric during each run. This value is optimistic, because the same
+            data choose the evaluation and report on it.
+        columns: config keys whose values get a column in the table and a panel in the figure. Bold type, the baseline and the
+            notes then apply within each column.
+        names: old name → new name, for rows, columns, config keys and metrics. The table follows the order of this mapping.
+        percent: whether the result has accuracies in percent. `target` remains a fraction.
 
-    Marks and verdicts rest on the 95 % interval of the difference between two rows, paired by seed. A row with a run that
-    diverged or failed gets none. If any run personalizes, the default y is a metric of the workers' own models, on their own
-    tests if they have any, and the averaged model gets no mark or verdict.
+    A row counts as better than another only if the 95 % confidence interval of their difference, paired by seed, excludes zero.
+    A row in which a run diverged or failed is not judged.
 
-    Raises ValueError if there are no runs, or for a key that no run has, with similar keys.
+    Raises ValueError if there are no runs, or if no run has one of the keys. The message then suggests similar keys.
     """
-    _refuse_empty(x=x, y=y, by=by, plot=plot)
-    all_runs, unusable = find(runs)
+    shown = {"plot": plot, "figure": figure, "width": width, "xscale": xscale, "yscale": yscale, "best": best}
+    options = Options(
+        x, y, by, target, at, baseline, interval, where, columns=columns, names=names, percent=percent, **shown
+    )
+    return compare_runs(*find(runs), options)
+
+
+def compare_runs(all_runs: list[Run], unusable: Sequence[str], options: Options) -> Comparison:
+    """`compare` for the runs and the notes that `find` has returned."""
+    given = read_names(options.names)
     all_runs, refuted = selection.with_used_graphs(all_runs)
     chosen = labels.choices(all_runs)
-    of_interest, missing = selection.selected(all_runs, where or {}, chosen)
+    of_interest, missing = selection.selected(all_runs, options.where or {}, chosen)
     unique, more = selection.without_duplicates(of_interest)
-    bys = selection.distinguishing(unique) if by is None else keys_of(by)
-    for key in bys:
+    first_notes = [*notes.merge_unusable(unusable), *refuted, *missing, *more, *versions.describe_versions(unique)]
+    shares = percent.find_shares(unique) if options.percent else []
+    if shares:
+        unique = [percent.convert(run, shares) for run in unique]
+
+    xs, x_key = split_x(options, of_interest)
+    by = None if options.by is None else keys_of(options.by)
+    keys = [key for key in dict.fromkeys(keys_of(options.columns or [])) if key != x_key]
+    if x_key is not None:
+        keys.append(x_key)
+    for key in [*(by or []), *keys]:
         selection.check_config_key(key, all_runs)
-    groups = selection.groups(unique, bys, chosen)
-    if mixed := versions.find_mixed_keys(groups.values()):
-        bys = [*bys, *mixed]
-        groups = selection.groups(unique, bys, chosen)
-    finished = complete([r for members in groups.values() for r in complete(members)])  # others would give empty axes
-    pareto = plot == "pareto"
-    personalized = any(run.personalized for run in unique)
-    local = personal.choose_metric(finished) or personal.choose_metric(unique)
-    hidden = [_default(finished)] if local and not y else []  # for programs that read the default of other runs
-    y, plot = _choose_ys(y, local, finished), None if pareto else plot
-    xs, ys, plotted = (
-        list(dict.fromkeys(metric(key, finished, unique) for key in keys_of(keys))) for keys in (x, y, plot or y)
-    )
-    at = None if at is None else (metric(at[0], finished, unique), at[1])
-    result = Comparison([], {}, [], by=",".join(bys), interval=interval)
-    labelled = {labels.joined(words): members for words, members in groups.items()}
-    counted = {label: complete(members) for label, members in labelled.items()}
-    result.notes += [*notes.merge_unusable(unusable), *refuted, *missing, *more, *versions.describe_versions(unique)]
-    result.notes += notes.describe_incomplete(labelled) + notes.describe_mixed(counted, bys, chosen)
-    result.notes += curves.describe_early_ends(counted, at) + notes.describe_misses(counted)
-    seeds, failure_remarks, style_keys, incomplete = {}, {}, {}, 0
-    seeds_of_groups = selection.name_seeds(counted)
-    for words, members in groups.items():
-        label, used = labels.joined(words), complete(members)
-        broken = [r for r in members if not r.complete]
-        incomplete += len(broken)
-        all_broken = len(broken) == len(members)
-        name = f"{label} (round {', '.join(r.progress for r in broken[:3])})" if all_broken else label
-        failures = [run.status["status"] for run in members if run.status["status"] in _FAILURES]
-        if failures:
-            failure_remarks[name] = f" ({len(failures)} of {len(members)} {' or '.join(sorted(set(failures)))})"
-        seeds[name] = seeds_of_groups[label]
-        columns = _columns(used, seeds[name], 0 if all_broken else len(failures), xs, ys, target, at, interval)
-        if personalized:
-            columns = _without_claims(columns, ys, target, at)
-        row = _Row({"label": name, "runs": len(used), **columns}, hide_best=not best)
-        if hidden:
-            row.hide(_columns(used, seeds[name], 0, [], hidden, None, at, interval))
-        row.failed = len(failures)
-        result.rows.append(row)
-        style_keys[name], result.members[name] = (words[0], labels.joined(words[1:])), used
-        drawn = dict.fromkeys([*plotted, *ys, *hidden])
-        result.curves[name] = {(a, b): curves.curve(used, a, b, interval) for a in xs for b in drawn}
-    result.notes += notes.describe_empty_curves(result.curves, plotted)
-    judges_first = not (personalized and personal.is_averaged(ys[0]))
-    if personalized:
-        result.notes.append(personal.describe(result.members, local))
-    if at is None and judges_first:
-        _mark_pareto(result, xs, ys[0])
-    first_column = _column_name(ys[0], at)
-    ranked = local if not judges_first and local in ys else ys[0]
-    qualities = {row["label"]: row[_column_name(ranked, at)] for row in result.rows}
-    result.notes += curves.describe_cut(result.members, at)
-    if target is not None:
-        result.notes += curves.describe_resolution(result.members, ys[0], target, at)
-    if len(result.rows) > 1 or result.rows[0]["runs"] > 1:  # a single run compares nothing
-        result.notes += marks.describe_seeds(qualities)
-    result.notes += marks.describe_leading(qualities, _column_name(ranked, at), higher_is_better(ranked))
-    if best:
-        result.notes.append(f"best {ys[0]} is optimistic: each run's evaluation is picked by that value itself")
-    if baseline is not None:
-        costs = {} if target is None else {axis: f"{axis} to {target:g}" for axis in xs}
-        result.notes += against.add_columns(
-            result.rows, baseline, ys[0], first_column, costs, target, judged=judges_first
+    layout = arrange(unique, by, keys, chosen, Names(given))
+    if mixed := versions.find_mixed_keys(layout.list_groups()):
+        layout = arrange(unique, [*layout.by, *mixed], keys, chosen, Names(given))
+    finished = complete([run for members in layout.list_groups() for run in complete(members)])  # others lack axes
+    measures = choose_measures(options, xs, finished, unique, shares)
+    names = Names(given, [*shares, "difference"] if measures.ys[0] in shares else shares)
+    if options.percent and set(shares).isdisjoint([*measures.ys, *measures.plotted]):
+        first_notes.append("percent=true changes nothing, as no metric of the table is an accuracy between 0 and 1")
+
+    methods = names.rename_all(labels.joined(row) for row in layout.rows)
+    baseline = options.baseline
+    if baseline is not None and (keys or given):
+        baseline = against.match_renamed(baseline, methods)
+    parts = {}
+    for column, cell in layout.cells.items():
+        by_label = {labels.joined(row): members for row, members in cell.items()}
+        groups = {name: by_label[label] for label, name in methods.items() if label in by_label}
+        parts[column] = _compare_groups(
+            groups, [*layout.by, *keys], baseline, measures, options, names, chosen, bool(keys)
         )
-    line, scale = target if plotted[:1] == ys[:1] else None, _numeric(result.members, bys)
-    fronts = {}
-    if pareto and figure:
-        # the mean curve of the runs that did not diverge must not push others off the front
-        stable = {label: members for label, members in result.members.items() if label not in failure_remarks}
-        judged = [b for b in plotted if not (personalized and personal.is_averaged(b))]
-        fronts = {(a, b): curves.trace_front(stable, seeds, a, b) for a in xs for b in judged}
-    result.look = Look(line, xscale, yscale, style_keys, width, pareto, scale, fronts, failure_remarks)
-    if figure:
-        result.figure, more = draw(result.curves, xs, plotted, _title(result.rows, incomplete, interval), result.look)
+    style_keys = {methods[labels.joined(row)]: (row[0], labels.joined(row[1:])) for row in layout.rows}
+    target = measures.target if measures.plotted[:1] == measures.ys[:1] else None
+    look = Look(
+        target, options.xscale, options.yscale, style_keys, options.width, options.plot == "pareto", names=names
+    )
+    title = _title(parts, unique, options.interval)
+    if keys:
+        grid = make_grid(
+            layout, parts, list(methods.values()), keys, x_key is not None, baseline, measures, options.interval, names
+        )
+        result = _finish_grid(grid, layout, look, title, measures, options)
+    else:
+        result = _finish_list(parts[()], layout, look, title, measures, options)
+    result.notes[:0] = first_notes
+    if given:
+        result.table()  # it looks up the remaining names
+        words = [word for row in [*layout.rows, *layout.cells] for word in row if word]
+        result.notes += names.describe_unused(list(dict.fromkeys([*layout.by, *keys, *measures.ys, *words])))
+    return result
+
+
+def _compare_groups(
+    groups: Mapping[str, list[Run]],
+    keys: Sequence[str],
+    baseline: str | None,
+    measures: Measures,
+    options: Options,
+    names: Names,
+    chosen: labels.Choices,
+    is_column: bool,
+) -> Rows:
+    """The rows of a plain table, or of one column. `keys` are the config keys in which the groups may differ."""
+    part = summarize(groups, measures, options, names)
+    counted = {label: complete(members) for label, members in groups.items()}
+    part.notes[:0] = notes.describe_incomplete(groups) + notes.describe_mixed(counted, keys, chosen)
+    if baseline is None:
+        return part
+    if not is_column:
+        add_baseline(part, baseline, measures, names)
+    elif baseline in groups:
+        add_baseline(part, part.by_group[baseline]["label"], measures, names)
+    else:
+        part.notes.append(f"the baseline {baseline} has no runs, so there are no differences")
+    return part
+
+
+def _finish_list(
+    part: Rows, layout: Layout, look: Look, title: str, measures: Measures, options: Options
+) -> Comparison:
+    """The comparison of a plain table, with its figure."""
+    style_keys = {row["label"]: look.style_keys[label] for label, row in part.by_group.items()}
+    scale = _numeric(part.members, layout.by)
+    look = look._replace(style_keys=style_keys, scale=scale, fronts=part.fronts, failures=part.failures)
+    by = ",".join(layout.by)
+    result = Comparison(part.rows, part.curves, part.notes, None, by, part.members, look, options.interval, part.pareto)
+    if options.figure:
+        result.figure, more = draw(part.curves, measures.xs, measures.plotted, title, look)
         result.notes += more
     return result
 
 
-def _choose_ys(y: str | Sequence[str] | None, local: str, finished: list[Run]) -> list[str]:
-    """The metrics that are asked for, or the default. The `local` metric of personalized runs joins one of the averaged model."""
-    if local not in available(finished):
-        local = ""
-    if not y:
-        return [local or _default(finished)]
-    asked = keys_of(y)
-    if local and any(personal.is_averaged(key) or re.fullmatch("eval/[^/]+", key) for key in asked):
-        return [*asked, local]
-    return asked
+def _finish_grid(
+    grid: Grid, layout: Layout, look: Look, title: str, measures: Measures, options: Options
+) -> Comparison:
+    """The comparison of a table with columns, with its figure."""
+    look, flat = look._replace(failures=grid.describe_failures()), grid.flatten()
+    by, all_notes = ",".join(layout.by), layout.notes + flat.notes
+    result = GridComparison(
+        flat.rows, flat.curves, all_notes, None, by, flat.members, look, options.interval, flat.pareto, grid=grid
+    )
+    if options.figure:
+        xs = measures.xs if grid.axis is None else [grid.axis.key]
+        panels = grid.make_panels(measures.plotted)
+        result.figure, more = draw_panels(panels, grid.methods, xs, measures.plotted, title, look, grid.axis)
+        result.notes += more
+    return result
 
 
-def _without_claims(
-    columns: dict[str, Stat], ys: Sequence[str], target: float | None, at: tuple[str, float] | None
-) -> dict[str, Stat]:
-    """The cells of a row, of which those that rest on the averaged model earn no mark."""
-    on_average = {_column_name(key, at) for key in ys if personal.is_averaged(key)}
-    if personal.is_averaged(ys[0]):
-        on_average.add(f"best {_column_name(ys[0], at)}")
-        on_average |= {name for name in columns if target is not None and name.endswith(f" to {target:g}")}
-    return {name: personal.without_claim(stat) if name in on_average else stat for name, stat in columns.items()}
-
-
-class _Row(dict[str, Any]):
-    """A row of the table. Unless the column "best …" was asked for, only a program that names it gets it."""
-
-    def __init__(self, columns: Any = (), hide_best: bool = False) -> None:
-        super().__init__(columns)
-        self.pareto: list[str] = []  # the cost columns in which no row is shown to dominate this one
-        self.marked: list[str] = []  # those in which it has an asterisk
-        self.failed = 0  # how many runs of this setting diverged or failed
-        self._hidden = {key: self.pop(key) for key in list(self) if hide_best and key.startswith("best ")}
-
-    def hide(self, columns: Mapping[str, Stat]) -> None:
-        """Add columns that only a program gets, by their names."""
-        self._hidden = {**columns, **self._hidden}
-
-    def __missing__(self, key: str) -> Stat:
-        return self._hidden[key]
-
-
-def _mark_pareto(result: Comparison, costs: Sequence[str], metric: str) -> None:
-    """Find the Pareto front and mark the best trade-offs, for each cost in which the finished rows differ."""
-    rows: list[Any] = [row for row in result.rows if all(run.complete for run in result.members[row["label"]])]
-    runs = [run for row in rows for run in result.members[row["label"]]]
-    qualities = {row["label"]: row[metric] for row in rows}
-    for axis in costs:
-        if axis not in AXES or axis == metric or _have_equal_budgets(runs, axis):
-            continue
-        spent = {row["label"]: row[axis] for row in rows}
-        if len({f"{stat.mean:.9g}" for stat in spent.values() if stat.n}) > 1:
-            result.pareto[axis] = marks.find_undominated(spent, qualities, higher_is_better(metric))
-            trade_offs = marks.find_trade_offs(spent, qualities, higher_is_better(metric))
-            for row in rows:
-                if row["label"] in trade_offs:
-                    row.marked.append(axis)
-    testable = [row for row in rows if marks.is_testable(row[metric])]
-    if len(testable) > 1:
-        for row in testable:
-            row.pareto = [axis for axis, front in result.pareto.items() if row["label"] in front]
-
-
-def _have_equal_budgets(runs: Sequence[Run], axis: str) -> bool:
-    """Whether all runs were trained with one budget of this axis. What they leave of it, less than a round, is no saving."""
-    budgets = {str(run.config.get("budget")) for run in runs}
-    unit = "megabytes" if axis == "bits" else axis
-    return len(budgets) == 1 and budgets.pop().startswith(f"{unit}:") and not any(map(notes.find_miss, runs))
-
-
-def _title(rows: list[dict[str, Any]], incomplete: int, interval: str) -> str:
-    counts = sorted({row["runs"] for row in rows})
+def _title(parts: Mapping[Any, Rows], runs: Sequence[Run], interval: str) -> str:
+    incomplete = sum(not run.complete for run in runs)
+    counts = sorted({row["runs"] for part in parts.values() for row in part.rows})
     count = "–".join(map(str, dict.fromkeys((counts[0], counts[-1]))))
     names = {
         "se": "mean ± standard error",
@@ -287,69 +311,10 @@ def _title(rows: list[dict[str, Any]], incomplete: int, interval: str) -> str:
     return title + (f"; {incomplete} incomplete" if incomplete else "")
 
 
-def _column_name(key: str, at: tuple[str, float] | None) -> str:
-    return f"{key} at {at[1]:g} {at[0]}" if at else key
-
-
-def _columns(
-    members: list[Run],
-    seeds: list[str],
-    failed: int,
-    xs: list[str],
-    ys: list[str],
-    target: float | None,
-    at: tuple[str, float] | None,
-    interval: str,
-) -> dict[str, Stat]:
-    """The cells of a row. The `failed` runs, which are not among the members, count as runs without a value."""
-    ends = [curves.end(run, at) for run in members]
-    finished = all(run.complete for run in members)
-
-    def summarize(values: list[float | None], reach: bool = False) -> Stat:
-        statistic = Stat.reached if reach else Stat.over
-        stat = statistic([*values, *[None] * failed], interval, [*seeds, *[None] * failed])
-        return stat if finished else replace(stat, sample=stat.sample._replace(unbiased=False))
-
-    def final(key: str) -> Stat:
-        return summarize([curves.value(run, key, end) for run, end in zip(members, ends)])
-
-    columns = {_column_name(key, at): final(key) for key in ys}
-    best = [curves.best(run, ys[0], end) for run, end in zip(members, ends)]
-    columns[f"best {_column_name(ys[0], at)}"] = summarize(best)
-    for key in xs:
-        columns.setdefault(key, final(key))
-    if target is not None:
-        for key in dict.fromkeys(["round", *xs]):
-            costs = [curves.cost_to_target(run, key, ys[0], target, at) for run in members]
-            measured = any(key in run.columns for run in members)  # simulated seconds only in runs with a cost
-            columns[f"{key} to {target:g}"] = summarize(costs, reach=measured)
-    return columns
-
-
 def _numeric(members: Mapping[str, list[Run]], by: Sequence[str]) -> tuple[str, dict[str, float]] | None:
     """The first key of `by` with at least four values, all finite numbers, and the value of each label; None if there is none."""
     for key in by:
         values = {label: labels.get(runs[0].effective, key) for label, runs in members.items()}
-        numbers = all(type(v) in (int, float) and math.isfinite(v) for v in values.values())
-        if numbers and len(set(values.values())) > 3:
+        if all(map(is_number, values.values())) and len(set(values.values())) > 3:
             return key, values
     return None
-
-
-def _default(runs: list[Run]) -> str:
-    """The default y: the first accuracy of the average model, else its first metric, else any metric."""
-    keys = available(runs)
-    average = [k for k in keys if k.startswith("eval/average/")]
-    best = [k for k in average if higher_is_better(k)] or average
-    return (best or [k for k in keys if "/" in k] or [k for k in keys if k not in AXES] or ["round"])[0]
-
-
-def _refuse_empty(**options: str | Sequence[str] | None) -> None:
-    for name, keys in options.items():
-        if keys is not None and not keys_of(keys):
-            raise ValueError(f"{name}={keys} names no key. It takes one or several. Leave it out for the default.")
-
-
-def keys_of(keys: str | Sequence[str]) -> list[str]:
-    """A list of names, from a list or a text with commas."""
-    return [k.strip() for k in keys.split(",") if k.strip()] if isinstance(keys, str) else list(keys)

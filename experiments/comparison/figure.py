@@ -3,23 +3,24 @@
 import math
 import textwrap
 from collections.abc import Iterable, Mapping, Sequence
+from contextlib import AbstractContextManager
 from itertools import groupby
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
-from experiments.comparison import sensitivity
+from experiments.comparison import fitting, sensitivity
 from experiments.comparison.curves import Curve, FrontPoint
+from experiments.comparison.names import Names
 from experiments.comparison.styles import assign_styles
 from experiments.record.files import printable
-from experiments.record.keys import format_title as title_of
 from experiments.record.keys import higher_is_better
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
 LARGEST = 1e100  # larger values have diverged, and are gaps in the curve
-_GREY = ("0.8", "-")
+GREY = ("0.8", "-")
 MANY = 12  # most curves with a style of their own
 _BEST, _WORST = 6, 3  # of more curves only these have one
 
@@ -36,6 +37,7 @@ class Look(NamedTuple):
         scale: a numeric key that colours the curves, with the value of each label.
         fronts: (x, y) → the Pareto front to draw.
         failures: for the labels with runs that diverged or failed, the words that the legend adds.
+        names: the user's names for metrics and keys.
     """
 
     target: float | None = None
@@ -47,6 +49,7 @@ class Look(NamedTuple):
     scale: sensitivity.Scale | None = None
     fronts: Mapping[tuple[str, str], Sequence[FrontPoint]] = {}
     failures: Mapping[str, str] = {}
+    names: Names = Names()
 
 
 def draw(
@@ -65,68 +68,77 @@ def draw(
     Returns the figure and notes: what the figure omits, and the Pareto front in words.
     Raises ValueError for another scale than auto, linear and log, or a width that no page has.
     """
+    with print_style(look.width):
+        return _drawn(curves, xs, ys, title, look)
+
+
+def print_style(width: float | None) -> AbstractContextManager[None]:
+    """A context in which matplotlib uses small print and thin lines, if the figure has a given width."""
     from matplotlib import rc_context
 
-    if look.width is not None and not 1 <= look.width <= 100:
-        raise ValueError(f"width={look.width:g}: a figure is from 1 to 100 inches wide. Give width=3.3, say.")
-
-    with rc_context({"font.size": 8.0, "axes.linewidth": 0.6, "lines.linewidth": 1.2} if look.width else {}):
-        return _drawn(curves, xs, ys, title, look)
+    if width is None:
+        return rc_context({})
+    if not 1 <= width <= 100:
+        raise ValueError(f"width={width:g}: a figure is from 1 to 100 inches wide. Give width=3.3, say.")
+    sizes = {"font.size": 8.0, "legend.fontsize": 7.0, "axes.titlesize": 8.0, "axes.titlepad": 4.0}
+    return rc_context(sizes | {"axes.linewidth": 0.6, "lines.linewidth": 1.2, "axes.labelpad": 2.5})
 
 
 def _drawn(
     curves: Mapping[str, Mapping[tuple[str, str], Curve]], xs: Sequence[str], ys: Sequence[str], title: str, look: Look
 ) -> "tuple[Figure, list[str]]":
-    names = _distinct(curves, [(x, y) for x in xs for y in ys]) if look.scale is None else dict.fromkeys(curves, "")
+    names = dict.fromkeys(curves, "")
+    if look.scale is None:
+        names = merge_equal({label: [own[x, y] for x in xs for y in ys] for label, own in curves.items()})
     curves = {label: curves[label] for label in names}
     named, notes = few(curves, xs[0], ys[0]) if look.scale is None else ([], [])
     styles = styles_of(named, look)
-    width, lines = len(xs) + (look.scale is not None), -(-len(named) // 2) if look.width else len(named)
-    size = min(1.2 + 5.2 * width, 100.0), min(0.8 + 3.2 * len(ys) + 0.2 * lines, 100.0)
-    if look.width:
-        size = look.width, 0.72 * look.width / width * len(ys) + 0.3 + 0.16 * lines
-    figure = _figure(size)
-    letters = max(16, int(11 * look.width / width)) if look.width else 40  # that fit along a y-axis
+    width = len(xs) + (look.scale is not None)
+    figure = make_figure(look.width or min(1.2 + 5.2 * width, 100.0), 0.8 + 3.2 * len(ys) + 0.2 * len(named))
     panels = figure.subplots(len(ys), width, squeeze=False, sharey="row")
-    for row, y in zip(panels, ys):
+    entries = []
+    for row, y in zip(panels, look.names.order_metrics(ys)):
         for panel, x in zip(row, xs):
-            thinned = {label: _thinned(c[x, y]) for label, c in curves.items()}
             target = look.target if y == ys[0] else None
-            remarks = _panel(panel, thinned, styles, higher_is_better(y), look, target)
+            remarks = plot_curves({panel: {label: c[x, y] for label, c in curves.items()}}, styles, y, look, target)
             if look.pareto:
-                notes.append(_draw_front(panel, look.fronts.get((x, y), ()), styles, (x, y)))
+                notes.append(draw_front(panel, look.fronts.get((x, y), ()), styles, (x, y)))
                 if any(point.level for point in look.fronts.get((x, y), ())):
                     remarks.append("hollow: no clear lead")
-            _finish(panel, _plain(title_of(x)), remarks)
-        row[0].set_ylabel(textwrap.fill(_plain(title_of(y)), letters, break_long_words=False))
+            finish_panel(panel, look.names.title(x), remarks)
+        row[0].set_ylabel(textwrap.fill(as_text(look.names.title(y)), 40, break_long_words=False))
         if look.scale is not None:
             last = {label: c[xs[0], y] for label, c in curves.items()}
             remarks = sensitivity.panel(row[-1], last, look.scale, look.style_keys, look.failures)
-            _finish(row[-1], _plain(look.scale[0]), remarks)
+            finish_panel(row[-1], look.names.key(look.scale[0]), remarks)
+            lines, series = row[-1].get_legend_handles_labels()
+            entries = [(line, as_text(look.names.label(name))) for line, name in zip(lines, series) if len(series) > 1]
+            if entries and not look.width:  # a narrow panel has no room for a legend of its own
+                row[-1].legend(*zip(*entries), frameon=False, fontsize="small", handlelength=5)
+                entries = []
     if look.scale is not None:
-        sensitivity.bar(figure, panels[:, : len(xs)], look.scale)
-    elif named:
+        sensitivity.bar(figure, panels[:, : len(xs)], look.scale, as_text(look.names.key(look.scale[0])))
+    else:
         lines = dict(zip(curves, panels[0][0].get_lines()))
-        texts = [_plain(names[label]) + look.failures.get(label, "") for label in named]
-        columns = max(1, int(figure.get_figwidth() * (14 if look.width else 11) / (max(map(len, texts)) + 9)))
-        figure.legend(
-            [lines[v] for v in named], texts, loc="outside lower center", ncols=columns, frameon=False, handlelength=3
-        )
+        entries = [(lines[label], as_text(names[label]) + look.failures.get(label, "")) for label in named]
     figure.suptitle(title, fontsize="small", color="0.35")
+    if look.width or look.names:
+        fitting.fit(figure, panels.tolist(), entries)
+    elif entries:
+        columns = max(1, int(figure.get_figwidth() * 11 / (max(len(text) for _, text in entries) + 9)))
+        figure.legend(*zip(*entries), loc="outside lower center", ncols=columns, frameon=False, handlelength=3)
     return figure, notes
 
 
-def _distinct(
-    curves: Mapping[str, Mapping[tuple[str, str], Curve]], pairs: Sequence[tuple[str, str]]
-) -> dict[str, str]:
-    """The labels of the curves that differ, each with a name for the legend, which also has the labels of equal curves.
+def merge_equal(curves: Mapping[str, Sequence[Curve | None]]) -> dict[str, str]:
+    """The labels whose curves differ, each with a text for the legend, which also names the labels with the same curves.
 
-    Else one would hide the other.
+    Otherwise one curve would hide the other.
     """
     equal: dict[bytes, list[str]] = {}
-    for label, c in curves.items():
-        values = b"".join(np.array(c[pair]).tobytes() for pair in pairs)
-        equal.setdefault(values or label.encode(), []).append(label)
+    for label, own in curves.items():
+        values = b"|".join(np.array(curve or ()).tobytes() for curve in own)
+        equal.setdefault(values if values.strip(b"|") else label.encode(), []).append(label)
     return {labels[0]: " = ".join(labels) for labels in equal.values()}
 
 
@@ -136,17 +148,19 @@ def _thinned(curve: Curve) -> Curve:
     return curve if step < 2 else Curve(*([*part[:-1][::step], part[-1]] for part in curve))
 
 
-def _figure(size: tuple[float, float]) -> "Figure":
+def make_figure(width: float, height: float) -> "Figure":
+    """An empty figure of this size in inches, which needs no display."""
     from matplotlib.backends.backend_agg import FigureCanvasAgg
     from matplotlib.figure import Figure
 
-    figure = Figure(figsize=size, layout="constrained")
+    figure = Figure(figsize=(width, min(height, 100.0)), layout="constrained")
     FigureCanvasAgg(figure)
     return figure
 
 
-def _finish(panel: Any, title: str, remarks: Sequence[str]) -> None:
-    panel.set_xlabel(title + (f"   ({'; '.join(remarks)})" if remarks else ""))
+def finish_panel(panel: Any, title: str, remarks: Sequence[str]) -> None:
+    """Give a panel the label of its x-axis, and a grid."""
+    panel.set_xlabel(as_text(title) + (f"   ({'; '.join(remarks)})" if remarks else ""))
     panel.grid(True, color="0.9", linewidth=0.6)
     panel.set_axisbelow(True)
     panel.spines[["top", "right"]].set_visible(False)
@@ -165,14 +179,14 @@ def few(curves: Mapping[str, Mapping[tuple[str, str], Curve]], x: str, y: str) -
     return [*order[:_BEST], *worst], [note]
 
 
-def _draw_front(
+def draw_front(
     panel: Any, points: Sequence[FrontPoint], styles: Mapping[str, tuple[str, Any]], axes: tuple[str, str]
 ) -> str:
     """Draw the Pareto front over the curves, with hollow points where the seeds show no lead; returns it in words."""
     if not points:
         return f"there is no Pareto front of {axes[1]} over {axes[0]}"
     xs, ys = [point.x for point in points], [point.y for point in points]
-    edges = [styles.get(point.label, _GREY)[0] for point in points]
+    edges = [styles.get(point.label, GREY)[0] for point in points]
     faces = ["white" if point.level else edge for point, edge in zip(points, edges)]
     panel.plot(xs, ys, color="0.25", linewidth=0.8, drawstyle="steps-post", zorder=3)
     panel.scatter(xs, ys, facecolors=faces, edgecolors=edges, s=16, zorder=4)
@@ -184,52 +198,70 @@ def _draw_front(
     return f"Pareto front of {axes[1]} over {axes[0]}: {', '.join(turns[:8])}{more}"
 
 
-def _panel(
-    panel: Any,
-    curves: Mapping[str, Curve],
+def plot_curves(
+    panels: Mapping[Any, Mapping[str, Curve]],
     styles: Mapping[str, tuple[Any, Any]],
-    grows: bool,
+    metric: str,
     look: Look,
     target: float | None,
 ) -> list[str]:
-    """Draw the curves; returns remarks for the label of the x-axis."""
+    """Draw the curves of some panels that share their y-axis, all on the same scales. Returns remarks for the x-label."""
     from matplotlib.ticker import LogLocator
 
-    ends = [c.x[-1] for c in curves.values() if c.x]
-    all_x, all_y = (_drawable(v for c in curves.values() for v in getattr(c, axis)) for axis in "xy")
-    left = _floor(all_x, look.xscale, min(ends, default=0) > 0 and max(ends) > 8 * min(ends))
-    low = _floor(all_y, look.yscale, not grows and _decades(all_y) > 2)
-    for label, curve in curves.items():
-        color, dash = styles.get(label, _GREY)
-        x = [v if abs(v) < LARGEST and (left is None or v > 0) else math.nan for v in curve.x]
-        thin, alpha = label not in styles, 0.45 if look.pareto else 1.0
-        width = 0.7 if thin else 1.2 if look.width or look.scale else 1.8
-        y = _lifted(curve.y, low)
-        panel.plot(x, y, color=color, linestyle=dash, linewidth=width, alpha=alpha, zorder=1 if thin else 2)
-        if any(map(math.isfinite, curve.low)) and not (thin or look.scale or look.pareto):
-            band = _lifted(curve.low, low), _lifted(curve.high, low)
-            panel.fill_between(x, *band, color=color, alpha=0.18, linewidth=0)
+    panels = {panel: {label: _thinned(curve) for label, curve in own.items()} for panel, own in panels.items()}
+    curves = [curve for own in panels.values() for curve in own.values()]
+    ends = [c.x[-1] for c in curves if c.x]
+    all_x, all_y = (_drawable(v for c in curves for v in getattr(c, axis)) for axis in "xy")
+    left = find_floor(all_x, look.xscale, min(ends, default=0) > 0 and max(ends) > 8 * min(ends))
+    low = find_y_floor(all_y, metric, look.yscale)
+    for panel, own in panels.items():
+        for label, curve in own.items():
+            color, dash = styles.get(label, GREY)
+            x = [v if abs(v) < LARGEST and (left is None or v > 0) else math.nan for v in curve.x]
+            thin, alpha = label not in styles, 0.45 if look.pareto else 1.0
+            width = 0.7 if thin else 1.2 if look.width or look.scale else 1.8
+            y = lift(curve.y, low)
+            panel.plot(x, y, color=color, linestyle=dash, linewidth=width, alpha=alpha, zorder=1 if thin else 2)
+            if any(map(math.isfinite, curve.low)) and not (thin or look.scale or look.pareto):
+                band = lift(curve.low, low), lift(curve.high, low)
+                panel.fill_between(x, *band, color=color, alpha=0.18, linewidth=0)
     if low is None and all_y and (height := max(all_y) - min(all_y)):  # wide intervals must not flatten the curves
-        bottom, top = panel.get_ylim()
-        panel.set_ylim(max(bottom, min(all_y) - height / 2), min(top, max(all_y) + height / 2))
+        first = next(iter(panels))
+        bottom, top = first.get_ylim()
+        first.set_ylim(max(bottom, min(all_y) - height / 2), min(top, max(all_y) + height / 2))
     remarks = []
     if left is not None:
-        panel.set_xscale("log")
-        if _decades(all_x) < 2.5:  # else matplotlib's labels 2 × 10⁻¹, 3 × 10⁻¹, … overlap
-            panel.xaxis.set_minor_locator(LogLocator(subs=(2.0, 5.0)))
-            panel.xaxis.set_minor_formatter("{x:g}")
-            panel.xaxis.set_major_formatter("{x:g}")
+        for panel in panels:
+            panel.set_xscale("log")
+            if _decades(all_x) < 2.5:  # else matplotlib's labels 2 × 10⁻¹, 3 × 10⁻¹, … overlap
+                panel.xaxis.set_minor_locator(LogLocator(subs=(2.0, 5.0)))
+                panel.xaxis.set_minor_formatter("{x:g}")
+                panel.xaxis.set_major_formatter("{x:g}")
         remarks += ["without 0"] if min(all_x) < left else []
-    if low is not None:
-        panel.set_yscale("log")
-        remarks += ["zeros at the lower edge"] if min(all_y) < low else []
+    return remarks + finish_y_axis(list(panels), all_y, low, target)
+
+
+def finish_y_axis(
+    panels: Sequence[Any], values: Sequence[float], floor: float | None, target: float | None
+) -> list[str]:
+    """Make a shared y-axis logarithmic if it has a floor, and draw the target. Returns remarks for the label of the x-axis."""
+    remarks = []
+    if floor is not None:
+        panels[0].set_yscale("log")
+        remarks += ["zeros at the lower edge"] if min(values) < floor else []
     if target is not None and abs(target) < LARGEST:
-        if low is None:  # the limits set above would hide a target that no curve reaches
-            bottom, top = panel.get_ylim()
-            panel.set_ylim(min(bottom, target), max(top, target))
-        panel.axhline(target, color="0.4", linewidth=0.8, linestyle=(0, (2, 3)))
+        if floor is None:  # fixed limits would hide a target that no curve reaches
+            bottom, top = panels[0].get_ylim()
+            panels[0].set_ylim(min(bottom, target), max(top, target))
+        for panel in panels:
+            panel.axhline(target, color="0.4", linewidth=0.8, linestyle=(0, (2, 3)))
         remarks.append(f"dotted: {target:g}")
     return remarks
+
+
+def find_y_floor(values: Sequence[float], metric: str, scale: str) -> float | None:
+    """The `find_floor` of a y-axis, which is logarithmic for a loss or a distance that spans more than two decades."""
+    return find_floor(values, scale, not higher_is_better(metric) and _decades(values) > 2)
 
 
 def styles_of(labels: Sequence[str], look: Look) -> dict[str, tuple[Any, Any]]:
@@ -243,7 +275,7 @@ def _drawable(values: Iterable[float]) -> list[float]:
     return [v for v in values if abs(v) < LARGEST]
 
 
-def _floor(values: Sequence[float], scale: str, wanted: bool) -> float | None:
+def find_floor(values: Sequence[float], scale: str, wanted: bool) -> float | None:
     """The position of zeros on a logarithmic axis, half of the least positive value; None for a linear axis."""
     if scale not in ("auto", "linear", "log"):
         raise ValueError(f"scale {scale!r} is not one of auto, linear, log")
@@ -253,7 +285,7 @@ def _floor(values: Sequence[float], scale: str, wanted: bool) -> float | None:
     return min(positive) / 2
 
 
-def _lifted(values: Sequence[float], floor: float | None) -> list[float]:
+def lift(values: Sequence[float], floor: float | None) -> list[float]:
     """The values with gaps (NaN) for diverged ones, and raised to the floor where they are below it."""
     finite = [v if abs(v) < LARGEST else math.nan for v in values]
     return finite if floor is None else [v if math.isnan(v) else max(v, floor) for v in finite]
@@ -264,6 +296,6 @@ def _decades(values: Sequence[float]) -> float:
     return math.log10(max(positive) / min(positive)) if positive else 0.0
 
 
-def _plain(text: str) -> str:
+def as_text(text: str) -> str:
     """Text that matplotlib does not read as mathematics, or as the label of an unnamed line."""
     return printable(text, 120).replace("$", r"\$")

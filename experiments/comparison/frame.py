@@ -8,7 +8,6 @@ import numpy as np
 
 from experiments.comparison import labels
 from experiments.comparison.runs import available, find
-from experiments.comparison.table import plain
 from experiments.record.files import write_atomically
 from experiments.record.records import Run
 from experiments.record.settings import extract_setting, flatten_config
@@ -89,8 +88,8 @@ def _joined(runs: list[Run], key: str) -> np.ndarray:
     return np.concatenate(parts)
 
 
-def parquet(rows: list[dict[str, Any]], path: Path, interval: str = "se") -> None:
-    """Write the table of a comparison as a Parquet file, with the same columns as CSV."""
-    header, *body = plain(rows, interval)
+def parquet(lines: Sequence[Sequence[Any]], path: Path) -> None:
+    """Write the header and the lines of a table as a Parquet file."""
+    header, *body = lines
     frame = _pandas().DataFrame(body, columns=header)
     write_atomically(path, lambda file: frame.to_parquet(file, index=False))

@@ -14,12 +14,12 @@ from html import escape
 from pathlib import Path
 from typing import Any
 
-from experiments.comparison import labels
-from experiments.comparison.comparison import Comparison
+from experiments.comparison import labels, sheet
+from experiments.comparison.comparison import Comparison, GridComparison
 from experiments.comparison.curves import curve
 from experiments.comparison.figure import LARGEST, few, styles_of
 from experiments.comparison.runs import available
-from experiments.comparison.table import best, cells, legend
+from experiments.comparison.table import best, cells, in_words, legend, name_header
 from experiments.record import graph, workers
 from experiments.record.effective import uses_graph
 from experiments.record.files import printable
@@ -38,12 +38,12 @@ def page(result: Comparison, command: str = "") -> str:
     """The HTML of a comparison; `command` is shown as the command that made it."""
     from plotly.offline import get_plotlyjs
 
-    runs = [run for members in result.members.values() for run in members]
-    title = f"{len(runs)} runs by {result.by}"
+    runs = list({id(run): run for members in result.members.values() for run in members}.values())
+    title = f"{len(runs)} runs by {result.look.names.keys(result.by)}"
     parts = [
         f"<h1>{escape(title)}</h1>",
         f'<p class="soft"><code>{escape(printable(command, 4000))}</code></p>' if command else "",
-        _table(result),
+        _grid(result) if isinstance(result, GridComparison) else _table(result),
         "".join(f"<li>{escape(note)}</li>" for note in _shorten_notes(result.notes)).join(
             ('<ul class="notes">', "</ul>")
         ),
@@ -86,10 +86,9 @@ def _digest(script: str) -> str:
 
 def _table(result: Comparison) -> str:
     """The rows, each with a checkbox that shows its curve."""
-    header, body = cells(result.rows, result.by)
+    header, body = cells(result.rows, result.by, result.look.names)
     bold = [best(result.rows, column) if k > 1 else set() for k, column in enumerate(header)]
-    names = [column.replace("eval/", "").replace("/", " ").replace(" to ", "\nto ") for column in header]
-    names = [name.replace("speed-up in ", "speed-up\nin ") for name in names]
+    names = name_header(header, result.look.names, _break_heading)
     checked = _initial_labels(result)
     styles = styles_of(list(result.members), result.look)
     swatches = [_swatch(i, styles[row["label"]][1]) for i, row in enumerate(result.rows)]
@@ -100,7 +99,7 @@ def _table(result: Comparison) -> str:
         first = f'<td data-value="{label}"><label>{box}{swatches[i]}{label}</label></td>'
         values = [row["runs"], *(row[column].mean for column in header[2:])]
         rest = (
-            f'<td data-value="{_sortable(value)}"{" class=best" * (i in bold[k])}>{escape(text)}</td>'
+            f'<td data-value="{sheet.sortable(value)}"{" class=best" * (i in bold[k])}>{escape(text)}</td>'
             for k, (value, text) in enumerate(zip(values, line[1:]), 1)
         )
         lines.append(f"<tr>{first}{''.join(rest)}</tr>")
@@ -110,6 +109,25 @@ def _table(result: Comparison) -> str:
     show_all = '<label><input type="checkbox" id="every"> show all curves</label>'
     controls = f'<p class="controls">{show_all}</p>' if len(body) > 12 else ""
     return f'<div class="wide"><table class="sortable">{table}</table></div>{meaning}{controls}'
+
+
+def _break_heading(column: str) -> str:
+    return in_words(column).replace(" to ", "\nto ").replace("speed-up in ", "speed-up\nin ")
+
+
+def _grid(result: GridComparison) -> str:
+    """The tables of methods by settings. In the first one, each method has a checkbox that shows its curves."""
+    texts, methods = result.make_sheet(), result.grid.methods
+    styles = styles_of(methods, result.look)
+
+    def add_checkbox(method: str) -> str:
+        k = methods.index(method)
+        box = f'<input type="checkbox" data-row="{k}" checked>'
+        return f"<label>{box}{_swatch(k, styles[method][1])}{escape(method)}</label>"
+
+    tables = [sheet.format_html(texts, add_checkbox)[0], *sheet.format_html(texts, escape)[1:]]
+    meaning = "".join(f'<p class="soft">{escape(text)}</p>' for text in texts.bold_legend)
+    return "".join(f'<div class="wide"><table class="sortable">{content}</table></div>' for content in tables) + meaning
 
 
 def _swatch(row: int, dash: Any) -> str:
@@ -124,10 +142,6 @@ def _dash_lengths(dash: Any) -> list[int]:
     return {"-": [], "--": [9, 5], "-.": [9, 4, 2, 4], ":": [2, 4]}.get(dash, [9, 3, 2, 3, 2, 3])
 
 
-def _sortable(value: float) -> str:
-    return "" if math.isnan(value) else "1e999" if value == math.inf else f"{value:.12g}"
-
-
 def _initial_labels(result: Comparison) -> list[str]:
     """The labels whose curves are shown at first."""
     (axes, *_) = next(iter(result.curves.values()))
@@ -140,7 +154,7 @@ def _curves() -> str:
         for key, text, checked in (("logx", "log x", ""), ("logy", "log y", ""), ("interval", "intervals", " checked"))
     )
     return f"""<h2>Curves</h2><div class="controls"><label>x <select id="x"></select></label>
-<label>y <select id="y"></select></label>{boxes}</div><div class="chart" id="curves"></div>
+<label>y <select id="y"></select></label>{boxes}</div><div id="curves"></div>
 <p class="soft hint">Drag to zoom, double-click to see all again. The boxes in the table choose the curves.</p>"""
 
 
@@ -155,18 +169,43 @@ def _data(result: Comparison, worker_curves: list[dict[str, Any]]) -> dict[str, 
     from matplotlib.colors import to_hex
 
     runs = [run for members in result.members.values() for run in members]
-    keys, styles, series = available(runs), styles_of(list(result.members), result.look), []
-    for i, (label, members) in enumerate(result.members.items()):
-        color, dash = styles[label]
-        rounds = curve(members, "round", "round").x
-        data = {
-            key: columns for key in keys if (columns := _sampled(members, key, rounds, result.interval)) is not None
-        }
-        name = printable(label) + result.look.failures.get(label, "")
-        series.append({"row": i, "label": name, "color": to_hex(color), "dash": _dash_lengths(dash), "keys": data})
+    keys, names = available(runs), result.look.names
+    grid = result.grid if isinstance(result, GridComparison) else None
+    methods = list(result.members) if grid is None else grid.methods
+    styles = styles_of(methods, result.look)
+
+    def describe(method: str, panel: int, values: dict[str, Any]) -> dict[str, Any]:
+        color, dash = styles[method]
+        label = printable(method) + result.look.failures.get(method, "")
+        style = {"color": to_hex(color), "dash": _dash_lengths(dash)}
+        return {"row": methods.index(method), "panel": panel, "label": label, **style, "keys": values}
+
+    groups = {(): result.members} if grid is None else grid.list_members()
+    series = []
+    for panel, column in enumerate(groups.values()):
+        for method, members in column.items():
+            rounds = curve(members, "round", "round").x
+            sampled = {key: _sampled(members, key, rounds, result.interval) for key in keys}
+            series.append(describe(method, panel, {key: parts for key, parts in sampled.items() if parts is not None}))
     (x, y), *_ = next(iter(result.curves.values()))
     xs, ys = [k for k in dict.fromkeys((*AXES, x)) if k in keys], [k for k in keys if k not in AXES or k == y]
-    return {"series": series, "workers": worker_curves, "xs": xs, "ys": ys, "x": x, "y": y}
+    titles = {key: title for key in keys if (title := names.heading(key))}
+    data: dict[str, Any] = {"series": series, "panels": list(map(", ".join, groups)), "workers": worker_curves}
+    if grid is not None and grid.axis is not None:
+        x, panels, finals = grid.axis.key, grid.make_panels(ys), []
+        xs, titles[x] = [x, *xs], names.key(x)
+        for k, panel in enumerate(panels):
+            for method, own in panel.curves.items():
+                values = {key: [_rounded(part) for part in line[1:]] for (_, key), line in own.items()}
+                finals.append(describe(method, k, values | {x: [own[x, y].x]}))
+        data["finals"] = {
+            "key": x,
+            "series": finals,
+            "panels": [", ".join(panel.headings) for panel in panels],
+            "ticks": list(grid.axis.ticks.items()),
+            "log": grid.axis.is_logarithmic(result.look.xscale),
+        }
+    return data | {"xs": xs, "ys": ys, "x": x, "y": y, "titles": titles}
 
 
 def _sampled(
@@ -267,7 +306,8 @@ def _settings(result: Comparison) -> str:
     rows = [[label, *cells] for label, *cells in zip(runs, *columns)]
     shared = "\n".join(f"{key}={labels.text_of(configs[0].get(key))}" for key, v in values.items() if len(v) == 1)
     common = f"<details><summary>What all have in common</summary><pre><code>{escape(shared)}</code></pre></details>"
-    return f"<h2>Settings</h2>{_text_table([result.by, *columns.values()], rows) if columns else ''}{common}"
+    header = [result.look.names.keys(result.by), *columns.values()]
+    return f"<h2>Settings</h2>{_text_table(header, rows) if columns else ''}{common}"
 
 
 def _list(result: Comparison) -> str:
@@ -280,7 +320,8 @@ def _list(result: Comparison) -> str:
             status = f"{run.status['status']}, {run.progress}"
             rows.append([label, str(run.config.get("seed")), status, str(run.folder), command])
     more = f"<p>and {len(rows) - _RUNS} more</p>" if len(rows) > _RUNS else ""
-    return f"<h2>Runs</h2>{_text_table([result.by, 'seed', 'status', 'folder', 'command'], rows[:_RUNS])}{more}"
+    header = [result.look.names.keys(result.by), "seed", "status", "folder", "command"]
+    return f"<h2>Runs</h2>{_text_table(header, rows[:_RUNS])}{more}"
 
 
 def _text_table(header: Sequence[str], rows: Sequence[Sequence[str]]) -> str:

@@ -48,16 +48,14 @@ def colours(scale: Scale, style_keys: Mapping[str, tuple[str, str]]) -> dict[str
     }
 
 
-def bar(figure: Any, panels: Any, scale: Scale) -> None:
+def bar(figure: Any, panels: Any, scale: Scale, title: str) -> None:
     """Draw the colour scale beside the curves."""
     from matplotlib import colormaps
     from matplotlib.cm import ScalarMappable
     from matplotlib.colors import ListedColormap
 
     colours = ListedColormap(colormaps["viridis_r"]([0.08 + 0.92 * k / 255 for k in range(256)]))
-    figure.colorbar(
-        ScalarMappable(_norm(scale), colours), ax=panels, location="left", label=scale[0], aspect=40, pad=0.02
-    )
+    figure.colorbar(ScalarMappable(_norm(scale), colours), ax=panels, location="left", label=title, aspect=40, pad=0.02)
 
 
 def panel(
@@ -84,8 +82,6 @@ def panel(
         panel.errorbar(x, y, yerr=(below, above), label=name or None, **style)
     if _logarithmic(scale):
         panel.set_xscale("log")
-    if len(series) > 1:
-        panel.legend(frameon=False, fontsize="small", handlelength=5)
     crossed = [(values[label], curve.y[-1]) for label, curve in curves.items() if label in diverged and curve.y]
     if not crossed:
         return ["at the end"]

@@ -6,11 +6,13 @@ import io
 import math
 import re
 import textwrap
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 from experiments.comparison.marks import find_leading, is_testable
+from experiments.comparison.names import Names
 from experiments.comparison.statistics import Stat
+from experiments.comparison.tex import format_number, format_tabular, join_cells, latex, stack
 from experiments.record.files import printable
 from experiments.record.keys import format_title, higher_is_better
 
@@ -30,26 +32,53 @@ _MEANINGS = {
 }
 
 
-def table(rows: Sequence[dict[str, Any]], by: str, format: str = "text", interval: str = "se") -> str:
+_NO_NAMES = Names()
+
+
+def table(
+    rows: Sequence[dict[str, Any]], by: str, format: str = "text", interval: str = "se", names: Names = _NO_NAMES
+) -> str:
     """The table as text. Rows have "label" → str, "runs" → int, and every other column → `Stat`.
 
     Its last lines say what the uncertainties are, see `legend`. CSV has separate columns, see `plain`. Cells are escaped, so that
     no spreadsheet reads a formula and no viewer of Markdown HTML or a link. Raises ValueError for an unknown format.
     """
-    if format not in FORMATS:
-        raise ValueError(f"format={format} is not one of {', '.join(FORMATS)}")
+    check_format(format)
     if format == "csv":
-        buffer = io.StringIO()
-        csv.writer(buffer, lineterminator="\n").writerows([_cell(v) for v in line] for line in plain(rows, interval))
-        return buffer.getvalue().removesuffix("\n")
+        return format_csv(plain(rows, interval, names))
     if format == "latex":
-        return _latex(rows, by, legend(rows, interval, bold=True))
-    header, body = cells(rows, by)
+        return _latex(rows, by, legend(rows, interval, bold=True), names)
+    header, body = cells(rows, by, names)
     if format == "markdown":
+        header = name_header(header, names, str, words=False)
         lines = [map(markdown, header), ["---", *("---:" for _ in header[1:])], *(map(markdown, line) for line in body)]
         lines += [[f"*{markdown(text)}*", *[""] * (len(header) - 1)] for text in legend(rows, interval)]
         return "\n".join(f"| {' | '.join(line)} |" for line in lines)
-    return "\n".join([_aligned(header, body), *legend(rows, interval)])
+    return "\n".join([_aligned(name_header(header, names, _broken, width=15), body), *legend(rows, interval)])
+
+
+def check_format(format: str) -> None:
+    """Raise ValueError unless this is one of the `FORMATS`."""
+    if format not in FORMATS:
+        raise ValueError(f"format={format} is not one of {', '.join(FORMATS)}")
+
+
+def format_csv(lines: Sequence[Sequence[Any]]) -> str:
+    """Lines of values as CSV, in which None is an empty field."""
+    buffer = io.StringIO()
+    csv.writer(buffer, lineterminator="\n").writerows([_cell(value) for value in line] for line in lines)
+    return buffer.getvalue().removesuffix("\n")
+
+
+def name_header(
+    header: Sequence[str], names: Names, default: Callable[[str], str], words: bool = True, width: int = 0
+) -> list[str]:
+    """The header of `cells` with the user's names, in lines of `width` characters. `default` gives the other headings."""
+    by = names.keys(header[0])
+    named = [None if by == header[0] else by, *(names.heading(column, words) for column in header[1:])]
+    if width:
+        named = [name and textwrap.fill(name, width, break_long_words=False, break_on_hyphens=False) for name in named]
+    return [name or default(column) for name, column in zip(named, header)]
 
 
 def legend(rows: Sequence[dict[str, Any]], interval: str = "se", bold: bool = False) -> list[str]:
@@ -84,14 +113,15 @@ def _marked(row: dict[str, Any]) -> Sequence[str]:
     return getattr(row, "marked", ())
 
 
-def plain(rows: Sequence[dict[str, Any]], interval: str = "se") -> list[list[Any]]:
+def plain(rows: Sequence[dict[str, Any]], interval: str = "se", names: Names = _NO_NAMES) -> list[list[Any]]:
     """The header and the rows, with separate columns for centre, error and count, see `Stat`, and for the ends of intervals.
 
     The last column, `uncertainty`, says what these are. Before it, where they have any content, `failed` counts diverged and
     failed runs, `leading` names the columns in which a row is among the `best`, and `pareto` the costs in which no other row
     is shown to dominate it. That asks less than an asterisk does.
     """
-    columns = _value_columns(rows)
+    columns = names.order_metrics(_value_columns(rows))
+    titles = {column: names.heading(column, in_words=False) or column for column in columns}
     has_ends = any(row[column].interval for row in rows for column in columns)
     parts = ("", " error", " n", *((" low", " high") if has_ends else ()))
 
@@ -104,20 +134,20 @@ def plain(rows: Sequence[dict[str, Any]], interval: str = "se") -> list[list[Any
     leading = {column: best(rows, column) for column in columns}
     extras: dict[str, list[Any]] = {
         "failed": [getattr(row, "failed", 0) for row in rows],
-        "leading": ["; ".join(column for column in columns if k in leading[column]) for k in range(len(rows))],
+        "leading": ["; ".join(titles[c] for c in columns if k in leading[c]) for k in range(len(rows))],
         "pareto": [" ".join(getattr(row, "pareto", ())) for row in rows],
         "uncertainty": [meaning] * len(rows),
     }
     extras = {name: values for name, values in extras.items() if any(values)}
-    lines: list[list[Any]] = [["label", "runs", *(f"{column}{part}" for column in columns for part in parts), *extras]]
+    lines: list[list[Any]] = [["label", "runs", *(f"{titles[c]}{part}" for c in columns for part in parts), *extras]]
     for row, *ends in zip(rows, *extras.values()):
         lines.append([row["label"], row["runs"], *(v for column in columns for v in numbers(row[column])), *ends])
     return lines
 
 
-def cells(rows: Sequence[dict[str, Any]], by: str) -> tuple[list[str], list[list[str]]]:
-    """The header, and the rows as text."""
-    columns = _value_columns(rows)
+def cells(rows: Sequence[dict[str, Any]], by: str, names: Names = _NO_NAMES) -> tuple[list[str], list[list[str]]]:
+    """The header with the keys of the columns, in the order of the names, and the rows as text."""
+    columns = names.order_metrics(_value_columns(rows))
     body = [
         [printable(r["label"]), str(r["runs"]), *(str(r[c]) + "*" * (c in _marked(r)) for c in columns)] for r in rows
     ]
@@ -134,60 +164,24 @@ def best(rows: Sequence[dict[str, Any]], column: str) -> set[int]:
     return set(leading) if len(leading) < len(stats) else set()
 
 
-def _latex(rows: Sequence[dict[str, Any]], by: str, notes: Sequence[str]) -> str:
-    """A LaTeX table with the rules of booktabs; the `best` values of a column are bold."""
-    header, body = cells(rows, by)
+def _latex(rows: Sequence[dict[str, Any]], by: str, notes: Sequence[str], names: Names) -> str:
+    """A LaTeX table in which the `best` values of a column are bold. With names or percent, it is set as narrow as possible."""
+    header, body = cells(rows, by, names)
     for k, column in enumerate(header[2:], 2):
         bold = best(rows, column)
         for i, line in enumerate(body):
-            line[k] = _math(line[k].removesuffix("*"), i in bold) + "$^*$" * line[k].endswith("*")
-    names = [_in_words(name) for name in header]
-    lines = [names, *([line[0], *line[1:]] for line in body)]
-    texts = [" & ".join([latex(line[0]), *(map(latex, line[1:]) if line is names else line[1:])]) for line in lines]
-    rules = ["\\toprule", f"{texts[0]} \\\\", "\\midrule", *(f"{text} \\\\" for text in texts[1:]), "\\bottomrule"]
-    for note in notes:
-        text = latex(note).replace("±", "$\\pm$")
-        rules.append(f"\\multicolumn{{{len(header)}}}{{l}}{{\\footnotesize {text}}} \\\\")
-    return "\n".join(
-        [
-            "% needs \\usepackage{booktabs}",
-            f"\\begin{{tabular}}{{l{'r' * (len(header) - 1)}}}",
-            *rules,
-            "\\end{tabular}",
-        ]
-    )
-
-
-def _math(text: str, bold: bool) -> str:
-    """A number with its interval, in LaTeX's math mode.
-
-    >>> print(_math("3.20e-09 ± 1.0e-10 (2/3)", bold=True))
-    $\\mathbf{3.20 \\times 10^{-9}} \\pm 1.0 \\times 10^{-10}$ (2/3)
-    """
-    if not text[0].isdigit() and text[0] != "-":
-        return {"–": "--"}.get(text, text)
-    number, _, runs = text.partition(" (")
-    number = re.sub(r"e([+-])0*(\d+)", lambda m: rf" \times 10^{{{m[1].strip('+')}{m[2]}}}", number)
-    mean, space, rest = number.partition(" [") if " [" in number else number.partition(" ± ")
-    mean = rf"\mathbf{{{mean}}}" if bold else mean
-    return f"${mean}{space.replace('±', chr(92) + 'pm').replace(' [', chr(92) + ', [')}{rest}$" + (
-        f" ({runs}" if runs else ""
-    )
-
-
-def latex(text: str) -> str:
-    """Text escaped for LaTeX.
-
-    >>> print(latex("top_k 5 % {x}"))
-    top\\_k 5 \\% \\{x\\}
-    """
-    special = {"\\": r"\textbackslash{}", "~": r"\textasciitilde{}", "^": r"\textasciicircum{}"}
-    special |= {"<": r"\textless{}", ">": r"\textgreater{}"}
-    special |= {"[": "{[}", "*": "{*}"}  # at the start of a row they would be options of the previous line break
-    return "".join(special.get(c, f"\\{c}" if c in "&%$#_{}" else c) for c in text)
+            line[k] = format_number(line[k], i in bold, narrow=bool(names))
+    headings = name_header(header, names, in_words)
+    lines = [[latex(label), *values] for label, *values in body]
+    if not names:
+        return format_tabular([join_cells(map(latex, headings))], list(map(join_cells, lines)), len(header), notes)
+    head = [stack(heading, 16, "l" if k == 0 else "r") for k, heading in enumerate(headings)]
+    return format_tabular([join_cells(head)], list(map(join_cells, lines)), len(header), notes, narrow=True)
 
 
 def _cell(value: Any) -> str:
+    if value is None:
+        return ""
     if isinstance(value, float):
         return f"{value:.10g}"
     return re.sub(r"(^|[;|])(?=[=+@-])", r"\1'", printable(value))  # in many countries a semicolon separates cells
@@ -203,7 +197,7 @@ def markdown(text: str) -> str:
 
 
 def _aligned(header: Sequence[str], body: Sequence[Sequence[str]]) -> str:
-    names = [_broken(name).split("\n") for name in header]
+    names = [name.split("\n") for name in header]
     height = max(map(len, names))
     heads = [[(parts + [""] * (height - len(parts)))[k] for parts in names] for k in range(height)]
     width = [max(len(line[k]) for line in [*heads, *body]) for k in range(len(header))]
@@ -212,10 +206,10 @@ def _aligned(header: Sequence[str], body: Sequence[Sequence[str]]) -> str:
     return "\n".join("  ".join(cells).rstrip() for cells in aligned)
 
 
-def _in_words(name: str) -> str:
+def in_words(name: str) -> str:
     """A column's name for a reader. Markdown and CSV keep the keys, which programs look up.
 
-    >>> _in_words("eval/mean/accuracy at 10 megabytes")
+    >>> in_words("eval/mean/accuracy at 10 megabytes")
     'mean accuracy of the workers at 10 megabytes'
     """
     return re.sub(r"\beval/\S+", lambda key: format_title(key[0]), name).replace("/", " ")
@@ -224,5 +218,5 @@ def _in_words(name: str) -> str:
 def _broken(name: str) -> str:
     """A column's name, broken into several lines."""
     if "eval/" in name:
-        return textwrap.fill(_in_words(name), 15, break_long_words=False)
+        return textwrap.fill(in_words(name), 15, break_long_words=False)
     return name.replace("/", "\n").replace(" to ", "\nto ")

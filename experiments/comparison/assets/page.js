@@ -8,7 +8,7 @@ const dark = () => night.matches && !printed;
 const colour = (series) => (dark() && series.color === "#000000" ? "#e6e8eb" : series.color);
 
 for (const table of document.querySelectorAll("table.sortable")) {
-  const heads = [...table.tHead.rows[0].cells];
+  const heads = [...table.tHead.lastElementChild.cells];
   heads.forEach((head, column) => head.querySelector("button")?.addEventListener("click", () => {
     const up = head.getAttribute("aria-sort") === "descending";
     heads.forEach((other) => other.removeAttribute("aria-sort"));
@@ -23,8 +23,10 @@ for (const table of document.querySelectorAll("table.sortable")) {
   }));
 }
 
+const title = (key) => (Object.hasOwn(data.titles, key) ? data.titles[key] : key);
+
 function options(select, names, chosen) {
-  for (const name of names) select.add(new Option(name, name, false, name === chosen));
+  for (const name of names) select.add(new Option(title(name), name, false, name === chosen));
 }
 
 // Plotly reads tags and entities in names and titles.
@@ -63,19 +65,22 @@ function highlightNearest(place) {
 }
 
 // A curve has a label, a line style, x and y, and optionally the ends of its interval as band: [low, high].
-function plot(place, curves, [xname, yname], logs) {
+// The ticks of a config key on the x-axis are pairs of a position and a text.
+function plot(place, curves, [xname, yname], logs, ticks) {
   const traces = curves.flatMap(({ label, line, x, y, band = [] }, k) => {
     const trace = (values) => ({ ...points(x, values, logs), mode: "lines", legendgroup: `curve ${k}` });
     const edges = band.map(trace).map((edge, upper) => ({
       ...edge, line: { width: 0 }, fill: upper ? "tonexty" : "none", fillcolor: line.color + "2b", showlegend: false, hoverinfo: "skip",
     }));
     const curve = { ...trace(y), name: plain(label), line };
+    if (ticks) Object.assign(curve, { mode: "lines+markers", marker: { color: line.color } });
     if (curve.x.length === 1) Object.assign(curve, { mode: "markers", marker: { color: line.color } }); // a line would not show
     return [...(edges.every((edge) => edge.x.length) ? edges : []), curve];
   });
   const few = curves.length <= 14, background = dark() ? "#15181c" : "#fff";
+  const values = ticks && { tickvals: ticks.map((tick) => tick[0]), ticktext: ticks.map((tick) => plain(tick[1])) };
   Plotly.newPlot(place, traces, {
-    xaxis: axis(xname, logs[0]), yaxis: axis(yname, logs[1]), margin: { t: 10, r: 10, b: 50, l: 60 },
+    xaxis: { ...axis(xname, logs[0]), ...values }, yaxis: axis(yname, logs[1]), margin: { t: 10, r: 10, b: 50, l: 60 },
     font: { family: "system-ui, sans-serif", color: dark() ? "#9aa4b0" : "#5b6470" },
     paper_bgcolor: background, plot_bgcolor: background, width: printed ? 680 : undefined,
     showlegend: few, legend: { orientation: "h", y: 1, yanchor: "bottom", traceorder: "normal", itemwidth: 50 },
@@ -85,15 +90,30 @@ function plot(place, curves, [xname, yname], logs) {
 }
 
 function curves() {
-  const [x, y] = [element("x").value, element("y").value], drawn = [];
-  for (const series of data.series) {
+  const [x, y] = [element("x").value, element("y").value];
+  const shown = x === data.finals?.key ? data.finals : data, drawn = shown.panels.map(() => []);
+  for (const series of shown.series) {
     const box = document.querySelector(`input[data-row="${series.row}"]`);
     if (!box.checked || !series.keys[x] || !series.keys[y]) continue;
     const [centre, ...band] = series.keys[y];
     const line = { color: colour(series), width: 2, dash: series.dash.map((length) => `${length}px`).join() || "solid" };
-    drawn.push({ label: series.label, line, x: series.keys[x][0], y: centre, band: element("interval").checked ? band : [] });
+    drawn[series.panel].push({ label: series.label, line, x: series.keys[x][0], y: centre, band: element("interval").checked ? band : [] });
   }
-  plot(element("curves"), drawn, [x, y], [element("logx").checked, element("logy").checked]);
+  element("curves").querySelectorAll(".chart").forEach((chart) => Plotly.purge(chart));
+  element("curves").replaceChildren();
+  const charts = shown.panels.map((heading) => {
+    const panel = element("curves").appendChild(document.createElement("div"));
+    if (heading) panel.appendChild(document.createElement("h3")).textContent = heading;
+    return Object.assign(panel.appendChild(document.createElement("div")), { className: "chart" });
+  });
+  const logs = [element("logx").checked, element("logy").checked];
+  charts.forEach((chart, k) => plot(chart, drawn[k], [title(x), title(y)], logs, shown.ticks));
+  if (charts.length > 1) shareYAxis(charts.filter((chart) => chart.data.length));
+}
+
+function shareYAxis(charts) {
+  const ends = charts.flatMap((chart) => chart.layout.yaxis.range);
+  for (const chart of charts) Plotly.relayout(chart, { "yaxis.range": [Math.min(...ends), Math.max(...ends)] });
 }
 
 function workers() {
@@ -106,7 +126,9 @@ function workers() {
 }
 
 function all() {
-  for (const swatch of document.querySelectorAll(".swatch")) swatch.style.stroke = colour(data.series[swatch.dataset.row]);
+  for (const swatch of document.querySelectorAll(".swatch")) {
+    swatch.style.stroke = colour(data.series.find((series) => series.row === Number(swatch.dataset.row)));
+  }
   curves();
   if (data.workers.length) workers();
 }
@@ -115,6 +137,7 @@ options(element("x"), data.xs, data.x);
 options(element("y"), data.ys, data.y);
 const ends = data.series.flatMap((series) => series.keys[data.x]?.[0].slice(-1) ?? []);
 element("logx").checked = Math.min(...ends) > 0 && Math.max(...ends) > 8 * Math.min(...ends); // who sends nothing is at 0
+if (data.finals) element("logx").checked = data.finals.log;
 if (data.workers.length) {
   options(element("run"), data.workers.map((run) => run.name));
   options(element("each"), Object.keys(data.workers[0].keys));

@@ -1,0 +1,137 @@
+"""Joins the columns of a table of methods by settings: their headings, their notes, and the panels of their figure."""
+
+import copy
+import math
+from collections import Counter, defaultdict
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+
+from experiments.comparison import curves
+from experiments.comparison.curves import Curve
+from experiments.comparison.layout import Layout, Words, is_number
+from experiments.comparison.names import Names
+from experiments.comparison.options import Measures
+from experiments.comparison.panels import KeyAxis, Panel
+from experiments.comparison.rows import Row, Rows
+from experiments.comparison.statistics import Stat
+from experiments.record.records import Run
+
+
+@dataclass(frozen=True)
+class Grid:
+    """The content of a table of methods by settings.
+
+    Attributes:
+        methods: the names of the rows, in their order.
+        columns: the headings of a column, one for each level of the header → its rows.
+        axis: the config key on the x-axis, if there is one. It is the last level of the header.
+        positions: the heading of each of its values → its position on the axis.
+        at: the budget at which runs are read.
+        interval: the kind of uncertainty.
+        baseline: the method that differences refer to.
+    """
+
+    methods: list[str]
+    columns: dict[Words, Rows]
+    axis: KeyAxis | None
+    positions: dict[str, float]
+    at: tuple[str, float] | None
+    interval: str
+    baseline: str | None
+
+    @property
+    def cells(self) -> dict[Words, dict[str, Row]]:
+        """Column → method → its row in that column."""
+        return {headings: column.by_group for headings, column in self.columns.items()}
+
+    def list_members(self) -> dict[Words, dict[str, list[Run]]]:
+        """Column → method → its runs."""
+        return {
+            headings: {method: column.members[row["label"]] for method, row in column.by_group.items()}
+            for headings, column in self.columns.items()
+        }
+
+    def flatten(self) -> Rows:
+        """All cells as one list of rows, labelled "method, column". A note that holds for every column is given once."""
+        flat = Rows()
+        for method in self.methods:
+            for headings, column in self.columns.items():
+                if row := column.by_group.get(method):
+                    label = ", ".join([row["label"], *headings])
+                    flat.by_group[label] = copy.copy(row)
+                    flat.by_group[label]["label"] = label
+                    flat.curves[label], flat.members[label] = column.curves[row["label"]], column.members[row["label"]]
+        counts = Counter(note for column in self.columns.values() for note in set(column.notes))
+        common = {note for note, count in counts.items() if count == len(self.columns)}
+        flat.notes = [note for note in next(iter(self.columns.values())).notes if note in common]
+        for headings, column in self.columns.items():
+            flat.notes += [f"{', '.join(headings)}: {note}" for note in column.notes if note not in common]
+            for axis, labels in column.pareto.items():
+                flat.pareto.setdefault(axis, []).extend(", ".join([label, *headings]) for label in labels)
+        return flat
+
+    def describe_failures(self) -> dict[str, str]:
+        """For the methods with runs that diverged or failed, the words that the legend adds."""
+        failed: dict[str, list[str]] = defaultdict(list)
+        for headings, column in self.cells.items():
+            for method, row in column.items():
+                if row.failed:
+                    failed[method].append(", ".join(headings))
+        return {method: f" (runs diverged or failed at {'; '.join(where)})" for method, where in failed.items()}
+
+    def make_panels(self, metrics: Sequence[str]) -> list[Panel]:
+        """A panel for each column. With a key on the x-axis, its columns become the points of one panel, for these metrics."""
+        if self.axis is None:
+            return [
+                Panel(headings, {name: rows.curves[row["label"]] for name, row in rows.by_group.items()}, rows.fronts)
+                for headings, rows in self.columns.items()
+            ]
+        members, panels = self.list_members(), []
+        for outer in dict.fromkeys(headings[:-1] for headings in self.columns):
+            points = sorted(
+                (self.positions[headings[-1]], headings) for headings in self.columns if headings[:-1] == outer
+            )
+            lines, failed = {}, {}
+            for method in self.methods:
+                rows = {x: self.columns[headings].by_group.get(method) for x, headings in points}
+                runs = {x: members[headings][method] for x, headings in points if rows[x]}
+                if runs:
+                    lines[method] = {(self.axis.key, key): self._trace(runs, key) for key in metrics}
+                    failed[method] = [x for x, row in rows.items() if row and (row.failed or row.progress)]
+            panels.append(Panel(outer, lines, failed=failed))
+        return panels
+
+    def _trace(self, runs: Mapping[float, Sequence[Run]], metric: str) -> Curve:
+        """The final value of a metric at each position, with the ends of its interval."""
+        line = Curve([], [], [], [])
+        for x, members in runs.items():
+            stat = Stat.over((curves.value(run, metric, curves.end(run, self.at)) for run in members), self.interval)
+            low, high = stat.interval or (stat.mean - stat.error, stat.mean + stat.error)
+            for part, value in zip(line, (x, stat.mean, low, high)):
+                part.append(value if math.isfinite(value) else math.nan)
+        return line
+
+
+def make_grid(
+    layout: Layout,
+    parts: Mapping[Words, Rows],
+    methods: list[str],
+    keys: Sequence[str],
+    on_axis: bool,
+    baseline: str | None,
+    measures: Measures,
+    interval: str,
+    names: Names,
+) -> Grid:
+    """The grid of a layout's columns. With `on_axis`, the last of the `keys` is on the x-axis of the figure."""
+    endings = Counter(key.rpartition(".")[2] for key in keys)
+    short = [key for key in keys if endings[key.rpartition(".")[2]] == 1]
+    levels = [names.rename_all(values, short) for values in layout.values]
+    columns = {tuple(level[word] for level, word in zip(levels, words)): part for words, part in parts.items()}
+    if not on_axis:
+        return Grid(methods, columns, None, {}, measures.at, interval, baseline)
+    values = {levels[-1][word]: value for word, value in layout.values[-1].items()}
+    numeric = all(map(is_number, values.values()))
+    positions = {heading: float(value if numeric else k) for k, (heading, value) in enumerate(values.items())}
+    ticks = {position: heading.rpartition(" = ")[2] for heading, position in positions.items()}
+    return Grid(methods, columns, KeyAxis(keys[-1], ticks, numeric), positions, measures.at, interval, baseline)

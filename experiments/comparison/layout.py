@@ -1,0 +1,256 @@
+"""Arranges runs in a table that has a method in each row and a setting in each column."""
+
+import math
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
+from typing import Any, NamedTuple
+
+from experiments.comparison import labels
+from experiments.comparison import runs as selection
+from experiments.comparison.marks import join_labels
+from experiments.comparison.names import Names
+from experiments.record.effective import GRAPH, IDENTITY
+from experiments.record.records import Run
+from experiments.record.settings import dump, extract_setting, flatten_config
+
+Words = tuple[str, ...]  # the name of a row or of a column, with a word for each of its config keys
+MOST_COLUMNS = 100
+
+
+class Layout(NamedTuple):
+    """Which runs belong in which cell.
+
+    Attributes:
+        by: the config keys that tell the rows apart.
+        rows: the names of the rows, in the order of their first runs.
+        cells: column → row → its runs. A cell without runs is left out.
+        values: for each config key of the columns, word → the value that it stands for, in the order of the columns.
+        notes: sentences on rows that stand in several columns, or whose options change from column to column.
+    """
+
+    by: list[str]
+    rows: list[Words]
+    cells: dict[Words, dict[Words, list[Run]]]
+    values: list[dict[str, Any]]
+    notes: list[str]
+
+    def list_groups(self) -> list[list[Run]]:
+        """The runs of each cell."""
+        return [members for column in self.cells.values() for members in column.values()]
+
+
+def arrange(
+    runs: list[Run], by: Sequence[str] | None, keys: Sequence[str], chosen: labels.Choices, names: Names
+) -> Layout:
+    """Give each combination of the values of some config keys a column. Without keys, the table has one column.
+
+    Args:
+        by: the config keys of the rows. With None, they are all keys in which the runs of a column differ.
+
+    A method keeps its row if its options differ only between the columns, as when its learning rate is tuned for each setting.
+    A run that does not use a key, as an all-reduce does not use the topology, stands in every column of that key.
+    """
+    if not keys:
+        by = selection.distinguishing(runs) if by is None else list(by)
+        groups = selection.groups(runs, by, chosen)
+        return Layout(by, list(groups), {(): groups}, [], [])
+    shown = [*keys, *(by or selection.distinguishing(runs))]
+    levels = [_name_values(runs, key, shown, by or ["algorithm"], chosen) for key in keys]
+    words = [level_words for level_words, _ in levels]
+    values = [{word: level[word] for word in _sort_words(level, names)} for _, level in levels]
+    columns = _fill_columns(runs, list(zip(*words)), [list(level) for level in values])
+    if len(columns) > MOST_COLUMNS:
+        raise ValueError(
+            f"{','.join(keys)} would give {len(columns)} columns. The limit is {MOST_COLUMNS}. "
+            "Select fewer values, or name the key in by=."
+        )
+    if by is None:
+        by = list(dict.fromkeys(key for members in columns.values() for key in selection.distinguishing(members)))
+    by = [key for key in by if key not in keys]
+    varying = _find_varying_options(columns, by, keys, chosen)
+    row_of = _name_rows(runs, columns, by, [*keys, *varying], chosen)
+    rows = list(dict.fromkeys(row_of[id(run)] for run in runs))
+    cells: dict[Words, dict[Words, list[Run]]] = {column: {} for column in columns}
+    for column, members in columns.items():
+        for run in members:
+            cells[column].setdefault(row_of[id(run)], []).append(run)
+
+    notes = []
+    for key, level in zip(keys, words):
+        repeated = dict.fromkeys(row_of[id(run)] for run, word in zip(runs, level) if word is None)
+        if repeated:
+            methods = join_labels([names.label(labels.joined(row)) for row in repeated])
+            notes.append(f"{key} does not apply to {methods}, so the same runs stand in each of its columns")
+    options = [option for option, copied in varying.items() if not copied] + _list_other_keys(runs, [*by, *keys])
+    for row in rows:
+        members = [run for cell in cells.values() for run in cell.get(row, ())[:1]]
+        if changes := _describe_changes(members, options):
+            notes.append(f"the options of {names.label(labels.joined(row))} differ between the columns ({changes})")
+    return Layout(by, rows, cells, values, notes)
+
+
+def _is_indifferent(run: Run, key: str, by: Sequence[str]) -> bool:
+    """Whether a key says nothing about a run: the run uses no such part, or the key is an option of another row's method."""
+    part = key.partition(".")[0]
+    if part in GRAPH:
+        return run.config.get(part) is not None and run.effective.get(part) is None
+    if part == "compressor" and run.effective.get(part) == IDENTITY:
+        algorithm = run.effective.get("algorithm")
+        return isinstance(algorithm, Mapping) and "compressor" not in algorithm
+    return key != part and part in by and not labels.has(run.effective, key)
+
+
+def _name_values(
+    runs: list[Run], key: str, shown: Sequence[str], by: Sequence[str], chosen: labels.Choices
+) -> tuple[list[str | None], dict[str, Any]]:
+    """The word of each run for a key, or None if the key does not apply to the run; and the value behind each word.
+
+    An option that another of the `shown` keys stands for, such as the n of a topology, does not appear in the words.
+    """
+    concerned = [run for run in runs if not _is_indifferent(run, key, by)] or runs
+    with_key = [run for run in concerned if labels.has(run.effective, key)] or concerned
+    copies = _find_copies(with_key, [key], [other for other in shown if other != key])
+    values = [extract_setting(labels.get(run.effective, key)) for run in with_key]
+    distinct = {dump(value): value for value in values}
+    without = [path.removeprefix(f"{key}.") for path in copies]
+    texts = dict(zip(distinct, labels.describe(list(distinct.values()), key, chosen, without)))
+    word_of, value_of = {}, {}
+    for run, value in zip(with_key, values):
+        word = texts[dump(value)]
+        if not isinstance(value, Mapping):
+            if isinstance(value, float) and value_of.get(f"{key}={word}", value) != value:
+                word = repr(value)  # it differs from another value only after the sixth digit
+            if not isinstance(value, str) and word != "lockstep":
+                word = f"{key}={word}"
+        word_of[id(run)], value_of[word] = word, value
+    for run in concerned:
+        if id(run) not in word_of:  # partition=iid has no alpha, and gets a column with its own name
+            part = key.partition(".")[0]
+            word_of[id(run)] = labels.name_of(part, extract_setting(run.effective.get(part)), chosen)
+            value_of.setdefault(word_of[id(run)], None)
+    words = [word_of.get(id(run)) for run in runs]
+    return words, {word: value_of[word] for word in words if word is not None}
+
+
+def is_number(value: Any) -> bool:
+    """Whether the value of a config key has a place on a numeric axis."""
+    return type(value) in (int, float) and math.isfinite(value)
+
+
+def _sort_words(values: Mapping[str, Any], names: Names) -> list[str]:
+    """The words of a key in the order of their names, or else of the sweep. Numbers that come in no order are sorted."""
+    words = list(values)
+    numeric = [word for word in words if is_number(values[word])]
+    ascending = sorted(numeric, key=values.__getitem__)
+    if numeric not in (ascending, ascending[::-1]):
+        words = [*ascending, *(word for word in words if word not in numeric)]
+    return names.order(words)
+
+
+def _fill_columns(
+    runs: list[Run], words: Sequence[tuple[str | None, ...]], orders: Sequence[list[str]]
+) -> dict[Words, list[Run]]:
+    """The runs of each column, in the `orders` of each key's words. Among a run's `words`, None fits every column."""
+
+    def fits(own: tuple[str | None, ...], column: Words) -> bool:
+        return all(word is None or word == other for word, other in zip(own, column))
+
+    columns: list[Words] = []
+    for own in sorted(dict.fromkeys(words), key=lambda own: own.count(None)):
+        if None not in own or not any(fits(own, column) for column in columns):
+            columns.append(tuple(order[0] if word is None else word for word, order in zip(own, orders)))
+    columns.sort(key=lambda column: [order.index(word) for word, order in zip(column, orders)])
+    return {column: [run for run, own in zip(runs, words) if fits(own, column)] for column in columns}
+
+
+def _flatten_parts(run: Run, parts: Sequence[str]) -> dict[str, str]:
+    """The options inside some parts of a run's config, as dotted key → text."""
+    values = {part: extract_setting(labels.get(run.effective, part)) for part in parts}
+    nested = {part: value for part, value in values.items() if isinstance(value, Mapping)}
+    return {key: dump(value) for key, value in flatten_config(nested).items()}
+
+
+def _find_copies(runs: Sequence[Run], parts: Sequence[str], keys: Sequence[str]) -> list[str]:
+    """The options inside some parts that only repeat one of the keys, as algorithm.optimizer.lr repeats optimizer.lr."""
+    is_copy: dict[str, bool] = {}
+    for run in {run.setting: run for run in runs}.values():
+        for part in parts:
+            value = labels.get(run.effective, part)
+            for path in labels.paths(value, f"{part}.") if isinstance(value, Mapping) else ():
+                own = labels.get(run.effective, path)
+                same = any(f".{path}".endswith(f".{key}") and own == labels.get(run.effective, key) for key in keys)
+                is_copy[path] = is_copy.get(path, True) and same
+    return [path for path, same in is_copy.items() if same]
+
+
+def _find_varying_options(
+    columns: Mapping[Words, list[Run]], by: Sequence[str], keys: Sequence[str], chosen: labels.Choices
+) -> dict[str, bool]:
+    """The options of the rows' parts that no column needs to tell its rows apart → whether they repeat a column's key.
+
+    Classes always tell rows apart. Other options are added one by one, first those that leave the table with the fewest rows.
+    """
+    settings = {run.setting: run for members in columns.values() for run in members}
+    copies = _find_copies(list(settings.values()), by, keys)
+    options = {setting: _flatten_parts(run, by) for setting, run in settings.items()}
+    paths = list(dict.fromkeys(path for own in options.values() for path in own))
+    paths = [path for path in paths if not any(f"{path}.".startswith(f"{copy}.") for copy in copies)]
+    kept = [path for path in paths if path.rpartition(".")[2] in ("_target_", "_file_", "kind")]
+    free = [path for path in paths if path not in kept and len({own.get(path) for own in options.values()}) > 1]
+    choices = {
+        setting: [labels.name_of(key, extract_setting(labels.get(run.effective, key)), chosen) for key in by]
+        for setting, run in settings.items()
+    }
+    in_columns = [{run.setting for run in members} for members in columns.values()]
+
+    def count(more: Sequence[str]) -> tuple[int, int]:
+        """The numbers of filled cells and of rows, if these options tell rows apart as well."""
+        rows = {setting: (*choices[setting], *map(own.get, [*kept, *more])) for setting, own in options.items()}
+        return sum(len({rows[setting] for setting in column}) for column in in_columns), len(set(rows.values()))
+
+    needed, _ = count(free)
+    while count([])[0] < needed:
+        counts = {path: count([path]) for path in free}
+        best = max(free, key=lambda path: (counts[path][0], -counts[path][1]))
+        kept.append(best)
+        free.remove(best)
+    return dict.fromkeys(free, False) | dict.fromkeys(copies, True)
+
+
+def _name_rows(
+    runs: list[Run], columns: Mapping[Words, list[Run]], by: Sequence[str], others: list[str], chosen: labels.Choices
+) -> dict[int, Words]:
+    """The row of each run, by the run's `id`. The keys in `others` appear in no row's name."""
+    row_of = {}
+    for words, members in selection.groups(runs, [*by, *others], chosen).items():
+        row = words[: len(by)]
+        row_of |= dict.fromkeys(map(id, members), row if any(row) else ("all",))
+    for members in columns.values():  # two settings with one name must not be averaged
+        namesakes: dict[Words, list[str]] = defaultdict(list)
+        for run, row in [(run, row_of[id(run)]) for run in members]:
+            value = dump([extract_setting(labels.get(run.effective, key)) for key in by])
+            if value not in namesakes[row]:
+                namesakes[row].append(value)
+            if index := namesakes[row].index(value):
+                row_of[id(run)] = (*row[:-1], f"{row[-1]} ({index + 1})".lstrip())
+    return row_of
+
+
+def _list_other_keys(runs: Sequence[Run], shown: Sequence[str]) -> list[str]:
+    """The top-level options and the main parts of a config that the `shown` keys say nothing about."""
+    parts = {key.partition(".")[0] for key in shown} | {"recipe"}
+    if not parts.isdisjoint(GRAPH):
+        parts |= set(GRAPH)
+    config = extract_setting(runs[0].effective)
+    plain = [key for key, value in config.items() if not isinstance(value, Mapping) and key not in GRAPH]
+    return [key for key in dict.fromkeys([*plain, "task", "partition", "topology"]) if key not in parts]
+
+
+def _describe_changes(runs: Sequence[Run], options: Sequence[str]) -> str:
+    """Those of the options in which some runs differ, with their values; empty if there are none."""
+    changes = []
+    for option in options:
+        values = dict.fromkeys(labels.text_of(labels.get(run.effective, option)) for run in runs)
+        if len(values) > 1:
+            changes.append(f"{option}: {join_labels(list(values))}")
+    return join_labels(changes, most=4, separator="; ")

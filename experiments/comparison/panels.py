@@ -1,0 +1,164 @@
+"""Draws a figure with a panel for each setting. The panels share one legend, and a method has the same style in all of them."""
+
+import math
+from collections.abc import Iterator, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from experiments.comparison import figure as drawing
+from experiments.comparison import fitting
+from experiments.comparison.curves import Curve, FrontPoint
+from experiments.comparison.figure import GREY, LARGEST, Look, as_text
+
+if TYPE_CHECKING:
+    from matplotlib.figure import Figure
+
+_MARKERS = "os^Dv<>PX*ph"
+_NARROWEST = 0.72  # inches of a panel
+
+
+class Panel(NamedTuple):
+    """What one setting shows.
+
+    Attributes:
+        headings: of its column in the table.
+        curves: method → (x, y) → its curve.
+        fronts: (x, y) → the Pareto front to draw.
+        failed: method → the x of the points over a config key at which runs diverged or failed.
+    """
+
+    headings: tuple[str, ...]
+    curves: Mapping[str, Mapping[tuple[str, str], Curve]]
+    fronts: Mapping[tuple[str, str], Sequence[FrontPoint]] = {}
+    failed: Mapping[str, Sequence[float]] = {}
+
+
+class KeyAxis(NamedTuple):
+    """An x-axis that shows a config key: the key, position → text of its values, and whether the values are numbers."""
+
+    key: str
+    ticks: dict[float, str]
+    numeric: bool
+
+    def is_logarithmic(self, scale: str) -> bool:
+        """Whether the axis is logarithmic. With "auto" it is so for positive numbers that span a factor of 8 or more."""
+        low, high = min(self.ticks), max(self.ticks)
+        return drawing.find_floor([low], scale, high >= 8 * low) is not None and self.numeric
+
+
+def draw_panels(
+    panels: Sequence[Panel],
+    methods: Sequence[str],
+    xs: Sequence[str],
+    ys: Sequence[str],
+    title: str,
+    look: Look,
+    axis: KeyAxis | None = None,
+) -> "tuple[Figure, list[str]]":
+    """A row of panels for each y and x. With a key on the x-axis, the curves are final values, which get error bars.
+
+    Returns the figure, and notes on what it omits and on the Pareto fronts.
+    """
+    from matplotlib.lines import Line2D
+
+    pairs = [(x, y) for y in look.names.order_metrics(ys) for x in xs]
+    texts = drawing.merge_equal(
+        {method: [panel.curves.get(method, {}).get(pair) for panel in panels for pair in pairs] for method in methods}
+    )
+    first_curves = {method: next(p.curves[method] for p in panels if method in p.curves) for method in texts}
+    named, notes = drawing.few(first_curves, xs[0], ys[0])
+    styles = drawing.styles_of(named, look)
+    markers = dict(zip(named, _MARKERS)) if axis else {}
+    across = _count_across(panels, look.width)
+    with drawing.print_style(look.width):
+        figure = drawing.make_figure(look.width or 1.2 + max(5.2, 3.2 * across), 4.0)
+        bands = list(_add_axes(figure, len(panels), across, len(pairs)))
+        for band, (x, y) in zip(bands, pairs):
+            curves = {
+                axes: {method: panel.curves[method][x, y] for method in texts if method in panel.curves}
+                for axes, panel in zip(band, panels)
+            }
+            target = look.target if y == ys[0] else None
+            if axis is None:
+                remarks = drawing.plot_curves(curves, styles, y, look, target)
+            else:
+                remarks = _plot_final_values(curves, panels, axis, styles, markers, y, look, target)
+            if any(point.level for panel in panels for point in panel.fronts.get((x, y), ())):
+                remarks.append("hollow: no clear lead")
+            for k, (axes, panel) in enumerate(zip(band, panels)):
+                heading = ", ".join(panel.headings)
+                if look.pareto:
+                    notes.append(f"{heading}: {drawing.draw_front(axes, panel.fronts.get((x, y), ()), styles, (x, y))}")
+                axes.set_title(as_text(heading))
+                drawing.finish_panel(axes, look.names.title(x) if axis is None else look.names.key(x), remarks)
+                if k % across == 0:
+                    axes.set_ylabel(as_text(look.names.title(y)))
+                else:
+                    axes.tick_params(axis="y", which="both", labelleft=False)
+        entries = []
+        for method in named:
+            colour, dash = styles[method]
+            line = Line2D([], [], color=colour, linestyle=dash, marker=markers.get(method, ""), markersize=3.5)
+            entries.append((line, as_text(texts[method]) + look.failures.get(method, "")))
+        figure.suptitle(title, fontsize="small", color="0.35")
+        fitting.fit(figure, [band[k : k + across] for band in bands for k in range(0, len(band), across)], entries)
+    return figure, notes
+
+
+def _count_across(panels: Sequence[Panel], width: float | None) -> int:
+    """How many panels stand side by side. With two keys, each value of the first has a row if that fits."""
+    most = max(1, int((width - 0.6) / _NARROWEST)) if width else 5
+    firsts = [panel.headings[0] for panel in panels if len(panel.headings) > 1]
+    sizes = {firsts.count(first) for first in firsts}
+    if len(sizes) == 1 and 1 < min(sizes) <= most:
+        return min(sizes)
+    return math.ceil(len(panels) / math.ceil(len(panels) / most))
+
+
+def _add_axes(figure: "Figure", count: int, across: int, bands: int) -> Iterator[list[Any]]:
+    """For each band, `count` panels that share their y-axis, in rows of `across`."""
+    down = math.ceil(count / across)
+    grid = figure.add_gridspec(bands * down, across)
+    for band in range(bands):
+        axes: list[Any] = []
+        for k in range(count):
+            axes.append(figure.add_subplot(grid[band * down + k // across, k % across], sharey=axes[0] if k else None))
+        yield axes
+
+
+def _plot_final_values(
+    curves: Mapping[Any, Mapping[str, Curve]],
+    panels: Sequence[Panel],
+    axis: KeyAxis,
+    styles: Mapping[str, tuple[Any, Any]],
+    markers: Mapping[str, str],
+    metric: str,
+    look: Look,
+    target: float | None,
+) -> list[str]:
+    """Draw a line with error bars for each method; returns remarks for the label of the x-axis."""
+    values = [y for own in curves.values() for curve in own.values() for y in curve.y if abs(y) < LARGEST]
+    floor = drawing.find_y_floor(values, metric, look.yscale)
+    remarks = []
+    for (axes, own), panel in zip(curves.items(), panels):
+        for method, curve in own.items():
+            colour, dash = styles.get(method, GREY)
+            y, low, high = (drawing.lift(part, floor) for part in curve[1:])
+            axes.plot(curve.x, y, color=colour, linestyle=dash, marker=markers.get(method, "."), markersize=3.5)
+            # The bars stand on their own, as the interval of a bootstrap need not contain the mean.
+            halves = [abs(upper - lower) / 2 for lower, upper in zip(low, high)]
+            middles = [(lower + upper) / 2 for lower, upper in zip(low, high)]
+            if any(map(math.isfinite, halves)):
+                axes.errorbar(
+                    curve.x, middles, halves, fmt="none", color=colour, linewidth=0.8, capsize=2, capthick=0.8
+                )
+            if crossed := [point for point in zip(curve.x, y) if point[0] in panel.failed.get(method, ())]:
+                axes.scatter(*zip(*crossed), marker="x", color="black", s=40, linewidths=0.8, zorder=5)
+                remarks = ["×: runs diverged, failed or did not finish"]
+        if axis.is_logarithmic(look.xscale):
+            axes.set_xscale("log")
+        if len(axis.ticks) <= 8 or not axis.numeric:
+            axes.set_xticks(list(axis.ticks), [as_text(text) for text in axis.ticks.values()])
+            axes.set_xticks([], minor=True)
+        axes.update_datalim([(position, 0.0) for position in axis.ticks], updatey=False)  # also those without runs
+        axes.margins(x=0.08)
+    return remarks + drawing.finish_y_axis(list(curves), values, floor, target)

@@ -1,0 +1,197 @@
+"""Summarizes groups of runs as the rows of a table, and compares these rows with each other."""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from typing import Any
+
+from experiments.comparison import against, curves, marks, notes, personal
+from experiments.comparison.curves import Curve, FrontPoint
+from experiments.comparison.names import Names
+from experiments.comparison.options import Measures, Options
+from experiments.comparison.runs import complete, name_seeds
+from experiments.comparison.statistics import Stat
+from experiments.record.keys import AXES, higher_is_better
+from experiments.record.records import Run
+
+# Runs that a setting may have lost by its own fault, unlike those that were interrupted. W&B has "failed" for both.
+_FAILURES = ("diverged", "failed")
+
+
+class Row(dict[str, Any]):
+    """A row of the table. Unless the column "best …" was asked for, only a program that names it gets it."""
+
+    def __init__(self, columns: Any = (), hide_best: bool = False) -> None:
+        super().__init__(columns)
+        self.pareto: list[str] = []  # the cost columns in which no row is shown to dominate this one
+        self.marked: list[str] = []  # those in which it has an asterisk
+        self.failed = 0  # how many runs of this setting diverged or failed
+        self.progress = ""  # how far the runs came, if none of them has finished
+        self._hidden = {key: self.pop(key) for key in list(self) if hide_best and key.startswith("best ")}
+
+    def hide(self, columns: Mapping[str, Stat]) -> None:
+        """Add columns that only a program gets, by their names."""
+        self._hidden = {**columns, **self._hidden}
+
+    def __missing__(self, key: str) -> Stat:
+        return self._hidden[key]
+
+
+@dataclass
+class Rows:
+    """Rows that are compared with each other: all of a plain table, or those of one column of a table with `columns`.
+
+    Attributes:
+        by_group: the label of each group of runs → its row. The row's own label also has the `Row.progress`.
+        curves, members, pareto: by the rows' labels, as in `Comparison`.
+        seeds: label → the name of each member's seed.
+        failures: for the labels with runs that diverged or failed, the words that a legend adds.
+        fronts: (x, y) → the Pareto front, if the figure draws it.
+    """
+
+    by_group: dict[str, Row] = field(default_factory=dict)
+    curves: dict[str, dict[tuple[str, str], Curve]] = field(default_factory=dict)
+    members: dict[str, list[Run]] = field(default_factory=dict)
+    pareto: dict[str, list[str]] = field(default_factory=dict)
+    seeds: dict[str, list[str]] = field(default_factory=dict)
+    failures: dict[str, str] = field(default_factory=dict)
+    fronts: dict[tuple[str, str], list[FrontPoint]] = field(default_factory=dict)
+    notes: list[str] = field(default_factory=list)
+
+    @property
+    def rows(self) -> list[Any]:
+        return list(self.by_group.values())
+
+
+def summarize(groups: Mapping[str, list[Run]], measures: Measures, options: Options, names: Names) -> Rows:
+    """A row and curves for each group of runs, with marks, and notes on what the seeds show."""
+    xs, ys, plotted, _, target, at, personalized, local = measures
+    result = Rows()
+    counted = {label: complete(members) for label, members in groups.items()}
+    result.notes += curves.describe_early_ends(counted, at) + notes.describe_misses(counted)
+    for label, seeds in name_seeds(counted).items():
+        _add_row(result, label, groups[label], seeds, measures, options)
+    result.notes += notes.describe_empty_curves(result.curves, plotted)
+    judges_first = _is_judged(ys[0], measures)
+    if personalized and any(run.personalized for runs in result.members.values() for run in runs):
+        result.notes.append(personal.describe(result.members, local))
+    if at is None and judges_first:
+        _mark_pareto(result, xs, ys[0])
+    ranked = local if not judges_first and local in ys else ys[0]
+    column = measures.name_column(ranked)
+    qualities = {row["label"]: row[column] for row in result.rows}
+    result.notes += curves.describe_cut(result.members, at)
+    if target is not None:
+        result.notes += curves.describe_resolution(result.members, ys[0], target, at)
+    if len(result.rows) > 1 or result.rows[0]["runs"] > 1:  # a single run compares nothing
+        result.notes += marks.describe_seeds(qualities)
+    result.notes += marks.describe_leading(qualities, names.heading(column) or column, higher_is_better(ranked))
+    if options.best:
+        result.notes.append(f"best {ys[0]} is optimistic: each run's evaluation is picked by that value itself")
+    if options.plot == "pareto" and options.figure:
+        # the mean curve of the runs that did not diverge must not push others off the front
+        stable = {label: members for label, members in result.members.items() if label not in result.failures}
+        judged = [y for y in plotted if _is_judged(y, measures)]
+        result.fronts = {(x, y): curves.trace_front(stable, result.seeds, x, y) for x in xs for y in judged}
+    return result
+
+
+def add_baseline(result: Rows, baseline: str, measures: Measures, names: Names) -> None:
+    """Add each row's difference from the baseline and its speed-ups. Raises ValueError unless the name identifies one row."""
+    metric, target = measures.ys[0], measures.target
+    costs = {} if target is None else {axis: f"{axis} to {target:g}" for axis in measures.xs}
+    judged, title = _is_judged(metric, measures), names.heading(metric) or metric
+    result.notes += against.add_columns(
+        result.rows, baseline, metric, measures.name_column(metric), costs, target, judged=judged, title=title
+    )
+
+
+def _is_judged(metric: str, measures: Measures) -> bool:
+    return not (measures.personalized and personal.is_averaged(metric))
+
+
+def _add_row(
+    result: Rows, label: str, members: list[Run], seeds: list[str], measures: Measures, options: Options
+) -> None:
+    used = complete(members)
+    progress = ""
+    if not any(run.complete for run in members):
+        progress = f" (round {', '.join(run.progress for run in members[:3])})"
+    name = label + progress
+    failures = [run.status["status"] for run in members if run.status["status"] in _FAILURES]
+    if failures:
+        result.failures[name] = f" ({len(failures)} of {len(members)} {' or '.join(sorted(set(failures)))})"
+    columns = _columns(used, seeds, 0 if progress else len(failures), measures, options.interval)
+    if measures.personalized:
+        columns = _without_claims(columns, measures)
+    row = Row({"label": name, "runs": len(used), **columns}, hide_best=not options.best)
+    if measures.hidden:
+        row.hide(_columns(used, seeds, 0, measures._replace(xs=[], ys=measures.hidden, target=None), options.interval))
+    row.failed, row.progress = len(failures), progress
+    result.by_group[label], result.members[name], result.seeds[name] = row, used, seeds
+    drawn = dict.fromkeys([*measures.plotted, *measures.ys, *measures.hidden])
+    result.curves[name] = {(x, y): curves.curve(used, x, y, options.interval) for x in measures.xs for y in drawn}
+
+
+def _without_claims(columns: dict[str, Stat], measures: Measures) -> dict[str, Stat]:
+    """The cells of a row, of which those that rest on the averaged model earn no mark."""
+    ys, target = measures.ys, measures.target
+    on_average = {measures.name_column(key) for key in ys if personal.is_averaged(key)}
+    if personal.is_averaged(ys[0]):
+        on_average.add(f"best {measures.name_column(ys[0])}")
+        on_average |= {name for name in columns if target is not None and name.endswith(f" to {target:g}")}
+    return {name: personal.without_claim(stat) if name in on_average else stat for name, stat in columns.items()}
+
+
+def _mark_pareto(result: Rows, costs: Sequence[str], metric: str) -> None:
+    """Find the Pareto front and mark the best trade-offs, for each cost in which the finished rows differ."""
+    rows: list[Any] = [row for row in result.rows if all(run.complete for run in result.members[row["label"]])]
+    runs = [run for row in rows for run in result.members[row["label"]]]
+    qualities = {row["label"]: row[metric] for row in rows}
+    for axis in costs:
+        if axis not in AXES or axis == metric or _have_equal_budgets(runs, axis):
+            continue
+        spent = {row["label"]: row[axis] for row in rows}
+        if len({f"{stat.mean:.9g}" for stat in spent.values() if stat.n}) > 1:
+            result.pareto[axis] = marks.find_undominated(spent, qualities, higher_is_better(metric))
+            trade_offs = marks.find_trade_offs(spent, qualities, higher_is_better(metric))
+            for row in rows:
+                if row["label"] in trade_offs:
+                    row.marked.append(axis)
+    testable = [row for row in rows if marks.is_testable(row[metric])]
+    if len(testable) > 1:
+        for row in testable:
+            row.pareto = [axis for axis, front in result.pareto.items() if row["label"] in front]
+
+
+def _have_equal_budgets(runs: Sequence[Run], axis: str) -> bool:
+    """Whether all runs were trained with one budget of this axis. What they leave of it, less than a round, is no saving."""
+    budgets = {str(run.config.get("budget")) for run in runs}
+    unit = "megabytes" if axis == "bits" else axis
+    return len(budgets) == 1 and budgets.pop().startswith(f"{unit}:") and not any(map(notes.find_miss, runs))
+
+
+def _columns(members: list[Run], seeds: list[str], failed: int, measures: Measures, interval: str) -> dict[str, Stat]:
+    """The cells of a row. The `failed` runs, which are not among the members, count as runs without a value."""
+    xs, ys, target, at = measures.xs, measures.ys, measures.target, measures.at
+    ends = [curves.end(run, at) for run in members]
+    finished = all(run.complete for run in members)
+
+    def over_runs(values: list[float | None], reach: bool = False) -> Stat:
+        statistic = Stat.reached if reach else Stat.over
+        stat = statistic([*values, *[None] * failed], interval, [*seeds, *[None] * failed])
+        return stat if finished else replace(stat, sample=stat.sample._replace(unbiased=False))
+
+    def final(key: str) -> Stat:
+        return over_runs([curves.value(run, key, end) for run, end in zip(members, ends)])
+
+    columns = {measures.name_column(key): final(key) for key in ys}
+    best = [curves.best(run, ys[0], end) for run, end in zip(members, ends)]
+    columns[f"best {measures.name_column(ys[0])}"] = over_runs(best)
+    for key in xs:
+        columns.setdefault(key, final(key))
+    if target is not None:
+        for key in dict.fromkeys(["round", *xs]):
+            costs = [curves.cost_to_target(run, key, ys[0], target, at) for run in members]
+            measured = any(key in run.columns for run in members)  # simulated seconds only in runs with a cost
+            columns[f"{key} to {target:g}"] = over_runs(costs, reach=measured)
+    return columns
