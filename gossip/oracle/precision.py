@@ -14,6 +14,7 @@ from torch.overrides import TorchFunctionMode
 
 from gossip.devices import fork_rng
 from gossip.oracle.calls import mapped
+from gossip.oracle.halving import is_out_of_memory
 
 CASTABLE = torch.float32, torch.bfloat16, torch.float16  # autocast leaves float64 unchanged
 
@@ -91,8 +92,10 @@ class Casts(TorchFunctionMode):
         try:
             with torch.autocast(self.device.type, enabled=False):
                 plain = tuple(t.dtype for t in _floats(func(*copies, **named_copies)))
-        except RuntimeError:  # a product of two dtypes
-            plain = None
+        except RuntimeError as error:
+            if is_out_of_memory(error):
+                raise
+            plain = None  # a product of two dtypes
         if plain != dtypes:
             return Rule(dtypes[0], dtypes)
         if dtypes[0] != torch.float32 and any(t.dtype == torch.float32 and t.ndim for t in given):

@@ -7,10 +7,10 @@ import torch
 LIBRARIES = []  # registrations last as long as these
 
 
-def autocast(operation, dtype, *args):
+def autocast(operation, dtype, *args, **kwargs):
     dtype = dtype or torch.get_autocast_dtype("gpu")
     with torch.autocast("gpu", enabled=False):
-        return operation(*(a.to(dtype) if torch.is_tensor(a) and a.is_floating_point() else a for a in args))
+        return operation(*(a.to(dtype) if torch.is_tensor(a) and a.is_floating_point() else a for a in args), **kwargs)
 
 
 def lstm_cell(input_gates, hidden_gates, cell, input_bias=None, hidden_bias=None):
@@ -23,7 +23,7 @@ def lstm_cell(input_gates, hidden_gates, cell, input_bias=None, hidden_bias=None
 def register() -> None:
     others, aten = LIBRARIES[:] = torch.library.Library("_", "IMPL"), torch.library.Library("aten", "IMPL")
     others.fallback(torch.library.fallthrough_kernel, "AutocastPrivateUse1")
-    low = dict.fromkeys(("linear", "conv2d", "matmul", "addmm", "bmm", "baddbmm"))
+    low = dict.fromkeys(("linear", "conv2d", "matmul", "addmm", "bmm", "baddbmm", "scaled_dot_product_attention"))
     high = dict.fromkeys(("layer_norm", "group_norm", "exp"), torch.float32)
     for name, dtype in (low | high).items():  # a part of CUDA's two lists
         aten.impl(name, partial(autocast, getattr(torch.ops.aten, name).default, dtype), "AutocastPrivateUse1")
