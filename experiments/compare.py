@@ -1,9 +1,9 @@
-"""Runs side by side: one table and one figure, mean ± standard error over seeds, from the records on disk alone.
+"""Compares runs in one table and one figure, with the mean and the standard error over their seeds.
 
     gossip-sgd compare RUNS… x=bits y=eval/average/accuracy by=algorithm
 
-The runs may be somebody else's: nothing in their folders is executed or resolved, and a folder that holds no valid record is
-named and left out.
+The command reads only the records of the runs, and executes nothing in their folders, so the runs may be somebody else's.
+A folder without a valid record is left out, and a note names it.
 """
 
 import contextlib
@@ -37,41 +37,51 @@ __all__ = ["Comparison", "Stat", "compare", "find", "main"]
 
 USAGE = """gossip-sgd compare RUNS… [option=value …] [key=value …]
 
-RUNS are folders, searched for runs at any depth: runs/latest, a sweep's folder, one run; or wandb:ENTITY/PROJECT.
+The command prints a table and saves a figure. It averages runs that differ only in their seed.
+RUNS are folders, which are searched at any depth, such as runs/latest. wandb:ENTITY/PROJECT reads a project of W&B.
 
-what is compared
-  x=megabytes,round       axes: round, epoch, samples, tokens, bits, megabytes, seconds, simulated, or any metric (round)
-  y=eval/mean/accuracy    metrics (eval/average/accuracy, or what the runs have; personalized: eval/mean/local_accuracy)
-  by=algorithm,topology   config keys that tell curves apart, dots allowed: by=optimizer.lr (all that differ but the seed)
-  topology=ring seed=0,1  any other key selects runs by their config
-  --list                  prints the metrics, axes and config keys that the runs offer
+Choose what to compare
+  x=megabytes,round        The axes of the figure: round (the default), epoch, samples, tokens, bits, megabytes, seconds,
+                           simulated, or any metric. With a config key, as in x=n, the figure shows the final metric against it.
+  y=eval/mean/accuracy     The metrics. The default is the accuracy of the averaged model, or that of the workers' own models
+                           if a method is personalized.
+  by=algorithm,topology    The config keys that tell the rows apart. The default is every key that differs, except the seed.
+  columns=partition.alpha  Each value of these config keys gets a column in the table and a panel in the figure. Bold type,
+                           the baseline and the notes then apply within each column.
+  topology=ring seed=0,1   Any other config key selects the runs that have one of these values.
+  --list                   Lists the metrics, axes and config keys of the runs.
 
-what is measured
-  target=0.9              rounds and each x to reach this value of the first y, interpolated; (2/3): two of three runs did
-  at=megabytes:10         every run counts as if it had ended at this budget, in mid-schedule (fairer: train budget=…)
-  baseline=dpsgd          differences to the row with this word, paired over seeds, and with a target the speed-up
-  interval=t              mean ± standard error (se), 95 % interval by t or bootstrap, or median
-  best=true               also the best value of the first y during each run: optimistic, if y is of the test set
+Choose what to measure
+  target=0.9               Adds the cost to reach this value of the first metric. (2/3) means that two of three runs reached it.
+  at=megabytes:10          Reads every run as if it had ended at this budget. Training with budget=… is fairer.
+  baseline=dpsgd           Adds the difference from this row, paired by seed. With a target, it also adds the speed-up.
+  interval=t               se is the standard error (the default), t and bootstrap are 95 % confidence intervals, and median
+                           is the median with its 95 % confidence interval.
+  best=true                Adds the best value of the first metric during each run. On test data, this value is optimistic.
 
-what comes out
-  format=latex            the table: text, markdown, latex, csv, or parquet (a file beside the figure) (text)
-  out=figure.pdf          the figure, .png, .svg or .pdf; out=null for none (compare.png in the first folder)
-  html=page.html          a page with everything, for a browser: no network needed
-  workspace=NAME          of wandb:ENTITY/PROJECT: a view there with these panels (pip install wandb-workspaces)
-  plot=pareto             the figure: metrics, where they are not all of y, or the Pareto front of y over each x
-  width=3.3               its width in inches, with small print, for a paper's column
-  xscale=log              or linear, or auto; yscale= alike (auto)
+Choose the output
+  format=latex             The format of the table: text (the default), markdown, latex, csv, or parquet, which writes a file.
+  names='{dpsgd: D-PSGD}'  Renames rows, columns, config keys and metrics, and shows them in this order. Names are plain text.
+  percent=true             Prints accuracies in percent. target= remains a fraction.
+  out=figure.pdf           The figure's file: .png, .svg or .pdf, or null for none (default: compare.png in the first folder).
+  width=3.3                The figure's width in inches. One column of a paper is about 3.3 inches wide.
+  plot=pareto              Draws the Pareto front. plot=METRIC,… draws these metrics instead of those in y.
+  xscale=log yscale=log    The scales of the axes: auto (the default), linear or log.
+  html=page.html           Also writes an interactive page, which works offline.
+  workspace=NAME           Saves these panels as a view of the W&B project (pip install wandb-workspaces).
 
-Several keys are separated by commas. An example:
-    gossip-sgd compare runs/latest x=megabytes,round by=algorithm,topology target=0.9 \\
-        y=eval/average/accuracy,eval/mean/accuracy,eval/worst/accuracy,consensus/distance
+Separate several keys by commas. Two examples:
+    gossip-sgd compare runs/latest x=megabytes,round by=algorithm,topology target=0.9
+    gossip-sgd compare runs/latest by=algorithm columns=partition.alpha percent=true format=latex \\
+        names='{dpsgd: D-PSGD, partition.alpha: α}' out=figure.pdf width=3.3
 """
 
 
 def main(arguments: Sequence[str], say: Callable[[str], None] = print, cores: bool = False) -> int:
-    """The command; returns its exit status.
+    """Run the command, and return its exit status.
 
-    With ``cores`` it reads on all of them, in processes that import the main module anew: not for a script that forbids it.
+    With ``cores``, one process for each core reads the records. These processes import the main module again, so a script
+    that sets ``cores`` needs an ``if __name__ == "__main__"`` guard.
     """
     if not arguments or {"-h", "--help"} & set(arguments):
         say(USAGE)

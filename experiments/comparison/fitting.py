@@ -92,13 +92,12 @@ def _fit_row(row: Sequence[Any], texts: dict[Any, str], figure_width: float) -> 
         _break(panel.title, texts[panel.title], room + 0.04)
         _separate_ticks(panel)
         _break(panel.xaxis.label, texts[panel.xaxis.label], room + 0.04)
-    first = row[0].xaxis.label
-    if len(row) > 1 and "\n" in first.get_text() and len({texts[panel.xaxis.label] for panel in row}) == 1:
-        left, right = row[0].get_position(), row[-1].get_position()
-        first.set_x((right.x1 - left.x0) / 2 / left.width)
-        _break(first, texts[first], (right.x1 - left.x0) * figure_width)
-        for panel in row[1:]:
+    middle = row[(len(row) - 1) // 2].xaxis.label
+    if len(row) > 1 and "\n" in middle.get_text() and len({texts[panel.xaxis.label] for panel in row}) == 1:
+        for panel in row:
             panel.xaxis.label.set_text("")
+        middle.set_x(0.5 if len(row) % 2 else 1.0)  # a label outside of its panel would push the next panel away
+        _break(middle, texts[middle], (row[-1].get_position().x1 - row[0].get_position().x0) * figure_width - 0.1)
 
 
 def _separate_ticks(panel: Any) -> None:

@@ -47,6 +47,14 @@ def test_nothing_is_cut_off_or_covered(skews, options):
     check_fit(compare(skews, width=3.3, **options).figure)
 
 
+def test_a_shared_label_leaves_no_gap_between_the_panels(skews):
+    figure = compare(skews, columns="partition.alpha", x="megabytes", target=0.5, width=3.3).figure
+    figure.draw_without_rendering()
+    assert [bool(axes.get_xlabel()) for axes in figure.axes] == [False, True, False]
+    first, second, _ = (axes.get_window_extent() for axes in figure.axes)
+    assert second.x0 - first.x1 < first.width / 3
+
+
 def test_a_colour_scale_fits(tmp_path):
     for algorithm in ("DPSGD", "Tracking"):
         for n in (4, 8, 16, 32):
