@@ -43,7 +43,7 @@ from gossip.oracle.buffers import buffers_of
 from gossip.oracle.gradients import Compile
 from gossip.privacy import clipped_batch
 from gossip.run.options import RunOptions
-from gossip.run.preparation import check_run, prepare_run, weigh_samples_once
+from gossip.run.preparation import check_run, prepare_run
 from gossip.simulation import check_rows
 from gossip.state.by_shape import bind_layout
 from gossip.state.sources import get_sample_counts
@@ -259,7 +259,8 @@ def _weigh_workers(task: Task, algorithm: gossip.Algorithm) -> None:
         )
     if get_sample_counts(algorithm) is None:
         task.weigh_by_samples()
-        weigh_samples_once(task, algorithm)
+        if (sizes := getattr(getattr(task, "partition", None), "sizes", None)) is not None:
+            buffers_of(task).sample_weights = [int(size) for size in sizes]
 
 
 def _set_precision(task: Task, precision: str) -> None:

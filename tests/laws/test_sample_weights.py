@@ -1,0 +1,185 @@
+"""Laws on unequal data, over every algorithm: each sample weighs once, and buffers come from those that make up the model."""
+
+import copy
+
+import pytest
+import torch
+from torch import nn
+
+import experiments
+import gossip
+import graphs
+from experiments.config.options import make_config
+from experiments.data.partition import Partition
+from experiments.data.supervised.task import Supervised
+from experiments.runners.building import build
+from gossip.checkpoint.exporting import build_state_dict
+from gossip.faults import Kill
+from tests.support import launch, slow_unless, values
+from tests.support.placed import SCHEDULES, N, sgd
+from tests.support.variants import VARIANTS, early, name_for
+
+SIZES = torch.tensor([2, 3, 4, 6, 9, 13, 20, 31])
+OWNERS = torch.arange(N).repeat_interleave(SIZES)
+_noise = torch.randn(len(OWNERS), 3, dtype=torch.float64, generator=torch.Generator().manual_seed(0))
+INPUTS = _noise + 2 * OWNERS[:, None].double().sin() + 3
+DATA = INPUTS, _noise.argmax(1)
+NAMES = [slow_unless(early(algorithm), name) for name, algorithm in VARIANTS.items()]
+CASES = VARIANTS | {
+    "FedAvg(count=2)": gossip.FedAvg(sgd(), count=2),
+    "RandomWalk(models=3)": gossip.RandomWalk(models=3),
+}
+QUIET = {"folder": None, "progress": False}
+
+
+def deal(labels, n, seed=0):
+    return Partition(torch.arange(len(labels)).split(SIZES.tolist()), labels)
+
+
+def make_linear():
+    return nn.Linear(3, 3)
+
+
+def make_normalised():
+    """Its statistics are those of the last batch, whatever the parameters."""
+    return nn.Sequential(nn.BatchNorm1d(3, momentum=1.0), nn.Linear(3, 3))
+
+
+def make_task(model):
+    return Supervised(model, DATA, DATA, deal, N, batch=None, dtype="float64")
+
+
+def simulate(task, algorithm, rounds, **options):
+    return list(gossip.simulate(task, algorithm, SCHEDULES[name_for(algorithm, "ring")], rounds, **options))
+
+
+@pytest.mark.parametrize("name", NAMES)
+def test_each_sample_weighs_once(name):
+    """The run is that of gradients which are scaled once, by hand, and of an algorithm that knows nothing of the samples."""
+    plain, algorithm = make_task(make_linear), VARIANTS[name]
+    given = {"task": make_task(make_linear), "algorithm": algorithm, "schedule": SCHEDULES[name_for(algorithm, "ring")]}
+    weighed = build(make_config([f"n={N}", "objective=samples"]), given).task
+    shares = SIZES.double() * N / SIZES.sum()
+
+    class Scaled:
+        layout, initial = plain.layout, plain.initial
+
+        def gradient(self, x, workers, step):
+            gradients, losses = plain.gradient(x, workers, step)
+            return gradients * shares[workers, None], losses * shares[workers]
+
+    torch.testing.assert_close(simulate(weighed, algorithm, 4)[-1].model, simulate(Scaled(), algorithm, 4)[-1].model)
+
+
+@pytest.mark.parametrize(
+    ("algorithm", "objective"),
+    [
+        (gossip.AllReduce, "samples"),
+        (gossip.FedAvg, "samples"),
+        (gossip.FedAvg, "workers"),
+        (lambda optimizer: gossip.FedAvg(optimizer, samples=[1] * N), "samples"),
+    ],
+)
+def test_the_command_descends_on_the_pooled_samples(algorithm, objective):
+    task = make_task(make_linear)
+    model, options = copy.deepcopy(task.oracle.model), {"objective": objective}
+    result = experiments.run(task, algorithm=algorithm(sgd(0.05)), n=N, rounds=3, **options, **QUIET)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.05)
+    for _ in range(3):
+        optimizer.zero_grad()
+        nn.functional.cross_entropy(model(INPUTS), DATA[1]).backward()
+        optimizer.step()
+    torch.testing.assert_close(result.model.state_dict(), model.state_dict())
+
+
+def test_fedavg_weighs_by_worker_after_a_death():
+    b, ring = torch.tensor([[1.0], [2.0], [4.0], [9.0]]), graphs.ring(4)
+    algorithm = gossip.FedAvg(sgd(1.0), samples=(5, 1, 2, 3))
+    *_, last = gossip.simulate(lambda x, w, _: x - b[w], algorithm, ring, 3, x0=torch.zeros(1), faults=Kill(1, round=1))
+    assert float(last.model) == pytest.approx((5 * 1 + 2 * 4 + 3 * 9) / 10)
+
+
+def pool(workers, by_samples):
+    """The mean and the variance of the inputs of these workers, who count equally or by their samples."""
+    parts = [INPUTS[worker == OWNERS] for worker in workers]
+    weights = torch.tensor([len(part) if by_samples else 1 for part in parts]).double()[:, None]
+    means, variances = torch.stack([part.mean(0) for part in parts]), torch.stack([part.var(0) for part in parts])
+    mean = (weights * means).sum(0) / weights.sum()
+    return mean, (weights * (variances + (means - mean) ** 2)).sum(0) / weights.sum()
+
+
+def read_statistics(buffers):
+    return buffers["0.running_mean"], buffers["0.running_var"]
+
+
+def note_workers(task):
+    """A list that gets the workers of each gradient."""
+    asked, gradient = [], task.gradient
+    task.gradient = lambda x, workers, step: asked.append(workers.tolist()) or gradient(x, workers, step)
+    return asked
+
+
+@pytest.mark.parametrize("name", NAMES + [name for name in CASES if name not in VARIANTS])
+def test_buffers_come_from_the_workers_that_make_up_the_model(name):
+    """These are all workers, or those that have trained a model which was then handed on."""
+    algorithm, task = CASES[name], make_task(make_normalised)
+    asked, by_samples = note_workers(task), hasattr(algorithm, "samples")
+    last = simulate(task, algorithm, 3)[-1]
+    trained = {worker for workers in asked for worker in workers}
+    if not torch.allclose(last.model, last.x.mean(0), rtol=0, atol=1e-12):
+        trained = asked[-1]
+    torch.testing.assert_close(read_statistics(task.oracle.buffers.average()), pool(trained, by_samples))
+
+
+@pytest.mark.parametrize("batchnorm", ["pool", "estimate"])
+@pytest.mark.parametrize(
+    ("algorithm", "objective"),
+    [(gossip.FedAvg(count=2), "workers"), (gossip.RandomWalk(), "workers"), (gossip.DPSGD(), "samples")],
+)
+def test_the_evaluated_returned_and_exported_statistics_are_these(algorithm, objective, batchnorm, tmp_path):
+    task = make_task(make_normalised)
+    asked = note_workers(task)
+    options = {"objective": objective, "batchnorm": batchnorm, "checkpoint_every": 2}
+    result = experiments.run(task, algorithm=algorithm, n=N, rounds=2, folder=tmp_path, progress=False, **options)
+    by_samples = not isinstance(algorithm, gossip.RandomWalk)
+    wanted = pool(asked[-1] if batchnorm == "pool" else range(N), by_samples)
+    torch.testing.assert_close(read_statistics(result.model.state_dict()), wanted)
+    torch.testing.assert_close(read_statistics(gossip.export(result.folder)), wanted)
+    loss = nn.functional.cross_entropy(result.model(INPUTS), DATA[1]).item()
+    assert result["eval/average/loss"] == pytest.approx(loss)
+    if isinstance(algorithm, gossip.FedAvg):
+        assert result["eval/worst/loss"] == pytest.approx(loss)
+    table = gossip.checkpoint.read(result.folder / "checkpoint.pt")
+    del table["average_buffers"]  # as between two evaluations
+    torch.testing.assert_close(read_statistics(build_state_dict([table])), pool(asked[-1], by_samples))
+
+
+def train_wrapped(rank, size, store):
+    """The statistics of the average model after two steps, and again after a load; and whether this worker has trained."""
+    transport, found = gossip.connect(rank, size, store), []
+    for loads in (False, True):
+        model, algorithm = make_normalised().double(), gossip.FedAvg(count=2, samples=SIZES[:size].tolist())
+        optimizer = gossip.wrap(
+            sgd()(model.parameters()), algorithm, graphs.ring(size), model=model, transport=transport
+        )
+        path = f"{store.removeprefix('file://')}.pt"
+        if loads:
+            gossip.load(path, optimizer)
+        else:
+            for _ in range(2):
+                optimizer.zero_grad()
+                if trains := gossip.is_active(optimizer):
+                    model(INPUTS[rank == OWNERS]).square().mean().backward()
+                optimizer.step()
+            gossip.save(path, optimizer)
+        with optimizer.average_model():
+            found.append(read_statistics(copy.deepcopy(model.state_dict())))
+    found.append(read_statistics(gossip.export(path)))
+    gossip.disconnect()
+    return trains, found
+
+
+def test_wrap_pools_saves_and_exports_the_statistics_of_the_trainers(tmp_path):
+    trains, found = zip(*values(launch(train_wrapped, 3, tmp_path, timeout=120)))
+    wanted = pool([rank for rank in range(3) if trains[rank]], by_samples=True)
+    torch.testing.assert_close(found, ([wanted] * 3,) * 3)
