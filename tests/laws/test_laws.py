@@ -621,7 +621,7 @@ def test_law_10_exactly_one_config_per_algorithm():
 
 
 @each_algorithm
-@pytest.mark.filterwarnings("ignore:Muon gets no parameter")  # the problem is one vector
+@pytest.mark.filterwarnings("ignore:.*Muon gets no parameter")  # the problem is one vector
 def test_law_10_its_keys_are_the_fields_and_it_instantiates(cls):
     from hydra.errors import InstantiationException
     from hydra.utils import instantiate
