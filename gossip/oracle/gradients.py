@@ -109,7 +109,6 @@ class Oracle:
         self.draws = self._dense is None  # whether `keys` may matter
         self._g = self._scratch = torch.empty(0, self.layout.d, dtype=self.layout.dtype, device=self.layout.device)
         self._compiled: Compiled | None = None
-        self._gradient_blocks, self._prediction_blocks = Halving("Gradients"), Halving("Predictions")
         self.compile(compile, steps)
         self.set_precision(precision)
         self.accumulate, self._smoothing = whole("accumulate", accumulate, 1), 0.0
@@ -197,6 +196,14 @@ class Oracle:
         return self._accumulated(
             x, add_parts, lambda i: [take(batch, (i, part)) for part in parts], keys, workers, True
         )
+
+    @cached_property
+    def _gradient_blocks(self) -> Halving:
+        return Halving("Gradients")
+
+    @cached_property
+    def _prediction_blocks(self) -> Halving:
+        return Halving("Predictions")
 
     @cached_property
     def _weighting(self) -> Weighting:
