@@ -19,6 +19,7 @@ from gossip.cost.links import Links
 from gossip.cost.model import Cost
 from gossip.network.network import Network
 from gossip.planning import Planned
+from gossip.state.by_shape import ByShape
 from gossip.state.optimizer import RowOptimizer
 from gossip.wrapping.base import WrappedOptimizer
 from graphs.subclasses import (
@@ -42,10 +43,11 @@ FIELD_COUNTS: dict[type, tuple[int, ...]] = {
     TopK: (2,),
     Trace: (1,),
 }
-# {field that 0.5.0 added to a class of an earlier release: that class, and whether the library takes a value as that field}
+# {field that was added to a class of an earlier release: that class, and whether the library takes a value as that field}
 LATER_FIELDS: dict[str, tuple[type, Callable[[Any], bool]]] = {
     "message_dtype": (algorithms.AllReduce, lambda value: value is None or str(value).removeprefix("torch.") in HALVES),
     "relay": (Cost, lambda value: isinstance(value, bool)),
+    "kernels": (ByShape, lambda value: isinstance(value, bool)),
 }
 # {former method: its class and its present name}. The library calls the latter, which reaches an override of the former.
 RENAMED_METHODS: dict[str, tuple[type, str]] = {"heal": (RowOptimizer, "reset_nonfinite"), "room": (Network, "scratch")}
@@ -114,7 +116,7 @@ def _warn_of_namesake_field(cls: type, base: type, name: str, is_taken: Callable
     inherits = any(issubclass(each, base) and is_redefined(each, name) for each in cls.__bases__)
     if name in vars(cls) or (is_redefined(cls, name) and not inherits):
         warn_user(
-            f"{cls.__name__}.{name} has the name of a field that gossip.{base.__name__} has had since 0.5.0. The library uses "
+            f"{cls.__name__}.{name} has the name of a field that gossip.{base.__name__} has gained. The library uses "
             "values that are valid for that field, and ignores others. If it is an option of your own, rename it, and until then "
             "pass your own options by name. To change only the default, write dataclasses.field(default=…, kw_only=True)."
         )

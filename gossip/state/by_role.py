@@ -49,7 +49,7 @@ class ByRole(ByShape):
     def select_matrices(self, layout: Layout) -> list[bool]:
         """For each parameter, whether it is a hidden matrix."""
         if self.hidden is None:
-            if (hidden := layout.get_hidden(self.kernels)) is None:
+            if (hidden := layout.get_hidden(self.kernels is True)) is None:
                 raise ValueError(
                     "The layout was not made from a module, so it does not know the embeddings and the output layer. Pass "
                     "layout=gossip.Layout.of(model), or name the hidden matrices: hidden=['blocks.*']."
@@ -76,7 +76,7 @@ class ByRole(ByShape):
         others = [pair for pair, chosen in zip(named, is_matrix) if not chosen]
         if not matrices:
             warn_of_no_matrices(self, shapes)
-        kernels = [p for _, p in matrices if self.kernels and p.ndim > 2]
+        kernels = [p for _, p in matrices if self.kernels is True and p.ndim > 2]
         parts: list[tuple[Any, list[Any]]] = [(self.matrices, matrices), (self.others, others)]
         with flattened(kernels, state := {}):
             made = [make(params) for make, params in parts if params]

@@ -60,7 +60,7 @@ class ByShape:
 
     def select_matrices(self, layout: Layout) -> list[bool]:
         """For each parameter, whether `matrices` steps it."""
-        return [len(shape) == 2 or (self.kernels and len(shape) > 2) for shape in layout.shapes]
+        return [len(shape) == 2 or (self.kernels is True and len(shape) > 2) for shape in layout.shapes]
 
     def bind(self, layout: Layout | None) -> ByShape:
         """The same factory for the parameters of a model, unless it already has a layout; None removes that."""
@@ -79,7 +79,7 @@ class RowsByShape(torch.optim.Optimizer):
         # Stacks round differently, so runs with torch's Muon step each row alone, and keep their bits.
         stacked = _get_class(factory.matrices) is BatchedMuon
         parts = [
-            (factory.matrices, is_matrix, stacked, factory.kernels),
+            (factory.matrices, is_matrix, stacked, factory.kernels is True),
             (
                 factory.others,
                 [not matrix for matrix in is_matrix],
@@ -206,7 +206,7 @@ def warn_of_no_matrices(factory: ByShape, layout: Layout | None) -> None:
         remedy = (
             "A row without a layout is one vector. Pass layout=gossip.Layout.of(model), or use a task with a model."
         )
-    elif not factory.kernels and any(len(shape) > 2 for shape in layout.shapes):
+    elif factory.kernels is not True and any(len(shape) > 2 for shape in layout.shapes):
         remedy = (
             "Convolution kernels count as matrices only with kernels=True. In the command, give optimizer.kernels=true, or "
             "+algorithm.outer.optimizer.kernels=true for an outer optimizer."

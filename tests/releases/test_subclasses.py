@@ -88,7 +88,7 @@ def test_a_subclass_may_have_the_name_of_a_new_field(release):
         if dataclasses.is_dataclass(cls) and cls.__name__ not in RESULTS:
             new = {field.name for field in dataclasses.fields(cls) if field.init and field.name[0] != "_"}
             new -= {word.rstrip("=") for word in parameters.split(", ")}
-            handled = {name for name, (base, _) in deprecated_subclasses.LATER_FIELDS.items() if base is cls}
+            handled = {name for name, (base, _) in deprecated_subclasses.LATER_FIELDS.items() if issubclass(cls, base)}
             wrong += [f"{cls.__name__}.{name}" for name in new - handled]
     assert wrong == [], "Add no field to a public class, or list it in LATER_FIELDS of gossip/deprecated_subclasses.py."
 
@@ -384,3 +384,15 @@ def test_no_entry_point_trains_it_unclipped_in_silence(here):
     for run in (train, freeze_in_loop, partial(largest_norm, batch=16)):
         with pytest.warns(UserWarning, match="Private has batch=32 and clip=0.01, but nothing here clips"):
             run(Private())
+
+
+def test_a_subclass_of_by_role_with_its_own_kernels_is_warned_and_keeps_its_parameters():
+    with pytest.warns(UserWarning, match="Mine.kernels has the name of a field"):
+
+        @dataclasses.dataclass(frozen=True)
+        class Mine(gossip.ByRole):
+            kernels: str = "fused"
+
+    layers = [torch.nn.Conv2d(2, 2, 3) for _ in range(3)] + [torch.nn.Linear(2, 2) for _ in range(3)]
+    made = Mine(gossip.sgd, gossip.sgd).for_model(torch.nn.Sequential(*layers))
+    assert {p.ndim for p in made.param_groups[0]["params"]} == {2}
