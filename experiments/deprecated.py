@@ -14,6 +14,10 @@ AVERAGED_ALL_WITHOUT_BY = {"AllReduce", "DeMo", "DiLoCo", "PowerSGD", "SlowMo", 
 WALKS = {"RandomWalk", "Walkman", "APIBCD"}
 # These have the option `message_dtype` since 0.5.0, and other algorithms had it before.
 WITH_NEWER_MESSAGE_DTYPE = {"AllReduce"}
+# Before 0.6.0, some records of these classes have results that `experiments.record.corrections` keeps apart.
+SAMPLING_CLIENTS = {"FedAvg"}
+GOSSIPING_BETWEEN_AVERAGES = {"SlowMo"}
+TRACKERS = {"AugDGM", "BEER", "DIGing", "GradientTracking", "GTHSGD", "MomentumTracking", "PushDIGing"}
 
 # A module that was moved, merged or split: the modules that now define its names. `python -m` runs the first.
 MOVED: dict[str, list[str]] = {

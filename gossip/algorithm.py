@@ -122,6 +122,7 @@ class Algorithm(ABC):
     - `compressor`, `gamma`, `alpha`: the compressor, the consensus step size, and the step size of the public copies.
     - `message_dtype`: the 16-bit dtype in which the first field of `mixes` is sent.
     - `lag_watch`: gets an object that warns when compression leaves a tensor behind, as in `Choco`.
+    - `samples`, only with the method `with_sample_counts`: the numbers by which it weighs the workers, as in `FedAvg`.
     - `gossip_steps`: the exchanges per round, as in a subclass of `gossip.MultiGossip`.
     - `by`, only with the flag `averages_all` or `averages_gradients`: how all workers are reached, as in `AllReduce`.
     - `clip`, `sigma`, `batch` and `secret`, only with the flag `adds_noise`: as in `PrivateSGD`.
@@ -553,3 +554,18 @@ class ModelState(NamedTuple):
 
     x: Tensor
     opt: Any
+
+
+def get_sample_counts(algorithm: Any) -> Sequence[float] | None:
+    """The numbers (n,) by which an algorithm weighs its workers, by their ids; None if it weighs them equally.
+
+    They are its attribute `samples`, if it has the method `with_sample_counts`.
+
+    >>> import gossip
+    >>> [get_sample_counts(each) for each in (gossip.FedAvg(samples=(1, 3)), gossip.FedAvg(samples=(2, 2)), gossip.DPSGD())]
+    [(1, 3), None, None]
+    """
+    counts = getattr(algorithm, "samples", None) if hasattr(algorithm, "with_sample_counts") else None
+    if counts is None or min(counts) == max(counts):
+        return None
+    return counts

@@ -10,13 +10,13 @@ Where the config cannot tell, as for a user's own algorithm, the correction coun
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, NamedTuple
 
+from experiments.deprecated import GOSSIPING_BETWEEN_AVERAGES, SAMPLING_CLIENTS, TRACKERS
 from experiments.record.effective import class_of
 from experiments.record.upgrade import is_walk, may_have_batchnorm
 
 Config = Mapping[str, Any]
 RELEASES = {1: "0.6.0"}  # revision → the release that began it
 REVISION = max(RELEASES)
-_TRACKERS = {"AugDGM", "BEER", "DIGing", "GradientTracking", "GTHSGD", "MomentumTracking", "PushDIGing"}
 
 
 class Correction(NamedTuple):
@@ -56,7 +56,7 @@ def _get_part(config: Config, key: str) -> Config:
 def _is_fedavg(config: Config) -> bool:
     """Whether the algorithm is FedAvg, or has its options, as a subclass does."""
     algorithm = _get_part(config, "algorithm")
-    return class_of(algorithm) == "FedAvg" or algorithm.keys() >= {"count", "samples"}
+    return class_of(algorithm) in SAMPLING_CLIENTS or algorithm.keys() >= {"count", "samples"}
 
 
 def _weighs_statistics_anew(config: Config) -> bool:
@@ -73,7 +73,7 @@ def _feels_cut_anew(config: Config) -> bool:
         return False
     if _is_fedavg(config) or not _is_built_in(algorithm) or "Kill" in faults:
         return True
-    if class_of(algorithm) == "SlowMo":
+    if class_of(algorithm) in GOSSIPING_BETWEEN_AVERAGES:
         return algorithm.get("period", 1) != 1
     mixing = {class_of(part) for part in _list_parts(config.get("schedule"))}
     return "as_schedule" not in mixing or bool(mixing & {"fdla", "given"})  # these may leave out edges of the topology
@@ -98,7 +98,7 @@ def _schedules_own_optimizer_without_rounds(config: Config) -> bool:
 
 def _tracks_with_own_optimizer(config: Config) -> bool:
     algorithm = _get_part(config, "algorithm")
-    return (class_of(algorithm) in _TRACKERS or not _is_built_in(algorithm)) and _has_own_optimizer(config)
+    return (class_of(algorithm) in TRACKERS or not _is_built_in(algorithm)) and _has_own_optimizer(config)
 
 
 def _routes_over_map(config: Config) -> bool:

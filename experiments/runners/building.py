@@ -36,6 +36,7 @@ from experiments.runners.setup import Setup, make_options
 from experiments.runners.starts import check_starts_differ, refuse_independent_starts
 from experiments.runners.undeclared_clipping import clip_if_undeclared
 from gossip.accumulation import batches_per_step, scale_private_batch, with_accumulation
+from gossip.algorithm import get_sample_counts
 from gossip.attacks import Attack, LabelFlip
 from gossip.clocks.live.pair import PAIR
 from gossip.faults import Kill, Pause
@@ -46,7 +47,6 @@ from gossip.run.options import RunOptions
 from gossip.run.preparation import check_run, prepare_run
 from gossip.simulation import check_rows
 from gossip.state.by_shape import bind_layout
-from gossip.state.sources import get_sample_counts
 from graphs import delimited
 
 LARGEST_TRIAL = 1 << 28  # bytes of state that a process makes only to check it

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from typing import Any, Literal, Protocol, cast, runtime_checkable
 
 from gossip.accumulation import scale_private_batch, with_label_smoothing
-from gossip.algorithm import Algorithm, check, has_method, refuse_local_steps
+from gossip.algorithm import Algorithm, check, get_sample_counts, has_method, refuse_local_steps
 from gossip.byzantine.attacked import AttackedNetwork
 from gossip.byzantine.attacks import Attack, LabelFlip
 from gossip.clocks.asynchronous.options import Asynchronous
@@ -19,7 +19,6 @@ from gossip.membership.schedules import drop_messages, links_of
 from gossip.oracle.buffers import buffers_of
 from gossip.privacy import warn_if_unclipped, with_clipped_examples
 from gossip.run.options import RunOptions
-from gossip.state.sources import get_sample_counts
 from gossip.step_size.search import prepare
 from graphs import Incompatible, Schedule, Topology
 

@@ -1,24 +1,6 @@
-"""Whose data and whose buffers count in the model of a run, and how much. Simulations, the command and `wrap` all ask here."""
-
-from collections.abc import Sequence
-from typing import Any
+"""Whose buffers count in the model of a run. Simulations, the command and `wrap` all ask here."""
 
 from torch import Tensor
-
-
-def get_sample_counts(algorithm: Any) -> Sequence[float] | None:
-    """The numbers (n,) by which an algorithm weighs its workers, by their ids; None if it weighs them equally.
-
-    They are its attribute `samples`, if it has the method `with_sample_counts`.
-
-    >>> import gossip
-    >>> [get_sample_counts(each) for each in (gossip.FedAvg(samples=(1, 3)), gossip.FedAvg(samples=(2, 2)), gossip.DPSGD())]
-    [(1, 3), None, None]
-    """
-    counts = getattr(algorithm, "samples", None) if hasattr(algorithm, "with_sample_counts") else None
-    if counts is None or min(counts) == max(counts):
-        return None
-    return counts
 
 
 def is_handed_on(counted: Tensor, stepped: Tensor) -> bool:

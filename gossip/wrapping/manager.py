@@ -15,7 +15,7 @@ from typing import Any, ClassVar, NamedTuple, TypeVar, cast
 import torch
 from torch import Tensor
 
-from gossip.algorithm import Algorithm, State
+from gossip.algorithm import Algorithm, State, get_sample_counts
 from gossip.clocks.idle import find_active_rows, find_model_rows, refuse_empty_model
 from gossip.devices import as_double, host_as_default
 from gossip.membership.member import Member
@@ -28,7 +28,6 @@ from gossip.state import tree
 from gossip.state.batchnorm import estimate_statistics
 from gossip.state.buffers import MixedBuffers, find_mixable
 from gossip.state.optimizer import RowOptimizer
-from gossip.state.sources import get_sample_counts
 from gossip.wrapping.gradient import Closure
 from gossip.wrapping.guards import DDP_WARNING, SameGradientGuard, find_ddp_modules
 from gossip.wrapping.model_row import ModelRow

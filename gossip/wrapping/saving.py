@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from gossip import checkpoint
+from gossip.algorithm import get_sample_counts
 from gossip.checkpoint import BackgroundSave, WorkerState, storage
 from gossip.checkpoint.average import average_buffers, average_nested, average_row, weigh_buffers
 from gossip.checkpoint.lazy import load_tensors
@@ -19,7 +20,6 @@ from gossip.clocks.idle import has_idle_workers
 from gossip.devices import host_as_default
 from gossip.network.transports.transport import Transport
 from gossip.state import tree
-from gossip.state.sources import get_sample_counts
 from gossip.wrapping.base import WrappedOptimizer, get_manager, get_state_manager
 from gossip.wrapping.manager import Manager
 from gossip.wrapping.parameters import mesh_coordinates
