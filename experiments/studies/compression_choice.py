@@ -188,7 +188,7 @@ def table(chosen: dict[str, Setting]) -> Iterator[str]:
     yield line("", "D-PSGD", *others)
     yield "|---|" + "---:|" * len(chosen)
     bits = (result(cases[0], setting, tune_lr(*cases[0][:2]), SEEDS[0])["bits"] for setting in chosen.values())
-    yield line("bits a parameter", *(f"{count:.3g}" for count in bits))
+    yield line("bits per parameter", *(f"{count:.3g}" for count in bits))
     yield line("γ", "–", *(f"{setting.gamma:g}" for setting in others.values()))
     rows = {", ".join(case): [case] for case in cases}
     rows |= {f"**{model}**": [case for case in cases if case.model == model] for model in MODELS}

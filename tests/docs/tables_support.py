@@ -27,7 +27,7 @@ def conflicts() -> str:
     for each in CONFLICTS:
         if each.first not in CLOCKS:  # these are in the table of options
             others[FEATURES[each.first].title].append(FEATURES[each.second].title)
-    return table("this | cannot be used with", [(title, ", ".join(titles)) for title, titles in others.items()])
+    return table("option | cannot be used with", [(title, ", ".join(titles)) for title, titles in others.items()])
 
 
 TABLES = {"support_options": options, "support_conflicts": conflicts}

@@ -8,7 +8,7 @@ from tests.support.outside import require
 # Real seconds and memory, which `make bench` measures, and tables without results.
 NOT_SIMULATED = {"race", "large-models", "published"}
 NOT_RESULTS = {("benchmark", "Protocol")}
-HEADS = {"bits a parameter", "γ"}  # rows of settings
+HEADS = {"bits per parameter", "γ"}  # rows of settings
 
 
 def marked(row):
