@@ -6,6 +6,7 @@ from collections.abc import Collection, Iterable
 from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Any
+from weakref import WeakValueDictionary
 
 import torch
 from torch import Tensor, nn
@@ -73,14 +74,22 @@ class WithoutDecay:
             )
         if self.layout is None or not group["weight_decay"]:
             return made
-        mask = rows.new_ones(self.layout.d, dtype=torch.bool)
-        for name, view in self.layout.views(mask).items():
-            if name in self.names:
-                view.zero_()
-        decay = rows.new_full((), group["weight_decay"])
+        decay, decoupled = float(group["weight_decay"]), isinstance(optimizer, torch.optim.AdamW)
+        exempt = tuple(name in self.names for name in self.layout.names)
+        key = tuple(self.layout.sizes), exempt, decay, decoupled, rows.dtype, rows.device
+        if (hook := _HOOKS.get(key)) is None:
+            mask = rows.new_ones(self.layout.d, dtype=torch.bool)
+            for name, view in self.layout.views(mask).items():
+                if name in self.names:
+                    view.zero_()
+            hook = _HOOKS[key] = _Decay(mask, rows.new_full((), decay), decoupled)
         group["weight_decay"] = 0.0
-        optimizer.register_step_pre_hook(_Decay(mask, decay, isinstance(optimizer, torch.optim.AdamW)))
+        optimizer.register_step_pre_hook(hook)
         return made
+
+
+# A hook is as large as a model and never changes, so the optimizers of thousands of workers share one.
+_HOOKS: WeakValueDictionary[tuple[Any, ...], _Decay] = WeakValueDictionary()
 
 
 class _Decay(BlockHook):

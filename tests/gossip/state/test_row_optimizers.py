@@ -13,6 +13,7 @@ import graphs
 from gossip import checkpoint
 from gossip.faults import Kill
 from gossip.state.by_shape import ByShape
+from gossip.state.decay import WithoutDecay
 from gossip.state.row_optimizers import RowOptimizers
 from gossip.testing.threads import in_threads
 from tests.support.counting import Everywhere, InAttribute, InDefaults, InGroup, InState, Lookahead, Warm
@@ -124,6 +125,13 @@ def test_a_row_does_not_keep_the_rows_of_its_last_step_in_memory(name):
     del x, g
     gc.collect()
     assert [storage() for storage in storages] == [None, None]
+
+
+def test_the_rows_share_the_mask_of_their_weight_decay():
+    rows = RowOptimizers(WithoutDecay(ADAMW, {"bias"}, gossip.Layout.of(torch.nn.Linear(1, 1).double())), B)
+    rows.step(B.clone(), B.cos())
+    hooks = [hook for worker in rows._workers.values() for hook in worker.optimizer._optimizer_step_pre_hooks.values()]
+    assert (len(hooks), len(set(hooks))) == (4, 1)
 
 
 def test_fedavg_of_all_workers_is_dpsgd_on_the_complete_graph():
