@@ -35,7 +35,7 @@ batch: 32             # samples per worker and local step
 accumulate: 1         # batches per local step, one after the other: the step of a batch that is so many times as large
 label_smoothing: 0.0  # share of a target that goes evenly to all classes, in training
 objective: workers    # the mean loss over workers, or over samples: workers then count by their number of samples
-clip: null            # largest 2-norm of a worker's gradient; null: any
+clip: null            # largest 2-norm of the gradient that the optimizer gets; null: any
 local_steps: 1        # local steps per round
 local_epochs: null    # sets local_steps
 interval: null        # in the place of local_steps: each worker steps for so many simulated seconds per round; needs a cost
@@ -111,7 +111,9 @@ hydra:
       label_smoothing   the share of a target that goes evenly to all classes, in training only
       objective         workers: minimise the mean of the workers' losses; samples: the mean over all samples, so that a worker
                         counts by its number of samples (its gradients are scaled, which local Adam ignores)
-      clip              the maximum 2-norm of each worker's gradient
+      clip              the maximum 2-norm of the vector that the optimizer gets. This is usually each worker's own gradient. It is
+                        the averaged gradient in allreduce, compressed_allreduce and powersgd, and the tracked gradient in gradient
+                        tracking. A run prints a note whenever it is not the worker's own gradient
       overlap           send before the gradient: the exchange is in flight meanwhile
       seed              of the data split, the start and all randomness; only random graphs have their own, topology.seed
       init              common: all workers start from one model; independent: each worker draws its own initial model

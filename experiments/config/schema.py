@@ -94,7 +94,7 @@ def check_config(config: Mapping[str, Any]) -> None:
         )
     if config["clip"] is not None and not config["clip"] > 0:
         raise ValueError(
-            f"clip={config['clip']:g} is not above 0. It is the largest 2-norm of a worker's gradient. Give null for no limit."
+            f"clip={config['clip']:g} is not above 0. It is the largest 2-norm of a step's gradient. Give null for no limit."
         )
     for name, choices in {
         "objective": ("workers", "samples"),

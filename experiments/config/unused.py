@@ -9,6 +9,7 @@ from hydra.utils import instantiate
 from omegaconf import OmegaConf
 
 from experiments.config import optional_compressor, own_files
+from experiments.config.clipping import describe_clipping
 from experiments.config.schema import CONF
 from experiments.run_config import RunConfig
 from gossip.network.transports.launchers import launcher_variables
@@ -30,6 +31,8 @@ def make_notes(config: RunConfig, overrides: Sequence[str]) -> Iterator[str]:
     if note := _note_compressor(config):
         yield note
     if note := describe_inherited_factor(config, overrides):
+        yield note
+    if note := describe_clipping(config):
         yield note
     if _asks_for_clipping_without_flag(config["algorithm"]):
         yield "algorithm.batch and algorithm.clip ask the task to clip each example. Set adds_noise = True or False in the class"
