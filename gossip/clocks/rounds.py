@@ -9,7 +9,7 @@ from torch import Tensor
 
 from gossip.algorithm import Algorithm, Gradient, State
 from gossip.clocks.gradient import Aside, BatchGradient
-from gossip.clocks.idle import compute_active_rows, find_active_rows
+from gossip.clocks.idle import compute_active_rows, find_active_rows, has_idle_workers
 from gossip.local_steps import LocalSteps
 from gossip.network.codec import tensor_versions
 from gossip.network.network import Network
@@ -75,6 +75,12 @@ class Rounds:
         self.stepped: Tensor | None = None
         self.used_graph, self.used_own_links = net.used_graph, False
         self.count_unmixed()
+        self._report_progress(net)
+
+    def _report_progress(self, net: Network, stepped: bool = False) -> None:
+        """Let processes with idle workers wait for as long as the others take steps, see `Transport.follow_progress`."""
+        if has_idle_workers(self.algorithm) and (follow := getattr(net.transport, "follow_progress", None)):
+            follow(stepped)
 
     @property
     def rounds(self) -> int:
@@ -110,6 +116,8 @@ class Rounds:
         else:
             state = compute_active_rows(self.algorithm, self.state, grad, self.stepped)
         self.state = self._require_state(state, "compute")
+        if self.stepped is not None:
+            self._report_progress(self.net, bool(self.stepped.any()))
         if counts:
             self.steps += 1
         self.unmixed += 1
@@ -209,6 +217,7 @@ class Rounds:
 
     def restart(self, net: Network, x: Tensor, rows: Tensor) -> None:
         """Go on with another network from models x (m', d); `rows` (m',) of the state give their optimizers' buffers."""
+        self._report_progress(net)
         self.state = self.algorithm.restart(self.state, x, rows, net)
         self.net, self.in_flight, self.stepped = net, False, None
 

@@ -1,10 +1,12 @@
 """Explains long waits: each rank writes to a shared store what it waits for, so that errors name the late rank."""
 
 import logging
+import math
 import threading
 import time
 from typing import Any, NamedTuple
 
+from gossip.network.progress import RunProgress
 from gossip.network.transports.errors import PeerError
 
 logger = logging.getLogger("gossip")
@@ -164,13 +166,22 @@ def suggest_remedy(why: str) -> str:
     return "These ranks make different calls. Let every rank call step, save and average_model equally often, in the same order."
 
 
-def watch_waits(waiting: list[Waiting | None], board: WaitBoard, closed: threading.Event) -> None:
-    """Write a note for each wait that takes a tenth of the timeout, and warn once, with the notes of the others."""
+def watch_waits(
+    waiting: list[Waiting | None], board: WaitBoard, progress: RunProgress, closed: threading.Event
+) -> None:
+    """Write a note for each wait that takes a tenth of the timeout, and warn once, with the notes of the others.
+
+    In a run with idle workers it also keeps `progress` up to date, and a wait counts from the last step of any rank.
+    """
     noted = warned = None
+    updated_at = -math.inf
     while not closed.wait(min(1.0, board.timeout / 50)):
         now = time.perf_counter()
         waits = [w for w in waiting if w is not None]
-        long = next((w for w in waits if now - w.since > board.timeout / 10), None)
+        if progress.followed and now - updated_at >= board.timeout / 50:
+            progress.update(is_waiting=any(w.since < updated_at for w in waits))
+            updated_at = now
+        long = next((w for w in waits if progress.is_quiet_for(board.timeout / 10, w.since)), None)
         if long is not noted:
             board.publish(long)  # the warning follows later, when the others have written theirs
             noted = long

@@ -26,6 +26,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from gossip.network.progress import RunProgress
 from gossip.network.transports.addresses import interfaces
 from gossip.network.transports.gloo import (
     UNUSED_TAG,
@@ -45,6 +46,7 @@ _HANDSHAKE = struct.Struct("!16sBI")  # the name of the transport, the channel, 
 _LENGTH = struct.Struct("!H")
 _READ_INTERVAL = 0.2  # seconds after which a read in a handshake checks whether the connections were closed
 _SPARE_FILES = 8
+_NEVER = datetime.timedelta(days=20)  # a timeout of gloo, whose milliseconds fit into 32 bits
 
 
 class Channel:
@@ -68,6 +70,7 @@ class Channel:
         self._attempts: dict[int, Future[str]] = {}  # by peer
         self._running_attempts = 0
         self._aborted = False
+        self._is_stalled: Callable[[float], bool] | None = None
         self.group: Any = make_group(self._store, rank, size, timeout, lazy)
         self.connected = set() if lazy else set(range(size)) - {rank}
         self._collectives: list[dist.Work] = []  # of gloo, which may be running
@@ -126,13 +129,22 @@ class Channel:
 
     def wait_each(self, works: Sequence[dist.Work], peers: Sequence[Collection[int]], timeout: float) -> Iterator[None]:
         """Yield once for each operation when it is complete, or raise a RuntimeError. `peers`: those that each one needs."""
-        return wait_each(
-            works,
-            datetime.timedelta(seconds=timeout),
-            find_failure=lambda position: self._find_failure(peers[position]),
-            keep_alive=self.group,
-            cancel=self.abort_connections,
-        )
+        is_stalled = self._is_stalled
+        began: dict[int, float] = {}  # by position
+
+        def find_failure(position: int) -> str:
+            if is_stalled is not None and is_stalled(began.setdefault(position, time.perf_counter())):
+                self.abort_connections()  # as gloo does at its own timeout
+                return "No rank has taken a step in that time."
+            return self._find_failure(peers[position])
+
+        limit = datetime.timedelta(seconds=timeout) if is_stalled is None else _NEVER
+        return wait_each(works, limit, find_failure, keep_alive=self.group, cancel=self.abort_connections)
+
+    def replace_timeout(self, is_stalled: Callable[[float], bool]) -> None:
+        """From now on, a wait fails once `is_stalled` of its start is true, because gloo cannot prolong a timeout of its own."""
+        self._is_stalled = is_stalled
+        self.group.set_timeout(_NEVER)
 
     def wait(self, works: Sequence[dist.Work], peers: Sequence[Collection[int]], timeout: float) -> None:
         """Wait for all operations; see `wait_each`."""
@@ -223,6 +235,12 @@ class Connections:
             channel.group.set_timeout(datetime.timedelta(seconds=timeout))
         if lazy:
             self._start_listener()
+
+    def follow(self, progress: RunProgress) -> None:
+        """Count the timeout of every wait from the last step of any rank."""
+        connections = weakref.proxy(self)  # the channels must not keep their owner alive
+        for channel in self.channels:
+            channel.replace_timeout(lambda since: progress.is_quiet_for(connections.timeout, since))
 
     def _start_listener(self) -> None:
         """Listen at a free port of gloo's address, and publish it."""

@@ -31,6 +31,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from gossip.devices import CPU, accelerator, download, host_as_default, identity, local_device
+from gossip.network.progress import RunProgress
 from gossip.network.serialization import decode, encode
 from gossip.network.transports.bounded_store import BRIEF_TIMEOUT, BoundedStore, has_deadlines, without_prefixes
 from gossip.network.transports.channels import COLLECTIVES, EXCHANGES, Connections
@@ -79,6 +80,7 @@ class Transport:
 
     Exchanges and collectives have separate process groups, so an average can be taken while an exchange is in flight.
     Every wait ends at the timeout. One that takes a tenth of it is reported by a warning of the logger `gossip`.
+    In a run with idle workers, both times count from the last local step of any rank.
 
     Everything in main memory travels by gloo, also if the given group is one of NCCL: headers, announcements and small sums. So
     lost, late and mismatched ranks are reported alike on every backend. NCCL carries the buffers that are on the accelerator.
@@ -134,6 +136,7 @@ class Transport:
         name = _next_name(self.store("gossip"), self.ranks, self.rank)
         self._board = WaitBoard(self.store("waits", BRIEF_TIMEOUT), name, self.rank, self.size, timeout)
         self._board.publish(None)
+        self._progress = RunProgress(self.store("progress", BRIEF_TIMEOUT), name)
         self._store_sockets = _find_store_sockets()
         self._connections = Connections(
             self.store(f"gossip/{name}"), name, self.rank, self.size, timeout, connecting or timeout
@@ -167,8 +170,20 @@ class Transport:
         """Start the thread that reports long waits. It ends when this transport is freed."""
         closed = threading.Event()
         weakref.finalize(self, closed.set)
-        arguments = self._waiting, self._board, closed  # no process group: a thread that frees one at exit crashes
+        # No process group is among them, as a thread that frees one at exit crashes.
+        arguments = self._waiting, self._board, self._progress, closed
         threading.Thread(target=watch_waits, args=arguments, name="gossip watchdog", daemon=True).start()
+
+    def follow_progress(self, stepped: bool = False) -> None:
+        """Let every wait last for as long as any rank takes steps. All ranks must call it before the same exchange.
+
+        Call it again with `stepped` after each local step of this rank.
+        """
+        if not (self._progress.followed or self.closed):
+            self._progress.followed = True
+            self._connections.follow(self._progress)
+        if stepped:
+            self._progress.unreported = True
 
     def _share_listener_addresses(self) -> None:
         """Tell all ranks where the others listen, so that later first contacts need no store. Collective."""
@@ -301,11 +316,12 @@ class Transport:
     def _post_nccl(self, batch: Batch, round: int, begun: float) -> list[dist.Work]:
         """Hand the buffers on the accelerator to NCCL.
 
-        It blocks without a limit while it connects to a new peer, so such a peer must first answer through gloo.
+        It blocks without a limit while it connects to a new peer, so such a peer must first answer through gloo. With idle
+        workers every peer must, because it may be many rounds behind, and NCCL's own timeout cannot be prolonged.
         """
         nccl = cast("Nccl", self._nccl)
         needed = dict.fromkeys((peer, received) for peer, received, _ in batch.direct)
-        new = [link for link in needed if link not in nccl.connected]
+        new = [link for link in needed if link not in nccl.connected or self._progress.followed]
         if new:
             operations = [Operation(f"connect to rank {peer} by NCCL", peer) for peer, _ in new]
             buffers = [[torch.zeros(1, device=CPU)] for _ in new]
@@ -721,7 +737,7 @@ class Transport:
 
     def _make_peer_error(self, operation: Operation, round: int, begun: float, error: Exception) -> PeerError:
         """The error for a failed wait. After the whole timeout, the peer is slow; after less, its process has ended."""
-        timed_out = time.perf_counter() - begun > 0.9 * self.timeout
+        timed_out = self._progress.is_quiet_for(0.9 * self.timeout, begun)
         when = f"in round {round}" if round >= 0 else "before the first round"
         self._abort_nccl()
         self._board.give_up(Waiting(begun, round, operation))
