@@ -1,4 +1,4 @@
-"""Compressed all-reduce: error feedback for any optimizer, also one round late (Tang et al. 2019, arXiv 1905.05957)."""
+"""Compressed all-reduce: compressed gradients with error feedback, for any optimizer (Tang et al. 2019, arXiv 1905.05957)."""
 
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple

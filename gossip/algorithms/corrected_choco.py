@@ -1,4 +1,4 @@
-"""Corrected CHOCO: CHOCO-SGD with a drift correction at no extra bytes (Liu et al. 2025, arXiv 2501.05701)."""
+"""Corrected CHOCO: CHOCO-SGD with a drift correction that needs no extra traffic (Liu et al. 2025, arXiv 2501.05701)."""
 
 import logging
 from dataclasses import dataclass
