@@ -53,7 +53,8 @@ Choose what to compare
 
 Choose what to measure
   target=0.9               Adds the cost to reach this value of the first metric. (2/3) means that two of three runs reached it.
-  at=megabytes:10          Reads every run as if it had ended at this budget. Training with budget=… is fairer.
+  at=megabytes:10          Reads every run as if it had ended at this budget. Training with budget=… is fairer,
+                           because it also fits the learning rate schedule to the budget.
   baseline=dpsgd           Adds the difference from this row, paired by seed. With a target, it also adds the speed-up.
   interval=t               se is the standard error (the default), t and bootstrap are 95 % confidence intervals, and median
                            is the median with its 95 % confidence interval.

@@ -57,12 +57,12 @@ def add_columns(
             unpaired.append(label)
     summary = "; ".join(f"{words}: {', '.join(verdicts[key])}" for key, words in _VERDICTS.items() if verdicts[key])
     if not judged:
-        summary = "not judged, as it is of the averaged model"
+        summary = "not judged, because personalized methods do not use the averaged model"
     exceptions = f" (unpaired for {marks.join_labels(unpaired)})" if unpaired else ""
-    notes = [f"difference: {title or metric} less that of {base_label}, paired over seeds{exceptions}; {summary}"]
+    notes = [f"difference: {title or metric} minus that of {base_label}, paired by seed{exceptions}; {summary}"]
     if target is not None:
         notes.append(
-            f"speed-up: how many times less than {base_label} it took to reach {target:g}, of the runs that did"
+            f"speed-up: the cost of {base_label} to reach {target:g}, divided by that of the row; only runs that reached it count"
         )
     return notes
 

@@ -75,7 +75,7 @@ def describe_early_ends(members: Mapping[str, Sequence[Run]], budget: tuple[str,
         used = [_filled(run, axis)[run.columns.present(axis)] for run in runs]
         if ends := [u[-1] for u in used if len(u) > 1 and 2 * u[-1] - u[-2] <= amount]:
             facts.append(f"{label} ended at {min(ends):.4g} {axis}")
-    return [f"{join_labels(facts)}, with some of the {amount:g} left"] if facts else []
+    return [f"{join_labels(facts)}, short of the budget of {amount:g}"] if facts else []
 
 
 def describe_cut(members: Mapping[str, Sequence[Run]], budget: tuple[str, float] | None) -> list[str]:
@@ -173,8 +173,8 @@ def describe_resolution(
     timed = ", or a smaller clock.every_seconds" if by_time else ""
     rows = "every row" if len(coarse) == len(members) else join_labels(list(coarse))
     return [
-        f"the cost to reach {target:g} is rough for {rows}: it is interpolated between evaluations "
-        f"up to {max(gaps):.0f} rounds apart, an error that the intervals leave out. "
+        f"the cost to reach {target:g} is imprecise for {rows}: it is interpolated between evaluations "
+        f"up to {max(gaps):.0f} rounds apart, and the intervals do not include this error. "
         f"Train with evaluate_every={max(1, int(min(rounds) / 20))}{timed}"
     ]
 

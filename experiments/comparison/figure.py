@@ -104,7 +104,7 @@ def _drawn(
             if look.pareto:
                 notes.append(draw_front(panel, look.fronts.get((x, y), ()), styles, (x, y)))
                 if any(point.level for point in look.fronts.get((x, y), ())):
-                    remarks.append("hollow: no clear lead")
+                    remarks.append("hollow: lead not significant")
             finish_panel(panel, look.names.title(x), remarks)
         row[0].set_ylabel(textwrap.fill(as_text(look.names.title(y)), 40, break_long_words=False))
         if look.scale is not None:
@@ -194,7 +194,7 @@ def draw_front(
     for names, stretch in groupby(points, key=lambda point: sorted([point.label, *point.level])):
         leaders = " or ".join(names) if len(names) <= 3 else f"one of {len(names)} rows"
         turns.append(f"{leaders} from {next(stretch).x:.3g}")
-    more = f" and {len(turns) - 8} more turns" if len(turns) > 8 else ""
+    more = f" and {len(turns) - 8} more changes of the leader" if len(turns) > 8 else ""
     return f"Pareto front of {axes[1]} over {axes[0]}: {', '.join(turns[:8])}{more}"
 
 

@@ -80,7 +80,7 @@ def arrange(
         repeated = dict.fromkeys(row_of[id(run)] for run, word in zip(runs, level) if word is None)
         if repeated:
             methods = join_labels([names.label(labels.joined(row)) for row in repeated])
-            notes.append(f"{key} does not apply to {methods}, so the same runs stand in each of its columns")
+            notes.append(f"{key} does not apply to {methods}, so every column shows the same runs for it")
     options = [option for option, copied in varying.items() if not copied] + _list_other_keys(runs, [*by, *keys])
     for row in rows:
         members = [run for cell in cells.values() for run in cell.get(row, ())[:1]]

@@ -133,18 +133,18 @@ def describe_seeds(stats: Mapping[str, Stat]) -> list[str]:
 
     if single := [label for label in seeds if len(seeds[label]) == 1]:
         notes.append(
-            f"one seed in {name_rows(single)}: it shows no difference to another row, and earns no mark. "
+            f"one seed in {name_rows(single)}: significance cannot be tested with one seed, so such a row is never marked. "
             f"Run {ENOUGH_SEEDS} seeds or more"
         )
     if few := [label for label in seeds if 1 < len(seeds[label]) < ENOUGH_SEEDS]:
         notes.append(
-            f"fewer than {ENOUGH_SEEDS} seeds in {name_rows(few)}: a difference may be luck, and a real one may not show"
+            f"fewer than {ENOUGH_SEEDS} seeds in {name_rows(few)}: a difference may be chance, and a real one may be missed"
         )
     all_seeds = frozenset().union(*seeds.values())
     if lacking := [label for label in seeds if seeds[label] != all_seeds]:
         notes.append(
             f"some of the {len(all_seeds)} seeds are missing from {name_rows(lacking)}, so the means are over different "
-            "seeds. Two rows are compared on the seeds that they share, or unpaired (Welch) if they share few"
+            "seeds. Two rows are compared on the seeds that they share, or by Welch's unpaired test if they share few"
         )
     return notes
 
@@ -155,9 +155,9 @@ def describe_leading(stats: Mapping[str, Stat], metric: str, grows: bool) -> lis
         return []
     leader, *level = find_leading(stats, grows)
     if level:
-        return [f"{metric}: the seeds do not separate {leader}, which leads, from {join_labels(level)}"]
+        return [f"{metric}: {leader} leads, but is not significantly better (95 %) than {join_labels(level)}"]
     others = "every other row" if all(map(is_testable, stats.values())) else "every row that can be tested"
-    return [f"{metric}: {leader} is better than {others} (95 % interval of each difference)"]
+    return [f"{metric}: {leader} is significantly better (95 %) than {others}"]
 
 
 def join_labels(labels: list[str], most: int = 8, separator: str = ", ") -> str:

@@ -31,7 +31,7 @@ def describe_incomplete(groups: Groups) -> list[str]:
     """A note on the incomplete runs that are left out, and one on those of rows that have no others."""
     treated: dict[str, list[str]] = defaultdict(list)
     for label, runs in groups.items():
-        treatment = "left out" if any(run.complete for run in runs) else "shown as far as it came"
+        treatment = "left out" if any(run.complete for run in runs) else "shown at its last evaluation"
         for run in runs:
             if not run.complete:
                 treated[treatment].append(f"{label}: {run.folder} is {run.status['status']}, round {run.progress}")
@@ -57,7 +57,7 @@ def describe_mixed(groups: Groups, by: Sequence[str], chosen: labels.Choices) ->
     also = [*alike, *(f"{join_labels(names)} ({text})" for text, names in others)]
     if also:
         note += f", and the same holds for {join_labels(also)}"
-    return [f"{note}. Name such a key in by=, or select runs by it."]
+    return [f"{note}. Add such a key to by=, or select one of its values with key=value."]
 
 
 def find_miss(run: Run) -> str:
@@ -75,7 +75,7 @@ def describe_misses(groups: Groups) -> list[str]:
             facts.append(f"{label}: {join_labels(misses, most=2, separator='; ')}")
     if not facts:
         return []
-    return [f"{join_labels(facts, separator='; ')}; this is no equal cost"]
+    return [f"{join_labels(facts, separator='; ')}, so the costs of the rows are not equal"]
 
 
 def describe_empty_curves(curves: Mapping[str, Mapping[tuple[str, str], Curve]], plotted: Sequence[str]) -> list[str]:

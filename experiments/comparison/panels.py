@@ -83,7 +83,7 @@ def draw_panels(
             else:
                 remarks = _plot_final_values(curves, panels, axis, styles, markers, y, look, target)
             if any(point.level for panel in panels for point in panel.fronts.get((x, y), ())):
-                remarks.append("hollow: no clear lead")
+                remarks.append("hollow: lead not significant")
             for k, (axes, panel) in enumerate(zip(band, panels)):
                 heading = ", ".join(panel.headings)
                 if look.pareto:

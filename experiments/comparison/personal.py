@@ -28,7 +28,7 @@ def without_claim(stat: Stat) -> Stat:
 def describe(members: Mapping[str, Sequence[Run]], metric: str) -> str:
     """The note that says which rows personalize, and what follows from that. `metric` is that of `choose_metric`."""
     names = join_labels([label for label, runs in members.items() if any(run.personalized for run in runs)])
-    note = f"personalized models in {names}: no worker uses the averaged model, so it gets no mark and no verdict"
+    note = f"personalized models in {names}: no worker uses the averaged model, so its metrics are not ranked"
     if metric.startswith((f"eval/mean/{OWN_TEST}", f"eval/mean/{OWN_VALIDATION}")):
         return note
     return f"{note}. Train with worker_tests=0.2 to test each worker on samples like its own"

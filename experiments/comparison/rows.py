@@ -86,7 +86,7 @@ def summarize(groups: Mapping[str, list[Run]], measures: Measures, options: Opti
         result.notes += marks.describe_seeds(qualities)
     result.notes += marks.describe_leading(qualities, names.heading(column) or column, higher_is_better(ranked))
     if options.best:
-        result.notes.append(f"best {ys[0]} is optimistic: each run's evaluation is picked by that value itself")
+        result.notes.append(f"best {ys[0]} is optimistic: the same data select each run's best evaluation and score it")
     if options.plot == "pareto" and options.figure:
         # the mean curve of the runs that did not diverge must not push others off the front
         stable = {label: members for label, members in result.members.items() if label not in result.failures}

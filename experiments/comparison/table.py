@@ -26,7 +26,7 @@ _MEANINGS = {
         "low and high are the 95 % confidence interval of the mean (bootstrap)",
     ),
     "median": (
-        "median [95 % confidence interval; below 6 runs their range]",
+        "median [95 % confidence interval, or the range if there are fewer than 6 runs]",
         "low and high are the 95 % confidence interval of the median (below 6 runs their range)",
     ),
 }
@@ -93,14 +93,14 @@ def legend(rows: Sequence[dict[str, Any]], interval: str = "se", bold: bool = Fa
         if "difference" in rows[0]:
             lines.append("against the baseline: mean [95 % confidence interval (t)]")
     if any(getattr(row, "failed", 0) for row in rows):
-        lines.append("(2/3): only 2 of 3 runs have this value; a row with diverged or failed runs gets no mark")
+        lines.append("(2/3): only 2 of 3 runs have this value; rows with diverged or failed runs are not ranked")
     marks = []
     if bold and any(best(rows, column) for column in _value_columns(rows)):
-        marks.append("bold: leads, or is not separated from the leader (95 % interval of the difference)")
+        marks.append("bold: leads its column, or is not significantly worse (95 %) than the leader")
     if any(map(_marked, rows)):
-        marks.append("* cheapest, or shown (95 %) to beat every cheaper row in the first metric")
+        marks.append("* the cheapest method, or significantly better (95 %) in the first metric than every cheaper one")
     if marks and any(row["runs"] == 1 for row in rows):
-        marks.append("a single run is not tested, and gets no mark")
+        marks.append("a row with a single run is not tested for significance, so it is never marked")
     return lines + marks
 
 

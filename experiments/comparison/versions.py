@@ -110,7 +110,11 @@ def describe_versions(runs: list[Run]) -> list[str]:
             contents[path].add(digest)
     notes = []
     if edited := [printable(path) for path, digests in contents.items() if len(digests) > 1]:
-        notes.append(f"the content of {join_labels(edited)} differs between runs, which are kept apart by its digest")
+        notes.append(
+            f"the content of {join_labels(edited)} differs between runs, so each version has its own row, labelled with its hash"
+        )
     if divisive := _find_divisive(runs):
-        notes.append(f"{describe_corrections(divisive)}, so earlier runs are kept apart: repeat them in a new folder")
+        notes.append(
+            f"{describe_corrections(divisive)}, so earlier runs have their own rows. Repeat them in a new folder"
+        )
     return notes

@@ -158,6 +158,6 @@ def test_a_missed_budget_and_a_long_warm_up_are_on_record(tmp_path):
     assert "above its budget" in above.reason
     assert "a round below" in below.reason
     assert "the warm-up has 20 steps and the run 14" in kept.header["note"]
-    (note,) = (note for note in compare(tmp_path, figure=False).notes if "no equal cost" in note)
+    (note,) = (note for note in compare(tmp_path, figure=False).notes if "are not equal" in note)
     assert "above its budget" in note
     assert "a round below" in note

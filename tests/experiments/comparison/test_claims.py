@@ -48,7 +48,7 @@ def test_every_output_marks_the_rows_that_the_seeds_do_not_separate_from_the_lea
     for name, finals in {"Leader": LEADER, "Level": LEVEL, "Behind": BEHIND}.items():
         write_runs(tmp_path, name, finals)
     result = compare(tmp_path, figure=False)
-    assert result.notes == [f"{ACCURACY}: the seeds do not separate Leader, which leads, from Level"]
+    assert result.notes == [f"{ACCURACY}: Leader leads, but is not significantly better (95 %) than Level"]
     assert re.findall(r"(?m)^(\w+) & .*mathbf", result.table("latex")) == ["Leader", "Level"]
     assert re.findall(r"<tr><td>(\w+)</td><td>5</td><td><b>", result._repr_html_()) == ["Leader", "Level"]
     assert re.findall(r"(\w+)</label></td><td[^>]*>5</td><td[^>]* class=best", page(result)) == ["Leader", "Level"]
@@ -86,7 +86,7 @@ def test_a_dearer_row_has_an_asterisk_only_if_it_is_shown_to_be_better(tmp_path,
     assert starred_labels(result) == starred
     assert result.table("latex").count("$^*$") == len(starred)
     for text in (result.table(), result.table("markdown"), result.table("latex"), result._repr_html_()):
-        assert ("every cheaper row" in text) == bool(starred)
+        assert ("every cheaper one" in text) == bool(starred)
 
 
 def test_programs_get_the_front_whether_or_not_its_rows_have_an_asterisk(tmp_path):

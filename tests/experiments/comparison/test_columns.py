@@ -85,7 +85,10 @@ def test_bold_type_is_decided_within_each_column_in_every_format(skews):
     assert [line["alpha = 0.01: leading"] for line in lines] == ["", ACCURACY, ""]
     assert float(lines[2][f"alpha = 0.1: {ACCURACY}"]) == pytest.approx(0.81)
     assert sum(note.startswith("fewer than 5 seeds") for note in result.notes) == 1
-    assert any(note.startswith(f"alpha = 0.01: {ACCURACY}: Tracking is better than every") for note in result.notes)
+    assert any(
+        note.startswith(f"alpha = 0.01: {ACCURACY}: Tracking is significantly better (95 %) than every")
+        for note in result.notes
+    )
 
 
 def test_the_baseline_is_that_of_the_same_column(skews):
@@ -135,7 +138,7 @@ def test_a_method_without_a_graph_stands_in_the_column_of_every_graph(tmp_path):
     result = compare(tmp_path, columns="topology", baseline="allreduce", figure=False)
     differences = [column["DPSGD"]["difference"].mean for column in result.grid.cells.values()]
     assert differences == pytest.approx([-0.1, -0.05])
-    assert "topology does not apply to AllReduce, so the same runs stand in each of its columns" in result.notes
+    assert "topology does not apply to AllReduce, so every column shows the same runs for it" in result.notes
 
 
 def test_a_partition_without_the_key_has_a_column_of_its_own(tmp_path):

@@ -76,7 +76,7 @@ def test_seeds_are_averaged_and_settings_are_told_apart(sweep):
     coarse, few, leader = result.notes
     assert "evaluate_every" in coarse
     assert few.startswith("fewer than 5 seeds in every row")
-    assert "AllReduce torus is better than every other row" in leader
+    assert "AllReduce torus is significantly better (95 %) than every other row" in leader
     curve = result.curves["DPSGD ring"]["round", "eval/average/accuracy"]
     assert curve.x == [0, 10, 20, 30, 40, 50]
     assert curve.y[-1] == pytest.approx(0.91)
@@ -118,7 +118,7 @@ def test_an_average_over_more_than_seeds_is_reported(sweep):
     assert str(result).startswith(result.table())
     assert note in str(result)
     assert note.startswith("DPSGD averages runs that differ in more than the seed (topology._target_: ")
-    assert "ring, torus), and the same holds for Choco, AllReduce. Name such a key in by=" in note
+    assert "ring, torus), and the same holds for Choco, AllReduce. Add such a key to by=" in note
 
 
 def test_settings_of_one_algorithm_are_never_merged(tmp_path):
@@ -167,7 +167,7 @@ def test_components_are_called_what_they_were_chosen_as(tmp_path):
     with pytest.raises(ValueError, match="clock=swam. The runs have clock=lockstep, asynchronous, swarm"):
         compare(tmp_path, where={"clock": "swam"})
     note, _ = compare(tmp_path, by="algorithm", figure=False).notes
-    assert "(clock: asynchronous, lockstep, swarm; clock.bound: 3, None). Name such a key" in note
+    assert "(clock: asynchronous, lockstep, swarm; clock.bound: 3, None). Add such a key" in note
     write(tmp_path / "9", config(0, "Choco", compressor={"_target_": "gossip.Sign"}) | {"clock": {}})
     labels = [row["label"] for row in compare(tmp_path, by="algorithm.compressor", figure=False).rows]
     assert labels == ["topk", "Sign"]  # of a record that does not tell, the class
@@ -193,7 +193,7 @@ def test_incomplete_runs_are_named_and_left_out(tmp_path):
     text = "\n".join(result.notes)
     assert f"{tmp_path / 'd'}: incompatible, left out: row 3 of W(0) sums to 1.2, not 1" in text
     assert f"DPSGD: {tmp_path / 'b'} is running, round 10/50, left out" in text
-    assert f"Choco: {tmp_path / 'c'} is running, round 20/50, shown as far as it came" in text
+    assert f"Choco: {tmp_path / 'c'} is running, round 20/50, shown at its last evaluation" in text
     assert result.figure is not None
     assert "2 incomplete" in result.figure.get_suptitle()
 
@@ -388,7 +388,7 @@ def test_within_a_budget_every_run_counts_as_if_it_had_ended_there(sweep):
     assert has == pytest.approx({"DPSGD": 0.91 * 3 / 5, "Choco": 0.86, "AllReduce": 0.93 * 3 / 5})
     assert result.rows[0]["megabytes"].mean == pytest.approx(3.75)
     spent = next(row["megabytes"].mean for row in result.rows if row["label"] == "Choco")
-    assert f"Choco ended at {spent:.4g} megabytes, with some of the 4 left" in result.notes
+    assert f"Choco ended at {spent:.4g} megabytes, short of the budget of 4" in result.notes
     assert not any(note.startswith("DPSGD ended") for note in result.notes)
 
 

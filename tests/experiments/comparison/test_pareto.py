@@ -27,9 +27,9 @@ def test_only_rows_that_no_other_beats_are_marked(sweep):
     result = compare(sweep, x="megabytes,round", by="algorithm", figure=False)
     assert {cost: sorted(labels) for cost, labels in result.pareto.items()} == {"megabytes": ["AllReduce", "Choco"]}
     for form, mark in (("text", "*"), ("markdown", "\\* |"), ("latex", "$^*$")):
-        lines = [line for line in result.table(form).splitlines() if mark in line and "every cheaper row" not in line]
+        lines = [line for line in result.table(form).splitlines() if mark in line and "every cheaper one" not in line]
         assert sorted(line.strip("| ").split()[0] for line in lines) == ["AllReduce", "Choco"]
-        assert "every cheaper row" in result.table(form)
+        assert "every cheaper one" in result.table(form)
     marked = {row["label"]: row["pareto"] for row in csv.DictReader(result.table("csv").splitlines()) if row["pareto"]}
     assert marked == {"AllReduce": "megabytes", "Choco": "megabytes"}
     assert page(result).count("*</td>") == 2

@@ -39,7 +39,7 @@ def test_the_default_is_the_metric_on_the_workers_own_tests(tmp_path, header):
     result = compare(write_sweep(tmp_path, **header), x="bits")
     assert list(result.rows[0]) == ["label", "runs", LOCAL, "bits"]
     assert best(result.rows, LOCAL) == {1}
-    assert result.notes[-1].startswith(f"{LOCAL}: {'Mine' if header else 'PrivateHeads'} is better")
+    assert result.notes[-1].startswith(f"{LOCAL}: {'Mine' if header else 'PrivateHeads'} is significantly better")
     assert "local_accuracy" in result.figure.axes[0].get_ylabel()
     assert f'"y":"{LOCAL}"' in page(result)
     assert result.rows[0][AVERAGE].mean == pytest.approx(0.902)  # as programs read it
