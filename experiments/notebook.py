@@ -88,7 +88,7 @@ def run(
         collate_fn: makes a batch of a list of samples, as for a DataLoader: (inputs, targets), or a dict with `labels`.
         options: further keys of the command: ``seed=1, epochs=5, compressor="nearest", **{"compressor.bits": 4}``.
 
-    Raises ValueError for what does not fit, with the rule and the remedy.
+    Raises ValueError if an argument is invalid. The message gives the rule and the remedy.
 
     >>> x = torch.randn(80, 4)
     >>> result = run("logreg", (x, x[:, 0] > 0), (x, x[:, 0] > 0), n=4, rounds=20, folder=None, progress=False)

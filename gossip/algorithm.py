@@ -40,7 +40,7 @@ REMEDIES = {
 
 
 class GradientWithLoss(Protocol):
-    """The `grad` of an algorithm that `reevaluates`. All calls in one `compute` use the same batch and random numbers."""
+    """The type of `grad` for an algorithm that sets `reevaluates`. All calls in one `compute` use the same batch and seed."""
 
     def __call__(self, x: Tensor, /) -> Tensor:
         """The gradients (m, d) at rows x (m, d), valid until the next call of either method."""
@@ -106,23 +106,24 @@ def _refuse_use_as_optimizer(name: str, given: Any) -> None:
 
 
 class Algorithm(ABC):
-    """Base of all algorithms: frozen dataclasses whose fields are their options.
+    """The base class of all algorithms. An algorithm is a frozen dataclass whose fields are its options.
 
-    A round is compute, send, receive. With `overlap` it is send, compute, receive, and the exchange is in flight while the
-    gradients are computed. `init` allocates the tensors of a state, and the other maps update them in place. The first axis of
-    each tensor is the hosted workers. Gradients are borrowed, so an algorithm never writes to them.
+    A round calls `compute`, `send` and `receive`, in this order. With `overlap` the order is `send`, `compute`, `receive`, so
+    that the messages travel while the gradients are computed. `init` allocates the tensors of the state, and the other methods
+    update them in place. Each tensor has one row (first axis) for each hosted worker, which is a worker that runs in this
+    process. An algorithm must not write to the gradients that it is given.
 
     If the exchange of an algorithm is x ← W x for some fields of the state, it names them in `mixes` and defines neither `send`
     nor `receive`.
 
     The library never tests the class of an algorithm. It reads the flags below, and calls the `get_…` methods. By default these
-    return the attributes with the usual names, if the class has them:
+    methods return the following attributes, if the class has them:
 
-    - `optimizer`, `outer`: the factories of the local and of an outer optimizer, which are given the parameter shapes.
+    - `optimizer`, `outer`: the factories of the local and the outer optimizer. The library gives them the parameter shapes.
     - `compressor`, `gamma`, `alpha`: the compressor, the consensus step size, and the step size of the public copies.
     - `message_dtype`: the 16-bit dtype in which the first field of `mixes` is sent.
-    - `lag_watch`: gets an object that warns when compression leaves a tensor behind, as in `Choco`.
-    - `samples`, only with the method `with_sample_counts`: the numbers by which it weighs the workers, as in `FedAvg`.
+    - `lag_watch`: the library sets it to an object that warns when a compressor keeps omitting a tensor, as in `Choco`.
+    - `samples`, only with the method `with_sample_counts`: the sample counts that weight the workers, as in `FedAvg`.
     - `gossip_steps`: the exchanges per round, as in a subclass of `gossip.MultiGossip`.
     - `by`, only with the flag `averages_all` or `averages_gradients`: how all workers are reached, as in `AllReduce`.
     - `clip`, `sigma`, `batch` and `secret`, only with the flag `adds_noise`: as in `PrivateSGD`.
@@ -132,36 +133,38 @@ class Algorithm(ABC):
     Attributes:
         requires: properties that the schedule must have (see `graphs.Schedule`).
         overlaps: whether `overlap` is allowed. The docstring then states the overlapped formula and its stability limit.
-        concurrent_exchanges: whether, if it `overlaps`, several exchanges may be in flight at once, as under the live clock.
+        concurrent_exchanges: whether several overlapped exchanges may be in flight at once, as they are under the live clock.
         steps_locally: whether several local steps between exchanges are defined. False if the class sets `one_step`.
-        one_step: the reason why they are not: what the algorithm does in every step.
+        one_step: why the algorithm allows only one local step per round. The text names what it does in every step.
         needs_progress: whether an exchange is only correct after a local step. The asynchronous clock then refuses groups.
-        restarts: whether a run can continue after the loss of a worker or a link, by `restart`.
-        may_be_left_out: whether an exchange can leave out a worker with rows that are not finite, which then continues from its
-            neighbours' average (`nonfinite="skip"`). This is impossible if others remember its messages.
+        restarts: whether a run can continue after the loss of a worker or a link. The library then calls `restart`.
+        may_be_left_out: whether an exchange can leave out a worker whose model has NaN or an infinity (`nonfinite="skip"`). That
+            worker then continues from its neighbours' average. This is impossible if other workers remember its messages.
         mixes: fields of the state whose exchange is only x ← W x; they are sent as one message.
         lends: whether the rows that `send` gives to the network stay unchanged until `receive` has called `net.receive`, if
             `receive` directly follows `send`. A simulation then does not copy them.
         averages_all: whether it averages over all workers (`net.average`), so all must exchange at the same time.
-        averages_gradients: whether it is the optimizer's step along the average gradient, and nothing else. The asynchronous
-            clock then runs a parameter server.
+        averages_gradients: whether the algorithm only applies its optimizer to the average gradient. The asynchronous clock then
+            simulates a parameter server.
         personalizes: whether it keeps some parameters out of its messages, with the field `private` of `PrivateHeads`.
         adapts_gamma: whether it scales `gamma` during the run, so that there is no stability limit to probe.
-        compression_is_optional: whether its `compressor` is an addition to a method that has none. Where the algorithm or the
-            clock refuses the run's compressor, the command then runs without it.
-        reads_gradient: whether `compute` uses the gradient itself, and not only by the optimizer. Otherwise `wrap` copies none.
-        reevaluates: whether `compute` calls `grad` at other rows than the models, or calls `grad.loss`. This needs the lockstep
-            clock, and under `wrap` a closure.
+        compression_is_optional: whether the published method has no compressor, and `compressor` is an extension. If the
+            algorithm or the clock refuses the run's compressor, the command then runs without compression.
+        reads_gradient: whether `compute` reads the gradient itself. If only its optimizer does, `wrap` copies no gradients.
+        reevaluates: whether `compute` calls `grad` at other points than the current models, or calls `grad.loss`. This needs the
+            lockstep clock (synchronous rounds). Under `wrap`, `step` also needs a closure.
         adds_noise: whether it is a method of differential privacy, see `get_privacy`.
-        memory: fields of the state that remember earlier messages of a link. The asynchronous and the live clock keep one for
-            each neighbour.
-        anchors: fields of the state with this worker's earlier weights, which no neighbour keeps a copy of. When a loop under
-            `wrap` loads other weights, they are replaced too, so that the change does not enter the momentum.
-        momenta: fields of the state that move the model past the optimizer, such as a momentum or a drift correction. `wrap`
-            clears them, and the buffers of outer optimizers, for frozen parameters. If None and there are `anchors`, they are
-            all other fields of the model's shape that are not in `memory`.
-        accepts_writes: whether a large write to the weights under `wrap` needs no warning although `init` copies the model into
-            another field. True if that copy only serves compression; False if its distance from x counts as progress.
+        memory: the fields of the state that remember earlier messages. The asynchronous and the live clock keep a separate copy
+            of these fields for each neighbour.
+        anchors: the fields of the state that hold this worker's earlier weights, and of which no neighbour keeps a copy. When a
+            loop under `wrap` loads other weights, `wrap` replaces these fields too, so that the change does not enter the
+            momentum.
+        momenta: the fields of the state that move the model independently of the optimizer, such as a momentum or a drift
+            correction. For frozen parameters, `wrap` clears these fields and the buffers of outer optimizers. If the value is
+            None and there are `anchors`, `wrap` clears all other fields that have the model's shape and are not in `memory`.
+        accepts_writes: whether a loop under `wrap` may overwrite the weights without a warning, although `init` copies the model
+            into another field. Set it if that copy only serves compression. Leave it False if the algorithm treats the distance
+            between x and the copy as training progress.
         exact: whether a constant learning rate reaches the exact optimum even if the workers' data differ.
         errors_vanish: whether compression errors vanish near a fixed point, because differences are compressed, not models.
         unites: whether models that start at different points converge to each other. If not, all workers must start equal.
@@ -231,7 +234,7 @@ class Algorithm(ABC):
 
     @shadowable
     def traffic_period(self) -> int | None:
-        """After how many rounds the sizes of its messages repeat; None if they may never. A budget rehearses two periods."""
+        """The period, in rounds, of the message sizes, or None if they may never repeat. A budget's dry run takes two periods."""
         return None if self.follows_rounds else 1
 
     # -- a round -----------------------------------------------------------------------------------------------------
@@ -239,23 +242,23 @@ class Algorithm(ABC):
     @abstractmethod
     @net_optional
     def init(self, x: Tensor, net: Network) -> State:
-        """The state of hosted workers that start at x (m, d). The state owns x from now on; `net` knows the neighbours."""
+        """Return the initial state of the hosted workers, whose models are x (m, d). The state takes ownership of x."""
 
     @abstractmethod
     def compute(self, state: State, grad: Gradient) -> State:
-        """Local work: `grad(x)` is the stochastic gradient of the rows at x."""
+        """Take one local step. `grad(x)` returns the stochastic gradients (m, d) at the models x."""
 
     def skip(self, state: State) -> State:
-        """Replaces `compute` if a local step is left out (overflow, no data left). By default it does nothing."""
+        """Called in place of `compute` when a step is left out (overflow, no data left). By default it does nothing."""
         return state
 
     @net_optional
     def restart(self, state: State, x: Tensor, rows: Tensor, net: Network) -> State:
         """The state of workers that continue from models x (m', d) after a worker or a link was lost or has returned.
 
-        The memory of past mixing (x̂, s, y, w) is initialised again, with public copies at the averaged model. The optimizers keep
-        their buffers for the given rows (m',) of the state. A compressor that counts its messages continues from the largest
-        count. If the algorithm has one common model for all workers, it becomes the average of x.
+        Everything that remembers past mixing (x̂, s, y, w) is initialised again, and public copies start at the averaged model.
+        The optimizers keep the buffers of the given rows (m',) of the old state. A compressor that counts its messages continues
+        from the largest count. If the algorithm has one common model for all workers, that model becomes the average of x.
         """
         net.goes_on = True
         optimizers = {name: optimizer.take(rows) for name, optimizer in tree.optimizers(state).items()}
@@ -272,7 +275,7 @@ class Algorithm(ABC):
         net.send(rounded(first, self.get_message_dtype()), *others)
 
     def start_relay(self, state: State, net: Network) -> None:  # noqa: B027
-        """Follows `send` with overlap. An exchange of several hops continues here in the background, see `net.start_relay`."""
+        """Called after `send` under overlap, to continue a multi-hop exchange in the background. See `net.start_relay`."""
 
     def receive(self, state: State, net: Network) -> State:
         """Apply the messages that arrived."""
@@ -321,14 +324,15 @@ class Algorithm(ABC):
         return self._get_field(state, "x")
 
     def unsent(self, state: State) -> Tensor | None:
-        """Rows (m, d) that compression has not sent yet, which the probe of γ observes; None if unknown."""
+        """The part (m, d) of the models that the compressor has not sent yet, or None if unknown. `gossip.probe` watches it."""
         return None
 
     def rate(self, W: Tensor) -> float | None:
         """The factor by which disagreement shrinks per round when gradients are zero; None without a closed form.
 
-        By default the SLEM of W. A rate of 0 for W = 11ᵀ/n means that the algorithm is mini-batch SGD for this W. With
-        a `message_dtype` it is None, as disagreement then shrinks only to the level of the rounding errors.
+        The default is the second largest eigenvalue modulus (SLEM) of W. A rate of 0 for W = 11ᵀ/n means that the algorithm is
+        mini-batch SGD for this W. With a `message_dtype` the result is None, because disagreement then shrinks only to the level
+        of the rounding errors.
         """
         if self.get_message_dtype() is not None:
             return None
@@ -337,7 +341,7 @@ class Algorithm(ABC):
     def list_outer_optimizers(self, state: State) -> list[str]:
         """The names, as in `tree.optimizers`, of the optimizers that step once a round and not with every gradient.
 
-        By default they are those in the state's field `outer`, and those that another option than `optimizer` has made.
+        By default these are the optimizers in the state's field `outer`, and those made by an option other than `optimizer`.
         """
         other_options = [option for option in vars(self).values() if option is not self.get_optimizer()]
         return [
@@ -347,9 +351,10 @@ class Algorithm(ABC):
         ]
 
     def adopt_gradient_buffer(self, state: State, get_buffer: Callable[[], Tensor]) -> State:
-        """The state, which may from now on work in the buffer (1, d) where `wrap` collects the gradients, to save copies.
+        """Return the state, which may from now on reuse `wrap`'s gradient buffer (1, d) as working memory.
 
-        `get_buffer` allocates it. Most algorithms never need one, as the user's optimizer reads the gradients where they are.
+        `get_buffer` allocates that buffer. Most algorithms never need it, because the user's optimizer reads the gradients from
+        the parameters.
         """
         return state
 
@@ -388,7 +393,7 @@ class Algorithm(ABC):
         return getattr(self, "alpha", None)
 
     def needs_lag_watch(self) -> bool:
-        """Whether `gossip.prepare` is to set its attribute `lag_watch`."""
+        """Whether `gossip.prepare` should set the attribute `lag_watch`."""
         return hasattr(self, "lag_watch") and not lossless(self.get_compressor())
 
     def get_message_dtype(self) -> MessageDtype:
@@ -416,16 +421,16 @@ class Algorithm(ABC):
     def estimate_message_bytes(
         self, n: int, model_bytes: float, itemsize: int = 4, shapes: Sequence[Sequence[int]] | None = None
     ) -> list[float]:
-        """The bytes of a round's successive messages, to each neighbour or of each tensor that is averaged; for the planner.
+        """Estimate the bytes of each message of a round, per neighbour or per averaged tensor. The planner calls this.
 
-        They are recorded from a few exchanges of made-up models, and are means over the period of the messages. A rounded or
-        compressed average over n workers takes two messages, a reduce-scatter and an all-gather, of 1/n of the model each.
-        Sizes that depend on the data, on chance or on a stage of the run raise `ValueError`.
+        The sizes are recorded from a few exchanges of synthetic models, and averaged over the period of the messages. A rounded
+        or compressed average over n workers takes two messages, a reduce-scatter and an all-gather, of 1/n of the model each. The
+        method raises `ValueError` if the sizes depend on the data, on random choices or on the stage of the run.
 
         Args:
             n: the number of workers.
             model_bytes, itemsize: the bytes of the model, and of one of its numbers.
-            shapes: of the parameters; None for a square matrix.
+            shapes: the shapes of the parameters. None stands for one square matrix.
 
         >>> import gossip
         >>> gossip.DPSGD(message_dtype="bfloat16").estimate_message_bytes(8, 4000)
@@ -550,7 +555,7 @@ def refuse_to_skip(nonfinite: str, algorithm: Algorithm) -> None:
 
 
 class ModelState(NamedTuple):
-    """The simplest state. x: the models, rows (m, d); opt: the local optimizer."""
+    """The simplest state of an algorithm: the models `x` (m, d), and the local optimizer `opt`."""
 
     x: Tensor
     opt: Any

@@ -170,13 +170,13 @@ def checked_device(device: torch.device | str) -> torch.device:
 def local_device(device: torch.device | str = "auto", rank: int | None = None) -> torch.device:
     """The device of this process. It becomes the current one, so that `model.to("cuda")` and NCCL use it.
 
-    Process r of a host takes GPU r modulo the number of visible GPUs. A process that has set its device or used a GPU already
-    keeps the current one. If that is GPU 0 in place of its own, it warns, since a mere question such as
-    `torch.cuda.is_bf16_supported()` counts as a use. `gossip.connect` calls this function.
+    Process r of a host takes GPU r modulo the number of visible GPUs. A process that has already set its device or used a GPU
+    keeps the current one. The function warns if that leaves the process on GPU 0 instead of its own, because even a query such as
+    `torch.cuda.is_bf16_supported()` counts as using a GPU. `gossip.connect` calls this function.
 
-    `torch.set_default_device` works with `wrap` in lockstep, but not with `simulate`. `torch.compile` needs parameters at
-    multiples of 16 bytes, so under `wrap` those that follow one of an odd size are kept twice in GPU memory. Put such a
-    parameter last in the optimizer to avoid that.
+    `torch.set_default_device` works with `wrap` under the lockstep clock, but not with `simulate`. `torch.compile` needs
+    parameters whose addresses are multiples of 16 bytes. So `wrap` keeps a second copy in GPU memory of the parameters that
+    follow one whose size is no such multiple. To avoid that, put such a parameter last in the optimizer.
 
     Args:
         device: "auto" for the accelerator if there is one, a kind such as "cuda" or "cpu", or one device such as "cuda:3".

@@ -76,13 +76,17 @@ class Subgraph(NamedTuple):
 class Faults:
     """The failures of workers and links in a run, by round.
 
-    After a death or while a link is cut, a fixed W has the Metropolis–Hastings weights of the remaining graph, so it is doubly
-    stochastic. Push-sum on a directed graph gets the weights of `graphs.push`. If a death splits the graph into several
-    (strongly) connected parts, only the largest goes on (of equal ones, that with the lowest worker). If a cut splits it, all
-    parts go on separately. A time-varying schedule stays one, see `gossip.membership.schedules.restrict`. At each change,
-    algorithms `restart` their memory, and push-sum restarts with weights w = 1. A method that does not use the graph,
-    such as `AllReduce` or `FedAvg`, goes on unchanged at a cut. On `gossip.routed` links, its messages go round the line. Any
-    other message that crosses a cut gives a warning. The cut of a link that the schedule does not have restarts nothing.
+    After a worker dies, or while a link is cut, a fixed W is replaced by the Metropolis–Hastings weights of the remaining graph,
+    so it stays doubly stochastic. Push-sum on a directed graph gets the weights of `graphs.push`. A time-varying schedule keeps
+    varying; see `gossip.membership.schedules.restrict`. At each change, the algorithm's `restart` resets its memory, and push-sum
+    restarts with weights w = 1.
+
+    If a death splits the graph into several (strongly) connected parts, only the largest part continues. A tie goes to the part
+    with the lowest worker id. If a cut splits the graph, all parts continue separately.
+
+    A cut does not affect a method that does not use the graph, such as `AllReduce` or `FedAvg`. On `gossip.routed` links, such a
+    method's messages are routed around the cut link. Any other message that crosses a cut gives a warning. Cutting a link that
+    the schedule does not use restarts nothing.
 
     Args:
         events: a `Kill`, `Pause`, `Cut` or `Drop`, or a sequence of them.

@@ -38,11 +38,12 @@ class MultiGossip(Algorithm):
 
     .. math:: z_{k+1} = (1 + θ) W z_k − θ z_{k−1}, \\quad z_{−1} = z_0 = x, \\quad x ← z_K
 
-    Each exchange needs the result of the one before, so these options exclude overlap, buckets and the live clock.
+    Each exchange needs the result of the previous one, so these options cannot be combined with overlap, buckets or the live
+    clock.
 
     Args:
         gossip_steps: K, the number of exchanges in a round, all with the W of that round.
-        accelerated: θ is `graphs.gossip_momentum(W)` instead of 0. W must be fixed and symmetric.
+        accelerated: add momentum to the gossip steps, with θ = `graphs.gossip_momentum(W)`. W must be fixed and symmetric.
 
     >>> import gossip, graphs
     >>> W = graphs.metropolis(graphs.ring(32))

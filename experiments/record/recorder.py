@@ -35,10 +35,10 @@ class Recorder:
 
     Args:
         optimizer: the result of `wrap`.
-        folder: that of this run.
+        folder: the folder to which this run is written.
         track: "off", "offline", "online" or "tensorboard".
-        config: what else tells this run from others, such as `seed=1, topology="ring"`. The algorithm, the optimizer, the number
-            of workers and a digest of the graph are recorded anyway.
+        config: the options that distinguish this run from others, such as `seed=1, topology="ring"`. The algorithm, the
+            optimizer, the number of workers and a digest of the graph are always recorded.
 
     >>> import experiments, gossip, graphs, tempfile
     >>> folder, model = tempfile.mkdtemp(), torch.nn.Linear(2, 1)
@@ -72,10 +72,11 @@ class Recorder:
         """Record one evaluation, at most one per step, and return it. Its own time does not count as training.
 
         Args:
-            evaluate: returns the model's metrics by name, on the same test data at every rank. It is called for the worker's
-                own model and for the average. Or the metrics of the averaged model, if you have computed them.
-            train: numbers of this worker, such as `loss=loss`. Their means are recorded as `train/loss`, and `epoch` and
-                `samples` as axes.
+            evaluate: a function that returns the model's metrics by name, on the same test data at every rank. It is called for
+                the worker's own model and for the average model. If you have already computed the metrics of the average model,
+                pass those instead.
+            train: this worker's training metrics, such as `loss=loss`. Their means over the workers are recorded as `train/loss`
+                and so on. `epoch` and `samples` are recorded as x-axes.
         """
         self._seconds += time.perf_counter() - self._since
         optimizer, own, average = self.optimizer, {}, _floats({} if callable(evaluate) else evaluate or {})

@@ -30,8 +30,9 @@ def export(
 ) -> dict[str, Tensor]:
     """Return the averaged model of a checkpoint, x̄ = (1/n) Σ_i x_i, as an ordinary `state_dict`.
 
-    The sum is over the workers whose average a run evaluates: not over lost workers, attackers, or rows that the algorithm
-    does not count. Buffers are those of that evaluation if the command has saved them, and else as in `average_model`.
+    The sum is over the workers whose average the run evaluates. It leaves out lost workers, attackers, and workers that the
+    algorithm does not include in its model. If the command saved the buffers of its evaluation, the export has these. Otherwise
+    the buffers are averaged as in `average_model`.
 
     It runs in one process, without `connect`, and reads one worker at a time.
     Parameters have the dtype of the model, tied ones appear under all their names, and the shards of FSDP2 are put together.

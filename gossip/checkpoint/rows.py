@@ -23,7 +23,7 @@ from graphs import Schedule, static
 def capture_part(state: State, net: Network, round: int) -> dict[str, Any]:
     """The state of the hosted workers, as views and plain Python types, without communication; `save` writes it.
 
-    Random numbers and batches are functions of the round, so only the round is saved of them.
+    Random numbers and batches are functions of the round, so saving the round is enough to restore them.
     """
     optimizers = tree.optimizers(state)
     leaves = tree.leaves(state)
@@ -46,7 +46,7 @@ def capture_table(state: State, net: Network, round: int) -> dict[str, Any]:
 
 
 def gather_table(own: dict[str, Any], net: Network) -> dict[str, Any]:
-    """The table of all workers, from the part of each process. Every process must call it."""
+    """Collect the parts of all processes into one checkpoint dictionary (a table). Every process must call it."""
     rows = {key: own[key] for key in ("rows", "leaves", "meter")}
     if any("rows" in plain for plain in own["plain"].values()):
         rows["plain"] = own["plain"]
@@ -61,7 +61,9 @@ def find_models_leaf(algorithm: Algorithm, state: State) -> str | None:
 
 
 def restore(table: dict[str, Any], state: State, net: Network) -> int:
-    """Load a table into a newly initialised state, in any placement, and into the meter. Returns the next round.
+    """Load a checkpoint dictionary into a new state and the meter, and return the next round.
+
+    The workers may be spread over the processes in another way than when they were saved.
 
     A simulation can also load what real workers have saved, see `gossip.save`.
 
@@ -193,7 +195,7 @@ def warn_of_average(table: dict[str, Any], n: int, algorithm: Algorithm, leaves:
 
 
 def stack_workers(table: dict[str, Any]) -> dict[str, Any]:
-    """Convert the table of real workers, whose optimizers have a buffer per parameter, to rows. Other tables stay the same."""
+    """Convert a checkpoint of real workers, with optimizer buffers per parameter, to rows. Others are returned unchanged."""
     if "workers" not in table:
         return table
 

@@ -34,7 +34,7 @@ class WorkerState:
         clock: "lockstep" or "live".
         worker: the id of the worker that it belongs to; None if any worker may load it.
         optimizers: the algorithm's own optimizers by name, each as [buffers, options].
-        names, shapes: of the optimizer's parameters, in its order. Unknown names are empty.
+        names, shapes: those of the optimizer's parameters, in its order. Unknown names are empty.
         layout: how the row and the buffers make up the model, see `gossip.checkpoint.description`; None in earlier versions.
         buffers: those of the model; None if they were not saved.
         frozen: digests of the frozen parameters, which are not saved.
@@ -43,7 +43,7 @@ class WorkerState:
         meter: messages and bits by edge; None leaves the meter as it is.
         unmixed, skipped: local steps that no message has carried yet, and those left out because of an overflow.
         last_step: the length of the last step, which bounds a write to the weights; infinite in earlier versions.
-        version: of the format that it was saved in.
+        version: the version of the format in which the state was saved.
 
     >>> state = WorkerState({"x": torch.ones(1, 2)}, {"state": {}, "param_groups": []}, steps=5, worker=1)
     >>> again = WorkerState.from_dict(state.to_dict())
@@ -121,7 +121,7 @@ class WorkerState:
         return cls(inner=inner, **{name: flat[key] for key, name in _FIELDS.items() if key in flat})
 
     def to_part(self, row: int, wire_bytes: int, **other_fields: Any) -> dict[str, Any]:
-        """This worker's fields of a checkpoint's table, in which it is the given row."""
+        """This worker's entries for a checkpoint, in which it has the given row."""
         own = {key: value for key, value in self._flat().items() if key not in ("gossip", "meter")}
         return {
             "version": VERSION,

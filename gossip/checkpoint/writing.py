@@ -26,9 +26,9 @@ class BackgroundSave:
     """A checkpoint that a thread is writing. The process does not end before the thread.
 
     Args:
-        write: what the thread does; None if this worker has nothing to write.
+        write: the function that the thread runs; None if this worker has nothing to write.
         transport: the processes that write.
-        survives: whether the run goes on after a loss. A save that is cut off by one is no error then.
+        survives: whether the run continues after the loss of a worker. A save that such a loss interrupts is then not an error.
     """
 
     def __init__(
@@ -58,7 +58,8 @@ class BackgroundSave:
     def result(self) -> bool:
         """Wait until the checkpoint is complete at all ranks and return True, or raise the error of the save.
 
-        With `on_loss="continue"`, it returns False if a loss has cut the save off, or if this worker has just joined.
+        With `on_loss="continue"`, it returns False if the loss of a worker interrupted the save, or if this worker has just
+        joined.
         """
         self._thread.join()
         if self in _pending:
@@ -69,7 +70,7 @@ class BackgroundSave:
 
 
 def wait() -> None:
-    """Wait for the background save of this process, and raise its error, unless it failed by a loss that the run survived."""
+    """Wait for this process's background save and raise its error, unless the run survived the loss that caused it."""
     for pending in list(_pending):
         try:
             pending.result()
@@ -95,14 +96,14 @@ def save(
 
     Args:
         path: the file at rank 0. If `sharded`, it lists the parts, which each rank writes into the folder `<path>.shards`.
-        part: of this process, see `gossip.checkpoint.capture_part`.
+        part: the state of this process's workers, from `gossip.checkpoint.capture_part`.
         transport: the processes; None if there is only this one.
         keep: the number of former checkpoints to keep.
         background: copy the part to main memory, and return while a thread writes it. It needs `sharded`.
         ranks: the global ranks that share a sharded checkpoint, if they are more than those of the transport.
         survives: see `BackgroundSave`.
-        writer: keeps workers that were given up, and other runs, from replacing the checkpoint.
-        store: for the threads of a background save, in place of the transport's.
+        writer: prevents other runs, and workers that were declared lost, from replacing the checkpoint.
+        store: the key-value store for the threads of a background save, in place of the transport's.
     """
     if background and not sharded:
         raise ValueError(

@@ -16,7 +16,7 @@ from graphs import Incompatible
 
 
 class HasIdleWorkers(Protocol):
-    """Two methods that an `Algorithm` may define, each without the other. Both read the state, and communicate nothing.
+    """Optional methods of an `Algorithm` in which some workers are idle. Each reads the state and communicates nothing.
 
     >>> import gossip, graphs
     >>> walk, net = gossip.RandomWalk(models=2), gossip.Network(graphs.as_schedule(graphs.ring(4)))
@@ -27,7 +27,8 @@ class HasIdleWorkers(Protocol):
     def select_active_rows(self, state: State) -> Tensor:
         """(m,) bool: the workers that take the next local step.
 
-        `compute` gets only their rows of the state. The others' rows and optimizers wait, use no samples and take no time.
+        `compute` gets only their rows of the state. The models and optimizers of the other workers do not change, and those
+        workers use no samples and take no time.
         """
         ...
 

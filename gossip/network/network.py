@@ -45,9 +45,10 @@ _CACHED_PLANS = 64  # compiled rounds in memory: more than the period of usual s
 class Network:
     """Delivers messages between workers along the current mixing matrix, within and between processes.
 
-    A message is any mixture of tensors and compressed payloads whose first axis is the hosted workers. It is either the same
-    for all neighbours (`send`) or has a slot for each (`send_each`). `receive` sums the received messages with the weights of W;
-    after `receive_each`, the algorithm does this. `mix` is `send` and `receive` at once.
+    A message is any mixture of tensors and compressed payloads whose first axis is the hosted workers, which are the workers that
+    run in this process. It is either the same for all neighbours (`send`) or has a slot for each (`send_each`). `receive` sums
+    the received messages with the weights of W. After `receive_each`, the algorithm must do that itself. `mix` combines `send`
+    and `receive`.
 
     After the first round, no memory is allocated. The buffers are a copy of the hosted rows, and one message for each process
     that sends to this one. For tensors above a few MB, two chunks of `chunk` bytes replace the message, and are summed when they
@@ -60,7 +61,8 @@ class Network:
         placement: which rows this process hosts; all of them if None.
         transport: connects the processes; needed unless the placement hosts all rows.
         seed: for the random numbers of algorithms and compressors.
-        chunk, integrity: bytes of a chunk of a large tensor, and whether each has a checksum; the same in every process.
+        chunk, integrity: the size in bytes of the chunks of a large tensor, and whether each chunk has a checksum. Both must be
+            the same in every process.
 
     Attributes:
         workers: (m,) int64, the hosted workers in the order of their rows.
@@ -70,7 +72,7 @@ class Network:
         used_graph: whether the schedule, or the neighbours or weights of its W, were read or sent along since `begin`.
         used_own_links: whether messages were routed in another way since `begin`: by `follow`, or among all workers.
             An algorithm's `init` may set either, to announce the links that it will use.
-        healed: whether a hosted worker got its neighbours' average in the last exchange, see `SkippingNetwork`.
+        healed: whether the last exchange replaced a hosted worker's model by its neighbours' average; see `SkippingNetwork`.
         background: whether a thread sums a large message while the caller computes between `send` and `receive` (overlap). It
             needs memory for one more row. Small messages, and the first chunks of large ones, are always sent in the background.
             NCCL needs no thread: it receives whole messages. Set it before the first message, alike in every process.
@@ -238,7 +240,7 @@ class Network:
 
     @shadowable
     def forwards(self) -> bool:
-        """Whether messages are passed on along the edges of the schedule, after `follow_all("graph")`."""
+        """Whether messages are forwarded along the edges of the schedule, as they are after `follow_all("graph")`."""
         return self._hops_by == "graph"
 
     def gathers_whole(self, bytes: int) -> bool:
@@ -434,7 +436,7 @@ class Network:
             buffer.add_(total.view(buffer.shape), alpha=scale)
 
     def receive_and_update(self, total: Tensor, *updates: Update) -> None:
-        """`receive(total)`, and then the updates by the new total. For quantized messages this is one pass over memory.
+        """Call `receive(total)`, then apply the updates with the new total. For quantized messages this is one pass over memory.
 
         >>> import graphs
         >>> net, x = Network(graphs.as_schedule(graphs.complete(2))), torch.tensor([[0.0], [4.0]])
@@ -566,9 +568,9 @@ class Network:
     def start_relay(self, relay: Callable[[], object]) -> None:
         """Let a thread receive the message in flight and exchange the further ones that depend on it, while the caller computes.
 
-        `relay` does this by the methods of this network, which the caller leaves alone until `finish_relay`. It must not write
-        to an algorithm's state, but return what is to change. A checkpoint in the meantime then holds the first message, and
-        the state and the meter as they were when that left. So a resumed run can repeat the whole relay.
+        `relay` does this with the methods of this network, which the caller must not use until `finish_relay`. It must not write
+        to an algorithm's state, and returns the changes instead. A checkpoint that is saved in the meantime holds the first
+        message, and the state and the meter as they were when that message was sent. So a resumed run can repeat the whole relay.
 
         No thread starts without `background`, without other processes, or if NCCL carries the message.
         """
@@ -737,7 +739,7 @@ class Network:
         return self._slot_buffers.get_buffers(into, specs, neighbours, device)
 
     def scratch(self, like: Tensor) -> Tensor:
-        """Scratch memory of this shape, for numbers that are needed until the next call only."""
+        """Scratch memory of this shape. Its contents are valid only until the next call."""
         return self._slot_buffers.get_scratch(like)
 
     @property
@@ -750,8 +752,9 @@ class Network:
     def average(self, x: Tensor, served: bool = False, *, by: str = "ring") -> None:
         """Replace every row by the exact average over all workers.
 
-        It is metered as an all-reduce `by` "ring", "doubling", "direct" or "graph", see `gossip.AllReduce`; with `served`, as
-        rows that are sent to worker 0 and back. A process first sums its own rows, and the processes then take the steps of `by`.
+        The meter counts it as an all-reduce `by` "ring", "doubling", "direct" or "graph"; see `gossip.AllReduce`. With `served`,
+        it counts rows that are sent to worker 0 and back. Each process first sums its own rows, and the processes then run the
+        all-reduce that `by` names.
         """
         self.start_average(x, served, by=by)
         self.finish_average(x)
@@ -867,7 +870,7 @@ class Network:
         return (rows[i : i + 1] for rows, i in self.decoded_from_all(lambda payload: payload.dense()))
 
     def decoded_from_all(self, decode: Callable[[Payload], Any]) -> Iterator[tuple[Any, int]]:
-        """For each worker in order: what `decode` makes of the payload of its process, and its row in that."""
+        """For each worker in order, the result of `decode` on its process's payload, and the worker's row in that result."""
         if self._gathered is None:
             raise RuntimeError(
                 f"Nothing was sent to all in round {self.round}, so nothing can be received. Call net.send_to_all first."
@@ -891,7 +894,7 @@ class Network:
             yield rows, i
 
     def together(self, x: Tensor) -> bool:
-        """Whether the rows (m, d) of all workers are equal, to the last bit; not metered."""
+        """Whether the rows (m, d) of all workers are equal, to the last bit. The meter does not count this check."""
         equal = bool((x == x[:1]).all())
         if self.transport is None or self.placement.alone:
             return equal
@@ -918,7 +921,7 @@ class Network:
         return start
 
     def mean(self, x: Tensor, checked: bool = True) -> Tensor:
-        """The average row (1, …) over all workers; not metered, for metrics. `checked`: see `Transport.sum_`."""
+        """The average row (1, …) over all workers, for metrics. The meter does not count it. `checked`: see `Transport.sum_`."""
         self.used_own_links = True
         total = x.sum(0, keepdim=True)
         if self.transport is not None and not self.placement.alone:
@@ -926,7 +929,9 @@ class Network:
         return total.div_(self.n)
 
     def gather(self, values: Tensor) -> Tensor:
-        """Gather the entries (m, …) of the hosted workers to those (n, …) of all, in every process; not metered, for metrics."""
+        """Gather the hosted workers' entries (m, …) into those of all workers (n, …), in every process. The meter does not count
+        it.
+        """
         parts = [values] if self.transport is None or self.placement.alone else self.transport.gather(values)
         entries = values.new_empty((self.n, *values.shape[1:]))
         for block, part in zip(self.placement.blocks, parts):

@@ -85,10 +85,10 @@ class Choice:
     """An algorithm on a graph with options, and what a round of it takes.
 
     Attributes:
-        name: in words.
+        name: a description in words.
         algorithm, mixing: for `wrap`.
-        seconds: of a round, compute included.
-        slowdown: how many times the steps of an all-reduce it needs for the same accuracy, about.
+        seconds: the time of a round, including the local steps.
+        slowdown: roughly how many times more steps it needs than an all-reduce, for the same accuracy.
         local_steps, overlap: for `wrap`.
         adaptive_slowdown: the slowdown with Adam and the like.
         method, graph: their names; an exact average has no graph.
@@ -107,12 +107,12 @@ class Choice:
 
     @property
     def score(self) -> float:
-        """Seconds for as much progress as a step with an exact average makes."""
+        """The seconds that it needs for as much progress as one step with an all-reduce makes."""
         return self.seconds / self.local_steps * self.slowdown
 
     @property
     def adaptive_score(self) -> float:
-        """The same with Adam and the like."""
+        """The `score` for adaptive optimizers such as Adam."""
         return self.seconds / self.local_steps * self.adaptive_slowdown
 
     @property
@@ -123,7 +123,7 @@ class Choice:
 
 
 def choices(cost: Cost, n: int, bytes: float, profile: Profile | None = None) -> list[Choice]:
-    """What `plan` compares at this cost, among n workers and with models of so many bytes, the fastest first."""
+    """The choices that `plan` compares for this cost model, number of workers and model size, with the fastest first."""
     if n == 1:
         return [Choice("one worker", DPSGD(), graphs.complete(1), float(cost.first_steps(1)), 1.0)]
     mixings, everybody, profile = _mixings(cost, n, bytes), {"": graphs.complete(n)}, profile or Profile()

@@ -32,15 +32,15 @@ from graphs import Topology, as_schedule
 
 @dataclass(frozen=True)
 class Planned:
-    """What `plan` found. Print it to see why.
+    """The result of `plan`. Print it to see the choices and the reasons for their order.
 
-    `planned.wrap(optimizer)` applies the best choice with its options, and `algorithm, mixing = planned` gives the best one that
-    needs no option of `gossip.wrap`.
+    `planned.wrap(optimizer)` applies the best choice with its options. `algorithm, mixing = planned` gives the best of the
+    choices that need no option of `gossip.wrap`.
 
     Attributes:
-        choices: the fastest first.
+        choices: all choices, with the fastest first.
         cost: the measured seconds of steps and messages.
-        bytes: of a model.
+        bytes: the size of the model.
         profile: what else was measured, such as `profile.heterogeneity`.
         chosen: the choice that `wrap` has applied; None before.
     """
@@ -134,11 +134,11 @@ class Planned:
         return wrapped
 
     def replan(self, report: Mapping[str, float], transport: Transport | None = None) -> str | None:
-        """What has changed since, in a sentence, if another choice would now be 1.2 times as fast; else None.
+        """If another choice would now be 1.2 times as fast, return a sentence that says what has changed. Otherwise None.
 
-        Every process gives the `report()` of its wrapped optimizer, at the same step. A worker that waits longer for a
-        neighbour than was predicted has a slower link from it by as much. Nothing is switched. All get the same answer.
-        Unless `wrap` was called, only the choices that need no options are compared.
+        Every process passes the `report()` of its wrapped optimizer, at the same step, and all get the same answer. If a worker
+        waited longer for a neighbour than predicted, the link from that neighbour is taken to be slower by the difference. The
+        method does not switch to the other choice. Unless `wrap` was called, it compares only the choices that need no options.
         """
         if "rounds timed" not in report:
             raise ValueError(
@@ -152,7 +152,7 @@ class Planned:
         return transport.deal([said] * transport.size, "replan: say whether another choice is faster")
 
     def replanned(self, waits: list[dict[int, float]]) -> str | None:
-        """The same from the seconds a round that each worker i waited for each worker j, `waits[i][j]`."""
+        """Like `replan`, from the seconds per round `waits[i][j]` that each worker i waited for each worker j."""
         n, first = len(waits), self.chosen or self._plain
         compute = first.local_steps * self.cost.first_steps(n)
         latency = torch.as_tensor(self.cost.links.latency, dtype=torch.float64).expand(n, n).clone()
@@ -209,23 +209,23 @@ def plan(
 
     .. math:: \\min_{\\mathrm{choices}} \\frac{τ}{H} \\, s
 
-    τ is the seconds of a round of H local steps, by the cost model. The slowdown s estimates how many times the steps of an
-    all-reduce a choice needs for the same accuracy. It grows with the time for which a gradient stays with its worker, and with
-    the difference between the workers' gradients, which is measured on the two halves of each batch at rank 0's weights. Its law
-    is fitted to small networks and is rough, so the printed plan says which methods it cannot rank. `gossip-sgd plan` runs
-    pilots on the task itself.
+    τ is the time of a round of H local steps, according to the cost model. The slowdown s estimates how many times more steps a
+    choice needs than an all-reduce, for the same accuracy. It grows with the time until a worker's gradient reaches the others,
+    and with the difference between the workers' gradients. That difference is measured on the two halves of each batch, at rank
+    0's weights. The formula for s is fitted to small networks and is rough, so the printed plan says which methods it cannot
+    rank. `gossip-sgd plan` makes short pilot runs on the task itself.
 
     The choices are the fastest all-reduce, PowerSGD, local SGD, DiLoCo, D-PSGD, CHOCO and corrected CHOCO, on several graphs,
-    with up to 32 local steps, overlap and narrow messages.
+    with up to 32 local steps, overlap and 16-bit messages.
 
     Args:
-        model: the worker's own. Neither its parameters nor its buffers change.
+        model: this worker's model. Neither its parameters nor its buffers change.
         batch: a random batch of this worker's data, as `loss(model, batch)` takes it; without `loss`, the inputs, or a tuple that
             begins with them.
         transport: the processes; `connect()`'s if None.
         loss: the training loss. If None, the sum of the model's outputs is timed, and gradients are compared by cross-entropy or
             the squared error where the batch's second part holds targets.
-        seconds: that each kind of exchange is measured for, about.
+        seconds: roughly how long each kind of exchange is measured.
 
     >>> import gossip, tempfile                        # a single worker; under torchrun `connect()` needs no arguments
     >>> transport = gossip.connect(0, 1, f"file://{tempfile.mkdtemp()}/store")

@@ -52,11 +52,12 @@ def measure_processing(
     It simulates some rounds with random gradients on the model's device, with torch's present number of threads, and subtracts
     the steps of the local optimizer. The operating system's work for sockets is not included. The model is not changed.
 
-    A simulation starts each operation once for all n workers, but every real worker starts its own. So this fixed time F is
-    measured too, on parameters whose axes are cut to 16, and a worker is charged F + (T − F) / n of a simulated exchange T.
+    A simulation launches each operation once for all n workers, but every real worker launches its own. So the function also
+    measures this fixed overhead F, on parameters whose axes are cut to 16. If a simulated exchange takes T, a worker is charged
+    F + (T − F) / n.
 
     Args:
-        algorithm: with its compressor.
+        algorithm: the algorithm, with its compressor.
         mixing: the graph. All its workers are simulated, so for a large model give a small graph of the same degree.
         model: a module or its `gossip.Layout`, for the shapes of the parameters.
         rounds: the number of rounds that are timed.

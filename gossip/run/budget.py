@@ -27,7 +27,7 @@ AnyRun = LockstepRun | AsynchronousRun
 
 @dataclass(frozen=True)
 class Budget:
-    """What a run may cost, on one of the axes of its record.
+    """A limit on the simulated time or on the communication of a run.
 
     Args:
         axis: "simulated" for simulated seconds until the last worker has finished, or "megabytes" for the mean of what the
@@ -71,15 +71,15 @@ class Budget:
         return cls(axis.strip(), number)
 
     def scaled(self, factor: float) -> "Budget":
-        """So many times this budget."""
+        """This budget multiplied by a factor."""
         return replace(self, amount=factor * self.amount)
 
     def covers(self, cost: float) -> bool:
-        """Whether a cost on this axis is within the budget, but for rounding errors."""
+        """Whether a cost in this budget's unit is within the budget, up to rounding errors."""
         return cost <= self.amount * (1 + ROUNDING)
 
     def describe_miss(self, spent: float, round_cost: float) -> str:
-        """A sentence if a run has spent more than this, or left more than the cost of a round; else an empty string."""
+        """A message if the run overspent the budget, or left enough for another round. Otherwise an empty string."""
         if not self.covers(spent):
             where = "above"
         elif self.amount - spent > round_cost + self.amount * ROUNDING:

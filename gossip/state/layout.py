@@ -85,7 +85,7 @@ class Layout:
         return sum(self.sizes)
 
     def noting_unused(self) -> "Layout":
-        """An equal layout that collects `unused`; see `gossip.state.optimizer.skip_unused`."""
+        """A copy of the layout that records which parameters get no gradient; see `gossip.state.optimizer.skip_unused`."""
         return replace(self, _unused=set())
 
     @property
@@ -110,7 +110,7 @@ class Layout:
 
     @cached_property
     def sizes(self) -> tuple[int, ...]:
-        """Numbers per parameter."""
+        """The number of elements of each parameter."""
         return tuple(math.prod(s) for s in self.shapes)
 
     def views(self, flat: Tensor) -> dict[str, Tensor]:

@@ -29,12 +29,13 @@ class BatchedMuon(torch.optim.Optimizer):
     hidden layers in neural networks"). torch computes it in bfloat16, which most CPUs emulate slowly. Its steps differ from
     those in float32 by about 1 %, and by far more for a matrix of low rank, where the iteration magnifies the rounding errors.
 
-    As `matrices` of `gossip.ByRole`, it steps all rows in one batch. On a CPU, a stack of equal matrices, as an all-reduce
-    has, is orthogonalised once. A GPU skips that comparison, for which the host would have to wait.
+    When it is the `matrices` optimizer of `gossip.ByRole`, it steps all workers in one batch. On a CPU, a stack of equal
+    matrices, as an all-reduce produces, is orthogonalised only once. A GPU does not check for equal matrices, because the host
+    would have to wait for the result.
 
     Args:
-        params: the matrices, or groups of them. A `torch.nn.Parameter` with three axes gives a warning, as it may be a
-            convolution kernel, for which there is `gossip.ByRole(…, kernels=True)`.
+        params: the matrices, or groups of them. A `torch.nn.Parameter` with three axes gives a warning, because it may be a
+            convolution kernel. Use `gossip.ByRole(…, kernels=True)` for those.
         lr: η.
         weight_decay: λ.
         momentum: μ.
@@ -43,8 +44,8 @@ class BatchedMuon(torch.optim.Optimizer):
         eps: the least norm by which a matrix is divided before the iteration.
         ns_steps: the number of iterations.
         adjust_lr_fn: with "match_rms_adamw", the factor of η is 0.2 √max(r, c).
-        precision: of the iteration: "bf16", or "full" for that of the parameters, and at least float32. "auto" is "bf16" on
-            CUDA devices that multiply in it, unless the parameters are float64, and "full" elsewhere.
+        precision: the precision of the iteration. "bf16" is bfloat16, and "full" is the parameters' dtype, but at least float32.
+            "auto" is "bf16" on CUDA devices that support it, unless the parameters are float64, and "full" elsewhere.
 
     >>> x = torch.zeros(4, 2, 3)
     >>> x.grad = torch.tensor([[100.0, 0.0, 0.0], [0.0, 1.0, 0.0]]).expand(4, 2, 3)

@@ -237,7 +237,7 @@ class LocalOptimizer(RowOptimizer):
 
     Attributes:
         progress: if set, the scheduler follows the number of steps that it returns, instead of this optimizer's own.
-        last_tick: the scheduler stays where it is after so many steps.
+        last_tick: the number of steps after which the scheduler stops advancing.
 
     >>> x = torch.zeros(2, 3)
     >>> LocalOptimizer(sgd, x).step(x, torch.tensor([[1.0], [2.0]]).expand(2, 3))

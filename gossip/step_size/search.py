@@ -45,13 +45,15 @@ class Probe(NamedTuple):
 def probe(algorithm: Algorithm, mixing: Schedule | Tensor | Topology, d: int) -> Probe:
     """Find the largest stable consensus step size γ for models of d parameters, by bisection to within 8 %.
 
-    Each trial is gossip from Gaussian rows of a few hundred numbers (as many as the compressor needs to keep the same share
-    of them), without gradients. A γ is unstable if the compression error in the last rounds is not smaller than in the middle
-    of the trial, or has grown relative to the disagreement. The γ of theory is 10³ to 10⁵ times smaller than the largest stable
-    one (arXiv 1902.00340). Noisy gradients need no other γ. The result is deterministic, and takes some seconds.
+    Each trial runs gossip without gradients, from Gaussian vectors of a few hundred numbers (enough for the compressor to keep
+    the same share as of the model). A γ counts as unstable if the compression error in the last rounds is not smaller than in the
+    middle of the trial, or has grown relative to the disagreement. The γ that theory prescribes is 10³ to 10⁵ times smaller than
+    the largest stable one (arXiv 1902.00340). The same γ is stable with noisy gradients. The result is deterministic, and the
+    search takes a few seconds.
 
     Args:
-        algorithm: one with the fields `compressor` and `gamma`, which are replaced in the trials; its `unsent` is the error.
+        algorithm: an algorithm with the fields `compressor` and `gamma`, which the trials replace. Its method `unsent` gives the
+            compression error.
         mixing: the schedule, the matrix W, or the topology.
         d: how many numbers a model has.
 
@@ -106,8 +108,8 @@ def _remedy(algorithm: Any, d: int) -> str:
 def gamma_is_unstable(algorithm: Algorithm, mixing: Schedule | Tensor | Topology, d: int) -> bool:
     """Whether gossip without gradients diverges at the algorithm's γ, for models of d parameters. It runs one short trial.
 
-    The command checks it before a run. As it may take seconds, `gossip.simulate` and `gossip.wrap` do so only when the
-    workers drift apart, to choose their advice.
+    The command runs this check before training. Because it may take seconds, `gossip.simulate` and `gossip.wrap` run it only once
+    the workers drift apart, to choose the advice in their warning.
 
     Args:
         algorithm: one with the fields `compressor` and `gamma`.
@@ -207,9 +209,10 @@ def prepare(
 ) -> Algorithm:
     """Specialize an algorithm to models of d parameters: resolve γ to a number, and pass the layout to `bind`.
 
-    `gamma=None` is the compressor's start value, smaller if short rows keep less than its ratio; "auto" is that of a probe.
-    If `layout` lacks the names of the parameters, the algorithm itself is bound to `named`, which has them. An algorithm
-    with public copies gets a new `LagWatch`, which warns if compression leaves a part of the model behind.
+    `gamma=None` becomes the compressor's default, which is lowered if the compressor keeps less than its ratio of a short vector.
+    "auto" becomes the result of `probe`. If `layout` lacks the names of the parameters, the algorithm itself is bound to `named`,
+    which has them. An algorithm with public copies gets a new `LagWatch`, which warns if the compressor keeps omitting a part of
+    the model.
 
     >>> import graphs, gossip
     >>> gossip.prepare(gossip.Choco(compressor=gossip.TopK(0.2), gamma="auto"), graphs.ring(8), 50).gamma

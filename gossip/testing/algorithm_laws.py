@@ -69,7 +69,8 @@ def check_algorithm(
 ) -> Report:
     """Check an algorithm against the general laws, and against every property and clock that its class claims.
 
-    The cases are quadratics on 2 to 5 workers, in float64 on the CPU. Laws about limits use plain SGD as the local optimizer.
+    A law is a property that a correct algorithm must have, such as preserving the average of the models. The test cases are
+    quadratics on 2 to 5 workers, in float64 on the CPU. Laws about convergence use plain SGD as the local optimizer.
 
     Args:
         algorithm: an instance with the options to check.

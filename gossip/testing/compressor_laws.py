@@ -44,7 +44,7 @@ def check_compressor(
     only: Sequence[str] | None = None,
     skip: Sequence[str] = (),
 ) -> Report:
-    """Check a compressor against the general laws, and against the constants δ and ω that it states.
+    """Check a compressor against the properties that every compressor must have (laws), and against its own δ and ω.
 
     Args:
         compressor: an instance with the options to check.

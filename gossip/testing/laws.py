@@ -9,11 +9,11 @@ from torch import Tensor
 
 
 class LawViolation(AssertionError):
-    """An algorithm or a compressor breaks one or more laws. The message lists them all.
+    """An algorithm or a compressor breaks one or more laws (properties that it must have). The message lists them all.
 
     Attributes:
-        law: the name of the first.
-        case: the first case that fails it, of those that are tried from small to large.
+        law: the name of the first broken law.
+        case: the smallest test case that breaks this law.
         violations: one for each entry of the message, with its own `law` and `case`.
     """
 
@@ -59,8 +59,8 @@ class Report:
 
     Attributes:
         subject: the name of the class.
-        passed: law → the number of its cases.
-        skipped: law → why it does not apply.
+        passed: maps each law that holds to the number of its test cases.
+        skipped: maps each law that does not apply to the reason.
     """
 
     subject: str

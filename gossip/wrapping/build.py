@@ -70,43 +70,45 @@ def wrap(
 ) -> GossipOptimizer | LiveOptimizer:
     """Make an optimizer decentralized: this process is one worker, and each `step` ends with an exchange.
 
-    The parameters become views of one flat row, so mixing needs no copies. Frozen parameters stay local until they thaw. For
-    parameters in half precision and for sharded ones, the row is a float32 master copy, from which they are refreshed. The loop
-    may write to the weights between steps, and freeze, thaw or add parameters on every rank.
+    The parameters become views of one flat vector, called the worker's row, so mixing needs no copies. Frozen parameters stay
+    local until they are unfrozen. For parameters in half precision and for sharded ones, the row is a float32 master copy, from
+    which they are refreshed. Your loop may write to the weights between steps. It may also freeze, unfreeze or add parameters, if
+    every rank does so.
 
     A parameter without a gradient takes part in gossip, but neither weight decay nor momentum moves it. Algorithms that average
-    or track gradients update it if another worker has a gradient for it. Simulations behave the same, except that Adam's bias
-    correction there also counts the skipped steps, and that PowerSGD and DeMo there go on to apply their compression errors.
+    or track gradients update it if another worker has a gradient for it. Simulations behave the same, with two exceptions: Adam's
+    bias correction also counts the skipped steps, and PowerSGD and DeMo keep applying their stored compression errors.
 
-    In lockstep, a frozen parameter on which the workers agree stays, up to rounding. Compressed gossip learns of that agreement
-    only at the first exchange after `wrap`, `load` or `average_`. While such a parameter is frozen, each exchange includes a sum
-    of a few flags over all workers, as it always does under DiLoCo, SparseLoCo, PowerSGD and DeMo.
+    Under the lockstep clock, a frozen parameter that is equal at all workers keeps its value, up to rounding. Compressed gossip
+    checks whether it is equal only at the first exchange after `wrap`, `load` or `average_`. While such a parameter is frozen,
+    each exchange includes an all-reduce of a few flags. DiLoCo, SparseLoCo, PowerSGD and DeMo always include that all-reduce.
 
     Args:
         optimizer: any torch optimizer over this worker's parameters; its learning rates can still be changed.
         algorithm: for example `gossip.Choco(compressor=gossip.TopK(0.01))`. Its own `optimizer` is not used.
         mixing: a schedule, a mixing matrix or a topology with as many workers as there are processes.
         local_steps: the number of steps from one exchange to the next.
-        overlap: each exchange is in flight during the next forward and backward pass, by the algorithm's overlapped form. With
-            several local steps, True means during all of them, and a number k during the last k.
-        interval: the time between two exchanges in seconds, in place of `local_steps`; None or 0 for none. The first step
-            that ends later exchanges. Slow workers then take fewer steps, and the others hardly wait for them. Put the loop
-            into `with optimizer.join():`, as the workers' loops end at different exchanges. The live clock needs no `join`.
-            A worker weighs as much as its share of the steps, even under ExactDiffusion, EXTRA and LEAD. KGT stays exact.
-        buckets: the number of groups of parameters. Each group is stepped and sent as soon as its gradients are complete, so
-            the exchange of the last layers starts while the backward pass works on the first ones. The result is the same, to the
-            last bit. For algorithms whose exchange is x ← W x (DPSGD, SGP, gradient tracking), in the last step of a round.
-            That step may have only one backward pass, and gradients, weights and learning rates must not be changed between
-            it and `step` (clipping, GradScaler).
+        overlap: use the algorithm's overlapped form, in which each exchange runs during the next forward and backward pass. With
+            several local steps, True overlaps all of them, and a number k overlaps the last k.
+        interval: the time between two exchanges in seconds, in place of `local_steps`. None or 0 turns it off. The worker
+            exchanges after the first step that ends beyond the interval. Slow workers then take fewer steps, and the others
+            hardly wait for them. Put the loop into `with optimizer.join():`, because the workers' loops end at different
+            exchanges. The live clock needs no `join`. Each worker's data is weighted by its share of the steps, even under
+            ExactDiffusion, EXTRA and LEAD. KGT weights all workers equally.
+        buckets: the number of groups into which the parameters are split. Each group is stepped and sent as soon as its gradients
+            are complete, so the last layers are exchanged while the backward pass works on the first ones. The result is the
+            same, to the last bit. Buckets apply to the last step of a round, for algorithms whose exchange is x ← W x (DPSGD,
+            SGP, gradient tracking). That step may have only one backward pass. Do not change gradients, weights or learning rates
+            between that pass and `step`, as clipping and GradScaler do.
         model: the module of these parameters. `buffers` and `average_model` need it for BatchNorm statistics. The ranks also
             compare the names of its parameters; an optimizer that was given `named_parameters()` knows them itself.
-        buffers: "local": each worker keeps its own. "mix": those of floating point are mixed by W at each exchange. Of running
-            variances, the second moment is mixed, so that the result includes how much the workers' means differ. Counters and
-            the vectors of spectral_norm are always local.
-        transport: the processes, as `connect` returns them. If None, one is made from `process_group`, with connections and
-            threads that last until `disconnect`; so pass the same one to all wraps in a process.
-        process_group: some of the ranks (all if None), for example the outer dimension of a `DeviceMesh` whose inner one
-            holds a model under DDP or FSDP2: each shard exchanges with the same shard of other nodes.
+        buffers: with "local", each worker keeps its own buffers. With "mix", the floating-point buffers are mixed by W at each
+            exchange. Running variances are mixed as second moments, so that the result includes how much the workers' means
+            differ. Counters and the vectors of spectral_norm are always local.
+        transport: the connection between the processes, as `connect` returns it. If None, `wrap` makes one from `process_group`.
+            Its sockets and threads last until `disconnect`, so pass the same transport to every `wrap` in a process.
+        process_group: the ranks that gossip; None for all. An example is the outer dimension of a `DeviceMesh` whose inner
+            dimension holds a model under DDP or FSDP2. Each shard then exchanges with the same shard on other nodes.
         timeout: the limit of every wait in seconds; None for that of `connect`.
         seed: for the random numbers of compressors; the same at every rank.
         broadcast: start every worker from rank 0's model: all parameters, also frozen ones, and the buffers of `model`.
@@ -118,15 +120,16 @@ def wrap(
             instead, and under the live clock only the receiver stops. On one host, 40 MB take three times as long. Averages over
             all workers have no checksum.
         force: run with a warning although the algorithm refuses the schedule.
-        clock: "lockstep" returns a `GossipOptimizer`; "live" returns a `gossip.LiveOptimizer`, whose workers average in pairs
-            and never wait (DPSGD, or Choco for compressed exchanges). Call its `finish()` at the end (else `disconnect()` does);
-            before that, `average_model` is refused.
+        clock: "lockstep" (synchronous rounds) returns a `GossipOptimizer`. "live" (asynchronous) returns a
+            `gossip.LiveOptimizer`, whose workers average in pairs and never wait. It works with DPSGD, and with Choco for
+            compressed exchanges. Call its `finish()` at the end, or `disconnect()` will. `average_model` raises an error before
+            that.
         reweight: only for the live clock: scale the steps so that the data of fast workers do not count more.
-        on_loss: what happens when a worker is lost. "stop": its neighbours raise a `PeerError`, and soon all others do.
-            "continue": the others continue with new weights W on the remaining edges. A warning names the lost workers, and the
-            exchange that failed is left out. This needs all ranks, a store that survives each of them, and a launcher that does
-            not stop the others. After `connect(elastic=True)`, workers can also join and return. The live clock always
-            continues. Train one optimizer only, and sum your own metrics by `optimizer.transport`.
+        on_loss: what happens when a worker is lost. With "stop", its neighbours raise a `PeerError`, and soon all others do. With
+            "continue", the others continue with new weights W on the remaining links. A warning names the lost workers, and the
+            exchange that failed is left out. "continue" needs a process group of all ranks, a store that survives each of them,
+            and a launcher that does not stop the remaining ranks. Train only one optimizer, and use `optimizer.transport` to sum
+            your own metrics. After `connect(elastic=True)`, workers can also join and return. The live clock always continues.
 
     Raises:
         Incompatible: the algorithm refuses the schedule, the overlap or the clock, or two options conflict.

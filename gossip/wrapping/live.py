@@ -30,36 +30,38 @@ from graphs.subclasses import shadowable
 class LiveOptimizer(WrappedOptimizer):
     """A torch optimizer whose `step` never waits for other workers.
 
-    The model shows the snapshot z, at which the gradient is taken. The step is applied to the row x, which may have been averaged
-    with others since (that is AD-PSGD). Then z becomes x:
+    The model's parameters hold a snapshot z, at which the gradient is taken. The step is applied to the worker's current
+    parameters x, which may have been averaged with a neighbour's in the meantime (this is AD-PSGD). Then z is set to x:
 
     .. math:: x_i ← x_i − η g_i(z_i), \\quad z_i ← x_i
 
-    Workers take different numbers of steps, so the run's progress is their mean, `mean_steps`. Loop over `until`, and pass a
-    scheduler through `follow`. With a fixed number of steps each, the slowest worker would train on alone and decide the model.
+    Workers take different numbers of steps, so the progress of the run is their mean, `mean_steps`. Loop over `until`, and pass
+    your scheduler through `follow`. If each worker took a fixed number of steps, the slowest one would finish alone, and its data
+    would dominate the model.
 
-    Call `finish` on every rank at the end: it answers the others until all have finished, and then all have the same model.
-    Otherwise `gossip.disconnect` calls it. If a process ends before that, for example by an exception, its neighbours continue
-    without it.
+    Call `finish` on every rank at the end. It keeps exchanging with the other workers until all have finished, and then gives all
+    of them the same model. If you do not call it, `gossip.disconnect` does. If a process ends before that, for example by an
+    exception, its neighbours continue without it.
 
     Args:
-        optimizer: the user's; its learning rates can still be changed.
-        algorithm: one with an overlapped form for symmetric W, such as DPSGD, or Choco for compressed exchanges. With
-            `gamma="auto"`, γ is found for lockstep rounds by the schedule.
+        optimizer: your torch optimizer. Its learning rates can still be changed.
+        algorithm: an algorithm with an overlapped form for symmetric W, such as DPSGD, or Choco for compressed exchanges. With
+            `gamma="auto"`, γ is chosen as it would be for synchronous rounds on this schedule.
         schedule: a fixed symmetric W, of which only the edges are used.
-        local_steps: try to begin an exchange after every so many steps.
-        model: the module of these parameters. Its buffers start as those of rank 0 (with `broadcast`) and are local then;
-            `average_model` can estimate them again.
-        transport: the processes.
+        local_steps: the number of steps after which the worker tries to begin an exchange.
+        model: the module of these parameters. With `broadcast`, its buffers start as those of rank 0. After that, each worker
+            keeps its own; `average_model` can estimate them again.
+        transport: the connection between the processes, as `connect` returns it.
         seed: for the choice of neighbours and for compressors.
         broadcast: start every worker from rank 0's model: all parameters, also frozen ones, and the buffers of `model`.
         reweight: multiply the learning rate by `Live.scale`, mean steps / own steps within [1/8, 8], so that the data of
             workers that step often do not count more.
-        interval: try to begin an exchange after the first step that ends so many seconds after the last one began.
+        interval: a time in seconds. The worker tries to begin an exchange after the first step that ends at least this long after
+            its previous exchange began.
         nonfinite, integrity: see `Live`.
 
     Attributes:
-        live: the row's exchanges; `live.report()` has their measurements.
+        live: the `Live` object that runs this worker's exchanges. `live.report()` returns their measurements.
 
     >>> import gossip, graphs, tempfile                 # a single worker; under torchrun `connect()` needs no arguments
     >>> transport = gossip.connect(0, 1, f"file://{tempfile.mkdtemp()}/store")
@@ -152,13 +154,13 @@ class LiveOptimizer(WrappedOptimizer):
             yield done if stream is None else next(stream)
 
     def follow(self, scheduler: LRScheduler, every: int = 1) -> LRScheduler:
-        """A scheduler to use in place of this one. Its `step` sets the rate that the schedule has at `mean_steps`.
+        """Return a scheduler to use in place of yours. Its `step` sets the learning rate that yours has at `mean_steps`.
 
         That also holds after `gossip.load` without the scheduler's state.
 
         Args:
-            scheduler: one of `torch.optim.lr_scheduler` that begins with the run.
-            every: local steps in one step of the scheduler; `len(loader)` for one that counts epochs.
+            scheduler: a scheduler of `torch.optim.lr_scheduler` that starts at the beginning of the run.
+            every: the number of local steps per step of the scheduler. Give `len(loader)` for a scheduler that counts epochs.
         """
         manager = self._manager
         follower = ResumingScheduler(
@@ -168,13 +170,13 @@ class LiveOptimizer(WrappedOptimizer):
         return follower
 
     def end_with_fastest(self, steps: float) -> None:
-        """For a framework whose loop cannot use `until`: once any worker has so many steps, `step` applies no more gradients."""
+        """Make `step` ignore gradients once any worker has taken `steps` steps. For frameworks that cannot use `until`."""
         self._manager.final_step = steps
 
     @host_as_default()
     @torch.no_grad()
     def step(self, closure: Callable[[], Any] | None = None) -> Any:  # type: ignore[override]
-        """Step the row along the snapshot's gradient. Then begin an exchange, if one is due and a neighbour is free."""
+        """Apply the snapshot's gradient. Then begin an exchange, if one is due and a neighbour is free."""
         return self._run_step(closure)
 
     @host_as_default()
@@ -187,19 +189,23 @@ class LiveOptimizer(WrappedOptimizer):
     @host_as_default()
     @torch.no_grad()
     def finish(self, rounds: int | None = None) -> dict[str, Any]:
-        """End together (see `Live.finish`): every model becomes the exact average of all. If a worker was lost, the others
-        approach their average by some rounds of gossip; in an elastic run, they average exactly."""
+        """Stop all workers together, and replace every model by the exact average of all (see `Live.finish`).
+
+        If a worker was lost, the others approximate their average by some rounds of gossip. In an elastic run, they average
+        exactly.
+        """
         BEFORE_DISCONNECT.pop(id(self), None)
         return self._manager.finish(rounds)
 
     @contextlib.contextmanager
     def average_model(self, batches: Iterable[Any] | None = None) -> Iterator[None]:
-        """For use after `finish`, when the model is the average already: inside, only the BatchNorm statistics change.
+        """A context for evaluation after `finish`. The model is already the average, so only BatchNorm statistics change.
 
         Before `finish` there is no common average, as no worker waits for the others.
 
         Args:
-            batches: a loader from which the BatchNorm statistics of `model` are estimated again, inside only.
+            batches: a loader from which the BatchNorm statistics of `model` are estimated again. They apply inside the context
+                only.
         """
         if not self._manager.finished:
             raise RuntimeError(

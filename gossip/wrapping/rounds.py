@@ -27,14 +27,14 @@ class GossipOptimizer(WrappedOptimizer):
     """What `wrap` returns: a torch optimizer whose `step` also gossips.
 
     LR schedulers, `state_dict`, gradient clipping and accumulation, GradScaler and autocast work as usual. When a GradScaler
-    finds an overflow at one worker, this worker skips its local update, but not the exchange. `Rounds` defines the order of a
-    round, as in every other engine.
+    finds an overflow at one worker, this worker skips its local update, but not the exchange. A round has the same order of
+    operations as in a simulation.
 
     `step`, `join`, `average_model`, `consensus_distance`, `trace` and `finish` are collective: every rank must call them equally
     often. If one does not, the others wait until the timeout and raise an error.
 
     Attributes:
-        run: the `Rounds` of this worker's row.
+        run: the `Rounds` object that steps this worker and starts its exchanges.
         skipped: the number of local updates that were skipped because of an overflow.
     """
 
@@ -64,17 +64,17 @@ class GossipOptimizer(WrappedOptimizer):
 
     @property
     def net(self) -> Network:
-        """The network of the present members, whose `meter` counts the sent messages."""
+        """The network of the workers that are present. Its `meter` counts the sent messages."""
         return self.run.net
 
     @property
     def algorithm(self) -> Algorithm:
-        """The algorithm, with its γ."""
+        """The algorithm, with the consensus step size γ that the run uses."""
         return self.run.algorithm
 
     @property
     def gossip(self) -> Any:
-        """The algorithm's state: one row."""
+        """The algorithm's state. Each of its tensors has one row, for this worker."""
         return self.run.state
 
     @property
@@ -89,7 +89,7 @@ class GossipOptimizer(WrappedOptimizer):
 
     @property
     def overlap(self) -> bool | int:
-        """Whether exchanges are in flight during the local steps of a round, or during how many of the last ones."""
+        """The `overlap` option: whether the exchange overlaps the local steps of a round, or how many of the last ones."""
         return self.run.overlap
 
     @property
@@ -100,7 +100,7 @@ class GossipOptimizer(WrappedOptimizer):
     @host_as_default()
     @torch.no_grad()
     def step(self, closure: Callable[[], Any] | None = None) -> Any:  # type: ignore[override]
-        """A local step; after `local_steps` of them, or when the `interval` is over, also an exchange.
+        """Take a local step. Also exchange if `local_steps` steps have been taken, or the `interval` is over.
 
         Args:
             closure: computes the loss of this step's batch, calls `backward()` and returns the loss. An algorithm that takes
@@ -110,17 +110,17 @@ class GossipOptimizer(WrappedOptimizer):
 
     @contextlib.contextmanager
     def no_sync(self) -> Iterator[None]:
-        """Inside, steps are local: they do not exchange and do not count for `local_steps`. Every rank must do the same.
+        """A context in which steps neither exchange nor count towards `local_steps`. Every rank must use it alike.
 
-        Gradients add up until `step` is called. Accumulation needs this only with `buckets`, around all backward passes but the
-        last.
+        Gradients add up until `step` is called. Gradient accumulation needs this context only with `buckets`: put it around all
+        backward passes of a step except the last.
         """
         with self._manager.no_sync():
             yield
 
     @contextlib.contextmanager
     def join(self) -> Iterator[None]:
-        """For loops of different lengths: a worker whose loop has ended still exchanges, without steps, until all have ended.
+        """A context for loops of different lengths. A worker that has finished keeps exchanging until all have finished.
 
         Every step inside costs one more small all-reduce. Averages are always over all workers: under AllReduce, one whose loop
         has ended contributes a gradient of zero. Evaluate after the block, not inside.
@@ -130,24 +130,27 @@ class GossipOptimizer(WrappedOptimizer):
 
     @contextlib.contextmanager
     def average_model(self, batches: Iterable[Any] | None = None) -> Iterator[None]:
-        """Inside, every worker's parameters are the exact average of all workers. Afterwards they are its own again. Collective.
+        """A context in which every worker has the exact average of all workers' parameters. Every rank must enter it.
 
-        A state dict of the model that is taken inside changes back too, as it shares the memory. Save it inside, or keep a
-        `copy.deepcopy`.
+        Afterwards, each worker has its own parameters again.
 
-        If the algorithm selects the rows of its model, the average is over these, see `gossip.HasIdleWorkers`.
-        BatchNorm statistics (if `wrap` got the `model`) are averaged, too: of variances, the second moment.
+        A state dict taken inside the context shares the model's memory, so it changes back too. Save it inside the context, or
+        keep a `copy.deepcopy`.
+
+        If the algorithm builds its model from only some workers, the average is over these; see `gossip.HasIdleWorkers`. If
+        `wrap` was given the `model`, BatchNorm statistics are averaged too. Variances are averaged as second moments.
 
         Args:
-            batches: this worker's inputs, or tuples that begin with them. The BatchNorm statistics of the average
-                model are first estimated from them, as the workers' own may fit it badly. Frozen layers keep theirs.
+            batches: this worker's inputs, or tuples that begin with them. If given, the BatchNorm statistics of the average model
+                are estimated from these batches, because the workers' own statistics may fit that model badly. Frozen layers keep
+                their statistics.
         """
         with self._manager.show_average(batches):
             yield
 
     @host_as_default()
     def consensus_distance(self) -> float:
-        """(1/n) Σ_i ‖x_i − x̄‖² over all workers; every rank must call it. Of a sharded model, it is that of this shard."""
+        """The consensus distance (1/n) Σ_i ‖x_i − x̄‖², or that of this rank's shard. Every rank must call it."""
         manager = self._manager
         manager.refuse_inside_average("consensus_distance()")
         manager.refuse_inside_join("consensus_distance()")
@@ -158,11 +161,11 @@ class GossipOptimizer(WrappedOptimizer):
     def report(self) -> dict[str, float]:
         """This worker's counts, bytes on the wire with headers, seconds, and how much of the exchange was overlapped.
 
-        "seconds waited for j" is the part of "seconds waited" for the messages to and from worker j. The neighbours of a slow
-        worker wait for it, and their neighbours wait for them. `overlap` is 1 − seconds waited / seconds exchanging: 0 if the
-        worker waited during all of each exchange, 1 if every exchange had ended when its result was needed. Seconds are those of
-        the last "rounds timed" rounds, since this process connected; a checkpoint has the other counts, but not them. The
-        numbers of the algorithm's `state_metrics` are there as "algorithm/NAME".
+        "seconds waited for j" is the part of "seconds waited" that went into messages to and from worker j. Waiting spreads: the
+        neighbours of a slow worker wait for it, and their neighbours wait for them. `overlap` is 1 − seconds waited / seconds
+        exchanging. It is 0 if the worker waited during all of each exchange, and 1 if every exchange had ended when its result
+        was needed. The seconds cover the rounds since this process connected, whose number is "rounds timed". A checkpoint stores
+        the counts, but not the seconds. The values of the algorithm's `state_metrics` appear as "algorithm/NAME".
         """
         net = self.net
         transport = cast("Transport", net.transport)
@@ -184,7 +187,7 @@ class GossipOptimizer(WrappedOptimizer):
         return report | average_metrics(read_metrics(self.run.algorithm, self.run.state))
 
     def trace(self, path: str | os.PathLike) -> contextlib.AbstractContextManager[None]:
-        """Record a timeline of the block; rank 0 then writes it for `chrome://tracing` or Perfetto.
+        """Record a timeline of the `with` block. Rank 0 then writes it for `chrome://tracing` or Perfetto.
 
         Each rank has two tracks: the exchanges in flight, and below them computing and waiting. Every rank must use it.
         """
@@ -195,8 +198,8 @@ class GossipOptimizer(WrappedOptimizer):
     def finish(self) -> None:
         """Apply the exchange in flight (`overlap`), and exchange after local steps that were not mixed yet (`local_steps`).
 
-        Call it on every rank at the end of training. Without it, `gossip.disconnect` and the next `wrap` on the same transport
-        only complete the exchange in flight. See also `gossip.average_`.
+        Call it on every rank at the end of training. If you do not, `gossip.disconnect` or the next `wrap` on the same transport
+        completes the exchange in flight, but does not mix the remaining local steps. See also `gossip.average_`.
         """
         self._manager.finish()
 

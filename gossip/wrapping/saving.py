@@ -69,11 +69,11 @@ def save(
     background: bool = _NOT_GIVEN,
     **extra: Any,
 ) -> BackgroundSave | None:
-    """Write one checkpoint of all workers. Every rank must call it; in lockstep, after the same step.
+    """Write one checkpoint of all workers. Every rank must call it, and under the lockstep clock after the same step.
 
-    It holds each worker's `WorkerState`, its random state (Python, NumPy, torch) and its own `extra`. By default rank 0 streams
-    it into one file, 8 MB at a time. A kill at any moment leaves the former checkpoint or the new one. If it cannot be written,
-    every rank raises the same error.
+    The checkpoint holds each worker's `WorkerState`, its random state (Python, NumPy, torch) and its own `extra`. By default rank
+    0 streams it into one file, 8 MB at a time. If a process is killed at any moment, either the previous checkpoint or the new
+    one remains. If the checkpoint cannot be written, every rank raises the same error.
 
     If two jobs save to one path, the last save to end wins; without file locks, the other may get an `OSError`.
 
@@ -93,8 +93,8 @@ def save(
     Raises:
         TypeError: torch's safe mode could not load one of `extra`.
         ValueError: the ranks have taken different numbers of steps, or another group of ranks saves to this file.
-        OSError: the file could not be written; or, with `on_loss="continue"`, another living run writes it.
-        PeerError: these workers were given up, and the run goes on without them.
+        OSError: the file could not be written; or, with `on_loss="continue"`, another running job writes it.
+        PeerError: the other workers have declared these workers lost, and continue without them.
 
     >>> import gossip, graphs, tempfile, torch                                   # a single worker
     >>> folder, model = tempfile.mkdtemp(), torch.nn.Linear(2, 1)
@@ -160,22 +160,22 @@ def load(
 ) -> dict[str, Any] | None:
     """Continue from a checkpoint of `save`; returns this worker's `extra`. Every rank must call it.
 
-    Rank 0 reads a single file one worker at a time, and sends each rank its part. Of a sharded checkpoint, each rank reads its
-    own. Parameters and buffers are matched by name. Nothing is changed at any rank unless it fits at every rank.
+    Rank 0 reads a single file one worker at a time, and sends each rank its part. With a sharded checkpoint, each rank reads its
+    own part. Parameters and buffers are matched by name. No rank changes anything unless the checkpoint fits every rank.
 
     A worker that has just joined an elastic run has a newer state already. It loads nothing, and gets None.
 
     Args:
         path: the file at rank 0.
         optimizer: freshly wrapped, with the same model, optimizer and algorithm.
-        optional: if there is no file yet, return None at every rank in place of an error.
-        average: start all at the average model, with the average of the optimizers' buffers, also another number of workers. The
-            algorithm's memory and the random state are reset, and `extra` is that of rank 0.
+        optional: if there is no file yet, return None at every rank instead of raising an error.
+        average: start every worker from the average model, with the average of the optimizers' buffers. This also works with a
+            different number of workers. The algorithm's memory and the random state are reset, and `extra` is that of rank 0.
 
     Raises:
         FileNotFoundError: there is no file, and it is not optional.
-        CheckpointError: it is no checkpoint of such a run; the message lists the ranks where it does not fit. Or it is of another
-            graph, on which the algorithm's memory depends. (Other algorithms only warn of another graph.)
+        CheckpointError: the file is not a checkpoint of such a run; the message lists the ranks that it does not fit. Or it was
+            saved on another graph, and the algorithm's memory depends on the graph. Other algorithms only warn in that case.
     """
     manager = _check_optimizer(optimizer, "gossip.load")
     state_manager = get_state_manager(optimizer)

@@ -31,42 +31,45 @@ MODES = ("synchronous", "asynchronous", "hybrid")
 
 @dataclass(frozen=True)
 class Asynchronous:
-    """The clock of AD-PSGD in virtual time: workers compute at their own pace and exchange with one neighbour at a time.
+    """Asynchronous training in simulated time (AD-PSGD): each worker runs at its own speed, and exchanges with one peer.
 
     .. math::
         x_i, x_j ← \\tfrac12 (x_i + x_j), \\qquad x_i ← x_i − η g_i(x_i^{\\text{when it was begun}})
 
-    is an event of worker i under D-PSGD, with a neighbour j drawn uniformly. The algorithm decides how two exchange: most
-    average; one made for column-stochastic weights (SGP) pushes half of its mass to an out-neighbour, x_j += x_i/2,
-    x_i ← x_i/2; AllReduce becomes a parameter server beside worker 0, which steps along g_i/n when g_i arrives, and whose
-    model i fetches before its next gradient. CHOCO keeps the public copies apart for every neighbour.
+    is one event of worker i under D-PSGD, with a neighbour j drawn uniformly. The algorithm decides how two workers exchange.
+    Most algorithms average. An algorithm for column-stochastic weights (SGP) pushes half of its mass to an out-neighbour: x_j +=
+    x_i/2, x_i ← x_i/2. AllReduce becomes a parameter server located with worker 0. The server steps along g_i/n when g_i arrives,
+    and worker i fetches its model before the next gradient. CHOCO keeps separate public copies for each neighbour.
 
-    Events of two workers each, on a regular graph of m edges whose workers are all equally fast: E[x] ← (I − L/2m) x, and
-    E‖x − x̄‖² shrinks at least by the factor 1 − λ₂(L)/2m. With one worker s times slower, and messages that take no time, a run
-    makes s (n − 1 + 1/s)/n times the gradients of a synchronous one.
+    On a regular graph of m edges with equally fast workers, one pairwise event gives E[x] ← (I − L/2m) x, and E‖x − x̄‖² shrinks
+    at least by the factor 1 − λ₂(L)/2m. If one worker is s times slower and messages take no time, the run computes s (n − 1 +
+    1/s)/n times as many gradients as a synchronous run in the same time.
 
-    A learning-rate schedule follows the run: every worker takes its rate at the mean number of steps of all workers.
+    Every worker takes the learning rate that the schedule has at the mean number of steps of all workers.
 
     Args:
-        geometric: draw the number of local steps geometrically, with mean `local_steps`, rather than make as many (SwarmSGD).
-        interval: exchange after as many local steps as end within so many virtual seconds, and at least one, rather than after
-            `local_steps`: stragglers make fewer, and their data count less. With phases=[[0, "synchronous"]] all exchange
-            together, and nobody waits for longer than a step.
-        adapt_first: apply the gradient before the two average, rather than after.
-        wait: begin the next gradient when the answer is there, rather than at once; without, the gradient is applied first, and a
-            worker asks nobody while an answer is on its way.
-        bound: a worker may be at most so many steps ahead of the slowest (stale-synchronous); null: any number.
-        groups: for the hybrid mode: workers of each group, or how many groups of consecutive workers. A group is synchronous
-            inside; then one of its workers meets one outside.
-        phases: modes by round, for example [[0, synchronous], [100, asynchronous]]; a round is n · local_steps gradients.
-        waiting: (low, high): turn asynchronous when a barrier would waste a share of time above `high`, and back below `low`.
-        weigh: of push-sum (SGP): multiply a worker's steps by its weight w, so that its model z moves by η g however small
-            w has become. Without it η h must stay below about 2 min w, and pushing halves can make w a thousandth; with it
-            workers count by their mean w, which is 1 on regular graphs only.
-        every_seconds: evaluate on a grid of virtual seconds, rather than of rounds.
-        reweight: multiply a worker's steps by mean steps / own steps, within [1/8, 8]. Without it, the data of each worker count
-            by its share of all steps. It has no effect where they do not: under gradient tracking and its exact relatives, and
-            under push-sum with `weigh`, in which a slow worker gathers the weight that makes up for its speed.
+        geometric: draw the number of local steps from a geometric distribution with mean `local_steps` (SwarmSGD).
+        interval: a time in simulated seconds that replaces `local_steps`. A worker exchanges after as many local steps as fit
+            into it, and at least one. Stragglers then take fewer steps, and their data count less. With phases=[[0,
+            "synchronous"]], all workers exchange together, and none waits for longer than a step.
+        adapt_first: apply the gradient before the two workers average, instead of after.
+        wait: if True, a worker waits for its neighbour's reply before it begins the next gradient. If False, it applies its
+            gradient first and continues at once, and begins no other exchange until the reply has arrived.
+        bound: the most steps that a worker may be ahead of the slowest (stale-synchronous training). None sets no limit.
+        groups: for the hybrid mode, the workers of each group, or a number of groups of consecutive workers. The workers of a
+            group take a synchronous round, and then one of them exchanges with a worker outside the group.
+        phases: the mode from each round on, for example [[0, synchronous], [100, asynchronous]]. A round is n · local_steps
+            gradients.
+        waiting: (low, high). The run becomes asynchronous when workers would spend a share of their time above `high` waiting at
+            a barrier, and synchronous again when that share falls below `low`.
+        weigh: for push-sum (SGP), multiply a worker's steps by its weight w, so that its model z moves by η g however small w has
+            become. Without this option, η h must stay below about 2 min w for the curvature h, and w can fall to a thousandth.
+            With it, each worker's data is weighted by its mean w, which is 1 only on regular graphs.
+        every_seconds: evaluate at this interval of simulated seconds, instead of every few rounds.
+        reweight: multiply a worker's steps by mean steps / own steps, within [1/8, 8]. Without this option, each worker's data is
+            weighted by its share of all steps. The option has no effect on methods that do not have this bias: gradient tracking
+            and the related exact methods, and push-sum with `weigh`, in which a slow worker accumulates enough weight to make up
+            for its speed.
 
     >>> Asynchronous(bound=-1)
     Traceback (most recent call last):
@@ -134,14 +137,14 @@ class Asynchronous:
         placement: Placement | None = None,
         transport: Transport | None = None,
     ) -> AsynchronousRun:
-        """A run under this clock. Call `check` before, which refuses an algorithm that does not fit.
+        """Start a run under this clock. Call `check` first, which refuses an algorithm that does not fit.
 
         Args:
             gradient: (x (k, d), workers (k,), steps (k,)) → gradients (k, d), or (gradients, losses).
-            schedule: whose edges say who may meet whom; its W is that of groups and of synchronous phases.
-            x: the hosted workers' start (m, d); taken over.
-            cost: seconds of gradients and messages; every gradient one second and messages none if None.
-            seed: of the neighbours that are drawn, and of what compressors draw.
+            schedule: its edges say which workers may exchange. Groups and synchronous phases mix by its W.
+            x: the initial models (m, d) of the workers in this process. The run takes ownership of the tensor.
+            cost: the time of gradients and messages. With None, a gradient takes one second and messages take no time.
+            seed: for the choice of neighbours and for compressors.
             local_steps: gradients between a worker's exchanges.
             placement, transport: see `gossip.Network`.
 
@@ -177,7 +180,7 @@ class Asynchronous:
         return AsynchronousRun(algorithm, gradient, queue, net, x, weigh=weigh, reweight=reweight)
 
     def mode(self, round: int, waiting: float, mode: str) -> str:
-        """Which mode follows in a round, when a barrier would waste the share `waiting` of time; "" before the first."""
+        """The mode of a round, given the share of time `waiting` that a barrier would waste and the previous mode (or "")."""
         unsynchronised = "asynchronous" if self.groups is None else "hybrid"
         if self.waiting is not None:
             low, high = self.waiting

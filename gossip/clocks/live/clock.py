@@ -48,7 +48,7 @@ _COUNTS = (
 
 
 class Live:
-    """The clock of AD-PSGD in real time. It holds this worker's state, and the threads that answer its neighbours.
+    """Asynchronous training (AD-PSGD) in real time. It holds one worker's state, and the threads that reply to its neighbours.
 
     .. math:: x_i ← x_i + \\tfrac12 (b − a), \\quad x_j ← x_j + \\tfrac12 (a − b)
 
@@ -65,19 +65,19 @@ class Live:
     neighbours at once, the largest disagreement doubles. If an exchange takes much longer than the former ones (a paused
     neighbour), the worker uses its other edges.
 
-    Every edge has its own copy of the leaves that depend on former exchanges (`algorithm.memory`: x̂ and lag of CHOCO, the warm
-    start of a compressor), and of those that `send` writes and `receive` reads.
+    Every edge has its own copy of the state's tensors that depend on earlier exchanges (`algorithm.memory`: x̂ and lag of CHOCO,
+    the warm start of a compressor), and of those that `send` writes and `receive` reads.
 
-    Every message also contains the steps and the status of all workers, as far as its sender knows them. So without a server, all
-    learn the sum of steps, which workers are lost, and when all have finished.
+    Every message also contains the step counts and the status of all workers, as far as its sender knows them. So every worker
+    learns, without a server, the total number of steps, which workers are lost, and when all have finished.
 
     The worker's own thread and one thread for each edge share the state, the edges and the counts. One reentrant condition,
     `lock`, guards them all. Messages are posted under the lock, which keeps their order, but never awaited under it, so that a
     paused neighbour holds up only the thread of its edge. On an accelerator, the threads use the stream of the last `hold()`.
 
     Args:
-        algorithm: one with an overlapped form for symmetric W: DPSGD, Choco, DeepSqueeze, MoniquaSGD or one's own. Its
-            γ must be a number, not "auto".
+        algorithm: an algorithm with an overlapped form for symmetric W: DPSGD, Choco, DeepSqueeze, MoniquaSGD or your own. Its γ
+            must be a number, not "auto".
         x: the row (1, d) at which this worker starts, updated in place. Use it only inside `hold()`.
         topology: undirected; its edges connect the workers that exchange.
         rank: this worker.
@@ -89,13 +89,14 @@ class Live:
         restarts: how often this worker was restarted; a restarted worker begins with a neighbour's model, optimizer and
             scheduler, and continues its own count of steps.
         returning: workers that may be restarted, so that their edges are kept.
-        timeout: a neighbour that sends nothing for so many seconds is lost; more than the longest local step.
-        answers: answer neighbours from now on; if False, from the first step, exchange or `finish` on, so that a checkpoint can
-            be loaded before.
+        timeout: a neighbour that sends nothing for this many seconds counts as lost. It must exceed the longest local step.
+        answers: if True, reply to neighbours at once. If False, reply only from the first step, exchange or `finish` on, so that
+            a checkpoint can be loaded first.
         common_start: whether all workers start with the same x. Then the public copies x̂ of CHOCO also start there, else at 0.
         incidents: returns the workers that have died and those that were restarted so far. Without it, a neighbour that dies
             before it has connected is awaited until the timeout.
-        nonfinite: "stop" raises an error if the model is not finite. With "skip" it takes the neighbour's in the next exchange.
+        nonfinite: "stop" raises an error if the model is not finite. With "skip", the worker takes its neighbour's model in the
+            next exchange.
         integrity: add a checksum to the message of each exchange. A worker that receives a damaged one stops with an error.
 
     Attributes:
@@ -105,7 +106,7 @@ class Live:
         all_finished: after `finish`, whether all workers have finished; False if one was lost.
         received_model: whether a restarted worker has received a neighbour's model; if not, it came too late.
         extra: what a restarted worker has received beside the state, see `Handover`.
-        capture_extra: returns the same for restarted neighbours; by default `extra`.
+        capture_extra: returns the `extra` to send to a restarted neighbour. By default that is this worker's `extra`.
 
     >>> import gossip, graphs, tempfile
     >>> from concurrent.futures import ThreadPoolExecutor
@@ -208,7 +209,7 @@ class Live:
         return edges
 
     def of(self, edge: Edge) -> State:
-        """The state with the leaves of an edge."""
+        """The algorithm's state, with the tensors that belong to this edge."""
         return tree.map_nodes(lambda name, node: edge.memory.get(name, node), self.state)
 
     @property
@@ -230,7 +231,7 @@ class Live:
         return self._reply_seconds / max(1, self.exchanges)
 
     def continue_from(self, former: "Live", ids: tuple[int, ...], steps: list[int]) -> None:
-        """Take over the counts of the clock before a change of members, whose ids and steps are given."""
+        """Copy the counts from the clock that ran before workers joined or left. `ids` and `steps` are those of its workers."""
         with self.lock:
             self.step_counts.copy_(torch.tensor(steps))
             self.meter.continue_from(former.meter, ids)
@@ -238,7 +239,7 @@ class Live:
                 setattr(self, name, getattr(former, name))
 
     def leave(self) -> None:
-        """End now, without the other workers: to them, this worker is lost. After `finish`, this does nothing."""
+        """Stop without waiting for the other workers, which then count this one as lost. After `finish`, this does nothing."""
         # `ending` comes first: a thread that finds its edge closed then ends, and does not wait for a restart.
         with self.lock:
             self.ending = True
@@ -350,18 +351,18 @@ class Live:
     # -- the end ---------------------------------------------------------------------------------------------------
 
     def finish(self, rounds: int | None = None, average: Callable[[Tensor], Tensor] | None = None) -> dict[str, Any]:
-        """Answer neighbours until all workers have finished, then average the models, and return the report.
+        """Keep replying to neighbours until all workers have finished. Then average the models, and return the report.
 
         A second call changes nothing.
 
         Args:
-            rounds: of synchronous gossip with Metropolis weights on the remaining edges. None: as many as reduce the
-                disagreement to 1 %. 0: the models stay different.
+            rounds: the number of final synchronous gossip rounds, with Metropolis weights on the remaining edges. None takes as
+                many as reduce the disagreement to 1 %. With 0, the models stay different.
             average: returns the exact average of all workers' models (a collective operation). It follows the rounds, unless
                 these are 0 or a worker was lost. The report's `averaged` is True if it has succeeded.
 
         Raises:
-            WorkerNotFinite: this worker's model is not finite. It leaves, and to the others it is lost.
+            WorkerNotFinite: this worker's model is not finite. The worker leaves, and the others count it as lost.
         """
         if self.ending:
             return self.report() | {"averaged": self._averaged}
@@ -459,7 +460,7 @@ class Live:
     # -- called by the threads -------------------------------------------------------------------------------------
 
     def opened(self, edge: Edge, restarts: tuple[int, int]) -> None:
-        """An edge has been connected."""
+        """Record that an edge has been connected."""
         with self.lock:
             edge.open, edge.last_sent, edge.net.restarts = True, time.monotonic(), restarts
             self.lost.pop(edge.peer, None)
@@ -582,7 +583,7 @@ class Live:
         raise WorkerNotFinite(self.rank, int(self.step_counts[self.rank]), "")
 
     def lose(self, edge: Edge, reason: str) -> None:
-        """Record the loss of a neighbour, close its edge, and tell the others with the next message. Hold the lock."""
+        """Record the loss of a neighbour, close its edge, and tell the others in the next message. The caller holds the lock."""
         if edge.peer in self.lost:
             return
         self.lost[edge.peer] = reason.partition("\n")[0]

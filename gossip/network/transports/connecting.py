@@ -65,12 +65,14 @@ def connect(
 ) -> Transport:
     """Connect to the other processes and return the transport.
 
-    Under `torchrun`, `mpirun` and `srun` no argument is needed. On several hosts, the last two need the variable MASTER_ADDR, an
-    address of the first host; MPICH's `mpirun` always needs MASTER_PORT. The network interface to the master is used, unless
-    GLOO_SOCKET_IFNAME names others. All ephemeral TCP ports must be open between the hosts; `connect` tries one at each address.
-    Processes on one machine can find each other by a file, `store="/tmp/store"`, with `rank` and `size`; then no port is opened
-    for it. An existing process group is used. `timeout` is the longest wait in seconds, also for the store; its default is that
-    of the first call, or 300.
+    Under `torchrun`, `mpirun` and `srun`, no argument is needed. On several hosts, `mpirun` and `srun` need the variable
+    MASTER_ADDR, an address of the first host. MPICH's `mpirun` always needs MASTER_PORT. `connect` uses the network interface
+    that leads to the master, unless GLOO_SOCKET_IFNAME names others. All ephemeral TCP ports must be open between the hosts;
+    `connect` tests one at each address.
+
+    Processes on one machine can also find each other through a file, which opens no port for the store: give
+    `store="/tmp/store"`, `rank` and `size`. If a process group exists already, `connect` uses it. `timeout` is the longest wait
+    in seconds, also for the store. Its default is the value of the first call, or 300.
 
     The default group connects all pairs at the start, for your own messages. If you send none, TORCH_GLOO_LAZY_INIT=1 saves
     these sockets. Your first `isend` or `irecv` with a rank would then block until that rank posts its part. With more than
@@ -78,16 +80,17 @@ def connect(
     `mpirun`, it has one more socket for each worker. To save those, use torchrun, or run `gossip-sgd store` at
     MASTER_ADDR:MASTER_PORT and set TORCHELASTIC_USE_AGENT_STORE=True.
 
-    Children that Python forks, such as those of a `DataLoader`, do not hide a worker's death. Children that C code forks can.
+    Child processes that Python forks, such as those of a `DataLoader`, do not keep the other ranks from noticing that a worker
+    has died. Child processes that C code forks can.
 
-    Each process takes the GPU of its local rank, unless it has set or used one already; `device` names another, or "cpu" for
+    Each process takes the GPU of its local rank, unless it has already set or used one. `device` names another GPU, or "cpu" for
     none (see `gossip.local_device`). `backend="nccl"` sends models straight from GPU to GPU, and needs one GPU for each process.
-    "auto" takes NCCL where that is so. "gloo" works everywhere, through main memory.
+    "auto" takes NCCL if every process has its own GPU. "gloo" works everywhere, through main memory.
 
-    With `elastic=True`, workers may start late, leave and return. `rank` is then a stable worker id, `size` the graph's n, and
-    `store` one that outlives the workers: "tcp://HOST:PORT" of `gossip-sgd store`, or a file on one machine. The workers meet in
-    `wrap(…, on_loss="continue")`. The run starts when all n are there, or when at least `min_workers` are and no other has come
-    for `start_after` seconds. A worker that gives another name as `run` is turned away.
+    With `elastic=True`, workers may start late, leave and return. `rank` is then a stable worker id, and `size` is the number of
+    nodes of the graph. `store` must outlive the workers: give the "tcp://HOST:PORT" of `gossip-sgd store`, or a file if all run
+    on one machine. The workers find each other in `wrap(…, on_loss="continue")`. The run starts when all n have arrived, or when
+    at least `min_workers` have and no other has come for `start_after` seconds. A worker whose `run` has another name is refused.
 
     There is no encryption and no authentication. Gloo and torch's store accept everybody who can reach their ports, and
     torchrun's store listens at all interfaces of its host. So use a private network or a firewall. The toolkit does not unpickle
@@ -364,9 +367,9 @@ def as_store(store: Any, timeout: float = TIMEOUT) -> Any:
 def disconnect() -> None:
     """Leave the process group, after a barrier, so that no rank ends while another one waits for its message.
 
-    Live optimizers that have not finished do so first. If they have lost a worker, there is no barrier. There is none either
-    while an exception is handled, so `finally: gossip.disconnect()` does not hide it. The same processes can `connect` again
-    afterwards.
+    Live optimizers that have not finished are finished first. If they have lost a worker, there is no barrier. There is also no
+    barrier while an exception is being handled, so `finally: gossip.disconnect()` does not hide the exception. The same processes
+    can `connect` again afterwards.
     """
     global _elastic
     connection, _elastic = _elastic, None

@@ -91,7 +91,8 @@ class Transport:
         connecting: a shorter timeout for making the connections, if all processes are known to be ready.
 
     Attributes:
-        messages, bytes, rounds: buffers and bytes sent to other processes, and the rounds in which they were.
+        messages, bytes, rounds: the numbers of buffers and bytes sent to other processes, and of the rounds in which any were
+            sent.
         ranks: the global ranks of the processes.
         waited: seconds for which exchanges blocked the caller.
         waited_for: peer → seconds of `waited` that its messages took. Peers are awaited in the order of their ranks. If two are
@@ -203,18 +204,18 @@ class Transport:
         return CPU if self.staged or self._nccl is None else self._nccl.device
 
     def stage(self, reason: str) -> None:
-        """Give up NCCL for collectives and for new networks, and say why. Every rank must call it."""
+        """Stop using NCCL for collectives and for new networks, and log the reason. Every rank must call it."""
         self.note_staging(reason)
         self.staged = True
 
     def note_staging(self, reason: str) -> None:
-        """Say once why messages do not use NCCL."""
+        """Log once why messages do not use NCCL."""
         if not self.staged and self.rank == 0 and reason not in self._staging_reasons:
             self._staging_reasons.add(reason)
             logger.warning("Messages go through gloo instead of NCCL: %s.", reason)
 
     def note_blocking(self, what: str) -> None:
-        """Say once that overlap does not hide these messages, as all ranks must call NCCL in one order, without a thread."""
+        """Log once that overlap cannot hide these messages, because all ranks must call NCCL in one order, without a thread."""
         if self.rank == 0 and what not in self._staging_reasons:
             self._staging_reasons.add(what)
             logger.warning(
@@ -224,7 +225,9 @@ class Transport:
             )
 
     def close(self, abort: bool = True) -> None:
-        """Drop the connections and all that is in flight. `abort`: ranks may be missing, for which NCCL would wait."""
+        """Close the connections and drop all messages in flight. Set `abort` if ranks may be missing, as NCCL would wait for
+        them.
+        """
         if self._nccl is not None and abort:
             self._nccl.abort()
         self._nccl = None
@@ -603,7 +606,7 @@ class Transport:
         return x
 
     def relay_(self, x: Tensor, source: int, target: int, what: str = "relay") -> Tensor:
-        """Like `pass_` in main memory, without a new connection. All ranks of `route` call it, and get the tensor."""
+        """Like `pass_` for main memory, but over existing connections. All ranks of `route` call it, and get the tensor."""
         with self._collective(what):
             return self._tree.relay(x, source, target)
 
