@@ -1,4 +1,4 @@
-"""Every training command of the README ends with a model that one would show, and warns of nothing. Its table is true."""
+"""Every training command of the README ends with a model that one would show, and warns of nothing. Its results are true."""
 
 import re
 import sys
@@ -15,7 +15,7 @@ from tests.support.shown import check_records
 SCRIPTS = [list(commands.invocations(script)) for script in blocks(page(README), "bash")]
 SCRIPTS = [script for script in SCRIPTS if any(module == "experiments.train" for module, _ in script)]
 (SWEEP,) = (script for script in SCRIPTS if any("runs/latest" in words for _, words in script))
-(TABLE,) = blocks(page(README), "text")
+SUMMARY, TABLE = blocks(page(README), "text")
 
 
 def run(script, folder, monkeypatch, *more):
@@ -41,13 +41,41 @@ def is_repetition(script):
 @pytest.mark.parametrize("all_seeds", [False, slow_unless(False, True)])
 @pytest.mark.parametrize(
     "script",
-    [slow_unless(not is_repetition(script), script) for script in SCRIPTS if script is not SWEEP],
+    [slow_unless(not is_repetition(script), script) for script in SCRIPTS[1:] if script is not SWEEP],
     ids=lambda script: " ".join(script[0][1]),
 )
 def test_the_commands_give_good_models(script, all_seeds, tmp_path, monkeypatch, capsys):
     run(script, tmp_path, monkeypatch, *() if all_seeds else ("seed=0",))
     assert check_records(tmp_path)
     assert "warning" not in "".join(capsys.readouterr())
+
+
+def find_stale_lines(shown, printed):
+    """The lines of a run's summary that the output lacks. Real seconds may differ freely. Another processor adds in another
+    order, so an accuracy may move by three points, and another metric by a third."""
+    shown, printed = (re.sub(r"[\d.]+ s of training", "", text).splitlines() for text in (shown, printed))
+    metrics = dict(line.split() for line in printed if len(line.split()) == 2)
+    stale = [] if shown[0] in printed else shown[:1]
+    for line in shown[1:]:
+        name, value = line.split()
+        tolerance = 0.03 if name.endswith("accuracy") else float(value) / 3 + 1e-6
+        if name not in metrics or abs(float(metrics[name]) - float(value)) > tolerance:
+            stale.append(line)
+    return stale
+
+
+def test_the_first_command_prints_the_summary(tmp_path, monkeypatch, capsys):
+    run(SCRIPTS[0], tmp_path, monkeypatch)
+    assert check_records(tmp_path) == 1
+    printed = "".join(capsys.readouterr())
+    assert "warning" not in printed
+    assert not find_stale_lines(SUMMARY, printed), printed
+
+
+def test_a_stale_summary_is_found():
+    shown = "round 300, 23 MB, 5 s of training\neval/accuracy 0.95\neval/loss 0.15"
+    assert not find_stale_lines(shown, shown.replace("5 s", "9.1 s").replace("0.95", "0.94"))
+    assert len(find_stale_lines(shown, "round 300, 46 MB, 5 s of training\neval/accuracy 0.9")) == 3
 
 
 def find_stale_cells(shown, printed):
