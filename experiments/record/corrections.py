@@ -10,7 +10,7 @@ Where the config cannot tell, as for a user's own algorithm, the correction coun
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, NamedTuple
 
-from experiments.deprecated import GOSSIPING_BETWEEN_AVERAGES, SAMPLING_CLIENTS, TRACKERS
+from experiments.deprecated import AVERAGED_ALL_WITHOUT_BY, GOSSIPING_BETWEEN_AVERAGES, SAMPLING_CLIENTS, TRACKERS
 from experiments.record.effective import class_of
 from experiments.record.upgrade import is_walk, may_have_batchnorm
 
@@ -107,6 +107,15 @@ def _routes_over_map(config: Config) -> bool:
     return class_of(links) == "routed" and any(".gml" in path or ".graphml" in path for path in paths)
 
 
+def _leaves_average_to_cost(config: Config) -> bool:
+    if _get_part(config, "cost").get("average", "ring") == "ring":
+        return False
+    algorithm = _get_part(config, "algorithm")
+    if "by" in algorithm:
+        return algorithm["by"] == "ring"
+    return class_of(algorithm) in AVERAGED_ALL_WITHOUT_BY or not _is_built_in(algorithm)
+
+
 CORRECTIONS = (
     Correction(1, "FedAvg under objective=samples", lambda c: _is_fedavg(c) and c.get("objective") == "samples"),
     Correction(1, "whose BatchNorm statistics count", _weighs_statistics_anew),
@@ -115,6 +124,7 @@ CORRECTIONS = (
     Correction(1, "optimizers that count steps, with a scheduler", _schedules_own_optimizer_without_rounds),
     Correction(1, "optimizers that overwrite a tracked gradient", _tracks_with_own_optimizer),
     Correction(1, "the latencies and rates of maps", _routes_over_map),
+    Correction(1, "the bytes under cost.average", _leaves_average_to_cost),
 )
 
 

@@ -74,10 +74,8 @@ class Collectives:
         self, time: np.ndarray, busy: Busy, size: np.ndarray, capacity: int, second: bool, paths: Paths | None = None
     ) -> np.ndarray:
         """The same for a hop of a compressed average by "graph", with segments of (n,) bytes, and of `capacity` at most."""
-        paths, own = paths or self.link_paths, size[self.workers]
-        if paths.sends_whole(len(own) * capacity, adds=False):
-            return time if second else self._take(paths.gather(len(own) * own), time, busy)
-        return self._take(paths.gather(own) if second else paths.scatter(own), time, busy)
+        steps = (paths or self.link_paths).hop(size[self.workers], capacity, second)
+        return self._take(steps, time, busy)
 
     def _take(self, steps: list[Messages], time: np.ndarray, busy: Busy) -> np.ndarray:
         for source, target, bytes in steps:

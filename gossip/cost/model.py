@@ -28,7 +28,8 @@ class Cost:
         average: how the averages and all-gathers of algorithms with `by="ring"`, their default, are timed: as "ring",
             "doubling", "direct" or "graph" (see `gossip.AllReduce`); as the "fastest" for each message; or by a parameter
             "server" on a separate host, which every worker reaches by a link like the worst one (on routed links:
-            at the site where it is fastest). The bits and models stay the same, although a short compressed average that
+            at the site where it is fastest). A run counts the bits and messages of the way that is timed, without those
+            that a server sends. The models stay the same, although a short compressed average that
             really goes by "graph" saves one compression. Compressed averages are direct unless they go by "graph". See
             `gossip.fastest_average` for where that way competes.
         processing: seconds that a worker computes for each exchange, chiefly to compress and decode; no overlap hides them.

@@ -165,18 +165,13 @@ class Timeline:
 
     def _send(self, W: Tensor, messages: Sequence[Sent], time: np.ndarray, computed: np.ndarray) -> np.ndarray:
         """The (n,) ends of a round's messages, of which the first begins at `time`. Local steps end at `computed`."""
-        held, forwards = None if hides_all_steps(self.cost) else computed, False
-        for number, message in enumerate(messages):
-            size = message.bytes
-            by = self.cost.average if message.by == "ring" else message.by
-            if message.segment is None or not message.relayed:  # a second hop takes the way of the first
-                forwards = self._forwards(message, by, size)
+        held = None if hides_all_steps(self.cost) else computed
+        for number, (message, (by, paths)) in enumerate(zip(messages, choose_ways(self, messages))):
+            size, forwards = message.bytes, message.segment is not None and by == "graph"
             if number > 0 and not (message.relayed and (hides_all_steps(self.cost) or forwards)):
                 time = np.maximum(time, computed)  # it is sent by `receive`, which follows the last step
             if forwards and message.segment is not None:
-                time = self._collectives.forward(
-                    time, self._busy, size, message.segment, message.relayed, message.paths
-                )
+                time = self._collectives.forward(time, self._busy, size, message.segment, message.relayed, paths)
             elif message.steps == 1 and not message.gathers:
                 time = self._exchange_along(W if message.W is None else message.W)(time, size, self._busy)
             elif message.steps == 0:
@@ -188,17 +183,9 @@ class Timeline:
                 time = self._server(time, int(self._present.sum()) * float(size.sum()))
             elif self.n > 1:
                 time = self._collectives.advance(
-                    time, self._busy, by, size, message.steps, message.gathers, message.paths, held
+                    time, self._busy, by, size, message.steps, message.gathers, paths, held
                 )
         return time
-
-    def _forwards(self, message: Sent, by: str, size: np.ndarray) -> bool:
-        """Whether it is a hop of a compressed average that goes along a graph."""
-        if message.segment is None:
-            return False
-        if by == "fastest":
-            by = self._collectives.fastest_hops(round(size[self._collectives.workers].sum()), message.segment)
-        return by == "graph"
 
     def report(self) -> str:
         """Comma-separated values, a line per worker: the end of its last round, its idle seconds, and their share."""
@@ -266,6 +253,29 @@ class Timeline:
         slowest = min(bandwidth, *(float(card.min()) for card in links.cards(self.n)))
         exchange = 2 * (latency + bytes / slowest) + 4 * links.per_message
         return np.full_like(leave, float(leave.max()) + exchange)
+
+
+def choose_ways(timeline: Timeline, messages: Sequence[Sent]) -> list[tuple[str, Paths | None]]:
+    """For each message of a round, with bytes (n,): the way by which it is timed, and the paths if that is "graph".
+
+    The way has no meaning for a message that is not part of an average or an all-gather.
+    """
+    collectives, ways, hops_by = timeline._collectives, [], "direct"
+    for message in messages:
+        by = timeline.cost.average if message.by == "ring" else message.by
+        is_collective = timeline.n > 1 and (message.steps > 1 or message.gathers)
+        if message.segment is not None and message.relayed:  # a second hop takes the way of the first
+            by = hops_by
+        elif message.segment is not None:
+            if by == "fastest":
+                by = collectives.fastest_hops(round(message.bytes[collectives.workers].sum()), message.segment)
+            by = hops_by = "graph" if by == "graph" else "direct"
+        elif not is_collective:
+            by = "direct"
+        elif by == "fastest":
+            by = collectives.fastest(round(message.bytes[collectives.workers].sum()), message.gathers)
+        ways.append((by, (message.paths or collectives.link_paths) if by == "graph" else None))
+    return ways
 
 
 def seconds_per_round(

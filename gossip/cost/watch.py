@@ -7,7 +7,8 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from gossip.cost.timeline import Sent, Timeline
+from gossip.cost.metering import make_gather_edges, make_hop_edges, make_sum_edges
+from gossip.cost.timeline import Sent, Timeline, choose_ways
 from gossip.network.codec import tensor_versions
 from gossip.network.network import Network
 from gossip.network.paths import Paths, paths_of
@@ -17,6 +18,8 @@ from graphs.properties import matrix
 
 class Watch:
     """Feeds a network's messages to a `Timeline`. The result does not depend on how workers are divided among processes.
+
+    If `Cost.average` times an average by another way than the ring, the network's meter gets the messages of that way.
 
     Args:
         timeline: the timeline of all workers.
@@ -49,15 +52,48 @@ class Watch:
             self._active[len(self._pending)] = active
         log, self.net.meter.log = self.net.meter.log or [], []
         self._pending.append((k, self.net.plan.W, len(log), steps))
-        self._sent += [self._describe(*entry) for entry in log]
+        sent = [self._describe(*entry) for entry in log]
+        self._sent += sent
+        if self._timeline.cost.average != "ring" and self.net.n > 1:
+            self._meter_timed_ways(log, sent)
+
+    def _meter_timed_ways(self, log: list[tuple[Edges, int, int]], sent: list[Sent]) -> None:
+        """In the meter, exchange the messages of averages for those of the way by which the cost model times them."""
+        averages = [
+            (entry, message) for entry, message in zip(log, sent) if message.by == "ring" and _is_average(message)
+        ]
+        messages = [message._replace(bytes=self._spread_bytes(message, *entry[:2])) for entry, message in averages]
+        hosted, meter = tuple(self.net.workers.tolist()), self.net.meter
+        ways = choose_ways(self._timeline, messages)
+        for ((edges, bits, hops), _), message, (way, paths) in zip(averages, messages, ways):
+            sizes = tuple((8 * message.bytes[self._workers.numpy()]).tolist())
+            if edges.hop is not None and paths is not None:
+                meter.add(make_hop_edges(hosted, paths, edges.hop, sizes), 1, 1)
+            elif way != "ring" and edges.summed is not None:
+                meter.add(make_sum_edges(hosted, self.net.n, way, paths, edges.summed, bits // 8), bits, 1)
+            elif way != "ring" and message.gathers:
+                meter.add(make_gather_edges(hosted, way, paths, sizes), 1, 1)
+            else:
+                continue
+            meter.add(edges, -bits, -hops)
+
+    def _spread_bytes(self, message: Sent, edges: Edges, bits: int) -> np.ndarray:
+        """(N,) the bytes of an average for all workers of the timeline. Processes exchange them only if their sizes vary."""
+        of_all, workers = np.zeros(self._timeline.n), self._workers.numpy()
+        if edges.summed is not None:
+            of_all[workers] = edges.summed * bits / (8 * self.net.n)
+        elif self.net.meter.varies:
+            of_all[workers] = self.net.gather(message.bytes.contiguous()).numpy()
+        else:
+            of_all[workers] = float(message.bytes[0])
+        return of_all
 
     def _describe(self, edges: Edges, bits: int, hops: int) -> Sent:
         """An entry of the meter's log as a message of the hosted workers."""
         sent = self._describe_bytes(edges, bits, hops)
         if edges.hop is not None:
             sent = sent._replace(by=edges.hop.by, segment=edges.hop.capacity, relayed=edges.hop.second)
-        is_average = sent.steps > 1 or sent.gathers or edges.hop is not None
-        if is_average and sent.by == "ring" and self._timeline.cost.average == "graph":
+        if _is_average(sent) and sent.by == "ring" and self._timeline.cost.average == "graph":
             sent = sent._replace(paths=self._paths)
         return sent
 
@@ -117,3 +153,8 @@ class Watch:
             rows, columns = self._workers[coo.indices()]
             self._embedded[key] = W, matrix(rows, columns, coo.values(), n)
         return self._embedded[key][1]
+
+
+def _is_average(message: Sent) -> bool:
+    """Whether it is an exact average, an all-gather, or a hop of a compressed average."""
+    return message.steps > 1 or message.gathers or message.segment is not None

@@ -42,6 +42,10 @@ class Meter:
             self.log.append((edges, bits, messages))
         if self.observer is not None:
             self.observer(edges)
+        self.add(edges, bits, messages)
+
+    def add(self, edges: Edges, bits: int, messages: int) -> None:
+        """Change the counts as `record` does, but tell neither `log` nor `observer`. Negative numbers undo a `record`."""
         entry = self._pending.setdefault(id(edges), [edges, 0, 0])
         entry[1] += messages
         entry[2] += bits
@@ -71,7 +75,8 @@ class Meter:
     def edges(self) -> dict[tuple[int, int], tuple[int, int]]:
         """(source, target) → (messages, bits) for every edge that was used."""
         self._flush_pending()
-        return {(c // self.n, c % self.n): (a, b) for c, a, b in zip(self._codes.tolist(), *self._counts.tolist())}
+        counts = zip(self._codes.tolist(), *self._counts.tolist())
+        return {divmod(code, self.n): (messages, bits) for code, messages, bits in counts if messages or bits}
 
     def _sum_per_worker(self, which: int) -> Tensor:
         self._flush_pending()
@@ -133,7 +138,7 @@ def ring_edges(workers: Tensor, n: int, d: int) -> Edges:
     """
     chunks = d // n + (torch.arange(n) < d % n)
     sizes = 2 * d - chunks[(workers + 1) % n] - chunks[(workers + 2) % n]
-    return Edges(workers, (workers + 1) % n, sizes)
+    return Edges(workers, (workers + 1) % n, sizes, summed=d)
 
 
 @lru_cache(maxsize=16)  # the meter adds up equal objects at no cost

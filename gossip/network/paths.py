@@ -147,6 +147,12 @@ class Paths:
         sizes = np.diff(self.cuts(d))
         return self.reduce(sizes) + self.gather(sizes)
 
+    def hop(self, sizes: np.ndarray, capacity: int, second: bool) -> list[Messages]:
+        """The steps of one of the two hops of a compressed average, with segments of these sizes (n,) and `capacity` bytes."""
+        if self.sends_whole(self.n * capacity, adds=False):
+            return [] if second else self.gather(self.n * sizes)
+        return self.gather(sizes) if second else self.scatter(sizes)
+
     def cuts(self, d: int) -> np.ndarray:
         """(n + 1,): where the segments of d numbers begin and end."""
         return np.arange(self.n + 1) * d // self.n

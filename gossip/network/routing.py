@@ -40,7 +40,7 @@ class Edges:
 
     The other fields tell a timeline what all workers do. served: they send to worker 0, and it sends back. W: they send along
     this matrix. collective: they take its steps. relayed: they send as soon as the message before has arrived.
-    hop: they are part of a compressed average.
+    hop: they are part of a compressed average. summed: they average so many numbers along a ring.
     """
 
     src: Tensor
@@ -51,6 +51,7 @@ class Edges:
     collective: Collective | None = None
     relayed: bool = False
     hop: Hop | None = None
+    summed: int | None = None
 
 
 class Slots(NamedTuple):

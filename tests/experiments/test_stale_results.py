@@ -186,7 +186,9 @@ def test_a_study_finds_its_points_and_runs_until_their_data_change():
         ("algorithm=fedavg optimizer._target_=schedulefree.AdamWScheduleFree", 1),
         ("cost=routed", 0),
         ("cost=routed cost.links.path=map.gml", 1),
-        ("cost=routed algorithm=allreduce", 0),
+        ("cost=routed algorithm=allreduce", 1),
+        ("cost=wan algorithm=allreduce", 0),
+        ("cost=wan algorithm=allreduce cost.average=direct", 1),
         ("cost=routed algorithm=allreduce algorithm.by=graph", 0),
     ],
 )

@@ -27,7 +27,7 @@ def test_powersgd_resumes_in_blocks_of_workers(tmp_path):
         assert records.read(tmp_path / name).rows[-1]["bits"] == pytest.approx(4 * 64 * numbers * messages / 5)
 
 
-def test_the_fastest_average_changes_only_the_seconds(tmp_path):
+def test_the_fastest_average_changes_the_seconds_and_the_bits(tmp_path):
     last = {}
     for average in ("ring", "fastest"):
         run(config("recipe=local_sgd", "cost=wan", f"cost.average={average}"), tmp_path / average)
@@ -35,7 +35,9 @@ def test_the_fastest_average_changes_only_the_seconds(tmp_path):
     model = 8 * (8 * 65 + 10 * 9) / 12.5e6  # seconds through a card
     saved = 8 * (0.01 + model / 5) - (0.01 + 4 * model)
     assert last["ring"]["simulated"] - last["fastest"]["simulated"] == pytest.approx(4 * saved)
-    assert last["ring"]["bits"] == last["fastest"]["bits"]
+    assert last["fastest"]["bits"] / last["ring"]["bits"] == pytest.approx(
+        4 / (8 / 5)
+    )  # four whole models, not eight fifths
 
 
 @pytest.mark.parametrize("study", ["arpanet_1969", "geant_2012"])

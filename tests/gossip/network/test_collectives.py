@@ -75,7 +75,7 @@ def test_bits_and_seconds_follow_the_formulas(by, d, steps, models):
     (named,) = gossip.simulate(lambda x, *_: x, gossip.AllReduce(by=by), ring, 1, x0=x0, cost=WAN)
     assert (named.bits, named.seconds) == (16 * models * 64 * d, seconds)
     (timed,) = gossip.simulate(lambda x, *_: x, gossip.AllReduce(), ring, 1, x0=x0, cost=replace(WAN, average=by))
-    assert (timed.bits, timed.seconds) == (2 * 15 * 64 * d, seconds)
+    assert (timed.bits, timed.seconds) == (named.bits, seconds)
     assert gossip.seconds_per_round(WAN, ring, 8 * d, all_reduce=by) == seconds
 
 
