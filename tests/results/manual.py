@@ -29,7 +29,7 @@ from experiments.studies import (
     topologies,
     worker_killed,
 )
-from experiments.studies.benchmark.protocol import FIRST_REPORTED_SEED, SCENARIOS
+from experiments.studies.benchmark.protocol import SCENARIOS
 from experiments.studies.benchmark.results import load_results
 from experiments.studies.benchmark.running import list_shared_options
 from experiments.studies.frontier import measuring, scores
@@ -209,7 +209,7 @@ def of_stored_scores():
 def in_benchmark(scenario, result):
     """The first seed of an entry."""
     row = last_row(
-        " ".join([*list_shared_options(scenario, result.key, ()), *result.options, f"seed={FIRST_REPORTED_SEED}"])
+        " ".join([*list_shared_options(scenario, result.key, ()), *result.options, f"seed={scenario.first_seed}"])
     )
     metric = f"eval/average/{scenario.metric}"
     tolerance = {"abs": 0.015 if scenario.metric == "accuracy" else 0.03}
@@ -224,10 +224,11 @@ def of_benchmark():
     for name, scenario in SCENARIOS.items():
         data = "fashion" if scenario.metric == "accuracy" else "shakespeare"
         for result in load_results(name):
-            stored = {key: by_seed[str(FIRST_REPORTED_SEED)] for key, by_seed in result.scores.items()}
+            stored = {key: by_seed[str(scenario.first_seed)] for key, by_seed in result.scores.items()}
             if stored["simulated"] is not None:  # whether a run diverges may depend on the processor
                 compute = partial(in_benchmark, scenario, result)
-                quick = result.key == ("demuon" if name == "images_8" else "allreduce")
+                cheapest = "allreduce" if "allreduce" in scenario.entries else "compressed_allreduce"
+                quick = result.key == ("demuon" if name == "images_8" else cheapest)
                 yield Row("benchmark", f"benchmark_{name}", result.name, compute, quick, data, stored.copy)
 
 

@@ -8,8 +8,9 @@ python -m experiments.studies.benchmark algorithm=mine.py:Mine topology=hypercub
 
 With algorithm=… or recipe=…, further options of `gossip-sgd train` belong to that method. Otherwise they change the protocol.
 
-scenario=…      images_8, images_32, ring_16, geant, calibrated, straggler, short_step, long_step, language_8, language_32,
-                language_8_muon or language_32_muon. Each takes up to an hour or so on two cores
+scenario=…      images_8, images_32, ring_16, ring_32, ring_64, geant, calibrated, straggler, short_step, long_step,
+                language_8, language_32, language_8_muon or language_32_muon.
+                Each takes up to an hour or so on two cores
 only=…          some of the entries: allreduce, compressed_allreduce, diloco, dpsgd, adpsgd, choco, demuon and ceiling. These
                 run only if named: powersgd, sparseloco and corrected_choco on images, gasloc and spice on language
 over=…          what is tuned for your method besides the learning rate, as for `gossip-sgd tune`

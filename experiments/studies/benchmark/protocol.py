@@ -4,6 +4,7 @@ All of it is fixed before any reported seed runs. Three costs are left out, for 
 compression, that of Muon, and, but for the scenario `calibrated`, the handshake and the processor time of a message.
 """
 
+import math
 from collections.abc import Mapping
 from typing import NamedTuple
 
@@ -12,7 +13,9 @@ from experiments.studies.benchmark.entries import Entry
 
 FIRST_TUNING_SEED, FIRST_REPORTED_SEED = 1000, 600
 INTERVALS = [0.025, 0.05, 0.1, 0.15, 0.2, 0.3]
+FRESH_SEED = 4000  # for scenarios that were designed after the results from FIRST_REPORTED_SEED on were known
 FIRST_INTERVAL = "local_steps=1 interval=0.1 overlap=0"  # one step of the straggler
+WAITING = "local_steps=1 overlap=1"  # one step of the straggler hides any exchange
 
 
 class Scenario(NamedTuple):
@@ -27,10 +30,13 @@ class Scenario(NamedTuple):
         restart: options that replace those found in the parent.
         first: the options that have the first turns in a search, as they matter most here.
         finalists: only so many entries take part, those with the parent's best validation results, and the ceiling.
-        in_equal_time: entries with local steps take as many as fit into an `interval`, which is tuned in their place.
+        in_equal_time: entries with local steps have three starts. In two they take as many steps as fit into an `interval`,
+            without overlap and with it. In the third they wait for the slowest worker.
         further: entries that run only if they are named.
         paces: like `restart`, for single entries, mostly the steps that fit into one exchange on this network.
         fixed: the options that are not tuned here.
+        first_seed: of the reported ones.
+        second_paces: for single entries, the options in which a second start differs from the first.
     """
 
     title: str
@@ -48,6 +54,8 @@ class Scenario(NamedTuple):
     further: Mapping[str, Entry] = {}
     paces: Mapping[str, str] = {}
     fixed: tuple[str, ...] = ()
+    first_seed: int = FIRST_REPORTED_SEED
+    second_paces: Mapping[str, str] = {}
 
 
 _RATES = (entries.OUTER_MUON_RATE, "optimizer.lr")
@@ -69,6 +77,31 @@ def _on_lines(title: str, options: str, topology: str, paces: Mapping[str, str])
     return scenario._replace(
         restart=f"topology={topology} schedule=static", fixed=("topology", "schedule"), paces=paces
     )
+
+
+def _on_larger_ring(n: int, steps: int, momentum: float, choco_rate: float) -> Scenario:
+    """The ring of 16 with more workers, on which a compressed average takes so many steps.
+
+    Each rival starts once with these steps in a round, and once with a quarter of them. The rivals have fewer rounds than on the
+    ring of 16, so their Muon starts with a smaller `momentum`. CHOCO-SGD has smaller batches, so it starts with a smaller rate.
+    """
+    paces = {
+        "compressed_allreduce": f"accumulate={steps} optimizer.matrices.momentum={momentum}",
+        "diloco": f"local_steps={steps} overlap={steps} algorithm.outer.optimizer.matrices.momentum={momentum}",
+        "choco": f"optimizer.lr={choco_rate}",
+    }
+    few = 2 * math.ceil(steps / 8)  # an even number, as in the lists that are searched
+    second_paces = {"compressed_allreduce": f"accumulate={few} overlap=0", "diloco": f"local_steps={few} overlap={few}"}
+    scenario = _on_lines(f"a ring of {n}", f"n={n} batch={256 // n} cost.links.latency=0.01", "ring", paces)
+    return scenario._replace(
+        entries=_select_leaders(scenario), parent="ring_16", trials=10, first_seed=FRESH_SEED, second_paces=second_paces
+    )
+
+
+def _select_leaders(scenario: Scenario) -> dict[str, Entry]:
+    """The two best gossip methods, the two best rivals and the ceiling."""
+    keys = ("demuon", "choco", "diloco", "compressed_allreduce", entries.CEILING)
+    return {key: scenario.entries[key] for key in keys}
 
 
 def _on_language(title: str, options: str) -> Scenario:
@@ -101,6 +134,8 @@ SCENARIOS = {
             "diloco": "local_steps=10 overlap=10",
         },
     )._replace(trials=12),
+    "ring_32": _on_larger_ring(32, steps=20, momentum=0.6, choco_rate=0.05),
+    "ring_64": _on_larger_ring(64, steps=40, momentum=0.3, choco_rate=0.03),
     "geant": _on_lines(
         "GÉANT",
         "n=37 batch=7",
@@ -125,7 +160,7 @@ SCENARIOS = {
     "language_8": _on_language("8 workers", ""),
     "language_32": _on_language("32 workers", "n=32 batch=2"),
     "straggler": _vary_images("a straggler", "cost/work=slow", (*_RATES, "interval", "overlap"))._replace(
-        restart="accumulate=1", in_equal_time=True
+        restart="accumulate=1", in_equal_time=True, trials=12
     ),
     "short_step": _vary_images("a step of 4 ms", "cost.work.seconds=0.004 budget=simulated:3", _PACE),
     "long_step": _vary_images("a step of 25 ms", "cost.work.seconds=0.025 budget=simulated:18.75", _PACE),

@@ -47,23 +47,28 @@ def list_shared_options(scenario: Scenario, key: str, common: Sequence[str]) -> 
 def plan_starts(
     scenario: Scenario, key: str, entry: Entry, inherited: Sequence[str] | None, common: Sequence[str] = ()
 ) -> list[Start]:
-    """The starts of an entry: one for each of its optimizers, or the options `inherited` from the scenario's parent."""
+    """The starts of an entry, for each of its optimizers or for the options `inherited` from the scenario's parent."""
     if inherited is not None:
         variant = entry.with_muon if entry.with_muon and uses_muon(inherited) else entry
         variants = [variant._replace(options=tuple(inherited))]
     else:
         variants = [entry, entry.with_muon] if entry.with_muon else [entry]
-    return [_plan_start(scenario, key, variant, common) for variant in variants]
+    return [start for variant in variants for start in _plan_variant(scenario, key, variant, common)]
 
 
-def _plan_start(scenario: Scenario, key: str, entry: Entry, common: Sequence[str]) -> Start:
+def _plan_variant(scenario: Scenario, key: str, entry: Entry, common: Sequence[str]) -> list[Start]:
     options = merge_options([*entry.options, *scenario.restart.split(), *scenario.paces.get(key, "").split()])
     space = {name: values for name, values in entry.over.items() if name not in scenario.fixed}
+    starts = [(options, space)]
+    if key in scenario.second_paces:
+        starts.append((merge_options([*options, *scenario.second_paces[key].split()]), space))
     if scenario.in_equal_time and _can_take_interval([*list_shared_options(scenario, key, common), *options]):
-        options = merge_options([*options, *protocol.FIRST_INTERVAL.split()])
-        space["interval"] = protocol.INTERVALS
-        space.pop("local_steps", None)
-    return options, {name: space[name] for name in [*scenario.first, *space] if name in space}
+        timed = merge_options([*options, *protocol.FIRST_INTERVAL.split()])
+        timed_space = {name: values for name, values in space.items() if name != "local_steps"}
+        timed_space["interval"] = protocol.INTERVALS
+        starts = [(timed, timed_space), (merge_options([*timed, "overlap=1"]), timed_space)]
+        starts.append((merge_options([*options, *protocol.WAITING.split()]), space))
+    return [(start, {name: over[name] for name in [*scenario.first, *over] if name in over}) for start, over in starts]
 
 
 def _can_take_interval(options: Sequence[str]) -> bool:
@@ -103,7 +108,7 @@ def run_entry(
     tuned, trials, validation, stress = _tune(scenario, shared, starts, folder / "trials" / f"{key}.jsonl")
     options = [*shared, *tuned]
 
-    seeds = range(protocol.FIRST_REPORTED_SEED, protocol.FIRST_REPORTED_SEED + scenario.seeds)
+    seeds = range(scenario.first_seed, scenario.first_seed + scenario.seeds)
     place = find_place(folder / "runs", key, make_config([*options, f"seed={seeds[0]}"]))
     runs = [place / str(seed) for seed in seeds]
     for seed, run in zip(seeds, runs):

@@ -41,8 +41,9 @@ def read_trials(file):
 def test_no_entry_changes_the_protocol(name):
     scenario = SCENARIOS[name]
     entries = [*scenario.entries.values(), *scenario.further.values()]
+    paces = [*scenario.paces.values(), *scenario.second_paces.values()]
     for entry in [*entries, *(entry.with_muon for entry in entries if entry.with_muon)]:
-        options = [*entry.options, *scenario.restart.split(), *" ".join(scenario.paces.values()).split()]
+        options = [*entry.options, *scenario.restart.split(), *" ".join(paces).split()]
         keys = [option.lstrip("+").partition("=")[0] for option in options]
         assert {key.partition(".")[0] for key in [*keys, *entry.over]} <= study.FREE
         assert "optimizer.lr" in entry.over
@@ -103,6 +104,15 @@ def test_a_scenario_begins_at_its_parents_options_and_gives_rounds_of_equal_time
     config = records.read(folder).config
     assert (config["interval"], config["accumulate"]) == (0.1, 1)
     assert "optimizer.lr=0.0123" in read_trials(tmp_path / "straggler/trials/diloco.jsonl")[0][0]
+
+
+@pytest.mark.parametrize("key", ["diloco", "dpsgd", "choco", "demuon"])
+def test_beside_a_straggler_an_entry_tries_overlap_and_waiting(key):
+    scenario = SCENARIOS["straggler"]
+    (parent,) = (result for result in load_results("images_8") if result.key == key)
+    starts = running.plan_starts(scenario, key, scenario.entries[key], parent.options, DIGITS.split())
+    found = [("interval=0.1" in options, "overlap=1" in options, "interval" in space) for options, space in starts]
+    assert found == [(True, False, True), (True, True, True), (False, True, False)]
 
 
 def test_the_better_start_is_tuned_further(small, tmp_path, monkeypatch):
@@ -190,7 +200,7 @@ def test_stored_results_have_every_entry_and_seed_within_the_budget(name):
         assert "survived" in result.stress[-1]
         assert result.commits
         assert all(re.fullmatch("[0-9a-f]{8}", commit) for commit in result.commits)
-        assert list(result.scores["simulated"]) == [str(600 + k) for k in range(scenario.seeds)]
+        assert list(result.scores["simulated"]) == [str(scenario.first_seed + k) for k in range(scenario.seeds)]
         assert all(
             0.95 * budget < seconds <= budget + 1e-9 for seconds in result.scores["simulated"].values() if seconds
         )
