@@ -31,9 +31,10 @@ class Links:
 
     .. math:: \\mathrm{message}_{ij}(M) = ℓ_{ij} + 2 o + M / \\min(B_{ij}, N_i, N'_j)
 
-    seconds for a message that is alone on the network. All messages that a host sends in a round leave through one card of
-    N bytes per second, and those that it receives enter through it (`gossip.Timeline`, `graphs.cycle_time`). Latency and
-    bandwidth are one number for all links, or a table (n, n), row source, column target; its diagonal is ignored.
+    This is the time of a message that is alone on the network. All messages that a host sends in a round leave through one
+    network card of N bytes per second, and those that it receives enter through it (`gossip.Timeline`, `graphs.cycle_time`).
+    Latency and bandwidth are each one number for all links, or a table (n, n) with a row for each source and a column for each
+    target. The table's diagonal is ignored.
 
     Args:
         latency: ℓ, seconds one way; infinity if there is no link.
@@ -125,7 +126,7 @@ class Links:
         return tuple(t[host] if isinstance(t, np.ndarray) else np.full(n, t) for t in (out, into))  # type: ignore[return-value]
 
     def refuse_gaps(self, source: np.ndarray, target: np.ndarray) -> None:
-        """Raise `ValueError` if a message has no link to travel on. A handshake needs the link back, too."""
+        """Raise `ValueError` if a message has no link to travel on. A handshake also needs the reverse link."""
         if self.handshake:
             source, target = np.concatenate((source, target)), np.concatenate((target, source))
         gaps = ~np.isfinite(self.of(source, target)[0])
@@ -172,18 +173,19 @@ def fibre(
 ) -> Links:
     """Links of a real network: latency = kilometres / speed of light in glass + seconds per hop.
 
-    Workers that are not neighbours use the shortest path, at `hop` seconds per link; of equally short paths, the one with
-    the fewest links. Every pair has a private line, so messages never wait for each other on one; `graphs.routed` shares them.
+    Workers that are not neighbours use the shortest path, at `hop` seconds per link. Of equally short paths, they use the one
+    with the fewest hops. Every pair of workers has a dedicated connection, so messages never compete for a link. Use
+    `graphs.routed` for shared links.
 
     Args:
         topology: with `lengths`, such as `graphs.geant(2012)`.
-        bandwidth: bytes per second of every line.
+        bandwidth: bytes per second of every link.
         hop: seconds that forwarding takes at each link.
-        nic: bytes per second of every host's card, if it has one for all its lines.
+        nic: bytes per second of every host's network card, if all links of a host share one.
         speed: km/s.
         start: seconds that every message takes in addition, at any distance.
-        shared: whether a path over h lines has the bandwidth of one line divided by h, as if all hosts sent
-            simultaneously (Marfoq et al. 2020, arXiv 2010.12229), and not that of a full line.
+        shared: if True, a path of h hops has the bandwidth of one link divided by h, as if all hosts sent simultaneously (Marfoq
+            et al. 2020, arXiv 2010.12229). If False, it has the full bandwidth.
 
     >>> import graphs
     >>> t = graphs.arpanet(1969)
@@ -256,7 +258,7 @@ def table(
     latency: float | None = None,
     physical: bool = False,
 ) -> Links:
-    """Links from a file with one link a line: source, target, latency in seconds, bandwidth in bytes per second.
+    """Read links from a file. Each line has a source, a target, a latency in seconds and a bandwidth in bytes per second.
 
     Args:
         path: a text file. Under a header the columns may have any order, and units such as latency_ms or bandwidth (Mbit/s).
@@ -270,8 +272,10 @@ def table(
         columns: the names of the columns, such as ["source", "target", "latency_ms", "bandwidth_Mbps"], instead of the header's.
         names: `topology.names`, if the file names its hosts. Otherwise they are numbered in the order of their appearance.
         bandwidth: bytes per second of every link, for a file that has only latencies.
-        latency: seconds of every link, for a file that has none. A column such as length_km gives those of light in glass.
-        physical: whether the lines of the file are cables, as for `routed`. Then an equal repeated line gets a warning, too.
+        latency: the latency of every link in seconds, for a file that has none. With a column such as length_km, the latencies
+            are the travel times of light in glass.
+        physical: whether the file describes physical cables, as for `routed`. A repeated line then gives a warning even if it is
+            identical.
 
     If a link has several lines, the last one counts, with a warning if they differ.
 

@@ -113,12 +113,12 @@ class Topology:
 
     @property
     def in_degree(self) -> Tensor:
-        """(n,) int64, how many workers each one hears."""
+        """(n,) int64, the number of workers from which each one receives."""
         return torch.bincount(self.target, minlength=self.n)
 
     @property
     def out_degree(self) -> Tensor:
-        """(n,) int64, how many workers hear each one."""
+        """(n,) int64, the number of workers to which each one sends."""
         return torch.bincount(self.source, minlength=self.n)
 
     @property
@@ -128,7 +128,7 @@ class Topology:
 
     @cached_property
     def regular(self) -> bool:
-        """Whether all workers send to, and hear, equally many others."""
+        """Whether all workers have the same in-degree and out-degree."""
         degrees = torch.cat([self.in_degree, self.out_degree])
         return bool((degrees == degrees[0]).all())
 
@@ -174,7 +174,7 @@ class Topology:
         )
 
     def neighbours(self, worker: int) -> tuple[int, ...]:
-        """The workers that `worker` hears, sorted."""
+        """The workers from which `worker` receives, sorted."""
         if whole("worker", worker, 0) >= self.n:
             raise ValueError(f"worker is {worker}. The workers are 0 … {self.n - 1}.")
         return tuple(sorted(self.source[self.target == worker].tolist()))

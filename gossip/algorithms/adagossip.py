@@ -36,8 +36,8 @@ class AdaGossip(Algorithm):
         e_i &= Σ_j W_{ij} (\\hat x_j − \\hat x_i), \\quad u_i ← β u_i + (1 − β) e_i^2 \\\\
         x_i &← x_i + \\min(1, γ / (\\sqrt{u_i / (1 − β^t)} + 10^{−8})) \\, e_i
 
-    Workers scale differently, so the mean model is not conserved. With coarse compression, the models agree only up to some
-    multiples of γ. It does not support overlap.
+    Each worker normalizes by its own second moment, so the mean model is not conserved. With coarse compression, the models agree
+    only up to a few multiples of γ. The method does not support overlap.
 
     Args:
         optimizer: a factory of the local optimizer.

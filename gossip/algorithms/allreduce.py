@@ -35,31 +35,35 @@ class AllReduce(Algorithm):
 
     .. math:: x ← x − η \\frac1n Σ_j g_j(x)
 
-    These ways give the same average, at different costs; `gossip.fastest_average` compares the first four.
+    The option `by` chooses the all-reduce algorithm. All of these give the same average, at different costs.
+    `gossip.fastest_average` compares the first four.
 
     - ring: each worker sends 2 (n − 1) / n models, in 2 (n − 1) steps.
-    - doubling: pairs at distance 1, 2, 4, … add their gradients, in log₂ n steps of one model each. Large gradients are halved
-      first and gathered at the end, which takes up to 2 log₂ n − 1 steps and the bytes of the ring. If n is no power of two, the
-      workers above the largest power send to a partner before, and get the average from it after these steps.
-    - direct: worker j averages the j-th of n segments and sends it to all, in two steps with the bytes of the ring. Small
-      gradients are sent whole to all, in one step. Every worker has n − 1 connections.
-    - graph: the only way that uses the run's graph, and sends along its edges alone. The j-th segment is summed along shortest
-      paths to worker j and returns along them, in twice as many steps as the diameter, with the bytes of the ring. Small
-      gradients are passed on whole to all, in half the steps.
+    - doubling: pairs at distance 1, 2, 4, … add their gradients, in log₂ n steps of one model each. Large gradients are split in
+      halves first and gathered at the end, which takes up to 2 log₂ n − 1 steps and as many bytes as the ring. If n is not a
+      power of two, each worker above the largest power sends its gradient to a partner before these steps, and gets the average
+      from that partner afterwards.
+    - direct: worker j averages the j-th of n segments and sends it to all others. That takes two steps and as many bytes as the
+      ring. Small gradients are sent whole to all workers, in one step. Every worker has n − 1 connections.
+    - graph: the only choice that uses the run's graph, and sends only along its edges. The j-th segment is summed along shortest
+      paths to worker j, and returns along them. That takes twice as many hops as the graph's diameter, and as many bytes as the
+      ring. Small gradients are forwarded whole to all workers, in half as many hops.
     - server: the others send one model to worker 0, which sends n − 1 back.
 
-    A message is split where the further step saves each worker more than 64 KiB. Under the asynchronous clock, all five are a
-    parameter server.
+    A message is split into segments if the extra step saves each worker more than 64 KiB. Under the asynchronous clock, all five
+    choices become a parameter server.
 
-    With `by="neighbours"` only the gradients of neighbours are averaged, g_i ← Σ_j W_ij g_j, and models never: this is
-    GossipGraD in torchdistx. The models then drift apart, each towards the optimum of its own data; `DPSGD` on the same
-    schedule is GossipGraD that averages models (Daily et al. 2018, arXiv 1803.05880). Local steps between averages are refused.
+    With `by="neighbours"`, each worker averages only its neighbours' gradients, g_i ← Σ_j W_ij g_j, and the models are never
+    averaged. This is GossipGraD as torchdistx implements it. The models then drift apart, each towards the optimum of its own
+    data. `DPSGD` on the same schedule is the GossipGraD of Daily et al. 2018 (arXiv 1803.05880), which averages models.
+    `AllReduce` refuses more than one local step per round.
 
     Args:
         optimizer: a factory of the local optimizer; all workers' copies stay equal.
         by: ring, doubling, direct, graph, server or neighbours.
-        message_dtype: "bfloat16" or "float16" to send the gradients rounded, and their average too. Sums are taken in the dtype
-            of the model, so ring and doubling become direct, as in `DiLoCo`. What is rounded off is lost. Not for a server.
+        message_dtype: "bfloat16" or "float16" to round the gradients and their average before they are sent. Sums are taken in
+            the dtype of the model, so ring and doubling become direct, as in `DiLoCo`. The rounding errors are not fed back. This
+            option cannot be used with `by="server"`.
 
     >>> import gossip, graphs
     >>> task, n = lambda x, *_: x, 8
@@ -104,7 +108,7 @@ class AllReduce(Algorithm):
         return self._sent_dtype
 
     def check(self, schedule: Schedule) -> None:
-        """W is used by="neighbours" only."""
+        """Check the schedule, which only `by="neighbours"` uses."""
         if self.by == "neighbours":
             require(self, schedule, "doubly_stochastic")
 

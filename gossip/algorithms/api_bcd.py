@@ -34,11 +34,11 @@ class APIBCD(Walk, Algorithm):
     .. math::
         x_i ← x_i − η \\left(g_i(x_i) + τ Σ_m (x_i − \\hat z_{im})\\right), \\quad z_m ← z_m + \\frac1n (x_i − x_i^{(m)})
 
-    at a worker i that has a token m; ẑ_im is token m as the worker last saw it, and x_i^(m) the worker's model when the token
-    was there last, so each token tends to the mean of all models. M = 1 is I-BCD. The local steps of a round replace the
-    paper's exact minimisation over x_i. A finite τ leaves a bias: with one token the limit is Σ a_i b_i / Σ a_i, a_i =
-    h_i/(h_i + τ), on losses h_i (x − b_i)²/2. Stable for η (h + τ M) < 2. A message is one token of the size of a model. It
-    does not support overlap.
+    This is the step of a worker i that holds a token m. ẑ_im is token m as the worker last saw it, and x_i^(m) is the worker's
+    model at that time. So each token tends to the mean of all models. M = 1 is I-BCD. The local steps of a round replace the
+    paper's exact minimisation over x_i. A finite τ leaves a bias: with one token and losses h_i (x − b_i)²/2, the limit is Σ a_i
+    b_i / Σ a_i with a_i = h_i/(h_i + τ). The method is stable for η (h + τ M) < 2. A message is one token, which has the size of
+    a model. It does not support overlap.
 
     Args:
         optimizer: a factory of the local optimizer.
@@ -66,7 +66,7 @@ class APIBCD(Walk, Algorithm):
         within("pull", self.pull, 0, float("inf"))
 
     def rate(self, W: Tensor) -> None:
-        """None: tokens are handed on, not averaged."""
+        """None, because the tokens are passed on and not averaged."""
 
     def init(self, x: Tensor, net: Network) -> State:
         at, mean = tuple(torch.tensor(k * net.n // self.tokens) for k in range(self.tokens)), net.mean(x)

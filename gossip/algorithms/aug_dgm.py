@@ -63,7 +63,7 @@ class AugDGM(Algorithm):
         return state
 
     def rate(self, W: Tensor) -> float | None:
-        """That of x ← W x. The laws test no inherited rate of a class with its own `send`."""
+        """The rate of x ← W x. `check_algorithm` would not test an inherited rate, as this class has its own `send`."""
         return super().rate(W)
 
     def send(self, state: State, net: Network) -> None:

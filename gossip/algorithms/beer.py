@@ -47,18 +47,17 @@ class BEER(Algorithm):
         \\hat H = H + C(X − H), \\quad \\hat G = G + C(V − G) \\\\
         H &← H + α C(X − H), \\quad G ← G + α C(V − G)
 
-    with V = M = ∇F(X) at the first step, H the common start of all workers, and G = 0. α = λ = 1 is BEER. λ < 1 averages noisy
-    gradients over time: MoTEF (Islamov et al. 2024, arXiv 2405.20114). α < 1 is C-GT (Liao et al. 2021, arXiv 2103.13748), which
-    allows unbiased compressors that are no contraction, for α ≤ 1/(1 + ω).
+    At the first step V = M = ∇F(X), H is the common start of all workers, and G = 0. α = λ = 1 is BEER. λ < 1 is MoTEF (Islamov
+    et al. 2024, arXiv 2405.20114), which averages noisy gradients over time. α < 1 is C-GT (Liao et al. 2021, arXiv 2103.13748),
+    which for α ≤ 1/(1 + ω) allows unbiased compressors that are not contractive.
 
-    The mean of V is the mean of M at every step, so a constant η reaches the exact optimum on heterogeneous data, and
-    compression errors die out. With C = identity and γ = 1 BEER is gradient tracking in the form of DIGing, X ← W X − η V, V
-    ← W V + ∇F(X) − M, stable for η h < (1 + λ_n)² / 2 on losses of curvature h. A message is two compressed rows. The running
-    sums are correct only for a fixed W, and their rounding errors add up in V: long runs with noisy gradients need float64,
-    see `LEAD`.
+    The mean of V is the mean of M at every step, so a constant η reaches the exact optimum on heterogeneous data, and compression
+    errors vanish. With C = identity and γ = 1, BEER is gradient tracking in the form of DIGing: X ← W X − η V, V ← W V + ∇F(X) −
+    M. That is stable for η h < (1 + λ_n)² / 2 on losses of curvature h. A message is two compressed vectors. The running sums are
+    correct only for a fixed W. Their rounding errors accumulate in V, so long runs with noisy gradients need float64; see `LEAD`.
 
-    With `overlap`, X and V are sent first, the step follows while they travel, and then both are mixed. So the step goes along
-    a V whose newest part is not mixed yet. With C = identity and γ = α = 1:
+    With `overlap`, X and V are sent first, the local step is taken while they travel, and then both are mixed. So the step uses a
+    V whose newest gradient has not been mixed yet. With C = identity and γ = α = 1:
 
     .. math:: Δ = λ (∇F(X) − M), \\quad M ← M + Δ, \\quad X ← W X − η (V + Δ), \\quad V ← W V + Δ
 
@@ -71,7 +70,7 @@ class BEER(Algorithm):
         compressor: a contractive compressor, E‖C(x) − x‖² ≤ (1 − δ) ‖x‖².
         gamma: consensus step size γ in (0, 2]; None takes the compressor's default, and "auto" probes for it, see
             `gossip.probe`.
-        alpha: α in (0, 1], how fast the public copies follow.
+        alpha: α in (0, 1], the step size with which the public copies follow X and V.
         momentum: λ in (0, 1], the weight of a new gradient.
 
     >>> import gossip, graphs
@@ -103,7 +102,7 @@ class BEER(Algorithm):
 
     @property
     def step(self) -> float:
-        """γ: as given, or the compressor's start value."""
+        """The consensus step size γ: the option `gamma`, or else the compressor's default."""
         return step_size(self.gamma, self.compressor)
 
     def rate(self, W: Tensor) -> float | None:
@@ -144,7 +143,7 @@ class BEER(Algorithm):
         net.send(*messages)
 
     def start_relay(self, state: State, net: Network) -> None:
-        """From now on `receive` mixes the models, as they must not move between a forward pass and its step."""
+        """Make `receive` mix the models from now on, because they must not change between a forward pass and its step."""
         state.begun.bitwise_or_(OVERLAPPED)
 
     def receive(self, state: State, net: Network) -> State:

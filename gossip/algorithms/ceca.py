@@ -29,18 +29,18 @@ class State(NamedTuple):
 class CECA(Algorithm):
     """Decentralized SGD with communication-efficient exact averaging (CECA-2P).
 
-    In each round a worker sends one of its two states, s = x if the round's binary digit of n − 1 is 1 (the highest comes
-    first), else s = x̂, and receives r from one other worker:
+    In each round, a worker sends one of its two states s, and receives r from one other worker. The rounds go through the binary
+    digits of n − 1, starting with the highest. If the round's digit is 1 then s = x, and otherwise s = x̂:
 
     .. math::
         u_i = −η g_i(s_i), \\quad x_i ← x_i + u_i, \\quad \\hat x_i ← \\hat x_i + u_i \\\\
         \\text{digit 1:} \\quad x_i ← \\tfrac12 (x_i + r), \\quad \\hat x_i ← (1 − a) \\hat x_i + a r \\\\
         \\text{digit 0:} \\quad x_i ← a x_i + (1 − a) r, \\quad \\hat x_i ← \\tfrac12 (\\hat x_i + r)
 
-    a = (e + 1)/(2 e + 1), where e is the number that the earlier digits form. Without gradients all models are equal after
-    ⌈log₂ n⌉ rounds, for every n; where n is a power of two it is `DPSGD` on `graphs.one_peer_exponential`. The schedule must
-    be `graphs.one_peer_ceca(n)`. Biased by O(η) on heterogeneous data. A message is one model, and a worker sends one a
-    round. It does not support overlap.
+    Here a = (e + 1)/(2 e + 1), where e is the number that the earlier digits form. Without gradients, all models are equal after
+    ⌈log₂ n⌉ rounds, for every n. If n is a power of two, the method is `DPSGD` on `graphs.one_peer_exponential`. The schedule
+    must be `graphs.one_peer_ceca(n)`. On heterogeneous data the limit has a bias of O(η). Each worker sends one model per round.
+    The method does not support overlap.
 
     Args:
         optimizer: a factory of the local optimizer.
@@ -61,7 +61,7 @@ class CECA(Algorithm):
     restarts = False
 
     def check(self, schedule: Schedule) -> None:
-        """Besides `requires`: each round has the edges of `graphs.one_peer_ceca`, for any numbering of the workers."""
+        """Check `requires`, and that each round has the edges of `graphs.one_peer_ceca`, for some numbering of the workers."""
         super().check(schedule)
         n, rounds = schedule.n, stages(schedule.n)
         before = torch.arange(n)
@@ -83,7 +83,7 @@ class CECA(Algorithm):
         return True
 
     def rate(self, W: Tensor) -> None:
-        """None: exact after finitely many rounds."""
+        """None, because the average is exact after finitely many rounds."""
 
     def invariant(self, state: State) -> tuple[Tensor, ...]:
         return state.x, state.hat

@@ -25,7 +25,7 @@ class ClippedGossip(Algorithm):
 
     Args:
         optimizer: a factory of the local optimizer.
-        tau: radius τ > 0 in units of ‖x_j − x_i‖; about the distance of honest neighbours.
+        tau: the clipping radius τ > 0 for ‖x_j − x_i‖. Choose about the distance between honest neighbours.
 
     >>> import gossip, graphs, torch
     >>> zero = lambda x, workers, step: torch.zeros_like(x)

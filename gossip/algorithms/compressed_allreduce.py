@@ -30,7 +30,7 @@ class State(NamedTuple):
 
 @dataclass(frozen=True)
 class CompressedAllReduce(Algorithm):
-    """Any optimizer along the compressed average of the gradients, with error feedback in both hops.
+    """An all-reduce of compressed gradients, for any optimizer, with error feedback in both of its two hops.
 
     .. math::
         e_i &← e_i + g_i(x), \\quad q_i = C(e_i), \\quad e_i ← e_i − q_i \\\\
@@ -50,15 +50,16 @@ class CompressedAllReduce(Algorithm):
     limits are 0.61 and 1. Without overlap the limit is 2 (1 + β). There are no local steps, so `overlap=1` is `overlap=True`,
     and the message travels during all batches of `accumulate`.
 
-    The model that is evaluated, saved and exported is x, which stands in for the step that is still due. `finish()` of a wrapped
-    optimizer takes that step, and leaves x = w.
+    The model that is evaluated, saved and exported is x, which anticipates the step that has not been applied yet. `finish()` of
+    a wrapped optimizer applies that step, after which x = w.
 
     Args:
         optimizer: a factory of the local optimizer; all workers' copies stay equal.
         compressor: a contractive compressor C, such as `NearestRounding(bits=4)`.
         ahead: a in [0, 2], by how many steps to look ahead. It has no effect without `overlap`.
-        by: how the average is taken: ring, doubling, direct or graph; see `AllReduce`. With a compressor, the first three are
-            all direct. By graph, short messages then reach all workers whole, and their mean is not compressed again.
+        by: the all-reduce algorithm: ring, doubling, direct or graph; see `AllReduce`. With a compressor, the first three all
+            become direct. With graph, short messages are then forwarded whole to all workers, and their mean is not compressed
+            again.
 
     >>> import gossip, graphs
     >>> b = torch.arange(4.0)[:, None] * torch.ones(1024)                        # f_i(x) = ‖x − b_i‖² / 2
@@ -91,12 +92,12 @@ class CompressedAllReduce(Algorithm):
 
     @conditional_flag(True)
     def exact(self, declared: bool) -> bool:  # type: ignore[bad-override]
-        """Not with a compressor, whose errors stay."""
+        """False with a compressor, because its errors do not vanish."""
         return declared and not self.has_lossy_compressor()
 
     @conditional_flag(True)
     def errors_vanish(self, declared: bool) -> bool:  # type: ignore[bad-override]
-        """Not with a compressor: on different data, each worker's gradient stays away from 0."""
+        """False with a compressor: on heterogeneous data, no worker's own gradient tends to 0."""
         return declared and not self.has_lossy_compressor()
 
     def rate(self, W: Tensor) -> None:

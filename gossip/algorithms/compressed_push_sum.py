@@ -40,10 +40,10 @@ class CompressedPushSum(Algorithm):
         x_i &← x_i + γ \\Bigl( Σ_j P_{ij} \\hat x_j − \\hat x_i \\Bigr), \\quad
         w_i ← w_i + γ \\Bigl( Σ_j P_{ij} w_j − w_i \\Bigr), \\quad z_i = x_i / w_i
 
-    P is column stochastic, so Σ x and Σ w are conserved. q and the number w travel as one message. With C = identity and γ =
-    1 it is SGP. The paper has γ = 1, stable with light compression only. The running sum is correct only for a fixed P. x and
-    x̂ in these formulas are x − w c and x̂ − w c, where c is the common start of all workers. So equal models stay equal. It
-    does not support overlap.
+    P is column stochastic, so Σ x and Σ w are conserved. q and the number w are sent as one message. With C = identity and γ = 1
+    the method is SGP. The paper uses γ = 1, which is stable only with light compression. The running sum is correct only for a
+    fixed P. In these formulas, x and x̂ stand for x − w c and x̂ − w c, where c is the common start of all workers, so that equal
+    models stay equal. The method does not support overlap.
 
     Args:
         optimizer: a factory of the local optimizer; it steps the numerator x along gradients at z.
@@ -73,7 +73,7 @@ class CompressedPushSum(Algorithm):
 
     @property
     def step(self) -> float:
-        """γ: as given, or the compressor's start value."""
+        """The consensus step size γ: the option `gamma`, or else the compressor's default."""
         return step_size(self.gamma, self.compressor)
 
     def rate(self, W: Tensor) -> float | None:

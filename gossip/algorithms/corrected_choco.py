@@ -44,22 +44,23 @@ class CorrectedChoco(Choco):
         u_i &= γ Σ_j W_{ij} (\\hat x_j − \\hat x_i), \\quad x_i ← x_i + u_i, \\quad
         e_i ← e_i + κ u_i, \\quad p_i ← β (p_i + s u_i)
 
-    η_max is the largest learning rate so far. The combination is this library's own, and its parts are published. e is the
-    dual variable of TiCoPD (Liu et al. 2025, arXiv 2501.05701), as in `LEAD` and `ExactDiffusion`: with κ > 0 and one local
-    step, a constant η reaches the exact optimum. p is what a share s of the gossip update would add in the optimizer's
-    momentum, as in `DecentLaM` and `QGDSGDm`. It has a buffer of its own, so any local optimizer works. With several local
-    steps, the first one adds e + p. With `overlap` the order is that of `Choco`; on the skewed images of the benchmark that
-    gained little over CHOCO-SGD, and diverged at lower learning rates.
+    η_max is the largest learning rate so far. This combination is the library's own, but its parts are published. e is the dual
+    variable of TiCoPD (Liu et al. 2025, arXiv 2501.05701), as in `LEAD` and `ExactDiffusion`: with κ > 0 and one local step, a
+    constant η reaches the exact optimum. p is the momentum that a share s of the gossip update would build up, as in `DecentLaM`
+    and `QGDSGDm`. p has its own buffer, so any local optimizer works. With several local steps, the first one adds e + p. With
+    `overlap`, the order of operations is that of `Choco`. On the benchmark's skewed images, the overlapped form gained little
+    over CHOCO-SGD, and diverged at lower learning rates.
 
-    Both terms amplify compression errors. The default κ is a quarter of the stability limit for the graph, the compressor and
-    γ (see `gossip.step_size.correction.noise_gain`), and at most 0.05. Use 2 to 4 bits. With signs or top-k at their default γ
-    there is no room, the default is 0, and the method is CHOCO-SGD, with a warning. Use it with SGD: with Adam on skewed data it
-    needed more steps than CHOCO-SGD. As in `LEAD`, rounding errors of the running sum add up in e over very long runs in float32.
+    Both terms amplify compression errors. The default κ is a quarter of the stability limit for the graph, the compressor and γ
+    (see `gossip.step_size.correction.noise_gain`), and at most 0.05. Use a quantizer with 2 to 4 bits. Signs and top-k at their
+    default γ leave no margin for a correction: the default κ is then 0, the method is plain CHOCO-SGD, and a warning says so. Use
+    SGD as the local optimizer; with Adam on skewed data, the method needed more steps than CHOCO-SGD. As in `LEAD`, rounding
+    errors of the running sum accumulate in e over very long runs in float32.
 
     Args:
         optimizer, compressor, gamma, offload: see `Choco`.
-        correction: κ in [0, 1); None derives it.
-        share: s in [0, 2); None is 4 κ, with the default κ.
+        correction: κ in [0, 1). None takes the default described above.
+        share: s in [0, 2). None takes 4 times the default κ.
         beta: β in [0, 1).
 
     >>> import gossip, graphs
@@ -84,11 +85,11 @@ class CorrectedChoco(Choco):
 
     @conditional_flag(True)
     def exact(self, declared: bool) -> bool:  # type: ignore[bad-override]
-        """Not with `correction=0`: the other term decays by β, so it only reduces the bias."""
+        """False with `correction=0`, because the momentum term decays by β and so only reduces the bias."""
         return declared and self.correction != 0
 
     def rate(self, W: Tensor) -> None:
-        """None: it depends on strengths that are derived when a run starts."""
+        """None, because it depends on κ and s, which are derived when a run starts."""
 
     def invariant(self, state: Any) -> tuple[Tensor, ...]:
         return state.x, state.e, state.p
@@ -111,7 +112,7 @@ class CorrectedChoco(Choco):
         return self._correct(state, lr)
 
     def skip(self, state: Any) -> Any:
-        """The two terms alone."""
+        """Apply the two correction terms without a gradient step."""
         return self._correct(state, state.opt.lr)
 
     def _correct(self, state: State, lr: float) -> State:

@@ -36,13 +36,14 @@ class DAMSGrad(Algorithm):
         x_i &← Σ_j W_{ij} \\Bigl( x_j − η \\frac{m_j / (1 − β_1^t)}{\\sqrt{u_j / (1 − β_2^t)} + ε} \\Bigr), \\quad
         u_i ← Σ_j W_{ij} u_j
 
-    The mean of u is that of v̂. With separate moments (`DPSGD` with Adam), workers divide their gradients by different
-    numbers, and end near an optimum that is weighted by these. On one worker it is torch's Adam with amsgrad=True. The paper
-    has no corrections by 1 − β^t, and neither mixes the step nor takes it with the newest u. With `overlap` the step is not
-    mixed: x_i ← Σ_j W_ij x_j − η (…)_i; no limit on η is known. Biased on heterogeneous data. A message is two models.
+    The mean of u is the mean of v̂. With separate moments (`DPSGD` with Adam), the workers divide their gradients by different
+    numbers, and so converge to the optimum of a reweighted objective. On one worker, the method is torch's Adam with
+    amsgrad=True. It differs from the paper, which has no bias corrections 1 − β^t, does not mix the step, and does not use the
+    newest u for it. With `overlap` the step is not mixed: x_i ← Σ_j W_ij x_j − η (…)_i. No stability limit on η is known for that
+    form. The method is biased on heterogeneous data. A message is two models.
 
     Args:
-        optimizer: a factory of the local optimizer; it steps x along the direction, so SGD with Adam's learning rates.
+        optimizer: a factory of the local optimizer. It gets the normalized direction, so use SGD with a learning rate for Adam.
         beta1, beta2: the decay rates of the two moments.
         eps: ε, added to the denominator.
 

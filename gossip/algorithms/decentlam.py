@@ -29,12 +29,14 @@ class DecentLaM(Algorithm):
         y_j = x_j − η g_j(x_j), \\quad \\tilde g_i = \\frac1η \\Bigl( x_i − Σ_j W_{ij} y_j \\Bigr), \\quad
         m_i ← β m_i + \\tilde g_i, \\quad x_i ← x_i − η m_i
 
-    The state keeps u = η m, so no division by η is needed, and a new η does not scale the momentum that there is:
-    x_i ← Σ_j W_ij y_j − β u_i, heavy-ball momentum outside of the average. With β = 0 it is D-PSGD, and for every β it has the
-    same limit as D-PSGD. Local momentum has that of D-PSGD with η/(1 − β). On quadratics of curvature h it is stable for
-    η h < 2 (1 + β) if λ_n ≥ −1/3. With `overlap`: x_i ← Σ_j W_ij x_j − η g_i − β u_i, stable for η h < 1 + λ_n + 2 β. W is
-    fixed, because momentum towards neighbours of former rounds drives the models apart: in random pairs for β > 0.7, without
-    gradients, too. A message is one model.
+    The state keeps u = η m, so no division by η is needed, and a change of η does not rescale the existing momentum. The update
+    is then x_i ← Σ_j W_ij y_j − β u_i: heavy-ball momentum outside of the average. With β = 0 the method is D-PSGD, and for every
+    β it has the same limit as D-PSGD. Local momentum, by contrast, has the limit of D-PSGD with the learning rate η/(1 − β). On
+    quadratics of curvature h, the method is stable for η h < 2 (1 + β) if λ_n ≥ −1/3. With `overlap` the update is x_i ← Σ_j W_ij
+    x_j − η g_i − β u_i, which is stable for η h < 1 + λ_n + 2 β.
+
+    W must be fixed, because momentum towards the neighbours of earlier rounds drives the models apart. With random pairs, that
+    happens for β > 0.7 even without gradients. A message is one model.
 
     Args:
         optimizer: a factory of the local optimizer, for the steps from x to y; without momentum of its own.

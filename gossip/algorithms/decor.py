@@ -34,16 +34,17 @@ class Decor(Algorithm):
         g_i ← g_i \\min(1, C / ‖g_i‖) + σ C z_i + σ_c C Σ_{j ∈ N_i} z_{ij}, \\quad z_{ij} = −z_{ji}, \\quad
         x_i ← Σ_j W_{ij} (x_j − η g_j)
 
-    All z are standard normal. Each pair of neighbours draws z_ij from a key that both know. Over all workers these parts
-    cancel, so σ_c hides a worker's gradient from all who do not know its keys, and does not change the averaged model. σ
-    does, but may be smaller than in `PrivateSGD`, which is the case σ_c = 0. A message is one model. It does not support
-    overlap.
+    All z are standard normal. Each pair of neighbours draws z_ij from a key that both know. These terms cancel in the sum over
+    all workers. So σ_c hides a worker's gradient from anyone who does not know its keys, and does not change the averaged model.
+    σ does change that model, but may be smaller than in `PrivateSGD`, which is the case σ_c = 0. A message is one model. The
+    method does not support overlap.
 
-    Keys follow from the run's seed, which all workers know, so this shows what the noise costs and does not protect.
+    The keys follow from the run's seed, which all workers know. So this class measures what the noise costs in accuracy, but
+    gives no real privacy.
 
     Args:
         optimizer: a factory of the local optimizer.
-        clip: C > 0, a norm of gradients; it has no default.
+        clip: C > 0, the norm to which gradients are clipped. It has no default.
         sigma: σ ≥ 0, a worker's own noise; it has no default.
         correlated: σ_c ≥ 0.
 
@@ -83,13 +84,13 @@ class Decor(Algorithm):
         return State(x, torch.zeros_like(x), key, edges, sign, t, LocalOptimizer(self.optimizer, x))
 
     def restart(self, state: State, x: Tensor, rows: Tensor, net: Network) -> State:
-        """All continue from the largest number of draws, because noise that is drawn twice could be subtracted."""
+        """Restart all workers from the largest count of random draws, because noise that is used twice could be subtracted."""
         new = super().restart(state, x, rows, net)
         new.t.fill_(net.gather(state.t[rows]).max())
         return new
 
     def skip(self, state: State) -> State:
-        """Noise alone, for the neighbours add its other half."""
+        """Add the noise without a gradient, because the neighbours add the terms that cancel it."""
         return self.compute(state, torch.zeros_like)
 
     def compute(self, state: State, grad: Gradient) -> State:

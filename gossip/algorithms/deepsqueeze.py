@@ -33,12 +33,13 @@ class DeepSqueeze(Algorithm):
         x_i &← x_i − η g_i(x_i), \\quad v_i = x_i − c + e_i, \\quad q_i = C(v_i), \\quad e_i ← v_i − q_i \\\\
         x_i &← x_i + γ Σ_j W_{ij} (q_j − q_i)
 
-    Models are compressed, not differences to copies, so it needs no memory of the neighbours and works with a changing W; but the
-    error does not vanish at a fixed point, and consensus stops at a distance in proportion to γ and to what C leaves out. Without
-    neighbours in a round, a worker keeps its e. c is the start of all workers (in the paper 0), so that equal models stay equal.
-    With C = identity and γ = 1 it is D-PSGD.
-    With `overlap`: x_i ← x_i − η g_i(x_i) + γ Σ_j W_ij (q_j − q_i), q made of the model before the step; with C = identity
-    and γ = 1 overlapped D-PSGD, stable for η h < 1 + λ_n.
+    The method compresses models and not differences to public copies, so it needs no memory of the neighbours and works with a
+    changing W. But the compression error does not vanish at a fixed point: the models stop at a distance from each other that is
+    proportional to γ and to what C leaves out. A worker that has no neighbours in a round keeps its e. c is the common start of
+    all workers (0 in the paper), so that equal models stay equal. With C = identity and γ = 1 the method is D-PSGD.
+
+    With `overlap` the update is x_i ← x_i − η g_i(x_i) + γ Σ_j W_ij (q_j − q_i), where q is computed from the model before the
+    step. With C = identity and γ = 1 that is overlapped D-PSGD, which is stable for η h < 1 + λ_n.
 
     Args:
         optimizer: a factory of the local optimizer.
@@ -69,7 +70,7 @@ class DeepSqueeze(Algorithm):
 
     @property
     def step(self) -> float:
-        """γ: as given, or the compressor's start value."""
+        """The consensus step size γ: the option `gamma`, or else the compressor's default."""
         return step_size(self.gamma, self.compressor)
 
     def rate(self, W: Tensor) -> float | None:

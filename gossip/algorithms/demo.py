@@ -40,26 +40,28 @@ class DeMo(Algorithm):
         m_i ← β m_i + g_i(x), \\quad q_i = C(\\mathrm{DCT}(m_i)), \\quad m_i ← m_i − \\mathrm{DCT}^{-1}(q_i), \\quad
         x ← x − η \\, \\mathrm{sign}\\left(\\mathrm{DCT}^{-1}\\left(Σ_i q_i / |\\{i : q_i ≠ 0\\}|\\right)\\right)
 
-    The mean is taken coefficient by coefficient over the workers that sent it. The DCT is the orthonormal one (DCT-II) of
-    every `chunk` neighbouring numbers of the row, which is not the authors' transform. One worker that
-    sends all is signSGD. All workers receive all messages (an all-gather), so it needs no graph, and their models stay equal
-    to the last bit. It exchanges after every step. It does not support overlap.
+    The mean is taken coefficient by coefficient, over the workers that sent that coefficient. The DCT is the orthonormal DCT-II
+    of every `chunk` consecutive numbers of the flattened model, which differs from the authors' transform. With one worker and no
+    compression, the method is signSGD. All workers receive all messages (an all-gather), so the method needs no graph, and the
+    models stay equal to the last bit. It exchanges after every step. It does not support overlap.
 
-    `DeMo(topk=32, accumulate="update")` is the authors' code (bloc97/DeMo). It transforms matrices in blocks of `chunk` × `chunk`
-    and vectors in chunks, and sends the `topk` largest coefficients of each. Along an axis that `chunk` does not divide, a block
-    has the largest divisor below it. That code takes at most two axes; here further ones join the second. It accumulates the
-    update, m_i ← β m_i + η g_i, which takes other steps only if η changes.
+    `DeMo(topk=32, accumulate="update")` matches the authors' code (bloc97/DeMo). It transforms matrices in blocks of `chunk` ×
+    `chunk` and vectors in chunks, and sends the `topk` largest coefficients of each. If `chunk` does not divide an axis, the
+    block size along it is the largest smaller divisor. The authors' code takes at most two axes; here any further axes are merged
+    into the second. It accumulates the update, m_i ← β m_i + η g_i, which gives different steps only if η changes.
 
     Args:
-        optimizer: a factory of the optimizer that gets the signs: plain SGD for the formula, its weight decay is the paper's.
-        compressor: C; the paper has the largest 32 of every 4,096.
+        optimizer: a factory of the optimizer that gets the signs. Plain SGD gives the formula, and its weight decay is the
+            paper's.
+        compressor: C. The paper keeps the largest 32 of every 4,096 coefficients.
         beta: β in [0, 1).
         chunk: numbers that are transformed together.
         accumulate: "gradient" adds g to the momentum, "update" adds η g.
-        by: how the messages reach all: along a ring in n − 1 steps, by doubling in ⌈log₂ n⌉, direct in one, or along
-            the graph in as many as its diameter.
+        by: the all-gather algorithm: "ring" takes n − 1 steps, "doubling" ⌈log₂ n⌉, "direct" one, and "graph" as many as the
+            graph's diameter.
         topk: k, to use the authors' transform and keep k coefficients of each block, in place of a `compressor`.
-        shapes: of the parameters, for `topk`; if None, the trainer and `wrap` fill in the model's, else the row is a vector.
+        shapes: the shapes of the parameters, for `topk`. If None, the trainer and `wrap` fill in the model's. Without a model,
+            all parameters count as one vector.
 
     >>> import torch, gossip, graphs
     >>> for r in gossip.simulate(lambda x, *_: x, DeMo(), graphs.complete(1), 3, x0=torch.tensor([5.0])):  # f(x) = x² / 2
@@ -97,7 +99,7 @@ class DeMo(Algorithm):
                 )
 
     def bind(self, layout: Layout) -> "DeMo":
-        """The same for the parameters of a model, with their axes in the order of memory."""
+        """The algorithm specialized to a model's parameters, with their axes in memory order."""
         if self.topk is None or self.shapes is not None:
             return self
         axes = (

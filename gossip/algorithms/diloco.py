@@ -71,17 +71,18 @@ class DiLoCo(Algorithm):
         θ_i ← θ_i − η \\, \\mathrm{opt}(g_i(θ_i)) \\; (H \\text{ times}), \\quad
         D = φ − \\frac1n Σ_i θ_i, \\quad φ ← \\mathrm{outer}(φ, D), \\quad θ_i ← φ
 
-    H is the run's `local_steps` (the paper: 500). The outer optimizer is SGD with Nesterov momentum: v ← μ v + D, φ ← φ − λ
-    (D + μ v). With λ = 1 and μ = 0 it is local SGD. On quadratics of curvature h it is stable for λ a < 1 + 1/(1 + 2 μ), a =
-    1 − (1 − η h)^H. The inner optimizers keep their buffers. Needs no graph (`NoLoCo` is the same by gossip); a ring
-    all-reduce sends 2 (n − 1) / n models per worker and round. Biased for H > 1, and with `overlap`, on heterogeneous data.
+    H is the run's `local_steps` (500 in the paper). The outer optimizer is SGD with Nesterov momentum: v ← μ v + D, φ ← φ − λ
+    (D + μ v). With λ = 1 and μ = 0 the method is local SGD. On quadratics of curvature h it is stable for λ a < 1 + 1/(1 + 2 μ),
+    where a = 1 − (1 − η h)^H. The inner optimizers keep their buffers. DiLoCo needs no graph; `NoLoCo` is its gossip variant. A
+    ring all-reduce sends 2 (n − 1) / n models per worker and round. On heterogeneous data, the method is biased if H > 1 or with
+    `overlap`.
 
     Streaming DiLoCo (Douillard et al. 2025, arXiv 2501.18512) is `fragments=P`: the row is cut into P parts, and each exchange
     sends the next one. So no message is larger than d/P, and each part is exchanged every P · `local_steps` steps.
 
-    With `overlap` θ_i ← φ + θ_i − θ_i′, θ′ the model that was sent, so the steps made meanwhile are kept. With λ = 1 and
-    μ = 0 it is overlapped local SGD. The roots of (z − 1) (z + a) (z − μ) + λ a ((1 + μ) z − μ) tell its stability, which all
-    λ ≤ 1 have if a ≤ 1. `alpha` is the paper's rule instead.
+    With `overlap` the update is θ_i ← φ + θ_i − θ_i′, where θ′ is the model that was sent, so the steps taken in the meantime are
+    kept. With λ = 1 and μ = 0 this is overlapped local SGD. It is stable if the roots of (z − 1) (z + a) (z − μ) + λ a ((1 + μ) z
+    − μ) lie inside the unit circle, which holds for all λ ≤ 1 if a ≤ 1. Set `alpha` to use the paper's rule instead.
 
     A `compressor` C is applied with error feedback, as in MuLoCo (Thérien et al. 2025, arXiv 2505.23725):
 
@@ -99,14 +100,15 @@ class DiLoCo(Algorithm):
         optimizer: a factory of the inner optimizer (the paper: AdamW).
         outer: a factory of the outer optimizer; any element-wise torch optimizer.
         fragments: P, the number of parts of the model that are exchanged in turn.
-        alpha: α of Streaming DiLoCo, θ_i ← α θ_i + (1 − α) φ; with 0 the steps meanwhile are lost. None to keep them.
+        alpha: α of Streaming DiLoCo, θ_i ← α θ_i + (1 − α) φ. With 0, the steps taken during the exchange are discarded. None
+            keeps them.
         message_dtype: "bfloat16", "float16" or "int8" (with a scale for every 256 numbers) to send the changes θ_i − φ rounded,
             in a reduce-scatter and an all-gather. Without `alpha`, what is rounded off stays in θ_i and is sent with the next
             change, so the mean of the models loses nothing.
         offload: keep φ, the message and the outer optimizer in host memory.
-        by: how the average is taken: ring, doubling, direct or graph; see `AllReduce`. With a `message_dtype` or a
-            compressor, the first three are all direct. By graph, short messages then reach all workers whole, and D is their mean
-            without the second compression.
+        by: the all-reduce algorithm: ring, doubling, direct or graph; see `AllReduce`. With a `message_dtype` or a compressor,
+            the first three all become direct. With graph, short messages are then forwarded whole to all workers, and D is their
+            mean without the second compression.
         compressor: C, such as `NearestRounding(bits=2)` for MuLoCo's 2 bits, or 4 for those of Streaming DiLoCo.
         beta: β in [0, 1], the share of the compression error that is kept: 0.9 in MuLoCo's configs; 0 for no error feedback.
 
@@ -151,12 +153,12 @@ class DiLoCo(Algorithm):
 
     @conditional_flag(True)
     def exact(self, declared: bool) -> bool:  # type: ignore[bad-override]
-        """Not with a compressor, whose errors decay by β."""
+        """False with a compressor, because the error feedback forgets errors at the rate β."""
         return declared and not self.has_lossy_compressor()
 
     @conditional_flag(True)
     def errors_vanish(self, declared: bool) -> bool:  # type: ignore[bad-override]
-        """Not with a compressor: on different data, each worker's pseudo-gradient stays away from 0."""
+        """False with a compressor: on heterogeneous data, no worker's own pseudo-gradient tends to 0."""
         return declared and not self.has_lossy_compressor()
 
     @shadowable

@@ -18,16 +18,17 @@ class DPSGD(MultiGossip):
 
     .. math:: x_i ← Σ_j W_{ij} (x_j − η g_j(x_j))
 
-    This is the adapt-then-combine (ATC) order. With `overlap` it is the original paper's adapt-while-combine (AWC), x_i ← Σ_j
-    W_ij x_j − η g_i(x_i), which is stable for η h < 1 + λ_n on quadratics of curvature h, against η h < 2 without overlap.
-    With H local steps, (1 − η h)^H must be above −λ_n, which allows small steps only, unless W has no negative eigenvalues
-    (`graphs.lazy`). Combine-then-adapt (CTA, diffusion), p_i = Σ_j W_ij x_j, x_i ← p_i − η g_i(p_i), has the same iterates as
-    ATC, with p in the role of x. All three are biased by O(η) on heterogeneous data. A message is one model.
+    This is the adapt-then-combine (ATC) order, which is stable for η h < 2 on quadratics of curvature h. With `overlap` the
+    method is the original paper's adapt-while-combine (AWC), x_i ← Σ_j W_ij x_j − η g_i(x_i), which is stable for η h < 1 + λ_n.
+    With overlap and H local steps, (1 − η h)^H must be above −λ_n. That allows only small steps, unless W has no negative
+    eigenvalues (`graphs.lazy`). Combine-then-adapt (CTA, diffusion), p_i = Σ_j W_ij x_j, x_i ← p_i − η g_i(p_i), has the same
+    iterates as ATC, with p in the role of x. All three orders have a bias of O(η) on heterogeneous data. A message is one model.
 
-    With momentum it is DSGDm, with Nesterov momentum DSGDm-N, with Adam DAdam: the buffers stay local (`StateGossip` averages
-    them). Momentum β then counts as a learning rate η/(1 − β), also in the bias. On a complete graph this is SGD on the batches
-    of all workers together, and so with momentum; with Adam it is not, as each worker divides by the size of its own gradients
-    before the average. `AllReduce` averages the gradients, and is the same for every optimizer.
+    With a momentum optimizer the method is DSGDm, with Nesterov momentum DSGDm-N, and with Adam DAdam. The optimizer's buffers
+    stay local; `StateGossip` averages them. Momentum β acts like a learning rate of η/(1 − β), also for the bias. On a complete
+    graph, D-PSGD with SGD, with or without momentum, is SGD on the batches of all workers together. With Adam it is not, because
+    each worker divides by the size of its own gradients before the average. `AllReduce` averages the gradients, so it equals
+    large-batch training for every optimizer.
 
     Args:
         optimizer: a factory of the local optimizer, for example `functools.partial(torch.optim.SGD, lr=0.1)`.

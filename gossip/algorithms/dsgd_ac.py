@@ -72,7 +72,7 @@ class DSGDAC(Algorithm):
         return State(x, torch.zeros_like(x), due, peak, LocalOptimizer(self.optimizer, x))
 
     def restart(self, state: State, x: Tensor, rows: Tensor, net: Network) -> State:
-        """η_max is kept."""
+        """Restart as usual, but keep η_max."""
         new = super().restart(state, x, rows, net)
         new.peak.copy_(net.gather(state.peak.repeat(len(x))).max())
         return new

@@ -37,11 +37,11 @@ class ECDPSGD(Algorithm):
         z_i = \\left(1 − \\frac s2\\right) x_i^{s−1} + \\frac s2 x_i^s \\\\
         \\hat x_i &← \\left(1 − \\frac2s\\right) \\hat x_i + \\frac2s C(z_i)
 
-    What C loses is divided by s, but z grows with it: ECD-PSGD works with fine quantisers (8 bits), not with coarse ones,
-    which suit `Choco` and `BEER`. x̂ begins at c, the common start of all workers, and C is applied to z − c, so that equal
-    models stay equal. With C = identity it is adapt-while-combine D-PSGD, stable for η h < 1 + λ_n on losses of curvature h.
-    The running sum is correct only for a fixed W. It does not support overlap. DCD-PSGD, of the same paper, is `EFDPSGD` with
-    discount=0.
+    The compression error is divided by s, but z grows with s. So ECD-PSGD works with fine quantisers (8 bits); for coarse ones,
+    use `Choco` or `BEER`. x̂ begins at c, the common start of all workers, and C is applied to z − c, so that equal models stay
+    equal. With C = identity the method is adapt-while-combine D-PSGD, which is stable for η h < 1 + λ_n on losses of curvature h.
+    The running sum is correct only for a fixed W. The method does not support overlap. DCD-PSGD, from the same paper, is
+    `EFDPSGD` with discount=0.
 
     Args:
         optimizer: a factory of the local optimizer.

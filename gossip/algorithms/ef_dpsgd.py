@@ -38,11 +38,12 @@ class EFDPSGD(Algorithm):
         x_i &← \\hat x_i + e_i − η g_i(\\hat x_i) + γ Σ_j W_{ij} (\\hat x_j − \\hat x_i) \\\\
         q_i &= C(x_i − \\hat x_i), \\quad \\hat x_i ← \\hat x_i + q_i, \\quad e_i = β (x_i − \\hat x_i)
 
-    The model is x̂, which the neighbours know exactly; CHOCO-SGD takes gradients at x. Further local steps start where the last
-    one ended. Workers that start apart send their models whole at first. β < 1 discounts the error (DEFD-PSGD, openreview
-    zqXANcFO9T). β = 0, γ = 1 is DCD-PSGD, for unbiased C: stable if 4 μ² ω < (1 − ρ)², μ = max |1 − λ_k|, ρ the SLEM of W, so
-    it diverges under coarse compression. With C = identity, γ = 1 it is adapt-while-combine D-PSGD, stable for η h < 1 + λ_n.
-    W is fixed.
+    The model is x̂, which the neighbours know exactly, whereas CHOCO-SGD takes its gradients at x. Each further local step starts
+    where the previous one ended. Workers that start from different models first send these uncompressed. W must be fixed.
+
+    β < 1 discounts the error (DEFD-PSGD, openreview zqXANcFO9T). β = 0 and γ = 1 give DCD-PSGD, for an unbiased C. That is stable
+    if 4 μ² ω < (1 − ρ)², where μ = max |1 − λ_k| and ρ is the SLEM of W, so it diverges under coarse compression. With C =
+    identity and γ = 1 the method is adapt-while-combine D-PSGD, which is stable for η h < 1 + λ_n.
 
     Args:
         optimizer, compressor, gamma: see `Choco`.
@@ -73,7 +74,7 @@ class EFDPSGD(Algorithm):
 
     @property
     def step(self) -> float:
-        """γ: as given, or the compressor's start value."""
+        """The consensus step size γ: the option `gamma`, or else the compressor's default."""
         return step_size(self.gamma, self.compressor)
 
     def rate(self, W: Tensor) -> float | None:

@@ -32,12 +32,14 @@ class ExactDiffusion(Algorithm):
         x_i ← x_i − η g_i(x_i) + c_i \\; (τ \\text{ times}), \\quad φ_i = x_i, \\quad
         x_i ← Σ_j \\bar W_{ij} φ_j, \\quad c_i ← c_i + (x_i − φ_i) / τ
 
-    with c = 0 at first and W̄ = (W + I)/2, or W̄ = W for D² (`lazy=False`). τ is the run's `local_steps`; for τ > 1 this is
-    local exact diffusion (LED). For τ = 1 and constant η it equals x^{t+1} = W̄ (2x^t − x^{t−1} − η g^t + η g^{t−1}). NIDS
-    has the same recursion, but its first exchange is left out (`nids=True`). A constant η reaches the exact optimum on
-    heterogeneous data; not so with Adam, whose steps are not linear in the gradient (gradient tracking allows it). On
-    quadratics of curvature h it is stable for η h < 2 and any λ_n > −1, and D² for λ_n > −1/(3 − 2 η h), so it needs λ_n >
-    −1/3. It does not support overlap, but `EXTRA` does. A message is one model.
+    At first, c = 0. W̄ = (W + I)/2, or W̄ = W for D² (`lazy=False`). τ is the run's `local_steps`; for τ > 1 this is local exact
+    diffusion (LED). For τ = 1 and a constant η, the method equals x^{t+1} = W̄ (2x^t − x^{t−1} − η g^t + η g^{t−1}). NIDS has the
+    same recursion, but leaves out the first exchange (`nids=True`).
+
+    A constant η reaches the exact optimum on heterogeneous data. That does not hold with Adam, whose steps are not linear in the
+    gradient; use gradient tracking for Adam. On quadratics of curvature h, exact diffusion is stable for η h < 2 and any λ_n >
+    −1. D² is stable for λ_n > −1/(3 − 2 η h), so it needs λ_n > −1/3. The method does not support overlap, but `EXTRA` does. A
+    message is one model.
 
     Sources: D²: Tang et al. 2018, arXiv 1803.07068; NIDS: Li et al. 2019, 1704.07598; LED: Alghunaim 2023, 2302.00620.
 
@@ -64,7 +66,7 @@ class ExactDiffusion(Algorithm):
     momenta = ("c",)
 
     def check(self, schedule: Schedule) -> None:
-        """Besides `requires`: D² needs every eigenvalue of W above −1/3."""
+        """Check `requires`, and for D² that every eigenvalue of W is above −1/3."""
         super().check(schedule)
         if not self.lazy:
             smallest = float(torch.linalg.eigvalsh(schedule(0).to_dense())[0])
@@ -96,7 +98,7 @@ class ExactDiffusion(Algorithm):
         return self.skip(state)
 
     def skip(self, state: State) -> State:
-        """The correction alone."""
+        """Apply the correction without a gradient step."""
         state.x.add_(state.c)
         state.steps.add_(1)
         return state

@@ -29,11 +29,12 @@ class EXTRA(Algorithm):
     .. math::
         x_i^{k+1} = Σ_j W_{ij} x_j^k − η g_i(x_i^k) + c_i^k, \\quad c_i^{k+1} = c_i^k + \\tfrac12 Σ_j W_{ij} (x_j^k − x_i^k)
 
-    with c = 0 at first. For constant η it equals x^{k+2} = (I + W) x^{k+1} − (I + W)/2 x^k − η (g^{k+1} − g^k), first x¹ = W
-    x⁰ − η g⁰. A constant η reaches the exact optimum on heterogeneous data. With `overlap` it is the same sequence, because
-    the message is known before the gradient. So it is exact and never waits for the network. On quadratics of curvature h it
-    is stable for η h < (5 + 3 λ_n)/4 (exact diffusion: 2). With several local steps, c is divided among them, and x stays
-    exact, but η must be smaller if λ_n < 0: 10 steps on an even ring are stable for η h < 0.17. A message is one model.
+    At first, c = 0. For a constant η the method equals x^{k+2} = (I + W) x^{k+1} − (I + W)/2 x^k − η (g^{k+1} − g^k), with x¹ = W
+    x⁰ − η g⁰. A constant η reaches the exact optimum on heterogeneous data. `overlap` gives the same iterates, because the
+    message is known before the gradient. So EXTRA stays exact when it overlaps communication with computation. On quadratics of
+    curvature h it is stable for η h < (5 + 3 λ_n)/4, whereas exact diffusion allows 2. With several local steps, c is divided
+    among them. The method stays exact, but η must be smaller if λ_n < 0: with 10 steps on a ring with an even number of workers,
+    it is stable for η h < 0.17. A message is one model.
 
     Args:
         optimizer: a factory of the local optimizer.
@@ -71,7 +72,7 @@ class EXTRA(Algorithm):
         return self.skip(state)
 
     def skip(self, state: State) -> State:
-        """The correction alone."""
+        """Apply the correction without a gradient step."""
         state.x.add_(state.c)
         state.steps.add_(1)
         return state

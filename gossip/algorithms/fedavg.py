@@ -37,16 +37,18 @@ class FedAvg(Algorithm):
 
     .. math:: x_i ← x, \\quad x_i ← x_i − η g_i(x_i) \\text{ in each local step}, \\quad x ← Σ_{i ∈ S} n_i x_i / Σ_{i ∈ S} n_i
 
-    n_i is the number of samples of worker i. The other workers are idle. Worker 0 is also the server, so it needs a link to all
-    others, and the graph is not used. A message is one model, and a round has two for each sampled worker but the server. All
-    sampled workers take equally many local steps. Their optimizers keep their buffers between rounds; the paper's SGD has none.
-    The first sample starts from its own models, which should be equal. It does not support overlap.
+    n_i is the number of samples of worker i. The workers outside S are idle. Worker 0 is also the server, so it needs a link to
+    all others, and the graph is not used. A message is one model, and a round has two messages for each sampled worker other than
+    the server. All sampled workers take the same number of local steps. Their optimizers keep their buffers between rounds; the
+    paper's SGD has none. The workers of the first round start from their own models, which should be equal. The method does not
+    support overlap.
 
     Args:
         optimizer: a factory of the local optimizer.
         count: K, the workers of a round; None for all. If fewer are left after a fault, all take part.
-        samples: n_i of every worker. If None, `simulate` and the command take those of the task's partition, and without one
-            all are equal. Under `wrap`, give them. If they differ, `objective=samples` does not scale the gradients as well.
+        samples: n_i of every worker. If None, `simulate` and the command take the sizes of the task's partition, or equal sizes
+            if it has none. Under `wrap`, give them yourself. If they differ, `objective=samples` does not also scale the
+            gradients, so each sample is weighted once.
 
     >>> import gossip, graphs
     >>> b = torch.tensor([[1.0], [2.0], [4.0], [9.0]])                           # f_i(x) = (x − b_i)² / 2
@@ -89,14 +91,14 @@ class FedAvg(Algorithm):
             )
 
     def with_sample_counts(self, counts: Sequence[int]) -> "FedAvg":
-        """The algorithm for workers with so many samples, unless it was given its own."""
+        """The algorithm with these sample counts, unless `samples` was given."""
         return self if self.samples is not None else replace(self, samples=counts)
 
     def rate(self, W: Tensor) -> None:
         """None: it does not mix by W."""
 
     def invariant(self, state: State) -> tuple[Tensor, ...]:
-        """Only the plain mean of all workers keeps the sum of their models."""
+        """The sum of the models is conserved only if all workers take part, with equal weights."""
         return (state.x,) if self.count is None and self.samples is None else ()
 
     def init(self, x: Tensor, net: Network) -> State:
@@ -107,7 +109,7 @@ class FedAvg(Algorithm):
         return state
 
     def restart(self, state: State, x: Tensor, rows: Tensor, net: Network) -> State:
-        """All continue from the newest common model that any of them has got."""
+        """Restart all workers from the newest global model that any of them has received."""
         fetched = state.fetched[rows]
         is_newest = (fetched == net.gather(fetched).max())[:, None].to(x)
         x = x * is_newest
@@ -119,7 +121,7 @@ class FedAvg(Algorithm):
         return state.sampled
 
     def select_model_rows(self, state: State) -> Tensor:
-        """They have got the common model."""
+        """The workers that have received the newest global model."""
         return state.sampled
 
     def compute(self, state: State, grad: Gradient) -> State:

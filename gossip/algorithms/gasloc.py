@@ -35,21 +35,21 @@ class GASLoC(Algorithm):
         θ_i &← θ_i − η \\, \\mathrm{opt}(g_i(θ_i)) \\; (H \\text{ times}), \\quad y_i = φ_i + λ (θ_i − φ_i) \\\\
         φ_i &← y_i + c \\, Σ_j W_{ij} (y_j − y_i) + β (y_i − y_i^-), \\quad θ_i ← φ_i
 
-    H is the run's `local_steps` (the paper: 30), and y⁻ is the y of the last round, at first the initial model. c (I − W) is
-    the paper's α Λ, with Λ the Laplacian of the round's graph: over pairs, α = c / 2. The paper draws random pairs in each round,
-    `graphs.random_circle(n, 1)`, or a random ring, `graphs.random_circle(n, 2)`.
+    H is the run's `local_steps` (30 in the paper), and y⁻ is the y of the previous round, or at first the initial model. c (I −
+    W) is the paper's α Λ, where Λ is the Laplacian of the round's graph; for pairs, α = c / 2. The paper draws random pairs in
+    each round, `graphs.random_circle(n, 1)`, or a random ring, `graphs.random_circle(n, 2)`.
 
-    This rule is the paper's equation (2), which it analyses; the defaults are this library's. The paper's experiments run its
-    Algorithm 1 instead, an outer Nesterov step along φ − W θ, which gives other results. That is `NoLoCo` with `pull=1` and such
-    an outer optimizer, and in the command `recipe=gasloc`.
+    This rule is the paper's equation (2), which the paper analyses. The defaults are this library's. The paper's experiments run
+    its Algorithm 1 instead, an outer Nesterov step along φ − W θ, which gives different results. Algorithm 1 is `NoLoCo` with
+    `pull=1` and such an outer optimizer. In the command it is `recipe=gasloc`, which therefore does not run this class.
 
-    The paper gives slow workers fewer local steps. Nothing in the rule depends on H, so a worker counts by its steps. Workers
-    take as many steps as fit into a time with `interval`.
+    The paper gives slow workers fewer local steps. Nothing in the rule depends on H, so each worker's data is weighted by its
+    number of steps. With `interval`, workers take as many steps as fit into a given time.
 
-    The mean of the models takes DiLoCo's outer step, Nesterov's with λ and β, along the mean pseudo-gradient. With λ = 1, β = 0
-    and c = 1 it is periodic gossip. The momentum also holds past gossip steps, so the models meet only if c < 2 (1 − β²) over
-    random pairs, and c (1 − λ_n) < 2 (1 + β) with a fixed W. A larger pull is refused. It does not support overlap. After the
-    loss or arrival of a worker, the momentum starts at zero.
+    The mean of the models takes DiLoCo's outer step, a Nesterov step with λ and β along the mean pseudo-gradient. With λ = 1, β =
+    0 and c = 1 the method is periodic gossip. The momentum also holds past gossip steps, so the models converge to each other
+    only if c < 2 (1 − β²) with random pairs, and c (1 − λ_n) < 2 (1 + β) with a fixed W. A larger `pull` is refused. The method
+    does not support overlap. After the loss or arrival of a worker, the momentum restarts at zero.
 
     Args:
         optimizer: a factory of the inner optimizer.
@@ -88,7 +88,7 @@ class GASLoC(Algorithm):
                 raise ValueError(f"{name}={size} is not positive. It is a step size. Start at 1.")
 
     def check(self, schedule: Schedule) -> None:
-        """Besides `requires`: the models meet."""
+        """Check `requires`, and that `pull` is small enough for the models to converge to each other."""
         super().check(schedule)
         if schedule.n > 1 and self.pull >= (limit := largest_pull(schedule, self.pull, self.beta)):
             raise Incompatible(

@@ -30,11 +30,11 @@ class KGT(Algorithm):
         x_i &← x_i − η_c (g_i(x_i) + c_i) \\; (K \\text{ times}), \\quad z_i = (x_i^{\\text{last}} − x_i) / (K η_c) \\\\
         c_i &← c_i − z_i + Σ_j W_{ij} z_j, \\quad x_i ← Σ_j W_{ij} (x_j^{\\text{last}} − η_s K η_c z_j)
 
-    K is the run's `local_steps`. c starts at 0, and in the paper at mean(g) − g_i; for K = 1 it is `GradientTracking`. The
-    state keeps e = η_c c, so no division by a changing learning rate is needed; e follows a change within some rounds. A
-    constant η_c reaches the exact optimum on heterogeneous data, on changing and directed graphs too. A message is two
-    models; exact diffusion with local steps (LED) is exact as well and sends one, but needs a fixed symmetric W. It does not
-    support overlap.
+    K is the run's `local_steps`. c starts at 0, whereas the paper starts it at mean(g) − g_i. For K = 1 the method is
+    `GradientTracking`. The state keeps e = η_c c, so no division by a changing learning rate is needed; e adapts to a new
+    learning rate within a few rounds. A constant η_c reaches the exact optimum on heterogeneous data, also on changing and
+    directed graphs. A message is two models. Exact diffusion with local steps (LED) is also exact and sends only one, but needs a
+    fixed symmetric W. The method does not support overlap.
 
     Args:
         optimizer: a factory of the local optimizer.
@@ -74,13 +74,13 @@ class KGT(Algorithm):
         return self.skip(state)
 
     def skip(self, state: State) -> State:
-        """The correction alone."""
+        """Apply the correction without a gradient step."""
         state.x.sub_(state.e)
         state.steps.add_(1)
         return state
 
     def rate(self, W: Tensor) -> float | None:
-        """That of x ← W x. The laws test no inherited rate of a class with its own `send`."""
+        """The rate of x ← W x. `check_algorithm` would not test an inherited rate, as this class has its own `send`."""
         return super().rate(W)
 
     def send(self, state: State, net: Network) -> None:

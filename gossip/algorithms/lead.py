@@ -37,19 +37,20 @@ class LEAD(Algorithm):
         Y &= X − η G − η D, \\quad Q = C(Y − H), \\quad \\hat Y = H + Q, \\quad H ← H + α Q \\\\
         D &← D + \\frac{γ}{2η} (I − W) \\hat Y, \\quad X ← X − η G − η D
 
-    with D = 0, H the common start, and X ← X − η G alone in the first round. The state keeps e = η D, so no division by a
-    changing learning rate is needed. A constant η reaches the exact optimum on heterogeneous data, and compression errors die
-    out. This also holds with several local steps, X ← X − η G − η D each, which share the change of D. With C = identity and
-    γ = 1 it is NIDS: X^{t+1} = (W + I)/2 (2 X^t − X^{t−1} − η G^t + η G^{t−1}). The running sum is correct only for a fixed
-    W. Its rounding errors add up in D: with noisy gradients in float32 the averaged model was off by 0.005 after 6,000 rounds
-    (models of size 3, η = 0.1), and more later. Long runs need float64. A message is one compressed model. It does not
-    support overlap.
+    At first, D = 0 and H is the common start of all workers. The first round only takes the step X ← X − η G. The state keeps e =
+    η D, so no division by a changing learning rate is needed. A constant η reaches the exact optimum on heterogeneous data, and
+    compression errors vanish. This also holds with several local steps X ← X − η G − η D, among which the change of D is divided.
+    With C = identity and γ = 1 the method is NIDS: X^{t+1} = (W + I)/2 (2 X^t − X^{t−1} − η G^t + η G^{t−1}).
+
+    The running sum is correct only for a fixed W. Its rounding errors accumulate in D, so long runs need float64. With noisy
+    gradients in float32, the averaged model is off by 0.005 after 6,000 rounds (3 parameters, η = 0.1), and the error keeps
+    growing. A message is one compressed model. The method does not support overlap.
 
     Args:
         optimizer: a factory of the local optimizer.
         compressor: an unbiased quantiser (`QSGD`, `LInf`, …), E C(x) = x. Biased ones (signs, top-k) are refused.
         gamma: dual step size γ in (0, 2]; 1 is robust. None takes the compressor's default, and "auto" probes for it.
-        alpha: α in (0, 1], how fast H follows; for an unbiased compressor at most 1/(1 + ω).
+        alpha: α in (0, 1], the step size with which H follows the models. For an unbiased compressor, use at most 1/(1 + ω).
 
     >>> import gossip, graphs
     >>> b = torch.arange(8.0, dtype=torch.float64)[:, None]                      # f_i(x) = (x − b_i)² / 2
@@ -80,7 +81,7 @@ class LEAD(Algorithm):
 
     @property
     def step(self) -> float:
-        """γ: as given, or the compressor's start value."""
+        """The consensus step size γ: the option `gamma`, or else the compressor's default."""
         return step_size(self.gamma, self.compressor)
 
     def rate(self, W: Tensor) -> float | None:
@@ -99,7 +100,7 @@ class LEAD(Algorithm):
         return self.skip(state)
 
     def skip(self, state: State) -> State:
-        """The correction alone."""
+        """Apply the correction without a gradient step."""
         state.x.sub_(state.e)
         state.steps.add_(1)
         return state

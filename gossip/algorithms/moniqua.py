@@ -32,20 +32,22 @@ class MoniquaSGD(Algorithm):
         x_i &← x_i − η g_i(x_i), \\quad q_i = Q_δ(x_i \\bmod B), \\quad \\hat x_{ij} = (q_j − x_i) \\bmod B + x_i \\\\
         x_i &← x_i + γ Σ_j W_{ij} (\\hat x_{ij} − \\hat x_{ii})
 
-    Every model is read near the receiver's own, x̂_ij is unbiased and off by less than δ B, and a common offset costs
-    nothing. All workers of a round share the dither of Q, and a worker counts its own model as the others read it (x̂_ii, the
-    biased reconstruction): so Σ x is kept exactly, and errors of near models cancel. The consensus distance that remains is
-    proportional to (γ δ B)². As δ → 0 it is D-PSGD. With `overlap`, the paper's order: x_i ← x_i − η g_i(x_i) + γ Σ_j W_ij
-    (x̂_ij − x̂_ii), x̂ of the models before the step, as δ → 0 overlapped D-PSGD, stable for η h < 1 + λ_n with γ = 1.
+    A worker decodes each neighbour's model as the nearest match to its own. The estimate x̂_ij is unbiased and off by less than δ
+    B, and an offset that all models share needs no bits. All workers use the same dither of Q in a round, and each worker uses
+    its own model as the others decode it (x̂_ii, the biased reconstruction). So Σ x is conserved exactly, and the errors of
+    similar models cancel. The remaining consensus distance is proportional to (γ δ B)². As δ → 0 the method becomes D-PSGD.
 
-    A coordinate in which neighbours are θ or more apart may be read wrong by a multiple of B. A message therefore also has
-    Σ_c l_c (2 l_c + 1), l = ⌊(x_i − q_i) / B⌉ the turns of the sender's own reading. That sum is 0 for l = 0 and differs for
-    every other l. A receiver that finds another sum stops the run. If the sums are equal, the reading is correct, except for
-    coincidences of numbers beyond ±B/2.
+    With `overlap` the update has the paper's order: x_i ← x_i − η g_i(x_i) + γ Σ_j W_ij (x̂_ij − x̂_ii), where x̂ is computed
+    from the models before the step. As δ → 0 that becomes overlapped D-PSGD, which for γ = 1 is stable for η h < 1 + λ_n.
+
+    A coordinate in which two neighbours differ by θ or more may be decoded wrongly by a multiple of B. So each message also has a
+    checksum Σ_c l_c (2 l_c + 1), where l = ⌊(x_i − q_i) / B⌉ counts how often the sender's own coordinates wrap around. That sum
+    is 0 for l = 0 and differs for every other l. A receiver that computes a different sum stops the run. If the sums are equal,
+    the decoding is correct, unless errors in coordinates beyond ±B/2 happen to cancel.
 
     Args:
         optimizer: a factory of the local optimizer.
-        theta: θ > 0, more than any two neighbours ever differ in any coordinate; it has no default.
+        theta: θ > 0, a bound on the difference between any two neighbours in any coordinate. It has no default.
         bits: k from 2 to 8.
         gamma: consensus step size γ in (0, 1], the slack of W: 1 for 8 bits, about 0.1 for 2.
 

@@ -35,14 +35,15 @@ class NoLoCo(Algorithm):
         θ_i &← θ_i − η \\, \\mathrm{opt}(g_i(θ_i)) \\; (H \\text{ times}), \\quad Δ_i = φ_i − θ_i \\\\
         G_i &= Σ_j W_{ij} Δ_j + c \\, (φ_i − Σ_j W_{ij} φ_j), \\quad φ_i ← \\mathrm{outer}(φ_i, G_i), \\quad θ_i ← φ_i
 
-    H is the run's `local_steps`. The paper averages over a random pair in each round, `graphs.matchings(graphs.complete(n))`;
-    its outer optimizer is SGD with momentum, m ← α m − β G, φ ← φ + m, and its γ is c β. The paper sends φ and Δ, but one row
-    is enough: j sends θ_j + (c − 1) φ_j, and G_i = c φ_i − Σ_j W_ij sent_j. At W = 11ᵀ/n it is DiLoCo; with β = 1, α = 0 and
-    c = 1 periodic gossip. Outer optimizers that are linear in G conserve the mean of the models. Under the asynchronous
-    clock, each worker applies its outer momentum at other times, so the mean then fluctuates.
+    H is the run's `local_steps`. The paper averages over a random pair in each round, `graphs.matchings(graphs.complete(n))`. Its
+    outer optimizer is SGD with momentum, m ← α m − β G, φ ← φ + m, and its γ is c β. The paper sends φ and Δ, but one vector is
+    enough: j sends θ_j + (c − 1) φ_j, and G_i = c φ_i − Σ_j W_ij sent_j. With W = 11ᵀ/n the method is DiLoCo. With β = 1, α = 0
+    and c = 1 it is periodic gossip. Outer optimizers that are linear in G conserve the mean of the models. Under the asynchronous
+    clock, the workers apply their outer momentum at different times, so the mean fluctuates.
 
-    Models converge to each other if the pull is weak enough: c β < 2 (1 − α²) over random pairs, where DiLoCo's 0.7 and 0.9
-    are unstable with c = 1; c β (1 − λ_n) < 2 (1 + α) with a fixed W. A larger pull is refused. It does not support overlap.
+    The models converge to each other if the pull is weak enough. With random pairs the condition is c β < 2 (1 − α²), so DiLoCo's
+    β = 0.7 and α = 0.9 are unstable with c = 1. With a fixed W it is c β (1 − λ_n) < 2 (1 + α). A larger `pull` is refused. The
+    method does not support overlap.
 
     A `compressor` C needs a fixed symmetric W. As in `Choco` (Koloskova et al. 2019, arXiv 1902.00340), workers keep public
     copies ŝ of s = θ + (c − 1) φ, and send only q:
@@ -57,7 +58,7 @@ class NoLoCo(Algorithm):
         optimizer: a factory of the inner optimizer (the paper: AdamW).
         outer: a factory of the outer optimizer; any element-wise torch optimizer.
         pull: c, the weight of the consensus term.
-        fragments: cut the row into so many parts and exchange one of them in turn, see `DiLoCo`.
+        fragments: split the model into this many parts, and exchange one of them in each round; see `DiLoCo`.
         message_dtype: "bfloat16" or "float16" to send rounded rows, as in `DPSGD`. It leaves the mean of G as it is.
         offload: keep φ, the message and the outer optimizer in host memory.
         compressor: C, a contraction.
@@ -100,7 +101,7 @@ class NoLoCo(Algorithm):
 
     @conditional_flag(Algorithm.requires)
     def requires(self, declared: frozenset[str]) -> frozenset[str]:  # type: ignore[bad-override]
-        """With a compressor, what the public copies of `Choco` need."""
+        """With a compressor, the schedule must also have the properties that `Choco` requires."""
         return Choco.requires if self.has_lossy_compressor() else declared
 
     @conditional_flag(Algorithm.memory)
@@ -110,11 +111,11 @@ class NoLoCo(Algorithm):
 
     @shadowable
     def step(self) -> float:
-        """γ: as given, or the compressor's start value."""
+        """The consensus step size γ: the option `gamma`, or else the compressor's default."""
         return step_size(self.gamma, self.compressor)
 
     def check(self, schedule: Schedule) -> None:
-        """Besides `requires`: each fragment meets all rounds of the schedule."""
+        """Check `requires`, that each fragment is sent over every graph of the schedule, and that `pull` is small enough."""
         super().check(schedule)
         if schedule.period is not None and gcd(schedule.period, self.fragments) > 1:
             raise Incompatible(

@@ -34,14 +34,14 @@ class PowerGossip(Algorithm):
     .. math::
         X_i ← X_i − η G_i, \\quad p ← \\mathrm{orth}(p), \\quad q = X_i p − X_j p, \\quad X_i ← X_i − W_{ij} \\, q p^⊤
 
-    for every neighbour j, then p and q change sides (q = X_iᵀ p − X_jᵀ p), so that p tends to the directions in which the two
-    differ most. Both ends of an edge hold the same p and q, so the sum of all models is kept. Only X_i p is sent: r numbers
-    for each row of a matrix, and in every second round for each column. Biases and other vectors are sent whole. There is no
-    γ to tune. W is fixed. It does not support overlap.
+    This is done for every neighbour j. In the next round, p and q swap roles (q = X_iᵀ p − X_jᵀ p), so that p tends to the
+    directions in which the two models differ most. Both ends of an edge hold the same p and q, so the sum of all models is
+    conserved. Only X_i p is sent: r numbers for each row of a matrix, and in every second round r for each column. Biases and
+    other vectors are sent uncompressed. There is no γ to tune. W must be fixed. The method does not support overlap.
 
     Args:
         optimizer: a factory of the local optimizer.
-        rank: r ≥ 1, directions for each exchange.
+        rank: r ≥ 1, the number of directions in each exchange.
         layout: a `gossip.Layout` or the parameters' shapes; if None, the trainer and `wrap` fill in the model's, and without them
             the row is folded into a square.
 
@@ -69,7 +69,7 @@ class PowerGossip(Algorithm):
         return LowRank(self.rank)
 
     def bind(self, layout: Layout) -> "PowerGossip":
-        """The same for the parameters of a model, unless it has a layout of its own."""
+        """The algorithm specialized to a model's parameters, unless `layout` was given."""
         return self if self.layout is not None else replace(self, layout=layout)
 
     def rate(self, W: Tensor) -> None:

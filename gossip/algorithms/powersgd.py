@@ -37,9 +37,10 @@ class PowerSGD(Algorithm):
         E_i ← E_i + G_i, \\quad P = \\mathrm{orth}\\Big(\\frac1n Σ_i E_i \\, \\mathrm{orth}(Q)\\Big), \\quad
         Q_i = E_i^⊤ P, \\quad E_i ← E_i − P Q_i^⊤, \\quad Q = \\frac1n Σ_i Q_i, \\quad X ← X − η \\, \\mathrm{opt}(P Q^⊤)
 
-    for each weight matrix X (a × b; the first axis × all others). Q starts at random and is kept for the next step. A step takes
-    two exact averages, one after the other, of r a and r b numbers for each matrix. Vectors, and matrices with
-    r (a + b) ≥ a b, are sent whole in the first. It needs no graph. No local steps and no overlapped form.
+    This is done for each weight matrix X of shape a × b, where a is the first axis and b all others. Q starts at random and is
+    kept for the next step. A step takes two all-reduces, one after the other, of r a and r b numbers for each matrix. Vectors,
+    and matrices with r (a + b) ≥ a b, are sent uncompressed in the first. The method needs no graph. It supports neither local
+    steps nor overlap.
 
     The models are those of torch's `powerSGD_hook` with `min_compression_rate=1` and without its uncompressed first steps.
 
@@ -73,7 +74,7 @@ class PowerSGD(Algorithm):
         refuse_way(self.by)
 
     def bind(self, layout: Layout) -> "PowerSGD":
-        """The same for the parameters of a model, unless it has a layout of its own."""
+        """The algorithm specialized to a model's parameters, unless `layout` was given."""
         return self if self.layout is not None else replace(self, layout=layout)
 
     def estimate_message_bytes(

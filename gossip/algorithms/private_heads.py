@@ -22,9 +22,9 @@ class PrivateHeads(Algorithm):
 
     .. math:: u_i ← Σ_j W_{ij} (u_j − η ∇_u f_j(u_j, v_j)), \\quad v_i ← v_i − η ∇_v f_i(u_i, v_i)
 
-    Judge it on each worker's own test set (`worker_tests=`). A message is one body. Operations on whole models still include
-    the heads: the broadcast at the start, checkpoints, the averaged model and the state transfer to a joining worker. It does
-    not support overlap.
+    Evaluate it on each worker's own test set (`worker_tests=`). A message holds only the body. Operations on whole models still
+    include the heads: the broadcast at the start, checkpoints, the averaged model and the state transfer to a joining worker. The
+    method does not support overlap.
 
     Args:
         optimizer: a factory of the local optimizer.

@@ -45,7 +45,7 @@ class PrivateSGD(Algorithm):
 
     Args:
         optimizer: a factory of the local optimizer.
-        clip: C > 0, a norm of gradients; it has no default.
+        clip: C > 0, the norm to which gradients are clipped. It has no default.
         sigma: σ ≥ 0, the noise multiplier; it has no default.
         batch: B, the number of examples that are clipped separately.
         exchanges: T, the number of gossip steps per round.
@@ -87,7 +87,7 @@ class PrivateSGD(Algorithm):
         return State(x, torch.zeros_like(x), key, torch.zeros_like(key), LocalOptimizer(self.optimizer, x))
 
     def restart(self, state: State, x: Tensor, rows: Tensor, net: Network) -> State:
-        """All continue from the largest number of draws, because noise that is drawn twice could be subtracted."""
+        """Restart all workers from the largest count of random draws, because noise that is used twice could be subtracted."""
         new = super().restart(state, x, rows, net)
         new.t.fill_(net.gather(state.t[rows]).max())
         return new

@@ -27,8 +27,8 @@ class ProxSkip(Algorithm):
 
     .. math:: x_i ← z_i + \\frac{1}{2χ} (Σ_j W_{ij} z_j − z_i), \\quad y_i ← y_i + β (z_i − x_i).
 
-    Otherwise x ← z, and nothing is sent. All workers compute the same coin from the run's seed. With p = χ = 1 it is
-    `ExactDiffusion`. A message is one model. It does not support overlap.
+    Otherwise x ← z, and nothing is sent. All workers make the same random decision, from the run's seed. With p = χ = 1 the
+    method is `ExactDiffusion`. A message is one model. It does not support overlap.
 
     Args:
         optimizer: a factory of the local optimizer.
@@ -70,7 +70,7 @@ class ProxSkip(Algorithm):
         return True
 
     def rate(self, W: Tensor) -> None:
-        """None: it depends on the coins."""
+        """None, because it depends on which rounds have an exchange."""
 
     def invariant(self, state: State) -> tuple[Tensor, ...]:
         return state.x, state.y
@@ -83,7 +83,7 @@ class ProxSkip(Algorithm):
         return self.skip(state)
 
     def skip(self, state: State) -> State:
-        """The correction alone."""
+        """Apply the correction without a gradient step."""
         state.x.sub_(state.y)
         return state
 

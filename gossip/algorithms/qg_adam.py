@@ -41,7 +41,7 @@ class QGAdam(Algorithm):
     is one model. It does not support overlap.
 
     Args:
-        optimizer: a factory of the local optimizer; it steps x along the direction, so SGD with Adam's learning rates.
+        optimizer: a factory of the local optimizer. It gets the normalized direction, so use SGD with a learning rate for Adam.
         beta1, beta2: the decay rates of the two moments.
         eps: ε, added to the denominator.
 

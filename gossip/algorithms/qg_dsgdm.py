@@ -31,13 +31,14 @@ class QGDSGDm(Algorithm):
         v_i = β \\hat m_i + g_i(x_i^k), \\quad x_i^{k+1} = Σ_j W_{ij} (x_j^k − η v_j), \\quad
         \\hat m_i ← μ \\hat m_i + (1 − μ) \\frac{x_i^k − x_i^{k+1}}{η}
 
-    and g + β v in place of v for Nesterov. The state keeps u = η m̂, so no division by η is needed, and a new η does not
-    scale the momentum that there is. After several local steps, m̂ takes their mean. At a fixed point m̂ = 0, so the limit is
-    that of D-PSGD for every β (with Nesterov, of D-PSGD with η (1 + β)); with β = 0 it is D-PSGD. On one worker it is not
-    heavy-ball momentum. A message is one model. It does not support overlap.
+    With Nesterov momentum, g + β v takes the place of v. The state keeps u = η m̂, so no division by η is needed, and a change of
+    η does not rescale the existing momentum. After several local steps, m̂ is updated with their mean. At a fixed point m̂ = 0,
+    so for every β the limit is that of D-PSGD (with Nesterov, of D-PSGD with the learning rate η (1 + β)). With β = 0 the method
+    is D-PSGD. On one worker it differs from heavy-ball momentum. A message is one model. The method does not support overlap.
 
-    In rounds, exchanges conserve the mean of the models. Under the asynchronous clock they do not: the momentum includes past
-    exchanges, and each worker applies it at other times. The mean then drifts even at zero gradient, until the models agree.
+    In synchronous rounds, exchanges conserve the mean of the models. Under the asynchronous clock they do not, because the
+    momentum includes past exchanges and the workers apply it at different times. The mean then drifts even at zero gradient,
+    until the models agree.
 
     Args:
         optimizer: a factory of the local optimizer, for −η g; without momentum of its own.

@@ -55,16 +55,18 @@ def _is_built_in(cls: type, name: str) -> bool:
 
 @dataclass(frozen=True)
 class RandomWalk(Walk, Algorithm):
-    """Models that walk by W, the alternative to gossip that sends one message a round.
+    """Random-walk SGD: a model is passed from worker to worker with the probabilities in W, in one message per round.
 
     .. math:: x ← x − \\frac{η}{n π_i} g_i(x), \\quad P(i → j) = (1 − p) W_{ji} + p/n
 
-    for the model x that is at worker i. π is the stationary distribution of the walk, so the gradients' weights compensate
-    for workers that it visits more often: with `graphs.metropolis` weights (the Metropolis–Hastings walk) π = 1/n and they
-    are 1; with W = `graphs.by_samples(topology, L).t()` it visits workers by their L, which is importance sampling. Models
-    that meet continue from their average. A worker without a model is idle, and keeps the last that it has seen.
-    With a constant η the model wanders about the optimum at a distance of order √η. A message is one model; a round has as
-    many gradients and at most as many messages as there are models. It does not support overlap.
+    This is the step of the model x that is at worker i. π is the stationary distribution of the walk, so the gradients' weights
+    compensate for workers that are visited more often. With `graphs.metropolis` weights (the Metropolis–Hastings walk), π = 1/n
+    and the weights are 1. With W = `graphs.by_samples(topology, L).t()`, workers are visited in proportion to their L, which is
+    importance sampling.
+
+    Models that arrive at the same worker continue from their average. A worker without a model is idle, and keeps the last model
+    that it has seen. With a constant η, the model fluctuates around the optimum at a distance of order √η. A message is one
+    model. A round has one gradient and at most one message for each walking model. The method does not support overlap.
 
     Args:
         optimizer: a factory of the local optimizer.
@@ -91,7 +93,7 @@ class RandomWalk(Walk, Algorithm):
         within("jump", self.jump, 0, 1)
 
     def rate(self, W: Tensor) -> None:
-        """None: models are handed on, not averaged."""
+        """None, because the models are passed on and not averaged."""
 
     def init(self, x: Tensor, net: Network) -> State:
         n, weight = net.n, x.new_ones(len(x), 1)

@@ -31,11 +31,11 @@ class RelayGrad(Algorithm):
         u_i = −η g_i(x_i), \\quad m_{i→j} = u_i + Σ_{k ∈ N_i \\setminus j} m_{k→i}, \\quad
         x_i ← x_i + \\frac1n \\Bigl( u_i + Σ_{j ∈ N_i} m_{j→i} \\Bigr)
 
-    m on the right of the second formula is that of the round before. Every update reaches every worker once, and takes one
-    round for each edge between them. So models differ only by the updates on their way: by O(η), also in the limit on
-    heterogeneous data. Models are never mixed, so all must start at the same point, and a lost message is never made up for.
-    The weights of W are ignored, and its edges must form a tree. A message to each neighbour is one model. It does not
-    support overlap.
+    The m on the right of the second formula is that of the previous round. Every update reaches every worker once, and takes one
+    round for each hop between them. So the models differ only by the updates that are still travelling. That difference is O(η),
+    and remains in the limit on heterogeneous data. Models are never mixed, so all must start at the same point, and a lost
+    message is never recovered. The weights of W are ignored, and its edges must form a tree. The message to each neighbour is one
+    model. The method does not support overlap.
 
     Args:
         optimizer: a factory of the local optimizer.
@@ -57,7 +57,7 @@ class RelayGrad(Algorithm):
     unites = False
 
     def check(self, schedule: Schedule) -> None:
-        """Besides `requires`: the edges of W form a tree."""
+        """Check `requires`, and that the edges of W form a tree."""
         super().check(schedule)
         refuse_unless_tree(self, schedule)
 

@@ -58,7 +58,7 @@ class RelaySGD(Algorithm):
     reads_gradient = False
 
     def check(self, schedule: Schedule) -> None:
-        """Besides `requires`: the edges of W form a tree."""
+        """Check `requires`, and that the edges of W form a tree."""
         super().check(schedule)
         refuse_unless_tree(self, schedule)
 

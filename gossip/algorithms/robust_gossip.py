@@ -23,11 +23,14 @@ class RobustGossip(Algorithm):
     .. math::
         x_i ← x_i − η g_i(x_i), \\quad x_i ← \\mathrm{Rule}_i(x_i, \\{x_j : j ∈ N_i\\})
 
-    The rules (`gossip.robust`): `mean` (W x), clipping of x_j − x_i at a radius computed from the distances (`clip_second`,
-    `clip_he`, `clip_plus`; `ClippedGossip` has a fixed one), without the farthest weight (`gts`), per coordinate
-    (`trimmed_mean`, `median`), `geometric_median`, `krum`, `nearest`, `ios`. Only clipping and `gts` read the weights of W.
-    The mean of the models is not conserved. Every worker needs more honest neighbours than attackers. A message is one model.
-    It does not support overlap. Rules and sources: He et al. 2022 (arXiv 2202.01545), Gaucher et al. 2025 (arXiv 2405.03449).
+    `gossip.robust` has these rules. `mean` is W x. `clip_second`, `clip_he` and `clip_plus` clip x_j − x_i at a radius that is
+    computed from the distances; `ClippedGossip` has a fixed radius. `gts` drops the farthest neighbours, up to a total weight.
+    `trimmed_mean` and `median` work per coordinate. The others are `geometric_median`, `krum`, `nearest` and `ios`. Of the robust
+    rules, only clipping and `gts` use the weights of W.
+
+    The mean of the models is not conserved. Every worker needs more honest neighbours than attackers. A message is one model. The
+    method does not support overlap. For the rules and their sources, see He et al. 2022 (arXiv 2202.01545) and Gaucher et al.
+    2025 (arXiv 2405.03449).
 
     Args:
         optimizer: a factory of the local optimizer.
@@ -63,7 +66,7 @@ class RobustGossip(Algorithm):
         return self.rule in ("mean", robust.mean) and not self.premix
 
     def check(self, schedule: Schedule) -> None:
-        """Besides `requires`: every worker has more honest neighbours than attackers."""
+        """Check `requires`, and that every worker has more honest neighbours than attackers."""
         super().check(schedule)
         for option in (self.byzantine, self.weight):
             if isinstance(option, Sequence) and len(option) != schedule.n:

@@ -34,15 +34,15 @@ class SlowMo(Algorithm):
     .. math::
         u ← β u + x_0 − \\frac1n Σ_i x_i, \\quad x_0 ← x_0 − α u, \\quad x_i ← x_0
 
-    In the other rounds it is D-PSGD, x_i ← Σ_j W_ij (x_j − η g_j). So SlowMo on local SGD is `period=1` with the run's
-    `local_steps`, SlowMo on gossip is `period=12` with one local step, and `beta=0` is Gossip-PGA (Chen et al. 2021, arXiv
-    2105.09080). The paper divides u by the learning rate η and multiplies it by the current one; this u needs no division and
-    does not jump when η changes. With `period=1` it is DiLoCo with SGD(α, momentum β) as outer optimizer. Biased on
-    heterogeneous data, unless all average after every step. It does not support overlap.
+    In the other rounds the method is D-PSGD, x_i ← Σ_j W_ij (x_j − η g_j). So SlowMo on local SGD is `period=1` with the run's
+    `local_steps`, and SlowMo on gossip is `period=12` with one local step. `beta=0` is Gossip-PGA (Chen et al. 2021, arXiv
+    2105.09080). The paper divides u by the learning rate η and multiplies it by the current one. The u here needs no division,
+    and does not jump when η changes. With `period=1` the method is DiLoCo with SGD(α, momentum β) as the outer optimizer. It is
+    biased on heterogeneous data, unless all workers average after every step. It does not support overlap.
 
     Args:
         optimizer: a factory of the local optimizer.
-        period: an exact average in every so many rounds.
+        period: the number of rounds from one all-reduce to the next.
         alpha: slow learning rate α.
         beta: slow momentum β in [0, 1).
         buffers: what happens to the local optimizer's buffers at an average: keep, reset (its next step is like the first) or
@@ -106,7 +106,7 @@ class SlowMo(Algorithm):
         return state
 
     def skip(self, state: State) -> State:
-        """Buffers must exist where others average theirs."""
+        """Create the optimizer's buffers if they do not exist yet, because the other workers average theirs."""
         if self.buffers == "average":
             state.opt.make_buffers(state.x)
         return state

@@ -43,22 +43,24 @@ class SparseLoCo(Algorithm):
         e_i ← β e_i + φ − θ_i, \\quad q_i = C(e_i), \\quad e_i ← e_i − q_i \\\\
         A &= Σ_i q_i \\, / \\, |\\{i : q_i ≠ 0\\}|, \\quad φ ← \\mathrm{outer}(φ, A), \\quad θ_i ← φ
 
-    H is the run's `local_steps` (the paper: 15 to 250). The mean A is taken coordinate by coordinate over the workers that sent
-    it, as in the paper's code: if only one worker sends a change of a coordinate, the model moves by all of it. The public code
-    applies an outer learning rate λ twice, in e and in the outer step; this code once. Without compression and with the mean
-    over all workers it is DiLoCo.
+    H is the run's `local_steps` (15 to 250 in the paper). The mean A is taken coordinate by coordinate, over the workers that
+    sent that coordinate, as in the paper's code. So if only one worker sends a change of a coordinate, the model moves by all of
+    it. The authors' code applies the outer learning rate λ twice, in e and in the outer step, and this class applies it once.
+    Without compression and with the mean over all workers, the method is DiLoCo.
 
-    With β = 1, the mean over all workers, one local step of SGD with momentum and C = `WarmUp(TopK(0.001))` it is Deep Gradient
-    Compression (Lin et al. 2018, arXiv 1712.01887): what is not sent yet are steps, so momentum is corrected; clip gradients
-    locally. With C = `OneBit()` it is 1-bit SGD with error feedback (Seide et al. 2014).
+    With β = 1, the mean over all workers, one local step of SGD with momentum and C = `WarmUp(TopK(0.001))`, the method is Deep
+    Gradient Compression (Lin et al. 2018, arXiv 1712.01887). The error feedback accumulates steps and not gradients, which is
+    that paper's momentum correction. Its local gradient clipping must be added separately. With C = `OneBit()` the method is
+    1-bit SGD with error feedback (Seide et al. 2014).
 
     All workers receive all messages (an all-gather), so it needs no graph, and their φ stay equal to the last bit; over a
     graph use `Choco` or `DeepSqueeze` with the same compressor and local steps.
 
-    With `overlap` e_i ← β e_i + φ − θ_i′ and θ_i ← φ + θ_i − θ_i′, θ′ the model when the message left, so the steps made
-    meanwhile are kept and sent in the next round. θ′ takes the memory of one more model, and a thread passes the messages on.
-    Without compression, the roots of (z − 1) (z + a) + λ a tell its stability on a curvature h, a = 1 − (1 − η h)^H: all λ ≤ 1
-    are stable if a ≤ 1. Error feedback delays the changes further, so a small share of sent numbers needs a smaller λ.
+    With `overlap` the updates are e_i ← β e_i + φ − θ_i′ and θ_i ← φ + θ_i − θ_i′, where θ′ is the model when the message was
+    sent. So the steps taken in the meantime are kept, and sent in the next round. θ′ takes the memory of one more model, and a
+    thread forwards the messages. Without compression, this form is stable if the roots of (z − 1) (z + a) + λ a lie inside the
+    unit circle, where a = 1 − (1 − η h)^H for the curvature h. That holds for all λ ≤ 1 if a ≤ 1. Error feedback delays the
+    changes further, so stronger sparsification needs a smaller λ.
 
     Args:
         optimizer: a factory of the inner optimizer (the paper: AdamW).
@@ -67,8 +69,8 @@ class SparseLoCo(Algorithm):
         beta: β in [0, 1].
         over_senders: False for the mean over all workers, A = (1/n) Σ_i q_i.
         offload: keep φ, e and the outer optimizer in host memory, and compress there.
-        by: how the messages reach all: along a ring in n − 1 steps, by doubling in ⌈log₂ n⌉, direct in one, or along
-            the graph in as many as its diameter.
+        by: the all-gather algorithm: "ring" takes n − 1 steps, "doubling" ⌈log₂ n⌉, "direct" one, and "graph" as many as the
+            graph's diameter.
 
     >>> import gossip, graphs                                                    # two workers whose changes are constant
     >>> delta = torch.tensor([[4.0, 3.0, 2.0, 1.0], [1.0, 2.0, 3.0, 4.0]])

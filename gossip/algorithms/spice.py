@@ -34,7 +34,7 @@ class State(NamedTuple):
 
 @dataclass(frozen=True)
 class SPICE(Algorithm):
-    """Sparse parameter gossip: a worker sends its values where it has recently moved most.
+    """Sparse parameter gossip: a worker sends the values of the parameters that it has recently changed most.
 
     .. math::
         θ_i &← θ_i − η \\, \\mathrm{opt}(g_i(θ_i)) \\; (H \\text{ times}), \\quad \\tilde e_i = β e_i + φ_i − θ_i, \\quad
@@ -42,15 +42,16 @@ class SPICE(Algorithm):
         t_i &= \\frac{W_{ii} z_i + Σ_{j ≠ i} W_{ij} M_j z_j}{W_{ii} + Σ_{j ≠ i} W_{ij} M_j}, \\quad
         φ_i ← \\mathrm{outer}(φ_i, φ_i − t_i), \\quad θ_i ← φ_i
 
-    All products are element-wise. The mask M_i marks the largest magnitudes of ẽ_i in each block, and a message is z_i there,
-    with 12 bits for each index. These are values and not differences, so no worker keeps a copy of another's model, and the
-    peers may change in every round. The paper draws them by `graphs.random_circle(n, peers=n // 2)`. With its equal weights,
-    each number of t_i is the mean of the worker's own and of those that were sent for it, as in the paper's Algorithm 1.
+    All products are element-wise. The mask M_i marks the largest magnitudes of ẽ_i in each block. A message holds z_i at these
+    positions, with 12 bits for each index. These are values and not differences, so no worker keeps a copy of another's model,
+    and the peers may change in every round. The paper draws them by `graphs.random_circle(n, peers=n // 2)`. With that schedule's
+    equal weights, each entry of t_i is the mean of the worker's own value and those that it received for this entry, as in the
+    paper's Algorithm 1.
 
-    H is the run's `local_steps`. The paper has H = 1; for more, φ − θ is the change by all of them, as in `SparseLoCo`. With
-    `density=1` it is `NoLoCo(pull=1)`. The mean of the models is not conserved, and a number that no worker moves is hardly ever
-    mixed, so all workers must start equal. With few peers, few numbers are mixed in a round, and on
-    heterogeneous data the models stay far apart.
+    H is the run's `local_steps`. The paper has H = 1. For larger H, φ − θ is the change by all local steps, as in `SparseLoCo`.
+    With `density=1` the method is `NoLoCo(pull=1)`. The mean of the models is not conserved, and a parameter that no worker
+    changes is hardly ever mixed, so all workers must start from the same model. With few peers, few parameters are mixed in a
+    round, and on heterogeneous data the models stay far apart.
 
     With `overlap`, which the paper does not have, the message is made before the local steps, and their change δ_i is kept:
     θ_i ← φ_i + δ_i. Gradients are then taken before the exchange. With `density=1` and an outer rate of 1 without momentum, this

@@ -18,19 +18,22 @@ class StateGossip(Algorithm):
 
     .. math:: x_i ← Σ_j W_{ij} (x_j − η_j(g_j, s_j)), \\quad s_i ← Σ_j W_{ij} s_j
 
-    The literature differs in what is averaged besides the models. Nothing: `DPSGD` (DSGDm; with Adam DAdam, Nazari et al.
-    2019, arXiv 1901.09109). The momentum: this with SGD. Both moments of Adam: this with Adam, whose steps then are nearly
-    the same on all workers. The same, but each less often: DES-LOC (Iacob et al. 2025, arXiv 2505.22549), with Adam and
-    buffers={"exp_avg": 3, "exp_avg_sq": 6}; then give Adam an eps of 1e-5: where a worker has had no gradient yet, it divides
-    the others' m by its own √v + eps. The second moment by tracking: `DAMSGrad`. Step counts stay local. W must have no
-    negative weights, for second moments may not become negative. A message is one model and one row for each buffer. It does
-    not support overlap.
+    Published methods differ in what they average besides the models. `DPSGD` averages nothing else; it is DSGDm, or with Adam
+    DAdam (Nazari et al. 2019, arXiv 1901.09109). This class with SGD averages the momentum. With Adam it averages both moments,
+    so that the steps are nearly the same on all workers. `DAMSGrad` averages the second moment by tracking.
+
+    DES-LOC (Iacob et al. 2025, arXiv 2505.22549) averages each moment less often: use Adam and buffers={"exp_avg": 3,
+    "exp_avg_sq": 6}. Then give Adam an eps of 1e-5, because a worker divides the others' m by its own √v + eps, and v is 0 for a
+    parameter that has had no gradient there yet.
+
+    Step counts stay local. W must have no negative weights, because second moments must not become negative. A message is one
+    model, plus one vector of that size for each buffer. The method does not support overlap.
 
     Args:
         optimizer: a factory of the local optimizer.
-        buffers: names of the buffers that are averaged, such as exp_avg_sq, or for each in how many rounds once; all if None. Not
-            exp_avg alone: a worker would divide its neighbours' gradients by its own second moment, near 0 where its data say
-            nothing.
+        buffers: the names of the buffers that are averaged, such as exp_avg_sq, or a mapping from each name to the number of
+            rounds between its averages. None averages all. Do not average exp_avg alone: a worker would divide its neighbours'
+            gradients by its own second moment, which is near 0 for parameters that its data do not use.
 
     >>> import torch, gossip, graphs
     >>> momentum = StateGossip(lambda p: torch.optim.SGD(p, lr=0.1, momentum=0.9))
@@ -69,12 +72,12 @@ class StateGossip(Algorithm):
         return state
 
     def skip(self, state: ModelState) -> ModelState:
-        """Buffers must exist where others send theirs."""
+        """Create the optimizer's buffers if they do not exist yet, because the other workers send theirs."""
         state.opt.make_buffers(state.x)
         return state
 
     def rate(self, W: Tensor) -> float | None:
-        """That of x ← W x. The laws test no inherited rate of a class with its own `send`."""
+        """The rate of x ← W x. `check_algorithm` would not test an inherited rate, as this class has its own `send`."""
         return super().rate(W)
 
     def send(self, state: ModelState, net: Network) -> None:

@@ -28,22 +28,22 @@ class State(NamedTuple):
 
 @dataclass(frozen=True)
 class Walkman(Walk, Algorithm):
-    """One model x walks by W, as in `RandomWalk`; worker i, where it is, updates its copy y_i and its dual variable z_i.
+    """One model x walks by W, as in `RandomWalk`. The worker i that holds it updates its copy y_i and its dual variable z_i.
 
     .. math::
         y_i^+ = x + z_i − η g_i(y_i), \\quad z_i^+ = z_i + x − y_i^+, \\quad
         x ← x + \\frac1n \\left((y_i^+ − z_i^+) − (y_i − z_i)\\right)
 
-    This is the form of the paper that takes a gradient step in place of a proximal one. So x is the mean of all y − z, and its
-    only fixed point is where the gradients of all workers add up to 0: it is exact with a constant η, and a `RandomWalk` is
-    not. With `dual=False` it is Walk Proximal Gradient (Mao et al. 2019, IEEE Internet of Things Journal), which has gradients
-    at x:
+    This is the paper's form with a gradient step in place of a proximal one. x is the mean of all y − z, and its only fixed point
+    is where the gradients of all workers add up to 0. So Walkman reaches the exact optimum with a constant η, which `RandomWalk`
+    does not. With `dual=False` the method is Walk Proximal Gradient (Mao et al. 2019, IEEE Internet of Things Journal), which
+    takes its gradients at x:
 
     .. math:: y_i^+ = x − η g_i(x), \\quad x ← x + \\frac1n (y_i^+ − y_i)
 
-    which allows larger steps: Walkman is stable for η h < 1/2 on losses of curvature h, this for η h < 2. A message is one
-    model, and a round has one at most. The workers without it are idle. A run evaluates the mean of all y, or
-    with `dual=False` x. It does not support overlap.
+    That form allows larger steps: on losses of curvature h it is stable for η h < 2, and Walkman for η h < 1/2. A message is one
+    model, and a round has at most one message. The workers that do not hold the model are idle. A run evaluates the mean of all
+    y, or with `dual=False` the model x. The method does not support overlap.
 
     Args:
         optimizer: a factory of the local optimizer.
@@ -65,7 +65,7 @@ class Walkman(Walk, Algorithm):
     exact = True
 
     def rate(self, W: Tensor) -> None:
-        """None: the model is handed on, not averaged."""
+        """None, because the model is passed on and not averaged."""
 
     def init(self, x: Tensor, net: Network) -> State:
         at, mean = torch.tensor(0), net.mean(x)
@@ -78,7 +78,7 @@ class Walkman(Walk, Algorithm):
         return state.y if self.dual else state.x
 
     def select_model_rows(self, state: State) -> Tensor:
-        """All copies y, or the walking x."""
+        """All copies y, or with `dual=False` the walking model x."""
         here = state.here[:, 0] > 0
         return torch.ones_like(here) if self.dual else here
 

@@ -22,8 +22,8 @@ class BlockTopK:
 
     Cut a row into ⌈d/b⌉ blocks of b coordinates and keep the k_b = max(1, round(ratio · ⌈d/b⌉)) of largest 2-norm.
 
-    A contraction with δ ≥ k_b / ⌈d/b⌉, with equality when all blocks have the same norm; of equal ones the first are kept.
-    A message is k_b · b values (the last block padded with zeros) and one index per block, packed if that is smaller.
+    It is a contraction with δ ≥ k_b / ⌈d/b⌉, with equality when all blocks have the same norm. Ties go to the first block. A
+    message is k_b · b values (the last block padded with zeros) and one index per block, packed if that is smaller.
 
     Args:
         ratio: the fraction of blocks that is *kept*, in (0, 1].
@@ -70,7 +70,7 @@ class BlockTopK:
 
     @property
     def gamma(self) -> float:
-        """Start value of γ: twice the ratio. With Gaussian rows (all blocks alike), a ring of 25 is stable up to 2.8 times."""
+        """The default consensus step size γ = 2 · ratio. On Gaussian vectors, a ring of 25 is stable up to 2.8 · ratio."""
         return min(1.0, 2 * self.ratio)
 
     def size(self, d: int) -> int:

@@ -58,11 +58,11 @@ class Compose:
 
     @property
     def gamma(self) -> float:
-        """Start value of γ: the product of both."""
+        """The default consensus step size γ: the product of the sparsifier's and the quantiser's."""
         return self.sparsifier.gamma * self.quantiser.gamma
 
     def surrogate(self, d: int) -> Surrogate:
-        """The step of a quantiser depends on how many values it gets, so it is adapted from rows of d to rows of `size`."""
+        """The compressor that `gossip.probe` runs. Its quantiser is adapted, as the error depends on the number of values."""
         result = of_sparsifier(self, d, self.sparsifier.kept)
         if hasattr(self.quantiser, "shortened"):
             k = self.sparsifier.kept(d), self.sparsifier.kept(result.size)

@@ -52,7 +52,7 @@ class LInf:
 
     @property
     def gamma(self) -> float:
-        """Start value of γ from 4 bits on. On Gaussian rows a ring of 25 is stable up to 1.3 (d = 2,000)."""
+        """The default consensus step size γ, for 4 bits or more. A ring of 25 is stable up to 1.3 (Gaussian, d = 2,000)."""
         if self.bits < 4:
             raise AttributeError(f"LInf of {self.bits} bits is in general no contraction")
         return 0.7
@@ -60,7 +60,7 @@ class LInf:
     unbiased = True
 
     def shortened(self, d: int, size: int) -> Shortened:
-        """A quantiser that loses as much of Gaussian rows of `size` numbers as this one of rows of d."""
+        """A quantiser whose relative error on Gaussian vectors of `size` numbers equals this one's on d numbers."""
         return QSGD(self.levels, "linf", self.bucket).shortened(d, size)
 
     def surrogate(self, d: int) -> Surrogate:

@@ -93,7 +93,10 @@ class LowRank:
 
     @property
     def gamma(self) -> float:
-        """Start value of γ: 0.02 r; 2.56 r / min(a, b) if both sides are above 128. Gaussian rows stand about 3 r / min(a, b)."""
+        """The default consensus step size γ: 0.02 r, or 2.56 r / min(a, b) if both sides are above 128.
+
+        Gossip on Gaussian matrices is stable up to about 3 r / min(a, b).
+        """
         side = min(self.shape) if self.shape else 128
         return min(1.0, 2.56 * self.rank / max(128, side))
 
@@ -102,7 +105,7 @@ class LowRank:
         return replace(self, shape=(a, b))
 
     def surrogate(self, d: int) -> Surrogate:
-        """The same on square matrices with sides up to 128, in fewer rounds, because each takes long."""
+        """The compressor that `gossip.probe` runs: on square matrices with sides up to 128, and for fewer rounds."""
         a, b, _ = self.matrix(d)
         side = min(128, a, b)
         plain, size = self.shaped(side, side), side * side
@@ -111,7 +114,7 @@ class LowRank:
         return Surrogate(plain, size, ROUNDS // 2, ROUNDS // 8)
 
     def delta(self, d: int) -> float:
-        """δ = r / min(a, b), of a Gaussian start."""
+        """δ = r / min(a, b), for a Gaussian start."""
         a, b, r = self.matrix(d)
         return r / min(a, b)
 

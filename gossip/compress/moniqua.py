@@ -19,12 +19,14 @@ class Moniqua:
 
     q = ⌊2^k x / B + u⌋ mod 2^k, B = 2 θ / (1 − 2 δ), δ = 2^−k, u uniform in (0, 1); read as mod(B q / 2^k − y, B) + y.
 
-    x is the sender's model, y the receiver's, and mod(a, B) lies in [−B/2, B/2). If every |x_c − y_c| < θ, the decoded value
-    is unbiased, with an error below δ B. `near(payload, y)` decodes near y, so a common offset of the models does not matter.
-    `dense()` decodes near 0, which is right if |x_c| < θ. If θ is too small, values are wrong by multiples of B, without an
-    error here; `MoniquaSGD` notices it. It is no contraction, so not for CHOCO-SGD. Equal keys for all rows share the noise,
-    which halves the consensus error. A message is k bits per coordinate and B / 2^k. (The paper's grid has 2^k − 1 steps, so
-    δ = 1/(2^k − 1). Its two ends are the same point modulo B, and only one of them is used here.)
+    x is the sender's model, y the receiver's, and mod(a, B) lies in [−B/2, B/2). If every |x_c − y_c| < θ, the decoded value is
+    unbiased, with an error below δ B. `near(payload, y)` decodes near y, so an offset that the models share does not matter.
+    `dense()` decodes near 0, which is right if |x_c| < θ. If θ is too small, the values are wrong by multiples of B. This class
+    does not notice that, but `MoniquaSGD` does.
+
+    The quantizer is not a contraction, so do not use it in CHOCO-SGD. If all workers use the same key, they share the noise,
+    which halves the consensus error. A message is k bits per coordinate and B / 2^k. The paper's grid has 2^k − 1 steps, so its δ
+    is 1/(2^k − 1). The two ends of that grid are the same point modulo B, and only one of them is used here.
 
     Args:
         theta: θ > 0, larger than the difference of any two models in any coordinate.
@@ -68,7 +70,7 @@ class Moniqua:
 
     @property
     def gamma(self) -> float:
-        """Raises `ValueError`: no γ is stable, as this is no contraction."""
+        """Raise `ValueError`, because this quantizer is not a contraction, and so no γ is stable."""
         raise ValueError(
             f"compressor={self!r} is no contraction. It reads differences beyond θ modulo 2θ. Use gossip.MoniquaSGD, or a "
             "compressor that states δ, such as gossip.LInf(8)."

@@ -19,10 +19,10 @@ class NearestRounding:
 
     C(x) is the nearest of the 2^b levels ±Δ/2, ±3Δ/2, …, with Δ = min(c ‖x‖₂² / ‖x‖₁, 2 mean |x|) in each bucket.
 
-    c is 0.79, 0.47 or 0.27 for 2, 3 or 4 bits, which gives Gaussian numbers the best even levels (Max 1960, "Quantizing for
-    minimum distortion"). Of those it loses 12 %, 3.7 % or 1.2 % of ‖x‖², where `Sign` loses 36 %. The ratio of norms spreads
-    the levels for the heavy tails of gradients, and the upper limit keeps C a contraction. Nothing is random. A message is b bits
-    per coordinate and one scale per bucket.
+    c is 0.79, 0.47 or 0.27 for 2, 3 or 4 bits, which gives the best evenly spaced levels for Gaussian numbers (Max 1960,
+    "Quantizing for minimum distortion"). On Gaussian vectors, the squared error is 12 %, 3.7 % or 1.2 % of ‖x‖², and that of
+    `Sign` is 36 %. The ratio of norms spreads the levels for the heavy tails of gradients, and the upper limit keeps C a
+    contraction. A message is b bits per coordinate and one scale per bucket.
 
     Args:
         bits: b: 2, 3 or 4.

@@ -26,9 +26,9 @@ class OneBit:
 
     C(x)_c = μ₊ if x_c ≥ 0, else μ₋: the means of the coordinates ≥ 0 and of those < 0.
 
-    This projects onto rows that are constant on both sets, so it is a contraction with ‖C(x) − x‖² = ‖x‖² − n₊ μ₊² − n₋ μ₋²;
-    never worse than `Sign`, and much better on rows that are mostly of one sign. δ ≥ 1/d. A message is ⌈d/8⌉ bytes of
-    signs and two numbers. Interspeech 2014.
+    This is a projection onto vectors that are constant on both sets, so it is a contraction with ‖C(x) − x‖² = ‖x‖² − n₊ μ₊² − n₋
+    μ₋², and δ ≥ 1/d. It is never worse than `Sign`, and much better on vectors that are mostly of one sign. A message is ⌈d/8⌉
+    bytes of signs and two numbers. The paper appeared at Interspeech 2014.
 
     >>> OneBit()(torch.tensor([[-1.0, -3.0, 0.0, 5.0]])).dense()
     tensor([[-2.0000, -2.0000,  2.5000,  2.5000]])

@@ -59,14 +59,14 @@ class PerLayer(Layered):
 
     C(x) = (C(x₁), …, C(x_L)), x_l the parameters of layer l; small layers are compressed by `small`.
 
-    For the whole model, top-k may send nothing of a layer; per layer, each has its share. δ is the smallest and ω the
-    largest of all layers. A compressor with a method `shaped(a, b)`, such as `LowRank`, gets each parameter as a matrix
-    (first axis × all others), and vectors count as small.
+    Applied to the whole model, top-k may send nothing of some layer. Applied per layer, it sends a share of each. δ is the
+    smallest and ω the largest of all layers. A compressor with a method `shaped(a, b)`, such as `LowRank`, gets each parameter as
+    a matrix (first axis × all others), and vectors then count as small.
 
     Args:
-        compressor: for the layers.
-        small: for parameters of fewer than `below` numbers.
-        below: the size from which on a parameter is not small.
+        compressor: the compressor for each layer.
+        small: the compressor for parameters of fewer than `below` numbers.
+        below: parameters with fewer numbers than this count as small.
         layout: a `gossip.Layout` or the parameters' shapes; if None, the trainer and `wrap` fill in the model's. Without
             a layout, the row is one layer.
 
@@ -114,13 +114,13 @@ class PerLayer(Layered):
 
     @property
     def gamma(self) -> float:
-        """Start value of γ: the smallest of all layers; without a layout, the smaller of both compressors."""
+        """The default consensus step size γ: the smallest of all layers, or without a layout the smaller of both compressors."""
         if not self.shapes:
             return min(self.compressor.gamma, self.small.gamma)
         return min(compressor.gamma for compressor, _ in self.layers(sum(map(math.prod, self.shapes))))
 
     def surrogate(self, d: int) -> Surrogate:
-        """The surrogate of the layer that loses most."""
+        """The compressor that `gossip.probe` runs: that of the layer with the largest compression error."""
         layers = [(c, size) for c, size in self.layers(d) if c != self.small] or [(self.small, d)]
         return surrogate_of(*min(layers, key=lambda layer: layer[0].delta(layer[1])))
 

@@ -50,10 +50,10 @@ class QSGD:
 
     C(x) = (‖x‖ / s) · sign(x) · ξ(x), ξ = ⌊s |x| / ‖x‖ + u⌋, u uniform in (0, 1).
 
-    Unbiased, with E‖C(x) − x‖² ≤ ω ‖x‖². For the 2-norm, ω = √d / s − 1 if √d ≥ 2 s, attained by rows of equal magnitudes, else
-    d / (4 s²). (The paper's bound, min(d/s², √d/s), is up to 4 times as large.) For the ∞-norm, ω = (√(1 + (d − 1)/s²) − 1) / 2,
-    attained by one large and d − 1 equal coordinates. `rescaled` sends C(x) / (1 + ω), a contraction with δ = 1/(1 + ω). With
-    buckets, d is the size of a bucket.
+    QSGD is unbiased, with E‖C(x) − x‖² ≤ ω ‖x‖². For the 2-norm, ω = √d / s − 1 if √d ≥ 2 s, and otherwise d / (4 s²). Vectors of
+    equal magnitudes attain the first value. (The paper's bound, min(d/s², √d/s), is up to 4 times as large.) For the ∞-norm, ω =
+    (√(1 + (d − 1)/s²) − 1) / 2, attained by one large and d − 1 equal coordinates. `rescaled` sends C(x) / (1 + ω), a contraction
+    with δ = 1/(1 + ω). With buckets, d is the size of a bucket.
 
     A message is ⌈log₂(2s + 1)⌉ bits per coordinate (1.6 for s = 1 without buckets) and one norm per bucket. s = 2^(b−1) − 1
     makes full use of b bits. u has 2^15 values, so the mean of a code is off by at most 2^−16 of a level, and E C(x) by
@@ -96,10 +96,12 @@ class QSGD:
 
     @property
     def gamma(self) -> float:
-        """Start value of γ for the rescaled form: δ of a bucket. With Gaussian rows, a torus is stable up to about 2 δ.
+        """The default consensus step size γ of the rescaled form, which is the δ of a bucket.
 
-        With the 2-norm and no buckets, the limit falls as 1/√d, so there is no start value. With the ∞-norm, Gaussian rows are
-        stable at γ = 1.
+        On Gaussian vectors, a torus is stable up to about 2 δ.
+
+        With the 2-norm and no buckets, the limit falls as 1/√d, so there is no default. With the ∞-norm, gossip on Gaussian
+        vectors is stable at γ = 1.
         """
         if not self.rescaled:
             raise AttributeError("Without rescaled=True QSGD is in general no contraction")
@@ -115,13 +117,13 @@ class QSGD:
         return not self.rescaled
 
     def shortened(self, d: int, size: int) -> Shortened:
-        """A quantiser that loses as much of Gaussian rows of `size` numbers as this one of rows of d."""
+        """A quantiser whose relative error on Gaussian vectors of `size` numbers equals this one's on d numbers."""
         d = min(d, self.bucket or d)
         make = Shortened.of_l2 if self.norm == "l2" else Shortened.of_linf
         return make(self.levels, d, size, 1 + self.omega(d) if self.rescaled else 1.0)
 
     def surrogate(self, d: int) -> Surrogate:
-        """A shortened quantiser. With the 2-norm, rows are long enough that some of their codes are not zero."""
+        """The quantiser that `gossip.probe` runs. With the 2-norm, its vectors are long enough to have non-zero codes."""
         return of_quantiser(self, d, min(800, int(2 + 2 * self.omega(d))) if self.norm == "l2" else 0)
 
     def omega(self, d: int) -> float:

@@ -59,7 +59,7 @@ class RandK:
 
     @property
     def gamma(self) -> float:
-        """Start value of γ: k/d, not for `unbiased`. On Gaussian rows a ring of 25 is stable up to about 1.5 k/d."""
+        """The default consensus step size γ = k/d; `unbiased` has none. A ring of 25 is stable up to about 1.5 k/d (Gaussian)."""
         if self.unbiased:
             raise AttributeError("With unbiased=True RandK is in general no contraction")
         return self.ratio

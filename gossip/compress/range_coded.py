@@ -26,17 +26,17 @@ from gossip.network.payload import Payload
 
 @dataclass(frozen=True)
 class RangeCoded:
-    """The payload of another compressor, with its indices and codes entropy-coded by a table of their frequencies, without loss.
+    """Lossless entropy coding of another compressor's indices and codes, with a table of their frequencies.
 
     Indices are coded as gaps. A small gap is a symbol. Of a large one, the exponent and two bits of the mantissa are a symbol,
     and the other bits are sent unchanged. The table is sent through the same coder. For n numbers among K symbols, it holds
     each probability in steps of about √(25 K/n) octaves, as the difference from the one before. This takes some 4 bits per
     symbol for gaps, and 15 for few levels.
 
-    The length of a message depends on the data. If coding saves nothing, as with a hundred indices, the fixed form is sent. Two
-    bytes hold the length, or four from 2¹⁵ bytes on. From some 2,000 bits and 20 numbers per different gap or level on, the
-    length is within 5 % of `entropy`. K unknown frequencies cost any code about K/2 · log₂ n bits (Rissanen 1984). The coder is
-    that of constriction (arXiv 2201.01741).
+    The length of a message depends on the data. If coding saves nothing, as with a hundred indices, the uncoded payload is sent.
+    Two bytes hold the length, or four from 2¹⁵ bytes on. The length is within 5 % of `entropy` once a message has about 2,000
+    bits, and 20 numbers for each distinct gap or level. Any code needs about K/2 · log₂ n bits for K unknown frequencies
+    (Rissanen 1984). The coder comes from the library constriction (arXiv 2201.01741).
 
     Args:
         compressor: one whose payload has indices or codes: TopK, BlockTopK, QSGD, Compose of them, ….

@@ -63,7 +63,7 @@ class StochasticRounding:
 
     @property
     def gamma(self) -> float:
-        """Start value of γ from 4 bits on. On Gaussian rows a ring of 25 is stable up to 1.3 (d = 2,000)."""
+        """The default consensus step size γ, for 4 bits or more. A ring of 25 is stable up to 1.3 (Gaussian, d = 2,000)."""
         if self.bits < 4:
             raise AttributeError(f"StochasticRounding of {self.bits} bits is in general no contraction")
         return 0.7
@@ -71,7 +71,7 @@ class StochasticRounding:
     unbiased = True
 
     def shortened(self, d: int, size: int) -> Shortened:
-        """A quantiser that loses as much of Gaussian rows of `size` numbers as this one of rows of d.
+        """A quantiser whose relative error on Gaussian vectors of `size` numbers equals this one's on d numbers.
 
         The largest and the least number are each taken as the extreme of d/2 numbers.
         """

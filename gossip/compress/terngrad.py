@@ -41,7 +41,7 @@ class TernGrad:
 
     @property
     def gamma(self) -> float:
-        """Start value of γ for the rescaled form. On Gaussian rows a ring of 25 is stable up to 1.3 (d = 2,000)."""
+        """The default consensus step size γ of the rescaled form. A ring of 25 is stable up to 1.3 (Gaussian, d = 2,000)."""
         if not self.rescaled:
             raise AttributeError("Without rescaled=True TernGrad is in general no contraction")
         return 0.7
@@ -52,7 +52,7 @@ class TernGrad:
         return not self.rescaled
 
     def shortened(self, d: int, size: int) -> Shortened:
-        """A quantiser that loses as much of Gaussian rows of `size` numbers as this one of rows of d."""
+        """A quantiser whose relative error on Gaussian vectors of `size` numbers equals this one's on d numbers."""
         return QSGD(1, "linf", rescaled=self.rescaled).shortened(d, size)
 
     def surrogate(self, d: int) -> Surrogate:

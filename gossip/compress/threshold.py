@@ -73,7 +73,10 @@ class Threshold:
 
     @property
     def gamma(self) -> float:
-        """Start value of γ: 4 · ratio · (1 − threshold). With the defaults, half the limit of Gaussian rows on a ring of 25."""
+        """The default consensus step size γ = 4 · ratio · (1 − threshold).
+
+        With the default options, that is half the stability limit for Gaussian vectors on a ring of 25.
+        """
         return min(1.0, max(1e-3, 4 * self.ratio * (1 - self.threshold)))
 
     def surrogate(self, d: int) -> Surrogate:

@@ -82,9 +82,11 @@ class TopK:
 
     @property
     def gamma(self) -> float:
-        """Start value of γ: 2 δ / (1 + δ), δ = ratio. Eight workers are stable up to 2.4 k/d, and a ring of 25 up to 5 k/d.
+        """The default consensus step size γ = 2 δ / (1 + δ), where δ = ratio.
 
-        Short rows may keep a smaller share than the ratio, as one of 14 numbers at 0.1. A run then has a smaller γ.
+        Eight workers are stable up to 2.4 k/d, and a ring of 25 up to 5 k/d.
+
+        Of a short vector, top-k may keep less than the ratio: at 0.1 it keeps one of 14 numbers. A run then uses a smaller γ.
         """
         return 2 * self.ratio / (1 + self.ratio)
 

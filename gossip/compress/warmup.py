@@ -24,11 +24,11 @@ class WarmUp:
     The sparsifier's ratio in message t is ratio · factor^max(0, stages − ⌊t / rounds⌋), at most 1.
 
     4 stages and a factor of 4 give the paper's 25 %, 6.25 %, 1.6 % and 0.4 %, then 0.1 %. The size of a message depends on its
-    stage. The number of the message is the compressor's memory, a leaf of the algorithm's state, so checkpoints include it.
-    δ, ω and γ are those after the warm-up.
+    stage. The compressor counts its messages in the algorithm's state, so checkpoints include the count. δ, ω and γ are those
+    after the warm-up.
 
     Args:
-        compressor: a sparsifier with a `ratio`, the final one.
+        compressor: a sparsifier, whose `ratio` is the one after the warm-up.
         stages: number of stages.
         rounds: messages per stage.
         factor: between the ratios of two stages.
@@ -76,7 +76,7 @@ class WarmUp:
 
     @property
     def gamma(self) -> float:
-        """The sparsifier's start value of γ, which is stable during the warm-up, too."""
+        """The sparsifier's default consensus step size γ, which is also stable during the warm-up."""
         return self.compressor.gamma
 
     def surrogate(self, d: int) -> Surrogate:

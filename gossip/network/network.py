@@ -929,9 +929,7 @@ class Network:
         return total.div_(self.n)
 
     def gather(self, values: Tensor) -> Tensor:
-        """Gather the hosted workers' entries (m, …) into those of all workers (n, …), in every process. The meter does not count
-        it.
-        """
+        """Collect the entries (n, …) of all workers in every process, for metrics. The meter does not count it."""
         parts = [values] if self.transport is None or self.placement.alone else self.transport.gather(values)
         entries = values.new_empty((self.n, *values.shape[1:]))
         for block, part in zip(self.placement.blocks, parts):

@@ -23,8 +23,8 @@ class Rhythm(NamedTuple):
 
     Attributes:
         seconds: the cycle time τ, the length of a round in the long run.
-        workers: the circuit that decides it, each sending to the next and the last to the first; a single worker if its own
-            steps and messages take longest.
+        workers: the critical circuit, which determines τ. Each of its workers sends to the next, and the last to the first. It is
+            a single worker if that worker's own steps and messages take longest.
     """
 
     seconds: float
@@ -47,12 +47,14 @@ def cycle_time(
         d_{ij} = c_i + ℓ_{ij} + \\max\\Big(\\frac{M}{B_{ij}}, \\frac{o_i M}{N_i}, \\frac{e_j M}{N'_j}\\Big), \\quad
         d_{ii} = c_i + \\max\\Big(\\max_j \\frac{M}{B_{ij}}, \\frac{o_i M}{N_i}\\Big)
 
-    τ is the largest mean delay around a circuit of the graph; o and e are out- and in-degrees. The start of a round,
-    t_j(k+1) = max_i t_i(k) + d_ij, grows by τ per round. τ is found by Howard's policy iteration. `gossip.Timeline` simulates
-    the same and agrees up to rounding, over as many rounds as the circuit is long. There is one exception: if the messages at
-    a card do not all meet there, some pass sooner than the formula says (by up to 2 % of a round in trees of 40 hosts with
-    cards of 100 Mbit/s). On `graphs.routed` links, M / B is the time in which the busiest line of the path carries all messages
-    of the round. That is an estimate, as they need not meet there either.
+    τ is the largest mean delay around a circuit of the graph; o and e are out- and in-degrees. The start of a round, t_j(k+1) =
+    max_i t_i(k) + d_ij, grows by τ per round. τ is found by Howard's policy iteration.
+
+    `gossip.Timeline` simulates the same model, and agrees up to rounding when averaged over as many rounds as the circuit has
+    workers. There is one exception. If the messages of a round do not reach a network card at the same time, some pass sooner
+    than the formula says (by up to 2 % of a round in trees of 40 hosts with cards of 100 Mbit/s). On `graphs.routed` links, M / B
+    is the time in which the busiest link of the path carries all messages of the round. That is an estimate, because the messages
+    need not use that link at the same time.
 
     Args:
         mixing: a topology, a mixing matrix or a schedule. Of a schedule that never repeats, the first `horizon` rounds

@@ -75,7 +75,7 @@ def draw(mixing: Any, W: Any = None, *, ax: Any = None, labels: bool | None = No
         ax: matplotlib axes; by default those of a new pyplot figure, which a script closes by `plt.close`.
         labels: worker numbers or names; by default up to 40 workers. Labels without a free place are left out.
 
-    Returns the axes.
+    Returns the matplotlib axes.
     """
     if not isinstance(mixing, Topology):
         W = checked(mixing)

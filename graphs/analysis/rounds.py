@@ -31,10 +31,11 @@ TERMS: dict[str, Callable[[Any], float]] = {
 
 
 class RoundsLaw(NamedTuple):
-    """A fitted law K = a + b x for the training rounds on a graph. Call it with a graph.
+    """A fitted formula K = a + b x for the number of training rounds on a graph. Call it with a graph to get K.
 
     Attributes:
-        by: what x is: "unlike data" 1/p, "noise" 1/√p, "like data" 1/n_W(0.9), the remaining share of the noise.
+        by: the quantity x. It is 1/p for "unlike data" (heterogeneous), 1/√p for "noise", and 1/n_W(0.9) for "like data"
+            (homogeneous), which is the share of the gradient noise that remains after gossip.
         a, b: the constants.
         failed: the largest p of a pilot that never reached the target; graphs with no larger p are expected to fail, too.
     """
@@ -50,13 +51,14 @@ class RoundsLaw(NamedTuple):
 
 
 def rounds_law(pilots: Sequence[tuple[Any, float]]) -> RoundsLaw:
-    """Fit a law that predicts the training rounds on any graph from short pilot runs on a few.
+    """Fit a formula that predicts the training rounds on any graph, from short pilot runs on a few graphs.
 
-    The law K = a + b x through the pilots of largest and smallest p, with the x that best fits the others.
+    The formula K = a + b x goes through the pilots with the largest and the smallest p. Its x is the one that best fits the other
+    pilots.
 
-    p = 1 − ρ², ρ the contraction of a round. Theory has 1/p for workers with unlike data and 1/√p for noise (Koloskova et
-    al. 2020, arXiv 2003.10422); with like data the noise that neighbours average away counts (Vogels et al. 2022, arXiv
-    2206.03093). With only two pilots, x is 1/√p.
+    p = 1 − ρ², where ρ is the contraction of a round. Theory predicts x = 1/p for heterogeneous data and 1/√p for gradient noise
+    (Koloskova et al. 2020, arXiv 2003.10422). With homogeneous data, what matters is how much noise the neighbours average away
+    (Vogels et al. 2022, arXiv 2206.03093). With only two pilots, x is 1/√p.
 
     Args:
         pilots: (graph, rounds to the target) of runs, each tuned separately; infinity if the target was not reached. The best

@@ -127,7 +127,8 @@ def extremes(W: Any) -> Extremes:
 def spectrum(W: Any) -> Tensor:
     """All eigenvalues of W in descending order: float64 if W is symmetric, and otherwise complex128, ordered by modulus.
 
-    Exact sums at any n for a W with translation symmetry; otherwise a dense solver, for at most 5,000 workers (`ValueError`).
+    If W has translation symmetry, the eigenvalues come from exact sums, for any n. Otherwise a dense solver computes them, which
+    raises `ValueError` above 5,000 workers.
 
     >>> from graphs import metropolis, star
     >>> spectrum(metropolis(star(4))).round(decimals=6).abs().tolist()

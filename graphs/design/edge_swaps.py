@@ -48,9 +48,9 @@ def search(
 ) -> Topology:
     """Search for an undirected graph with a high `consensus_rate`, by adding, removing and swapping edges.
 
-    The search starts from the best of several designs (trees, rings, near links, expanders) and changes the graph as long
-    as this helps. Mostly it adds edges between the hosts that disagree longest, by the eigenvector that decides ρ, and
-    removes the slowest and the least useful edges.
+    The search starts from the best of several designs (trees, rings, fastest links, expanders), and changes the graph for as long
+    as that helps. It mostly adds edges between the hosts that agree most slowly, according to the eigenvector that determines ρ.
+    It removes the slowest and the least useful edges.
 
     Args:
         links, bytes, compute, n: as for `spanning_tree`.

@@ -26,8 +26,9 @@ def ring(
     """A ring through all hosts with a short cycle time: each sends only to the next, or in both directions.
 
     A round of a directed ring takes the mean of its delays, but at least the time in which its slowest host sends. So the
-    shortest round trip is sought among all links, and then without the slowest ones; bisection finds the best limit. Both
-    directions are tried. Weights: `graphs.uniform` (directed), `graphs.metropolis`.
+    function searches for the shortest tour over all links, and then over the links below a limit on the delay, which it chooses
+    by bisection. It tries both directions. Use the weights `graphs.uniform` for a directed ring, and `graphs.metropolis` for an
+    undirected one.
 
     Args:
         links, bytes, compute, n: as for `spanning_tree`.

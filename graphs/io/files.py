@@ -41,14 +41,15 @@ def from_file(
     | .dot, .gv | Graphviz's DOT, parsed by pydot; nodes, edges, `dir` and `weight` are kept |
     | .adjlist | a worker and its neighbours in each line |
 
-    Text is accepted only if one format explains all its lines and columns. Otherwise `ValueError` names the first place that is
-    not explained, and the option that settles it. A matrix may have labels above its columns, before its rows, or both.
+    A text file is accepted only if one format explains all its lines and columns. Otherwise a `ValueError` names the first place
+    that does not fit, and the option that resolves it. A matrix may have labels above its columns, before its rows, or both.
 
-    A line of an edge list holds two workers and perhaps a length in km. Under a header, the columns source, target, length and
-    weight (or from, to, km and the like) may stand anywhere, and others are ignored. If all labels are whole numbers, they are
-    the workers' numbers. `given` turns the weights of a list or a matrix into a mixing matrix. The columns row and col of a
-    sparse matrix are the ends, and a word for the kind of link, as in `0 pp 1`, is ignored. If that word may be a worker, or if
-    all pairs have a line and a value of 0 may mean that there is no edge, a warning says how the file was read.
+    A line of an edge list holds two workers, and optionally a length in km. If there is a header, the columns source, target,
+    length and weight (or from, to, km and the like) may be in any order, and other columns are ignored. If all labels are whole
+    numbers, they are the workers' numbers. `given` turns the weights of a list or a matrix into a mixing matrix. In a sparse
+    matrix, the columns row and col are the two ends of an edge. A word for the kind of link, as in `0 pp 1`, is ignored. A
+    warning says how the file was read if that word might be a worker's name, or if all pairs have a line and a value of 0 might
+    mean that there is no edge.
 
     A line may also read `0 -- 1`, `(0, 1)` or, for one direction, `0 -> 1`. A first line that counts the workers and edges is
     skipped. Labels that are no numbers are numbered in the order in which they appear. The name of the column of lengths may have

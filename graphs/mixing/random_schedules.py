@@ -99,9 +99,9 @@ def _pairwise_moment(topology: Topology) -> Tensor:
 def participation(topology: Topology, count: int, seed: int = 0) -> Schedule:
     """Partial participation: each round, `count` random workers mix along the edges between them.
 
-    The participants mix with Metropolis weights. On `complete(n)` they take their exact average, like the sampled clients of
-    FedAvg (McMahan et al. 2017, arXiv 1602.05629), and E‖x − x̄‖² shrinks by 1 − (count − 1)/(n − 1) per round. Symmetric,
-    doubly stochastic. A worker that rests continues its local steps.
+    The participants mix with Metropolis weights, so W is symmetric and doubly stochastic. On `complete(n)` they take their exact
+    average, like the sampled clients of FedAvg (McMahan et al. 2017, arXiv 1602.05629), and E‖x − x̄‖² shrinks by 1 − (count −
+    1)/(n − 1) per round. Unlike in `gossip.FedAvg`, the other workers continue their local steps.
 
     >>> from graphs import complete, contraction
     >>> round(contraction(participation(complete(16), 4)) ** 2, 5)
@@ -172,10 +172,10 @@ def _circle_moment(n: int, peers: int) -> Tensor:
 def epidemic(n: int, s: int, seed: int = 0, local: bool = False) -> Schedule:
     """Epidemic Learning: each round has a new random graph with s messages per worker.
 
-    Oracle (default): a random s-regular undirected graph, weights 1/(s+1), symmetric; E‖x − x̄‖² shrinks by
-    (1/(s+1))(1 − s/(n−1)) per round. Local: every worker draws s others and sends to them, and receivers average what
-    they hear with their own model. This is row stochastic only, so the mean drifts; the distance to the mean before the
-    round shrinks by (1/s)(1 − (1 − s/(n−1))ⁿ) − 1/(n−1). Source: de Vos et al. 2023, arXiv 2310.01972.
+    The default is the paper's oracle variant: a random s-regular undirected graph with symmetric weights 1/(s+1). E‖x − x̄‖² then
+    shrinks by (1/(s+1))(1 − s/(n−1)) per round. In the local variant, every worker draws s others and sends to them, and each
+    receiver averages the received models with its own. That W is only row stochastic, so the mean drifts. The distance to the
+    mean from before the round shrinks by (1/s)(1 − (1 − s/(n−1))ⁿ) − 1/(n−1). Source: de Vos et al. 2023, arXiv 2310.01972.
 
     Args:
         n: workers.
@@ -224,9 +224,9 @@ def _epidemic_moment(n: int, s: int, local: bool) -> Tensor:
 def equidyn(n: int, eta: float = 0.5, seed: int = 0, directed: bool = True) -> Schedule:
     """EquiDyn: in each round, every worker sends one message at a new random offset a. W = (1 − η)I + ηW^(a).
 
-    Directed (OD): i hears i + a with weight η(n−1)/n; E‖x − x̄‖² shrinks by A² + B² − 2AB/(n−1), A = 1 − η + η/n,
-    B = η(n−1)/n. Undirected (OU): i and i + a are matched greedily from a random start, the unmatched rest. Both doubly
-    stochastic. Source: Song et al. 2022, arXiv 2210.07881.
+    In the directed form (OD), i receives from i + a with weight η(n−1)/n. E‖x − x̄‖² then shrinks by A² + B² − 2AB/(n−1), where A
+    = 1 − η + η/n and B = η(n−1)/n. In the undirected form (OU), i and i + a are matched greedily from a random start, and
+    unmatched workers do not mix. Both forms are doubly stochastic. Source: Song et al. 2022, arXiv 2210.07881.
 
     >>> from graphs import contraction
     >>> round(contraction(equidyn(8, 0.5)) ** 2, 6), round(contraction(equidyn(50, 1.0)) ** 2, 6)

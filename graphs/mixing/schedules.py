@@ -113,7 +113,7 @@ class Schedule:
         return digest.hexdigest()
 
     def offence(self, name: str) -> str | None:
-        """None if the property holds, else a sentence with the round, the row, column or entry, and its value.
+        """None if the property holds. Otherwise a sentence that names the round, the row, column or entry, and its value.
 
         Properties: those of `graphs.properties.offence`, "static" and "contractive".
 
@@ -168,8 +168,11 @@ class Schedule:
 
     @property
     def contractive(self) -> bool:
-        """Repeating the period drives every disagreement to zero and lets every worker's data reach all: strongly
-        connected and aperiodic (with negative weights: second largest modulus below one)."""
+        """Whether repeating the period removes every disagreement and lets every worker's data reach all others.
+
+        That is the case if the product is strongly connected and aperiodic. With negative weights, its second largest eigenvalue
+        modulus must be below one.
+        """
         return self.offence("contractive") is None
 
     def map(self, change: Callable[[Tensor], Tensor]) -> "Schedule":
@@ -187,8 +190,9 @@ class Schedule:
     def exact_after(self) -> int | None:
         """The fewest rounds from 0 whose product is exactly 11ᵀ/n (to 1e-12), or None: finite-time averaging.
 
-        Tested on four random vectors, which any other product averages only with probability zero, for a period and at least
-        ⌈log₂ n⌉ rounds, in which a static W can be exact (de Bruijn graphs). None if the rounds never repeat.
+        The product is tested on four random vectors, which any other matrix averages only with probability zero. The test covers
+        one period, and at least ⌈log₂ n⌉ rounds, because a static W can be exact after that many (de Bruijn graphs). The result
+        is None if the rounds never repeat.
 
         >>> from graphs import one_peer_exponential
         >>> one_peer_exponential(8).exact_after, one_peer_exponential(6).exact_after
@@ -277,10 +281,10 @@ def cycle(matrices: Sequence[Any]) -> Schedule:
 def as_schedule(mixing: Any) -> Schedule:
     """Convert a `mixing` argument to a schedule: a `Topology`, a matrix or a `Schedule`.
 
-    A topology gets Metropolis weights if undirected, uniform ones if directed and regular; a directed irregular one
-    is refused with `Incompatible`, because no weights suit every algorithm there. A matrix is checked (square,
-    floating, finite) and used in every round. If a topology has weights of its own, a warning points to `given`, which
-    uses them; only a directed irregular one is mixed by them unasked.
+    An undirected topology gets Metropolis weights, and a directed regular one gets uniform weights. A directed irregular one
+    raises `Incompatible`, because no weights suit every algorithm there. A matrix is checked (square, floating, finite) and used
+    in every round. If a topology has weights of its own, they are used only if it is directed and irregular. Otherwise a warning
+    points to `given`, which uses them.
 
     >>> from graphs import exponential, ring
     >>> as_schedule(ring(5)).symmetric, as_schedule(exponential(6)).symmetric

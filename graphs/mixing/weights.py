@@ -206,9 +206,9 @@ def pull(topology: Topology) -> Tensor:
 def by_samples(topology: Topology, counts: Any) -> Tensor:
     """Row stochastic weights with which all workers agree on the mean weighted by sample counts, Σ m_i x_i / Σ m_i.
 
-    W_ij = min(1/(d_i + 1), (m_j/m_i)/(d_j + 1)): the Metropolis–Hastings chain with stationary distribution m/Σm;
-    equal counts give `metropolis`. Not doubly stochastic unless they are equal. A worker without samples hears its
-    neighbours, and nobody hears it, so the others must be connected without it.
+    W_ij = min(1/(d_i + 1), (m_j/m_i)/(d_j + 1)), which is the Metropolis–Hastings chain with stationary distribution m/Σm. Equal
+    counts give `metropolis`, and otherwise W is not doubly stochastic. A worker without samples receives from its neighbours, but
+    nobody uses its model, so the others must be connected without it.
 
     Args:
         topology: undirected.

@@ -75,10 +75,10 @@ def _shuffled_moment(inner: Schedule, sweep: int) -> Tensor:
 def drop(p: float, schedule: Any, seed: int = 0, sender: bool = False) -> Schedule:
     """Each message is lost independently with probability p. Its weight stays with the receiver (or the sender).
 
-    If W is symmetric, a link fails in both directions together, and W stays doubly stochastic. Otherwise the receiver
-    keeps its own model for a lost message (rows still sum to one, columns do not), or the sender keeps its mass, as
-    push-sum needs it: with `sender`, and where only columns sum to one. The properties are computed from the resulting
-    matrices.
+    If W is symmetric, a link fails in both directions together, and W stays doubly stochastic. Otherwise the receiver uses its
+    own model in place of a lost message, so that rows still sum to one, but columns do not. With `sender`, or if only the columns
+    of W sum to one, the sender keeps the lost weight instead, as push-sum needs. The schedule's properties are computed from the
+    resulting matrices.
 
     >>> from graphs import metropolis, ring
     >>> s = drop(0.1, metropolis(ring(8)), seed=0)

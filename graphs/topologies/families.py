@@ -266,7 +266,8 @@ def double_tree(n: int) -> Topology:
 def cliques(n: int, count: int) -> Topology:
     """A chain of `count` cliques of nearly equal size, joined by single edges.
 
-    Mixes fast inside the groups and slowly between them: the gap is tiny although each worker hears about n/count − 1 others.
+    It mixes fast inside the groups and slowly between them. The spectral gap is tiny, although each worker has about n/count − 1
+    neighbours.
 
     >>> cliques(6, 3).degree.tolist()
     [1, 2, 2, 2, 2, 1]

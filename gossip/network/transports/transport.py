@@ -225,9 +225,7 @@ class Transport:
             )
 
     def close(self, abort: bool = True) -> None:
-        """Close the connections and drop all messages in flight. Set `abort` if ranks may be missing, as NCCL would wait for
-        them.
-        """
+        """Close the connections and drop all messages. Set `abort` if ranks may be missing, as NCCL would wait for them."""
         if self._nccl is not None and abort:
             self._nccl.abort()
         self._nccl = None
