@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import itertools
 import warnings
-from collections.abc import Iterable
+from collections.abc import Container, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, cast
@@ -17,6 +17,14 @@ from gossip.state.layout import Layout
 from gossip.state.memory import are_rows_equal
 from gossip.state.muon import BatchedMuon
 from gossip.state.optimizer import OptimizerFactory, step_without_wrappers
+from gossip.state.python_state import (
+    copy_value,
+    find_changes,
+    get_own_attributes,
+    has_tensor_with_axes,
+    is_from_library,
+    is_plain,
+)
 
 _STACKABLE = (torch.optim.AdamW, torch.optim.Adam, torch.optim.SGD, torch.optim.RMSprop)  # as they are element-wise
 
@@ -97,20 +105,45 @@ class RowsByShape(torch.optim.Optimizer):
     @torch.no_grad()
     def step(self, closure: Any = None) -> None:  # type: ignore[override]
         """One step of all rows."""
-        if self.state[self._rows] is not self._shared:
-            self._load_buffers()
+        self._load_buffers()
         for part in self._parts:
             part.step(self._rows.data, cast("Tensor", self._rows.grad), self.param_groups[0]["lr"])
-        if self._shared is None:
-            self.state[self._rows] = self._shared = {
-                f"{number}.{key}": buffer
-                for number, part in enumerate(self._parts)
-                for key, buffer in part.move_buffers_to_rows(self._rows.data).items()
-            }
+        is_first = not self._shared
+        for number, part in enumerate(self._parts):
+            if is_first:
+                part.add_buffers(self._rows.data)
+            if is_first or not is_from_library(part.optimizer):  # a user's optimizer may replace its buffers
+                buffers = part.move_buffers_to_rows()
+                self._shared.update({f"{number}.{key}": buffer for key, buffer in buffers.items()})
+
+    def capture_parts(self) -> dict[int, dict[str, Any]]:
+        """What the optimizers that a user has written remember besides their buffers, by their number."""
+        own = {number: part for number, part in enumerate(self._parts) if not is_from_library(part.optimizer)}
+        if own:
+            self._forget_if_cleared()
+        return {number: part.capture_numbers() for number, part in own.items()}
+
+    def restore_parts(self, saved: Mapping[int, Mapping[str, Any]]) -> None:
+        """Take over the result of `capture_parts`, after the buffers have been loaded."""
+        self._forget_if_cleared()
+        for number, part in enumerate(self._parts):
+            if number in saved:
+                part.restore_numbers(saved[number])
+
+    def _forget_if_cleared(self) -> None:
+        """If the state has been cleared, clear that of both optimizers, which also has their Python values."""
+        if not self.state[self._rows] and self.state[self._rows] is not self._shared:
+            self._shared = self.state[self._rows]
+            for part in self._parts:
+                part.optimizer.state.clear()
+                part.load_buffers({})
 
     def _load_buffers(self) -> None:
-        """Give both optimizers the buffers of a checkpoint, which are named `0.…` and `1.…`."""
-        self._shared = self.state[self._rows] or None
+        """If the state has been replaced, as by a checkpoint, give both optimizers its buffers, named `0.…` and `1.…`."""
+        self._forget_if_cleared()
+        if self.state[self._rows] is self._shared:
+            return
+        self._shared = self.state[self._rows]
         for number, part in enumerate(self._parts):
             named = [(*name.partition("."), buffer) for name, buffer in self.state[self._rows].items()]
             part.load_buffers({key: buffer for owner, _, key, buffer in named if int(owner) == number})
@@ -154,6 +187,8 @@ class _Part:
 
     def step(self, x: Tensor, g: Tensor, factor: float) -> None:
         """One step of the rows x, with the learning rates times the factor."""
+        if not is_from_library(self.optimizer):  # it may compute its step in the gradient, which is borrowed
+            g = g.clone()
         for leaf, data, grad in zip(self.leaves, self._views(x), self._views(g)):
             leaf.data, leaf.grad = data, grad
         for group, rate in zip(self.optimizer.param_groups, self.rates):
@@ -178,26 +213,63 @@ class _Part:
         return stacks if all(map(are_rows_equal, stacks)) else []
 
     def load_buffers(self, buffers: dict[str, Tensor]) -> None:
-        """Let the optimizer's state be views of these rows."""
+        """Let the tensors in the optimizer's state be views of these rows."""
         self.buffers = buffers
-        self.optimizer.state.clear()
         for key, buffer in buffers.items():
             # every parameter has its own step count, and the first one's is the buffer
             views = self._views(buffer) if buffer.ndim else [buffer, *(buffer.clone() for _ in self.leaves[1:])]
             for leaf, view in zip(self.leaves, views):
                 self.optimizer.state[leaf][key] = view
 
-    def move_buffers_to_rows(self, rows: Tensor) -> dict[str, Tensor]:
-        """Move the buffers that the first step has made into rows, and return these."""
+    def add_buffers(self, rows: Tensor) -> None:
+        """Make rows for the buffers that the first step has made."""
         for leaf, state in self.optimizer.state.items():
             for key, value in state.items():
                 if isinstance(value, Tensor) and key not in self.buffers:
                     self.buffers[key] = torch.zeros_like(rows) if value.shape == leaf.shape else value
+
+    def move_buffers_to_rows(self) -> dict[str, Tensor]:
+        """Move the tensors that a step has put into the optimizer's state into their rows, and return these."""
+        states, moves = [self.optimizer.state.get(leaf, {}) for leaf in self.leaves], []
         for key, buffer in self.buffers.items():
-            for leaf, view in zip(self.leaves, self._views(buffer) if buffer.ndim else ()):
-                if (value := self.optimizer.state.get(leaf, {}).get(key)) is not None:
-                    self.optimizer.state[leaf][key] = view.copy_(value)
+            if not buffer.ndim:
+                self.buffers[key] = states[0].get(key, buffer)
+                continue
+            for state, view in zip(states, self._views(buffer)):
+                if (value := state.get(key)) is not None and value.data_ptr() != view.data_ptr():
+                    # A view may be the former value of another buffer, which is about to be overwritten.
+                    moves.append((state, key, view, value if value._base is None else value.clone()))
+        for state, key, view, value in moves:
+            state[key] = view.copy_(value)
         return self.buffers
+
+    def capture_numbers(self) -> dict[str, Any]:
+        """The Python values of the optimizer, such as step counts. Those of the first row's parameters stand for all rows."""
+        optimizer = self.optimizer
+        states = [optimizer.state.get(leaf, {}) for leaf in self.leaves[: sum(self.chosen)]]
+        groups = [find_changes(optimizer.defaults, group) for group in optimizer.param_groups]
+        return {
+            "attributes": _copy_numbers(get_own_attributes(optimizer)),
+            "groups": [_copy_numbers(group, without=("params", "lr")) for group in groups],
+            "states": [_copy_numbers(state, without=self.buffers) for state in states],
+        }
+
+    def restore_numbers(self, saved: Mapping[str, Any]) -> None:
+        """Give the optimizer copies of the values from `capture_numbers`."""
+        vars(self.optimizer).update(copy_value(saved["attributes"]))
+        for group, numbers in zip(self.optimizer.param_groups, saved["groups"]):
+            group.update(copy_value(numbers))
+        for leaf, numbers in zip(self.leaves, itertools.cycle(saved["states"])):
+            self.optimizer.state[leaf].update(copy_value(numbers))
+
+
+def _copy_numbers(entries: Mapping[str, Any], without: Container[str] = ()) -> dict[str, Any]:
+    """Copies of the entries that a checkpoint can hold for all rows alike."""
+    return {
+        name: copy_value(value)
+        for name, value in entries.items()
+        if name not in without and is_plain(value) and not has_tensor_with_axes(value)
+    }
 
 
 def warn_of_no_matrices(factory: ByShape, layout: Layout | None) -> None:

@@ -31,7 +31,8 @@ def capture_python_state(optimizer: Any, buffers: Container[str] = (), for_file:
     """Copies of what an optimizer of one parameter holds besides these `buffers` and its options. Empty parts are left out.
 
     The part "state" has other entries of the parameter's state, "attributes" has attributes of plain types, and "inner" has
-    the optimizers among the attributes. With `for_file`, entries of types that a checkpoint cannot hold are left out.
+    the optimizers among the attributes. "parts" has the numbers of the optimizers inside `ByShape`. With `for_file`, entries of
+    types that a checkpoint cannot hold are left out.
 
     >>> p = torch.zeros(1)
     >>> optimizer = torch.optim.SGD([p])
@@ -49,6 +50,9 @@ def capture_python_state(optimizer: Any, buffers: Container[str] = (), for_file:
             for name, value in attributes.items()
             if isinstance(value, Optimizer) and _steps_same_parameter(value, optimizer)
         },
+        "parts": optimizer.capture_parts()
+        if is_from_library(optimizer) and hasattr(optimizer, "capture_parts")
+        else None,
     }
     return {name: part for name, part in parts.items() if part}
 
@@ -71,6 +75,8 @@ def restore_python_state(optimizer: Any, saved: Mapping[str, Any]) -> None:
         vars(optimizer).update(copy_value(saved["attributes"], p.device))
     for name, inner in saved.get("inner", {}).items():
         restore_python_state(getattr(optimizer, name), inner)
+    if "parts" in saved:
+        optimizer.restore_parts(saved["parts"])
 
 
 def get_state(optimizer: Any) -> dict[str, Any]:

@@ -134,6 +134,59 @@ def test_the_rows_share_the_mask_of_their_weight_decay():
     assert (len(hooks), len(set(hooks))) == (4, 1)
 
 
+class CountsForMany(torch.optim.Optimizer):
+    """An optimizer of several parameters, with counts in its group, its attributes and each parameter's state."""
+
+    def __init__(self, params, lr=0.05, momentum=0.5):
+        super().__init__(params, {"lr": lr, "momentum": momentum, "k": 0})
+        self.calls = 0
+
+    @torch.no_grad()
+    def step(self, closure=None):
+        (group,) = self.param_groups
+        self.calls += 1
+        group["k"] += 1
+        for p in group["params"]:
+            state, step = self.state[p], p.grad
+            state["numbers"] = state.get("numbers", 0) + p.numel()
+            if group["momentum"]:  # the buffers are replaced, and one of them by the other
+                zeros = torch.zeros_like(p)
+                state["now"], state["before"] = p.grad.clone(), state.get("now", zeros)
+                state["decay"] = state.get("decay", p.new_ones(())) * 0.9
+                step = step + group["momentum"] * state["decay"] * state["before"]
+            count = self.calls + group["k"] + state["numbers"]
+            p.sub_(step, alpha=group["lr"] * count / (count + 9))
+
+
+@pytest.mark.parametrize("momentum", [0.0, 0.5])
+@pytest.mark.parametrize("algorithm", [gossip.DPSGD, gossip.FedAvg])
+def test_optimizers_inside_by_shape_keep_their_counts_in_a_checkpoint(algorithm, momentum):
+    """On the complete graph, both algorithms average all models after each step."""
+    models = [torch.nn.Sequential(torch.nn.Linear(2, 3), torch.nn.Linear(3, 1)).double() for _ in range(4)]
+    layout, inner = gossip.Layout.of(models[0]), partial(CountsForMany, momentum=momentum)
+    algorithm, start = algorithm(ByShape(inner, inner, layout=layout)), torch.arange(layout.d).double() / 10
+
+    def train(table, stop):
+        net = gossip.Network(graphs.as_schedule(GRAPH))
+        state = algorithm.init(start.repeat(4, 1), net)
+        begin = 0 if table is None else checkpoint.restore(table, state, net)
+        for round, now in gossip.lockstep(algorithm, lambda x, _: (x - B[:, :1]).sin(), net, state, stop, begin):
+            table = checkpoint.capture_table(now, net, round)
+        return copy.deepcopy(table), now.x
+
+    optimizers = [inner(model.parameters()) for model in models]
+    x = start
+    for _ in range(7):
+        for model, optimizer, b in zip(models, optimizers, B[:, 0]):
+            torch.nn.utils.vector_to_parameters(x.clone(), model.parameters())
+            for p in model.parameters():
+                p.grad = (p.detach() - b).sin()
+            optimizer.step()
+        x = torch.stack([layout.flatten(model).detach() for model in models]).mean(0)
+    assert_close(train(None, 7)[1][0], x)
+    assert_close(train(train(None, 3)[0], 7)[1][0], x)
+
+
 def test_fedavg_of_all_workers_is_dpsgd_on_the_complete_graph():
     algorithms = gossip.FedAvg(Warm), gossip.DPSGD(Warm)
     assert_close(*([*gossip.simulate(gradient, a, GRAPH, 10, x0=X0, local_steps=3)][-1].x for a in algorithms))
