@@ -57,7 +57,10 @@ def plan_starts(
 
 
 def _plan_variant(scenario: Scenario, key: str, entry: Entry, common: Sequence[str]) -> list[Start]:
-    options = merge_options([*entry.options, *scenario.restart.split(), *scenario.paces.get(key, "").split()])
+    paces = scenario.paces.get(key, "").split()
+    if not uses_muon(entry.options):
+        paces = [word for word in paces if ".matrices." not in word]  # these are options of Muon
+    options = merge_options([*entry.options, *scenario.restart.split(), *paces])
     space = {name: values for name, values in entry.over.items() if name not in scenario.fixed}
     starts = [(options, space)]
     if key in scenario.second_paces:

@@ -115,6 +115,17 @@ def test_beside_a_straggler_an_entry_tries_overlap_and_waiting(key):
     assert found == [(True, False, True), (True, True, True), (False, True, False)]
 
 
+@pytest.mark.parametrize(("name", "steps"), [("ring_32", 20), ("ring_64", 40)])
+@pytest.mark.parametrize(("key", "pace"), [("diloco", "local_steps"), ("compressed_allreduce", "accumulate")])
+def test_a_rival_starts_from_the_steps_of_its_average_with_either_optimizer(name, steps, key, pace):
+    scenario = SCENARIOS[name]
+    starts = running.plan_starts(scenario, key, scenario.entries[key], None)
+    assert len(starts) == 4
+    for options, space in starts[::2]:
+        assert make_config([*scenario.options.split(), *options, "budget=null"])[pace] == steps
+        assert max(space[pace]) >= 3 * steps
+
+
 def test_the_better_start_is_tuned_further(small, tmp_path, monkeypatch):
     monkeypatch.setattr(halving, "measured", lambda options, *_: 0.9 if uses_muon(options) else 0.5)
     scenario = SCENARIOS["images_8"]._replace(trials=4)
