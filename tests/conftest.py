@@ -10,7 +10,8 @@ from hypothesis import settings
 from gossip.compress import int8_kernel
 from gossip.compress.coding import quantize, sparse_kernel
 from gossip.state import outer_step
-from tests.support import cached_hydra, seed_generators
+from gossip.testing import pairs, threads
+from tests.support import PATIENCE, cached_hydra, seed_generators
 from tests.support.cluster import hide_cluster
 from tests.support.command import here  # noqa: F401  (a fixture)
 from tests.support.preloaded import always_preload
@@ -25,6 +26,7 @@ hide_cluster()
 always_preload()
 os.environ["GOSSIP_OFFLINE"] = "1"  # no test downloads a data set
 cached_hydra.install()
+threads.TIMEOUT = pairs.TIMEOUT = PATIENCE
 confine()  # W&B: no monitor, no error reports, and no server but on loopback
 
 collect_ignore = ["benchmarks", "fuzz"]  # programs, not tests: each process would spend time on their imports

@@ -11,6 +11,8 @@ from pathlib import Path
 import networkx
 import pytest
 
+from tests.support import PATIENCE
+
 ROOT = Path(__file__).parent.parent
 FILES = {package: sorted((ROOT / package).rglob("*.py")) for package in ("graphs", "gossip", "experiments")}
 DOORS = (
@@ -259,7 +261,7 @@ def test_importing_is_light():
         cwd=ROOT,
         capture_output=True,
         text=True,
-        timeout=60,
+        timeout=PATIENCE,
     )
     assert ran.returncode == 0, ran.stderr
     assert ran.stdout.splitlines() == ["", "gossip", "experiments gossip"]
@@ -283,7 +285,7 @@ print(round(float(gossip.consensus(x, graphs.ring(4), rounds=50)[0]), 12))  # th
 
 
 def test_a_torch_without_distributed_simulates():
-    ran = subprocess.run([sys.executable, "-c", WITHOUT_DISTRIBUTED], capture_output=True, text=True, timeout=60)
+    ran = subprocess.run([sys.executable, "-c", WITHOUT_DISTRIBUTED], capture_output=True, text=True, timeout=PATIENCE)
     assert ran.stdout == "1.5\n", ran.stderr
 
 

@@ -41,7 +41,7 @@ class Rendezvous:
     >>> from concurrent.futures import ThreadPoolExecutor
     >>> store = dist.HashStore()
     >>> def survive(worker):
-    ...     return Rendezvous(store, worker, lambda: ([1], []), timeout=5).agree(f"at round {worker}", (0, 1, 2))
+    ...     return Rendezvous(store, worker, lambda: ([1], [])).agree(f"at round {worker}", (0, 1, 2))
     >>> with ThreadPoolExecutor(2) as pool:
     ...     list(pool.map(survive, (0, 2)))
     [{0: 'at round 0', 2: 'at round 2'}, {0: 'at round 0', 2: 'at round 2'}]

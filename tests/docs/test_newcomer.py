@@ -3,7 +3,6 @@
 import re
 import sys
 import threading
-import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -13,7 +12,7 @@ import torch
 import gossip
 import graphs
 from gossip import Live
-from tests.support import launch, values
+from tests.support import PATIENCE, launch, until, values
 from tests.support.guides import blocks, page, ran
 
 PACKAGE = Path(gossip.__file__).parent
@@ -169,17 +168,15 @@ def test_live_an_exchange_is_the_formula(tmp_path):
 
     def work(rank):
         x = torch.full((1, 2), 2.0 * rank, dtype=torch.float64)
-        live = Live(shown()["HeavyBall"](), x, graphs.path(2), rank, str(tmp_path / "store"), timeout=20)
+        live = Live(shown()["HeavyBall"](), x, graphs.path(2), rank, str(tmp_path / "store"))
         seen = []
         for count in (1, 2):
-            deadline = time.monotonic() + 20
-            while rank == 0 and not live.exchange():  # the last message may still be leaving
-                assert time.monotonic() < deadline
-                time.sleep(0.01)
+            if rank == 0:
+                until(live.exchange)  # the last message may still be leaving
             with live.lock:
-                assert live.lock.wait_for(lambda count=count: live.exchanges + live.answers == count, 20)
+                assert live.lock.wait_for(lambda count=count: live.exchanges + live.answers == count, PATIENCE)
                 seen.append(float(live.x[0, 0]))
-            barrier.wait(20)
+            barrier.wait(PATIENCE)
         live.finish(rounds=0)
         return seen
 

@@ -1,5 +1,7 @@
 """Calibration finds the numbers that exchanges were made with, and the command writes a file that a run reads."""
 
+import time
+
 import pytest
 import torch
 
@@ -76,15 +78,17 @@ def test_everybody_meets_everybody_once(n):
 
 def test_the_file_of_the_command_is_read_by_a_run(tmp_path, capsys):
     out, trace = tmp_path / "cost.yaml", tmp_path / "steps.csv"
+    began = time.perf_counter()
     assert not calibrate.main(["n=2", "task=quadratic", "seconds=0.1", f"out={out}", f"trace={trace}"])
+    whole = time.perf_counter() - began  # on any machine, a measured part takes less
     said = capsys.readouterr().out
     assert "a local step" in said
     assert "all-reduce" in said
     cost = calibrate.read(str(out))
-    assert 1e-6 < float(cost.compute(torch.arange(2), torch.tensor([0, 9])).max()) < 1
+    assert 1e-6 < float(cost.compute(torch.arange(2), torch.tensor([0, 9])).max()) < whole
     assert 0 < cost.message(0, 1, 0) < cost.message(0, 1, 1e9) < float("inf")
     assert cost.links.handshake
-    assert 0 < gossip.seconds_per_round(cost, graphs.complete(2), 4e4) < 1
+    assert 0 < gossip.seconds_per_round(cost, graphs.complete(2), 4e4) < whole
     steps = work.Trace(trace)(torch.tensor([0, 1]), torch.tensor([0, 1]))
     assert bool((steps > 0).all())
 

@@ -6,13 +6,13 @@ import pytest
 import torch
 
 from experiments import doctor
-from tests.support import under_torchrun
+from tests.support import PATIENCE, under_torchrun
 
 
 def examined(broken):
     if broken and os.environ["RANK"] == "1":
         doctor.SGD = lambda params: torch.optim.SGD(params, lr=0.1, maximize=True)
-    print("exit code", doctor.main(["device=cpu", "timeout=100"]))
+    print("exit code", doctor.main(["device=cpu", f"timeout={PATIENCE}"]))
 
 
 def test_a_healthy_cluster_passes(tmp_path):

@@ -114,7 +114,7 @@ def test_five_kills_one_after_the_other(here, tmp_path, monkeypatch):  # noqa: F
                 words, cwd=apart, env=ENV | {"PYTHONPATH": str(ROOT)}, stdout=said, stderr=said, start_new_session=True
             )
         try:
-            until(lambda: process.poll() is not None or at_work(apart / "s", begun), 100)  # noqa: B023
+            until(lambda: process.poll() is not None or at_work(apart / "s", begun))  # noqa: B023
             time.sleep(chance.random())
         finally:
             with contextlib.suppress(ProcessLookupError):

@@ -6,13 +6,12 @@ import re
 import signal
 import subprocess
 import sys
-import time
 from pathlib import Path
 
 import pytest
 
 from experiments.examples import fashion_loop
-from tests.support import outside
+from tests.support import PATIENCE, outside, until
 
 ROOT = fashion_loop.__file__.rpartition("/experiments/")[0]
 
@@ -45,11 +44,9 @@ def test_killed_and_started_again_the_curve_is_that_of_an_unbroken_run(tmp_path)
     killed, unbroken = tmp_path / "killed", tmp_path / "unbroken"
     process = start(killed)
     try:
-        deadline = time.monotonic() + 60
-        while time.monotonic() < deadline and process.poll() is None:
-            if (killed / fashion_loop.CHECKPOINT).exists() and len(curve(killed)) > 2:
-                break
-            time.sleep(0.01)
+        until(
+            lambda: process.poll() is not None or (killed / fashion_loop.CHECKPOINT).exists() and len(curve(killed)) > 2
+        )
         assert process.poll() is None, killed.with_suffix(".txt").read_text()
     finally:
         workers = Path(f"/proc/{process.pid}/task/{process.pid}/children").read_text().split()
@@ -59,7 +56,7 @@ def test_killed_and_started_again_the_curve_is_that_of_an_unbroken_run(tmp_path)
     assert len(curve(killed)) < 17
     for out in (killed, unbroken):
         process = start(out)
-        assert process.wait(100) == 0, out.with_suffix(".txt").read_text()
+        assert process.wait(PATIENCE) == 0, out.with_suffix(".txt").read_text()
     begun = re.findall(r"begins at step (\d+) of 50", killed.with_suffix(".txt").read_text())
     assert len(begun) == 2
     assert 6 <= int(begun[1]) < 50

@@ -253,5 +253,5 @@ def _planned(rank, transport, send):
 
 
 def test_processes_agree_on_a_plan_whose_choices_wrap_takes():
-    first, second = launch.run_processes(_planned, (), 2, timeout=120)
+    first, second = launch.run_processes(_planned, (), 2)
     assert first == second

@@ -15,7 +15,7 @@ import gossip
 import graphs
 from gossip import consensus, consensus_distance, simulate
 from gossip.faults import Kill
-from tests.support import slow_unless
+from tests.support import PATIENCE, slow_unless
 
 RING = graphs.ring(16)
 
@@ -484,7 +484,7 @@ def start(**options):
 runs = start(), start(clock=gossip.Asynchronous()), start(overlap=True)
 print([next(run).round for run in runs], torch.is_grad_enabled())
 """
-    ended = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=200)
+    ended = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=PATIENCE)
     assert (ended.stdout, ended.stderr) == ("[1, 1, 1] True\n", "")
 
 

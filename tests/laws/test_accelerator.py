@@ -117,7 +117,7 @@ NEEDED = (
 def reads_of_a_step(rank, size, store):
     """How many numbers the host reads in the step of a wrapped optimizer, by algorithm."""
     os.environ["GOSSIP_KERNELS"] = "0"  # an accelerator runs the torch code
-    transport, made = gossip.connect(rank, size, store, timeout=20), [0] * len(NEEDED)
+    transport, made = gossip.connect(rank, size, store), [0] * len(NEEDED)
     for number, (algorithm, options, _) in enumerate(NEEDED):
         model = mlp(6, 3)
         optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)

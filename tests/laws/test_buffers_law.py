@@ -79,7 +79,7 @@ def wrapped(rank, size, store):
 @pytest.fixture(scope="module")
 def real(tmp_path_factory):
     folder = tmp_path_factory.mktemp("buffers")
-    return made_once(tmp_path_factory, "buffers", lambda: values(launch(wrapped, N, folder, timeout=120)))
+    return made_once(tmp_path_factory, "buffers", lambda: values(launch(wrapped, N, folder)))
 
 
 @pytest.mark.parametrize("name", CASES)

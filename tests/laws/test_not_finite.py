@@ -68,7 +68,7 @@ def test_rows_of_any_shape_are_named_and_counted(shape):
 
 
 def wrapped(rank, size, store, large):
-    transport = gossip.connect(rank, size, store, timeout=20)
+    transport = gossip.connect(rank, size, store)
     model = torch.nn.Linear(3, 400_000 if large else 2)
     optimizer = gossip.wrap(SGD(model.parameters(), lr=0.1), gossip.DPSGD(), graphs.ring(size), transport=transport)
     before = model.weight.detach().clone()

@@ -180,6 +180,6 @@ def train_wrapped(rank, size, store):
 
 
 def test_wrap_pools_saves_and_exports_the_statistics_of_the_trainers(tmp_path):
-    trains, found = zip(*values(launch(train_wrapped, 3, tmp_path, timeout=120)))
+    trains, found = zip(*values(launch(train_wrapped, 3, tmp_path)))
     wanted = pool([rank for rank in range(3) if trains[rank]], by_samples=True)
     torch.testing.assert_close(found, ([wanted] * 3,) * 3)

@@ -9,7 +9,6 @@ import dataclasses
 import logging
 import logging.handlers
 import math
-import time
 from functools import partial
 
 import pytest
@@ -22,7 +21,7 @@ from experiments.runners.building import build
 from experiments.runners.trainer import train
 from gossip.wrapping.progress import FollowingScheduler, repeat_batches
 from tests.docs.tables_algorithms import ALGORITHMS, asynchronous, live, made
-from tests.support import launch, values
+from tests.support import PATIENCE, launch, until, values
 from tests.support.configs import config
 from tests.support.variants import adaptive
 
@@ -134,16 +133,14 @@ def live_run(transport, due, algorithm, reweight=False, ordinary=False):
     scheduler = CosineAnnealingLR(optimizer, STEPS)
     scheduler = scheduler if ordinary else optimizer.follow(scheduler)
     for _ in range(STEPS) if ordinary else optimizer.until(STEPS):
-        deadline = time.monotonic() + 60
-        while due[rank] > due.min() and time.monotonic() < deadline:
-            time.sleep(0.001)
+        until(lambda: due[rank] <= due.min())
         x.grad = x.detach() - B[rank]
         optimizer.step()
         scheduler.step()
         if optimizer.steps > 1 and due.min() > 4:  # all have stepped, and so they answer
             with optimizer.live.lock:
                 assert optimizer.live.lock.wait_for(
-                    lambda: not any(e.pending for e in optimizer.live.edges.values()), 60
+                    lambda: not any(e.pending for e in optimizer.live.edges.values()), PATIENCE
                 )
         due[rank] += SECONDS[rank]
     due[rank] = math.inf

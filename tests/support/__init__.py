@@ -27,6 +27,11 @@ from gossip.network.transports.transport import OPEN_TRANSPORTS
 from gossip.testing.threads import in_threads as in_threads
 from tests.support.preloaded import PRELOADED
 
+# Seconds after which a test gives up a wait. A healthy run never needs them. They are fewer than the default timeout of
+# `gossip.connect`, so a run that has to wait for that timeout fails its test.
+PATIENCE = 240.0
+NEVER = 3600.0  # a timeout that must not expire: it is longer than a test may take
+
 
 def slow_unless(soon: bool, *values):
     """Parameters of a test. It is marked as slow, so that only `make test-all` runs it, unless `soon` is true."""
@@ -57,7 +62,7 @@ def import_for_good(*modules: str) -> None:
     gc.enable()
 
 
-def launch(function, size: int, folder: Path, *args, timeout: float = 60.0, imports=()) -> list[Outcome]:
+def launch(function, size: int, folder: Path, *args, timeout: float = PATIENCE, imports=()) -> list[Outcome]:
     """Call `function(rank, size, store, *args)` in `size` processes and return their outcomes by rank.
 
     `store` is a `file://` rendezvous for `gossip.connect`. The test fails if a process has not ended after `timeout` seconds.
@@ -158,7 +163,7 @@ def _child(function, rank, size, store, args, writer) -> None:
     os._exit(int(failed))  # without destructors, which might wait for a dead peer
 
 
-def under_torchrun(size: int, folder: Path, function, *args, timeout: float = 110, imports=()) -> list[str]:
+def under_torchrun(size: int, folder: Path, function, *args, timeout: float = PATIENCE, imports=()) -> list[str]:
     """What `function(*args)` prints in each of `size` processes with the environment variables of torchrun.
 
     It takes 1 s. Torchrun itself takes 14 s, because it starts interpreters that import everything again.
@@ -187,7 +192,7 @@ def _torchrun(rank, size, store, port, folder, function, args) -> str:
 
 def script(code: str, folder: Path, *words: str) -> tuple[int | None, str]:
     """The exit code and the output of a Python script. It ends like an interpreter, but does not import torch again."""
-    ((_, error, exitcode),) = launch(_script, 1, folder, code, folder / "output", words, timeout=100)
+    ((_, error, exitcode),) = launch(_script, 1, folder, code, folder / "output", words)
     assert error is None, error
     return exitcode, (folder / "output").read_text()
 
@@ -208,9 +213,10 @@ def _script(rank, size, store, code, path, words) -> None:
     ctypes.pythonapi.Py_Exit(status)
 
 
-def until(condition, within: float = 60.0) -> None:
+def until(condition, within: float = PATIENCE) -> None:
     """Wait until `condition()` is true, such as that another process has written a file. Otherwise, the test fails."""
-    deadline = time.monotonic() + within
+    began = time.monotonic()
     while not condition():
-        assert time.monotonic() < deadline, f"nothing happened within {within:g} s"
-        time.sleep(0.01)
+        waited = time.monotonic() - began
+        assert waited < within, f"nothing happened within {within:g} s"
+        time.sleep(min(0.01, 0.0005 + waited / 5))

@@ -21,7 +21,7 @@ import gossip
 import graphs
 from gossip.membership import member, store
 from gossip.network.transports.transport import Transport
-from tests.support import until
+from tests.support import PATIENCE, until
 from tests.support.preloaded import PRELOADED
 
 # With the default momentum of 0.9, DiLoCo coasts far beyond the optimum in the last steps, which have no gradients.
@@ -190,7 +190,7 @@ class Worker:
 
     def wait(self):
         """The exit code."""
-        self.process.join(120)
+        self.process.join(PATIENCE)
         assert self.process.exitcode is not None, f"{self.path} did not end"
         return self.process.exitcode
 
@@ -218,7 +218,7 @@ class StoreProcess(contextlib.AbstractContextManager):
             target=_serve, args=(f"{self.address}:{self.port}", self._enter, writer), daemon=True
         )
         self.process.start()
-        assert reader.poll(120), "the store did not start"
+        assert reader.poll(PATIENCE), "the store did not start"
         self.port = reader.recv()
         self.url = f"tcp://{self.address}:{self.port}"
 
@@ -243,7 +243,7 @@ class StoreProcess(contextlib.AbstractContextManager):
 
     def kill(self):
         self.process.kill()
-        self.process.join(10)
+        self.process.join(PATIENCE)
 
     def __exit__(self, *error):
         self.kill()
@@ -292,7 +292,7 @@ class Cluster(contextlib.AbstractContextManager):
 
     def until(self, condition):
         """Wait for a condition, while no worker fails."""
-        deadline = time.monotonic() + 120
+        deadline = time.monotonic() + PATIENCE
         while not condition():
             for rank, worker in list(self.workers.items()):
                 if worker.process.exitcode:
@@ -328,7 +328,7 @@ class Cluster(contextlib.AbstractContextManager):
     def __exit__(self, *error):
         for worker in self.started:
             worker.process.kill()
-            worker.process.join(10)
+            worker.process.join(PATIENCE)
         self.server.kill()
 
 
@@ -344,7 +344,7 @@ def running(command, output: Path, **variables):
     finally:
         process.terminate()
         try:
-            process.wait(60)
+            process.wait(PATIENCE)
         finally:
             with contextlib.suppress(ProcessLookupError):
                 os.killpg(process.pid, signal.SIGKILL)

@@ -154,7 +154,7 @@ def all_cases(
 
 
 def in_a_process(rank, size, store, cases, blocks, resume, write):
-    transport = gossip.connect(rank, size, store, timeout=30)
+    transport = gossip.connect(rank, size, store)
     results = all_cases(cases, Placement(blocks, rank), transport, resume, write)
     gossip.disconnect()
     return results

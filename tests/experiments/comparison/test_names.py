@@ -14,6 +14,7 @@ from experiments.comparison.names import read_names
 from experiments.comparison.page import page
 from tests.experiments.comparison.test_columns import ACCURACY, read_cells, read_data, setting, write_skews
 from tests.experiments.comparison.test_compare import write
+from tests.support import PATIENCE
 
 NAMES = {"diffusion": "D²", "tracking": "Gradient tracking", "dpsgd": "D-PSGD", "partition.alpha": "α"}
 NAMES |= {"algorithm": "Method", "eval/accuracy": "Top-1/test"}
@@ -144,5 +145,5 @@ def test_the_tables_compile_and_fit_into_a_column(skews, tmp_path):
     preamble = r"\documentclass[twocolumn]{article}\usepackage{booktabs}\setlength{\textwidth}{6.75in}"
     (tmp_path / "paper.tex").write_text(f"{preamble}\\begin{{document}}\n{body}\\end{{document}}", encoding="utf-8")
     words = ["pdflatex", "-interaction=nonstopmode", "-halt-on-error", "paper.tex"]
-    log = subprocess.run(words, cwd=tmp_path, capture_output=True, timeout=200, check=True).stdout
+    log = subprocess.run(words, cwd=tmp_path, capture_output=True, timeout=PATIENCE, check=True).stdout
     assert not re.findall(rb"Overfull.*", log)

@@ -17,6 +17,7 @@ from experiments.comparison.page import page
 from experiments.data import picture
 from experiments.record import graph, workers, writing
 from experiments.record.graph import average_weights
+from tests.support import PATIENCE
 
 EVIL = "</script><script>alert(1)</script><img src=x onerror=alert(2)><b>bold</b>"
 
@@ -64,7 +65,7 @@ def open_in_browser(made: str, tmp_path) -> str:
     flags += [f"--disable-{part}" for part in ("gpu", "quic", "background-networking", "component-update", "sync")]
     if hasattr(os, "geteuid") and os.geteuid() == 0:
         flags.append("--no-sandbox")
-    return subprocess.check_output(["chromium", *flags, file.as_uri()], encoding="utf-8", timeout=200)
+    return subprocess.check_output(["chromium", *flags, file.as_uri()], encoding="utf-8", timeout=PATIENCE)
 
 
 @pytest.mark.slow

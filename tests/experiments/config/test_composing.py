@@ -12,6 +12,7 @@ from omegaconf import OmegaConf, open_dict
 
 from experiments.config.composing import Composer
 from experiments.train import CONF
+from tests.support import PATIENCE
 
 
 @pytest.fixture(scope="module")
@@ -49,4 +50,4 @@ def test_values_need_no_composing(loaders, monkeypatch):
 
 def test_the_words_of_the_command_are_read_without_torch():
     program = "import sys, experiments.train; sys.exit('torch' in sys.modules)"
-    assert subprocess.run([sys.executable, "-c", program], timeout=60).returncode == 0
+    assert subprocess.run([sys.executable, "-c", program], timeout=PATIENCE).returncode == 0

@@ -14,9 +14,10 @@ import pytest
 from experiments.jobs import job
 from experiments.record import lock, records, writing
 from tests.experiments.test_cli import ENV, ROOT, SMALL
+from tests.support import PATIENCE
 
 HOLDER = "import sys, time; from pathlib import Path; from experiments.record import lock\n"
-HOLDER += "with lock.hold(Path(sys.argv[1])): print('held', flush=True); time.sleep(60)"
+HOLDER += "with lock.hold(Path(sys.argv[1])): print('held', flush=True); time.sleep(3600)"
 
 
 @pytest.fixture
@@ -41,7 +42,7 @@ def test_the_holder_is_named_and_a_broken_lock_is_taken_over(holder, tmp_path, c
         writing.Writer(tmp_path / "a", {})
     assert set(contents(tmp_path / "a")) == {lock.LOCK}
     holder.send_signal(signal.SIGKILL)
-    holder.wait(10)
+    holder.wait(PATIENCE)
     with writing.Writer(tmp_path / "a", {}):
         assert f"was in use by process {holder.pid}" in capsys.readouterr().err
     assert set(contents(tmp_path / "a")) == {records.METRICS, records.RUN}

@@ -23,7 +23,7 @@ from gossip import checkpoint
 from gossip.checkpoint.transfer import to_plain_types
 from gossip.oracle.buffers import buffers_of
 from tests.experiments.runners.test_buffers import PROBLEM
-from tests.support import configs, until
+from tests.support import PATIENCE, configs, until
 
 LIVE = ("algorithm=adpsgd", "launch=workers", "task=quadratic", "rounds=10", "evaluate_every=1")
 COUNTS = ("exchanges", "answers", "busy", "seconds waited", "seconds per exchange")
@@ -47,7 +47,7 @@ class Run:
 
     def emit(self, row):
         self.evaluated.set()
-        assert self.recording.wait(60)
+        assert self.recording.wait(PATIENCE)
         self.emitted.append(row)
 
     def join(self, worker):
@@ -56,7 +56,7 @@ class Run:
         return link
 
     def rows(self):
-        self.result.result(60)
+        self.result.result(PATIENCE)
         return [row for row in self.emitted if "event" not in row]
 
     def events(self):
@@ -66,7 +66,7 @@ class Run:
 @pytest.fixture
 def start(tmp_path):
     with contextlib.ExitStack() as stack:
-        yield lambda n, timeout=60: Run(stack, tmp_path, n, timeout)
+        yield lambda n, timeout=PATIENCE: Run(stack, tmp_path, n, timeout)
 
 
 def send(link, rounds, value=0.0):
@@ -88,7 +88,7 @@ def test_workers_save_and_finish_while_an_evaluation_takes_its_time(start, tmp_p
         send(fast, [round], round)
     send(slow, [0])
     send(slow, list(range(1, 10)), 1)  # all these passed during one of its steps
-    assert run.evaluated.wait(60)
+    assert run.evaluated.wait(PATIENCE)
     table = {"version": checkpoint.VERSION, "leaves": {"x": torch.arange(700_000.0)[None]}}  # of several blocks
     slow.send_checkpoint(to_plain_types(table))
     slow.await_confirmation()
@@ -136,7 +136,7 @@ def test_closed_silent_and_absent_workers_are_lost_and_an_idle_one_is_not(start)
 
 def test_a_worker_of_another_run_is_turned_away(start):
     run = start(2)
-    stranger = Uplink(run.coordinator.address._replace(token=bytes(16)), 1, 0, 60)
+    stranger = Uplink(run.coordinator.address._replace(token=bytes(16)), 1, 0, PATIENCE)
     with contextlib.closing(stranger), pytest.raises(WorkerError, match="connection to rank 0 is lost"):
         stranger.await_checkpoint()
     finish(run.join(0), run.join(1))
@@ -177,7 +177,7 @@ def test_after_sigterm_a_worker_saves_even_if_its_neighbour_is_stuck_in_a_step(s
 
     def stuck_gradient(*args):
         stuck.set()
-        assert released.wait(60)
+        assert released.wait(PATIENCE)
         return gradient(*args)
 
     monkeypatch.setattr(setups[1].task, "gradient", stuck_gradient)
@@ -187,12 +187,12 @@ def test_after_sigterm_a_worker_saves_even_if_its_neighbour_is_stuck_in_a_step(s
             pool.submit(live.train_worker, config, setups[i], i, links[i], str(tmp_path / "store")) for i in range(2)
         ]
         try:
-            assert stuck.wait(60)
+            assert stuck.wait(PATIENCE)
             links[0].request_stop()
-            until((tmp_path / "live-0.pt").exists, 30)
+            until((tmp_path / "live-0.pt").exists)
         finally:
             released.set()
-    assert all(isinstance(each.exception(60), Preempted) for each in (*workers, run.result))
+    assert all(isinstance(each.exception(PATIENCE), Preempted) for each in (*workers, run.result))
     assert checkpoint.read(tmp_path / "live-1.pt")["steps"] == 1
 
 

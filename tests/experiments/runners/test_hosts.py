@@ -11,7 +11,7 @@ import gossip
 from experiments import train
 from experiments.record import records
 from tests import netlab
-from tests.support import configs, under_torchrun
+from tests.support import PATIENCE, configs, under_torchrun
 
 N = 4
 OPTIONS = (
@@ -30,7 +30,7 @@ def hosts():
         yield hosts
 
 
-def torchrun(hosts, port, *words, timeout=110):
+def torchrun(hosts, port, *words, timeout=PATIENCE):
     """What each host's torchrun printed."""
     return netlab.outputs(
         [
@@ -73,7 +73,7 @@ def test_the_script_of_the_readme(hosts):
 
 def connects(interface):
     os.environ["GLOO_SOCKET_IFNAME"] = interface
-    gossip.connect(timeout=20)
+    gossip.connect()
 
 
 def test_an_interface_that_does_not_exist_is_told_with_the_remedy(tmp_path):

@@ -14,7 +14,7 @@ from experiments import train
 from experiments.record import records
 from gossip import checkpoint
 from tests import netlab
-from tests.support import until
+from tests.support import PATIENCE, until
 from tests.support.preloaded import PRELOADED
 
 WORDS = ("algorithm=adpsgd", "launch=workers", "task=quadratic", "task.spread=0.1", "track=off", "progress=false")
@@ -69,7 +69,7 @@ def on_loopback(launcher, folder, *words):
 
 def exit_codes(ranks):
     for process in ranks:
-        process.join(200)
+        process.join(PATIENCE)
     return [process.exitcode for process in ranks]
 
 
@@ -147,7 +147,7 @@ def on_hosts(hosts, folder, *words, torchrun=False):
             process.terminate()  # torchrun passes it on
         for process in processes:
             with contextlib.suppress(subprocess.TimeoutExpired):
-                process.wait(40)
+                process.wait(PATIENCE)
             process.kill()
             process.wait()
 
@@ -160,7 +160,7 @@ def test_a_slow_host_delays_nobody_and_torchrun_saves_and_resumes(hosts, tmp_pat
         for agent in agents:
             agent.terminate()
         for agent in agents:
-            agent.wait(60)
+            agent.wait(PATIENCE)
     assert records.read(folder).status["status"] == "interrupted", (tmp_path / "0.out").read_text()
     rounds = sum(saved_steps(folder, 3)) // 30 * 10 + 50
     with on_hosts(hosts, tmp_path, *words, f"rounds={rounds}", f"resume={folder}", torchrun=True) as agents:
@@ -181,7 +181,7 @@ def test_a_host_whose_cable_is_pulled(hosts, tmp_path, lost):
     ) as ranks:
         until(lambda: recorded_rounds(folder) > 5 or ranks[0].poll() is not None, 280)
         subprocess.run(["ip", "-n", hosts[lost], "link", "set", "eth0", "down"], check=True)
-        codes = [rank.wait(200) for rank in ranks]
+        codes = [rank.wait(PATIENCE) for rank in ranks]
     cut_off = [2] if lost else [1, 2]
     assert codes == [int(rank in cut_off) for rank in range(3)], (tmp_path / "0.out").read_text()
     record = records.read(folder)

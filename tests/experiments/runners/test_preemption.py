@@ -10,14 +10,13 @@ import torch
 from experiments import train
 from experiments.record import records
 from gossip import checkpoint
-from tests.support import slow_unless, until
+from tests.support import PATIENCE, slow_unless, until
 from tests.support.configs import config
 from tests.support.elastic import running
 
 WORDS = ["task=quadratic", "n=3", "track=off", "progress=false", "evaluate_every=1000000", "dtype=float64"]
 
 
-@pytest.mark.timeout(300)
 @pytest.mark.parametrize(
     "launch",
     [
@@ -33,7 +32,7 @@ def test_the_command_saves_on_sigterm(launch, tmp_path):
             lambda: (folder / records.METRICS).exists() and (folder / records.METRICS).read_text().count("\n") > 1, 250
         )
         os.killpg(process.pid, signal.SIGTERM)
-        assert process.wait(100) == 143, (tmp_path / "output").read_text()
+        assert process.wait(PATIENCE) == 143, (tmp_path / "output").read_text()
     assert records.read(folder).status["status"] == "interrupted"
     if "live" in launch:
         assert sum(checkpoint.read(folder / f"live-{worker}.pt")["steps"] for worker in range(3)) > 0

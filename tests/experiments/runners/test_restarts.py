@@ -12,7 +12,7 @@ import pytest
 from experiments import examples, train
 from experiments.config import restarts
 from experiments.record import records, tracking
-from tests.support import configs, until
+from tests.support import PATIENCE, configs, until
 from tests.support.elastic import running, torchrun
 
 OPTIONS = ("task=quadratic", "n=2", "dtype=float64", "optimizer=momentum", "optimizer.lr=0.001", "progress=false")
@@ -122,7 +122,7 @@ def test_a_host_under_torchrun_returns_and_a_slurm_task_requeues_itself(tmp_path
     slurm = {"PATH": f"{tmp_path}:{os.environ['PATH']}", "SLURM_ARRAY_JOB_ID": "7", "SLURM_ARRAY_TASK_ID": "1"}
     script = Path(examples.__file__).with_name("elastic.sbatch")
     with running([sys.executable, "-m", "experiments.console", "store", "127.0.0.1:0"], tmp_path / "store") as store:
-        until(lambda: "tcp://" in (tmp_path / "store").read_text(), 200)
+        until(lambda: "tcp://" in (tmp_path / "store").read_text())
         words = ["--store", (tmp_path / "store").read_text().split()[-1], "--workers=2", "--steps=10000000"]
         with (
             torchrun(1, ["-m", "experiments.examples.elastic_loop", "--host=0", *words], tmp_path / "host"),
@@ -134,6 +134,6 @@ def test_a_host_under_torchrun_returns_and_a_slurm_task_requeues_itself(tmp_path
             assert int(starts("host")[1][1]) > 0
             task.terminate()
             until(lambda: "worker 1 left at step" in (tmp_path / "host").read_text())
-            task.wait(60)
+            task.wait(PATIENCE)
             assert "scontrol requeue 7_1" in (tmp_path / "task").read_text()
     assert store.returncode == 0

@@ -66,7 +66,7 @@ def test_the_asynchronous_clock_conserves_the_mean():
 
 
 def _wrapped(rank, size, store, folder):
-    transport, half = gossip.connect(rank, size, store, timeout=60), gossip.DPSGD(message_dtype="bfloat16")
+    transport, half = gossip.connect(rank, size, store), gossip.DPSGD(message_dtype="bfloat16")
     for algorithm, options in (
         (half, {"overlap": True}),
         (half, {"buckets": 2}),
@@ -94,4 +94,4 @@ def _wrapped(rank, size, store, folder):
 
 
 def test_wrapped_workers_send_and_resume(tmp_path):
-    values(launch(_wrapped, 3, tmp_path, tmp_path, timeout=150))
+    values(launch(_wrapped, 3, tmp_path, tmp_path))

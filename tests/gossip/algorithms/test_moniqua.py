@@ -207,7 +207,7 @@ def test_models_that_drift_apart_stop_the_run_in_the_round_in_which_they_do():
 
 
 def _misread(rank, size, store):
-    transport = gossip.connect(rank, size, store, timeout=20)
+    transport = gossip.connect(rank, size, store)
     net = Network(graphs.as_schedule(graphs.ring(4)), gossip.Placement(((0, 1), (2, 3)), rank), transport)
     x = torch.zeros(2, 5)
     x[:, 3] = 1.2 * rank

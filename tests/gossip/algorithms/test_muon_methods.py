@@ -213,13 +213,13 @@ def test_the_command_runs_and_resumes_the_late_allreduce(tmp_path):
 
 def _late_loop(rank, size, store):
     algorithm = CompressedAllReduce(compressor=Grid())
-    return loop(gossip.connect(rank, size, store, timeout=60), algorithm, muon(gossip.BatchedMuon, 0.8))
+    return loop(gossip.connect(rank, size, store), algorithm, muon(gossip.BatchedMuon, 0.8))
 
 
 @pytest.mark.slow
 def test_processes_that_relay_in_the_background_have_the_plain_loop_s_models(tmp_path):
     expected, finished = plain_allreduce(muon(gossip.BatchedMuon, 0.8), to_grid, True)
-    found = torch.stack(values(launch(_late_loop, N, tmp_path, timeout=110)), 1)
+    found = torch.stack(values(launch(_late_loop, N, tmp_path)), 1)
     same(found, torch.cat([expected, finished.expand(1, N, -1)]))
     same(commanded(tmp_path / "run", *LATE, "launch=workers")[1:], expected)
 

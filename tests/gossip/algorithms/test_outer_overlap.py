@@ -3,7 +3,6 @@
 import copy
 import os
 import signal
-import time
 from functools import partial
 
 import numpy as np
@@ -18,7 +17,7 @@ from experiments.runners.building import build
 from gossip import DiLoCo, NearestRounding, SparseLoCo, TopK
 from gossip.clocks.rounds import Rounds
 from gossip.state import tree
-from tests.support import in_threads, launch, slow_unless
+from tests.support import in_threads, launch, slow_unless, until
 from tests.support.configs import config
 from tests.support.placed import Problem, sgd
 
@@ -44,13 +43,6 @@ def gradient(x, workers, step):
 def simulated(algorithm, rounds, dtype=torch.float64, **options):
     *_, last = gossip.simulate(gradient, algorithm, RING, rounds, x0=torch.zeros(D, dtype=dtype), **options)
     return last
-
-
-def wait_until(condition):
-    deadline = time.monotonic() + 30
-    while not condition():
-        assert time.monotonic() < deadline, "a hop has not left during the local steps"
-        time.sleep(0.002)
 
 
 @pytest.mark.parametrize("name", METHODS)
@@ -108,7 +100,7 @@ def test_all_hops_leave_before_the_step_and_change_neither_state_nor_meter(name,
         for k in range(4):
             rounds.send()
             if handed is not None:
-                wait_until(lambda k=k: transport.handed == handed[transport.rank][k])
+                until(lambda k=k: transport.handed == handed[transport.rank][k])
             saved = [*tree.leaves(rounds.state).values(), *net.in_flight, net.meter.bits]
             ends.append([part.tolist() for part in saved])
             rounds.step(lambda x: gradient(x, net.workers, 0))
@@ -123,7 +115,7 @@ def test_all_hops_leave_before_the_step_and_change_neither_state_nor_meter(name,
 
 def _wrapped(rank, size, store, folder, surviving):
     """For each method: the weights and bits at the end of a whole run, and of two that were resumed in mid-flight."""
-    transport, results = gossip.connect(rank, size, store, timeout=60), {}
+    transport, results = gossip.connect(rank, size, store), {}
 
     def start(algorithm, **options):
         weight = torch.nn.Parameter(torch.zeros(D, dtype=torch.float64))
@@ -145,7 +137,7 @@ def _wrapped(rank, size, store, folder, surviving):
         of_a_round, before = transport.messages - before, transport.messages
         assert of_a_round > 0
         train_to(5, weight, optimizer)
-        wait_until(lambda sent=before + of_a_round: transport.messages == sent)  # in place of a forward pass
+        until(lambda sent=before + of_a_round: transport.messages == sent)  # in place of a forward pass
         gossip.save(folder / "run.pt", optimizer)
         state = copy.deepcopy(optimizer.state_dict())
         ends = [train_to(8, weight, optimizer)]
@@ -168,7 +160,7 @@ def _wrapped(rank, size, store, folder, surviving):
 
 @pytest.mark.parametrize("surviving", ["4 bits", slow_unless(False, "int8"), slow_unless(False, "sparse, ring")])
 def test_under_wrap_all_hops_leave_between_steps_and_runs_resume_and_survive(tmp_path, surviving):
-    *outcomes, killed = launch(_wrapped, N, tmp_path, tmp_path, surviving, timeout=180)
+    *outcomes, killed = launch(_wrapped, N, tmp_path, tmp_path, surviving)
     assert ([outcome.error for outcome in outcomes], killed.exitcode) == ([None] * (N - 1), -signal.SIGKILL)
     for name, (algorithm, _) in METHODS.items():
         expected = simulated(algorithm, 4, local_steps=2, overlap=1)

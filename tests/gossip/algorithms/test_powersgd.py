@@ -71,7 +71,7 @@ class Started(PowerSGD):
 
 
 def both(worker, size, store):
-    transport, results = gossip.connect(worker, size, store, timeout=60), []
+    transport, results = gossip.connect(worker, size, store), []
     for rank in RANKS:
         module = model()
         optimizer = gossip.wrap(
@@ -83,7 +83,7 @@ def both(worker, size, store):
 
 
 def test_the_models_are_those_of_torchs_hook(tmp_path):
-    first, second = values(launch(both, N, tmp_path, timeout=120))
+    first, second = values(launch(both, N, tmp_path))
     for (own, hooked), (other, _) in zip(first, second):
         torch.testing.assert_close(own, hooked, rtol=0, atol=1e-10)
         assert torch.equal(own, other)

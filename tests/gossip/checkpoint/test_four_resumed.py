@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from tests.support import four_loops, until
+from tests.support import PATIENCE, four_loops, until
 
 ROOT, SIZE = Path(four_loops.__file__).parents[2], 4
 
@@ -37,19 +37,18 @@ def ends(folder: Path) -> list[dict[str, list[torch.Tensor]]]:
     """The parameters of each worker's four models."""
     process = start(folder)
     try:
-        assert process.wait(timeout=200) == 0, (folder / "said.txt").read_text()
+        assert process.wait(timeout=PATIENCE) == 0, (folder / "said.txt").read_text()
     finally:
         kill(process)
     return [torch.load(folder / f"end-{rank}.pt") for rank in range(SIZE)]
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(600)
 def test_killed_and_started_again_four_algorithms_end_as_if_nothing_had_happened(tmp_path):
     killed, steps = tmp_path / "killed", tmp_path / "killed" / "steps"
     process = start(killed)
     try:
-        until(lambda: process.poll() is not None or (steps.exists() and int(steps.read_text() or 0) > 9), within=200)
+        until(lambda: process.poll() is not None or (steps.exists() and int(steps.read_text() or 0) > 9))
         assert process.poll() is None, (killed / "said.txt").read_text()
     finally:
         kill(process)

@@ -72,7 +72,7 @@ def _saves_around_a_loss(rank, size, store, folder, kind):
 
 @pytest.mark.parametrize("kind", KINDS)
 def test_every_way_before_and_after_a_death_in_a_background_save(kind, tmp_path):
-    dead, *survivors = launch(_saves_around_a_loss, 3, tmp_path, tmp_path, kind, timeout=150)
+    dead, *survivors = launch(_saves_around_a_loss, 3, tmp_path, tmp_path, kind)
     assert dead.exitcode == -signal.SIGKILL, dead.error
     values(survivors)
     assert checkpoint.read(tmp_path / "last.pt")["n"] == 2
@@ -94,7 +94,7 @@ def _loses_a_rank(rank, size, store, folder):
 
 
 def test_a_plain_run_notices_a_death_in_a_background_save_without_the_timeout(tmp_path):
-    first, dead, last = launch(_loses_a_rank, 3, tmp_path, tmp_path, timeout=150)
+    first, dead, last = launch(_loses_a_rank, 3, tmp_path, tmp_path)
     assert dead.exitcode == -signal.SIGKILL
     values([first, last])
 

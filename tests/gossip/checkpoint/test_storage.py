@@ -17,7 +17,7 @@ from gossip import checkpoint
 from gossip.checkpoint import lazy, storage, transfer
 from gossip.checkpoint.schema import compute_seal
 from tests.gossip.checkpoint.test_worker_state import INPUTS, Layers, train
-from tests.support import launch, values
+from tests.support import PATIENCE, launch, values
 
 WAYS = {"single": {}, "sharded": {"sharded": True}, "background": {"sharded": True, "background": True}}
 CHOCO = gossip.Choco(compressor=gossip.TopK(0.3), gamma=0.3)
@@ -66,7 +66,7 @@ def _training_continues_while_a_thread_writes(transport, folder):
     train(model, optimizer)
     saved, trained, write = compute_seal(optimizer.state_dict()), threading.Event(), storage.write
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(storage, "write", lambda *args: trained.wait(60) and write(*args))
+        patch.setattr(storage, "write", lambda *args: trained.wait(PATIENCE) and write(*args))
         pending = gossip.save(path, optimizer, **WAYS["background"])
         train(model, optimizer)
         assert not pending.done()
@@ -114,7 +114,7 @@ def _dcp_keeps_the_workers_apart(transport, folder):
 def _at_each_rank(rank, size, store, check, folder):
     lazy.CHUNK = transfer.CHUNK = 1000  # so that tensors and rows cross the borders of chunks
     torch.manual_seed(rank)
-    check(gossip.connect(rank, size, store, timeout=60), folder)
+    check(gossip.connect(rank, size, store), folder)
     if rank == 0:
         gc.collect()  # of a transport that the others still have
     gossip.disconnect()
@@ -130,7 +130,7 @@ def _at_each_rank(rank, size, store, check, folder):
     ],
 )
 def test_three_workers(check, tmp_path):
-    values(launch(_at_each_rank, 3, tmp_path, check, tmp_path, timeout=150))
+    values(launch(_at_each_rank, 3, tmp_path, check, tmp_path))
 
 
 def _two_workers_of_two_shards(transport, folder):
@@ -171,7 +171,7 @@ def _two_workers_of_two_shards(transport, folder):
 
 
 def test_fsdp2_workers_share_one_checkpoint(tmp_path):
-    values(launch(_at_each_rank, 4, tmp_path, _two_workers_of_two_shards, tmp_path, timeout=150))
+    values(launch(_at_each_rank, 4, tmp_path, _two_workers_of_two_shards, tmp_path))
 
 
 @pytest.mark.parametrize("way", WAYS)
@@ -225,7 +225,7 @@ def test_a_file_is_written_and_read_in_chunks(tmp_path, monkeypatch):
 
 
 def _dies_in_a_save(rank, size, store, path):
-    transport = gossip.connect(rank, size, store, timeout=60)
+    transport = gossip.connect(rank, size, store)
     model, optimizer = start(transport, gossip.DPSGD(), on_loss="continue")
     train(model, optimizer)
     if rank == 2:
@@ -236,7 +236,7 @@ def _dies_in_a_save(rank, size, store, path):
 
 
 def test_the_others_save_again_if_a_worker_dies_in_the_middle_of_the_file(tmp_path):
-    *survivors, dead = launch(_dies_in_a_save, 3, tmp_path, tmp_path / "run.pt", timeout=150)
+    *survivors, dead = launch(_dies_in_a_save, 3, tmp_path, tmp_path / "run.pt")
     values(survivors)
     assert dead.exitcode == 9
     assert [worker["extra"]["rank"] for worker in checkpoint.read(tmp_path / "run.pt")["workers"]] == [0, 1]

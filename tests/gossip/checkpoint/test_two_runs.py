@@ -12,6 +12,7 @@ import gossip
 import graphs
 from gossip import checkpoint
 from gossip.checkpoint import draft
+from tests.support import PATIENCE
 
 OPERATIONS = ("fsync", "replace", "link", "unlink")
 
@@ -78,7 +79,7 @@ def test_a_whole_save_at_any_moment_of_another(tmp_path, monkeypatch, system, fi
 
 @pytest.mark.parametrize("sharded", [False, True])
 def test_simultaneous_saves_all_succeed_and_leave_nothing_over(tmp_path, sharded):
-    path, together = tmp_path / "run.pt", threading.Barrier(3, timeout=60)
+    path, together = tmp_path / "run.pt", threading.Barrier(3, timeout=PATIENCE)
 
     def run(number):
         together.wait()

@@ -584,7 +584,7 @@ def all_cases(placement, transport, folder) -> list[tuple[dict, dict | None]]:
 
 
 def in_a_process(rank, size, store, blocks, folder):
-    transport = gossip.connect(rank, size, store, timeout=30)
+    transport = gossip.connect(rank, size, store)
     with torch.no_grad():
         found = all_cases(Placement(blocks, rank), transport, folder)
     gossip.disconnect()

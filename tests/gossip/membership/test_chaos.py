@@ -12,8 +12,6 @@ from graphs import as_schedule
 from tests import chaos_wrap
 from tests.support import slow_unless
 
-pytestmark = pytest.mark.timeout(300)
-
 
 def _after_recovery(change):
     """Call `change(run)` after each recovery, except the one with which a run starts."""

@@ -28,7 +28,7 @@ def count_ports():
 
 
 def wrap_in_a_row(rank, size, store, options):
-    transport, held = gossip.connect(rank, size, store, timeout=30), []
+    transport, held = gossip.connect(rank, size, store), []
     for _ in range(6):
         train(transport, **options)
         gc.collect()
@@ -49,7 +49,7 @@ def test_wraps_in_a_row_hold_no_more_than_one(tmp_path, options):
 
 
 def end_unlike(rank, size, store, dies):
-    transport = gossip.connect(rank, size, store, timeout=30)
+    transport = gossip.connect(rank, size, store)
     kept = [train(transport, on_loss="continue") for _ in range(2)]
     gossip.average_(kept[1])  # it still works after `finish`
     transport.barrier()
@@ -64,5 +64,5 @@ def end_unlike(rank, size, store, dies):
 
 @pytest.mark.parametrize("dies", [None, 0, 1])
 def test_ranks_end_together_although_each_has_dropped_another_optimizer(tmp_path, dies):
-    outcomes = launch(end_unlike, 2, tmp_path, dies, timeout=25)
+    outcomes = launch(end_unlike, 2, tmp_path, dies)
     assert set(values([outcome for rank, outcome in enumerate(outcomes) if rank != dies])) == {(1, 0)}

@@ -15,8 +15,6 @@ from tests.gossip.checkpoint.test_storage import WAYS
 from tests.support import launch, slow_unless, values
 from tests.support.elastic import Cluster
 
-pytestmark = pytest.mark.timeout(300)
-
 
 def _loop(rank, n, folder, note, way="line", clock="lockstep", elastic=True, every=10**9, **connect):
     os.setpgid(0, 0)

@@ -71,7 +71,7 @@ def _joins(rank, size, store, folder, algorithms, clock):
     for algorithm in algorithms:
         name = type(algorithm).__name__
         until(lambda: rank < 2 or (folder / name).exists())  # noqa: B023
-        gossip.connect(rank, size, f"{store}-{name}", elastic=True, min_workers=2, start_after=0, timeout=60)
+        gossip.connect(rank, size, f"{store}-{name}", elastic=True, min_workers=2, start_after=0)
         x = torch.nn.Parameter(torch.ones(4, 4, dtype=torch.float64))
         optimizer = gossip.wrap(
             torch.optim.SGD([x], lr=0.01), algorithm, graphs.path(size), on_loss="continue", clock=clock
@@ -97,7 +97,6 @@ def test_a_live_worker_that_has_finished_takes_part_in_a_join(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(400)
 def test_every_algorithm_that_restarts_admits_a_newcomer(tmp_path):
     path = graphs.as_schedule(graphs.path(3))
     firsts = {type(a): a for a in reversed(variants.VARIANTS.values()) if "optimizer" in variants.fields(a)}

@@ -13,7 +13,7 @@ from tests.support import launch, slow_unless
 
 def _trains(rank, size, store, algorithm, mixing, deaths, path):
     """Worker i wants the model i. `deaths`: rank → when it dies: at a step, or before what is done together after a step."""
-    transport = gossip.connect(rank, size, store, timeout=30)
+    transport = gossip.connect(rank, size, store)
     model = torch.nn.Linear(3, 1, bias=False).double()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.5)
     optimizer = gossip.wrap(optimizer, algorithm, mixing, transport=transport, on_loss="continue")
@@ -54,7 +54,7 @@ def _trains(rank, size, store, algorithm, mixing, deaths, path):
     ids=lambda value: type(value).__name__,
 )
 def test_those_that_are_left_train_on(algorithm, mixing, deaths, tmp_path):
-    outcomes = launch(_trains, 5, tmp_path, algorithm, mixing, deaths, tmp_path / "run.pt", timeout=120)
+    outcomes = launch(_trains, 5, tmp_path, algorithm, mixing, deaths, tmp_path / "run.pt")
     left = [rank for rank in range(5) if rank not in deaths]
     assert [outcome.error for outcome in outcomes] == [None] * 5
     assert [outcomes[rank].exitcode for rank in deaths] == [-signal.SIGKILL] * 2
@@ -72,7 +72,7 @@ def test_those_that_are_left_train_on(algorithm, mixing, deaths, tmp_path):
 
 def _a_step_ahead(rank, size, store, algorithm, local_steps):
     """Worker 2 dies amid an average over all, which worker 0 has by then and worker 1 has not."""
-    transport = gossip.connect(rank, size, store, timeout=30)
+    transport = gossip.connect(rank, size, store)
     model = torch.nn.Linear(3, 1, bias=False).double()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
     options = {"transport": transport, "on_loss": "continue", "local_steps": local_steps}
@@ -107,7 +107,7 @@ def _a_step_ahead(rank, size, store, algorithm, local_steps):
     ids=lambda value: type(value).__name__,
 )
 def test_those_with_one_model_keep_one_although_some_had_the_last_average(algorithm, local_steps, tmp_path):
-    first, second, _ = launch(_a_step_ahead, 3, tmp_path, algorithm, local_steps, timeout=60)
+    first, second, _ = launch(_a_step_ahead, 3, tmp_path, algorithm, local_steps)
     assert (first.error, second.error) == (None, None)
     torch.testing.assert_close(first.value, second.value, rtol=0, atol=1e-12)
 

@@ -223,7 +223,7 @@ RUNS = [(algorithm, d) for algorithm in ALL for d in (64, 160_000)]  # whole, an
 
 
 def wrapped(rank, size, store):
-    transport, results = gossip.connect(rank, size, store, timeout=60), []
+    transport, results = gossip.connect(rank, size, store), []
     for algorithm, d in RUNS:
         b = rows(N, d)[rank].view(math.isqrt(d), -1)  # PowerSGD folds a row without a layout so
         x = torch.nn.Parameter(torch.zeros_like(b))
@@ -241,7 +241,7 @@ def wrapped(rank, size, store):
 
 
 def test_real_processes_under_wrap_equal_the_simulation(tmp_path):
-    results, peers = zip(*values(launch(wrapped, N, tmp_path, timeout=200)))
+    results, peers = zip(*values(launch(wrapped, N, tmp_path)))
     assert peers[1:] == ({0},) * (N - 1)
     for (algorithm, d), *models in zip(RUNS, *results):
         b, local = rows(N, d), replace(algorithm, optimizer=sgd(0.1))
@@ -252,7 +252,7 @@ def test_real_processes_under_wrap_equal_the_simulation(tmp_path):
 
 def loses(rank, size, store):
     paths.WORTH_A_STEP = -1e9
-    transport, x = gossip.connect(rank, size, store, timeout=60), torch.nn.Parameter(torch.zeros(50))
+    transport, x = gossip.connect(rank, size, store), torch.nn.Parameter(torch.zeros(50))
     options = {"transport": transport, "on_loss": "continue", "overlap": True}
     optimizer = gossip.wrap(sgd(0.1)([x]), FORMATS["quantized"], graphs.ring(size), **options)
     for step in range(8):
@@ -268,7 +268,7 @@ def loses(rank, size, store):
 
 @pytest.mark.slow
 def test_the_others_continue_without_a_worker_that_passed_messages_on(tmp_path):
-    first, _, *others = values(launch(loses, 4, tmp_path, timeout=200))
+    first, _, *others = values(launch(loses, 4, tmp_path))
     for workers, x in others:
         assert workers == first[0] == 3
         torch.testing.assert_close(x, first[1])

@@ -155,7 +155,7 @@ def simulate(algorithm, options):
 
 
 def wrapped(rank, size, store):
-    transport, b, results = gossip.connect(rank, size, store, timeout=60), rows(N, D)[rank], []
+    transport, b, results = gossip.connect(rank, size, store), rows(N, D)[rank], []
     for algorithm, options in RUNS:
         x = torch.nn.Parameter(torch.zeros(D, dtype=torch.float64))
         optimizer = gossip.wrap(sgd(0.1)([x]), algorithm, graphs.complete(N), transport=transport, **options)
@@ -169,7 +169,7 @@ def wrapped(rank, size, store):
 
 
 def test_real_processes_under_wrap_equal_the_simulation(tmp_path):
-    for (algorithm, options), *workers in zip(RUNS, *values(launch(wrapped, N, tmp_path, timeout=120))):
+    for (algorithm, options), *workers in zip(RUNS, *values(launch(wrapped, N, tmp_path))):
         models, bits = zip(*workers)
         simulated = simulate(algorithm, options)
         torch.testing.assert_close(torch.stack(models), simulated.x, rtol=0, atol=1e-10, msg=repr(algorithm))
@@ -186,7 +186,7 @@ def test_the_laws_hold(cls, by):
 
 
 def loses(rank, size, store, algorithm, options):
-    transport, x = gossip.connect(rank, size, store, timeout=60), torch.nn.Parameter(torch.zeros(5))
+    transport, x = gossip.connect(rank, size, store), torch.nn.Parameter(torch.zeros(5))
     optimizer = gossip.wrap(
         sgd(0.1)([x]), algorithm, graphs.complete(size), transport=transport, on_loss="continue", **options
     )
@@ -211,7 +211,7 @@ def loses(rank, size, store, algorithm, options):
 )
 def test_the_others_continue_without_a_lost_worker(tmp_path, algorithm, options):
     """Worker 1 has no message with worker 2, which is lost."""
-    (workers, x), (_, other), _ = values(launch(loses, 3, tmp_path, algorithm, options, timeout=200))
+    (workers, x), (_, other), _ = values(launch(loses, 3, tmp_path, algorithm, options))
     assert workers == 2
     assert options or torch.equal(x, other)  # under overlap, each has kept its last steps
     assert x.isfinite().all()

@@ -101,7 +101,7 @@ CASES = {
 
 
 def sick(rank, size, store):
-    transport = gossip.connect(rank, size, store, timeout=30)
+    transport = gossip.connect(rank, size, store)
     said = {}
     for name, (algorithm, options) in CASES.items():
         x, norm = torch.nn.Parameter(torch.zeros(3)), torch.nn.BatchNorm1d(1, affine=False)

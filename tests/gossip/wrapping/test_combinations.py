@@ -89,7 +89,7 @@ def _lost_in_the_average(rank, size, store, folder):
 
 
 def test_the_end_of_an_evaluation_does_not_undo_a_recovery(tmp_path):
-    assert values(launch(_lost_in_the_average, 3, tmp_path, tmp_path, timeout=120)) == [0.5, 0.5, None]
+    assert values(launch(_lost_in_the_average, 3, tmp_path, tmp_path)) == [0.5, 0.5, None]
 
 
 def _clamps_and_records(rank, n, folder, note, **connect):

@@ -188,14 +188,14 @@ def loop(case, model, optimizer, worker):
 
 
 def _all(rank, size, store):
-    transport = gossip.connect(rank, size, store, timeout=60)
+    transport = gossip.connect(rank, size, store)
     return [wrapped(drawn(seed), seed, transport) for seed in range(SEEDS)]
 
 
 @pytest.fixture(scope="module")
 def results(tmp_path_factory):
     folder = tmp_path_factory.mktemp("differential")
-    return list(zip(*made_once(tmp_path_factory, __name__, lambda: values(launch(_all, N, folder, timeout=200)))))
+    return list(zip(*made_once(tmp_path_factory, __name__, lambda: values(launch(_all, N, folder)))))
 
 
 @pytest.mark.parametrize("seed", range(SEEDS))

@@ -93,7 +93,7 @@ def plain(name):
 
 
 def _all(rank, size, store, folder):
-    transport, found = gossip.connect(rank, size, store, timeout=30), {}
+    transport, found = gossip.connect(rank, size, store), {}
     cuts = [THAW + 1, ADD, FREEZE + 5]  # at ADD, the new group has seen no step yet
     for name in PLAIN | OTHERS:
         run, done = Run(name, rank, transport), 0

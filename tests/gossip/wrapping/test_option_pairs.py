@@ -192,6 +192,6 @@ def _both(rank, size, store):
 
 
 def test_a_damaged_message_costs_one_exchange_and_uneven_loops_outlast_a_loss(tmp_path):
-    damaged, uneven = zip(*values(launch(_both, N, tmp_path, timeout=200)))
+    damaged, uneven = zip(*values(launch(_both, N, tmp_path)))
     assert damaged == (((0, 1, 2), STEPS, 1, True),) * N
     assert uneven == (((0, 1), 8), ((0, 1), 8), None)

@@ -198,7 +198,7 @@ def swapped(name, by_pointer, transport, folder):
 
 
 def _all(rank, size, store, folder):
-    transport, found = gossip.connect(rank, size, store, timeout=30), {}
+    transport, found = gossip.connect(rank, size, store), {}
     logging.getLogger("gossip").addHandler(heard := BufferingHandler(10**6))
 
     def note(key, result):

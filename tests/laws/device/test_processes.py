@@ -211,7 +211,7 @@ def run_cases(rank, size, store, kind, backend, folder, names=CASES):
     results = {}
 
     def run(number, name):
-        transport = gossip.connect(rank, size, f"{store}-{number}", backend, timeout=120)
+        transport = gossip.connect(rank, size, f"{store}-{number}", backend)
         assert transport.backend == backend
         (folder / str(number)).mkdir(exist_ok=True)
         results[name] = decode(encode(CASES[name](transport, kind, folder / str(number))))

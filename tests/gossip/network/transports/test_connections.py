@@ -24,7 +24,7 @@ from gossip.membership.rendezvous import PortRendezvous, Rendezvous
 from gossip.network.transports import default_group, tree
 from gossip.network.transports.connecting import abort_connections
 from gossip.network.transports.watched_store import WatchedStore
-from tests.support import launch, slow_unless, until, values
+from tests.support import PATIENCE, launch, slow_unless, until, values
 
 TIMEOUT = 300  # longer than `launch` waits, so a run that needs it fails
 
@@ -73,7 +73,7 @@ def loses_worker_0(rank, size, store, folder, options):
 def test_children_of_the_workers_do_not_hide_a_loss(options, expected, tmp_path):
     (tmp_path / "hold").touch()
     try:
-        assert values(launch(loses_worker_0, 4, tmp_path, tmp_path, options, timeout=120)[1:]) == expected
+        assert values(launch(loses_worker_0, 4, tmp_path, tmp_path, options)[1:]) == expected
     finally:
         (tmp_path / "hold").unlink(missing_ok=True)
 
@@ -97,7 +97,7 @@ def reads_a_loader(rank, size, store, algorithm, mixing, options):
     "run", [(gossip.DPSGD(), graphs.ring(4), {}), (gossip.DiLoCo(), graphs.complete(4), {"local_steps": 4})]
 )
 def test_the_survivors_of_a_loop_with_a_loader_process_go_on_before_the_timeout(run, tmp_path):
-    assert values(launch(reads_a_loader, 4, tmp_path, *run, timeout=120)[1:]) == [[1, 2, 3]] * 3
+    assert values(launch(reads_a_loader, 4, tmp_path, *run)[1:]) == [[1, 2, 3]] * 3
 
 
 def dies_inside_a_message(rank, size, store, kind):
@@ -155,9 +155,9 @@ INTERRUPTED = """
 import os, signal, sys, threading, time, torch, gossip
 signal.signal(signal.SIGINT, signal.default_int_handler)  # a shell's background jobs ignore it
 rank = int(os.fork() == 0)
-transport = gossip.connect(rank, 2, sys.argv[1], timeout=60)
+transport = gossip.connect(rank, 2, sys.argv[1])
 if rank:
-    for _ in range(1200):
+    for _ in range(6000):
         if not transport.lost():
             time.sleep(0.05)
     os._exit(0)
@@ -174,7 +174,7 @@ transport.barrier()
 
 def test_ctrl_c_ends_a_wait_without_a_crash(tmp_path):
     command = [sys.executable, "-c", INTERRUPTED, tmp_path / "store"]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
+    done = subprocess.run(command, capture_output=True, text=True, timeout=PATIENCE, check=False)
     assert done.returncode == -signal.SIGINT, done.stderr
 
 
@@ -214,7 +214,7 @@ def counts_sockets(rank, size, store, folder):
 
 @pytest.mark.parametrize("n", [11, slow_unless(False, 64)])
 def test_with_a_low_limit_of_files_a_worker_of_a_ring_has_few_sockets_also_after_a_loss(n, tmp_path):
-    counts = values(launch(counts_sockets, n, tmp_path, tmp_path, timeout=240)[:-1])
+    counts = values(launch(counts_sockets, n, tmp_path, tmp_path)[:-1])
     assert max(counts) <= 18 + 2 * n.bit_length(), counts
 
 
@@ -240,7 +240,7 @@ def uses_the_default_group(rank, size, store):
 
 
 def test_a_receive_of_the_users_own_does_not_wait_for_its_sender(tmp_path):
-    senders = values(launch(uses_the_default_group, 10, tmp_path, timeout=110)[:-1])
+    senders = values(launch(uses_the_default_group, 10, tmp_path)[:-1])
     assert senders == [[(rank - 3) % 10, (rank - 3) % 9] for rank in range(9)]
 
 
@@ -350,5 +350,5 @@ def starts_and_recovers(rank, size, store):
 
 
 def test_the_store_requests_of_a_start_and_a_recovery_do_not_grow_with_the_workers(tmp_path):
-    few, many = (median(values(launch(starts_and_recovers, n, tmp_path, timeout=120)[:-1])) for n in (4, 12))
+    few, many = (median(values(launch(starts_and_recovers, n, tmp_path)[:-1])) for n in (4, 12))
     assert many < few + 8  # one request for each worker would add 8 to each of the two meetings

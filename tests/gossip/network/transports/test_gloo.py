@@ -99,7 +99,7 @@ def trains_with_another_gloo(rank, size, store, change):
         sockets.pack_address = lambda address: b"another format"
     else:
         dist.ProcessGroupGloo = WithoutOptions
-    transport = gossip.connect(rank, size, store, timeout=60)
+    transport = gossip.connect(rank, size, store)
     x = torch.nn.Parameter(torch.zeros(1))
     optimizer = gossip.wrap(torch.optim.SGD([x], lr=1.0), gossip.AllReduce(), graphs.complete(size))
     x.grad = torch.full_like(x, 2.0 * rank)

@@ -15,7 +15,7 @@ TIMEOUT = 2.0
 
 def train(rank, size, store, folder, stops):
     """Rank 2 is never sampled. The others go on for several timeouts, and one of them may stop after that."""
-    transport = gossip.connect(rank, size, store, timeout=30)
+    transport = gossip.connect(rank, size, store)
     x = torch.nn.Parameter(torch.zeros(2))
     optimizer = gossip.wrap(torch.optim.SGD([x], lr=0.1), TwoOfThree(), graphs.complete(size), transport=transport)
     # from here on: to meet takes longer on a busy machine
