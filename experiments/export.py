@@ -5,14 +5,15 @@ gossip-sgd export runs/latest out=model.pt
 
 import os
 import sys
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
+from typing import Any
 
 from experiments.config import command_line
 from experiments.config.options import parse_count, replace_config_dir, split_options
 from experiments.record.files import printable
 
-USAGE = """gossip-sgd export CHECKPOINT... [out=model.pt] [format=transformers] [task options]
+USAGE = """gossip-sgd export CHECKPOINT... [out=model.pt] [format=transformers] [merge=true] [task options]
 
 Writes the average of the workers' models, for model.load_state_dict(torch.load("model.pt")).
 The export is read back, and compared with the record if that has the checkpoint's round.
@@ -23,12 +24,13 @@ worker=3      write this worker's own model in place of the average, as after pe
 format=transformers
               write a folder (out=model) with weights, config and tokenizer, for AutoModelForCausalLM.from_pretrained. For
               task.model=gpt, llama and transformers. Files of another model in the folder are moved to former-1, unless an
-              export has written them
+              export has written them. A run with task.lora or a model of peft gives an adapter, for PeftModel.from_pretrained
+merge=true    write the whole model with the adapter merged into it, in place of the adapter
 tokenizer=... for that folder; by default the one that has made the run's tokens
 task.path=... options that change those stored in the checkpoint. The task supplies frozen parameters, and the data for
               BatchNorm's statistics. Code that is not built in runs only if an option names it
 """
-DEFAULTS = {"out": "", "format": "torch", "tokenizer": "", "worker": ""}
+DEFAULTS = {"out": "", "format": "torch", "tokenizer": "", "worker": "", "merge": "false"}
 
 
 def main(arguments: Sequence[str]) -> int:
@@ -50,8 +52,15 @@ def main(arguments: Sequence[str]) -> int:
                 f"format={own['format']} is unknown. Give torch for a state dict, or transformers for a folder."
             )
         worker = parse_count("worker", own["worker"], "0", least=0) if own["worker"] else None
+        if own["merge"].lower() not in ("true", "false"):
+            raise ValueError(f"merge={own['merge']} is neither true nor false. Give true for a whole model.")
+        merge = own["merge"].lower() == "true"
         if own["format"] == "transformers":
-            _export_folder(paths, own["out"] or "model", own["tokenizer"], options, worker)
+            _export_folder(paths, own["out"] or "model", own["tokenizer"], options, worker, merge)
+        elif merge:
+            raise ValueError(
+                "merge=true without format=transformers. A state dict keeps the adapters apart. Add the format."
+            )
         elif own["tokenizer"]:
             raise ValueError(
                 "tokenizer=… without format=transformers. A state dict holds no tokenizer. Add the format."
@@ -74,7 +83,9 @@ def _export(paths: list[str], out: str, options: Sequence[str], worker: int | No
     _report(f"{out}: {_name_model(worker)}, {len(weights)} tensors", verdict, run.notes)
 
 
-def _export_folder(paths: list[str], out: str, tokenizer: str, options: Sequence[str], worker: int | None) -> None:
+def _export_folder(
+    paths: list[str], out: str, tokenizer: str, options: Sequence[str], worker: int | None, merge: bool
+) -> None:
     from experiments.data import library_model, pretrained
     from experiments.data.protocols import model_of
     from experiments.jobs.exported import ExportedRun
@@ -87,8 +98,11 @@ def _export_folder(paths: list[str], out: str, tokenizer: str, options: Sequence
     table, node = run.tables[0], run.config["task"] if run.config else {}
     model = pretrained.rebuild_model(table, node) if run.task is None else model_of(run.task)
     if model is None:
+        raise ValueError(_explain_missing_model(files[0], table, run.no_task))
+    if changed := library_model.find_changed_weight(model, table.get("peft", {}).get("frozen", {})):
         raise ValueError(
-            f"{files[0]} names no built-in language model. format=transformers needs one, and {run.no_task}."
+            f"The model has another {changed} than the run had. An adapter fits only the base model that it was trained on. "
+            "Give that one, and the run's task.lora."
         )
     weights = run.build_weights(model, worker)
     verdict = run.compare_loss(weights) if worker is None else ""
@@ -98,15 +112,25 @@ def _export_folder(paths: list[str], out: str, tokenizer: str, options: Sequence
         names.reverse()
     name = tokenizer or names[0] or names[1]
     base = table.get("transformers", {}).get("base") or library_model.name_base_model(node)
-    kind, aside = pretrained.write_folder(model, name, out, base)
+    written, notes = pretrained.write_folder(model, name, out, base, merge)
     if name is None:
         run.notes.append("the folder has no tokenizer, as the run names none. Add tokenizer=NAME.")
-    if aside is not None:
-        run.notes.append(f"the files of another model were in the way, and are now in {aside}.")
     _report(
-        f"{out}: {_name_model(worker)} as a {kind}" + (f", with the tokenizer {name}" if name else ""),
+        f"{out}: {_name_model(worker)} as {written}" + (f", with the tokenizer {name}" if name else ""),
         verdict,
-        run.notes,
+        run.notes + notes,
+    )
+
+
+def _explain_missing_model(file: Path, table: Mapping[str, Any], no_task: str) -> str:
+    keys = (table.get("workers", [table])[0].get("layout") or {}).get("keys", ())
+    if "peft" not in table and not any(key.startswith("base_model.model.") for key in keys):
+        return f"{file} names no built-in language model. format=transformers needs one, and {no_task}."
+    base = table.get("peft", {}).get("base")
+    lack = f"{base} does not load the run's base model" if base else "does not name their base model"
+    return (
+        f"{file} holds adapters, and {lack}. format=transformers needs it, and {no_task}. In Python, build the peft model and "
+        f"call model.load_state_dict(gossip.export({str(file)!r}, model=model)), then model.save_pretrained(FOLDER)."
     )
 
 

@@ -6,11 +6,14 @@ import json
 from pathlib import Path
 
 MANIFEST = ".export.json"  # the size and the time of each file that an export has written
+BASE_FOLDER = "base-model"  # beside an adapter whose base model cannot be loaded by its name
 # What `from_pretrained` would take for a part of the new model or its tokenizer.
 READ_BY_TRANSFORMERS = (
     *(
+        "config.json",
         "generation_config.json",
         "adapter_config.json",
+        "adapter_model.*",
         "model.safetensors*",
         "model-*-of-*.safetensors",
         "pytorch_model*.bin*",
@@ -33,6 +36,7 @@ def move_into(folder: Path, written: Path) -> Path | None:
     listed = {}
     with contextlib.suppress(OSError, ValueError, TypeError):
         listed = dict(json.loads((folder / MANIFEST).read_text(encoding="utf-8")))
+    former |= {file for file in folder.glob(f"{BASE_FOLDER}/*") if file.relative_to(folder).as_posix() in listed}
     aside = next(path for k in itertools.count(1) if not (path := folder / f"former-{k}").exists())
     for file in filter(Path.exists, former):
         name = file.relative_to(folder)

@@ -1,15 +1,20 @@
 """What a checkpoint keeps of a model and its tokenizer, so that an export needs neither the corpus nor a base model."""
 
 import contextlib
+import copy
 import json
+import math
 import os
 import sys
+import warnings
 from collections.abc import Mapping
 from typing import Any
 
+import torch
 from torch import nn
 
 from experiments.data import libraries
+from experiments.data.lora import IMPORTING, import_peft
 from experiments.data.token_files import find_tokenizer
 
 
@@ -33,36 +38,131 @@ def name_tokenizer(task: Mapping[str, Any]) -> str | None:
 
 
 def describe_library_model(model: nn.Module | None, task: Mapping[str, Any]) -> dict[str, Any]:
-    """A checkpoint's "tokenizer", and its "transformers" if the model is of a class of that library."""
+    """A checkpoint's "tokenizer", and its "transformers" or "peft" if the model is of a class of that library."""
     fields: dict[str, Any] = {"tokenizer": name} if (name := name_tokenizer(task)) else {}
     own: Any = model
-    if "transformers" not in sys.modules or not type(own).__module__.startswith("transformers.models."):
-        return fields
-    if not isinstance(own, sys.modules["transformers"].PreTrainedModel):
-        return fields
-    base, generation = name_base_model(task), getattr(own, "generation_config", None)
-    fields["transformers"] = {
-        "class": type(own).__name__,
-        "config": own.config.to_json_string(use_diff=False),
+    if _is_of_transformers(own):
+        fields["transformers"] = _describe_class(own, name_base_model(task))
+    elif is_peft_model(own) and _is_of_transformers(own.get_base_model()):
+        fields["peft"] = _describe_class(own.get_base_model(), name_peft_base(own)) | {
+            "adapters": {key: json.dumps(each.to_dict(), default=_as_json) for key, each in own.peft_config.items()},
+            "active": own.active_adapter,
+            "frozen": sum_frozen_weights(own),
+        }
+    return fields
+
+
+def is_peft_model(model: Any) -> bool:
+    """Whether a model is a `peft.PeftModel`. peft is not imported for this."""
+    return isinstance(model, getattr(sys.modules.get("peft"), "PeftModel", ()))
+
+
+def name_peft_base(model: Any) -> str | None:
+    """The name or the folder from which the base of a peft model was loaded."""
+    name = getattr(model.get_base_model(), "name_or_path", None)
+    return _from_anywhere(name) if name else None
+
+
+def _is_of_transformers(model: Any) -> bool:
+    if "transformers" not in sys.modules or not type(model).__module__.startswith("transformers.models."):
+        return False
+    return isinstance(model, sys.modules["transformers"].PreTrainedModel)
+
+
+def _describe_class(model: Any, base: str | None) -> dict[str, Any]:
+    generation = getattr(model, "generation_config", None)
+    return {
+        "class": type(model).__name__,
+        "config": model.config.to_json_string(use_diff=False),
         "generation": None if generation is None else generation.to_json_string(),
         "base": base and _from_anywhere(base),
     }
-    return fields
+
+
+def _as_json(value: Any) -> Any:
+    return sorted(value) if isinstance(value, set) else str(value)
+
+
+def sum_frozen_weights(model: nn.Module) -> dict[str, float]:
+    """The sum of each frozen weight of a peft model. A checkpoint lacks these weights, and recognises them by their sums.
+
+    Weights that peft has replaced by a trained copy are left out: they are not used, and those of a new head are random.
+    """
+    frozen = {
+        name: p for name, p in model.named_parameters() if not p.requires_grad and ".original_module." not in name
+    }
+    if not frozen:
+        return {}
+    return dict(zip(frozen, torch.stack([p.sum() for p in frozen.values()]).tolist()))
+
+
+def find_changed_weight(model: nn.Module, sums: Mapping[str, float]) -> str | None:
+    """The name of a weight that the model lacks, or whose sum differs from that in `sums` by more than rounding explains."""
+    weights = dict(model.named_parameters(remove_duplicate=False))
+    for name, expected in sums.items():
+        if name not in weights:
+            return name
+        weight = weights[name].detach()
+        if not math.isclose(float(weight.sum()), expected, rel_tol=1e-4, abs_tol=1e-4 * float(weight.norm()) + 1e-12):
+            return name
+    return None
+
+
+def load_base_model(kind: Any, name: str, config: Any) -> Any:
+    """The pretrained model of this name with a run's config; None if it is not at hand."""
+    logging = libraries.import_transformers().logging
+    verbosity = logging.get_verbosity()
+    logging.set_verbosity_error()  # it would advise to train the new head, which the adapter replaces
+    try:
+        return kind.from_pretrained(
+            name, config=copy.deepcopy(config), dtype=torch.float32, ignore_mismatched_sizes=True
+        )
+    except (OSError, ValueError):
+        return None
+    finally:
+        logging.set_verbosity(verbosity)
+
+
+def rebuild_peft_model(described: Mapping[str, Any], dtype: torch.dtype) -> nn.Module | None:
+    """A model with new adapters from a checkpoint's "peft"; None unless its base model loads with the run's weights."""
+    kind, config = _find_class(described)
+    base = load_base_model(kind, described["base"], config) if described["base"] else None
+    if base is None:
+        return None
+    peft, model = import_peft(), None
+    with warnings.catch_warnings(action="ignore"):  # the run has shown them
+        for name, text in described["adapters"].items():
+            fields = {key: value for key, value in json.loads(text).items() if key not in IMPORTING}
+            if model is None:
+                model = peft.get_peft_model(base, peft.PeftConfig.from_peft_type(**fields), name)
+            else:
+                model.add_adapter(name, peft.PeftConfig.from_peft_type(**fields))
+    if model is None or find_changed_weight(model.to(dtype), described["frozen"]) is not None:
+        return None
+    model.set_adapter(described["active"])
+    return model
 
 
 def rebuild_library_model(described: Mapping[str, Any]) -> nn.Module:
     """A model with random weights from a checkpoint's "transformers". Only the library's own code runs."""
-    library = libraries.imported("transformers", "'.[hf]'")
+    kind, config = _find_class(described)
+    model = kind(config)
+    if described["generation"] is not None:
+        generation = json.loads(described["generation"])
+        model.generation_config = libraries.import_transformers().GenerationConfig.from_dict(generation)
+    return model
+
+
+def _find_class(described: Mapping[str, Any]) -> tuple[Any, Any]:
+    """The class of a described model, and its config."""
+    library = libraries.import_transformers()
     kind: Any = getattr(library, str(described["class"]), None)
     if not isinstance(kind, type) or not issubclass(kind, library.PreTrainedModel):
         raise ValueError(
             f"The run's model is a {described['class']}, which transformers does not have. Update transformers."
         )
     model_class: Any = kind
-    model = model_class(model_class.config_class.from_dict(json.loads(described["config"], object_hook=_without_code)))
-    if described["generation"] is not None:
-        model.generation_config = library.GenerationConfig.from_dict(json.loads(described["generation"]))
-    return model
+    return kind, model_class.config_class.from_dict(json.loads(described["config"], object_hook=_without_code))
 
 
 def _without_code(options: dict[str, Any]) -> dict[str, Any]:

@@ -11,14 +11,14 @@ import torch
 from hydra.utils import get_object
 from torch import nn
 
-from experiments.data import libraries
+from experiments.data import adapter_folder, libraries
 from experiments.data.export_folder import move_into
-from experiments.data.library_model import rebuild_library_model
+from experiments.data.library_model import is_peft_model, name_peft_base, rebuild_library_model, rebuild_peft_model
+from experiments.data.output_check import OutputCheck
 from experiments.data.own_model import maker
 from experiments.data.protocols import model_of
 from experiments.data.tokenising import load_tokenizer
 from experiments.data.transformer import GPT
-from gossip.oracle.calls import logits
 
 # What the config in a checkpoint may call. A file from elsewhere must not run other code.
 TASKS = {f"experiments.data.tasks.{name}" for name in ("tokens.Tokens", "text.text", "hf.hf")}
@@ -35,6 +35,8 @@ def rebuild_model(table: Mapping[str, Any], stored: Mapping[str, Any]) -> nn.Mod
     saved |= {key for name in (table.get("buffers") or [{}])[0] for key in layout.get("buffers", {}).get(name, ())}
     if "transformers" in table and saved >= set(layout["keys"]):
         return rebuild_library_model(table["transformers"]).to(layout["parameters"][0]["dtype"])
+    if "peft" in table and (adapted := rebuild_peft_model(table["peft"], layout["parameters"][0]["dtype"])) is not None:
+        return adapted
     make, matrices = _find_maker(stored), [entry for entry in layout.get("parameters", ()) if len(entry["shape"]) == 2]
     if make is None:
         return None
@@ -67,70 +69,68 @@ def _options_of(node: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def write_folder(
-    model: nn.Module, tokenizer_name: str | None, out: str, base: str | None = None
-) -> tuple[str, Path | None]:
+    model: Any, tokenizer_name: str | None, out: str, base: str | None = None, merge: bool = False
+) -> tuple[str, list[str]]:
     """Write the weights, config and tokenizer of a model, which may be changed, and check that they load with its outputs.
 
     Args:
         base: the pretrained model with which the training began.
+        merge: of a peft model, write the whole model with its adapter merged in, and not the adapter.
 
     Returns:
-        The name of the class that loads it, and the subfolder to which files of the user's have made way, if any have.
+        What was written, such as "a GPT2LMHeadModel", and notes for the user.
     """
-    library = libraries.imported("transformers", "'.[hf]'")
-    converted = as_gpt2(model) if type(model) is GPT else model
-    if not isinstance(converted, library.PreTrainedModel):
-        raise ValueError(
-            f"format=transformers with the model {type(model).__name__}, which has no counterpart in transformers. Those of "
-            "task.model=gpt, llama and transformers have. Leave the format out for a state dict."
-        )
+    folder, is_adapted = Path(out).expanduser(), is_peft_model(model)
+    converted = _find_counterpart(model)
+    check = OutputCheck(model, converted, 1e-4 if is_adapted else 1e-3)
+    if is_adapted:
+        adapter_folder.refuse_base_folder(model, folder)
+        base = name_peft_base(model)
+        if merge:
+            converted, is_adapted = adapter_folder.merge_adapter(model), False
     tokenizer = None if tokenizer_name is None else load_tokenizer(tokenizer_name)
     if converted.can_generate():
         converted.config.use_cache = converted.generation_config.use_cache = True  # training has switched it off
         if tokenizer is not None:
-            _adopt_special_tokens(converted, tokenizer, base)
+            if not is_adapted:  # an adapter has no config for them
+                _adopt_special_tokens(converted, tokenizer, base)
             # The model was trained on the ids alone. GPT-2 would add the embedding of token_type_ids to them.
             tokenizer.model_input_names = tokenizer.init_kwargs["model_input_names"] = ["input_ids", "attention_mask"]
-    folder = Path(out).expanduser()
+    written = f"{'an adapter for ' * is_adapted}a {type(converted).__name__}"
     folder.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(
         prefix=".unfinished-", dir=folder
     ) as unfinished:  # a failure leaves a former export
-        converted.save_pretrained(unfinished)
         if tokenizer is not None:
             tokenizer.save_pretrained(unfinished)
-        loaded = type(converted).from_pretrained(unfinished)
-        _compare_outputs(model, loaded, None if tokenizer is None else load_tokenizer(unfinished))
-        return type(converted).__name__, move_into(folder, Path(unfinished))
+            tokenizer = load_tokenizer(unfinished)
+        if is_adapted:
+            notes = adapter_folder.write_adapter(model, Path(unfinished), folder, check, tokenizer)
+        else:
+            converted.save_pretrained(unfinished)
+            notes = [] if check.passes(type(converted).from_pretrained(unfinished), tokenizer) else None
+        if notes is None:
+            raise ValueError(
+                f"Loaded as {written}, the export has other outputs than the trained model, so it was not written. Leave "
+                "the format out for a state dict."
+            )
+        if (aside := move_into(folder, Path(unfinished))) is not None:
+            notes.append(f"the files of another model were in the way, and are now in {aside}.")
+    return written, notes
 
 
-@torch.no_grad()
-def _compare_outputs(trained: nn.Module, loaded: Any, tokenizer: Any) -> None:
-    """Raise ValueError unless both models give the same outputs, the loaded one with all that its tokenizer returns."""
-    generator, config, further = torch.Generator().manual_seed(0), loaded.config, {}
-    if loaded.main_input_name == "pixel_values":
-        size = getattr(config, "image_size", 64)
-        shape = (1, getattr(config, "num_channels", 3), *([size, size] if isinstance(size, int) else size))
-        inputs = torch.randn(shape, generator=generator)
-    else:
-        length = min(8, getattr(config, "max_position_embeddings", None) or 8)
-        length = length if length > 0 else 8
-        inputs = torch.randint(loaded.get_input_embeddings().num_embeddings, (1, length), generator=generator)
-        if tokenizer is not None and loaded.can_generate():
-            constants = {"attention_mask": 1, "token_type_ids": 0}  # for a single text without padding
-            further = {key: torch.full_like(inputs, constants[key]) for key in constants.keys() & tokenizer("a").keys()}
-
-    def run(model: nn.Module, **keywords: Any) -> torch.Tensor:
-        given = inputs.to(next(model.parameters()).dtype) if inputs.is_floating_point() else inputs
-        return logits(model.eval()(given, **keywords)).double()
-
-    expected, found = run(trained), run(loaded, **further)
-    tolerance = 1e-3 * max(1.0, float(expected.nan_to_num(0.0, 0.0, 0.0).abs().max()))
-    if found.shape != expected.shape or not torch.allclose(found, expected, 0.0, tolerance, equal_nan=True):
+def _find_counterpart(model: Any) -> Any:
+    """The model of transformers that a model is, contains or can be converted to."""
+    if type(model) is GPT:
+        return as_gpt2(model)
+    inner = model.get_base_model() if is_peft_model(model) else model
+    if not isinstance(inner, libraries.import_transformers().PreTrainedModel):
         raise ValueError(
-            f"Loaded as a {type(loaded).__name__}, the export has other outputs than the trained model, so it was not "
-            "written. Leave the format out for a state dict."
+            f"format=transformers with the model {type(inner).__name__}{' under adapters' * (inner is not model)}, which has "
+            "no counterpart in transformers. Those of task.model=gpt, llama and transformers have. Leave the format out for a "
+            "state dict."
         )
+    return inner
 
 
 def _adopt_special_tokens(model: Any, tokenizer: Any, base: str | None) -> None:

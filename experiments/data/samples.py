@@ -9,6 +9,7 @@ from torch import Tensor, nn
 
 from experiments.data import models
 from experiments.data.augment import preprocessing
+from experiments.data.lora import Lora
 from experiments.data.own_model import maker
 from experiments.data.partition import iid
 from experiments.data.supervised import losses
@@ -53,11 +54,12 @@ class Samples(NamedTuple):
         device: str = "cpu",
         standardise: bool = False,
         augment: bool = False,
+        lora: Lora = None,
     ) -> Supervised:
         """The task of these samples, with the options that all such tasks have."""
         make = maker(model, self.train[0].shape[1:], self.outputs)
         metrics = losses.default(self.train[1], self.test[1], self.unit)[1]
-        more: dict[str, Any] = {"columns": self.columns, "about": self.about, "scale": self.scale}
+        more: dict[str, Any] = {"columns": self.columns, "about": self.about, "scale": self.scale, "lora": lora}
         if standardise or augment:
             images = self.train[0][:, None] if self.train[0].ndim == 3 else self.train[0]
             if images.ndim != 4:

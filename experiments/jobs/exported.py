@@ -60,6 +60,8 @@ class ExportedRun:
             self.config = make_config(options)
         if options and self.config is not None:
             self.task = task_of(self.config)
+        elif self.config is not None and "_target_" not in self.config["task"]:
+            self.no_task = "the run's task was made in Python, so the command cannot build it"
         elif self.config is not None and self.config["task"].get("model") is not None:
             self._try_stored_task()
 
@@ -165,13 +167,17 @@ class ExportedRun:
         """The stored options of the model that given ones have changed, other than where it is."""
         if self.task is None or "task" not in self._stored:
             return ""
-        stored, given = (flatten_config({"task.model": c["task"].get("model")}) for c in (self._stored, self.config))
+        stored, given = (
+            flatten_config({f"task.{key}": config["task"].get(key) for key in ("model", "lora")})
+            for config in (self._stored, self.config)
+        )
         keys = sorted((stored.keys() | given.keys()) - {"task.model", "task.model.name"})
         return " ".join(f"{key}={stored.get(key)}" for key in keys if stored.get(key) != given.get(key))
 
 
 def _is_quick_to_evaluate(task: Supervised) -> bool:
-    return len(task.initial()) * (task.test.size or math.inf) * (task.tokens_per_sample or 1) <= MAX_CHECKED
+    parameters = sum(p.numel() for p in task.oracle.model.parameters())  # frozen ones take time, too
+    return parameters * (task.test.size or math.inf) * (task.tokens_per_sample or 1) <= MAX_CHECKED
 
 
 @contextlib.contextmanager

@@ -19,6 +19,7 @@ standardise: false
 augment: false
 split_seed: 0
 model: null
+lora: null  # train only low-rank adapters: their rank, or fields of peft's LoraConfig
 n: ${n}
 partition: ${partition}
 batch: ${batch}

@@ -10,6 +10,7 @@ test: 0.2  # share of the images, unless the folder has train/ and test/
 split_seed: 0
 standardise: false  # each channel to mean 0 and deviation 1
 augment: false  # shift and mirror the training images at random
+lora: null  # train only low-rank adapters: their rank, or fields of peft's LoraConfig
 n: ${n}
 partition: ${partition}
 batch: ${batch}

@@ -5,6 +5,7 @@ defaults:
 _target_: experiments.data.tasks.own.python
 path: ???
 model: null
+lora: null  # train only low-rank adapters: their rank, or fields of peft's LoraConfig
 n: ${n}
 partition: ${partition}
 batch: ${batch}

@@ -6,6 +6,7 @@ _target_: experiments.data.tasks.shakespeare.shakespeare
 context: 64        # characters that the model sees
 test: 0.1          # share of each text, its end
 test_samples: 256  # null: all
+lora: null  # train only low-rank adapters: their rank, or fields of peft's LoraConfig
 n: ${n}
 partition: ${partition}
 batch: ${batch}

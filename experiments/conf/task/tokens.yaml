@@ -8,6 +8,7 @@ context: 256       # tokens of a sample
 vocabulary: null   # null: by tokens.json or meta.pkl, else by the largest token
 token_dtype: null  # of files without a header: uint8, uint16, uint32, int64; null: by tokens.json, else by their content
 test_samples: 256  # null: all
+lora: null  # train only low-rank adapters: their rank, or fields of peft's LoraConfig
 n: ${n}
 partition: ${partition}
 batch: ${batch}

@@ -13,6 +13,7 @@ from torch import Tensor, nn
 
 import gossip
 from experiments import deprecated
+from experiments.data.lora import Lora, with_lora
 from experiments.data.models import seeded
 from experiments.data.partition import Partition, iid, reshuffled
 from experiments.data.protocols import HeldOut
@@ -70,6 +71,7 @@ class Supervised:
         about: a description of the data for the report.
         dtype: "float32" or "float64". The initial parameters of both agree to float32.
         context: the tokens that a language model predicts in each sample, for lengths and an axis in tokens.
+        lora: a rank, or fields of `peft.LoraConfig`. The model is frozen, and the workers train low-rank adapters.
 
     Raises ValueError for a partition with empty workers, or with another number of workers than n.
 
@@ -113,6 +115,7 @@ class Supervised:
         dtype: str = "float32",
         device: str = "cpu",
         context: int | None = None,
+        lora: Lora = None,
     ) -> None:
         self.dtype, self.device, self.tokens_per_sample = getattr(torch, dtype), torch.device(device), context
         self.n, self.about, self._seed, self._augment, self.normalise = n, about, seed, augment, normalise
@@ -120,6 +123,7 @@ class Supervised:
         for name, samples in (("train", train), ("test", test)):
             if isinstance(samples, Tensors):
                 intake.refuse_not_finite(name, samples, self.dtype)
+        model = with_lora(model, lora)
         module = (copied(model) if isinstance(model, nn.Module) else seeded(seed, model)).to(self.device, self.dtype)
         self._factory = None if isinstance(model, nn.Module) else ModelFactory(model)
         self._initial = gossip.Layout.of(module).flatten(module).detach().clone()

@@ -13,6 +13,7 @@ from torch import Tensor, nn
 from experiments.data import models
 from experiments.data.augment import preprocessing, resized_shape
 from experiments.data.download import Source
+from experiments.data.lora import Lora
 from experiments.data.own_model import maker
 from experiments.data.partition import iid
 from experiments.data.supervised.task import Supervised
@@ -104,6 +105,7 @@ def cifar10(
     augment: bool = True,
     standardise: bool = False,
     size: int | None = None,
+    lora: Lora = None,
     classes: int = 10,
     dtype: str = "float32",
     device: str = "cpu",
@@ -113,7 +115,7 @@ def cifar10(
     make = maker(model, resized_shape((3, 32, 32), size), classes)
     train, test = load(path, classes)
     test = (test[0][:test_samples], test[1][:test_samples])
-    run = preprocessing(train[0], standardise, augment, size=size) | {"dtype": dtype, "device": device}
+    run = preprocessing(train[0], standardise, augment, size=size) | {"dtype": dtype, "device": device, "lora": lora}
     return Supervised(make, train, test, partition, n, batch, seed, **run)
 
 

@@ -10,6 +10,7 @@ from torch import Tensor, nn
 from experiments.data import models
 from experiments.data.augment import preprocessing, resized_shape
 from experiments.data.kept import kept
+from experiments.data.lora import Lora
 from experiments.data.own_model import maker
 from experiments.data.partition import iid
 from experiments.data.supervised.task import Supervised
@@ -49,6 +50,7 @@ def digits(
     standardise: bool = False,
     augment: bool = False,
     size: int | None = None,
+    lora: Lora = None,
 ) -> Supervised:
     """The task: `model(inputs=64, classes=10)`, by default the MLP 64-128-10 with 9,610 parameters.
 
@@ -57,4 +59,4 @@ def digits(
     train, test = load(split_seed)
     make = maker(model, resized_shape((1, 8, 8), size, flat=True), 10)
     pixels = preprocessing(train[0].reshape(-1, 1, 8, 8), standardise, augment, scale=1.0, mirror=False, size=size)
-    return Supervised(make, train, test, partition, n, batch, seed, **pixels, dtype=dtype, device=device)
+    return Supervised(make, train, test, partition, n, batch, seed, **pixels, dtype=dtype, device=device, lora=lora)

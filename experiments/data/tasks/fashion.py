@@ -19,6 +19,7 @@ from experiments.data import models
 from experiments.data.augment import preprocessing, resized_shape
 from experiments.data.download import Source
 from experiments.data.kept import kept
+from experiments.data.lora import Lora
 from experiments.data.own_model import maker
 from experiments.data.partition import iid
 from experiments.data.supervised.task import Supervised
@@ -145,6 +146,7 @@ def fashion(
     augment: bool = False,
     flat: bool = True,
     size: int | None = None,
+    lora: Lora = None,
     path: str | None = None,
     source: Source = FASHION,
 ) -> Supervised:
@@ -161,7 +163,7 @@ def fashion(
     test = (test[0][:test_samples], test[1][:test_samples])
     make = maker(model, resized_shape((1, 28, 28), size, flat), 10)
     pixels = preprocessing(train[0].view(-1, 1, 28, 28), standardise, augment, mirror=source is not MNIST, size=size)
-    return Supervised(make, train, test, partition, n, batch, seed, **pixels, dtype=dtype, device=device)
+    return Supervised(make, train, test, partition, n, batch, seed, **pixels, dtype=dtype, device=device, lora=lora)
 
 
 def mnist(n: int, flat: bool = False, **options: Any) -> Supervised:

@@ -10,6 +10,7 @@ from torch import Tensor, nn
 
 from experiments.data.feature_skew import by_column
 from experiments.data.lazy_partition import LazyBatches, LazyPartition, Part, numbers_at
+from experiments.data.lora import Lora
 from experiments.data.own_model import maker
 from experiments.data.partition import iid, reshuffled
 from experiments.data.protocols import HeldOut
@@ -79,7 +80,7 @@ class Tokens(Supervised):
         context: T, the tokens of a sample.
         test_samples: evaluate only so many samples of the test set, and of each held-out set; None: all. They are a random
             choice, which for the test set is the same for every seed.
-        batch, seed, dtype, device: see `Supervised`.
+        batch, seed, dtype, device, lora: see `Supervised`.
     """
 
     train: Windows  # pyrefly: ignore[bad-override-mutable-attribute]
@@ -101,6 +102,7 @@ class Tokens(Supervised):
         seed: int = 0,
         dtype: str = "float32",
         device: str = "cpu",
+        lora: Lora = None,
     ) -> None:
         if context < 1 or batch is None or batch < 1 or (test_samples is not None and test_samples < 1):
             raise ValueError(
@@ -129,6 +131,7 @@ class Tokens(Supervised):
             dtype=dtype,
             device=device,
             context=context,
+            lora=lora,
         )
         self._refuse_too_few_scores()
 

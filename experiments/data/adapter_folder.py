@@ -1,0 +1,106 @@
+"""Writes the adapter of a peft model as a folder that `PeftModel.from_pretrained` loads, or merges it into its base model."""
+
+import json
+import warnings
+from pathlib import Path
+from typing import Any
+
+from torch import nn
+
+from experiments.data.export_folder import BASE_FOLDER
+from experiments.data.library_model import find_changed_weight, load_base_model, name_peft_base, sum_frozen_weights
+from experiments.data.lora import import_peft
+from experiments.data.output_check import OutputCheck
+from gossip.oracle.replica import copied
+
+# Differences in these options of a config do not change a model's outputs, or follow from `num_labels`.
+INCIDENTAL = ("_name_or_path", "architectures", "dtype", "use_cache", "id2label", "label2id", "problem_type")
+
+
+def refuse_base_folder(model: Any, folder: Path) -> None:
+    """Raise ValueError if an export to this folder would replace the base model."""
+    name = name_peft_base(model)
+    if name is not None and Path(name).resolve() in (folder.resolve(), (folder / BASE_FOLDER).resolve()):
+        raise ValueError(
+            f"out={folder} holds the base model, which the export would replace. The run needs it. Give another folder."
+        )
+
+
+def merge_adapter(model: Any) -> Any:
+    """The base model with W + (α / r) B A for each adapted weight W. `model` is used up."""
+    base = model.get_base_model()
+    head, embedding = base.get_output_embeddings(), _find_embedding(base)
+    if head is not None and any(hasattr(layer, "base_layer") for layer in (head, embedding)):
+        head = getattr(head, "base_layer", head)  # the two may share a weight, but do not share an adapter
+        head.weight = nn.Parameter(head.weight.detach().clone())
+        base.config.tie_word_embeddings = False
+    try:
+        return model.merge_and_unload()
+    except (AttributeError, NotImplementedError, ValueError) as error:
+        raise ValueError(
+            f"merge=true with a {type(model.active_peft_config).__name__}, which peft cannot merge ({error}). Leave it out."
+        ) from error
+
+
+def _find_embedding(base: Any) -> nn.Module | None:
+    return base.get_input_embeddings() if base.main_input_name == "input_ids" else None
+
+
+def write_adapter(model: Any, unfinished: Path, folder: Path, check: OutputCheck, tokenizer: Any) -> list[str] | None:
+    """Write the active adapter, and also the base model unless its name loads that of the run.
+
+    Args:
+        unfinished: where the files are written. They are moved to `folder` afterwards.
+
+    Returns:
+        Notes on how to load the base model; None if the loaded adapter has other outputs than `model`.
+    """
+    name, trained = name_peft_base(model), model.get_base_model()
+    if name is not None and (base := load_base_model(type(trained), name, trained.config)) is not None:
+        _save(model, unfinished, base_model_name_or_path=name)
+        loaded = _load(base, unfinished, model.active_adapter)
+        if find_changed_weight(loaded, sum_frozen_weights(model)) is None and check.passes(loaded, tokenizer):
+            return _advise_on_loading(trained.config, name)
+        del base, loaded
+    # An initialisation such as PiSSA has changed the base model, and must not do so again when the adapter is loaded.
+    once = {"init_lora_weights": True} if hasattr(model.active_peft_config, "init_lora_weights") else {}
+    _save(model, unfinished, base_model_name_or_path=str((folder / BASE_FOLDER).resolve()), **once)
+    own = trained if model.active_peft_config.is_prompt_learning else copied(model).unload()
+    own.save_pretrained(unfinished / BASE_FOLDER)
+    loaded = _load(type(own).from_pretrained(unfinished / BASE_FOLDER), unfinished, model.active_adapter)
+    if not check.passes(loaded, tokenizer):
+        return None
+    reason = "has no name" if name is None else f"is not the one that {name} loads"
+    return [f"the run's base model {reason}, so it was written to {folder / BASE_FOLDER}. Load the adapter onto that."]
+
+
+def _save(model: Any, folder: Path, **fields: Any) -> None:
+    """Write the active adapter into the folder itself, with these fields in its config."""
+    adapter = model.active_adapter
+    with warnings.catch_warnings():
+        warnings.filterwarnings("ignore", "Setting `save_embedding_layers`|Could not find a config file")
+        model.save_pretrained(str(folder), selected_adapters=[adapter])
+    (folder / "README.md").unlink(missing_ok=True)  # an empty form, which would displace the user's own
+    if adapter != "default":
+        for file in list((folder / adapter).iterdir()):
+            file.replace(folder / file.name)
+    config = folder / "adapter_config.json"
+    config.write_text(json.dumps(json.loads(config.read_text("utf-8")) | fields, indent=2), "utf-8")
+
+
+def _load(base: nn.Module, folder: Path, adapter: str) -> nn.Module:
+    with warnings.catch_warnings(action="ignore"):  # they would concern only this check
+        return import_peft().PeftModel.from_pretrained(base, str(folder), adapter, torch_device="cpu")
+
+
+def _advise_on_loading(config: Any, name: str) -> list[str]:
+    """A note with the options in which the run's base model differs from the stored one, if there are any."""
+    stored = type(config).from_pretrained(name)
+    own, usual = ({**each.to_dict(), "num_labels": each.num_labels} for each in (config, stored))
+    options = {key: value for key, value in own.items() if key not in INCIDENTAL and value != usual.get(key)}
+    if not options:
+        return []
+    if options.keys() & {"num_labels", "vocab_size"}:
+        options["ignore_mismatched_sizes"] = True
+    arguments = ", ".join(f"{key}={value!r}" for key, value in options.items())
+    return [f"load the base model as the run did: from_pretrained({name!r}, {arguments})"]

@@ -1,0 +1,59 @@
+"""Compares the outputs of an exported model of transformers with those of the trained model."""
+
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from gossip.oracle.calls import logits
+
+
+class OutputCheck:
+    """The outputs of a model for one random input. The model may be changed afterwards.
+
+    Args:
+        like: a model of transformers that takes the same inputs.
+        tolerance: the largest difference that passes, as a share of the largest output, or of 1 if that is more.
+    """
+
+    def __init__(self, trained: nn.Module, like: Any, tolerance: float) -> None:
+        self._inputs = _draw_inputs(like)
+        self._has_decoder = bool(getattr(like.config, "is_encoder_decoder", False))
+        self._expected = self._run(trained)
+        self._tolerance = tolerance * max(1.0, float(self._expected.nan_to_num(0.0, 0.0, 0.0).abs().max()))
+
+    def passes(self, loaded: Any, tokenizer: Any = None) -> bool:
+        """Whether a model has the same outputs. One that generates text gets all that its tokenizer returns."""
+        further = {}
+        if tokenizer is not None and not self._inputs.is_floating_point() and loaded.can_generate():
+            constants = {"attention_mask": 1, "token_type_ids": 0}  # for a single text without padding
+            returned = constants.keys() & tokenizer("a").keys()
+            further = {key: torch.full_like(self._inputs, constants[key]) for key in returned}
+        found = self._run(loaded, **further)
+        if found.shape != self._expected.shape:
+            return False
+        return torch.allclose(found, self._expected, 0.0, self._tolerance, equal_nan=True)
+
+    @torch.no_grad()
+    def _run(self, model: nn.Module, **keywords: Any) -> Tensor:
+        if self._has_decoder:
+            keywords["decoder_input_ids"] = self._inputs
+        if (
+            self._inputs.is_floating_point()
+        ):  # by keyword, as a hook would give a positional one the shape of the task's
+            outputs = model.eval()(pixel_values=self._inputs.to(next(model.parameters()).dtype), **keywords)
+        else:
+            outputs = model.eval()(self._inputs, **keywords)
+        scores = logits(outputs)
+        return (scores if isinstance(scores, Tensor) else scores[0]).double()
+
+
+def _draw_inputs(model: Any) -> Tensor:
+    generator, config = torch.Generator().manual_seed(0), model.config
+    if model.main_input_name == "pixel_values":
+        size = getattr(config, "image_size", 64)
+        shape = (1, getattr(config, "num_channels", 3), *([size, size] if isinstance(size, int) else size))
+        return torch.randn(shape, generator=generator)
+    length = min(8, getattr(config, "max_position_embeddings", None) or 8)
+    length = length if length > 0 else 8
+    return torch.randint(len(model.get_input_embeddings().weight), (1, length), generator=generator)
