@@ -7,7 +7,7 @@ Version 3 lacks only optional fields. Up to version 4, separate optimizers had a
 Version 2 added the checksums and the settings of the run, and version 3 the parameter names and sharding. Version 4 added idle
 workers, the traffic on routed lines, and the BatchNorm statistics of the evaluated model. Version 5 added what optimizers
 remember besides their buffers: `plain[name]["python"]`, or `plain[name]["rows"]` if each worker has its own optimizer. It also
-added the optional fields `trainers`, `sample_weights` and `used_links`.
+added the optional fields `trainers`, `sample_weights`, `used_links` and `peft`.
 """
 
 import math
