@@ -196,7 +196,7 @@ def _refuse_none(node: Any, path: str) -> None:
     items = node.items() if isinstance(node, dict) else enumerate(node) if isinstance(node, list) else ()
     for key, value in items:
         name = f"{path}.{key}" if path else str(key)
-        if isinstance(value, str) and value in ("None", "none", "nil"):
+        if isinstance(value, str) and value in ("None", "none", "nil") and name != "task.lora.bias":  # peft's own word
             raise ValueError(f"{name}={value} is text here. For no value write {name}=null.")
         _refuse_none(value, name)
 

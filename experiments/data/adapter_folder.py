@@ -65,7 +65,10 @@ def write_adapter(model: Any, unfinished: Path, folder: Path, check: OutputCheck
     # An initialisation such as PiSSA has changed the base model, and must not do so again when the adapter is loaded.
     once = {"init_lora_weights": True} if hasattr(model.active_peft_config, "init_lora_weights") else {}
     _save(model, unfinished, base_model_name_or_path=str((folder / BASE_FOLDER).resolve()), **once)
-    own = trained if model.active_peft_config.is_prompt_learning else copied(model).unload()
+    own = trained
+    if not model.active_peft_config.is_prompt_learning:  # the adapter is inside the base model
+        spare: Any = copied(model)
+        own = spare.unload()
     own.save_pretrained(unfinished / BASE_FOLDER)
     loaded = _load(type(own).from_pretrained(unfinished / BASE_FOLDER), unfinished, model.active_adapter)
     if not check.passes(loaded, tokenizer):

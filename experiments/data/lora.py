@@ -38,7 +38,7 @@ def _read_fields(lora: Any) -> dict[str, Any]:
     """The fields of `LoraConfig` that a rank or a mapping gives. Null stands for a field's default."""
     if isinstance(lora, DictConfig):
         lora = OmegaConf.to_container(lora, resolve=True)
-    fields: dict[str, Any] = {"r": lora}
+    fields: dict[Any, Any] = {"r": lora}
     if isinstance(lora, Mapping):
         fields = {name: value for name, value in lora.items() if value is not None}
     rank = fields.get("r", 1)

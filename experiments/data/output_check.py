@@ -38,9 +38,8 @@ class OutputCheck:
     def _run(self, model: nn.Module, **keywords: Any) -> Tensor:
         if self._has_decoder:
             keywords["decoder_input_ids"] = self._inputs
-        if (
-            self._inputs.is_floating_point()
-        ):  # by keyword, as a hook would give a positional one the shape of the task's
+        if self._inputs.is_floating_point():
+            # The image goes by keyword, because a hook would reshape a positional one to the task's size.
             outputs = model.eval()(pixel_values=self._inputs.to(next(model.parameters()).dtype), **keywords)
         else:
             outputs = model.eval()(self._inputs, **keywords)

@@ -38,7 +38,7 @@ def read(path: str | Path, lazy: bool = False) -> dict[str, Any]:
     resumed with other ones. With idle workers, `steps_taken` has the steps of each worker, and `model_weights` is 1 for each
     row of the model. The model's buffers are those of the workers `trainers` if that field is there, and count by
     `sample_weights`; both go by worker id. `used_links` says whether a run with faults has used its graph, and other links.
-    For an export, `peft` describes a model with adapters: its base model, the adapters' configs and the sum of each frozen weight.
+    `peft` describes a model with adapters: its base model, the adapters' configs and the sum of each frozen weight.
     The file of a sharded checkpoint only lists its `parts`, one per process.
 
     Args:

@@ -80,7 +80,9 @@ def assert_same_logits(found, expected, inputs=PROMPT):
 
 
 def test_the_command_agrees_with_a_plain_loop(tmp_path):
-    task, average = fine_tune(tmp_path, f"{GPT2} task.lora={{r:2,lora_alpha:6,bias:none,use_dora:null}} topology=complete")
+    task, average = fine_tune(
+        tmp_path, f"{GPT2} task.lora={{r:2,lora_alpha:6,bias:none,use_dora:null}} topology=complete"
+    )
     torch.manual_seed(0)
     config = peft.LoraConfig(r=2, lora_alpha=6, task_type="CAUSAL_LM", fan_in_fan_out=True)
     model = peft.get_peft_model(transformers.AutoModelForCausalLM.from_pretrained("base"), config)
