@@ -150,7 +150,7 @@ def test_a_pretrained_model_is_simulated_with_dropout(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize(
-    ("group", "column"), [("task", "`task.path` is"), ("partition", "the workers' data differ in")]
+    ("group", "column"), [("task", "`task.path` is"), ("partition", "how the samples are divided")]
 )
 def test_the_tables_name_what_there_is(group, column):
     table = (
