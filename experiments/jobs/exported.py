@@ -129,9 +129,9 @@ class ExportedRun:
             return weights
         left_out = {*table.get("attackers", ()), *table.get("stale", ())}
         counted = [each for each in list_workers(table) if each not in left_out]  # idle workers have data, too
-        return with_estimated_statistics(
-            self.task, weights, counted if self._stored.get("n") == self.task.n else range(self.task.n)
-        )
+        if self._stored.get("n") != self.task.n:  # the data are divided otherwise than in the run
+            return with_estimated_statistics(self.task, weights, range(self.task.n))
+        return with_estimated_statistics(self.task, weights, counted, table.get("sample_weights"))
 
     @torch.no_grad()
     def compare_loss(self, weights: Mapping[str, Tensor]) -> str:

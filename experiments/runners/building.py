@@ -44,7 +44,7 @@ from gossip.oracle.buffers import buffers_of
 from gossip.oracle.gradients import Compile
 from gossip.privacy import clipped_batch
 from gossip.run.options import RunOptions
-from gossip.run.preparation import check_run, prepare_run
+from gossip.run.preparation import check_run, prepare_run, weigh_samples_once
 from gossip.simulation import check_rows
 from gossip.state.by_shape import bind_layout
 from graphs import delimited
@@ -257,10 +257,9 @@ def _weigh_workers(task: Task, algorithm: gossip.Algorithm) -> None:
             "objective=samples with clipped examples. The algorithm's noise hides examples of equal weight. Use "
             "objective=workers."
         )
-    if get_sample_counts(algorithm) is None:
+    if get_sample_counts(algorithm) is None:  # a user's task may be unable to drop its weights again
         task.weigh_by_samples()
-        if (sizes := getattr(getattr(task, "partition", None), "sizes", None)) is not None:
-            buffers_of(task).sample_weights = [int(size) for size in sizes]
+        weigh_samples_once(task, algorithm)
 
 
 def _set_precision(task: Task, precision: str) -> None:

@@ -4,6 +4,7 @@ The two are apart because the command loads its data in between: what can be ref
 """
 
 import copy
+import inspect
 import math
 import warnings
 from collections.abc import Sequence
@@ -118,9 +119,18 @@ def prepare_run(
 def weigh_samples_once(task: Any, algorithm: Algorithm) -> Any:
     """The task, without weights of its own if the algorithm weighs the workers. Its buffers get the weights that remain."""
     weights = get_sample_counts(algorithm)
+    if inspect.ismethod(task) and has_method(task.__self__, "get_worker_weights"):  # such as `task.gradient`
+        return getattr(weigh_samples_once(task.__self__, algorithm), task.__name__, task)
     own = task.get_worker_weights() if has_method(task, "get_worker_weights") else None
     if weights is not None and own is not None:
-        task = task.with_equal_workers()
+        if hasattr(type(task), "with_equal_workers"):  # not that of an inner task, which would come back bare
+            task = task.with_equal_workers()
+        else:
+            warnings.warn(
+                f"Each sample counts twice: both {type(task).__name__} and {type(algorithm).__name__} weigh the workers by "
+                "their samples. Leave out weigh_by_samples(), or give the task a method with_equal_workers().",
+                stacklevel=2,
+            )
     buffers_of(task).sample_weights = weights if weights is not None else own
     return task
 

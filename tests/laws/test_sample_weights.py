@@ -9,10 +9,8 @@ from torch import nn
 import experiments
 import gossip
 import graphs
-from experiments.config.options import make_config
 from experiments.data.partition import Partition
 from experiments.data.supervised.task import Supervised
-from experiments.runners.building import build
 from gossip.checkpoint.exporting import build_state_dict
 from gossip.faults import Kill
 from tests.support import launch, slow_unless, values
@@ -57,8 +55,8 @@ def simulate(task, algorithm, rounds, **options):
 def test_each_sample_weighs_once(name):
     """The run is that of gradients which are scaled once, by hand, and of an algorithm that knows nothing of the samples."""
     plain, algorithm = make_task(make_linear), VARIANTS[name]
-    given = {"task": make_task(make_linear), "algorithm": algorithm, "schedule": SCHEDULES[name_for(algorithm, "ring")]}
-    weighed = build(make_config([f"n={N}", "objective=samples"]), given).task
+    weighed = make_task(make_linear)
+    weighed.weigh_by_samples()
     shares = SIZES.double() * N / SIZES.sum()
 
     class Scaled:
@@ -90,6 +88,14 @@ def test_the_command_descends_on_the_pooled_samples(algorithm, objective):
         nn.functional.cross_entropy(model(INPUTS), DATA[1]).backward()
         optimizer.step()
     torch.testing.assert_close(result.model.state_dict(), model.state_dict())
+
+
+def test_the_gradient_method_of_a_weighed_task_counts_once_too():
+    task, algorithm = make_task(make_linear), gossip.FedAvg(sgd(), samples=SIZES.tolist())
+    wanted = simulate(task, algorithm, 2)[-1].model
+    task.weigh_by_samples()
+    torch.testing.assert_close(simulate(task.gradient, algorithm, 2, x0=task.initial())[-1].model, wanted)
+    assert task.get_worker_weights() is not None
 
 
 def test_fedavg_weighs_by_worker_after_a_death():

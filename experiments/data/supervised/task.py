@@ -304,6 +304,16 @@ class Supervised:
         if not isinstance(self.train, Stream):  # which deals equal shares
             self._weights = self.partition.sizes.to(self.dtype) * (self.n / self.size)
 
+    def get_worker_weights(self) -> list[float] | None:
+        """The factors by which `weigh_by_samples` scales the workers' gradients; None if all workers count equally."""
+        return None if self._weights is None else self._weights.tolist()
+
+    def with_equal_workers(self) -> "Supervised":
+        """The same task without these factors, for an algorithm that weighs the workers itself."""
+        task = self._copy()
+        task._weights = None
+        return task
+
     def initial(self) -> Tensor:
         return self._initial.clone()
 
