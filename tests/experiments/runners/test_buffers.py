@@ -183,7 +183,7 @@ def test_an_export_is_the_model_that_was_tested(run, tmp_path, capsys, monkeypat
     assert export.main([str(tmp_path / "run"), f"out={tmp_path}/model.pt"]) == 0
     assert capsys.readouterr().out.count("statistics are pooled") == 1
 
-    def fail(task, weights, workers):
+    def fail(*arguments):
         raise ValueError("no statistics")
 
     monkeypatch.setattr("experiments.jobs.exported.with_estimated_statistics", fail)
