@@ -93,7 +93,10 @@ class Looped:
             with torch.autograd.graph.saved_tensors_hooks(note, lambda t: t):
                 value = loss(partial(self._forward, replica), inputs, targets).sum()
             middle = torch.get_rng_state()
-            _backward(value, replica.parameters)
+            with contextlib.ExitStack() as hooks:
+                for i in self._large:
+                    hooks.enter_context(replica.parameters[i].register_post_accumulate_grad_hook(_drop_gradient))
+                _backward(value, replica.parameters)
             serial = not torch.equal(middle, torch.get_rng_state()) or others != rng.host_generators()
             changed = [name for name, p in named.items() if stamp(p) != stamps[name]]
         for name in changed:
@@ -302,6 +305,11 @@ def _backward(loss: Tensor, parameters: Sequence[Tensor]) -> list[Tensor | None]
     for p in parameters:
         p.grad = None
     return grads
+
+
+def _drop_gradient(parameter: Tensor) -> None:
+    """A trial pass needs no result, and so never holds all gradients at once."""
+    parameter.grad = None
 
 
 @contextlib.contextmanager

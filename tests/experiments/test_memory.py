@@ -44,6 +44,8 @@ def test_adamw_holds_four_copies_for_each_worker_and_two_more(tmp_path):
     """Each worker has its model, its gradient and two moments."""
     protocol = "clip=1", "decay_biases=false", "checkpoint_every=1"
     assert 4 * N < count_copies(tmp_path / "first", *protocol) < 4 * N + 3
+    # The first gradient comes after a trial pass on a copy of one row, and now the moments exist already.
+    assert 4 * N < count_copies(tmp_path / "second", *protocol, "rounds=3", f"resume={tmp_path}/first") < 4 * N + 4
 
 
 def test_building_a_large_run_makes_no_rows_and_still_checks_the_optimizer(monkeypatch):
