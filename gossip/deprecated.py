@@ -101,7 +101,7 @@ MOVED: dict[str, list[str]] = {
     "gossip.simulate": ["gossip.simulation"],
     "gossip.stall": ["gossip.network.waits"],
     "gossip.state.cache": ["gossip.state.memory"],
-    "gossip.state.heap": ["gossip.state.memory"],
+    "gossip.state.memory": ["gossip.state.heap"],
     "gossip.state.unwrapped": ["gossip.state.optimizer"],
     "gossip.support": ["gossip.run.support"],
     "gossip.timeline": ["gossip.cost.timeline", "gossip.cost.watch"],

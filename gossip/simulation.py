@@ -33,8 +33,7 @@ from gossip.run.options import RunOptions
 from gossip.run.preparation import check_run, prepare_run, weigh_samples_once
 from gossip.run.rehearsal import ModelWithoutData
 from gossip.state.buffers import should_mix
-from gossip.state.heap import reuse_large_blocks
-from gossip.state.memory import keep_freed_memory
+from gossip.state.heap import keep_freed_memory, reuse_large_blocks
 from gossip.state.metrics import gather_metrics
 from gossip.step_size.search import prepare
 from graphs import Incompatible, Schedule, Topology, as_schedule

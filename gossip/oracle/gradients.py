@@ -30,8 +30,8 @@ from gossip.oracle.replica import Buffers, copied
 from gossip.oracle.vectorised import Vectorised
 from gossip.oracle.weighting import Weighting
 from gossip.privacy import refuse_noise
+from gossip.state.heap import keep_freed_memory
 from gossip.state.layout import Layout
-from gossip.state.memory import keep_freed_memory
 from graphs.numbers import whole
 
 log = logging.getLogger(__name__)

@@ -1,4 +1,4 @@
-"""Lets glibc reuse the large temporary tensors of a simulation with many workers.
+"""Lets glibc reuse the temporary tensors of a simulation.
 
 glibc maps every block above 32 MB anew, and the system then clears each page at its first use. With hundreds of workers,
 every tensor of the size of all rows is such a block, also those in a user's gradient function or algorithm. That takes up to
@@ -11,15 +11,27 @@ import platform
 import weakref
 from functools import cache
 
+import torch
 from torch import Tensor
 
+LARGEST_ADAPTED = 1 << 25  # bytes up to which glibc raises its threshold for mapping a block by itself
 SMALLEST_ROWS = 1 << 24  # bytes of all rows; `keep_freed_memory` is enough for fewer
 LARGEST_MODEL = 1 << 22  # bytes; the many sizes of a larger model's tensors would fragment the heap
 M_TRIM_THRESHOLD, M_MMAP_THRESHOLD, M_MMAP_MAX = -1, -3, -4  # options of mallopt(3)
 _KEEPING = {M_MMAP_MAX: 0, M_TRIM_THRESHOLD: -1}
-_USUAL = {M_MMAP_MAX: 65536, M_MMAP_THRESHOLD: 1 << 25, M_TRIM_THRESHOLD: 1 << 26}  # as after `keep_freed_memory`
+_USUAL = {M_MMAP_MAX: 65536, M_MMAP_THRESHOLD: LARGEST_ADAPTED, M_TRIM_THRESHOLD: 2 * LARGEST_ADAPTED}
 
 _runs: set[int] = set()  # the ids of the runs for which memory is kept
+
+
+def keep_freed_memory() -> None:
+    """Make glibc keep freed blocks of up to 32 MB; other allocators do not change.
+
+    By default glibc returns such blocks to the system at once. Every round would need new pages, which takes a tenth to a third
+    of the time for the gradients of 256 small models. glibc adapts its threshold when one such block is freed. No page of this
+    block is touched.
+    """
+    torch.UntypedStorage(LARGEST_ADAPTED - 2**16)
 
 
 def reuse_large_blocks(run: object, rows: Tensor) -> None:

@@ -1,4 +1,4 @@
-"""Where state lies in memory: in host memory with `offload=True`, in the processor's cache, and in blocks that are reused."""
+"""Where state lies in memory: in host memory with `offload=True`, and in the processor's cache."""
 
 import contextlib
 from collections.abc import Iterator
@@ -50,13 +50,3 @@ def split_for_cache(*rows: Tensor) -> Iterator[tuple[Tensor, ...]]:
         return iter((rows,))
     count = max(1, limit // max(1, sum(part[:1].nbytes for part in rows)))
     return zip(*(part.split(count) for part in rows))
-
-
-def keep_freed_memory() -> None:
-    """Make glibc keep freed blocks of up to 32 MB; other allocators do not change.
-
-    By default glibc returns such blocks to the system at once. Every round would need new pages, which takes a tenth to a third
-    of the time for the gradients of 256 small models. glibc adapts its threshold when one such block is freed. No page of this
-    block is touched.
-    """
-    torch.UntypedStorage(2**25 - 2**16)

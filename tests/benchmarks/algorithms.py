@@ -22,7 +22,7 @@ import gossip
 import graphs
 from gossip.clocks.rounds import Rounds
 from gossip.state import tree
-from gossip.state.memory import keep_freed_memory
+from gossip.state.heap import keep_freed_memory
 from tests.support.placed import needed
 from tests.support.variants import ALGORITHMS, accepts, fields
 
