@@ -25,16 +25,17 @@ from gossip.cost.measured import Measured, exchanges, links
 
 __all__ = ["Measured", "exchanges", "links", "main", "read", "steps"]
 
-USAGE = """gossip-sgd calibrate out=cost.yaml [trace=steps.csv] [seconds=1] [any option of experiments.train]
+USAGE = """gossip-sgd calibrate out=cost.yaml [trace=steps.csv] [seconds=1] [any option of gossip-sgd train]
 
-Times this run's local steps (gradient, optimizer, compression) and the messages between its n workers, each in a process
-of its own on this machine, or on the hosts of torchrun, and writes a cost file:
+The command measures how long a run's local steps (gradient, optimizer, compression) and the messages between its n workers
+take. Each worker runs in its own process, on this machine or on the hosts of torchrun. The command writes the times to a cost
+file, from which a simulation computes its simulated seconds:
 
     gossip-sgd train cost=file cost.path=cost.yaml …
 
-out=cost.yaml     the cost file
-trace=steps.csv   also the seconds of every step, a column per worker, for cost/work=trace
-seconds=1         how long each figure may be measured, about
+out=cost.yaml     The cost file to write.
+trace=steps.csv   Also writes the duration of every step in seconds, with one column per worker, for cost/work=trace.
+seconds=1         The approximate time limit of each measurement.
 """
 OWN = {"out": "", "trace": "", "seconds": "1"}
 

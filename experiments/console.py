@@ -8,17 +8,17 @@ from experiments import __version__
 # subcommand: (module, summary)
 COMMANDS = {
     "train": ("experiments.train", "train once, or run a sweep with -m"),
-    "compare": ("experiments.compare", "tables and figures of recorded runs"),
+    "compare": ("experiments.compare", "compare recorded runs in a table and a figure"),
     "tune": ("experiments.tune", "search learning rates and other options"),
     "plan": ("experiments.plan", "choose a method and a graph for a network"),
     "data": ("experiments.data", "show or save how data are split among workers, or tokenise text"),
-    "watch": ("experiments.watch", "follow a run or a sweep"),
+    "watch": ("experiments.watch", "show the progress of a run or a sweep"),
     "export": ("experiments.export", "write the averaged model of a checkpoint as a state dict"),
     "calibrate": ("experiments.calibrate", "measure compute and link times for simulations"),
-    "store": ("gossip.membership.store", "run the store at which elastic workers meet"),
+    "store": ("gossip.membership.store", "run the rendezvous store of an elastic run"),
     "doctor": ("experiments.doctor", "check the devices and the network of a machine or a cluster"),
     "graphs": ("graphs", "inspect, draw and design communication graphs"),
-    "studies": ("experiments.studies", "check published results"),
+    "studies": ("experiments.studies", "recompute published results and compare them with the papers"),
 }
 
 

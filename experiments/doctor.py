@@ -24,14 +24,14 @@ from gossip.network.transports.nccl import backend_of
 USAGE = """gossip-sgd doctor [device=auto] [backend=auto] [processes=N] [timeout=30]
 torchrun --nproc-per-node 8 --no-python gossip-sgd doctor
 
-Checks that the hosts reach each other's addresses and ports, and prints the versions, device, backend and network interfaces of
-each process. Then it runs a few rounds of the main algorithms between the processes, and compares them with a simulation on the
-CPU. The exit code is 1 if anything fails.
+The command checks that the hosts can reach each other's addresses and ports, and prints the versions, device, backend and
+network interfaces of each process. Then it runs a few rounds of the main algorithms between the processes, and compares the
+results with a simulation on the CPU. The exit code is 1 if anything fails.
 
-device=auto    the accelerator if there is one; or cpu, cuda, mps
-backend=auto   nccl if each process has its own GPU; or nccl, gloo
-processes=N    how many to start without torchrun, srun or mpirun; by default one for each GPU, at least 2
-timeout=30     seconds, the longest wait for another process
+device=auto    cpu, cuda or mps. auto chooses the accelerator if there is one.
+backend=auto   nccl or gloo. auto chooses nccl if each process has its own GPU.
+processes=N    The number of processes to start without torchrun, srun or mpirun (default: one per GPU, at least 2).
+timeout=30     The longest wait for another process, in seconds.
 """
 DEFAULTS = {"device": "auto", "backend": "auto", "processes": "", "timeout": "30"}
 ROUNDS, PARAMETERS = 5, 20_000  # so many parameters that averages go through NCCL
@@ -74,7 +74,7 @@ def describe_network(transport: gossip.Transport) -> list[str]:
     count = len({host for host, _, _ in found})
     if count == 1:
         lines = [
-            "network: one host. To check the ports between hosts, start doctor on all, by torchrun, srun or mpirun."
+            "network: one host. To check the ports between hosts, start doctor on every host with torchrun, srun or mpirun."
         ]
     else:
         lines = [f"network: ok, {count} hosts, and another host reaches every rank at all its addresses"]

@@ -27,30 +27,36 @@ from experiments.planning.sources import cost_options, fix_network
 from experiments.record.files import say
 from graphs.routed_links import RoutedLinks
 
-USAGE = """gossip-sgd plan links=… target=0.9 [option=value …] [any option of experiments.train]
+USAGE = """gossip-sgd plan links=… target=0.9 [option=value …] [any option of gossip-sgd train]
 
-Finds the graph, algorithm, compressor and local steps that reach a target in the fewest seconds on given links. Links and local
-steps are measured or read; how many rounds a run takes, pilots on your task find out in simulation. The
-baselines all-reduce, PowerSGD, local SGD and DiLoCo compete, too, each with the fastest way to an exact average.
+The command finds the graph, algorithm, compressor and number of local steps that reach a target fastest on a given network.
+It measures the speed of the links and of a local step, or reads them from a file. To find out how many rounds a candidate
+needs, it simulates short runs of your task, called pilots. The candidates include the baselines all-reduce, PowerSGD, local SGD
+and DiLoCo, each with the fastest all-reduce algorithm for this network.
 
-links=measure     measures this machine's n processes, or torchrun's hosts (torchrun … -m experiments.plan links=measure)
-links=cost.yaml   a file that experiments.calibrate or a former plan has written
-links=links.csv   a line for each link: two hosts, numbered from 0, the latency in seconds and bytes per second, as 0,1,0.02,1e6
-links=wan         or any other cost of experiments.train: lan, datacenter, …
-links=routed      the shared lines of topology=… or of cost.links.path=lines.csv, on which other graphs are overlays
-links=gaia        or another network with known lines: aws_na, geant40, exodus, ebone; n is then the number of its hosts
-target=0.9        the value to reach
-metric=…          of which metric (default eval/average/accuracy)
-steps=1,4,16      the numbers of local steps that are tried
-seeds=8           pilots of each of the best
-out=FOLDER        for planned.yaml, plan.png and cost.yaml (default runs/plans/DATE)
---explain         which of the measured numbers decided
+links=measure     Measures the links between n processes on this machine, or between the hosts of torchrun
+                  (torchrun … -m experiments.plan links=measure).
+links=cost.yaml   Reads a cost file that gossip-sgd calibrate or an earlier plan has written.
+links=links.csv   Reads one link per row: two hosts (numbered from 0), the latency in seconds and the bandwidth in bytes per
+                  second, as in 0,1,0.02,1e6.
+links=wan         Uses a cost model of gossip-sgd train: wan, lan, datacenter, …
+links=routed      Treats topology=… or cost.links.path=lines.csv as the physical network. The messages of every candidate
+                  graph are routed over its links, and share their bandwidth.
+links=gaia        Uses a real network: gaia, aws_na, geant40, exodus or ebone. n is then the number of its hosts.
+target=0.9        The value of the metric to reach.
+metric=…          The metric of the target (default: eval/average/accuracy).
+steps=1,4,16      The numbers of local steps to try.
+seeds=8           The number of pilots for each of the best candidates.
+out=FOLDER        The folder for planned.yaml, plan.png and cost.yaml (default: runs/plans/DATE).
+--explain         Shows whether half or twice the compute time, latency or bandwidth would change the best candidate.
 
-gossip-sgd train recipe=FOLDER/planned.yaml    runs the best as it stands
-gossip-sgd plan check FOLDER                   runs the first two and the best baseline for real: predicted, measured
+gossip-sgd train recipe=FOLDER/planned.yaml    Trains with the best candidate.
+gossip-sgd plan check FOLDER                   Runs the two best gossip candidates and the best baseline in real processes,
+                                               and prints their predicted and measured times.
 
-check runs no code that the folder names. If a plan has such options (task.model=net.py:Net) and you did not make it in the
-current folder, repeat them after FOLDER. planned.yaml is a command line, so read a stranger's before you train with it.
+A plan may have options that run code, such as task.model=net.py:Net. check accepts these only if you made the plan in the
+current folder, or if you repeat them after FOLDER. planned.yaml holds command-line options, so read it before you train with
+somebody else's plan.
 """
 OWN = {"links": "", "target": "", "metric": "eval/average/accuracy", "steps": "1,4,16", "seeds": "8", "out": ""}
 

@@ -47,28 +47,32 @@ from experiments.tuning.report import figure, table
 from experiments.tuning.search import BAD_OPTIONS, SAMPLERS, normalise_point, plan_trial, search
 from experiments.tuning.stress import FACTOR, stress_rates
 
-USAGE = """gossip-sgd tune over='{key: values, …}' [option=value …] [any option of experiments.train]
+USAGE = """gossip-sgd tune over='{key: values, …}' [option=value …] [any option of gossip-sgd train]
 
-Tunes the options in `over` for every method. An option with several values, as in algorithm=dpsgd,choco, stands for several
-methods, which get equally many trials.
+The command tunes the options in `over` for every method. An option with several values, as in algorithm=dpsgd,choco, defines
+several methods, and each gets the same number of trials.
 
-over=…         '{optimizer.lr: loguniform(1e-3, 1), local_steps: [1, 2, 4], topology: [ring, torus]}': lists, uniform(…) and
-               loguniform(…). An option that only some of the methods or choices have is tuned for these
-trials=18      configurations per method, if `over` has ranges or the sampler is not even
-sampler=even   spreads them over the ranges. local: begins at the options that you give, and changes one at a time; for many
-               options and few trials. optuna: adapts to earlier trials (pip install '.[tune]' in the clone)
-halving=true   all configurations train briefly, and the best third three times as long, repeatedly. false: every trial has
-               full length, as with sampler=local
-metric=…       the objective (by default the accuracy of the averaged model, or else its first metric; if any method
-               personalizes, that of each worker's model on its own samples)
-validation=0.1 holds out this share of the training samples, and tunes on it instead of the test set
-seeds=1        runs of each trial, which are averaged; their seeds begin at 1000, so that no reported run has them
-stress=1.3     a tuned learning rate is lowered until this multiple of it survives short runs on further seeds. false: no test
-budget=…       the cost of a full trial, such as simulated:7.5 or megabytes:10; or epochs=…, tokens=…, rounds=…
-jobs=0         processes; 0: one per core
-out=FOLDER     for the trials, the figure and the options found (default runs/tuned/DATE). Repeat it to resume a search
+over=…         The search space. Each option gets a list, uniform(…) or loguniform(…), as in
+               '{optimizer.lr: loguniform(1e-3, 1), local_steps: [1, 2, 4], topology: [ring, torus]}'.
+               An option that only some methods or choices have is tuned only for those.
+trials=18      The number of configurations per method. With sampler=even and only lists, the whole grid is tried instead.
+sampler=even   even spreads the trials evenly over the ranges. local starts from the values that you give and changes one
+               option at a time, which suits many options and few trials. optuna chooses each trial from the results of
+               earlier ones (pip install '.[tune]' in the clone).
+halving=true   Successive halving: all configurations train briefly, then the best third train three times as long, and so
+               on. With halving=false or sampler=local, every trial has the full length.
+metric=…       The objective. The default is the accuracy of the averaged model, or its first metric if it has no accuracy.
+               If any method is personalized, the default is that metric of each worker's model on the worker's own samples.
+validation=0.1 Holds out this fraction of the training samples, and tunes on it instead of the test set.
+seeds=1        The number of runs that each trial averages. Their seeds start at 1000, so they differ from your final runs.
+stress=1.3     Tests this multiple of the tuned learning rate in short runs on other seeds, and lowers the rate until these
+               runs are stable. stress=false skips the test.
+budget=…       The cost of a full trial, such as simulated:7.5 or megabytes:10. You can give epochs, tokens or rounds instead.
+jobs=0         The number of processes. 0 starts one per core.
+out=FOLDER     The folder for the trials, the figure and the tuned options (default: runs/tuned/DATE). To resume a search,
+               give the same folder again.
 
-It ends with the commands that run the methods as they were tuned, and compare them.
+At the end, tune prints the commands that train the methods with their tuned options and compare them.
 """
 OWN = {
     "over": "",
@@ -136,7 +140,7 @@ def _tune(arguments: Sequence[str], say: Callable[[str], None]) -> None:
     for note in notes:
         say(note)
     for reason in tuner.trials.outdated:
-        say(f"note: trials that {tuner.memory} has already were repeated, because {reason}")
+        say(f"note: trials stored in {tuner.memory} were repeated, because {reason}")
     if tuner.refusals:
         say(f"note: some trials were refused and left out, such as {next(iter(tuner.refusals.values()))}")
     if seeds == 1:
@@ -146,7 +150,7 @@ def _tune(arguments: Sequence[str], say: Callable[[str], None]) -> None:
     say(f"figure: {path}")
     if commands:
         commands.append(shlex.join(["gossip-sgd", "compare", f"{folder}/runs", f"y={_on_test_set(metric, measured)}"]))
-        say("\n".join(["to run them as tuned, on other seeds, and compare:", *commands]))
+        say("\n".join(["to train the tuned methods on other seeds and compare them:", *commands]))
 
 
 def _parse_stress(text: str) -> float | None:
@@ -205,12 +209,15 @@ def _find_unfairness(
         if firsts[0]["validation"]:
             remedy = "Leave out metric=…, or take one whose name begins with val_"
         else:
-            remedy = "validation=0.1 holds out training samples for that"
-        yield f"the options are chosen on the test set, which flatters the result. {remedy}"
+            remedy = "validation=0.1 holds out training samples for tuning"
+        yield f"the options are chosen on the test set, which makes the result optimistic. {remedy}"
     in_rounds = any(all(first.get(key) is None for key in ("budget", "epochs", "tokens")) for first in firsts)
     more_work = [key for key in MORE_WORK if key in over]
     if in_rounds and more_work:
-        yield f"in equal rounds, a larger {more_work[0]} gets more work. Give budget=simulated:SECONDS or epochs=…"
+        yield (
+            f"in equal rounds, a larger {more_work[0]} gets more computation, which is unfair. "
+            "Give budget=simulated:SECONDS or epochs=…"
+        )
 
 
 def _find_unfairness_to_personalized(metric: str, measured: Collection[str]) -> Iterator[str]:

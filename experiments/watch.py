@@ -22,12 +22,12 @@ from experiments.record.settings import format_override
 
 USAGE = """gossip-sgd watch [FOLDER] [option=value …]
 
-Shows how far the runs in FOLDER (runs/latest) have come, while they run in other processes, and ends with them. Ctrl-C ends the
-view, never the runs.
+The command shows the progress of the runs in FOLDER (default: runs/latest) while other processes train them, and exits when
+they have ended. Ctrl-C stops only this display, never the runs.
 
-metric=…    the runs are ranked by it (by default the accuracy of the averaged model)
-every=2     seconds between two looks
-once=true   one look; so it is without a terminal
+metric=…    The metric by which the runs are ranked (default: the accuracy of the averaged model).
+every=2     The seconds between two updates.
+once=true   Prints the progress once and exits. The command always does so if its output is not a terminal.
 """
 OWN = {"metric": "", "every": "2", "once": "false"}
 MOST = 8  # lines of each list
@@ -79,7 +79,7 @@ def picture(folder: Path, runs: Sequence[Progress], metric: str = "") -> list[st
     told += [f"{ahead} to come"] if ahead else []
     if not counts["running"] and not is_alive(folder):
         again = shlex.quote(format_override("hydra.sweep.dir", printable(folder)))
-        again = f"nothing runs: the same command with {again} goes on"
+        again = f"nothing is running: to continue the sweep, repeat its command with {again}"
         told += [again] if read_sweep_definition(folder) and (ahead or counts["killed"]) else []
     elif (seconds := remaining_seconds(runs, ahead + counts["killed"])) is not None:
         told += [f"about {duration(seconds)} left"]

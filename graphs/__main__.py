@@ -34,9 +34,12 @@ HELP = """
   gossip-sgd graphs compare ring torus exponential base_graph n=64
   gossip-sgd graphs design on=gaia bandwidth=125e6 nic=125e6 bytes=5.6e6 compute=0.025
 
-A name is a function of `graphs` that makes a topology or a schedule, a real network (graphs.real_names()), or a file.
+The command prints how fast a graph mixes, and saves a figure of it. `compare` does so for several graphs, and `design` builds
+graphs for given links and compares them.
+
+NAME is a function of `graphs` that makes a topology or a schedule, a real network (graphs.real_names()), or a file.
 Arguments are key=value. With `compare`, each function gets the arguments that it accepts. `weights` names the rule that
-turns a topology into a mixing matrix; by default the mixing weights in a file are used as given.
+turns a topology into a mixing matrix. By default, the mixing weights in a file are used as given.
 """
 RULES = ("given", "metropolis", "max_degree", "best_constant", "fdla", "sinkhorn", "uniform", "pull", "push")
 
@@ -230,7 +233,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser.add_argument("names", nargs="+", metavar="NAME | key=value")
     parser.add_argument("--json", action="store_true", help="print JSON and save no figure")
     parser.add_argument(
-        "--figure", metavar="FILE", help="where to save the figure (default: the names, in this folder)"
+        "--figure", metavar="FILE", help="where to save the figure (default: in this folder, named after the graphs)"
     )
     parser.add_argument("--no-figure", action="store_true", help="save no figure")
     args = parser.parse_intermixed_args(arguments)  # options may stand between the words

@@ -177,11 +177,11 @@ def _read_map(path: Path, options: dict[str, Any], prefix: str) -> Topology:
 def _find_latencies(topology: Topology, found: Map, doubts: list[str], prefix: str) -> tuple[np.ndarray, int]:
     """(E,) the seconds of a map's lines, and how many are assumed."""
     km = np.array([found.lines[i, j].km for i, j in topology.edge_index.T.tolist()])
-    is_unknown, remedy = np.isnan(km), f"The option {prefix}latency gives all lines the same seconds."
+    is_unknown, remedy = np.isnan(km), f"The option {prefix}latency gives all links the same latency."
     if is_unknown.any() and is_unknown.all():
         km[:] = 0.0
         doubts.append(
-            f"{found.path.name} has neither lengths nor geographic coordinates, so no line has a latency. {remedy}"
+            f"{found.path.name} has neither lengths nor geographic coordinates, so no link has a latency. {remedy}"
         )
     elif is_unknown.any():
         km[is_unknown] = median = np.median(km[~is_unknown])
@@ -214,7 +214,7 @@ def _find_rates(
         if unknown.any():
             doubts.append(
                 f"The cables whose speed {found.path.name} does not give have the median rate of the others, "
-                f"{8e-6 * bandwidth:g} Mbit/s. The option {prefix}bandwidth gives them another."
+                f"{8e-6 * bandwidth:g} Mbit/s. The option {prefix}bandwidth gives them another rate."
             )
     elif len(cables) and not unknown.any():
         doubts.append(f"{found.path.name} gives the speed of every line, so {prefix}bandwidth has no effect.")

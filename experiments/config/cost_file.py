@@ -96,7 +96,8 @@ def summarize_cost(cost: gossip.Cost, n: int, d: int) -> str:
     work = cost.first_steps(n)
     empty, full = (cost.message(0, 1, bytes) for bytes in (0, 4 * d))
     lines = [
-        f"a local step {float(work.mean()) * 1e3:.3g} ms, a message {empty * 1e3:.3g} ms, with {d:,} float32 {full * 1e3:.3g} ms"
+        f"a local step {float(work.mean()) * 1e3:.3g} ms, an empty message {empty * 1e3:.3g} ms, "
+        f"a message of {d:,} float32 values {full * 1e3:.3g} ms"
     ]
     ring, peer = graphs.ring(n), graphs.one_peer_exponential(n)
     for name, graph, average in (("ring", ring, False), ("one-peer", peer, False), ("all-reduce", ring, "fastest")):

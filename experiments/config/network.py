@@ -55,7 +55,7 @@ def describe_lines(links: RoutedLinks, assumed: Assumed, has_own_rates: bool) ->
     lines = links.lines
     directions = 1 if lines.topology.directed else 2
     if not len(lines.source):
-        return "routed network: one site, and no lines"
+        return "routed network: one site, and no links"
 
     def describe(values: np.ndarray, unit: str, count: int) -> str:
         low, high = (f"{float(f'{value:.3g}'):,g}" for value in (values.min(), values.max()))
@@ -64,13 +64,15 @@ def describe_lines(links: RoutedLinks, assumed: Assumed, has_own_rates: bool) ->
 
     notes, found = list(assumed.doubts), None if links.underlay is None else get_map(links.underlay)
     if found is None and assumed.latencies and not lines.latency.any():
-        notes.append("The option cost.links.latency gives the lines a latency.")
+        notes.append("The option cost.links.latency gives the links a latency.")
     if found is not None and not has_own_rates and (found.has_rates or found.without_unit):
         notes.append(f"To use the speeds that the map gives, add cost.links.path={found.path}.")
     if found is not None and found.junctions:
-        notes.append(f"Of the sites, {len(found.junctions)} are junctions in the map, and have a worker all the same.")
+        notes.append(
+            f"Of the sites, {len(found.junctions)} are only junctions in the map, but each still gets a worker."
+        )
     summary = (
-        f"routed network: {lines.n} sites, {len(lines.source) // directions} lines; "
+        f"routed network: {lines.n} sites, {len(lines.source) // directions} links; "
         f"latency {describe(1e3 * lines.latency, 'ms', assumed.latencies)}; "
         f"rate {describe(8e-6 * lines.bandwidth, 'Mbit/s', assumed.rates)}."
     )
@@ -96,4 +98,6 @@ def describe_unshared_lines(config: RunConfig) -> str:
     links = (config["cost"] or {}).get("links") or {}
     if links.get("_target_") != "gossip.fibre":
         return ""
-    return "this cost leaves out that messages wait for each other on a line that they share; cost=routed counts it"
+    return (
+        "this cost leaves out congestion: messages that share a link do not wait for each other. cost=routed models it"
+    )

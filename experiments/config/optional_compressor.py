@@ -46,7 +46,7 @@ def describe(config: RunConfig) -> str:
         return f"{name} compresses its messages by {compressor}. For {name} as in its paper, give compressor=identity"
     if refusal := _find_refusal(with_compressor(config, named)):
         return f"{name} takes no compressor here, so {compressor} is not used. With one: {refusal.partition('. ')[0]}"
-    return f"{name} has no compressor here, so {compressor} is not used. A run or sweep that began without one continues so"
+    return f"{name} has no compressor here, so {compressor} is not used. A resumed run or sweep keeps its uncompressed messages"
 
 
 def _is_identity(node: Any) -> bool:

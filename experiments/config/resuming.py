@@ -87,10 +87,8 @@ def advise_resume(folder: Path) -> str:
     """For an interrupted run: the folder of its record, and how to resume it."""
     if not (folder / records.METRICS).exists():
         return ""
-    command = f"{shlex.quote(format_override('resume', str(folder)))} goes on from its checkpoint"
-    return (
-        f"; record: {folder}; {command if any(folder.glob('*.pt')) else 'with checkpoint_every=… it could be resumed'}"
-    )
+    command = f"{shlex.quote(format_override('resume', str(folder)))} continues from its checkpoint"
+    return f"; record: {folder}; {command if any(folder.glob('*.pt')) else 'only runs with checkpoint_every=… can be resumed'}"
 
 
 def resumes_in(folder: Path, config: DictConfig) -> bool:

@@ -44,7 +44,7 @@ def make_notes(config: RunConfig, overrides: Sequence[str]) -> Iterator[str]:
         yield "cosine_floor=… has no effect without scheduler=cosine"
     given = {re.split("[./=]", override.lstrip("+"))[0] for override in overrides}
     if config.get("budget") is None and any(re.match(r"\+*budget=(?!null)", override) for override in overrides):
-        yield "budget=… has no effect, as rounds, epochs or tokens is given after it, and the last length counts"
+        yield "budget=… has no effect, as rounds, epochs or tokens is given after it, and the last of them sets the length"
     options: Mapping[str, Any] = config
     for name, part in USERS.items():
         node = options[part]
@@ -67,8 +67,8 @@ def describe_inherited_factor(config: RunConfig, overrides: Sequence[str]) -> st
         return ""
     files = " or ".join(f"{group}={name}" for group in ("study", "recipe") if (name := config.get(group)))
     return (
-        f"optimizer.lr={factor:g} is inherited from {files or 'a config file'}, and is a factor of both rates. In effect the "
-        f"matrices have {factor * rates[0]:g} and the others {factor * rates[1]:g}. Give optimizer.lr=1 for "
+        f"optimizer.lr={factor:g} is inherited from {files or 'a config file'}, and multiplies both learning rates. The "
+        f"matrices get {factor * rates[0]:g} and the other parameters {factor * rates[1]:g}. Give optimizer.lr=1 for "
         f"{rates[0]:g} and {rates[1]:g}"
     )
 

@@ -23,30 +23,32 @@ from experiments.data.protocols import HasPartition, Task, report_of, supports
 from experiments.data.separators import find_prefix
 from experiments.data.split_file import save
 
-USAGE = """gossip-sgd data [any option of experiments.train] [out=split.png] [save=split.json]
+USAGE = """gossip-sgd data [any option of gossip-sgd train] [out=split.png] [save=split.json]
 
-Prints the samples of each worker, and how much the workers' gradients differ at the start.
+The command prints how many samples of each label each worker has, and how much the workers' gradients differ at the
+initial model.
 
     gossip-sgd data task=csv task.path=data.csv task.target=label n=8 partition=dirichlet partition.alpha=0.1
 
-out=split.png    a picture, .png, .svg or .pdf
-save=split.json  the split as a file, for partition=file partition.path=split.json
+out=split.png    Saves a figure of the split: .png, .svg or .pdf.
+save=split.json  Saves the split. To train with it, give partition=file partition.path=split.json.
 
 gossip-sgd data text=PATH | dataset=NAME tokenizer=NAME out=FOLDER
 
-Writes train.bin, val.bin and tokens.json for task=tokens task.path=FOLDER. The input is read as a stream.
+In this form, the command tokenises text for task=tokens task.path=FOLDER. It reads the input as a stream, and writes
+train.bin, val.bin and tokens.json.
 
-text=books        a text file, or a folder of them, also .gz, .bz2 or .xz; each is a document. Files named val, or else test,
-                  are held out
-dataset=NAME      a data set on the Hugging Face Hub, a folder, or a file such as texts.jsonl; each row is a document
-name=en           its configuration
-data_files=*.csv  its files, for a format such as dataset=csv
-column=text       its column
-tokenizer=NAME    a model on the Hub, or a folder; its end token follows each document
-begin_token=true  each document also begins as the tokenizer begins a text; always so if it has no end token
-train_tokens=1e9  at most so many (all)
-val_tokens=1e7    at most so many, of the data set's validation or test split, or else from the end of the training text
-                  (1e7, and no more than a tenth of that text)
+text=books        A text file or a folder of text files, which may be .gz, .bz2 or .xz. Each file is one document. Files named
+                  val are held out for validation. If there are none, files named test are.
+dataset=NAME      A data set on the Hugging Face Hub, a folder, or a file such as texts.jsonl. Each row is one document.
+name=en           The configuration of the data set.
+data_files=*.csv  The files of the data set, if dataset= names a format such as csv.
+column=text       The column of the data set that holds the text.
+tokenizer=NAME    A model on the Hub, or a folder. The tokenizer's end token is appended to each document.
+begin_token=true  Also puts the tokenizer's begin token before each document. This is always done if it has no end token.
+train_tokens=1e9  The maximum number of training tokens (default: all).
+val_tokens=1e7    The maximum number of validation tokens (default: 1e7). They come from the validation or test split. Without
+                  such a split they are the end of the training text, and by default at most a tenth of it.
 """
 DEFAULTS = {"out": "", "save": ""}
 OF_DATASET = ("name", "data_files", "column")
@@ -100,7 +102,8 @@ def _tokenise(own: Mapping[str, str], others: Sequence[str]) -> None:
     has_end = (tokenizer.eos_token_id, tokenizer.sep_token_id) != (None, None)
     if not begin_token and has_end and (prefix := find_prefix(tokenizer)):
         print(
-            f"note: the tokenizer begins a text with {tokenizer.decode(prefix)}. For documents that do, add begin_token=true."
+            f"note: the tokenizer begins a text with {tokenizer.decode(prefix)}. "
+            "To begin each document in the same way, add begin_token=true."
         )
 
 

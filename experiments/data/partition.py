@@ -132,8 +132,8 @@ class Partition(Sequence):
         lines = [
             f"{n} workers hold {int(sizes.sum())} of {len(self.labels)} samples, {int(sizes.min())} to "
             f"{int(sizes.max())} each; label histograms differ from the global one by {float(distance.mean()):.3f} on "
-            f"average, {float(distance.max()):.3f} at most (worker {int(distance.argmax())}; 0 is the same, 1 nothing "
-            "in common)"
+            f"average, {float(distance.max()):.3f} at most (worker {int(distance.argmax())}; 0 means identical, "
+            "1 means no label in common)"
         ]
         if self.note:
             lines.append(self.note)

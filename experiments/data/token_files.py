@@ -107,7 +107,7 @@ def open_corpus(path: str, vocabulary: int | None = None, token_dtype: str | Non
     types = ", ".join(sorted({file.dtype.name for file in files})) + ", judged by their content" * guessed
     about = f"{path}: {counts[0]} to train on, {counts[1]} to test ({types}); a vocabulary of {vocabulary} ({origin})"
     if left_out := sorted(set(found) - {file.path for file in files}):
-        about += f"; left out as no tokens: {list_names([file.relative_to(root) for file in left_out])}"
+        about += f"; left out, as they hold no tokens: {list_names([file.relative_to(root) for file in left_out])}"
         warnings.warn(
             f"These files seem to hold masks, labels or offsets, and are left out: {list_names(left_out)}. Move them to "
             "another folder, or rename them if they hold tokens.",

@@ -194,7 +194,7 @@ def _resolve_gamma(config: RunConfig, setup: Setup, say: Callable[[str], object]
     algorithm: Any = setup.algorithm
     gamma = config["algorithm"].get("gamma")
     if gamma == "auto":
-        text = f"algorithm.gamma={algorithm.gamma:g}, found by the probe"
+        text = f"algorithm.gamma={algorithm.gamma:g}, found by the probe, a trial of gossip without gradients"
         log.info("%s", text)
         say(text)
         return {**config, "algorithm": config["algorithm"] | {"gamma": algorithm.gamma}}
@@ -320,7 +320,7 @@ def _run_job(cfg: DictConfig, conf: Path, folder: Path, in_sweep: bool, rank: in
     if rank == 0 and "hydra.output_subdir=null" not in hydra_config.overrides.hydra:
         sweep.write_hydra_files(cfg, hydra_config, folder)
     if trimmed:
-        log.info("%s: options of other choices of the sweep, not used here", ", ".join(trimmed))
+        log.info("%s: not used in this job, as they belong to other choices of the sweep", ", ".join(trimmed))
     output: dict[str, Any] = {"progress": " ".join(overrides)} if in_sweep else {"say": partial(print, flush=True)}
     with contextlib.ExitStack() as stack:
         if in_sweep and config.get("device", "cpu") != "cpu":

@@ -69,7 +69,7 @@ def check(
         rows = records.read(place).rows
         spans = [after["seconds"] - before["seconds"] for before, after in pairwise(rows)]
         measured = median(spans[1:] or spans) * rounds / last
-        then = f"{target.metric} is {get_metric(rows[1], target.metric):.3g} then"
+        then = f"{target.metric} is {get_metric(rows[1], target.metric):.3g} at that point"
         times = f"{measured / seconds:.2f} times as long"
         why = _late(place) if measured > SLOW * seconds else ""
         say(f"{name}: predicted {seconds:.3g} s, measured {measured:.3g} s, {times}; {then}{why}")
@@ -102,8 +102,8 @@ def _late(place: Path) -> str:
     waits = [line.split(",") for line in (place / "waits.csv").read_text(encoding="utf-8").splitlines()[1:]]
     waiting, slow, seconds = max(waits, key=lambda wait: float(wait[2]), default=("0", "0", "0"))
     if not float(seconds):  # an all-reduce waits for nobody in particular
-        return ". Links or workers may be slower than the plan was told. Plan again with links=measure."
+        return ". Links or workers may be slower than the plan assumed. Plan again with links=measure."
     return (
         f". Worker {waiting} waited {float(seconds):.3g} s for worker {slow}, more than anybody else. That link or that worker "
-        "may be slower than the plan was told. Plan again with links=measure."
+        "may be slower than the plan assumed. Plan again with links=measure."
     )

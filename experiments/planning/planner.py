@@ -52,12 +52,12 @@ def plan(
     if config["accumulate"] > 1:
         cost = cost.with_batches(batches_per_step(built(config).task))
     search = Search(cost, target, config["rounds"], config["seed"], local_steps, exchange=exchange, say=say)
-    say("the first pilots average exactly")
+    say("running pilots (short simulated runs) with exact averaging")
     search.exact(base)
     say(f"exact averages need {', '.join(f'{k:.0f} rounds of {h} local steps' for h, k in search.least.items())}")
-    say("graphs are made for the links, and their rounds timed")
+    say("designing graphs for the links, and computing their time per round")
     candidates = entries(search, base, n)
-    say(f"there are {len(candidates)} candidates, and pilots of those that may be the fastest")
+    say(f"there are {len(candidates)} candidates; running pilots of those that may be the fastest")
     return concluded(search, candidates, seeds)
 
 

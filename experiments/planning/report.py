@@ -117,7 +117,7 @@ class Plan:
         best = self.best.candidate.name
         exact = any(f is self.best for f in self.baselines)
         if self.best.seconds < math.inf:
-            reason = "they differ by less than other seeds or tuning may change, or have had no pilot"
+            reason = "other seeds or more tuning could reverse the order, or a method has had no pilot"
             gossiping = {ranking.get_family(f.candidate.name) for f in self.found}
             lines += ["", *ranking.describe_ranking(best, self._estimate_spans(), gossiping, "this optimizer", reason)]
             tunable = [name for name, baseline in BASELINES.items() if baseline.fewest < 1]
@@ -125,7 +125,7 @@ class Plan:
                 lines.append(UNTUNED_RIVAL)
             lines.append(ranking.NOT_RANKED)
         if tied := self.tied():
-            lines.append(f"May be as fast as {best}: {', '.join(tied)}. More pilots (seeds=) would tell.")
+            lines.append(f"May be as fast as {best}: {', '.join(tied)}. To separate them, raise seeds=.")
         return "\n".join(lines)
 
     def decided(self) -> list[str]:
@@ -228,5 +228,7 @@ def figure(plan: Plan) -> "Figure":
         graphs.draw(mixing(best), ax=graph)
     else:
         graph.set_axis_off()
-    graph.set_title("the graph of the first" if best.graph else "the first needs no graph", fontsize="medium")
+    graph.set_title(
+        "graph of the best candidate" if best.graph else "the best candidate needs no graph", fontsize="medium"
+    )
     return drawn

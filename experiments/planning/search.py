@@ -98,7 +98,7 @@ class Search:
         if left and time.monotonic() - self._said > SILENT:
             self._said = time.monotonic()
             self.say(
-                f"{self.pilots} pilots are done. About {left} more, at most, take {left * self._ran / self.pilots:.0f} s. "
+                f"{self.pilots} pilots are done. Up to about {left} remain, which take {left * self._ran / self.pilots:.0f} s. "
                 f"The fastest so far: {first.candidate.name}, {first.seconds:.3g} s"
             )
 

@@ -71,7 +71,7 @@ def _acquire(path: Path) -> int:
         os.close(handle)  # its holder has just removed it
     if former := printable(os.read(handle, 200).decode(errors="replace")):
         print(
-            f"note: {path.parent} was in use by {former}, which has ended without leaving it",
+            f"note: {path.parent} was in use by {former}, which has ended without releasing its lock",
             file=sys.stderr,
             flush=True,
         )

@@ -121,7 +121,7 @@ def warn_of_missed_length(config: RunConfig, work: Mapping[str, float]) -> None:
     if abs(reached - asked) > TOLERANCE * asked + reached / max(1, config["rounds"]):
         log.warning(
             "%s=%g, but the run has reached %g. Its share of active workers differs from that of a dry run without gradients "
-            "and faults. Give rounds for another length.",
+            "and faults. To set the length yourself, give rounds.",
             *(option, asked, reached),
         )
 

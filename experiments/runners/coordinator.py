@@ -362,7 +362,7 @@ class Coordinator:
         assert self._spool is not None
         rounds = message["rounds"]
         if rounds[-1] < self._config["rounds"] and not self._spool.has_room(message["bytes"]):
-            self._tasks.put(partial(self._skip_evaluations, rounds, "the disk has no room for the models that wait"))
+            self._tasks.put(partial(self._skip_evaluations, rounds, "the disk has no room for the models to evaluate"))
             return
         snapshot = Snapshot(worker, rounds, WorkerStats(*message["stats"]), self._spool.add(body))
         self._tasks.put(partial(self._add_snapshot, snapshot))

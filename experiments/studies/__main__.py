@@ -11,10 +11,10 @@ from experiments.studies import published
 from experiments.studies.published.claim import Outcome, checked
 
 NAMES = [module.name for module in iter_modules(published.__path__) if module.name != "claim"]
-PAGE = """# Published results, computed anew
+PAGE = """# Published results, recomputed
 
-Each expected number, with where it is from, beside what this toolkit finds; seconds are of one core. This page is what
-`gossip-sgd studies --markdown` prints.
+Each row gives an expected value, its source, and the value that this toolkit computes. Times are seconds on one core.
+`gossip-sgd studies --markdown` prints this page.
 """
 HEAD = (
     "method or source",
@@ -70,12 +70,12 @@ def main(arguments: list[str]) -> int:
     documents = {name: (import_module(f"{published.__name__}.{name}").__doc__ or "").splitlines()[0] for name in NAMES}
     parser = argparse.ArgumentParser(
         prog="gossip-sgd studies",
-        description="Compute published and closed-form results anew and print one table.",
+        description="Recompute published and closed-form results, and print them beside the expected values.",
         epilog="groups:\n" + "\n".join(f"  {name:<16} {text}" for name, text in documents.items()),
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     parser.add_argument("names", nargs="*", metavar="NAME", help="groups of results (default: all)")
-    parser.add_argument("--fast", action="store_true", help="leave out what takes more than some seconds")
+    parser.add_argument("--fast", action="store_true", help="skip the results that take more than a few seconds")
     parser.add_argument("--markdown", action="store_true", help="print a Markdown table")
     options = parser.parse_args(arguments)
     for name in options.names:

@@ -1,10 +1,10 @@
-"""Algorithms with the same means and the same number of tuning runs, at equal gradients and at equal bytes.
+"""Compares the algorithms at an equal number of gradients and at equal bytes, each with the same number of tuning runs.
 
-A small neural network on digits, split by Dirichlet(0.1) over 16 workers. With `fashion` the same on Fashion-MNIST at half its
-resolution. There are two budgets: 100 gradients per worker, and the bytes of 20 models per worker, however many steps that takes.
-The learning rate falls linearly as the budget is spent. For every algorithm and budget, 10 runs search the learning rate, the
-momentum and the options that decide the method, by the accuracy on the training data with a seed that no reported run uses. Then
-three seeds run. So small a search can miss the best setting: differences below two points are ties.
+16 workers train a small neural network on digits, split by Dirichlet(0.1). With `fashion`, they train on Fashion-MNIST at half
+its resolution. There are two budgets: 100 gradients per worker, and the bytes of 20 models per worker, however many steps that
+takes. The learning rate falls linearly as the budget is spent. For every algorithm and budget, 10 runs tune the learning rate,
+the momentum and the method's main options. They maximise the training accuracy, on a seed that no reported run uses. The best
+setting then runs on three seeds. Such a small search can miss the optimum, so treat differences below two points as ties.
 
 The setting does not suit `DSGDAC`, which weakens its gossip as the rate falls, nor `PrivateHeads`, which is tested on all
 classes. A random walk has one active worker, so its gradients take 16 times as long. `PrivateSGD`, `Decor` and `RobustGossip`
@@ -13,9 +13,9 @@ are left out, as their noise or rule decides their accuracy. `CompressedAllReduc
 
 python -m experiments.studies.all_algorithms [fashion] [ALGORITHM ...]
 
-With names, such as Choco BEER, only these rows are computed; the other rows of digits are the stored ones. Scores and figure
-are written to `runs/all_algorithms`. Finished runs are kept there too, so an interrupted study continues; delete the folder after
-changing code.
+If you name algorithms, such as Choco BEER, only their rows are computed. On digits, the other rows come from stored results.
+The scores and the figure are written to `runs/all_algorithms`. Finished runs are kept there too, so an interrupted study
+continues where it stopped. Delete the folder after you change the code.
 """
 
 import dataclasses

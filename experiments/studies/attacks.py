@@ -1,9 +1,9 @@
-"""Attackers: which robust rule withstands which attack, on few and on many neighbours.
+"""Shows which robust aggregation rule withstands which Byzantine attack, on a sparse and on a denser graph.
 
-A small neural network on digits, split alike (iid), 100 rounds. On a ring of 12 with two attackers only clipping at a fixed
-radius applies, for a worker there may have no more honest neighbours than attackers. On a random regular graph of 20 with four
-attackers every rule of `gossip.robust` meets every attack of `gossip.attacks`; the rules know how many of a worker's neighbours
-attack at most. Accuracies are those of the average of the honest workers' models.
+The workers train a small neural network on an IID split of digits for 100 rounds. On a ring of 12 with two attackers, half of
+a worker's neighbours may be attackers, so only clipping at a fixed radius applies. On a random regular graph of 20 with four
+attackers, every rule of `gossip.robust` is tested against every attack of `gossip.attacks`. The rules are told the largest number
+of attackers among a worker's neighbours. Accuracies are those of the average of the honest workers' models.
 
 python -m experiments.studies.attacks
 """

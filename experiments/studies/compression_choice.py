@@ -3,8 +3,9 @@
     python -m experiments.studies.compression_choice
 
 A ring of 8 trains an MLP, a CNN and a transformer on Fashion-MNIST at 14 × 14, with momentum and with Adam, on an even and on a
-skewed split. Tuning has a seed of its own, the skewed split and held-out training samples. It finds the learning rate of D-PSGD,
-which all methods then use, and each method's best candidate over all models. What has run is kept in `runs/compression_choice`.
+skewed split. Tuning uses a separate seed, the skewed split and held-out training samples. It finds the learning rate of D-PSGD,
+which all methods then use. For each method, it also picks the one setting that is best over all models. Finished runs are kept
+in `runs/compression_choice`.
 """
 
 import math

@@ -1,4 +1,4 @@
-"""`make demo`: the README's comparison of four methods, AD-PSGD with a straggler, and one run in two placements.
+"""`make demo`: the README's comparison of four methods, AD-PSGD with a straggler, and the same run in one and in four processes.
 
 python -m experiments.studies.demo [overrides of the sweep, for example seed=0 rounds=100 or topology=ring,torus]
 """
@@ -57,7 +57,7 @@ def straggler(overrides: list[str]) -> None:
         plot="eval/average/accuracy",
         xscale="log",
     )
-    print("One worker of 16 is ten times slower. In rounds all others wait for it; in AD-PSGD they go on.\n")
+    print("One worker of 16 is ten times slower. Synchronous methods wait for it, and AD-PSGD does not.\n")
 
 
 def placements(overrides: list[str]) -> float:

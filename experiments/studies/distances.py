@@ -1,8 +1,8 @@
 """Gossip over real distances: the ARPANET of 1969 and GÉANT of 2012, accuracy against simulated seconds.
 
-All-reduce and PowerSGD take the fastest exact average, over the shortest paths. Learning rates and γ are the recipes', tuned on
-16 workers. No method takes local steps, and messages do not wait for each other on a line. For tuned rivals such as DiLoCo, see
-`python -m experiments.studies.benchmark`.
+All-reduce and PowerSGD use the fastest all-reduce algorithm, over the shortest paths. The learning rates and γ are those of the
+recipes, which were tuned on 16 workers. No method takes local steps, and messages that share a link do not wait for each other.
+For tuned baselines such as DiLoCo, see `python -m experiments.studies.benchmark`.
 
 python -m experiments.studies.distances [overrides of both sweeps, for example seed=0 rounds=100]
 """

@@ -1,4 +1,4 @@
-"""All-reduce, D-PSGD, AD-PSGD and CHOCO-SGD train a ResNet with BatchNorm on Fashion-MNIST, in half an hour of one core.
+"""All-reduce, D-PSGD, AD-PSGD and CHOCO-SGD train a ResNet with BatchNorm on Fashion-MNIST, in half an hour on one core.
 
 python -m experiments.studies.fashion_ring [overrides of the sweep, for example epochs=20 seed=0,1,2]
 """

@@ -1,9 +1,10 @@
-"""How good is the planner's choice? Its seconds to the target on ten networks, against the best of all its candidates.
+"""Compares the time to the target of the planner's choice with that of the best of all its candidates, on ten networks.
 
 python -m experiments.studies.planning [LAN Gaia …]
 
-The best is that of a second search, with pilots of seeds that the planner has not seen; both, and D-PSGD on a ring, are then
-run on seeds that neither has seen. Pilots are kept in runs/planning.jsonl, so that the study goes on where it was interrupted.
+A second search finds the best candidate, with pilots (short simulated runs) on seeds that the planner has not used. The planner's
+choice, the best candidate and D-PSGD on a ring then run on seeds that neither search has used. Pilots are kept in
+runs/planning.jsonl, so an interrupted study continues where it stopped.
 """
 
 import hashlib

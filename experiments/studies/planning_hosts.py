@@ -1,10 +1,11 @@
-"""How good is the planner's choice on real hosts? They run some rounds of all its candidates in turn.
+"""Checks the planner's choice on real hosts, which run a few rounds of each of its candidates in turn.
 
 torchrun --nnodes 4 … -m experiments.studies.planning_hosts cost.yaml    # on every host
 
-The cost file is one that `gossip-sgd plan links=measure` has written on the same hosts; only rank 0 reads it. Rounds
-in lockstep lead to the same models on any hosts. So a candidate takes the measured seconds of a round times the rounds that
-pilots need with seeds that the planner has not seen. Candidates that are predicted to take `FAR` times as long are left out.
+The cost file is one that `gossip-sgd plan links=measure` has written on the same hosts; only rank 0 reads it.
+Synchronous rounds give the same models on any hosts. So a candidate's time is its measured time per round, multiplied by the
+number of rounds that simulations need on seeds that the planner has not used. Candidates that are predicted to take 2.5 times
+as long as the best are left out.
 """
 
 import math

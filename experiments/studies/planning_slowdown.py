@@ -1,9 +1,10 @@
-"""How many more steps than an all-reduce do the choices of `gossip.plan` need? Simulations, against the planner's law.
+"""Simulates how many more steps than an all-reduce the choices of `gossip.plan` need, and compares that with its prediction.
 
 python -m experiments.studies.planning_slowdown
 
-Every run trains an MLP on Fashion-MNIST of 14 × 14 pixels for 640 steps, with a cosine decay. Its slowdown is 640 over the steps
-after which an all-reduce ends at the same accuracy. Runs are kept in runs/planning_slowdown.jsonl, so the study can be resumed.
+Every run trains an MLP on Fashion-MNIST of 14 × 14 pixels for 640 steps, with a cosine decay. Its slowdown is 640 divided by the
+number of steps that an all-reduce needs for the same final accuracy. Runs are kept in runs/planning_slowdown.jsonl, so the study
+can be resumed.
 """
 
 import json

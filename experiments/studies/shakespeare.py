@@ -3,7 +3,7 @@
 Each of 8 workers has an eighth of the roles. D-PSGD and CHOCO-SGD with signs on a ring, DiLoCo with 10 local steps and an
 all-reduce, all with Adam, take equally many gradient steps. The learning rate of each is searched by halving and doubling, in a
 third of the steps and on a seed that no reported run uses. DiLoCo's outer learning rate and momentum are first chosen from a
-grid in the same way. What has run is kept in `runs/shakespeare`, so the study goes on where it was interrupted.
+grid in the same way. Finished runs are kept in `runs/shakespeare`, so an interrupted study continues where it stopped.
 
 python -m experiments.studies.shakespeare
 """

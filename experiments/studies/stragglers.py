@@ -1,11 +1,11 @@
 """Stragglers: one worker of 16 is 2, 10 or 100 times slower; accuracy against seconds.
 
-All-reduce and D-PSGD run in rounds. Under the asynchronous clock they are a parameter server and AD-PSGD.
+All-reduce and D-PSGD run in synchronous rounds. Their asynchronous counterparts are a parameter server and AD-PSGD.
 
-Messages take no time, so that the speed-up in gradients is s (n − 1 + 1/s)/n (Lian et al. 2018, arXiv 1710.06952): 1.94, 9.4
-and 94 at n = 16. What is left of it in accuracy is what stale gradients and the slow worker's rarer steps cost. This favours
-the server, whose one card would carry all traffic. `python -m experiments.studies.benchmark` has a straggler on a WAN, and
-DiLoCo in rounds of equal time as a rival.
+Messages take no time. So with a straggler that is s times slower, asynchrony raises the throughput by s (n − 1 + 1/s)/n (Lian
+et al. 2018, arXiv 1710.06952): 1.94, 9.4 and 94 at n = 16. The speed-up in time to an accuracy is smaller, because gradients are
+stale and the slow worker takes fewer steps. Free messages favour the server, whose network card would carry all traffic.
+`python -m experiments.studies.benchmark` has a straggler on a WAN, with DiLoCo in rounds of equal time as a baseline.
 
 python -m experiments.studies.stragglers [overrides of the sweep, for example seed=0]
 """

@@ -1,8 +1,8 @@
 """Ring, exponential and complete graph: how much better D-PSGD learns where models mix faster.
 
 A small CNN with GroupNorm on Fashion-MNIST, split by Dirichlet(0.1) over 16 workers. The learning rate is searched for each
-graph by halving and doubling, on a seed that no reported run uses. What has run is kept in `runs/topologies`, so the study goes
-on where it was interrupted.
+graph by halving and doubling, on a seed that no reported run uses. Finished runs are kept in `runs/topologies`, so an
+interrupted study continues where it stopped.
 
 python -m experiments.studies.topologies
 """

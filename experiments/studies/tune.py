@@ -2,9 +2,9 @@
 
     python -m experiments.studies.tune recipe=choco_topk,choco_sign [other overrides]
 
-Each is halved and doubled from where the config has it until neither helps. The score is the mean over workers' accuracy after
-300 local steps, with two seeds, on both of the demo's graphs unless the recipe or an override names one. The best values are then
-written into `conf/recipe/` by hand. What has run is kept in `runs/tune`.
+Each value starts at that of the config, and is halved or doubled until neither helps. The score is the workers' mean accuracy
+after 300 local steps, with two seeds, on both of the demo's graphs unless the recipe or an override names one. The study does not
+edit `conf/recipe/`, so copy the best values there. Finished runs are kept in `runs/tune`.
 """
 
 import math

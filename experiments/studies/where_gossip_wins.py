@@ -2,9 +2,9 @@
 
 python -m experiments.studies.where_gossip_wins [overrides of the sweep, for example seed=0]
 
-With d neighbours a round of gossip takes ℓ + d M/B. The fastest exact average takes ℓ + (n − 1) M/B or 2ℓ + 2 (n − 1)/n M/B,
-and PowerSGD takes two of them. The maps multiply these seconds by the rounds that real runs need on data that are split
-unevenly. All methods exchange after every step, so DiLoCo is no rival here. For that comparison, see
+With latency ℓ, bandwidth B, messages of M bytes and d neighbours, a round of gossip takes ℓ + d M/B. The fastest all-reduce takes
+ℓ + (n − 1) M/B or 2ℓ + 2 (n − 1)/n M/B, and PowerSGD needs two all-reduces. The maps multiply these times by the rounds that
+training needs on heterogeneous data. All methods exchange after every step, so DiLoCo is not among the baselines. For it, see
 `python -m experiments.studies.benchmark`.
 """
 

@@ -38,7 +38,7 @@ def advise(trials: Sequence[Trial], space: Mapping[str, Values]) -> list[str]:
 
     >>> trials = [Trial((), {"lr": lr}, 9, 0.5) for lr in (1.1, 0.3, 0.1)]
     >>> [advise(trials, {"lr": (0.05, high, True)}) for high in (1.2, 3)]
-    [['lr: at the end of its range, widen it'], ['lr: on the edge of what was tried, raise trials']]
+    [['lr: at the end of its range, widen it'], ['lr: at the edge of the values tried, increase trials=']]
     """
     advice = []
     for key in edges(trials):
@@ -52,7 +52,7 @@ def advise(trials: Sequence[Trial], space: Mapping[str, Values]) -> list[str]:
         else:
             at_end = best <= value_at(values, NEAR)
         if not at_end:
-            advice.append(f"{key}: on the edge of what was tried, raise trials")
+            advice.append(f"{key}: at the edge of the values tried, increase trials=")
         elif best != 0:
             advice.append(f"{key}: at the end of its range, widen it")
     return advice

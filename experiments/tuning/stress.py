@@ -71,7 +71,9 @@ def stress_rates(
         if not stepped:
             notes.append(f"{_name(chosen.point, key)} may diverge on other seeds. Search among lower values")
             break
-        notes.append(f"stepped back to {_name(stepped[0].point, key)}: {stepped[0].value:.4g}, from {trial.value:.4g}")
+        notes.append(
+            f"stepped back to {_name(stepped[0].point, key)}, which scores {stepped[0].value:.4g} instead of {trial.value:.4g}"
+        )
         trial = stepped[0]
         tried.append(trial)
     others = {(repr(other.point), other.rounds): other for other in tried}

@@ -110,7 +110,7 @@ class Trials:
     def _adopt(self, key: TrialKey) -> None:
         """Take the trial of an earlier release with these arguments, if there is one that still holds."""
         if dump(key.arguments) in self._identified:
-            self._note("your data, code or config files, or a result of the library, have changed since")
+            self._note("your data, code or config files have changed since, or the library has corrected a result")
             return
         arguments, code = json.loads(json.dumps(key.arguments)), set().union(*map(_list_code, key.configs))
         for items, result in self._former:

@@ -1,9 +1,11 @@
-"""`gossip-sgd store HOST:PORT` runs the key-value store of an elastic run apart from its workers, until it is interrupted.
+"""`gossip-sgd store HOST:PORT` runs the rendezvous store of an elastic run in its own process, until it is interrupted.
 
-It holds addresses and decisions, never models. It has no authentication, so give it an address in a private network.
+The store holds the workers' addresses and their decisions on who is in the run, never models. It has no authentication, so give
+it an address in a private network.
 
-If it is restarted at the same address, the members announce themselves again, and other workers wait 3 s for them before they
-start a run. If all workers were lost, the next ones start anew, with a warning; any that wake up get a `PeerError`.
+If the store is restarted at the same address, the workers of the run register again. New workers wait 3 s for them before they
+start a new run. If all workers were lost, the next ones start a new run with a warning, and a lost worker that then resumes gets
+a `PeerError`.
 """
 
 import argparse

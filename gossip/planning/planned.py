@@ -80,9 +80,9 @@ class Planned:
             "",
             f"The workers' gradients could not be compared, so a heterogeneity of {UNKNOWN} is assumed."
             if h is None
-            else f"The heterogeneity of the workers' gradients is {h:.2f}, where 0 is the same data.",
+            else f"The heterogeneity of the workers' gradients is {h:.2f}, where 0 means identical data.",
         ]
-        reason = "they differ by less than the error of its law, or than tuning may gain"
+        reason = "they differ by less than the error of the predicted slowdown, or than tuning may gain"
         gossiping = {ranking.get_family(c.name) for c in self.choices if c.graph}
         lines += ranking.describe_ranking(best.name, self._estimate_spans(), gossiping, "SGD", reason)
         if best.graph:

@@ -14,7 +14,7 @@ LAW_ERROR = 2.7
 TUNED = 0.6  # the share of its steps that a method is assumed to need at least, once it is tuned
 NOT_RANKED = (
     "A plan cannot rank optimizers, batch sizes, or methods that it has not tried, such as CompressedAllReduce and DeMuon. These "
-    "can decide more than the graph: with Muon, try an all-reduce too."
+    "can matter more than the graph. If you use Muon, also try an all-reduce."
 )
 
 

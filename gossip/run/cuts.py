@@ -21,7 +21,7 @@ from graphs.routed_links import RoutedLinks
 
 log = logging.getLogger("gossip")
 Pair = tuple[int, int]
-_REMEDY = "To make it pay, give a routed cost in which traffic can go round this line (cost=routed, gossip.routed)."
+_REMEDY = "To make the cut slow it down, give a routed cost in which traffic can bypass this link (cost=routed, gossip.routed)."
 
 
 class Cuts:
@@ -56,7 +56,7 @@ class Cuts:
         if unfelt and not self.on_graph:
             self._warn(
                 f"{self._name} does not feel the cut of link {unfelt[0]}: it averages over all workers, as if every pair had "
-                "a line of its own."
+                "a direct link."
             )
         if lines is None or not self._planned:
             return

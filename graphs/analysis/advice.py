@@ -22,10 +22,10 @@ def advise(W: Any) -> str:
     >>> print(advise(metropolis(ring(16))))
     16 workers, 2 messages each per round at most. W is doubly stochastic, symmetric.
     SLEM 0.949253 (λ₂ = 0.949253 dominates, λₙ = -0.333333), gap 0.0507. Disagreement falls to 1/1000 in 133 rounds.
-    Averaging is worth 3.00 workers against fresh noise, 6.60 over 10 rounds and 13.12 over 100. The gap alone does not say this.
-    Averages are exact. D-PSGD, gradient tracking and CHOCO are safe.
+    Gossip reduces noise as much as averaging 3.00 workers after one round, 6.60 over 10 rounds and 13.12 over 100 rounds.
+    W preserves the average. D-PSGD, gradient tracking and CHOCO are safe.
     D² is not safe with small steps, as λₙ = -0.333333 is not above -1/3. Use graphs.lazy(W), or exact diffusion.
-    Step limits on curvature h: ηh < 2, mixing while computing (overlap) 0.667, EXTRA 1, DIGing 0.222.
+    With curvature h, the learning rate η is stable for ηh below 2 (D-PSGD), 0.667 (with overlap), 1 (EXTRA), 0.222 (DIGing).
     """
     W = checked(W)
     by_rows = stochastic(W)
@@ -36,7 +36,7 @@ def advise(W: Any) -> str:
     lines = [_kind(W, by_rows, doubly is None, symmetric is None)]
     if negative:
         lines.append(
-            f"Some weights are negative ({negative}). This is allowed, but a worker then does not average what it hears."
+            f"Some weights are negative ({negative}). This is allowed, but mixing is then no convex combination of the models."
         )
     if slem(W) >= 1:
         lines.append(_standstill(W, walk, negative is None))
@@ -48,8 +48,8 @@ def advise(W: Any) -> str:
     if by_rows and W.shape[0] <= DENSE:
         fresh, ten, hundred = (effective_neighbours(W, g) for g in (0.0, 0.9, 0.99))
         lines.append(
-            f"Averaging is worth {fresh:.2f} workers against fresh noise, {ten:.2f} over 10 rounds and {hundred:.2f} over "
-            "100. The gap alone does not say this."
+            f"Gossip reduces noise as much as averaging {fresh:.2f} workers after one round, {ten:.2f} over 10 rounds and "
+            f"{hundred:.2f} over 100 rounds."
         )
     lines.append(_averages(W, by_rows, doubly, symmetric))
     if doubly is None and ends is not None:
@@ -77,9 +77,9 @@ def _speed(W: Any, ends: Any) -> str:
 
 def _averages(W: Any, by_rows: bool, doubly: str | None, symmetric: str | None) -> str:
     if doubly is None and symmetric is None:
-        return "Averages are exact. D-PSGD, gradient tracking and CHOCO are safe."
+        return "W preserves the average. D-PSGD, gradient tracking and CHOCO are safe."
     if doubly is None:
-        return "Averages are exact. D-PSGD and gradient tracking are safe. CHOCO and D² need a symmetric W."
+        return "W preserves the average. D-PSGD and gradient tracking are safe. CHOCO and D² need a symmetric W."
     if by_rows:
         pi, pattern = stationary(W), csr(W) != 0
         i = int(pi.argmax())
@@ -88,7 +88,7 @@ def _averages(W: Any, by_rows: bool, doubly: str | None, symmetric: str | None) 
             f"Averages are not preserved ({doubly}). Worker {i} counts {float(pi[i]) * W.shape[0]:.2f} times its share. "
             f"Use {rule}, or graphs.push with a push-sum algorithm (SGP)."
         )
-    return f"W suits only push-sum algorithms (SGP), because {doubly}. Plain averaging would not even keep a constant."
+    return f"W suits only push-sum algorithms (SGP), because {doubly}. Plain gossip would change models that already agree."
 
 
 def _one_way(walk: Any, by_rows: bool) -> str:
@@ -112,8 +112,8 @@ def _limits(W: Any, ends: Any) -> list[str]:
     awc, extra, diging = (stability_limit(W, method) for method in ("awc", "extra", "tracking_diging"))
     return [
         first,
-        f"Step limits on curvature h: ηh < 2, mixing while computing (overlap) {awc:.3g}, EXTRA {extra:.3g}, "
-        f"DIGing {diging:.3g}.",
+        f"With curvature h, the learning rate η is stable for ηh below 2 (D-PSGD), {awc:.3g} (with overlap), "
+        f"{extra:.3g} (EXTRA), {diging:.3g} (DIGing).",
     ]
 
 

@@ -32,12 +32,12 @@ def summary_of(*options):
 
 def test_a_run_says_what_it_has_assumed(tmp_path):
     assert summary_of("n=4") == (
-        "4 sites, 4 lines; latency 0 ms (all assumed); rate 100 Mbit/s (all assumed). The option cost.links.latency gives the "
-        "lines a latency."
+        "4 sites, 4 links; latency 0 ms (all assumed); rate 100 Mbit/s (all assumed). The option cost.links.latency gives the "
+        "links a latency."
     )
     edges = [("A", "B", speed(1)), ("B", "C", speed(10)), ("C", "D", speed(0.155))]
     path = write_map(tmp_path, {"A": 0, "B": 9, "C": 36, "D": {}}, edges)
-    known = "4 sites, 3 lines; latency 5 to 15 ms (1 assumed); "
+    known = "4 sites, 3 links; latency 5 to 15 ms (1 assumed); "
     assert summary_of("n=4", f"cost.links.path='{path}'").startswith(
         f"{known}rate 155 to 10,000 Mbit/s (none assumed)."
     )

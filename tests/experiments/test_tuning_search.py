@@ -159,12 +159,12 @@ def test_a_refused_point_is_left_out_and_named(tmp_path):
 @pytest.mark.parametrize(
     ("words", "said"),
     [
-        ([], "chosen on the test set, which flatters the result. validation=0.1"),
+        ([], "chosen on the test set, which makes the result optimistic. validation=0.1"),
         (
             ["validation=0.1", "metric=eval/average/loss"],
-            "chosen on the test set, which flatters the result. Leave out",
+            "chosen on the test set, which makes the result optimistic. Leave out",
         ),
-        (["validation=0.1", "over={local_steps: [2]}"], "a larger local_steps gets more work"),
+        (["validation=0.1", "over={local_steps: [2]}"], "a larger local_steps gets more computation"),
     ],
 )
 def test_an_unfair_search_is_warned_of_before_it_runs(words, said, tmp_path):
@@ -177,12 +177,12 @@ def test_an_unfair_search_is_warned_of_before_it_runs(words, said, tmp_path):
 @pytest.mark.parametrize(
     ("tried", "values", "said"),
     [
-        ((1.14, 0.5, 0.1), (0.05, 3, True), "raise trials"),
+        ((1.14, 0.5, 0.1), (0.05, 3, True), "increase trials="),
         ((2.8, 0.5, 0.1), (0.05, 3, True), "widen it"),
         ((0.055, 0.5, 1), (0.05, 3, True), "widen it"),
-        ((0.3, 0.5, 1), (0.05, 3, True), "raise trials"),
+        ((0.3, 0.5, 1), (0.05, 3, True), "increase trials="),
         ((4, 2, 1), [1, 2, 4], "widen it"),
-        ((4, 2, 1), [1, 2, 4, 8], "raise trials"),
+        ((4, 2, 1), [1, 2, 4, 8], "increase trials="),
         ((0.0, 0.5, 0.9), [0.0, 0.5, 0.9], None),
         ((0.5, 1.14, 0.1), (0.05, 3, True), None),
     ],

@@ -255,7 +255,9 @@ def _features(table: Any, tested: np.ndarray, counters: Collection[str], about: 
     useless |= {c: "row names" for c in texts if c == "Unnamed: 0" and table[c].is_unique}
     if stray := {c: value for c in texts if (value := notation.stray(table[c])) is not None}:
         values = ", ".join(f"{column} ({value!r:.40})" for column, value in stray.items())
-        about.append(f"read as text, although most values are numbers: {values}. Mend such values if numbers are meant")
+        about.append(
+            f"read as text, although most values are numbers: {values}. If the column is numeric, correct these values"
+        )
     texts = [c for c in texts if c not in useless]
     if useless:
         about.append("left out: " + ", ".join(f"{column} ({reason})" for column, reason in useless.items()))

@@ -1,9 +1,9 @@
-"""Quality against bits, and against seconds on a LAN, a WAN and with a straggler, after equally many steps.
+"""Compares methods after the same number of steps: quality against bits, and against time on a LAN, a WAN and with a straggler.
 
 Bits are those that a worker sends to all its neighbours, per parameter and batch. Seconds are simulated, with a step of 10 ms;
-the straggler is a worker on the LAN that is ten times slower. Seven trials on one seed tune an entry's step sizes, and ± is the
-standard error of three other seeds, so accuracies within half a point are level. Of the stored entries with Muon, that for
-hidden matrices had two trials, and all trials orthogonalized in float32.
+the straggler is a worker on the LAN that is ten times slower. Seven trials on one seed tune each method's step sizes, and ± is
+the standard error over three other seeds, so treat accuracies within half a point as ties. In the stored results, Muon for the
+hidden matrices had only two trials, and all trials with Muon orthogonalized in float32.
 
 For methods at equal seconds, with more tuning and paired intervals, see `python -m experiments.studies.benchmark`.
 
@@ -15,11 +15,11 @@ python -m experiments.studies.frontier algorithm=mine.py:Mine topology=hypercube
 
 With algorithm=…, further options of `gossip-sgd train` belong to that method. Without it, they change the protocol for all.
 
-tune=KEY,…      options that are tuned besides the learning rate; every entry has the same number of trials
-name=…          of your method in the tables
-split=skewed    or even: only this split of the images
-jobs=0          processes; 0: one per core
-out=FOLDER      for the trials, records and results (runs/frontier). A study with the same folder goes on where it ended
+tune=KEY,…      The options to tune besides the learning rate. Every method gets the same number of trials.
+name=…          The name of your method in the tables.
+split=skewed    Runs only this split of the images: skewed or even.
+jobs=0          The number of processes. 0 starts one per core.
+out=FOLDER      The folder for the trials, records and results (default: runs/frontier). Give it again to resume the study.
 """
 
 from collections.abc import Sequence

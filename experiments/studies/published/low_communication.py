@@ -1,4 +1,4 @@
-"""Many local steps and outer optimizers, walking models, and what noise costs: numbers that the papers' rules give by hand."""
+"""Local steps with outer optimizers, random walks, and the cost of noise, against values worked out from the papers' rules."""
 
 import warnings
 from functools import partial

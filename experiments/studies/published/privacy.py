@@ -1,4 +1,4 @@
-"""What noise buys and costs: privacy by closed forms, and what correlated noise leaves after an exchange."""
+"""Differential privacy against closed forms, and the variance of correlated noise that remains after an exchange."""
 
 import torch
 

@@ -1,4 +1,4 @@
-"""Seconds: what stragglers and links cost, simulated, against closed forms."""
+"""The simulated time that stragglers and links cost, against closed forms."""
 
 from functools import partial
 

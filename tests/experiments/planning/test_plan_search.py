@@ -98,7 +98,7 @@ def test_a_search_says_how_much_is_left(monkeypatch):
     monkeypatch.setattr("experiments.planning.search.SILENT", -1.0)
     said: list[str] = []
     raced(lambda graph, seed: HARD[seed] + (graph == "ring"), 2, said.append)
-    assert said[0] == "1 pilots are done. About 3 more, at most, take 0 s. The fastest so far: D-PSGD, ring, 41 s"
+    assert said[0] == "1 pilots are done. Up to about 3 remain, which take 0 s. The fastest so far: D-PSGD, ring, 41 s"
 
 
 def test_one_that_some_seeds_keep_from_the_target_is_not_the_first():

@@ -122,7 +122,7 @@ def test_choices_whose_means_are_too_close_to_order_are_named():
     close, far, once = found("close", 104, 108, 100, 96), found("far", 200, 210), found("once", 101)
     table = Plan((found("first", 95, 105, 98, 102), close, far, once), (), WAN, Target(0.9), 11, {})
     assert table.tied() == ["close", "once"]
-    assert str(table).endswith("May be as fast as first: close, once. More pilots (seeds=) would tell.")
+    assert str(table).endswith("May be as fast as first: close, once. To separate them, raise seeds=.")
     assert Plan((found("first", 100), far), (), None, Target(0.9), 3, {}).tied() == []
 
 
@@ -313,7 +313,7 @@ def test_a_host_that_is_lost_while_it_measures_is_told(monkeypatch, capsys, tmp_
             "0,1,0.01\n2,3,0.8\n3,2,0.1\n",
             "Worker 2 waited 0.8 s for worker 3, more than anybody else. That link or that worker",
         ),
-        ("", "error is 0.5 then. Links or workers may be slower than the plan was told"),  # an all-reduce
+        ("", "error is 0.5 at that point. Links or workers may be slower than the plan assumed"),  # an all-reduce
     ],
 )
 def test_a_link_that_was_measured_too_fast_is_named_after_a_check(waits, said, monkeypatch, tmp_path):

@@ -153,7 +153,7 @@ def test_a_note_names_an_inherited_factor_and_the_rates_in_effect(tmp_path):
     rates = "optimizer=muon_hidden optimizer.matrices.lr=0.04 optimizer.others.lr=0.016"
     (note,) = notes(f"recipe=muloco {rates}")
     assert "optimizer.lr=2 is inherited from recipe=muloco" in note
-    assert "the matrices have 0.08 and the others 0.032" in note
+    assert "The matrices get 0.08 and the other parameters 0.032" in note
     assert notes("recipe=choco_sign optimizer=muon_batched")
     assert not notes(f"recipe=muloco {rates} optimizer.lr=2") + notes(rates) + notes("recipe=muloco")
 

@@ -69,7 +69,7 @@ def test_lengths_need_no_coordinates(tmp_path, name):
 
 def test_a_map_without_geography_says_so(tmp_path):
     planar = {"A": {"lon": 283.0, "lat": 248.0}, "B": {"lon": 45.0, "lat": 20.0}, "C": {"lon": 4.0, "lat": 2.0}}
-    with pytest.warns(UserWarning, match="no line has a latency. The option latency"):
+    with pytest.warns(UserWarning, match="no link has a latency. The option latency"):
         links = graphs.routed(write_map(tmp_path, planar, [("A", "B", {}), ("B", "C", {})]), 1e6)
     assert not links.lines.latency.any()
     with pytest.warns(UserWarning, match="its distances may not be kilometres"):
