@@ -1,4 +1,5 @@
 _target_: gossip.AllReduce
 optimizer: ${optimizer}
-by: ring  # or doubling, direct, graph, server (worker 0); neighbours averages gradients with these only, as GossipGraD does
+by: ring  # the all-reduce algorithm: ring, doubling, direct, graph, or server (worker 0 is a parameter server).
+          # by=neighbours averages gradients only with the worker's neighbours, as GossipGraD does
 message_dtype: null  # bfloat16 or float16 for gradients of 16 bits

@@ -1,4 +1,4 @@
 _target_: gossip.APIBCD
 optimizer: ${optimizer}
-pull: 1.0  # of models towards the tokens
+pull: 1.0  # how strongly the tokens attract the models
 tokens: 1

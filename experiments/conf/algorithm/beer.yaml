@@ -1,6 +1,6 @@
 _target_: gossip.BEER
 optimizer: ${optimizer}
 compressor: ${compressor}
-gamma: null  # the compressor's start value; auto probes
+gamma: null  # the consensus step size; null: the compressor's default; auto: search for a stable one
 alpha: 1.0  # below 1 it is C-GT
 momentum: 1.0  # below 1 it is MoTEF

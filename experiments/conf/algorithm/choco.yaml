@@ -1,5 +1,5 @@
 _target_: gossip.Choco
 optimizer: ${optimizer}
 compressor: ${compressor}
-gamma: null  # the compressor's start value; auto probes
-offload: false  # keep the state of exchanges in host memory
+gamma: null  # the consensus step size; null: the compressor's default; auto: search for a stable one
+offload: false  # true: keep the state that only exchanges need in host memory, not on the GPU

@@ -1,3 +1,3 @@
 _target_: gossip.ClippedGossip
 optimizer: ${optimizer}
-tau: 1.0  # the largest pull of a neighbour, a distance of models
+tau: 1.0  # the clipping radius: the difference from a neighbour's model is clipped to this norm

@@ -1,4 +1,4 @@
 _target_: gossip.DeepSqueeze
 optimizer: ${optimizer}
 compressor: ${compressor}
-gamma: null  # the compressor's start value; auto probes
+gamma: null  # the consensus step size; null: the compressor's default; auto: search for a stable one

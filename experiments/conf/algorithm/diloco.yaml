@@ -7,9 +7,9 @@ outer:
   momentum: 0.9
   nesterov: true
 fragments: 1  # parts of the model that are exchanged in turn
-alpha: null  # share of the local model that stays with overlap, Streaming DiLoCo's rule; null keeps the steps done meanwhile
-message_dtype: null  # bfloat16, float16 or int8 for changes of 16 or 8 bits
-offload: false  # keep the state of exchanges in host memory
-by: ring  # or doubling, direct, graph: how the average is taken
-compressor: ${compressor}  # nearest sends 2 bits, with compressor.bits=4 four
-beta: 0.9  # share of the compression error that is sent later
+alpha: null  # with overlap, the local model's weight in Streaming DiLoCo's merge; null: keep the steps taken during the exchange
+message_dtype: null  # bfloat16, float16 or int8 sends the pseudo-gradients with 16 or 8 bits
+offload: false  # true: keep the state that only exchanges need in host memory, not on the GPU
+by: ring  # the all-reduce algorithm: ring, doubling, direct or graph
+compressor: ${compressor}  # compressor=nearest sends 2 bits per parameter, or 4 with compressor.bits=4
+beta: 0.9  # the decay of error feedback: the share of the compression error that is kept and sent later

@@ -2,4 +2,4 @@ _target_: gossip.DPSGD
 optimizer: ${optimizer}
 message_dtype: null  # bfloat16 or float16 for 16-bit messages
 gossip_steps: 1  # exchanges in a round
-accelerated: false  # with momentum from the spectrum of W
+accelerated: false  # true: accelerated gossip, whose momentum follows from the spectrum of W

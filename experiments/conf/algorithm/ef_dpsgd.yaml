@@ -1,5 +1,5 @@
 _target_: gossip.EFDPSGD
 optimizer: ${optimizer}
 compressor: ${compressor}
-gamma: null  # the compressor's start value; auto probes
+gamma: null  # the consensus step size; null: the compressor's default; auto: search for a stable one
 discount: 1.0

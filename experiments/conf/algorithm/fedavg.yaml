@@ -1,4 +1,5 @@
+# FedAvg as published, with a server model. recipe=fedavg is a different method.
 _target_: gossip.FedAvg
 optimizer: ${optimizer}
 count: null  # workers that are sampled in a round; null: all
-samples: null  # of each worker, which weigh the models; null: those of the partition
+samples: null  # each worker's number of samples, which weights its model in the average; null: from the partition

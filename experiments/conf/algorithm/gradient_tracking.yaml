@@ -1,4 +1,4 @@
 _target_: gossip.GradientTracking
 optimizer: ${optimizer}
 gossip_steps: 1  # exchanges in a round
-accelerated: false  # with momentum from the spectrum of W
+accelerated: false  # true: accelerated gossip, whose momentum follows from the spectrum of W

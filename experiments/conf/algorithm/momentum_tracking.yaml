@@ -1,3 +1,3 @@
 _target_: gossip.MomentumTracking
-optimizer: ${optimizer}  # without momentum of its own
+optimizer: ${optimizer}  # use one without momentum, because the algorithm has its own
 beta: 0.9

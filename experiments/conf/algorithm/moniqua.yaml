@@ -1,5 +1,5 @@
 _target_: gossip.MoniquaSGD
 optimizer: ${optimizer}
-theta: null  # to be given: more than two neighbours' models ever differ in any coordinate
+theta: null  # required: an upper bound on how much the models of two neighbours ever differ in any coordinate
 bits: 8
 gamma: 1.0

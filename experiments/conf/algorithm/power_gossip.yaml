@@ -1,4 +1,4 @@
 _target_: gossip.PowerGossip
 optimizer: ${optimizer}
 rank: 1
-layout: null  # that of the model
+layout: null  # null: the layout of the model's parameters

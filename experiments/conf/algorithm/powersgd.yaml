@@ -1,5 +1,5 @@
 _target_: gossip.PowerSGD
 optimizer: ${optimizer}
 rank: 4
-layout: null  # that of the model
-by: ring  # or doubling, direct, graph: how the exact averages are taken
+layout: null  # null: the layout of the model's parameters
+by: ring  # the all-reduce algorithm: ring, doubling, direct or graph

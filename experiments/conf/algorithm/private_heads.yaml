@@ -1,4 +1,4 @@
 _target_: gossip.PrivateHeads
 optimizer: ${optimizer}
 private: null  # names of modules or parameters; null: the last layer
-layout: null  # that of the model
+layout: null  # null: the layout of the model's parameters

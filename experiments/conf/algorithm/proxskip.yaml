@@ -2,4 +2,4 @@ _target_: gossip.ProxSkip
 optimizer: ${optimizer}
 p: 0.5  # the probability of an exchange
 chi: 1.0
-dual_step: null  # p
+dual_step: null  # null: equal to p

@@ -1,5 +1,5 @@
 _target_: gossip.QGDSGDm
-optimizer: ${optimizer}  # without momentum of its own
+optimizer: ${optimizer}  # use one without momentum, because the algorithm has its own
 beta: 0.9
 mu: 0.9
 nesterov: false

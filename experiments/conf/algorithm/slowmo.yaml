@@ -1,7 +1,7 @@
 _target_: gossip.SlowMo
 optimizer: ${optimizer}
-period: 1  # an exact average in every so many rounds, gossip in the others
+period: 1  # the rounds from one all-reduce to the next; the rounds between them gossip
 alpha: 1.0
 beta: 0.5  # 0 is Gossip-PGA
-buffers: keep  # the local optimizer's, at an average: or reset, average
-by: ring  # or doubling, direct, graph: how the exact averages are taken
+buffers: keep  # what an all-reduce does to the local optimizer's buffers: keep, reset or average
+by: ring  # the all-reduce algorithm: ring, doubling, direct or graph

@@ -7,7 +7,7 @@ outer:
   _target_: torch.optim.SGD
   _partial_: true
   lr: 1.0
-beta: 0.95  # share of what was not sent that is kept
-over_senders: true  # a coordinate's mean over the workers that sent it; false for all
-offload: false  # keep the state of exchanges in host memory
-by: ring  # or doubling, direct, graph: how the messages reach all workers
+beta: 0.95  # the decay of error feedback: the share of the unsent remainder that is kept
+over_senders: true  # true: average each coordinate over the workers that sent it; false: over all workers
+offload: false  # true: keep the state that only exchanges need in host memory, not on the GPU
+by: ring  # the all-gather algorithm: ring, doubling, direct or graph

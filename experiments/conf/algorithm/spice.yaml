@@ -8,4 +8,4 @@ outer:
   nesterov: true
 density: 0.03125  # share of each block that is sent
 block: 4096
-beta: 0.95  # share of what was not sent that is kept
+beta: 0.95  # the decay of error feedback: the share of the unsent remainder that is kept

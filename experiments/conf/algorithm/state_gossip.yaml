@@ -1,3 +1,3 @@
 _target_: gossip.StateGossip
 optimizer: ${optimizer}
-buffers: null  # of the optimizer, that are averaged too, such as [exp_avg_sq], or {exp_avg: 3}: in every third round; null: all
+buffers: null  # the optimizer's buffers to average, such as [exp_avg_sq]; {exp_avg: 3} averages it in every third round; null: all

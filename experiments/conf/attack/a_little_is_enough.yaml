@@ -1,4 +1,4 @@
-# A few deviations from the mean around the target.
+# Attackers send the mean of the target and its honest neighbours, minus z standard deviations.
 _target_: gossip.attacks.ALittleIsEnough
 workers: [0]  # who attacks
-z: null  # deviations from the mean; null for those of the paper
+z: null  # the number of standard deviations; null: the value of the paper

@@ -1,3 +1,3 @@
-# Models trained on wrong labels.
+# Attackers train their models on wrong labels.
 _target_: gossip.attacks.LabelFlip
 workers: [0]  # who attacks

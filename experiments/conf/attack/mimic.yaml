@@ -1,4 +1,4 @@
-# All send what one honest worker sends.
+# All attackers send what one honest worker sends.
 _target_: gossip.attacks.Mimic
 workers: [0]  # who attacks
 victim: 1  # whom all attackers copy

@@ -1,4 +1,4 @@
-# The message with the other sign, scaled.
+# Attackers flip the sign of their messages, and scale them.
 _target_: gossip.attacks.SignFlip
 workers: [0]  # who attacks
 scale: 1.0

@@ -1,4 +1,4 @@
-# Synchronous, until a barrier would waste too much of the workers' time; and back.
+# The run switches from synchronous to asynchronous when workers would wait too long at a barrier, and back when they would not.
 defaults:
   - asynchronous
 waiting: [0.2, 0.5]

@@ -1,4 +1,4 @@
-# Groups that are synchronous inside and meet asynchronously, by one member of each.
+# Each group of workers is synchronous internally. One member of a group exchanges asynchronously with the other groups.
 defaults:
   - asynchronous
-groups: 4  # of consecutive workers, or lists of workers
+groups: 4  # the number of groups of consecutive workers, or lists of workers

@@ -2,4 +2,4 @@
 kind: live
 reweight: false  # scale steps by mean steps / own steps, so that the data of fast workers do not count more
 consensus: null  # rounds of gossip at the end; null: until the disagreement is down to 1 %, 0: none
-pace: null       # seconds that a step takes at least, one number or one per worker: slow machines on one host
+pace: null       # the least seconds per step, for all or for each worker; it emulates slow machines on one host

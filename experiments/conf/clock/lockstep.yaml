@@ -1,2 +1,2 @@
-# Rounds: every worker computes, sends and receives in the same one.
+# Synchronous rounds: in each round, every worker computes, sends and receives.
 {}

@@ -1,4 +1,5 @@
-# SwarmSGD (arXiv 1910.12308): local steps, geometrically many (mean local_steps), then an exchange of two, without waiting.
+# SwarmSGD (arXiv 1910.12308): a worker takes a geometrically distributed number of local steps (mean local_steps), and then
+# exchanges with one neighbour without waiting for the reply.
 defaults:
   - asynchronous
 geometric: true

@@ -1,4 +1,4 @@
-_target_: gossip.PerLayer  # vectors travel as they are
+_target_: gossip.PerLayer  # vectors are sent uncompressed
 compressor:
   _target_: gossip.LowRank
   rank: 2

@@ -5,4 +5,4 @@ compressor:
 small:
   _target_: gossip.Identity
 below: 128
-layout: null  # the model's
+layout: null  # null: the layout of the model's parameters

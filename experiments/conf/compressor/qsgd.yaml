@@ -2,4 +2,4 @@ _target_: gossip.QSGD
 levels: 7       # on either side of zero: 4 bits
 norm: l2        # or linf
 bucket: 512     # how many coordinates share a norm; null: all
-rescaled: true  # a contraction
+rescaled: true  # true: scale the result so that the compressor is a contraction

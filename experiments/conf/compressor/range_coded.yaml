@@ -1,4 +1,4 @@
-_target_: gossip.RangeCoded  # needs constriction
+_target_: gossip.RangeCoded  # needs the package constriction
 compressor:
   _target_: gossip.Compose
   sparsifier:

@@ -1,3 +1,3 @@
 _target_: gossip.StochasticRounding
 bits: 8
-bucket: null  # how many coordinates share their extremes; null: all
+bucket: null  # how many coordinates share a minimum and a maximum; null: all

@@ -1,4 +1,4 @@
 _target_: gossip.TopK
 ratio: 0.01
 indices: auto  # plain, packed
-chunk: null  # take the largest of every so many coordinates by themselves
+chunk: null  # select the largest coordinates separately in each chunk of this size

@@ -1,4 +1,4 @@
-# Two levels: hosts of eight workers inside which all is near, and one card of 25 Gbit/s each to the other hosts.
+# Hosts of eight workers with fast links inside. Each host has one network card of 25 Gbit/s to the other hosts.
 defaults:
   - work: constant
   - _self_
@@ -13,4 +13,4 @@ links:
   nic: 3.125e9
 average: ring
 processing: 0.0  # processor seconds of an exchange, such as compression; see gossip.measure_processing
-relay: true  # false for NCCL, where overlap hides only the first step of an average
+relay: true  # false for NCCL, where overlap hides only the first step of an all-reduce

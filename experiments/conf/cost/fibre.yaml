@@ -1,5 +1,5 @@
-# As far apart as the topology says, which must be a real network: light in glass, 200,000 km/s.
-# Left out: every pair of workers has a private line, so messages never wait for each other on one. cost=routed shares them.
+# Latencies follow from the distances in the topology, which must be a real network, at 200,000 km/s (light in fibre).
+# Every pair of workers has a private link, so there is no congestion. cost=routed models shared links.
 defaults:
   - work: constant
   - _self_
@@ -7,10 +7,10 @@ _target_: gossip.Cost
 links:
   _target_: gossip.fibre
   topology: ${topology}
-  bandwidth: 12.5e6  # bytes per second of each link, a line of its own
-  hop: 0.0           # seconds that each link on the way adds
-  nic: .inf          # bytes per second of each host's card, if it has one for all its lines
+  bandwidth: 12.5e6  # bytes per second between each pair of workers
+  hop: 0.0           # seconds that each hop adds
+  nic: .inf          # bytes per second of each host's network card, which all its links share
   speed: 2.0e5       # km/s
 average: ring
 processing: 0.0  # processor seconds of an exchange, such as compression; see gossip.measure_processing
-relay: true  # false for NCCL, where overlap hides only the first step of an average
+relay: true  # false for NCCL, where overlap hides only the first step of an all-reduce

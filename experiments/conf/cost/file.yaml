@@ -2,4 +2,4 @@
 _target_: experiments.calibrate.read
 path: ???
 processing: 0.0  # processor seconds of an exchange, such as compression; see gossip.measure_processing
-relay: true  # false for NCCL, where overlap hides only the first step of an average
+relay: true  # false for NCCL, where overlap hides only the first step of an all-reduce

@@ -1,4 +1,4 @@
-# One room: 1 Gbit/s, 0.1 ms.
+# A local network with 1 Gbit/s and a latency of 0.1 ms.
 defaults:
   - work: constant
   - _self_
@@ -8,12 +8,12 @@ links:
   latency: 1e-4     # seconds one way
   bandwidth: .inf   # bytes per second of each link
   nic: 125e6        # bytes per second of each host's card, each way
-  crowding: 0.0     # what each further connection at once costs of the card
-  burst: 0.0        # bytes that pass the card at once after a pause
-  hosts: null       # the host of each worker, where some share one and its card
+  crowding: 0.0     # with f simultaneous connections, the card carries nic / (1 + crowding (f − 1))
+  burst: 0.0        # bytes that pass the card without delay after a pause (a token bucket)
+  hosts: null       # the host of each worker, if several workers share a host and its card
   full_duplex: true
   per_message: 0.0  # seconds of CPU at either end
-  handshake: false  # true: gloo, which waits for word that the receiver is ready
-average: ring       # or doubling, direct, graph, fastest, server: how averages are timed if the algorithm has by=ring
+  handshake: false  # true: the sender first waits until the receiver reports that it is ready, as in gloo
+average: ring       # the all-reduce that is timed if the algorithm has by=ring: ring, doubling, direct, graph, fastest, server
 processing: 0.0  # processor seconds of an exchange, such as compression; see gossip.measure_processing
-relay: true  # false for NCCL, where overlap hides only the first step of an average
+relay: true  # false for NCCL, where overlap hides only the first step of an all-reduce

@@ -1,4 +1,4 @@
-# Links from a file with one link a line: source, target, latency in seconds, bandwidth in bytes per second.
+# Links from a file with one link per row: source, target, latency in seconds, bandwidth in bytes per second.
 defaults:
   - work: constant
   - _self_
@@ -9,8 +9,8 @@ links:
   n: ${n}
   nic: .inf        # bytes per second of each host's card
   bandwidth: null  # bytes per second of every link, for a file that has only latencies
-  both_ways: true  # a line stands for both directions, unless the other has a line of its own
-  renumber: false  # number the ids from 0; also done if the file has exactly n
+  both_ways: true  # a row stands for both directions, unless the reverse direction has its own row
+  renumber: false  # true: number the file's ids from 0. This also happens if the file has exactly n ids
   separator: null  # null: found from the file; or comma, semicolon, tab, space
   decimal: null    # or point, comma
   header: null     # or true, false
@@ -18,4 +18,4 @@ links:
   encoding: null   # or a name such as cp1251
 average: ring
 processing: 0.0  # processor seconds of an exchange, such as compression; see gossip.measure_processing
-relay: true  # false for NCCL, where overlap hides only the first step of an average
+relay: true  # false for NCCL, where overlap hides only the first step of an all-reduce

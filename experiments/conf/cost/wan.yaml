@@ -1,4 +1,4 @@
-# Between cities: 100 Mbit/s, 10 ms.
+# A network between cities, with 100 Mbit/s and a latency of 10 ms.
 defaults:
   - lan
   - _self_

@@ -1,6 +1,6 @@
-# A worker stands still for some seconds.
+# A worker pauses for `lasting` seconds.
 _target_: gossip.faults.Pause
 worker: 1
 lasting: 5.0
-round: null    # half of the rounds, unless there are
-seconds: null  # of real time, with launch=workers
+round: null    # the round of the fault; null: after half of the rounds, unless seconds is given
+seconds: null  # the time of the fault in real seconds, with launch=workers

@@ -1,2 +1,2 @@
 kind: here
-threads: 1  # small models run fastest on one, and a sweep fills the other cores with runs; null: all cores
+threads: 1  # small models run fastest on one thread, and a sweep fills the other cores with runs; null: all cores

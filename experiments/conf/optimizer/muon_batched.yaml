@@ -1,4 +1,4 @@
-# muon_hidden for all workers in one batch, and in float32 on a CPU: much faster, but without the rounding of bfloat16
+# Like muon_hidden, but all workers are computed in one batch, which is much faster. On a CPU it uses float32, not bfloat16.
 _target_: gossip.ByRole
 _convert_: all
 matrices:
@@ -9,7 +9,7 @@ others:
   _target_: torch.optim.AdamW
   _partial_: true
   lr: 0.001
-lr: 1.0  # factor of both
-layout: null  # the model's
+lr: 1.0  # multiplies both learning rates
+layout: null  # null: the layout of the model's parameters
 hidden: null  # patterns of the hidden matrices' names, such as ['blocks.*']; null: see gossip.hidden_matrices
 kernels: false  # true: Muon also steps the hidden convolution kernels, flattened to matrices

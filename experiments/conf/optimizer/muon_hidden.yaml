@@ -1,4 +1,4 @@
-# Muon for the hidden matrices; AdamW for the embeddings, the output layer and all that has not two axes
+# Muon steps the hidden matrices. AdamW steps the embeddings, the output layer and every parameter that is not a matrix.
 _target_: gossip.ByRole
 _convert_: all
 matrices:
@@ -9,7 +9,7 @@ others:
   _target_: torch.optim.AdamW
   _partial_: true
   lr: 0.001
-lr: 1.0  # factor of both
-layout: null  # the model's
+lr: 1.0  # multiplies both learning rates
+layout: null  # null: the layout of the model's parameters
 hidden: null  # patterns of the hidden matrices' names, such as ['blocks.*']; null: see gossip.hidden_matrices
 kernels: false  # true: Muon also steps the hidden convolution kernels, flattened to matrices

@@ -1,3 +1,3 @@
 _target_: experiments.data.feature_skew.by_column
 _partial_: true
-column: ???  # of the task: user, role, hospital
+column: ???  # the column of the task that groups the samples, such as user, role or hospital

@@ -1,3 +1,3 @@
 _target_: experiments.data.feature_skew.by_time
 _partial_: true
-column: null  # with the time; null: the order of the samples
+column: null  # the column that holds the time; null: the order of the samples

@@ -1,6 +1,6 @@
 # @package _global_
 # CHOCO-SGD with 2 bits.
-# lr: that of recipe=dpsgd. gamma is the compressor's start value.
+# lr: that of recipe=dpsgd. gamma is the compressor's default.
 defaults:
   - override /algorithm: choco
   - override /compressor: nearest

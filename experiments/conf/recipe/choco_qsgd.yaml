@@ -1,6 +1,6 @@
 # @package _global_
 # CHOCO-SGD with QSGD.
-# Not tuned: gamma is the compressor's start value.
+# Not tuned: gamma is the compressor's default.
 defaults:
   - override /algorithm: choco
   - override /compressor: qsgd

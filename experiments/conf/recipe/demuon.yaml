@@ -1,6 +1,6 @@
 # @package _global_
 # DeMuon: Muon along the tracked momentum (He et al. 2025, arXiv 2510.01377), here with MoTEF's compression and with overlap.
-# optimizer.lr is a factor of both rates. They suit study=benchmark with topology=hypercube accumulate=2, and are safe on a ring.
+# optimizer.lr multiplies both learning rates. They suit study=benchmark with topology=hypercube accumulate=2, and are safe on a ring.
 defaults:
   - override /algorithm: beer
   - override /compressor: nearest
@@ -16,7 +16,7 @@ optimizer:
   lr: 1.0
   matrices:
     lr: 0.05
-    momentum: 0.0  # algorithm.momentum is the only one
+    momentum: 0.0  # Muon's own momentum is off, because the algorithm has one
     weight_decay: 0.03
   others:
     lr: 0.004

@@ -1,5 +1,6 @@
 # @package _global_
-# Deep Gradient Compression: 0.1 % of each worker's steps, after a warm-up, to all (Lin et al. 2018, arXiv 1712.01887).
+# Deep Gradient Compression: after a warm-up, each worker sends the largest 0.1 % of its update to all others
+# (Lin et al. 2018, arXiv 1712.01887).
 # lr: best of the grid of `python -m experiments.studies.tune recipe=dgc`.
 defaults:
   - override /algorithm: sparseloco

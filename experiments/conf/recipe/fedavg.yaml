@@ -1,6 +1,7 @@
 # @package _global_
-# FedAvg's rounds: five local steps, then `schedule.count` random workers average (McMahan et al. 2017, arXiv 1602.05629). Those that sit
-# a round out go on from their own models. FedAvg as published is algorithm=fedavg algorithm.count=K.
+# This recipe is not `gossip.FedAvg`. It is D-PSGD in which `schedule.count` random workers average after five local steps. There
+# is no server model, and workers that are not sampled continue from their own models.
+# For FedAvg as published (McMahan et al. 2017, arXiv 1602.05629), give algorithm=fedavg algorithm.count=K.
 # lr: best of the grid of `python -m experiments.studies.tune recipe=fedavg`.
 defaults:
   - override /algorithm: dpsgd

@@ -1,5 +1,6 @@
 # @package _global_
-# GossipGraD: one partner a round, by dissemination, and all swap places after every log₂ n rounds (Daily et al. 2018, arXiv 1803.05880).
+# GossipGraD: each worker has one partner per round, in a dissemination pattern, and the workers are permuted every log₂ n rounds
+# (Daily et al. 2018, arXiv 1803.05880).
 # Models are averaged. `algorithm=allreduce algorithm.by=neighbours` averages gradients instead, as torchdistx does; models then drift apart.
 defaults:
   - override /algorithm: dpsgd

@@ -1,5 +1,5 @@
 # @package _global_
-# MATCHA: D-PSGD on random matchings of the graph, within half of its links (Wang et al. 2019, arXiv 1905.09435).
+# MATCHA: D-PSGD on random matchings of the graph, with a budget of half of its links (Wang et al. 2019, arXiv 1905.09435).
 # lr: best of the grid of `python -m experiments.studies.tune recipe=matcha`.
 defaults:
   - override /algorithm: dpsgd

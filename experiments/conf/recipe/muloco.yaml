@@ -1,6 +1,7 @@
 # @package _global_
-# MuLoCo with Muon for all matrices, also embeddings and output layer; muloco_hidden has the split of its authors.
-# lr, the factor of both learning rates: best of the grid of `python -m experiments.studies.tune recipe=muloco`.
+# MuLoCo with Muon for all matrices, including the embeddings and the output layer. muloco_hidden leaves these to AdamW, as its
+# authors do.
+# lr, which multiplies both learning rates: best of the grid of `python -m experiments.studies.tune recipe=muloco`.
 defaults:
   - override /algorithm: diloco
   - override /optimizer: muon

@@ -1,5 +1,5 @@
 # @package _global_
-# 1-bit SGD: the signs of each worker's steps, and what they leave out is added to the next (Seide et al. 2014).
+# 1-bit SGD: each worker sends the signs of its update, with error feedback (Seide et al. 2014).
 # lr: best of the grid of `python -m experiments.studies.tune recipe=one_bit_sgd`.
 defaults:
   - override /algorithm: sparseloco

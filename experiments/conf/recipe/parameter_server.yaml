@@ -1,5 +1,5 @@
 # @package _global_
-# A synchronous parameter server beside worker 0, which receives n − 1 gradients in a round and sends as many.
+# A synchronous parameter server on the host of worker 0, which receives n − 1 gradients in a round and sends as many.
 defaults:
   - override /algorithm: allreduce
   - override /topology: star

@@ -1,5 +1,6 @@
 # @package _global_
-# Streaming DiLoCo: every 5 local steps another quarter of the model, in flight during the next 2 (Douillard et al. 2025, arXiv 2501.18512).
+# Streaming DiLoCo: every 5 local steps, the next quarter of the model is averaged, overlapped with the next 2 steps
+# (Douillard et al. 2025, arXiv 2501.18512).
 # lr: best of the grid of `python -m experiments.studies.tune recipe=streaming_diloco`.
 defaults:
   - override /algorithm: diloco

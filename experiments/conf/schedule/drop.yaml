@@ -2,4 +2,4 @@ _target_: graphs.drop
 p: 0.1  # probability that an edge is missing in a round
 schedule: ${weights}
 seed: ${seed}
-sender: false  # whether the sender keeps a lost message: for push-sum
+sender: false  # true: the sender keeps the weight of a lost message, as push-sum needs

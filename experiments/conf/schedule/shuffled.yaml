@@ -1,4 +1,4 @@
-_target_: graphs.shuffled  # workers swap places after every period
+_target_: graphs.shuffled  # the workers are permuted after every period
 schedule:
   _target_: graphs.one_peer_exponential
   n: ${n}

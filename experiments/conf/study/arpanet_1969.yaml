@@ -1,6 +1,6 @@
 # @package _global_
-# Today's workers on the lines of December 1969: four hosts, 50 kbit/s, as far apart as they were. Accuracy against
-# simulated seconds: `python -m experiments.studies.distances`.
+# Training on the ARPANET of December 1969: four hosts at their real distances, with links of 50 kbit/s. To plot accuracy against
+# simulated seconds, run `python -m experiments.studies.distances`.
 defaults:
   - override /topology: arpanet
   - override /cost: fibre
@@ -11,8 +11,8 @@ evaluate_every: 4
 track: "off"
 cost:
   links:
-    bandwidth: 6250  # 50 kbit/s, each line by itself
-    nic: [18750, 12500, 12500, 6250]  # all lines of a host, so that messages to all do not pass one line side by side
+    bandwidth: 6250  # 50 kbit/s on each link
+    nic: [18750, 12500, 12500, 6250]  # the sum over each host's links, so that messages to all workers cannot exceed it
   average: fastest
 hydra:
   sweep:

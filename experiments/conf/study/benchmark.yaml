@@ -11,7 +11,7 @@ study: benchmark
 n: 8
 batch: 32
 budget: simulated:7.5
-epochs: 3  # the budget sets the length, and the warm-up keeps its share of this one: 5 %
+epochs: 3  # the budget overrides this length, and the warm-up remains 5 % of the run
 warmup_epochs: 0.15
 evaluate_every_epochs: 0.75
 evaluate_workers: false

@@ -12,7 +12,7 @@ n: 8
 batch: 8
 clip: 1.0
 budget: simulated:7.5
-tokens: 1310720  # the budget sets the length, and the warm-up keeps its share of this one: 5 %
+tokens: 1310720  # the budget overrides this length, and the warm-up remains 5 % of the run
 warmup_tokens: 65536
 evaluate_every_tokens: 327680
 evaluate_workers: false

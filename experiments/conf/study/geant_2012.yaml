@@ -1,6 +1,6 @@
 # @package _global_
-# Europe's research network in 2012: 37 countries, 10 Gbit/s, as far apart as they are. Accuracy against simulated
-# seconds: `python -m experiments.studies.distances`.
+# Europe's research network in 2012: 37 countries at their real distances, with 10 Gbit/s. To plot accuracy against simulated
+# seconds, run `python -m experiments.studies.distances`.
 defaults:
   - override /topology: geant
   - override /cost: fibre

@@ -1,6 +1,6 @@
 # @package _global_
-# One worker of 16 is 2, 10 or 100 times slower than the others: in rounds all wait for it; with AD-PSGD and with an
-# asynchronous parameter server nobody does. Accuracy against simulated seconds:
+# One worker of 16 is 2, 10 or 100 times slower than the others. Synchronous methods wait for it, while AD-PSGD and an
+# asynchronous parameter server do not. To plot accuracy against simulated seconds, run
 # `python -m experiments.studies.stragglers`.
 defaults:
   - override /recipe: dpsgd

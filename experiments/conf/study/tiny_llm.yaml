@@ -5,9 +5,9 @@
 # gossip-sgd train study=tiny_llm task.path=data/c4 device=cuda
 #
 # It differs from the original in these points:
-# - Weight decay shrinks a worker's own model, there the mixed one: a difference of η λ (W − I) x in a step.
+# - Weight decay shrinks a worker's own model here, and the mixed model there. That is a difference of η λ (W − I) x in a step.
 # - All 3,114 steps have a full batch. There, 40 of 3,119 are shorter.
-# - The data are the start of C4, there a shuffled stream of it.
+# - The data are the start of C4 here, and a shuffled stream of it there.
 # - The loss is that of 1,024 samples. There, the last one is that of the whole validation set. For this, write the files with
 #   val_tokens=2e8, and give task.test_samples=null evaluate_every_tokens=1e9.
 defaults:

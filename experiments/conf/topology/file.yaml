@@ -2,7 +2,7 @@ _target_: graphs.from_file
 path: ???  # edge list, GraphML or another format that graphs.from_file reads
 n: ${n}
 directed: false
-renumber: false  # number the ids from 0; also done if the file has exactly n
+renumber: false  # true: number the file's ids from 0. This also happens if the file has exactly n ids
 matrix: null     # whether text is an adjacency matrix; null: by its shape
 separator: null  # null: found from the file; or comma, semicolon, tab, space
 decimal: null    # or point, comma

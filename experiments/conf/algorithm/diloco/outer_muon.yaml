@@ -16,11 +16,11 @@ outer:
       _target_: torch.optim.AdamW
       _partial_: true
       lr: 0.004
-    lr: 2.5  # factor of both
+    lr: 2.5  # multiplies both learning rates
   scheduler:
     _target_: torch.optim.lr_scheduler.CosineAnnealingLR
     _partial_: true
     T_max: ${rounds}
-by: ring  # or doubling, direct, graph: how the average is taken
+by: ring  # the all-reduce algorithm: ring, doubling, direct or graph
 compressor: ${compressor}
-beta: 0.9  # share of the compression error that is sent later
+beta: 0.9  # the decay of error feedback: the share of the compression error that is kept and sent later
