@@ -54,15 +54,18 @@ class Task(Protocol):
         ...
 
     def gradient(self, x: Tensor, workers: Tensor, step: int) -> tuple[Tensor, Tensor]:
-        """Rows (m, d) of the given workers to their stochastic gradients (m, d) and losses (m,) at local step `step`."""
+        """Return the stochastic gradients (m, d) and losses (m,) of these workers at their models x (m, d) and local step."""
         ...
 
 
 class Record(NamedTuple):
-    """One round of a simulation: x (n, d) are a copy of the models, bits the sum over workers so far, seconds the
-    simulated time until the last worker has finished, by `cost`.
+    """The state of a simulation after one round.
 
-    With idle workers, the loss is that of the active ones, and the consensus distance that of the rows of the `model`.
+    `x` (n, d) is a copy of the models. `bits` is the total that all workers have sent so far. `seconds` is the simulated time,
+    according to `cost`, at which the last worker finished the round.
+
+    If some workers are idle, the loss is that of the active workers, and the consensus distance is that of the workers whose
+    average is `model`.
     """
 
     round: int
@@ -75,13 +78,13 @@ class Record(NamedTuple):
 
     @shadowable
     def model(self) -> Tensor:
-        """(d,) the mean of the models of the workers that are present, or of those rows that the algorithm selects."""
+        """The average model (d,), over the workers that are present or over those that the algorithm selects."""
         rows = getattr(self, "_model_rows", None)
         return self.x[~self.x.isnan().all(1) if rows is None else rows].mean(0)
 
     @shadowable
     def metrics(self) -> dict[str, float]:
-        """The workers' mean of each number of the algorithm's `state_metrics`, as "algorithm/NAME"."""
+        """Each value of the algorithm's `state_metrics`, averaged over the workers, under the key "algorithm/NAME"."""
         return getattr(self, "_metrics", {})
 
 
@@ -169,28 +172,32 @@ def simulate(
     Args:
         task: a `Task`, or a function (x (m, d), workers (m,), step) → gradients (m, d), which then needs `x0`.
         mixing: a schedule, a mixing matrix, or a topology (which then mixes by its default weights).
-        x0: the start, (d,) for all workers or (n, d); the task's own if None. Half precision becomes float32.
-        local_steps: per round; or a function of the round and the models (n, d) that returns it, see `gossip.local_steps`.
-        overlap: the algorithm's overlapped form: messages are in flight during the local steps of a round, or during the last
-            `overlap` of them.
+        x0: the initial parameters, (d,) for all workers or (n, d). None takes the task's. Half precision becomes float32.
+        local_steps: the number of local steps per round, or a function of the round and the models (n, d) that returns this
+            number. See `gossip.local_steps`.
+        overlap: use the algorithm's overlapped form, in which messages travel while the workers compute. True overlaps all local
+            steps of a round, and a number k overlaps the last k.
         force: run with a warning if the algorithm refuses the schedule.
-        cost: seconds of steps and messages, from which the records' `seconds` follow.
-        clock: `gossip.Asynchronous(…)`: every worker has its own pace, and a round is n · local_steps gradients. None:
-            rounds in lockstep. With a clock the task's `gradient` is called with a tensor of steps (m,).
-        attack: workers that send wrong messages or train on wrong labels, see `gossip.attacks`; records are of all workers.
-        buffers: of a task with an `oracle`, such as BatchNorm's statistics: "local" or "mix", as for `gossip.wrap`. They start
-            anew, and `task.oracle.buffers` holds those of the last record.
+        cost: a model of how long steps and messages take. It gives the records their simulated `seconds`.
+        clock: None for synchronous rounds. With `gossip.Asynchronous(…)`, every worker runs at its own speed, and a round is n ·
+            local_steps gradients of any workers. The task's `gradient` then gets a tensor (m,) of step numbers.
+        attack: makes some workers send wrong messages or train on wrong labels; see `gossip.attacks`. The records cover all
+            workers, including the attackers.
+        buffers: "local" or "mix", as for `gossip.wrap`. It applies to the model's buffers, such as BatchNorm's statistics, if the
+            task has an `oracle`. Each run resets them, and `task.oracle.buffers` holds those of the last record.
         faults: workers that die and return, cut links and lost messages, see `gossip.Faults`. A record's x has NaN in the rows
             of absent workers, and its loss and consensus distance are those of the others.
         nonfinite: "stop" or "skip", as for `gossip.wrap`.
-        accumulate: a local step takes so many of the task's batches, one after the other, and as many times the `cost` of one;
-            see `gossip.accumulation`.
+        accumulate: the number of batches in a local step. They are processed one after the other, and the step's simulated time
+            is multiplied by this number. See `gossip.accumulation`.
         label_smoothing: ε; every cross-entropy over C classes gets the targets (1 − ε) y + ε / C.
-        interval: the simulated seconds of a round's local steps, in the place of `local_steps`, as for `gossip.wrap`: each
-            worker steps, at its pace in `cost`, until one of its steps ends no earlier. The task's `gradient` is called for some
-            of the workers, with a tensor of their steps (m,). A scheduler follows the workers' mean number of steps.
-        budget: in the place of `rounds`, as many as cost at most "simulated:7.5" seconds or "megabytes:10" per worker; see
-            `gossip.fit_rounds`. `algorithm` may then be a function of that number, which fits the scheduler to it.
+        interval: give each round this many simulated seconds of local steps, in place of a fixed number `local_steps`, as for
+            `gossip.wrap`. Each worker steps at the speed that `cost` gives it, and stops after the first step that reaches the
+            end of the interval. The task's `gradient` is called for subsets of the workers, with a tensor (m,) of their step
+            numbers. A learning-rate scheduler follows the workers' mean number of steps.
+        budget: replaces `rounds`. The run has as many rounds as fit into "simulated:7.5" (seconds) or "megabytes:10" (per
+            worker); see `gossip.fit_rounds`. `algorithm` may then be a function that takes this number of rounds, so that it can
+            fit its learning-rate schedule to the run.
 
     >>> import graphs
     >>> b = torch.arange(8.0)[:, None]                                 # f_i(x) = (x − b_i)² / 2
@@ -241,20 +248,21 @@ def fit_rounds(
     mixing: Schedule | Tensor | Topology,
     **options: Any,
 ) -> int:
-    """The most rounds that a budget pays for: the length to give a learning-rate schedule, or a loop under `gossip.wrap`.
+    """The largest number of rounds that fit into a budget. Use it to size a learning-rate schedule or a training loop.
 
-    The messages of the run are rehearsed without gradients, with all workers in this process. If their sizes or their number may
-    depend on the data, the run itself is tried at several lengths. That is so with compressors such as `Threshold` and
-    `RangeCoded`, with a function for `local_steps`, and with an algorithm whose `send` or compressor is your own.
+    The function makes a dry run that sends the messages and computes no gradients, with all workers in this process. If the size
+    or the number of the messages may depend on the data, it runs the real training at several lengths instead. That is the case
+    with compressors such as `Threshold` and `RangeCoded`, with a function for `local_steps`, and with an algorithm whose `send`
+    or compressor is your own.
 
     Args:
         budget: "simulated:7.5" for simulated seconds, "megabytes:10" for the mean that a worker sends, or a `gossip.Budget`.
-        task: as for `simulate`; or, for a loop under `wrap`, its model. A model cannot be tried, as it comes without data.
-        algorithm: or a function that makes the algorithm for a run of so many rounds.
+        task: as for `simulate`, or the model of a loop under `wrap`. A model allows only the dry run, as it has no data.
+        algorithm: an algorithm, or a function that makes one from the number of rounds.
         options: those of `simulate`, such as `cost`, `local_steps` and `seed`. `every` is ignored.
 
     Raises:
-        ValueError: the run has no such cost, or the budget buys no round, or more than a million.
+        ValueError: the run does not measure the budget's quantity, or fewer than one or more than a million rounds fit.
 
     >>> import torch, gossip, graphs
     >>> model, cost = torch.nn.Linear(999, 1), gossip.Cost(gossip.work.Constant(0.1))       # 4 kB to each of two neighbours
@@ -469,10 +477,10 @@ def consensus(
     .. math:: q_i = C(x_i − \\hat x_i), \\; \\hat x_i ← \\hat x_i + q_i, \\; x_i ← x_i + γ Σ_j W_{ij} (\\hat x_j − \\hat x_i)
 
     Args:
-        x: rows (n, d), or (n,) for one number per worker; left as it is. Half precision is mixed in float32.
+        x: the vectors (n, d), or (n,) for one number per worker. It is not changed. Half precision is mixed in float32.
         mixing: a schedule, a mixing matrix, or a topology.
-        gamma: consensus step size γ of CHOCO-Gossip; the compressor's start value if None, "auto" for a probe. One that is too
-            large makes the rows drift apart, and gives a warning.
+        gamma: the consensus step size γ of CHOCO-Gossip. None takes the compressor's default, and "auto" runs `gossip.probe`. If
+            γ is too large, the vectors diverge and the function warns.
         history: also return (1/n) Σ ‖x_i − x̄‖² after each round, (rounds,) float64.
         force: allow weights that do not preserve the average, with a warning.
         accelerated: x_{k+1} = (1 + θ) W x_k − θ x_{k−1} with θ = `graphs.gossip_momentum(W)`, for a fixed symmetric W and without

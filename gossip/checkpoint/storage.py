@@ -16,12 +16,12 @@ _LARGEST_INDEX = 1 << 26  # bytes; a larger file is a single checkpoint
 
 
 def write(path: str | Path, table: dict[str, Any], keep: int = 0, writer: Writer | None = None) -> None:
-    """Write a table. If the process crashes meanwhile, the former file stays. Of simultaneous writes, the last to end stays.
+    """Write a checkpoint dictionary atomically: after a crash, the previous file remains. Of simultaneous writes, the last wins.
 
     Args:
         path: the file, for example `run.pt`. Former files are `run.1.pt` (the last one before it), `run.2.pt`, ….
         keep: number of former files to keep.
-        writer: must still have the right to replace the file when that is complete.
+        writer: if given, the file is only replaced if this writer still has the right to do so when the write is complete.
 
     Raises:
         OSError: the file could not be written, for example because the disk is full.

@@ -180,29 +180,29 @@ def fastest_average(
     compressed: bool = False,
     graph: Schedule | Tensor | Topology | None = None,
 ) -> str:
-    """The fastest way to an average, for an algorithm's option `by`: "ring", "doubling", "direct" or "graph".
+    """The fastest all-reduce algorithm, as a value for the option `by`: "ring", "doubling", "direct" or "graph".
 
-    The workers begin at once, and are in the order of their numbers. Ways that need a missing link are left out, and so is an
-    exact "direct" above 1,024 workers.
+    All workers begin at the same time, and are arranged in the order of their ids. An algorithm that needs a missing link is left
+    out, and so is an exact "direct" above 1,024 workers.
 
     Args:
-        cost: its links are used.
+        cost: the cost model, of which only the links are used.
         n: number of workers.
-        bytes: of the tensor that is averaged.
+        bytes: the size of the tensor that is averaged.
         gathers: compare all-gathers, as of `SparseLoCo`, in which each worker has a message of so many bytes.
         compressed: compare compressed or rounded averages, as of `DiLoCo`, of a tensor that is compressed to so many bytes. They
             are "direct" or by "graph".
-        graph: of the run, for the way "graph". If None, that way takes the lines of `gossip.routed` links, which must then be the
-            run's graph. It takes other links only if every other way needs one that is missing.
+        graph: the run's graph, along which "graph" sends. If None, "graph" uses the physical links of `gossip.routed`, which must
+            then be the run's graph. It uses other kinds of links only if every other algorithm needs a link that is missing.
 
-    Two steps are fastest, unless many messages at once cost a card its speed or a worker its time:
+    The two steps of "direct" are fastest, unless many simultaneous messages slow down the network card or the CPU:
 
     >>> import gossip, graphs
     >>> wan, busy = (gossip.Cost(links=gossip.Links(1e-2, nic=12.5e6, per_message=o)) for o in (0.0, 1e-3))
     >>> fastest_average(wan, 64, 40e3), fastest_average(busy, 64, 40e3)
     ('direct', 'doubling')
 
-    On a ring of lines, a short message is passed round both ways:
+    On a routed ring, a short message is passed along the ring in both directions:
 
     >>> ring = gossip.Cost(links=gossip.routed(graphs.ring(16), bandwidth=12.5e6, latency=1e-2))
     >>> fastest_average(ring, 16, 27.5e3, compressed=True)

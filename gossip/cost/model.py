@@ -23,17 +23,17 @@ class Cost:
     """A cost model: the simulated seconds that local steps and messages take.
 
     Args:
-        work: seconds of a local step, see `gossip.work`.
-        links: seconds of a message, see `gossip.links`.
-        average: how the averages and all-gathers of algorithms with `by="ring"`, their default, are timed: as "ring",
-            "doubling", "direct" or "graph" (see `gossip.AllReduce`); as the "fastest" for each message; or by a parameter
-            "server" on a separate host, which every worker reaches by a link like the worst one (on routed links:
-            at the site where it is fastest). A run counts the bits and messages of the way that is timed, without those
-            that a server sends. The models stay the same, although a short compressed average that
-            really goes by "graph" saves one compression. Compressed averages are direct unless they go by "graph". See
-            `gossip.fastest_average` for where that way competes.
-        processing: seconds that a worker computes for each exchange, chiefly to compress and decode; no overlap hides them.
-            They depend on the model and on the algorithm, and `gossip.measure_processing` measures them.
+        work: the time of a local step; see `gossip.work`.
+        links: the time of a message; see `gossip.links`.
+        average: how to time the all-reduces and all-gathers of algorithms that have the default `by="ring"`. The choices are
+            "ring", "doubling", "direct" and "graph" (see `gossip.AllReduce`); "fastest", which picks among these for each message
+            (see `gossip.fastest_average`); and "server", a parameter server on a separate host. Every worker reaches that server
+            over a link like the worst one; on routed links, the server is at the site where it is fastest. Compressed averages
+            are timed as "direct" unless they go by "graph". A run counts the bits and messages of the all-reduce that is timed,
+            without those that a server sends. The models stay the same, although a short compressed average that really uses
+            `by="graph"` saves one compression.
+        processing: the seconds that a worker computes for each exchange, mainly to compress and decode. Overlap does not hide
+            them. They depend on the model and on the algorithm, and `gossip.measure_processing` measures them.
         relay: whether overlap hides all steps of an average, as under gloo. With False, as under NCCL, the second hop of a
             compressed average waits for the local steps, and so do the later steps by "doubling" and "direct".
 
@@ -91,7 +91,7 @@ class Cost:
         self.first_steps(n)  # refuses a table of fewer workers
 
     def compute(self, workers: Tensor, steps: Tensor) -> Tensor:
-        """(m,) workers and the numbers of their local steps → (m,) float64 seconds, a function of (seed, worker, step)."""
+        """The seconds (m,) that these workers take for these local steps. Each is a function of (seed, worker, step)."""
         return self.work(workers, steps)
 
     def with_batches(self, batches: int) -> "Cost":
@@ -99,7 +99,7 @@ class Cost:
         return self if batches == 1 else replace(self, work=Summed(self.work, batches))
 
     def first_steps(self, n: int) -> Tensor:
-        """(n,) seconds of the first local step of each of n workers."""
+        """The seconds (n,) that each of n workers takes for its first local step."""
         return self.compute(torch.arange(n), torch.zeros(n, dtype=torch.int64))
 
     def message(self, source: int, target: int, bytes: float) -> float:
@@ -126,7 +126,7 @@ def all_reduce_seconds(n: int, bytes: float, latency: float, bandwidth: float) -
 
 
 def server_seconds(n: int, bytes: float, latency: float, bandwidth: float) -> float:
-    """A parameter server: n equal workers send M bytes to it and receive M bytes, all through the one card of the server.
+    """The seconds in which n equal workers each send M bytes to a parameter server and get M bytes, over its one network card.
 
     .. math:: 2 (ℓ + n M / B)
 
@@ -137,7 +137,7 @@ def server_seconds(n: int, bytes: float, latency: float, bandwidth: float) -> fl
 
 
 def gossip_seconds(neighbours: int, bytes: float, latency: float, bandwidth: float) -> float:
-    """An exchange of M bytes with each neighbour, all through the one card of a worker. A ring has 2 neighbours.
+    """The seconds in which a worker exchanges M bytes with each neighbour (2 on a ring), over its one network card.
 
     .. math:: ℓ + d M / B
 

@@ -37,8 +37,8 @@ class Sent(NamedTuple):
         gathers: whether it is an all-gather of these bytes.
         W: the matrix along which it is sent, if that is not the one of the round.
         relayed: whether it leaves as soon as the message before it has arrived, also during local steps (`Network.start_relay`).
-        segment: if it is one of the two hops of a compressed average, the most bytes of a segment. The second hop is `relayed`.
-        paths: those that it takes by "graph"; if None, the paths along the links.
+        segment: for either of the two hops of a compressed average, the largest segment in bytes. The second hop is `relayed`.
+        paths: the paths that the message takes with `by="graph"`. None takes the paths along the links.
     """
 
     bytes: Any
@@ -64,12 +64,14 @@ class Timeline:
     .. math::
         d_{ji} = \\max(b_{ji} + M / B_{ji}, \\; \\mathrm{out}_{ji}), \\quad a_{ji} = \\max(d_{ji} + ℓ_{ji}, \\; \\mathrm{in}_{ji})
 
-    out and in are the times at which it has passed the network cards of its sender and its receiver. A card serves messages in
-    the order of their arrival. Those that arrive together share the card and end together. Each message that a worker sends or
-    receives adds o seconds of its CPU. A ring all-reduce has 2 (n − 1) such steps along 0 → 1 → … → 0, with o for the first
-    step only; `gossip.AllReduce` describes the steps of the other ways. If it uses a server, all workers wait for the server.
-    A round with messages ends `cost.processing` seconds after t′. These do not count as idle. On `gossip.routed` links, d
-    and a also wait for the lines of the path, which messages of earlier steps and rounds have the first claim to.
+    out and in are the times at which the message has passed the network cards of its sender and its receiver. A card serves
+    messages in the order of their arrival. Messages that arrive together share the card and end together. Each message that a
+    worker sends or receives takes o seconds of its CPU.
+
+    A ring all-reduce has 2 (n − 1) such steps along 0 → 1 → … → 0, with o for the first step only. `gossip.AllReduce` describes
+    the steps of the other all-reduce algorithms. With a parameter server, all workers wait for the server. A round with messages
+    ends `cost.processing` seconds after t′, and these seconds do not count as idle. On `gossip.routed` links, d and a also wait
+    for the physical links of the path, on which messages of earlier steps and rounds go first.
 
     Args:
         cost: the models of compute times and links.
@@ -124,7 +126,8 @@ class Timeline:
             self._busy.present, self._repeats = present.numpy(), Repeats()
 
     def cut_lines(self, cut: Collection[tuple[int, int]]) -> None:
-        """From now on, messages go round the lines between these pairs of sites, and no others. Only routed links have lines."""
+        """From now on, route messages around the links between exactly these pairs of sites. This applies to routed links only.
+        """
         if isinstance(self.cost.links, RoutedLinks):
             self._cut_cost = replace(self.cost, links=self.cost.links.without(cut))
             self._exchanges.clear()

@@ -54,18 +54,22 @@ class Oracle:
     Under the asynchronous and live clocks and with push-sum, these rows are a copy, so the stored models stay unchanged.
 
     Args:
-        model: the network; its own parameters serve as a template and are never written. Gradients are taken in training mode. If
-            the model is in this mode already, modules in evaluation mode stay so, such as a BatchNorm with pretrained statistics.
-        loss: (outputs, targets) of one batch → scalar, the mean over the batch. If it cannot take an output with `logits`, it
-            gets these. None: the model's own `loss`; without one, cross-entropy for classes and the squared error for values.
+        model: the network. Its own parameters serve as a template and are never written. Gradients are taken in training mode. If
+            the model is in training mode already, modules that are in evaluation mode stay in it, such as a BatchNorm with
+            pretrained statistics.
+        loss: maps the (outputs, targets) of one batch to their mean loss. If it cannot take an output object with `logits`, it
+            gets the logits. None uses the model's own `loss` if it has one, and otherwise cross-entropy for classes and the
+            squared error for real values.
         clip: scale the gradient of each example to at most this norm before the mean, as DP-SGD does (Abadi et al. 2016, arXiv
             1607.00133); takes the memory of a model per example.
-        compile: True compiles gradients, which needs a C++ compiler: closed forms in a second (`gossip.oracle.kernel`), and
-            others with `torch.compile`. "auto" does so where that earns back its time in `steps` calls. The numbers are those of
-            eager gradients up to rounding (1e-6 in float32), so "auto" may change the last digits of a run.
+        compile: True compiles the gradient computation, which needs a C++ compiler. Gradients with a closed form compile in a
+            second (`gossip.oracle.kernel`), and others use `torch.compile`. "auto" compiles only if that saves time over `steps`
+            calls. Compiled gradients equal eager ones up to rounding (1e-6 in float32), so "auto" may change the last digits of a
+            run.
         steps: how many calls are to come, for compile="auto".
-        precision: "bf16" runs forward passes under `torch.autocast`; rows, gradients and losses stay float32. On an
-            accelerator, the rows stay in one pass with the same casts (`gossip.oracle.precision`). A CPU runs them in a loop.
+        precision: "bf16" runs the forward passes in mixed precision, as `torch.autocast` does. Parameters, gradients and losses
+            stay float32. On an accelerator, all workers stay in one batched pass (`gossip.oracle.precision`). A CPU runs them one
+            after the other.
         accumulate: take each batch in so many parts, one after the other, with the activations of one part in memory. The
             result is that of the whole batch, or there is a warning, see `gossip.oracle.weighting`. BatchNorm sees each part
             alone, and dropout draws other masks.
@@ -274,7 +278,7 @@ class Oracle:
         workers: Tensor | None = None,
         counted: Tensor | None = None,
     ) -> tuple[Tensor, Tensor]:
-        """The same as a call, for a list of (inputs, targets), one for each row. Their sizes and shapes may differ.
+        """Like calling the oracle, but with a list of (inputs, targets), one for each row. Their sizes and shapes may differ.
 
         >>> oracle, one = Oracle(nn.Linear(1, 1, bias=False)), torch.ones(3, 1)
         >>> oracle.each(torch.zeros(2, 1), [(one, one), (one[:2], 2 * one[:2])])[0].tolist()
@@ -348,7 +352,7 @@ class Oracle:
 
         Args:
             workers: (k,) whose buffers the rows use; by default row i is worker i.
-            buffers: those of each row instead, such as `[oracle.buffers.average()]` for the average model.
+            buffers: the buffers to use for each row instead, such as `[oracle.buffers.average()]` for the average model.
         """
         buffers = self.buffers.of(_ids(workers, len(x))) if buffers is None else buffers
         together = self._predicts_together and self._takes_vmap(buffers)
@@ -381,7 +385,7 @@ class Oracle:
         return self._looped.statistics(x, list(batches), buffers or self.buffers.statistics)
 
     def free_gradients(self) -> None:
-        """Give up the memory that is kept for gradients, to make room for other work. The next call allocates it again."""
+        """Free the memory that is kept for gradients, to make room for other work. The next call allocates it again."""
         self._g = self._scratch = self._scratch.new_empty(0, self.layout.d)
 
     def _room_for(self, x: Tensor) -> Tensor:
