@@ -31,7 +31,8 @@ class Scenario(NamedTuple):
         first: the options that have the first turns in a search, as they matter most here.
         finalists: only so many entries take part, those with the parent's best validation results, and the ceiling.
         in_equal_time: entries with local steps have three starts. In two they take as many steps as fit into an `interval`,
-            without overlap and with it. In the third they wait for the slowest worker.
+            without overlap and with it. In the third they wait for the slowest worker. These need different learning
+            rates, so each start has its own search, with a third of the trials.
         further: entries that run only if they are named.
         paces: like `restart`, for single entries, mostly the steps that fit into one exchange on this network.
         fixed: the options that are not tuned here.
@@ -160,7 +161,7 @@ SCENARIOS = {
     "language_8": _on_language("8 workers", ""),
     "language_32": _on_language("32 workers", "n=32 batch=2"),
     "straggler": _vary_images("a straggler", "cost/work=slow", (*_RATES, "interval", "overlap"))._replace(
-        restart="accumulate=1", in_equal_time=True, trials=12
+        restart="accumulate=1", in_equal_time=True, trials=18
     ),
     "short_step": _vary_images("a step of 4 ms", "cost.work.seconds=0.004 budget=simulated:3", _PACE),
     "long_step": _vary_images("a step of 25 ms", "cost.work.seconds=0.025 budget=simulated:18.75", _PACE),

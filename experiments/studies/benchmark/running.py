@@ -137,13 +137,15 @@ def _tune(
         return tuner.costs(method, count_rounds(tuple(method)), [point])[0]
 
     starts = starts[: scenario.trials]
-    others = len(starts) - 1
     with warnings.catch_warnings(action="ignore"):  # a search tries bad values on purpose
-        options, space = min(starts, key=rank_start)
-        trials = search(tuner, [*shared, *options], space, scenario.trials - others, sampler="local")
+        searched = starts if scenario.in_equal_time else [min(starts, key=rank_start)]
+        others = len(starts) - len(searched)
+        share = (scenario.trials - others) // len(searched)
+        searches = [search(tuner, [*shared, *options], space, share, sampler="local") for options, space in searched]
+        (options, space), trials = min(zip(searched, searches), key=lambda pair: tuner.rank(pair[1][0].value))
         stressed = stress_rates(tuner, trials, space)
-    chosen = stressed.trials[0]
-    return merge_options([*options, *words(chosen.point)]), len(trials) + others, chosen.value, list(stressed.notes)
+    chosen, count = stressed.trials[0], sum(map(len, searches)) + others
+    return merge_options([*options, *words(chosen.point)]), count, chosen.value, list(stressed.notes)
 
 
 def _record_run(options: list[str], folder: Path) -> None:

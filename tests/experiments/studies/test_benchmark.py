@@ -126,6 +126,21 @@ def test_a_rival_starts_from_the_steps_of_its_average_with_either_optimizer(name
         assert max(space[pace]) >= 3 * steps
 
 
+def test_beside_a_straggler_a_start_that_needs_a_smaller_rate_can_win(small, tmp_path, monkeypatch):
+    def measured(options, *_):
+        config = make_config(options)
+        if not config["interval"]:
+            return 0.6
+        return 0.9 if config["overlap"] and config["optimizer"]["lr"] < 0.08 else 0.55
+
+    monkeypatch.setattr(halving, "measured", measured)
+    scenario = SCENARIOS["straggler"]._replace(trials=9)
+    starts = running.plan_starts(scenario, "choco", scenario.entries["choco"], scenario.entries["choco"].options)
+    tuned, trials, validation, _ = running._tune(scenario, scenario.options.split(), starts, tmp_path / "trials.jsonl")
+    assert {"interval=0.1", "overlap=1"} <= set(tuned)
+    assert (trials, validation) == (9, 0.9)
+
+
 def test_the_better_start_is_tuned_further(small, tmp_path, monkeypatch):
     monkeypatch.setattr(halving, "measured", lambda options, *_: 0.9 if uses_muon(options) else 0.5)
     scenario = SCENARIOS["images_8"]._replace(trials=4)
