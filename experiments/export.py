@@ -15,20 +15,21 @@ from experiments.record.files import printable
 
 USAGE = """gossip-sgd export CHECKPOINT... [out=model.pt] [format=transformers] [merge=true] [task options]
 
-Writes the average of the workers' models, for model.load_state_dict(torch.load("model.pt")).
-The export is read back, and compared with the record if that has the checkpoint's round.
+The command writes the average of the workers' models, which model.load_state_dict(torch.load("model.pt")) loads.
+It then reads the export back. If the run was evaluated at the checkpoint's round, it checks the export against that evaluation.
 
-CHECKPOINT    the folder of a run with checkpoint_every, or a file of gossip.save; under FSDP2, the file of each group
-out=model.pt  the file to write
-worker=3      write this worker's own model in place of the average, as after personalized training
+CHECKPOINT    The folder of a run with checkpoint_every, or a file of gossip.save. Under FSDP2, give the file of each group.
+out=model.pt  The file to write.
+worker=3      Writes this worker's own model instead of the average, for example after personalized training.
 format=transformers
-              write a folder (out=model) with weights, config and tokenizer, for AutoModelForCausalLM.from_pretrained. For
-              task.model=gpt, llama and transformers. Files of another model in the folder are moved to former-1, unless an
-              export has written them. A run with task.lora or a model of peft gives an adapter, for PeftModel.from_pretrained
-merge=true    write the whole model with the adapter merged into it, in place of the adapter
-tokenizer=... for that folder; by default the one that has made the run's tokens
-task.path=... options that change those stored in the checkpoint. The task supplies frozen parameters, and the data for
-              BatchNorm's statistics. Code that is not built in runs only if an option names it
+              Writes a folder (default: out=model) with weights, config and tokenizer, for AutoModelForCausalLM.from_pretrained.
+              This works for task.model=gpt, llama and transformers. If the folder holds files of another model that no export
+              has written, they are moved to former-1. A run with task.lora or a peft model is exported as an adapter, for
+              PeftModel.from_pretrained.
+merge=true    Writes the whole model with the adapter merged into it, instead of the adapter.
+tokenizer=... The tokenizer to save with format=transformers (default: the one that made the run's tokens).
+task.path=... Task options override those stored in the checkpoint. The task supplies the frozen parameters, and the data for
+              BatchNorm's statistics. Code that is not built in runs only if you name it in an option.
 """
 DEFAULTS = {"out": "", "format": "torch", "tokenizer": "", "worker": "", "merge": "false"}
 

@@ -26,30 +26,30 @@ defaults:
 n: 16                 # workers
 rounds: 300
 epochs: null          # passes over the data; sets rounds
-tokens: null          # of all workers together, for a language model; sets rounds
+tokens: null          # training tokens of all workers together, for a language model; sets rounds
 budget: null          # simulated:7.5 (seconds) or megabytes:10 (per worker); sets rounds, and stretches warm-up and decay
-fitted: null          # written by a budget: the keys that follow from it
-seed: 0               # of the data split, the initial model and all sampling; random graphs have their own, topology.seed
+fitted: null          # filled in by the run: the values that it has derived from budget
+seed: 0               # the seed of the data split, the initial model and all sampling; random graphs use topology.seed
 init: common          # all workers start from one model; independent: each worker draws its own
 batch: 32             # samples per worker and local step
-accumulate: 1         # batches per local step, one after the other: the step of a batch that is so many times as large
-label_smoothing: 0.0  # share of a target that goes evenly to all classes, in training
+accumulate: 1         # batches whose gradients are accumulated in one local step
+label_smoothing: 0.0  # of the training loss only
 objective: workers    # the mean loss over workers, or over samples: workers then count by their number of samples
 clip: null            # largest 2-norm of the gradient that the optimizer gets; null: any
 local_steps: 1        # local steps per round
 local_epochs: null    # sets local_steps
-interval: null        # in the place of local_steps: each worker steps for so many simulated seconds per round; needs a cost
-warmup_epochs: 0.0    # in which the learning rate rises linearly
-warmup_steps: null    # the same in local steps, in the place of warmup_epochs
+interval: null        # replaces local_steps: each worker steps for this many simulated seconds per round; needs a cost
+warmup_epochs: 0.0    # the length of the linear warm-up of the learning rate
+warmup_steps: null    # the same in local steps, instead of warmup_epochs
 warmup_tokens: null   # the same in tokens of all workers
 warmup_from: null     # the learning rate of the first step; null: near 0
 cosine_floor: 0.0     # share of the peak learning rate at which scheduler=cosine ends
 decay_norms: true     # false: no weight decay on normalisation layers
 decay_biases: true    # false: none on biases
-decay_also: null      # a pattern of names of parameters that decay in spite of these two, such as "*.projection.*"
+decay_also: null      # a name pattern of parameters that get weight decay despite the two options above, such as "*.projection.*"
 per_layer: false      # compress each parameter tensor by itself
-overlap: false        # overlap communication with the computation of gradients; a number: during so many local steps
-compile: false        # gradients, by a C++ compiler; auto: if the run is long enough to benefit
+overlap: false        # overlap communication with the computation of gradients; a number: with this many local steps
+compile: false        # true: compile the gradient computation with a C++ compiler; auto: only if that saves time
 dtype: float32
 precision: full       # bf16: forward passes under autocast; models and messages stay float32
 buffers: local        # BatchNorm's statistics: each worker keeps its own, or mix: they are mixed by W after each round
@@ -68,9 +68,9 @@ final_average: false  # after the last round every worker takes the averaged mod
 checkpoint_every: 0   # rounds; 0: no checkpoint
 checkpoint_sharded: false     # each process writes its own part
 checkpoint_background: false  # the same, in a thread while training continues
-resume: null          # folder of a run to go on from
+resume: null          # the folder of a run to continue
 resume_average: false # every worker starts at the averaged model, also with another n
-count_idle: false     # true: a walk counts the samples, seconds and models of idle workers too, as before 0.5.0
+count_idle: false     # true: a random walk counts the samples, seconds and models of idle workers too, as before 0.5.0
 code: null            # the version of your own code; null: a digest of its files
 track: offline        # W&B: off, offline, online; or tensorboard
 progress: true
@@ -95,58 +95,69 @@ hydra:
         gossip-sgd train recipe=choco_nearest  # a method with its tuned learning rate and γ
 
       n                 the number of workers
-      rounds            each is local_steps gradient steps per worker, then one exchange
-      interval          in the place of local_steps: each worker steps for so many simulated seconds, at its pace in cost
-      epochs            passes over the data, instead of rounds; likewise local_epochs and evaluate_every_epochs
-      tokens            of all workers together, instead of rounds; likewise warmup_tokens and evaluate_every_tokens
-      budget            simulated:7.5 or megabytes:10: as many rounds as cost at most this, with warm-up and decay fitted to them
-      warmup_epochs     the learning rate rises linearly for so long, from warmup_from; scheduler=multistep or cosine lowers it
-      warmup_steps      the same in local steps
-      cosine_floor      the share of the peak learning rate at which scheduler=cosine ends
-      decay_norms       false: no weight decay on normalisation layers; decay_biases=false: none on biases
-      decay_also        a pattern of names of parameters that decay all the same
-      per_layer         compress each parameter tensor by itself
-      batch             samples per worker and local step; null: all of them
-      accumulate        batches per local step: the step of a batch that is so many times as large, with the memory of one
-      label_smoothing   the share of a target that goes evenly to all classes, in training only
-      objective         workers: minimise the mean of the workers' losses; samples: the mean over all samples, so that a worker
-                        counts by its number of samples (its gradients are scaled, which local Adam ignores)
+      recipe            a method with its settings. recipe=fedavg is not gossip.FedAvg, and recipe=gasloc is not gossip.GASLoC;
+                        for these classes, give algorithm=fedavg or algorithm=gasloc
+      rounds            the length of the run. In a round, each worker takes local_steps gradient steps and then communicates
+      interval          replaces local_steps: in a round, each worker takes as many steps as fit into this many simulated seconds.
+                        The option cost sets each worker's speed
+      epochs            the length in passes over the data, instead of rounds. local_epochs and evaluate_every_epochs also count
+                        in epochs
+      tokens            the length in tokens of all workers together, instead of rounds. warmup_tokens and evaluate_every_tokens
+                        also count in tokens
+      budget            the length as a cost: simulated:7.5 (seconds) or megabytes:10 (per worker). The run takes as many rounds
+                        as fit into the budget, and the warm-up and the decay of the learning rate are scaled to that length
+      warmup_epochs     the length of a linear warm-up of the learning rate, which starts at warmup_from. To decay the rate
+                        afterwards, give scheduler=multistep or scheduler=cosine
+      warmup_steps      the length of the warm-up in local steps, instead of epochs
+      cosine_floor      the fraction of the peak learning rate at which scheduler=cosine ends
+      decay_norms       false: no weight decay on normalisation layers. decay_biases=false does the same for biases
+      decay_also        a name pattern of parameters that get weight decay even if decay_norms or decay_biases excludes them
+      per_layer         true: each parameter tensor is compressed separately
+      batch             the batch size of each worker; null: all of the worker's samples
+      accumulate        the number of batches whose gradients a local step accumulates, which needs only the memory of one batch
+      label_smoothing   the label smoothing of the training loss. The test loss is not smoothed
+      objective         workers: minimise the mean of the workers' losses. samples: minimise the mean loss over all samples, which
+                        weights each worker by its number of samples. This scales the gradients, which a local Adam ignores
       clip              the maximum 2-norm of the vector that the optimizer gets. This is usually each worker's own gradient. It is
                         the averaged gradient in allreduce, compressed_allreduce and powersgd, and the tracked gradient in gradient
                         tracking. A run prints a note whenever it is not the worker's own gradient
-      overlap           send before the gradient: the exchange is in flight meanwhile
-      seed              of the data split, the start and all randomness; only random graphs have their own, topology.seed
-      init              common: all workers start from one model; independent: each worker draws its own initial model
-      launch            here: all workers in this process; workers: a process each; blocks: several in each process
-      clock             lockstep: rounds; asynchronous, swarm, hybrid, adaptive, paced: virtual time; live: real time,
-                        with launch=workers
-      cost              simulated seconds: stragglers, lan, wan, datacenter, routed, fibre, file; none
-      faults            kill, rejoin, pause, cut, drop: failures of workers and links, simulated or real
-      attack            sign_flip, label_flip, noise, inner_product, a_little_is_enough, dissensus, mimic: what some workers
-                        send; metrics are of the honest ones. FILE.py:NAME is an attack of your own
-      compile           true: gradients are compiled, which needs a C++ compiler; auto: if the run is long enough to earn it back
-      force             run although the algorithm refuses the schedule
-      nonfinite         stop: a model that holds NaN ends the run, and its worker is named; skip: that worker is left out of the
-                        exchange, and goes on from its neighbours' average
+      overlap           true: a worker sends its message first, and computes its gradient while the message is in flight
+      seed              the seed of the data split, the initial model and all sampling. Random graphs use topology.seed instead
+      init              common: all workers start from one model. independent: each worker draws its own initial model
+      launch            here: all workers run in this process. workers: one process per worker. blocks: several workers per process
+      clock             lockstep: synchronous rounds. asynchronous, swarm, hybrid, adaptive, paced: workers step at their own pace,
+                        in simulated time. live: asynchronous training in real time, which needs launch=workers
+      cost              the model of compute and network speed from which simulated seconds are computed: stragglers, lan, wan,
+                        datacenter, routed, fibre, file, or none
+      faults            failures of workers (kill, rejoin, pause) or of links (cut, drop), in a simulation or in real processes
+      attack            what Byzantine workers do: sign_flip, label_flip, noise, inner_product, a_little_is_enough, dissensus,
+                        mimic, or your own FILE.py:NAME. The metrics then cover only the honest workers
+      compile           true: the gradient computation is compiled, which needs a C++ compiler. auto: it is compiled only if that
+                        saves more time than it takes
+      force             true: run even if the graph or schedule does not meet the algorithm's requirements
+      nonfinite         what happens if a worker's model holds NaN. stop: the run ends and names the worker. skip: the worker is
+                        left out of the exchange, and continues from its neighbours' average
       evaluate_every    rounds between evaluations
-      evaluate_workers  false: only the averaged model is tested, except at the end
-      validation        share of the training samples that is held out: the metrics val_…, which tune then uses
-      worker_tests      share of its samples that is each worker's own test set: the metrics local_…
-      final_average     after the last round every worker takes the averaged model
-      checkpoint_every  rounds between checkpoints; with 0, no model is saved. resume=FOLDER continues a run from its last one
-      resume_average    resume from the averaged model, also with another n
-      count_idle        true: a walk counts idle workers too; runs from before 0.5.0 get it when they are continued
-      code              the version of your own code, by default a digest of its files; only runs of one version are averaged
-      track             W&B: offline (no account needed), online; tensorboard; off
+      evaluate_workers  false: only the averaged model is evaluated during the run. The workers' models are evaluated at the end
+      validation        the fraction of the training samples that is held out for the metrics val_…, which tune then optimises
+      worker_tests      the fraction of each worker's samples that is held out as its own test set, for the metrics local_…
+      final_average     true: after the last round, every worker's model is replaced by the averaged model
+      checkpoint_every  rounds between checkpoints; with 0, no model is saved. resume=FOLDER continues from the last checkpoint
+      resume_average    true: all workers resume from the averaged model, so n may differ from that of the checkpoint
+      count_idle        true: random-walk algorithms count the samples, seconds and models of idle workers too. This is set
+                        automatically when a run from before 0.5.0 is continued
+      code              a version label for your own code, by default a hash of its files. compare averages only runs with the
+                        same label
+      track             offline or online: log to W&B, where offline needs no account. tensorboard: log to TensorBoard. off: neither
       dtype, device     float32 or float64; cpu, cuda (each process takes its own GPU), cuda:1 or mps
-      backend           between processes: nccl, gloo, or auto, which is nccl where the GPUs and the options allow it
-      precision         full, or bf16: forward passes under autocast
-      buffers           local: each worker keeps its own BatchNorm statistics; mix: they are mixed by W after each round
-      batchnorm         estimate: the averaged model's BatchNorm statistics are estimated on training batches; pool: they are
-                        pooled from the workers' running statistics
-      progress          the progress bar
+      backend           the backend between processes: nccl, gloo or auto. auto chooses nccl if the GPUs and the options allow it
+      precision         full, or bf16 to run forward passes under autocast
+      buffers           local: each worker keeps its own BatchNorm statistics. mix: workers gossip them after each round
+      batchnorm         how the averaged model gets its BatchNorm statistics. estimate: from training batches. pool: from the
+                        workers' running statistics
+      progress          false: hide the progress bar
 
-      The record is written to runs/DATE/TIME, and runs/latest links to it. To read it, see gossip-sgd compare --help.
+      The run's metrics are written to runs/DATE/TIME, and runs/latest links to it. To read them, see gossip-sgd compare --help.
   callbacks:
     sweep:
       _target_: experiments.config.sweep.Sweep

@@ -68,7 +68,7 @@ class ExportedRun:
     def _try_stored_task(self) -> None:
         """Build the task if its data are at hand. Most exports do without."""
         if any(ON_REQUEST.match(str(value)) for value in flatten_config(self.config["task"]).values()):
-            self.no_task = "the run's task uses another library. To build it all the same, add device=cpu"
+            self.no_task = "the run's task uses another library. To build it anyway, add device=cpu"
             return
         try:
             with _offline():

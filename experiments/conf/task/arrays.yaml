@@ -5,10 +5,10 @@ defaults:
 _target_: experiments.data.tasks.arrays.arrays
 path: ???
 kind: auto  # classification, regression
-test: 0.2   # share of the samples, unless the file has x_test and y_test
+test: 0.2   # the share of samples in the test set, unless the file has x_test and y_test
 split_seed: 0
-standardise: false  # of images: each channel to mean 0 and deviation 1
-augment: false  # of images: shift and mirror them at random
+standardise: false  # true: normalise each channel of images to mean 0 and standard deviation 1
+augment: false  # true: shift and mirror the training images at random
 lora: null  # train only low-rank adapters: their rank, or fields of peft's LoraConfig
 n: ${n}
 partition: ${partition}

@@ -1,4 +1,4 @@
-# Classes of nodes; each worker has a part of the graph, and topology=quotient connects parts that share edges
+# Node classification. Each worker has a part of the graph, and topology=quotient connects parts that share edges
 # The default optimizer hardly learns it: add optimizer=adam optimizer.lr=0.01
 defaults:
   - model: gcn

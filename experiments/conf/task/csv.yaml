@@ -6,7 +6,7 @@ _target_: experiments.data.tasks.table.csv
 path: ???
 target: ???     # the column to be predicted
 kind: auto      # classification, regression
-test: 0.2       # share of the rows, or the column that says which are tested
+test: 0.2       # the share of rows in the test set, or the column that marks the test rows
 drop: []        # columns that the model must not see
 separator: null  # null: found from the file; or comma, semicolon, tab, space
 decimal: null    # or point, comma

@@ -1,7 +1,7 @@
 # A data set of Hugging Face `datasets`: images, numbers or texts with a target, or texts for a language model
 defaults:
   - _self_
-  - model: null  # by the data: cnn, mlp or lstm
+  - model: null  # null: cnn, mlp or lstm, depending on the data
 _target_: experiments.data.tasks.hf.hf
 _convert_: all
 path: ???         # a name on the Hub, a folder, or a format such as parquet

@@ -5,7 +5,7 @@ defaults:
 _target_: experiments.data.tasks.libsvm.libsvm
 path: ???
 kind: auto  # classification, regression
-test: 0.2   # share of the samples, or a second file
+test: 0.2   # the share of samples in the test set, or a file with the test set
 split_seed: 0
 n: ${n}
 partition: ${partition}

@@ -1,10 +1,10 @@
-# Ratings in the format of MovieLens-100k; each user a client: partition=by_column partition.column=user
+# Ratings in the format of MovieLens-100k. To split them by user, give partition=by_column partition.column=user
 defaults:
   - model: factorisation
   - _self_
 _target_: experiments.data.tasks.movielens.movielens
 path: ???
-test: 0.2  # share of the ratings, or a second file
+test: 0.2  # the share of ratings in the test set, or a file with the test set
 separator: null  # null: found from the file; or comma, semicolon, tab, space
 decimal: null    # or point, comma
 header: null     # or true, false

@@ -1,4 +1,4 @@
-# Classes of the nodes of your own PyTorch Geometric graph; topology=quotient connects the parts that share edges
+# Node classification on your own PyTorch Geometric graph; topology=quotient connects the parts that share edges
 defaults:
   - model: gcn
   - _self_

@@ -1,7 +1,7 @@
-# A file of Python that defines model, train and test, and a loss if you like
+# A Python file that defines model, train and test, and optionally a loss
 defaults:
   - _self_
-  - model: null  # one of task/model replaces the file's
+  - model: null  # task.model=… replaces the model of the file
 _target_: experiments.data.tasks.own.python
 path: ???
 model: null

@@ -1,11 +1,11 @@
-# The next character of any text in UTF-8, a file or a folder of them: gossip-sgd train task=text task.path=FILE
+# Next-character prediction on any text in UTF-8, a file or a folder of them: gossip-sgd train task=text task.path=FILE
 defaults:
   - model: gpt
   - _self_
 _target_: experiments.data.tasks.text.text
 path: ???
 context: 64        # characters that the model sees
-test: 0.1          # share of each text, its end
+test: 0.1          # the share at the end of each text that is held out for testing
 test_samples: 256  # null: all
 lora: null  # train only low-rank adapters: their rank, or fields of peft's LoraConfig
 n: ${n}

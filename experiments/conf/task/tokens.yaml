@@ -1,4 +1,4 @@
-# The next token of .bin or .npy files of any size: gossip-sgd train task=tokens task.path=FOLDER
+# Next-token prediction on .bin or .npy files of any size: gossip-sgd train task=tokens task.path=FOLDER
 defaults:
   - model: gpt
   - _self_

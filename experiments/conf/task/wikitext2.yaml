@@ -1,4 +1,4 @@
-# The next word of WikiText-2
+# Next-word prediction on WikiText-2
 defaults:
   - model: lstm
   - _self_

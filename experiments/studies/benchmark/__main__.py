@@ -1,4 +1,4 @@
-"""Which method trains best in the same simulated seconds? Each is tuned alike, and judged on other seeds.
+"""Which method trains best in the same simulated seconds? All are tuned in the same way, and then run on other seeds.
 
 python -m experiments.studies.benchmark                          the main scenario, images_8
 python -m experiments.studies.benchmark scenario=ring_16,geant
@@ -10,14 +10,15 @@ With algorithm=… or recipe=…, further options of `gossip-sgd train` belong t
 
 scenario=…      images_8, images_32, ring_16, ring_32, ring_64, geant, calibrated, straggler, short_step, long_step,
                 language_8, language_32, language_8_muon or language_32_muon.
-                Each takes up to an hour or so on two cores
-only=…          some of the entries: allreduce, compressed_allreduce, diloco, dpsgd, adpsgd, choco, demuon and ceiling. These
-                run only if named: powersgd, sparseloco and corrected_choco on images, gasloc and spice on language
-over=…          what is tuned for your method besides the learning rate, as for `gossip-sgd tune`
-name=…          of your method in the tables
-trials=, seeds= in place of the protocol's numbers
-jobs=0          processes; 0: one per core
-out=FOLDER      for the trials, records and results (runs/benchmark). Repeat the command to resume
+                Each takes up to about an hour on two cores.
+only=…          The methods to run: allreduce, compressed_allreduce, diloco, dpsgd, adpsgd, choco, demuon, and ceiling, which is
+                an all-reduce whose messages take no time. These run only if you name them: powersgd, sparseloco and
+                corrected_choco on images, and gasloc and spice on language.
+over=…          The options of your method to tune besides the learning rate, as for `gossip-sgd tune`.
+name=…          The name of your method in the tables.
+trials=, seeds= The numbers of tuning trials and of final runs, instead of those of the protocol.
+jobs=0          The number of processes. 0 starts one per core.
+out=FOLDER      The folder for the trials, records and results (default: runs/benchmark). Repeat the command to resume.
 """
 
 from collections.abc import Mapping, Sequence
@@ -87,7 +88,7 @@ def main(words: list[str]) -> None:
         print(f"\n{name}\n{format_results(SCENARIOS[name], [*rivals, *results])}\n\n{format_options(results)}")
         print(f"\nfor the curves: gossip-sgd compare {request.folder / name / 'runs'} x=simulated")
     print(
-        "± and […] are 95 % intervals, and differences are paired by seed. Bold: not shown to be worse than the best.\n"
+        "± and […] are 95 % intervals, and differences are paired by seed. Bold: not significantly worse than the best.\n"
         "The ceiling is the all-reduce with free messages. The processor time of compression and of Muon is left out."
     )
 
