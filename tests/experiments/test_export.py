@@ -10,6 +10,7 @@ from experiments.data.protocols import model_of
 from experiments.record import records
 from experiments.runners.building import build
 from tests.support.configs import config
+from tests.support.pace import live_workers_in_step
 
 SMALL = ("n=3", "topology=path", "optimizer=momentum", "dtype=float64", "track=off", "progress=false")
 
@@ -65,8 +66,9 @@ def test_the_command_exports_a_model_that_loads(tmp_path, capsys):
         assert error in capsys.readouterr().err
 
 
+@live_workers_in_step()
 def test_a_lost_live_worker_is_left_out_and_resumes_without_a_file(tmp_path, caplog):
-    live = ["task=quadratic", "topology=ring", "clock=live", "launch=workers", "clock.pace=0.01", "checkpoint_every=2"]
+    live = ["task=quadratic", "topology=ring", "clock=live", "launch=workers", "checkpoint_every=2"]
     folder = tmp_path / "run"
     run(folder, *live, "rounds=30", "faults=kill", "faults.round=10")
     norm = records.read(folder).rows[-1]["consensus/norm"]

@@ -3,6 +3,7 @@
 import contextlib
 import logging
 import os
+import subprocess
 import sys
 import threading
 import time
@@ -12,6 +13,8 @@ import psutil
 import pytest
 
 from gossip import native
+from tests.support import NEVER, PATIENCE, until
+from tests.support.timing import Clock
 
 REAL = native.compiler()
 pytestmark = pytest.mark.skipif(REAL is None, reason="no C++ compiler: neither g++ nor clang++")
@@ -29,6 +32,8 @@ class Host:
         monkeypatch.setenv("CXX", str(folder / "cxx"))
         monkeypatch.delenv("GOSSIP_KERNELS", raising=False)
         monkeypatch.setattr(native.OptionalLibrary, "_has_warned", False)
+        monkeypatch.setattr(native, "LOCK_SECONDS", NEVER)
+        monkeypatch.setattr(native, "BUILD_SECONDS", NEVER)
 
     def use(self, script):
         (self.folder / "cxx").write_text(f'#!/bin/sh\necho "$@" >> "{self.folder}/calls"\n{script}\n')
@@ -118,17 +123,22 @@ def test_a_failure_is_forgotten_with_another_compiler_and_with_time(host, monkey
 
 
 def test_a_compiler_that_hangs_is_ended_and_not_tried_for_the_next_library(host, monkeypatch):
-    monkeypatch.setattr(native, "BUILD_SECONDS", 1.0)
-    host.use(f'sleep 600 & echo $! > "{host.folder}/child"; wait')
+    file, popen = host.folder / "child", subprocess.Popen
+
+    def start_and_let_it_fork(*args, **options):
+        process = popen(*args, **options)
+        until(lambda: file.exists() and file.read_text())
+        return process
+
+    monkeypatch.setattr(subprocess, "Popen", start_and_let_it_fork)
+    monkeypatch.setattr(native, "BUILD_SECONDS", 0.1)
+    host.use(f'sleep 600 & echo $! > "{file}"; wait')
     assert host.answer() is None
     host.source.write_text("// another library")
     assert host.answer() is None
     assert len(host.calls) == 1
-    child, deadline = int((host.folder / "child").read_text()), time.monotonic() + 30
     with contextlib.suppress(psutil.NoSuchProcess):
-        while psutil.Process(child).status() != psutil.STATUS_ZOMBIE:
-            assert time.monotonic() < deadline
-            time.sleep(0.01)
+        until(lambda: psutil.Process(int(file.read_text())).status() == psutil.STATUS_ZOMBIE)
 
 
 @pytest.mark.parametrize(
@@ -141,9 +151,16 @@ def test_ranks_that_start_together_share_one_attempt(host, script, expected, cal
     assert len(host.calls) == calls
 
 
-def test_ranks_that_find_nothing_after_the_first_do_not_queue(tmp_path):
+def test_ranks_that_find_nothing_after_the_first_do_not_queue(tmp_path, monkeypatch):
     """As on a full disk, where neither a library nor a failure can be kept."""
-    together = threading.Barrier(3, timeout=20)
+    together, waiting, clock = threading.Barrier(3, timeout=PATIENCE), set(), Clock()
+
+    def sleep(seconds):
+        waiting.add(threading.get_ident())
+        time.sleep(seconds)
+
+    clock.sleep = sleep
+    monkeypatch.setattr(native, "time", clock)
 
     def rank(_):
         with native._first_or_after(tmp_path / "lock"):
@@ -152,7 +169,7 @@ def test_ranks_that_find_nothing_after_the_first_do_not_queue(tmp_path):
     with ThreadPoolExecutor(3) as ranks:
         with native._first_or_after(tmp_path / "lock"):
             results = ranks.map(rank, range(3))
-            time.sleep(0.5)
+            until(lambda: len(waiting) == 3)
         assert sorted(results) == [0, 1, 2]
 
 

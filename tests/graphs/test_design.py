@@ -2,7 +2,6 @@
 
 import itertools
 import math
-import time
 
 import numpy as np
 import pytest
@@ -14,6 +13,7 @@ from graphs.__main__ import main
 from graphs.design.tours import christofides, improved
 from graphs.design.trees import sekanina_circle
 from tests.support import slow_unless
+from tests.support.timing import at_most_lines
 
 NAMES = ("spanning_tree", "bottleneck_tree", "ring", "two_level", "search")
 
@@ -193,12 +193,11 @@ def test_a_graph_that_is_given_joins_all_hosts_along_links(make, name):
 
 
 @pytest.mark.slow
-def test_a_hundred_hosts_take_seconds():
-    start = time.process_time()
+def test_a_hundred_hosts_take_a_bounded_number_of_steps():
     links = measured(100, nic=1e8)
-    for name in NAMES[:4]:
-        getattr(design, name)(links, 1e6)
-    assert time.process_time() - start < 20
+    with at_most_lines(1):
+        for name in NAMES[:4]:
+            assert getattr(design, name)(links, 1e6).n == 100
 
 
 @pytest.mark.slow

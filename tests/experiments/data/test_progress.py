@@ -15,6 +15,7 @@ from experiments.data.supervised.batches import batches_of
 from experiments.data.supervised.task import Supervised
 from experiments.record import records
 from gossip import checkpoint
+from tests.support.pace import live_workers_in_step
 
 pytestmark = pytest.mark.filterwarnings("ignore:A checkpoint of n=")
 MORE_WORKERS = "n=4 resume_average=true"
@@ -95,8 +96,9 @@ def test_workers_of_the_asynchronous_clock_go_on_in_their_own_orders(run, drawn)
 
 
 @pytest.mark.slow
+@live_workers_in_step()
 def test_real_workers_under_the_live_clock_end_at_the_asked_tokens(run):
-    live = "clock=live launch=workers clock.pace=0.02"
+    live = "clock=live launch=workers"
     run(f"{live} batch=2 tokens=128")
     assert 512 <= run(f"{live} batch=8 tokens=512")["tokens"] < 512 + 64  # the tokens of one round
 

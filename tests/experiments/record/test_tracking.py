@@ -8,15 +8,16 @@ import socket
 import struct
 import sys
 import threading
-import time
 from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
+import wandb
 
 from experiments.comparison import workspace
 from experiments.comparison.comparison import compare
 from experiments.record import tracking, workers, writing
+from tests.support import PATIENCE, until
 from tests.support.wandb_settings import CONFINED
 
 CONFIG = {
@@ -40,11 +41,8 @@ def no_environment(monkeypatch, tmp_path):
 def offline(folder: Path) -> tuple[dict, list[dict], list]:
     """What an offline run holds: its run record, its rows and its metric definitions."""
     (path,) = folder.glob("wandb/offline-run-*/*.wandb")
-    for _ in range(200):  # W&B writes the last block a moment after `finish` has returned
-        run, rows, defined, ended = parsed(path.read_bytes())
-        if ended:
-            break
-        time.sleep(0.05)
+    until(lambda: parsed(path.read_bytes())[-1])  # W&B writes the last block a moment after `finish` has returned
+    run, rows, defined, _ = parsed(path.read_bytes())
     return run, rows, defined
 
 
@@ -73,13 +71,26 @@ def parsed(data: bytes) -> tuple[dict, list[dict], list, bool]:
     return run, rows, defined, ended
 
 
-def test_an_offline_run_holds_config_group_axes_and_rows(tmp_path, caplog):
+@pytest.fixture
+def modes(monkeypatch):
+    """The mode of each call of `wandb.init`. An online one would wait for the server."""
+    seen, init = [], wandb.init
+
+    def note_and_init(**options):
+        seen.append(options["mode"])
+        return init(**options)
+
+    monkeypatch.setattr(wandb, "init", note_and_init)
+    return seen
+
+
+def test_an_offline_run_holds_config_group_axes_and_rows(tmp_path, caplog, modes):
     caplog.set_level(logging.INFO)
-    start = time.perf_counter()
     with tracking.open_tracker("offline", CONFIG, tmp_path) as track:
         track.log(ROW)
         track.log({**ROW, "round": 20, "train/loss": float("nan")})
-    assert time.perf_counter() - start < 60  # W&B waits 90 for a server
+    assert modes == ["offline"]
+    assert "did not start" not in caplog.text
     run, rows, defined = offline(tmp_path)
     assert run["config"]["algorithm"] == CONFIG["algorithm"]
     assert (run["project"], run["group"], run["name"]) == (
@@ -314,18 +325,17 @@ def test_a_tracker_that_cannot_start_is_one_warning_and_offline_where_it_was_onl
     assert capsys.readouterr().err.count("track=off silences this") == 2
 
 
-def test_a_server_that_is_not_there_or_says_nothing_is_noticed_in_time(tmp_path, monkeypatch, caplog):
+def test_a_server_that_is_not_there_or_says_nothing_is_noticed_in_time(tmp_path, monkeypatch, caplog, modes):
     monkeypatch.setenv("WANDB_MODE", "online")  # to be restored
     with socket.create_server(("127.0.0.1", 0)) as silent:
         url = f"http://127.0.0.1:{silent.getsockname()[1]}"
         assert tracking._find_connection_problem(url, 0.3) == f"no answer from {url} within 0.3 s"
-    assert "refused" in (tracking._find_connection_problem(url, 5.0) or "")
+    assert "refused" in (tracking._find_connection_problem(url, PATIENCE) or "")
     monkeypatch.setenv("WANDB_BASE_URL", url)
     monkeypatch.setenv("WANDB_API_KEY", "a" * 40)
-    begun = time.monotonic()
     track = tracking.open_tracker("online", CONFIG, tmp_path)  # W&B itself would try for half a minute
     track.finish()
-    assert time.monotonic() - begun < 20
+    assert modes == ["offline"]
     assert "goes on offline (ConnectionError: " in caplog.text
     assert len(tracking.offline_parts(tmp_path)) == 1
 

@@ -17,6 +17,7 @@ from experiments.record import records
 from experiments.runners.building import build
 from gossip.state.batchnorm import estimate_statistics
 from tests.support import configs, slow_unless
+from tests.support.pace import live_workers_in_step
 
 PROBLEM = """
 import torch
@@ -72,8 +73,9 @@ def test_a_returning_worker_takes_the_statistics_of_its_neighbour(launch, run, t
     assert saved[1]["1.num_batches_tracked"] == saved[0]["1.num_batches_tracked"] >= 8
 
 
+@live_workers_in_step()
 def test_live_workers_are_evaluated_and_resumed_with_their_statistics(run, tmp_path):
-    live = "clock=live", "launch=workers", "n=2", "checkpoint_every=50", "evaluate_every=50", "clock.pace=0.005"
+    live = "clock=live", "launch=workers", "n=2", "checkpoint_every=50", "evaluate_every=50"
     run("first", *live, "rounds=10")
     _, mean, _ = run("second", *live, "rounds=60", f"resume={tmp_path}/first")
     tables = [gossip.checkpoint.read(tmp_path / f"second/live-{worker}.pt") for worker in range(2)]

@@ -1,7 +1,6 @@
 """Faults: what remains after a loss, restarts, and runs that end by themselves whoever dies, simulated and for real."""
 
 import re
-import time
 from itertools import cycle
 from pathlib import Path
 
@@ -20,7 +19,8 @@ from experiments.runners.faults import FaultyRun
 from experiments.runners.trainer import build
 from experiments.studies import worker_killed
 from gossip.faults import Cut, Drop, Faults, Kill, Pause, Subgraph, remaining_subgraph
-from tests.support import configs
+from tests.support import NEVER, configs
+from tests.support.pace import live_workers_in_step
 from tests.support.placed import Problem, needed, sgd
 from tests.support.placed import start as rows
 from tests.support.variants import accepts, plain, with_optimizer
@@ -36,10 +36,9 @@ def configured(*overrides):
 
 
 def ran(folder, *overrides):
-    """The record of a run, and how long it took."""
-    began = time.monotonic()
-    train.run(configured(*overrides), folder)
-    return records.read(folder), time.monotonic() - began
+    """The record of a run. A run that has to wait for its timeout does not end."""
+    train.run(configured(*overrides, f"launch.timeout={NEVER}"), folder)
+    return records.read(folder)
 
 
 # -- what happens when -------------------------------------------------------------------------------------------------
@@ -316,7 +315,7 @@ def test_faults_overlap_cost_time_and_are_saved(tmp_path):
         "overlap=true",
     )
     events += ("cost=wan", "evaluate_every=5", "checkpoint_every=5")
-    whole, _ = ran(tmp_path / "whole", *events, "rounds=40")
+    whole = ran(tmp_path / "whole", *events, "rounds=40")
     cut_off = configured(*events, "rounds=40")
     for stop in (8, 15, 24):  # at the change, between changes
         torn = tmp_path / f"torn-{stop}"
@@ -358,11 +357,9 @@ def whole(tmp_path_factory):
 @pytest.mark.slow
 @pytest.mark.parametrize("worker", [0, 1, 2, 3, 5])
 def test_a_killed_worker_costs_neither_the_run_nor_the_accuracy(tmp_path, whole, worker):
-    unhurt, _ = whole
-    hurt, took = ran(tmp_path, "launch=workers", "faults=kill", f"faults.worker={worker}", "faults.round=75", *LONGER)
+    hurt = ran(tmp_path, "launch=workers", "faults=kill", f"faults.worker={worker}", "faults.round=75", *LONGER)
     for name in ("eval/average/accuracy", "eval/mean/accuracy"):
-        assert hurt.rows[-1][name] > unhurt.rows[-1][name] - 0.02
-    assert took < 200  # and nobody has waited for the timeout of 300 s
+        assert hurt.rows[-1][name] > whole.rows[-1][name] - 0.02
     assert hurt.rows[-1]["round"] == 150
     assert hurt.rows[-1]["workers"] == 5
     assert hurt.status["status"] == "done"
@@ -373,8 +370,7 @@ def test_a_real_death_part_and_return(tmp_path):
     """On a path the second worker's death cuts off the first; CHOCO restarts, twice."""
     faults = "faults.events=[{_target_: gossip.faults.Kill, worker: 1, round: 10, back: 40}]"
     options = ("topology=path", "algorithm=choco", "compressor=topk", "launch=workers", "faults=list", faults)
-    record, took = ran(tmp_path, *options)
-    assert took < 200  # nobody has waited for the timeout of 300 s
+    record = ran(tmp_path, *options)
     first, second = record.status["reason"].split("; worker 1 is")
     assert first == ("worker 1 lost at round 10; 4 of 6 go on; the graph fell into 2 parts, and worker 0 is cut off")
     assert second == " back at round 40"
@@ -385,24 +381,20 @@ def test_a_real_death_part_and_return(tmp_path):
 @pytest.mark.slow
 def test_a_pause_makes_the_others_wait_and_changes_nothing(tmp_path):
     options = ("dtype=float64", "n=4", "rounds=20")
-    usual, _ = ran(tmp_path / "usual", *options)
-    paused, took = ran(
+    usual = ran(tmp_path / "usual", *options)
+    paused = ran(
         tmp_path / "paused", *options, "launch=workers", "faults=pause", "faults.round=5", "faults.lasting=1.5"
     )
     assert paused.rows[-1]["eval/mean/loss"] == pytest.approx(usual.rows[-1]["eval/mean/loss"], abs=1e-10)
-    assert took > 1.5
+    assert paused.rows[-1]["seconds"] > 1.5  # no machine can shorten the pause
 
 
 @pytest.mark.slow
 def test_a_death_at_seconds(tmp_path):
-    options = (
-        "launch=workers",
-        "faults=kill",
-        "faults.seconds=1.0",
-        "rounds=2000",
-        "evaluate_every=500",
-    )
-    record, _ = ran(tmp_path, *options)
+    """The pause of worker 0 makes the run outlast that time on any machine."""
+    kill = "{_target_: gossip.faults.Kill, worker: 1, seconds: 1.0}"
+    pause = "{_target_: gossip.faults.Pause, worker: 0, round: 5, lasting: 1.5}"
+    record = ran(tmp_path, "launch=workers", "faults=list", f"faults.events=[{kill}, {pause}]")
     assert record.rows[-1]["workers"] == 5
     assert "worker 1 lost at round" in record.status["reason"]
 
@@ -412,7 +404,7 @@ def test_models_that_are_equal_stay_equal_after_a_return(algorithm, tmp_path):
     """A worker that returns has no momentum, so that of the others starts anew, too."""
     task = ("task=quadratic", "partition=iid", "n=4", "topology=complete", "optimizer=momentum")
     faults = ("faults=rejoin", "faults.round=5", "faults.back=8")
-    record, _ = ran(tmp_path, *task, *faults, f"algorithm={algorithm}", "rounds=12", "evaluate_every=3")
+    record = ran(tmp_path, *task, *faults, f"algorithm={algorithm}", "rounds=12", "evaluate_every=3")
     assert [row["workers"] for row in record.rows] == [4, 4, 3, 4, 4]
     assert max(row["consensus/distance"] for row in record.rows) < 1e-12
 
@@ -421,9 +413,7 @@ def test_a_process_that_returns_has_the_learning_rate_of_the_others(tmp_path):
     """Its schedule would begin anew, and models that are to be equal part. SGD's first step knows no dampening, either."""
     options = ("task=quadratic", "partition=iid", "n=3", "topology=complete", "algorithm=allreduce", "launch=workers")
     options += ("optimizer=momentum", "+optimizer.dampening=0.5", "scheduler=step", "scheduler.step_size=2")
-    record, _ = ran(
-        tmp_path, *options, "faults=rejoin", "faults.round=3", "faults.back=6", "rounds=9", "evaluate_every=1"
-    )
+    record = ran(tmp_path, *options, "faults=rejoin", "faults.round=3", "faults.back=6", "rounds=9", "evaluate_every=1")
     assert "worker 1 is back" in record.status["reason"]
     assert record.rows[-1]["workers"] == 3
     assert max(row["consensus/distance"] for row in record.rows) < 1e-12
@@ -439,18 +429,19 @@ def test_a_death_while_a_run_is_resumed_is_told_at_its_round():
 
 def test_a_death_at_round_0_and_a_return_one_round_later(tmp_path):
     options = ("launch=workers", "n=4", "rounds=4", "evaluate_every=1", "task=quadratic", "partition=iid")
-    record, _ = ran(tmp_path / "first", *options, "faults=kill", "faults.round=0")
+    record = ran(tmp_path / "first", *options, "faults=kill", "faults.round=0")
     assert record.status["reason"] == "worker 1 lost at round 0; 3 of 4 go on"
     assert record.rows[-1]["workers"] == 3
     options = (*options, "n=6", "topology=path", "faults=rejoin", "faults.worker=5", "faults.round=1", "faults.back=2")
-    record, _ = ran(tmp_path / "second", *options)  # worker 0 could be rounds ahead of worker 5
+    record = ran(tmp_path / "second", *options)  # worker 0 could be rounds ahead of worker 5
     assert record.status["reason"] == "worker 5 lost at round 1; 5 of 6 go on; worker 5 is back at round 2"
 
 
 @pytest.mark.slow
+@live_workers_in_step()
 def test_live_runs_stand_deaths_and_returns(tmp_path):
     options = ("clock=live", "clock.pace=0.02", "launch=workers", "faults=rejoin", "faults.round=15", "faults.back=25")
-    record, _ = ran(tmp_path, *options)
+    record = ran(tmp_path, *options)
     last = record.rows[-1]
     assert last["eval/average/accuracy"] > 0.75
     assert record.status["reason"].startswith("worker 1 lost after round")
@@ -498,9 +489,9 @@ def test_a_real_run_with_a_death_overlaps_and_resumes(tmp_path):
         "overlap=true",
         "evaluate_every=10",
     )
-    first, _ = ran(tmp_path / "a", *options, "rounds=30", "checkpoint_every=20")
+    first = ran(tmp_path / "a", *options, "rounds=30", "checkpoint_every=20")
     assert first.rows[-1]["workers"] == 3
-    again, _ = ran(tmp_path / "b", *options, "rounds=50", "checkpoint_every=20", f"resume={tmp_path / 'a'}")
+    again = ran(tmp_path / "b", *options, "rounds=50", "checkpoint_every=20", f"resume={tmp_path / 'a'}")
     assert [row["round"] for row in again.rows] == [0, 10, 20, 30, 40, 50]
     assert again.rows[-1]["workers"] == 3
     assert again.status["status"] == "done"

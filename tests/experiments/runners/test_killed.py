@@ -4,10 +4,11 @@ import json
 import multiprocessing
 import os
 import sys
+import threading
 from multiprocessing import forkserver
 
 from experiments import train
-from experiments.record import records
+from experiments.record import records, writing
 from experiments.runners import trainer
 from tests.support import PRELOADED, configs, until
 
@@ -38,6 +39,14 @@ def command(folder, address):
     os.dup2(said, 2)
     os.chdir(folder)
     sys.argv = ["train", *OPTIONS, f"hydra.run.dir={folder / 'killed'}"]
+    log = writing.Writer.log
+
+    def log_until_round_100(writer, row):
+        if row["round"] > 100:  # the run must not end before the test has killed it
+            threading.Event().wait()
+        log(writer, row)
+
+    writing.Writer.log = log_until_round_100
     train.cli()
 
 

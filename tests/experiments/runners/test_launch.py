@@ -13,6 +13,7 @@ import threading
 import time
 from multiprocessing import forkserver
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -21,10 +22,10 @@ from hydra import compose, initialize_config_dir
 import gossip
 import graphs
 from experiments import train
-from experiments.runners import launch
+from experiments.runners import launch, supervisor
 from experiments.runners.supervisor import DeathReporter
-
-SOON = 60.0  # seconds; the bound of waits is 300, so nothing that ends sooner has waited for it
+from tests.support import NEVER, PATIENCE, until
+from tests.support.timing import shorten_timeouts
 
 
 def _mark(folder) -> None:
@@ -35,14 +36,9 @@ def _pids(folder: Path) -> list[int]:
     return [int(p.stem) for p in folder.glob("*.pid")]
 
 
-def _gone(pids: list[int], within: float) -> bool:
-    """Whether all processes end within so many seconds; a zombie has ended."""
-    deadline = time.monotonic() + within
-    while time.monotonic() < deadline:
-        if not any(map(_runs, pids)):
-            return True
-        time.sleep(0.1)
-    return False
+def _await_end(pids: list[int]) -> None:
+    """The test fails unless all processes end; a zombie has ended."""
+    until(lambda: not any(map(_runs, pids)))
 
 
 def _runs(pid: int) -> bool:
@@ -126,17 +122,15 @@ def _leaves(rank):
         (_leaves, "exit code 0. Its code ended the process"),
     ],
 )
-def test_the_culprit_is_told_within_seconds_and_no_process_is_left(tmp_path, fail, told):
-    began = time.monotonic()
+def test_the_culprit_is_told_before_the_timeout_and_no_process_is_left(tmp_path, fail, told):
     with pytest.raises(launch.WorkerError) as caught:
-        launch.run_processes(_gossips, (str(tmp_path), fail), 4)
-    assert time.monotonic() - began < SOON
+        launch.run_processes(_gossips, (str(tmp_path), fail), 4, timeout=NEVER)
     assert str(caught.value).startswith("rank 1 failed")
     assert told in str(caught.value)
     assert "PeerError" not in str(caught.value)  # the neighbours' losses are consequences
     pids = _pids(tmp_path)
     assert len(pids) == 4
-    assert _gone(pids, 5.0)
+    _await_end(pids)
 
 
 class Pipe:
@@ -197,9 +191,13 @@ def _stops(rank, transport, send, supervised):
     return rank
 
 
-def test_a_process_that_somebody_stops_for_good_is_lost_after_the_timeout():
+def test_a_process_that_somebody_stops_for_good_is_lost_after_the_timeout(monkeypatch):
+    hurried = SimpleNamespace(
+        monotonic=lambda: time.monotonic() * NEVER
+    )  # for the supervisor alone, the timeout lasts 1 s
+    monkeypatch.setattr(supervisor, "time", hurried)
     lost = []
-    options = {"timeout": 2.0, "faults": gossip.Faults(), "on_loss": lost.append}
+    options = {"timeout": NEVER, "faults": gossip.Faults(), "on_loss": lost.append}
     assert launch.run_processes(_stops, (), 2, **options) == [0, None]
     assert lost == [1]
 
@@ -207,7 +205,7 @@ def test_a_process_that_somebody_stops_for_good_is_lost_after_the_timeout():
 def _sleeps(rank, transport, send, folder):
     _mark(folder)
     send("begun")
-    time.sleep(600)
+    time.sleep(NEVER)
 
 
 def test_an_error_of_the_receiver_ends_the_processes(tmp_path):
@@ -216,11 +214,10 @@ def test_an_error_of_the_receiver_ends_the_processes(tmp_path):
 
     with pytest.raises(OSError, match="disk full"):
         launch.run_processes(_sleeps, (str(tmp_path),), 2, receive)
-    assert _gone(_pids(tmp_path), 5.0)
+    _await_end(_pids(tmp_path))
 
 
 @pytest.mark.slow  # three interpreters import torch
-@pytest.mark.timeout(300)
 def test_processes_end_when_the_one_that_started_them_is_killed_although_one_is_stopped(tmp_path):
     script = (
         "import sys\nfrom tests.experiments.runners import test_launch\n"
@@ -240,9 +237,7 @@ def test_processes_end_when_the_one_that_started_them_is_killed_although_one_is_
             env={**os.environ, "PYTHONPATH": path},
             stderr=said,
         )
-    deadline = time.monotonic() + 150
-    while len(_pids(tmp_path)) < 2 and time.monotonic() < deadline and parent.poll() is None:
-        time.sleep(0.1)
+    until(lambda: len(_pids(tmp_path)) == 2 or parent.poll() is not None)
     pids = _pids(tmp_path)
     for pid in pids[:1]:
         os.kill(pid, signal.SIGSTOP)
@@ -250,7 +245,7 @@ def test_processes_end_when_the_one_that_started_them_is_killed_although_one_is_
     parent.wait()
     try:
         assert len(pids) == 2, (tmp_path / "said.txt").read_text()
-        assert _gone(pids, SOON), "orphans"
+        _await_end(pids)
     finally:
         for pid in filter(_runs, pids):
             os.kill(pid, signal.SIGKILL)
@@ -267,7 +262,7 @@ def test_two_runs_at_once_do_not_meet():
     for run in runs:
         run.start()
     for run in runs:
-        run.join(60)
+        run.join(PATIENCE)
     assert {k: [r[:2] for r in v] for k, v in results.items()} == {
         10: [(0, 1.0), (10, 1.0)],
         20: [(0, 1.0), (20, 1.0)],
@@ -290,16 +285,15 @@ def test_what_cannot_be_sent_is_named(target):
 
 def _stalls(rank, transport, send):
     if rank == 1:
-        time.sleep(60)
+        time.sleep(NEVER)
+    shorten_timeouts(0.5)
     transport.barrier()
 
 
 def test_the_timeout_bounds_every_wait(monkeypatch):
     monkeypatch.setattr(launch, "GRACE", 0.5)  # for a failure of the one that is waited for, which does not come
-    began = time.monotonic()
-    with pytest.raises(launch.WorkerError, match=r"rank 0 failed[\s\S]*no answer from rank 1 within 4 s"):
-        launch.run_processes(_stalls, (), 2, timeout=4.0)
-    assert time.monotonic() - began < SOON
+    with pytest.raises(launch.WorkerError, match=r"rank 0 failed[\s\S]*no answer from rank 1 within 0.5 s"):
+        launch.run_processes(_stalls, (), 2, timeout=NEVER)
 
 
 def test_processes_that_are_spawned(monkeypatch, tmp_path, caplog):

@@ -15,6 +15,7 @@ from experiments.record import records
 from gossip.clocks.live.clock import Live
 from tests.experiments.runners.test_faults import configured
 from tests.support import launch, values
+from tests.support.pace import live_workers_in_step
 
 SGD = partial(torch.optim.SGD, lr=0.1, momentum=0.9)
 
@@ -74,7 +75,7 @@ def test_a_state_dict_of_another_run_is_refused_and_changes_nothing(tmp_path, al
 def resumed(rank, size, store):
     """Both load a model of 100; rank 0 steps and exchanges long before rank 1 has loaded. Its momentum is loaded too."""
     torch.set_num_threads(1)
-    transport = gossip.connect(rank, size, store, timeout=30)
+    transport = gossip.connect(rank, size, store)
     model = torch.nn.Linear(1, 1).double()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.0, momentum=0.9)
     optimizer = gossip.wrap(optimizer, gossip.DPSGD(), graphs.path(size), clock="live", transport=transport)
@@ -109,6 +110,7 @@ LIVE = (
 
 
 @pytest.fixture(scope="module")
+@live_workers_in_step()
 def before(tmp_path_factory):
     """The folder of a live run of 20 rounds."""
     folder = tmp_path_factory.mktemp("before")
@@ -122,6 +124,7 @@ def test_round_0_of_a_live_run_is_before_any_exchange(before):
     assert first["consensus/distance"] < 1e-12
 
 
+@live_workers_in_step()
 def test_a_live_run_resumes_from_its_workers_checkpoints(before, tmp_path):
     former = records.read(before)
     assert {path.name for path in before.glob("*.pt")} >= {

@@ -12,6 +12,7 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, NamedTuple
 
+import psutil
 import pytest
 import torch
 import torch.distributed as dist
@@ -23,10 +24,8 @@ from gossip.clocks.live.clock import Live
 from gossip.clocks.live.edge import BODY, HEADER, Edge
 from gossip.clocks.live.pair import refuse_unless_pairwise
 from gossip.clocks.live.protocol import MODEL, STATUSES
-from tests.support import launch, script, slow_unless, until, values
-
-PAUSES = (0.1, 0.002, 0.001, 0.0)  # seconds after each step
-NONE = (0.0, 0.0, 0.0, 0.0)
+from tests.support import PATIENCE, launch, script, slow_unless, until, values
+from tests.support.pace import Pace
 
 
 @dataclass(frozen=True)
@@ -68,10 +67,12 @@ def together(topology, act, x=None, algorithm=None, **options):
     """Workers in threads of one process: what each returned, and the rows (n, d)."""
     place = f"{tempfile.mkdtemp()}/store"
     x = start(topology.n) if x is None else x
+    barrier = threading.Barrier(topology.n, timeout=PATIENCE)
 
     def run(rank):
         row = x[rank : rank + 1].clone()
-        worker = Live(algorithm or gossip.DPSGD(), row, topology, rank, place, timeout=30, **options)
+        worker = Live(algorithm or gossip.DPSGD(), row, topology, rank, place, **options)
+        worker.barrier = barrier
         return act(worker), worker.x
 
     with ThreadPoolExecutor(topology.n) as pool:
@@ -83,18 +84,27 @@ def start(n, d=7):
     return torch.randn(n, d, dtype=torch.float64, generator=torch.Generator().manual_seed(5))
 
 
-def chat(worker, steps, seconds=0.0, patience=0.0):
-    """Step with zero gradients and exchange, until all workers together have stepped often enough.
-
-    `patience`: seconds to wait at most until an exchange can begin, so that a busy machine leaves none out.
-    """
+def chat(worker, steps, seconds=0.0):
+    """Step with zero gradients and exchange if that is possible, until all workers together have stepped often enough."""
     while worker.total < steps:
         with worker.hold():
             worker.stepped()
-        deadline = time.monotonic() + patience
-        while not worker.exchange() and time.monotonic() < deadline:
-            time.sleep(0.001)
+        worker.exchange()
         time.sleep(seconds)
+
+
+def step_and_exchange(worker):
+    """Step with zero gradients, and begin an exchange as soon as that is possible."""
+    with worker.hold():
+        worker.stepped()
+    until(worker.exchange)
+
+
+def chat_in_step(worker, steps):
+    """All workers of `together` take the same share of so many steps, and none leaves out an exchange."""
+    for _ in range(steps // worker.topology.n):
+        worker.barrier.wait()
+        step_and_exchange(worker)
 
 
 @pytest.mark.parametrize(
@@ -109,7 +119,7 @@ def chat(worker, steps, seconds=0.0, patience=0.0):
 )
 def test_the_sum_is_conserved_and_the_models_meet(topology, compressor):
     def act(worker):
-        chat(worker, 100, patience=1.0)
+        chat_in_step(worker, 100)
         return worker.finish(rounds=0)
 
     algorithm = gossip.DPSGD() if compressor is None else gossip.Choco(compressor=compressor)
@@ -134,8 +144,8 @@ def test_both_ends_use_the_two_snapshots_although_they_move_meanwhile():
                 x.add_(100.0)
             asked.set()
         else:
-            asked.wait(10)
-            worker._wait_for(lambda: worker.answers == 1, 10)
+            asked.wait(PATIENCE)
+            worker._wait_for(lambda: worker.answers == 1, PATIENCE)
             with worker.hold() as x:
                 x.sub_(50.0)
         return worker.finish(rounds=0)
@@ -156,7 +166,7 @@ def test_the_last_rounds_bring_the_exact_average_of_a_small_graph_near():
 
 def test_lost_exchanges_touch_neither_end():
     def act(worker):
-        chat(worker, 200, patience=1.0)
+        chat_in_step(worker, 200)
         return worker.finish(rounds=0)
 
     reports, x = together(graphs.ring(4), act, drop=0.5)
@@ -222,70 +232,75 @@ def test_steps_are_scaled_by_how_rare_they_are():
     assert worker.scale() == 1.0
 
 
-def in_processes(rank, size, store, folder, exchanges, trouble, pauses):
-    """Zero gradients, each step followed by a pause; `trouble` befalls worker 3."""
-    torch.set_num_threads(1)
-    place = Path(folder, "live")
-    Path(folder, f"{rank}.pid").write_text(str(os.getpid()))
-    worker = Live(gossip.DPSGD(), start(size)[rank : rank + 1], graphs.complete(size), rank, str(place), timeout=20)
-    gap, seen = 0.0, time.monotonic()
-    done = 0
+def connected(rank, size, folder):
+    return Live(gossip.DPSGD(), start(size)[rank : rank + 1], graphs.complete(size), rank, str(folder / "live"))
+
+
+def assert_conserved(rows):
+    total = start(len(rows)).sum(0)
+    assert float((torch.cat(rows).sum(0) - total).abs().max() / total.abs().max()) < 1e-6
+
+
+def with_a_slow_one(rank, size, store, folder, exchanges):
+    """A step of worker 0 lasts until the others have taken twenty, so the run cannot end if they wait for it."""
+    worker = connected(rank, size, folder)
     while worker.total < exchanges:
-        with worker.hold():
-            worker.stepped()
-        while not worker.exchange() and time.monotonic() < seen + 2:
-            time.sleep(1e-3)
-        gap, seen = max(gap, time.monotonic() - seen), time.monotonic()
-        done += 1
-        if trouble and rank == 0 and done == 20:
-            threading.Thread(target=befall, args=(int(Path(folder, "3.pid").read_text()), trouble), daemon=True).start()
-        time.sleep(pauses[rank])
-    report = worker.finish(rounds=10 if trouble == "death" else 0)
-    return report, worker.x, gap
+        step_and_exchange(worker)
+        if rank == 0:
+            goal = min(worker.total + 20, exchanges)
+            until(lambda goal=goal: worker.total >= goal)
+    return worker.finish(rounds=0), worker.x
 
 
-def befall(pid, trouble):
-    if trouble == "death":
-        os.kill(pid, signal.SIGKILL)
-    else:
-        os.kill(pid, signal.SIGSTOP)
-        time.sleep(trouble)
+def with_a_signal(rank, size, store, folder, number, seconds=0.0):
+    """Worker 3 signals itself amid its exchanges. The others then take 200 steps each, and continue it `seconds` later."""
+    worker = connected(rank, size, folder)
+    (folder / f"{rank}.new").write_text(str(os.getpid()))
+    (folder / f"{rank}.new").rename(folder / f"{rank}.pid")
+    until(lambda: len(list(folder.glob("*.pid"))) == size)
+    pid = int((folder / "3.pid").read_text())
+    for _ in range(20):
+        step_and_exchange(worker)
+    if rank == 3:
+        os.kill(pid, number)
+        return worker.finish(rounds=0), worker.x
+    if number == signal.SIGSTOP:
+        until(lambda: psutil.Process(pid).status() == psutil.STATUS_STOPPED)
+    for _ in range(200):
+        step_and_exchange(worker)
+    (folder / f"{rank}.done").touch()
+    if (rank, number) == (0, signal.SIGSTOP):
+        until(lambda: len(list(folder.glob("*.done"))) == size - 1)
+        time.sleep(seconds)
         os.kill(pid, signal.SIGCONT)
+    return worker.finish(rounds=10 if number == signal.SIGKILL else 0), worker.x
 
 
 @pytest.mark.parametrize("exchanges", [400, pytest.param(10_000, marks=pytest.mark.slow)])
 def test_processes_of_any_speed_conserve_the_sum(tmp_path, exchanges):
-    outcomes = values(launch(in_processes, 4, tmp_path, str(tmp_path), exchanges, None, PAUSES, timeout=120))
-    x = torch.cat([row for _, row, _ in outcomes])
-    total = start(4).sum(0)
-    assert float((x.sum(0) - total).abs().max() / total.abs().max()) < 1e-6
-    done = sum(r["exchanges"] for r, _, _ in outcomes)
-    assert done == sum(r["answers"] for r, _, _ in outcomes) >= 0.6 * exchanges  # two that begin at once are one
-    steps = [r["steps"] for r, _, _ in outcomes]
-    assert 1.5 * steps[0] < min(steps[1:])  # the slow one holds nobody up, also on a busy machine
-    assert gossip.consensus_distance(x) < 1e-12
+    reports, rows = zip(*values(launch(with_a_slow_one, 4, tmp_path, tmp_path, exchanges)))
+    assert_conserved(rows)
+    done = sum(r["exchanges"] for r in reports)
+    assert done == sum(r["answers"] for r in reports) >= 0.6 * exchanges  # two that begin at once are one
+    assert reports[0]["steps"] <= exchanges / 20 + 1
+    assert gossip.consensus_distance(torch.cat(rows)) < 1e-12
 
 
-@pytest.mark.parametrize("seconds", [1.5, pytest.param(5.0, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("seconds", [0.0, pytest.param(5.0, marks=pytest.mark.slow)])
 def test_while_one_is_paused_the_others_go_on(tmp_path, seconds):
-    outcomes = values(launch(in_processes, 4, tmp_path, str(tmp_path), 600, seconds, NONE, timeout=60))
-    x, total = torch.cat([row for _, row, _ in outcomes]), start(4).sum(0)
-    assert float((x.sum(0) - total).abs().max() / total.abs().max()) < 1e-6
-    gaps = [gap for _, _, gap in outcomes]
-    assert (
-        gaps[3] > 0.9 * seconds or outcomes[3][0]["seconds waited"] > 0.5 * seconds
-    )  # it slept, in its loop or after it
-    assert all(r["lost"] == {} for r, _, _ in outcomes)
-    assert sum(r["exchanges"] for r, _, _ in outcomes[:3]) > 300
+    reports, rows = zip(*values(launch(with_a_signal, 4, tmp_path, tmp_path, signal.SIGSTOP, seconds)))
+    assert_conserved(rows)
+    assert all(r["lost"] == {} for r in reports)
+    assert sum(r["exchanges"] for r in reports[:3]) > 300
 
 
 @pytest.mark.slow  # tests/experiments/runners/test_faults.py has a death in a live run, and the next test
 def test_a_death_costs_its_edges_and_not_the_run(tmp_path):
-    outcomes = launch(in_processes, 4, tmp_path, str(tmp_path), 600, "death", NONE, timeout=60)
+    outcomes = launch(with_a_signal, 4, tmp_path, tmp_path, signal.SIGKILL)
     assert outcomes[3].exitcode == -signal.SIGKILL
     survivors = values(outcomes[:3])
-    assert all(list(report["lost"]) == [3] for report, _, _ in survivors)
-    x = torch.cat([row for _, row, _ in survivors])
+    assert all(list(report["lost"]) == [3] for report, _ in survivors)
+    x = torch.cat([row for _, row in survivors])
     assert gossip.consensus_distance(x) < 1e-6  # 600 exchanges and 10 rounds among three
     assert bool((x.abs() < start(4).abs().max()).all())
 
@@ -296,22 +311,23 @@ def restarted(rank, size, store, folder):
     place, back = str(Path(folder, "live")), rank == 3
     until(lambda: not back or Path(folder, "2.pid").exists())
     x = torch.tensor([[(0.0, 3.0, 9.0, 1e6)[rank]]], dtype=torch.float64)
-    options = {"timeout": 20, "returning": frozenset({2}), "restarts": int(back)}
+    options = {"returning": frozenset({2}), "restarts": int(back)}
     worker = Live(gossip.DPSGD(), x, graphs.ring(3), rank - back, place, **options)
     with worker.hold():
         taken = float(worker.x)
     if rank == 2:
+        until(lambda: len(list(Path(folder).glob("*.ready"))) == 2)
         Path(folder, "2.pid").touch()
-        time.sleep(0.3)
         os.kill(os.getpid(), signal.SIGKILL)
     Path(folder, f"{rank}.ready").touch()
     until(Path(folder, "3.ready").exists)  # else the others might finish before it is back
-    chat(worker, 600, 0.004, patience=1.0)
+    for _ in range(200):
+        step_and_exchange(worker)
     return worker.finish(), worker.x, taken
 
 
 def test_a_restarted_worker_takes_a_neighbours_model_and_is_back(tmp_path):
-    outcomes = launch(restarted, 4, tmp_path, str(tmp_path), timeout=60)
+    outcomes = launch(restarted, 4, tmp_path, str(tmp_path))
     assert outcomes.pop(2).exitcode == -signal.SIGKILL
     said = values(outcomes)
     assert said[2][2] < 10  # a neighbour's, not its own
@@ -321,10 +337,10 @@ def test_a_restarted_worker_takes_a_neighbours_model_and_is_back(tmp_path):
     assert said[2][0]["exchanges"] + said[2][0]["answers"] > 10
 
 
-def wrapped(rank, size, store, shares, choco, reweight):
-    """Least squares whose workers disagree: worker i pulls its model to b_i = i, and takes at most shares[i] of all steps."""
+def wrapped(rank, size, store, pace, choco, reweight):
+    """Least squares whose workers disagree: worker i pulls its model to b_i = i."""
     torch.set_num_threads(1)
-    transport = gossip.connect(rank, size, store, timeout=30)
+    transport = gossip.connect(rank, size, store)
     torch.manual_seed(rank)
     model = torch.nn.Linear(1, 2).double()
     inner = torch.optim.SGD(model.parameters(), lr=0.03)
@@ -340,9 +356,8 @@ def wrapped(rank, size, store, shares, choco, reweight):
         loss.backward()
         optimizer.step()
         scheduler.step()
-        deadline = time.monotonic() + 0.1  # the others may have ended
-        while optimizer.steps > shares[rank] * optimizer.total and time.monotonic() < deadline:
-            time.sleep(1e-3)
+        pace.stepped(optimizer.live)
+    pace.leave(rank)
     saved = optimizer.state_dict()
     report = optimizer.finish()
     with pytest.raises(RuntimeError, match=r"step\(\) was called after finish\(\)"):
@@ -358,7 +373,7 @@ def wrapped(rank, size, store, shares, choco, reweight):
 
 @pytest.mark.parametrize("choco", [pytest.param(False, marks=pytest.mark.slow), True], ids=["dense", "top-k"])
 def test_wrap_trains_live_and_ends_with_one_model(tmp_path, choco):
-    outcomes = values(launch(wrapped, 3, tmp_path, (0.4, 0.4, 0.4), choco, False))
+    outcomes = values(launch(wrapped, 3, tmp_path, Pace((1, 1, 1)), choco, False))
     assert all(distance < 1e-20 for _, distance, _ in outcomes)
     reached = {x for x, _, _ in outcomes}
     assert max(reached) - min(reached) < 1e-12
@@ -375,7 +390,7 @@ rank = int(child == 0)
 said = os.open(f"{folder}/said {rank}", os.O_CREAT | os.O_WRONLY)
 os.dup2(said, 1)
 os.dup2(said, 2)
-transport = gossip.connect(rank, 2, f"file://{folder}/store", timeout=20)
+transport = gossip.connect(rank, 2, f"file://{folder}/store")
 model = torch.nn.Linear(1, 2)
 optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
 optimizer = gossip.wrap(optimizer, gossip.DPSGD(), graphs.path(2), clock="live", transport=transport)
@@ -412,7 +427,7 @@ def test_scripts_end_with_their_exit_codes(tmp_path, trouble):
 
 def unfinished(rank, size, store):
     torch.set_num_threads(1)
-    transport = gossip.connect(rank, size, store, timeout=30)
+    transport = gossip.connect(rank, size, store)
     model = torch.nn.Linear(1, 2)
     with torch.no_grad():
         model.bias.fill_(rank)
@@ -430,7 +445,7 @@ def test_disconnect_finishes_a_live_run_that_nobody_holds_any_more(tmp_path):
 def automatic(rank, size, store):
     """γ by the probe, of a compressor that needs the layout of the model."""
     torch.set_num_threads(1)
-    transport = gossip.connect(rank, size, store, timeout=30)
+    transport = gossip.connect(rank, size, store)
     torch.manual_seed(rank)
     model = torch.nn.Linear(8, 10)
     algorithm = gossip.Choco(compressor=gossip.PerLayer(gossip.TopK(0.7)), gamma="auto")
@@ -462,11 +477,11 @@ def test_gamma_is_found_and_layers_are_bound_before_a_live_run(tmp_path):
         assert bound
 
 
-@pytest.mark.slow  # on a busy machine no worker is faster
+@pytest.mark.slow
 def test_fast_workers_pull_the_model_to_their_data_and_reweighting_mends_it(tmp_path):
     """Worker 0 steps most often, so that D-PSGD ends near Σ share_i b_i; with `reweight` nearer to the mean 1."""
-    biased = values(launch(wrapped, 3, tmp_path, (1, 0.2, 0.2), False, False))[0]
-    mended = values(launch(wrapped, 3, tmp_path, (1, 0.2, 0.2), False, True))[0]
+    biased = values(launch(wrapped, 3, tmp_path, Pace((1, 3, 3)), False, False))[0]
+    mended = values(launch(wrapped, 3, tmp_path, Pace((1, 3, 3)), False, True))[0]
     share = biased[2]["share"]
     expected = sum(i * s for i, s in enumerate(share))
     assert share[0] > 0.5
@@ -520,7 +535,7 @@ def test_edges_are_those_of_w():
 )
 def test_every_algorithm_with_an_overlapped_form_runs_live(algorithm):
     def act(worker):
-        chat(worker, 100, patience=1.0)
+        chat_in_step(worker, 100)
         return worker.finish(rounds=0)
 
     reports, x = together(graphs.ring(4), act, algorithm=algorithm)
@@ -535,7 +550,7 @@ def test_choco_keeps_a_public_copy_for_each_edge():
     copies = {}
 
     def act(worker):
-        chat(worker, 100, patience=1.0)
+        chat_in_step(worker, 100)
         report = worker.finish(rounds=0)
         copies[worker.rank] = {peer: (edge.memory["hat"], edge.memory["lag"]) for peer, edge in worker.edges.items()}
         return report
@@ -584,9 +599,9 @@ def test_a_header_that_cannot_be_true_closes_the_edge_and_nothing_else(wrong):
         if worker.rank == 1:
             with worker.lock:
                 forge(worker, worker.edges[0])
-            worker._wait_for(lambda: 0 in worker.lost, 10)
+            worker._wait_for(lambda: 0 in worker.lost, PATIENCE)
         elif worker.rank == 0:
-            worker._wait_for(lambda: 1 in worker.lost, 10)
+            worker._wait_for(lambda: 1 in worker.lost, PATIENCE)
         met = worker.exchanges + worker.answers
         chat(worker, worker.total + 100, 0.002)
         report = worker.finish(rounds=0)
@@ -650,7 +665,7 @@ def test_an_exchange_that_could_not_be_sent_has_not_begun():
             with worker.hold() as x:
                 x.copy_(before)
             mended.set()
-        assert mended.wait(30)
+        assert mended.wait(PATIENCE)
         chat(worker, 100, 0.001)
         return worker.finish(rounds=0)
 
@@ -669,9 +684,7 @@ def test_a_neighbour_that_comes_late_keeps_no_other_waiting(monkeypatch):
 
     def connect(own, peer):
         edge = Edge(own, peer, net, {})
-        edge.connect(
-            dist.PrefixStore("live", stores[own]), "0-0", 60.0
-        )  # a new connection to the store can stall for 5 s
+        edge.connect(dist.PrefixStore("live", stores[own]), "0-0", PATIENCE)
         return edge  # else its connection is closed
 
     with ThreadPoolExecutor(3) as pool:

@@ -5,7 +5,6 @@ import io
 import os
 import signal
 import socket
-import time
 
 import pytest
 import torch
@@ -17,10 +16,10 @@ from experiments import doctor
 from gossip.membership import detectors
 from gossip.membership.detectors import Liveness
 from tests import netlab
-from tests.support import launch, until, values
+from tests.support import PATIENCE, launch, until, values
 from tests.support.elastic import Cluster
+from tests.support.timing import Clock
 
-pytestmark = pytest.mark.timeout(300)
 PORT = 29500
 
 
@@ -42,7 +41,7 @@ def test_elastic_workers_with_two_interfaces_train_together(hosts, tmp_path):
 
 def loses_worker_2(rank, size, store, hosts):
     hosts.enter(rank, "eth0,eth1")
-    gossip.connect(rank, size, f"tcp://{hosts.address(0)}:{PORT}", timeout=100)
+    gossip.connect(rank, size, f"tcp://{hosts.address(0)}:{PORT}")
     x = torch.nn.Parameter(torch.zeros(2))
     optimizer = gossip.wrap(torch.optim.SGD([x], lr=0.1), gossip.AllReduce(), graphs.complete(size), on_loss="continue")
     for step in range(6):
@@ -56,7 +55,7 @@ def loses_worker_2(rank, size, store, hosts):
 
 
 def test_survivors_with_two_interfaces_go_on_together(hosts, tmp_path):
-    outcomes = launch(loses_worker_2, 4, tmp_path, hosts, timeout=90)
+    outcomes = launch(loses_worker_2, 4, tmp_path, hosts)
     assert values([outcomes[rank] for rank in (0, 1, 3)]) == [[0, 1, 3]] * 3
 
 
@@ -115,12 +114,12 @@ def examines(rank, size, store, hosts, interfaces):
     if rank == 0:
         examines.store = dist.TCPStore("127.0.0.1", PORT, is_master=True, wait_for_workers=False)
     with contextlib.redirect_stdout(io.StringIO()) as output, contextlib.redirect_stderr(output):
-        status = doctor.main(["device=cpu", "timeout=60"])
+        status = doctor.main(["device=cpu", f"timeout={PATIENCE / 2}"])
     return status, output.getvalue()
 
 
 def test_ranks_on_the_master_take_the_interface_that_leads_to_the_others(hosts, tmp_path):
-    (status, output), *_ = values(launch(examines, 3, tmp_path, hosts, [None] * 3, timeout=120))
+    (status, output), *_ = values(launch(examines, 3, tmp_path, hosts, [None] * 3))
     assert status == 0, output
     assert output.count("interface eth1") == 3
     assert "network: ok, 2 hosts" in output
@@ -129,7 +128,7 @@ def test_ranks_on_the_master_take_the_interface_that_leads_to_the_others(hosts, 
 
 @pytest.mark.parametrize("interface", ["lo", "eth0,lo"])
 def test_doctor_names_an_unreachable_rank_at_every_rank(interface, hosts, tmp_path):
-    for status, output in values(launch(examines, 3, tmp_path, hosts, ["eth0", interface, "eth0"], timeout=120)):
+    for status, output in values(launch(examines, 3, tmp_path, hosts, ["eth0", interface, "eth0"])):
         assert status == 1
         assert "Rank 2 on localhost cannot reach rank 1 on localhost at 127.0.0.1" in output
         assert "loopback address" in output
@@ -137,7 +136,7 @@ def test_doctor_names_an_unreachable_rank_at_every_rank(interface, hosts, tmp_pa
 
 @pytest.mark.parametrize("patient", [False, True])
 def test_a_process_whose_port_refuses_has_ended_only_when_its_heartbeats_stop(patient, monkeypatch):
-    monkeypatch.setattr(detectors, "QUIET_SECONDS", 0.2)
+    monkeypatch.setattr(detectors, "time", clock := Clock())
     store = dist.HashStore()
     with socket.socket() as closed:
         closed.bind(("127.0.0.1", 0))
@@ -147,7 +146,9 @@ def test_a_process_whose_port_refuses_has_ended_only_when_its_heartbeats_stop(pa
             for _ in range(12):
                 other.beat()
                 assert ports.find_dead() == []
-                time.sleep(0.05)
+                clock.now += detectors.QUIET_SECONDS / 4
+            assert ports.find_dead() == []
+            clock.now += detectors.QUIET_SECONDS
             until(lambda: ports.find_dead() == [1])
         finally:
             ports.close()

@@ -11,12 +11,11 @@ import torch
 import gossip
 import graphs
 from gossip.membership import store
+from gossip.network.transports.reconnecting_store import silence_limit
 from gossip.wrapping.base import get_manager
 from tests import chaos_wrap
 from tests.support import launch, slow_unless, values
 from tests.support.elastic import METHODS, WITH_MEMORY, Cluster
-
-pytestmark = pytest.mark.timeout(300)
 
 
 @pytest.mark.parametrize(
@@ -80,8 +79,13 @@ def _saves(rank, n, folder, note, **connect):
         time.sleep(0.2)
 
 
+@pytest.mark.parametrize("timeout", [1, 8, 300])
+def test_a_silent_store_is_given_up_well_before_the_other_workers_give_up(timeout):
+    assert silence_limit(timeout) < timeout / 2
+
+
 def test_saving_goes_on_while_the_store_is_frozen(tmp_path):
-    with Cluster(tmp_path, 2, _saves, timeout=12) as cluster:
+    with Cluster(tmp_path, 2, _saves) as cluster:
         cluster.found(0, 1)
         cluster.server.signal(signal.SIGSTOP)
         step = cluster.workers[0]["steps"] + 3
@@ -124,7 +128,7 @@ def test_a_silent_host_is_replaced_and_cannot_come_back(method, tmp_path):
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGSTOP])
 @pytest.mark.parametrize("method", ["ring", "live"])
 def test_training_outlives_its_store(method, number, tmp_path):
-    with Cluster(tmp_path, 2, method=method, timeout=8 if number == signal.SIGSTOP else 300) as cluster:
+    with Cluster(tmp_path, 2, method=method) as cluster:
         cluster.found(0, 1)
         cluster.server.signal(number)
         cluster.until(lambda: "The store cannot be reached" in cluster.workers[0].log)

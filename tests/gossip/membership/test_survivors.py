@@ -4,7 +4,9 @@ import json
 import os
 import signal
 import sys
+import threading
 import time
+from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -12,19 +14,21 @@ import torch
 import torch.distributed as dist
 
 import gossip
+from gossip.membership import rendezvous
 from gossip.membership.rendezvous import Rendezvous, WatchedStore
 from gossip.network.transports import connecting
 from gossip.network.transports.connecting import abort_connections
-from tests.support import launch, values
+from tests.support import NEVER, launch, values
+from tests.support.timing import Clock
 
 
-def agreed(incidents, members, words, timeout=5.0, invited=()):
+def agreed(incidents, members, words, invited=(), store=None):
     """What each of some threads hears that `agree`; words: worker → what it says, after so many seconds."""
-    store = dist.HashStore()
+    store = store or dist.HashStore()
 
     def come(worker):
         seconds, word = words[worker]
-        survivors = Rendezvous(store, worker, incidents, timeout)
+        survivors = Rendezvous(store, worker, incidents, NEVER)
         time.sleep(seconds)
         if worker not in invited:
             survivors.invite(invited, members)
@@ -37,15 +41,34 @@ def agreed(incidents, members, words, timeout=5.0, invited=()):
 
 
 def test_all_hear_the_same_whoever_dies_meanwhile():
-    began = time.monotonic()
-    died = lambda: ([1] if time.monotonic() < began + 0.3 else [1, 3], [])  # noqa: E731
-    told = agreed(died, range(5), {0: (0, "a"), 2: (0.2, None), 4: (0.1, [4])})
+    asked = Counter()
+
+    def all_have_waited():
+        return len(asked) == 3 and min(asked.values()) > 5
+
+    def incidents():
+        asked[threading.get_ident()] += 1
+        return [1, 3] if all_have_waited() else [1], []
+
+    told = agreed(incidents, range(5), {0: (0, "a"), 2: (0.2, None), 4: (0.1, [4])})
     assert told == [{0: "a", 2: None, 4: [4]}] * 3
-    assert time.monotonic() - began >= 0.3  # until then worker 3 was waited for
+    assert all_have_waited()  # for worker 3
 
 
-def test_who_does_not_come_in_time_is_left_out_and_hears_it():
-    assert agreed(lambda: ([], []), range(3), {0: (0, 0), 1: (0, 1), 2: (4.0, 2)}, timeout=1.5) == [{0: 0, 1: 1}] * 3
+def test_who_does_not_come_in_time_is_left_out_and_hears_it(monkeypatch):
+    monkeypatch.setattr(rendezvous, "time", clock := Clock())
+    store, asked = dist.HashStore(), Counter()
+
+    def incidents():
+        """The timeout passes once both have asked twice, and so have seen each other."""
+        if store.get("world 1/arrived").count(b" ") > 1:
+            asked[threading.get_ident()] += 1
+        if len(asked) == 2 and min(asked.values()) > 1:
+            clock.now += NEVER
+        return [], []
+
+    assert agreed(incidents, range(3), {0: (0, 0), 1: (0, 1)}, store=store) == [{0: 0, 1: 1}] * 2
+    assert agreed(lambda: ([], []), range(3), {2: (0, 2)}, store=store) == [{0: 0, 1: 1}]
 
 
 def test_a_restarted_worker_is_waited_for_unless_it_dies_again():
@@ -56,7 +79,7 @@ def test_a_restarted_worker_is_waited_for_unless_it_dies_again():
 
 
 def test_waits_that_are_in_vain_end():
-    store = WatchedStore(dist.HashStore(), lambda: "worker 3 died", 60.0)
+    store = WatchedStore(dist.HashStore(), lambda: "worker 3 died", NEVER)
     with pytest.raises(RuntimeError, match="worker 3 died"):
         store.get("address")
     with pytest.raises(RuntimeError, match=r"nobody has set address within 0\.1 s"):
@@ -89,7 +112,7 @@ def _meets(rank, size, store, home):
 
 
 def test_deaths_before_and_amid_a_meeting_cost_no_timeout(tmp_path):
-    outcomes = launch(_meets, 4, tmp_path, tmp_path)  # which waits for a minute at most, and the bound of waits is five
+    outcomes = launch(_meets, 4, tmp_path, tmp_path)  # it fails before the timeout of 300 s
     assert [o.value for o in outcomes] == [((0, 1), [0, 1], 2.0)] * 2 + [None] * 2
 
 
@@ -99,7 +122,7 @@ def test_who_returns_is_alive_also_to_those_who_find_all_agreed(worker):
     store = dist.HashStore()
     for key, value in {"0": "at round 4", "1": None, "invited": [1], "members": [0, 1]}.items():
         store.set(f"world 1/{key}", json.dumps(value))
-    survivors = Rendezvous(store, worker, lambda: ([1], [1]), timeout=5)
+    survivors = Rendezvous(store, worker, lambda: ([1], [1]))
     assert list(survivors.agree(None, (0,))) == [0, 1]
     assert survivors.find_dead((0, 1)) == set()
 
@@ -110,8 +133,8 @@ def _meets_after_a_failure(rank, size, store):
         with pytest.raises(gossip.PeerError, match="worker 1 died meanwhile"):
             Rendezvous(dist.HashStore(), 0, lambda: ([1], [])).connect((0, 1))
         abort_connections()
-    rendezvous = Rendezvous(store.removeprefix("file://"), rank, lambda: ([], []), 20.0)
-    return rendezvous.connect((0, 1)).gather(rank), sys.excepthook is hook
+    meeting = Rendezvous(store.removeprefix("file://"), rank, lambda: ([], []))
+    return meeting.connect((0, 1)).gather(rank), sys.excepthook is hook
 
 
 def test_a_meeting_that_failed_in_one_process_leaves_no_trace(tmp_path):

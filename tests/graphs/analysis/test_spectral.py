@@ -1,7 +1,6 @@
 """Spectra: closed forms, published numbers, and the cases in which eigensolvers lie (graphs/analysis/spectral.py)."""
 
 import math
-import time
 import warnings
 
 import networkx as nx
@@ -34,6 +33,7 @@ from graphs import (
     uniform,
 )
 from graphs.analysis import spectral as tools
+from tests.support.timing import at_most_lines
 
 
 def nx_slem(graph, **options):
@@ -253,9 +253,8 @@ def test_negative_weights_can_diverge():
 @pytest.mark.parametrize("n", [2000, 10_000, 100_000, pytest.param(1_000_000, marks=pytest.mark.slow)])
 def test_rings_keep_their_relative_digits(n):  # SPEC-05
     truth = 4 / 3 * math.sin(math.pi / n) ** 2
-    start = time.process_time()
-    assert abs(gap(metropolis(ring(n))) / truth - 1) < 1e-9
-    assert time.process_time() - start < 20
+    with at_most_lines(50_000):
+        assert abs(gap(metropolis(ring(n))) / truth - 1) < 1e-9
 
 
 @pytest.mark.parametrize("n", [2000, 10_000, 100_000])

@@ -1,7 +1,6 @@
 """Families: every graph against its definition, its degrees, and networkx (graphs/topologies/families.py)."""
 
 import math
-import time
 
 import networkx as nx
 import pytest
@@ -34,6 +33,7 @@ from graphs import (
     torus,
     tree,
 )
+from tests.support.timing import at_most_lines
 
 FAMILIES = [ring, path, star, complete, exponential, tree, double_tree, barbell]
 
@@ -131,12 +131,11 @@ def test_a_bad_n_is_named(make, n):
 
 
 def test_a_hundred_thousand_workers_at_once():
-    start = time.process_time()
-    for make in (ring, path, star, exponential):
-        assert make(100_000).n == 100_000
-    assert torus(250, 400).n == hypercube(16).n + 34464
-    assert random_regular(100_000, 4).connected
-    assert time.process_time() - start < 10
+    with at_most_lines(50_000):
+        for make in (ring, path, star, exponential):
+            assert make(100_000).n == 100_000
+        assert torus(250, 400).n == hypercube(16).n + 34464
+        assert random_regular(100_000, 4).connected
 
 
 def test_grids_trees_and_cliques_against_networkx():
@@ -206,10 +205,9 @@ def test_social_graphs_are_unweighted():
 @pytest.mark.parametrize(
     "make", [ring, path, star, tree, double_tree, lambda n: torus(n=n), lambda n: grid(n=n), margulis]
 )
-def test_a_million_workers_within_seconds(make):
-    start = time.process_time()  # the machine may be busy with other things
-    assert metropolis(make(1_000_000)).shape == (1_000_000, 1_000_000)
-    assert time.process_time() - start < 15
+def test_a_million_workers_without_a_loop_over_them(make):
+    with at_most_lines(50_000):
+        assert metropolis(make(1_000_000)).shape == (1_000_000, 1_000_000)
 
 
 @pytest.mark.parametrize(("p", "q", "n"), [(13, 5, 120), (17, 13, 1092)])

@@ -14,6 +14,7 @@ from gossip.network import paths
 from gossip.network.transports.nccl import backend_of
 from tests.support import emulator, values
 from tests.support.accelerator import emulated_only, launch_on_accelerator
+from tests.support.timing import is_waiting, when
 
 
 def optimizer_on(kind, transport, algorithm=None, **options):
@@ -25,7 +26,7 @@ def optimizer_on(kind, transport, algorithm=None, **options):
 
 
 def loses(rank, size, store, kind, steps, options):
-    x, optimizer = optimizer_on(kind, gossip.connect(rank, size, store, "nccl", timeout=60), **options)
+    x, optimizer = optimizer_on(kind, gossip.connect(rank, size, store, "nccl"), **options)
     for _ in range(steps):
         optimizer.step()
     optimizer.transport.barrier()
@@ -56,16 +57,23 @@ def test_the_others_continue_without_a_lost_worker(tmp_path):
 
 
 def stalls(rank, size, store, kind):
-    transport = gossip.connect(rank, size, store, "nccl", timeout=60)
+    transport = gossip.connect(rank, size, store, "nccl")
     _, optimizer = optimizer_on(kind, transport)
     optimizer.step()
     if rank == 1:  # its header leaves, and its model does not
         dist.batch_isend_irecv = lambda operations: []
         optimizer.step()
     else:
-        transport.timeout = 0.5
+        await_nccl, usual = transport._await_nccl, transport.timeout
+
+        def await_briefly(*args):
+            transport.timeout = 0.5  # only now, as the header may take any time
+            return await_nccl(*args)
+
+        transport._await_nccl = await_briefly
         with pytest.raises(gossip.PeerError, match="by NCCL in round 1: no answer from rank 1 within 0.5 s"):
             optimizer.step()
+        transport.timeout = usual
     transport.barrier()
 
 
@@ -75,7 +83,7 @@ def test_a_transfer_that_never_ends_is_a_peer_error(tmp_path):
 
 
 def out_of_step(rank, size, store, kind):
-    transport = gossip.connect(rank, size, store, "nccl", timeout=60)
+    transport = gossip.connect(rank, size, store, "nccl")
     net = gossip.Network(graphs.as_schedule(graphs.complete(2)), gossip.Placement.even(2, 2, rank), transport)
     with pytest.raises(RuntimeError, match="out of step"):
         net.mix(torch.zeros(1, 10 + 10 * rank, device=kind))
@@ -88,15 +96,15 @@ def test_messages_of_different_lengths_are_refused_before_they_are_used(tmp_path
 
 
 def waits(rank, size, store, kind):
-    transport = gossip.connect(rank, size, store, "nccl", timeout=60)
+    transport = gossip.connect(rank, size, store, "nccl")
     _, optimizer = optimizer_on(kind, transport)
     optimizer.step()
     signal = transport.store("test")
     if rank == 0:
-        signal.set("steps", "now")
+        when(lambda: is_waiting(transport, 1, round=1), lambda: signal.set("waits", "now"))
     else:
-        signal.wait(["steps"])
-        time.sleep(1.0)
+        signal.wait(["waits"])
+        time.sleep(0.4)
     before = optimizer.report()
     optimizer.step()
     after = optimizer.report()
@@ -145,7 +153,7 @@ def stages(rank, size, store, kind):
     said, found = [], {}
     logging.getLogger("gossip").addFilter(lambda record: said.append(record.getMessage()))
     for number, (reason, options) in enumerate(STAGED.items()):
-        transport = gossip.connect(rank, size, f"{store}-{number}", "nccl", timeout=60)
+        transport = gossip.connect(rank, size, f"{store}-{number}", "nccl")
         if reason == "process_group":
             transport = gossip.connect(group=dist.new_group([0, 1]))
         _, optimizer = optimizer_on("cpu" if reason == "another device" and rank else kind, transport, **options)
@@ -178,7 +186,7 @@ def brings_a_group(rank, size, store, kind):
         return made
 
     dist.new_group = noted
-    transport = gossip.connect(group=group, timeout=60)
+    transport = gossip.connect(group=group)
     x, optimizer = optimizer_on(kind, transport)
     optimizer.step()
     result = x[0].item(), transport.backend, backends
@@ -220,7 +228,7 @@ def overlaps_hops(rank, size, store, kind):
     said, handler = [], logging.Handler()
     handler.emit = lambda record: said.append(record.getMessage())
     logging.getLogger("gossip").addHandler(handler)
-    transport, models = gossip.connect(rank, size, store, timeout=60, backend="nccl"), []
+    transport, models = gossip.connect(rank, size, store, backend="nccl"), []
     for by in ("graph", "direct"):
         algorithm = gossip.DiLoCo(compressor=gossip.NearestRounding(bits=4), by=by)
         x, optimizer = optimizer_on(kind, transport, algorithm, overlap=True)

@@ -13,6 +13,7 @@ from experiments.record import records
 from tests.releases.checkpoints import runs
 from tests.releases.checkpoints.archive import extract
 from tests.support import launch, values
+from tests.support.pace import live_workers_in_step
 
 RELEASES = tuple(runs.ARCHIVES)
 # The bias before BatchNorm, and the running mean that contains it. Its gradient is a rounding error, whose sign DeMo follows.
@@ -42,15 +43,16 @@ def test_the_command_takes_the_file_of_a_training_loop_of_version_1(stored, tmp_
 
 
 @pytest.mark.parametrize("release", [2, pytest.param(4, marks=pytest.mark.slow)])
+@live_workers_in_step()
 def test_the_live_command_resumes(stored, tmp_path, release):
-    words = ["clock=live", "launch=workers", "clock.pace=0.1", "rounds=40", "evaluate_every=4"]
+    words = ["clock=live", "launch=workers", "rounds=40", "evaluate_every=4"]
     runs.command(tmp_path / "run", *words, f"resume={stored[release] / 'live'}")
     rounds = [row["round"] for row in records.read(tmp_path / "run").rows]
     assert 8 < rounds[0] < rounds[-1] == 40
 
 
 def _resume_loops(rank, size, store, release, folder):
-    transport, errors = gossip.connect(rank, size, store, timeout=60), {}
+    transport, errors = gossip.connect(rank, size, store), {}
     ends = torch.load(folder / f"loops.{rank}.ends")
 
     def load(file, optimizer):
@@ -74,7 +76,7 @@ def _resume_loops(rank, size, store, release, folder):
 
 @pytest.mark.parametrize("release", RELEASES)
 def test_training_loops_resume(stored, tmp_path, release):
-    for errors in values(launch(_resume_loops, runs.N, tmp_path, release, stored[release], timeout=200)):
+    for errors in values(launch(_resume_loops, runs.N, tmp_path, release, stored[release])):
         assert len(errors) > 40
         assert ("sharded.pt" in errors) == (release > 2)
         assert {name: error for name, error in errors.items() if not error < 1e-9} == {}

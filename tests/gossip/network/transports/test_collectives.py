@@ -18,8 +18,10 @@ import graphs
 from gossip import Network, Placement
 from gossip.network.serialization import decode, encode
 from gossip.network.transports.channels import COLLECTIVES
+from gossip.network.waits import Operation
 from tests.fuzz import wire as fuzzed
-from tests.support import launch, slow_unless, until, values
+from tests.support import NEVER, launch, slow_unless, until, values
+from tests.support.timing import is_waiting, shorten_timeouts, when
 
 plain = st.recursive(
     st.none()
@@ -81,7 +83,7 @@ class Evil:
 
 def pretending(rank, size, store, path, way):
     """Rank 1 sends a pickle into a collective in which rank 0 gathers values."""
-    transport = gossip.connect(rank, size, store, timeout=20)
+    transport = gossip.connect(rank, size, store)
     if rank == 0:
         with pytest.raises(
             (RuntimeError, ValueError), match="cannot be read|are in different collectives|lost another rank"
@@ -110,7 +112,7 @@ def test_nothing_that_came_over_the_network_is_unpickled(way, tmp_path):
 
 
 def claiming(rank, size, store):
-    transport = gossip.connect(rank, size, store, timeout=20)
+    transport = gossip.connect(rank, size, store)
     call = (
         partial(transport.gather, "a")
         if rank == 0
@@ -126,7 +128,7 @@ def test_a_claim_of_any_size_allocates_nothing(tmp_path):
 
 
 def not_plain(rank, size, store):
-    transport = gossip.connect(rank, size, store, timeout=20)
+    transport = gossip.connect(rank, size, store)
     for call in (transport.gather, transport.collect):
         with pytest.raises(TypeError, match="plain Python types"):
             call(print if rank else 1)
@@ -145,7 +147,7 @@ def test_what_is_not_plain_is_refused_at_every_rank_and_nobody_waits(tmp_path):
 
 def different(rank, size, store, calls):
     """Ranks that make different collective calls; one of a larger size would end the other's process by gloo."""
-    transport = gossip.connect(rank, size, store, timeout=20)
+    transport = gossip.connect(rank, size, store)
     with pytest.raises(RuntimeError) as caught:
         {
             "small": lambda: transport.sum_(torch.zeros(3), "average_model: average"),
@@ -171,17 +173,27 @@ def test_different_collectives_are_refused_and_named(calls, tmp_path):
 
 
 def late(rank, size, store, folder, what):
-    """Rank 2 comes too late to a collective."""
-    transport = gossip.connect(rank, size, store, timeout=30)
+    """Rank 2 comes too late to a collective. Rank 1 comes first, and rank 0 is the first to say why it gives up."""
+    transport = gossip.connect(rank, size, store, timeout=NEVER)
     model = torch.nn.Linear(2, 2)
     sgd = torch.optim.SGD(model.parameters(), lr=0.1)
     optimizer = gossip.wrap(sgd, gossip.DPSGD(), graphs.ring(size), transport=transport)
     model(torch.ones(1, 2)).sum().backward()
     optimizer.step()
-    # from here on: to meet takes longer on a busy machine
-    transport.timeout = transport._board.timeout = transport._connections.timeout = 2.0
+    board, explain_wait = transport._board, transport._board.explain_wait
+
+    def explain_after_rank_0(operation):
+        until((folder / "gave up 0").exists)
+        return explain_wait(operation)
+
     if rank == 2:
         return until(lambda: len(list(folder.glob("gave up *"))) == 2)
+    if rank == 1:
+        board.explain_wait = explain_after_rank_0
+        when(lambda: is_waiting(transport, None, round=0), lambda: shorten_timeouts(0.5))
+    else:
+        until(lambda: "waits in round 0" in explain_wait(Operation("", peer=1))[1])
+        shorten_timeouts(0.5)
     calls = {
         "average_model": lambda: optimizer.average_model().__enter__(),
         "save": lambda: gossip.save(folder / "run.pt", optimizer),
@@ -203,12 +215,12 @@ def test_a_collective_that_waits_names_the_rank_that_is_late(what, tmp_path):
     for said in told:  # the one that gives up first closes its connections
         assert f"could not {what}" in said
         assert "(rank 2 waits for nobody: it computes, is stopped, or has ended)" in said
-    assert any("in round 0: no answer from rank 2 within 2 s" in said for said in told)
+    assert any("in round 0: no answer from rank 2 within 0.5 s" in said for said in told)
 
 
 def skipping(rank, size, store, sizes):
     """Two models on one transport; rank 1 skips a step of the second."""
-    transport = gossip.connect(rank, size, store, timeout=60)
+    transport = gossip.connect(rank, size, store)
     optimizers = []
     for d in sizes:
         x = torch.nn.Parameter(torch.zeros(d))
@@ -236,10 +248,8 @@ def skipping(rank, size, store, sizes):
     ],
 )
 def test_messages_of_different_sizes_that_meet_are_out_of_step(sizes, tmp_path):
-    start = time.monotonic()
     said = values(launch(skipping, 2, tmp_path, sizes))
     assert all(f"A message from rank {1 - rank} is out of step" in text for rank, text in enumerate(said))
-    assert time.monotonic() - start < 50
 
 
 def sized(rank, size, store):
@@ -247,7 +257,7 @@ def sized(rank, size, store):
     from gossip.network.transports.transport import HEAD_BYTES
 
     schedule = graphs.as_schedule(graphs.ring(size))
-    net = Network(schedule, Placement.even(size, size, rank), gossip.connect(rank, size, store, timeout=20))
+    net = Network(schedule, Placement.even(size, size, rank), gossip.connect(rank, size, store))
     W, k = schedule(0).to_dense(), 0
     for d in (1, HEAD_BYTES // 8 - 9, HEAD_BYTES // 8 - 8, HEAD_BYTES // 8 - 7, HEAD_BYTES // 4, HEAD_BYTES):
         x = torch.full((1, d), float(rank), dtype=torch.float64)
@@ -279,7 +289,7 @@ def again(rank, size, store, port):
         os.environ |= {name: str(value) for name, value in told.items()} | {"TORCHELASTIC_USE_AGENT_STORE": "True"}
     totals = []
     for k in range(3):
-        transport = gossip.connect(timeout=60) if port is not None else gossip.connect(rank, size, store, timeout=60)
+        transport = gossip.connect() if port is not None else gossip.connect(rank, size, store)
         totals.append(float(transport.sum_(torch.ones(1))))
         if rank == 1 and k == 0:
             time.sleep(0.5)
@@ -290,9 +300,7 @@ def again(rank, size, store, port):
 @pytest.mark.parametrize("way", ["file", "torchrun"])
 def test_processes_may_meet_again(way, tmp_path):
     kept = dist.TCPStore("localhost", 0, is_master=True, wait_for_workers=False) if way == "torchrun" else None
-    start = time.monotonic()
     assert values(launch(again, 2, tmp_path, kept.port if kept else None)) == [[2.0] * 3] * 2
-    assert time.monotonic() - start < 50
 
 
 def test_random_values_of_a_run_survive():

@@ -6,15 +6,18 @@ import fcntl
 import os
 import signal
 import threading
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 import torch.distributed as dist
 
 import gossip
+from gossip.network.transports import bounded_store, deadlines
 from gossip.network.transports.bounded_store import BoundedStore, with_deadlines
-from gossip.network.transports.reconnecting_store import ReconnectingStore
-from tests.support import script, until
+from gossip.network.transports.reconnecting_store import ReconnectingStore, silence_limit
+from tests.support import NEVER, PATIENCE, script, until
 from tests.support.elastic import StoreProcess
+from tests.support.timing import Clock
 
 
 @pytest.fixture
@@ -24,8 +27,9 @@ def server():
 
 
 def test_requests_fail_while_the_store_is_silent_and_work_afterwards(server):
-    store = BoundedStore(dist.TCPStore("127.0.0.1", server.port), 0.5)
+    store = BoundedStore(dist.TCPStore("127.0.0.1", server.port), PATIENCE)
     store.set("before", "1")
+    store.limit = 0.5
     with server.frozen():
         threads = threading.active_count()
         for _ in range(200):  # at once, or this would take longer than the test may
@@ -33,7 +37,7 @@ def test_requests_fail_while_the_store_is_silent_and_work_afterwards(server):
                 with pytest.raises(gossip.PeerError, match=rf"store at 127.0.0.1:{server.port} has not answered"):
                     view.add("count", 1)
         assert threading.active_count() <= threads + 1
-    store.limit = 60
+    store.limit = PATIENCE
     assert store.add("count", 0) == 1  # only the first request was sent
     assert store.get("before") == b"1"
 
@@ -44,22 +48,34 @@ def test_a_file_store_whose_lock_is_held_is_silent_too(tmp_path):
         fcntl.flock(file, fcntl.LOCK_EX)
         with pytest.raises(gossip.PeerError, match="The store in .* has not answered for 0.2 s"):
             store.set("key", "value")
-    store.limit = 60
+    store.limit = PATIENCE
     assert store.get("key") == b"value"
 
 
-def test_a_wait_for_a_key_is_no_silence_and_lets_other_threads_pass():
-    plain = dist.HashStore()
-    plain.set_timeout(datetime.timedelta(seconds=60))
-    store = BoundedStore(plain, 0.1)
-    threading.Timer(1.0, store.view("a").set, ("key", "late")).start()
+def test_a_wait_for_a_key_is_no_silence_and_lets_other_threads_pass(monkeypatch):
+    plain, clock, pauses = dist.HashStore(), Clock(), []
+    plain.set_timeout(datetime.timedelta(seconds=NEVER))
+    store = BoundedStore(plain, PATIENCE)
+
+    def pause(*_):
+        """Each pause lasts as long as the store may be silent. In the third one, another thread sets the key."""
+        clock.now += store.limit
+        pauses.append(clock.now)
+        if len(pauses) == 3:
+            with ThreadPoolExecutor(1) as other:
+                other.submit(store.view("a").set, "key", "late").result()
+
+    monkeypatch.setattr(bounded_store, "pause", pause)
+    monkeypatch.setattr(bounded_store, "time", clock)
+    monkeypatch.setattr(deadlines, "time", clock)
     assert dist.PrefixStore("a", store).get("key") == b"late"
+    assert len(pauses) == 3
     with pytest.raises(dist.DistStoreError, match="nobody has set other"):
         store.wait(["other"], datetime.timedelta(seconds=0.05))
 
 
 def test_a_bounded_store_has_the_methods_of_torchs(server):
-    store = BoundedStore(dist.TCPStore("127.0.0.1", server.port), 60).view("own")
+    store = BoundedStore(dist.TCPStore("127.0.0.1", server.port), PATIENCE).view("own")
     store.multi_set(["a", "b"], ["1", "2"])
     store.append("a", "3")
     assert (store.multi_get(["a", "b"]), store.compare_set("b", "2", "4")) == ([b"13", b"2"], b"4")
@@ -69,12 +85,15 @@ def test_a_bounded_store_has_the_methods_of_torchs(server):
 
 
 def test_an_elastic_client_finds_the_store_that_replaces_a_silent_one(server):
-    store = ReconnectingStore("127.0.0.1", server.port, timeout=2)
+    store = ReconnectingStore("127.0.0.1", server.port, timeout=NEVER)
     store.set("decision", "kept")
+    assert (store._limit, store.client.limit) == (NEVER, silence_limit(NEVER))
+    store._limit, store._silence_limit, store.client.limit = 2, 0.5, 0.5
     server.signal(signal.SIGSTOP)
     assert not store.is_reachable()
     with pytest.raises(gossip.PeerError, match="could not be reached for 2 s"):
         store.get("decision")
+    store._limit, store._silence_limit = NEVER, PATIENCE
     server.restart()
     until(store.is_reachable)
     assert store.get("decision") == b"kept"
@@ -90,7 +109,20 @@ def test_connect_gives_up_on_a_silent_store(server, monkeypatch):
 
 
 FROZEN_HOST = """
-import os, signal, socket, sys, time, torch, gossip, graphs
+import os, signal, socket, sys, threading, psutil, torch, gossip, graphs
+from gossip.network.transports.deadlines import BackgroundCall
+from tests.support import NEVER, until
+from tests.support.timing import shorten_timeouts
+
+expired, ends_within = {}, BackgroundCall.ends_within  # request → seconds for which the loop has waited in vain
+
+def note_expiry(call, seconds):
+    ended = ends_within(call, seconds)
+    if not ended and threading.current_thread() is threading.main_thread():
+        expired[call] = max(seconds, expired.get(call, 0))
+    return ended
+
+BackgroundCall.ends_within = note_expiry
 with socket.create_server(("127.0.0.1", 0)) as free:
     store = f"tcp://127.0.0.1:{free.getsockname()[1]}"
 host = os.fork()
@@ -101,18 +133,21 @@ else:
     with open(sys.argv[2], "w") as file:
         file.write(str(host))
 try:
-    gossip.connect(rank, 2, store, timeout=4)
+    gossip.connect(rank, 2, store, timeout=NEVER)
     x = torch.nn.Parameter(torch.zeros(3))
     optimizer = gossip.wrap(torch.optim.SGD([x], lr=0.1), gossip.DPSGD(), graphs.path(2), **eval(sys.argv[1]))
     for step in range(10):
         if (rank, step) == (0, 5):
             os.kill(os.getpid(), signal.SIGSTOP)
-        x.grad, began = torch.ones(3), time.monotonic()
+        if (rank, step) == (1, 5):
+            until(lambda: psutil.Process(host).status() == psutil.STATUS_STOPPED)
+            shorten_timeouts(2.0, ("timeout", "limit"))
+        x.grad = torch.ones(3)
         optimizer.step()
 finally:
     if rank == 0:
         os._exit(1)
-    print("timeouts", (time.monotonic() - began) / 4, flush=True)
+    print("timeouts", 1 + sum(expired.values()) / 2.0, flush=True)  # the first is that of the exchange
     gossip.disconnect()
 """
 

@@ -3,6 +3,7 @@
 import datetime
 import json
 import logging
+import math
 import os
 import re
 import resource
@@ -10,6 +11,7 @@ import signal
 import socket
 import sys
 import time
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -18,15 +20,18 @@ import torch.distributed as dist
 import gossip
 import graphs
 from gossip import Network, Placement
+from gossip.network import progress, waits
 from gossip.network.transports import addresses, connecting, launchers
-from tests.support import launch, slow_unless, until, values
+from gossip.network.waits import Operation
+from tests.support import NEVER, PATIENCE, launch, slow_unless, until, values
+from tests.support.timing import Clock, is_waiting, shorten_timeouts, when
 
-SOON = 60.0  # seconds, on a busy machine; the transport's own bound is far above it
+IDLE = "waits for nobody: it computes, is stopped, or has ended"
 
 
-def network(rank, size, store, topology=None, timeout=120.0):
+def network(rank, size, store, topology=None):
     schedule = graphs.static(graphs.metropolis(topology or graphs.complete(size)))
-    return Network(schedule, Placement.even(size, size, rank), gossip.connect(rank, size, store, timeout=timeout))
+    return Network(schedule, Placement.even(size, size, rank), gossip.connect(rank, size, store, timeout=NEVER))
 
 
 def mixing(rank, size, store, topology, d, rounds):
@@ -114,9 +119,7 @@ def dying(rank, size, store, victim, how):
 
 @pytest.mark.parametrize("how", ["killed", "raised"])
 def test_a_dead_peer_is_reported_by_name_with_rank_and_round(how, tmp_path):
-    start = time.monotonic()
-    outcomes = launch(dying, 4, tmp_path, 1, how, timeout=60)
-    assert time.monotonic() - start < SOON
+    outcomes = launch(dying, 4, tmp_path, 1, how)
     if how == "killed":
         assert outcomes[1] == (None, None, -signal.SIGKILL)
     else:
@@ -129,68 +132,74 @@ def test_a_dead_peer_is_reported_by_name_with_rank_and_round(how, tmp_path):
 
 
 def chained(rank, size, store, folder):
-    """On a path 0 - 1 - 2 rank 2 does not come to round 0: rank 1 waits for it there, and rank 0 for rank 1 in round 1."""
+    """On a path 0 - 1 - 2, rank 1 waits for rank 2 in round 0, and rank 0 for rank 1 in round 1, until both have warned."""
     said: list[str] = []
     handler = logging.Handler()
     handler.emit = lambda record: said.append(record.getMessage())
     logging.getLogger("gossip").addHandler(handler)
-    transport = gossip.connect(rank, size, store, timeout=5.0)
-    schedule = graphs.static(graphs.metropolis(graphs.path(size)))
-    net = Network(schedule, Placement.even(size, size, rank), transport)
-    if rank == 2:
-        until(lambda: len(list(folder.glob("gave up *"))) == 2)
-        return None, said
-
-    def rounds():
-        for k in range(3):
-            net.begin(k)
-            net.mix(torch.zeros(1, 4))
-
-    with pytest.raises(gossip.PeerError) as caught:
-        rounds()
-    (folder / f"gave up {rank}").touch()
-    return str(caught.value), said
-
-
-def test_a_stall_is_explained_by_who_waits_for_whom(tmp_path):
-    first, second, _ = values(launch(chained, 3, tmp_path, tmp_path))
-    rest = "rank 2 waits for nobody: it computes, is stopped, or has ended)"
-    chain = rf"\(rank 1 waits in round 0 to receive 80 bytes from rank 2, {rest[:-1]}\)"
-    assert re.search(
-        rf"rank 0 has waited .* for rank 1 in round 1, to receive 80 bytes from rank 1. .* {chain}", first[1][0]
-    )
-    assert rest in second[1][0]
-    assert re.search(
-        r"rank 1 could not receive 80 bytes from rank 2 in round 0: no answer from rank 2 within 5 s", second[0]
-    )
-    assert rest in second[0]
-
-
-def slow(rank, size, store, folder):
-    """Rank 1 is late in round 1, until the other has warned of it."""
-    said: list[str] = []
-    handler = logging.Handler()
-    handler.emit = lambda record: (said.append(record.getMessage()), (folder / f"said {rank}").touch())
-    logging.getLogger("gossip").addHandler(handler)
-    net = network(rank, size, store, timeout=10.0)
-    x = torch.zeros(1, 1000)
+    net = network(rank, size, store, graphs.path(size))
+    board = net.transport._board
+    assert board.timeout == NEVER
+    when(lambda: any(f" for rank {rank + 1} in round" in text for text in said), (folder / f"warned {rank}").touch)
     for k in range(3):
+        if (rank, k) == (2, 0):
+            until(lambda: len(list(folder.glob("warned *"))) == 2)
+        if (rank, k) == (0, 1):
+            until(lambda: "from rank 2" in board.explain_wait(Operation("", peer=1))[1])
+        if (rank, k) in ((1, 0), (0, 1)):
+            board.timeout = 2.0  # the warning comes early, but the wait itself does not end
         net.begin(k)
-        if rank == k == 1:
-            until((folder / "said 0").exists, 9)
-        net.mix(x)
+        net.mix(torch.zeros(1, 4))
     gossip.disconnect()
     return said
 
 
-@pytest.mark.slow
-def test_a_stall_is_warned_of_at_a_tenth_of_the_bound(tmp_path):
-    said = values(launch(slow, 2, tmp_path, tmp_path))
+def test_a_stall_is_explained_by_who_waits_for_whom(tmp_path):
+    first, second, _ = values(launch(chained, 3, tmp_path, tmp_path))
     assert re.fullmatch(
-        r"rank 0 has waited 1(\.\d+)? s for rank 1 in round 1, to receive 4,064 bytes from rank 1. It gives up after 10 s "
-        r"\(rank 1 waits for nobody: it computes, is stopped, or has ended\).",
-        said[0][0],
+        r"rank 0 has waited \S+ s for rank 1 in round 1, to receive 80 bytes from rank 1. It gives up after 2 s "
+        rf"\(rank 1 waits in round 0 to receive 80 bytes from rank 2, rank 2 {IDLE}\).",
+        first[0],
     )
+    assert any(text.endswith(f"from rank 2. It gives up after 2 s (rank 2 {IDLE}).") for text in second)
+
+
+def absent(rank, size, store, folder):
+    """Rank 1 does not come to round 1."""
+    net = network(rank, size, store)
+    net.begin(0)
+    net.mix(torch.zeros(1, 4))
+    if rank == 1:
+        return until((folder / "gave up").exists)
+    shorten_timeouts(0.5)
+    net.begin(1)
+    with pytest.raises(gossip.PeerError) as caught:
+        net.mix(torch.zeros(1, 4))
+    (folder / "gave up").touch()
+    return str(caught.value)
+
+
+def test_a_wait_ends_at_the_timeout_and_names_the_absent_rank(tmp_path):
+    said, _ = values(launch(absent, 2, tmp_path, tmp_path))
+    assert "rank 0 could not receive 80 bytes from rank 1 in round 1: no answer from rank 1 within 0.5 s" in said
+    assert f"(rank 1 {IDLE})" in said
+
+
+def test_a_stall_is_warned_of_once_at_a_tenth_of_the_bound(monkeypatch, caplog):
+    clock = Clock()
+    began = clock.now = 0.0
+    monkeypatch.setattr(waits, "time", clock)
+    monkeypatch.setattr(progress, "time", clock)
+
+    def wait_until_closed(seconds):
+        clock.now += seconds
+        return clock.now > began + 10
+
+    waiting = [waits.Waiting(began, 1, Operation("receive 80 bytes from rank 1", peer=1))]
+    board, closed = waits.WaitBoard(None, "run", 0, 2, timeout=10), SimpleNamespace(wait=wait_until_closed)
+    waits.watch_waits(waiting, board, progress.RunProgress(None, "run"), closed)
+    (warning,) = caplog.messages
+    assert re.fullmatch(r"rank 0 has waited 1\.\d s for rank 1 in round 1, to .* It gives up after 10 s.", warning)
 
 
 def packets(rank, size, store):
@@ -266,14 +275,23 @@ def test_report_and_timeline(tmp_path):
 
 
 def straggling(rank, size, store, path, overlap):
-    """Three steps of a large model on a complete graph; the last worker takes 0.3 s for each."""
-    gossip.connect(rank, size, store)
+    """Three steps of a large model on a complete graph; the last worker pauses for 0.3 s while the others wait for it."""
+    transport = gossip.connect(rank, size, store)
     x = torch.nn.Parameter(torch.full((2 << 20,), float(rank)))
     sgd = torch.optim.SGD([x], lr=0.1)
-    optimizer = gossip.wrap(sgd, gossip.DPSGD(), graphs.complete(size), overlap=overlap)
+    optimizer = gossip.wrap(sgd, gossip.DPSGD(), graphs.complete(size), overlap=overlap, transport=transport)
+
+    def is_blocked():
+        return is_waiting(transport, size - 1, round=1 + overlap) and (
+            not overlap or transport._blocked_since < math.inf
+        )
+
+    when(is_blocked, (path.parent / f"blocked {rank}").touch)
     with optimizer.trace(path):
-        for _ in range(3):
-            time.sleep(0.3 if rank == size - 1 else 0.0)
+        for step in range(3):
+            if (rank, step) == (size - 1, 1):
+                until(lambda: len(list(path.parent.glob("blocked *"))) == size - 1)
+                time.sleep(0.3)
             x.grad = torch.zeros_like(x)
             optimizer.step()
         optimizer.finish()
@@ -298,7 +316,6 @@ def test_who_was_waited_for_is_told(overlap, tmp_path):  # COMM-23
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(300)
 def test_ten_thousand_rounds_with_idle_ranks_and_metrics_in_between(tmp_path):
     outcomes = launch(soak, 4, tmp_path, 10_000, timeout=280)
     for x, descriptors, threads in values(outcomes):
@@ -427,7 +444,7 @@ def test_without_a_process_group_the_remedy_is_named(monkeypatch):
 def started_by_mpirun(rank, size, store, job):
     os.environ |= {"OMPI_COMM_WORLD_RANK": str(rank), "PMIX_NAMESPACE": job}
     os.environ |= dict.fromkeys(("OMPI_COMM_WORLD_SIZE", "OMPI_COMM_WORLD_LOCAL_SIZE"), str(size))
-    total = float(gossip.connect(timeout=20).sum_(torch.tensor([rank + 1.0])))
+    total = float(gossip.connect().sum_(torch.tensor([rank + 1.0])))
     gossip.disconnect()
     return total
 
@@ -456,10 +473,10 @@ def test_a_store_in_a_folder_of_any_name(way, tmp_path):
     path = tmp_path / "12:30 mit Löchern %41 ☃" / "store"
     path.parent.mkdir()
     ways = {"quoted": path.as_uri(), "not quoted": f"file://{str(path).replace('%', '%25')}", "path": str(path)}
-    gossip.connect(0, 1, ways[way], timeout=5)
+    gossip.connect(0, 1, ways[way])
     assert path.exists()
     with pytest.raises(ValueError, match=r"size=2, and this process is rank 0 of 1 already"):
-        gossip.connect(0, 2, ways[way], timeout=5)
+        gossip.connect(0, 2, ways[way])
     gossip.disconnect()
 
 
@@ -483,7 +500,7 @@ def restarted(rank, size, store, port):
     os.environ |= {k: str(v) for k, v in elastic.items()} | {"TORCHELASTIC_USE_AGENT_STORE": "True"}
     for attempt in range(3):
         os.environ["TORCHELASTIC_RESTART_COUNT"] = str(attempt)
-        transport = gossip.connect(timeout=20)
+        transport = gossip.connect()
         total = float(transport.sum_(torch.tensor([rank + 1.0])))
         connecting.abort_connections()
     return total
@@ -495,12 +512,12 @@ def test_the_store_of_rank_0_is_open_to_the_interface_in_use_only(monkeypatch):
         monkeypatch.delenv(name, raising=False)
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = free.getsockname()[1]
-    bound = datetime.timedelta(seconds=20)
+    bound = datetime.timedelta(seconds=PATIENCE)
     found = connecting._host_store(f"tcp://localhost:{port}", 0, 1, bound)
     assert found is not None
-    socket.create_connection(("127.0.0.1", port), timeout=5).close()
+    socket.create_connection(("127.0.0.1", port), timeout=PATIENCE).close()
     with pytest.raises(ConnectionRefusedError):
-        socket.create_connection(("127.0.0.2", port), timeout=5)
+        socket.create_connection(("127.0.0.2", port), timeout=PATIENCE)
     assert connecting._host_store(f"tcp://localhost:{port}", 1, 2, bound) is None
 
 
