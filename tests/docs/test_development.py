@@ -20,9 +20,10 @@ ARCHITECTURE, CONTRIBUTING, FIGURE = (
 )
 FILES = [path.relative_to(ROOT) for folder in (*PACKAGES, "tests") for path in (ROOT / folder).rglob("*.py")]
 SOURCES = [path for path in FILES if path.parts[0] in PACKAGES]
+SUPPORT = [path for path in FILES if path.parts[:2] == ("tests", "support")]
 MODULE_NAMES = {part for path in SOURCES for part in path.with_suffix("").parts} | {CONF.name}
 # What is in code type, but is no part of the source: pytest's marks, an environment variable, and the folder that Sphinx writes.
-NOT_IN_THE_SOURCE = {"slow", "GOSSIP_EXPECT_DATA", "docs/site"}
+NOT_IN_THE_SOURCE = {"slow", "integration", "GOSSIP_EXPECT_DATA", "docs/site"}
 
 
 def is_module(path: Path) -> bool:
@@ -52,7 +53,7 @@ def name_exists(name: str) -> bool:
     """Whether the source has this module, definition, `Class.method` or `package.module.name`."""
     owner, _, last = name.rpartition(".")
     if not owner:
-        return last in MODULE_NAMES or any(defines(read_source(file), last) for file in SOURCES)
+        return last in MODULE_NAMES or any(defines(read_source(file), last) for file in SOURCES + SUPPORT)
     if name.partition(".")[0] not in (*PACKAGES, "tests"):
         return any(has_member(file, owner, last) for file in SOURCES)
     parent = Path(*owner.split("."))
