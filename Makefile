@@ -1,4 +1,4 @@
-# `make demo` runs the main job on real data; `make test` passes every check. Both set everything up first.
+# `make demo` runs the main job on real data; `make test` checks lint, types and most tests. Both set everything up first.
 PYTHON ?= python3
 VENV := .venv
 RUN := $(VENV)/bin/python
@@ -9,7 +9,7 @@ unexport PYTHONDONTWRITEBYTECODE
 # One more than the two cores that the suite is measured on: some tests wait. Neighbours in a file share what they have started.
 AT_ONCE := -n 3 --dist worksteal --max-worker-restart 0
 
-.PHONY: demo test test-quick test-gpu test-data test-all test-oldest verify lint bench docs data clean
+.PHONY: demo test test-integration test-quick test-gpu test-data test-all test-oldest verify lint bench docs data clean
 
 $(VENV)/.installed: pyproject.toml constraints.txt
 	$(PYTHON) -m venv $(VENV)
@@ -26,7 +26,11 @@ lint: $(VENV)/.installed
 	$(RUN) -m pyrefly check
 
 test: lint
-	$(RUN) -m pytest -m "not slow" -rfEs -o faulthandler_timeout=630 $(AT_ONCE)
+	$(RUN) -m pytest -m "not slow and not integration" -rfEs -o faulthandler_timeout=630 $(AT_ONCE)
+
+# Most of the tests that start processes or record whole runs, and the longest of the others. `.ci/run` runs them after `make test`.
+test-integration: $(VENV)/.installed
+	$(RUN) -m pytest -m "not slow and integration" -rfEs -o faulthandler_timeout=630 $(AT_ONCE)
 
 # The doctests, the formulas of the algorithms, compressors and mixing matrices, and the laws. A test that would start a process skips.
 QUICK := graphs gossip experiments tests/gossip/algorithms tests/gossip/compress tests/graphs/mixing \
@@ -38,11 +42,11 @@ test-quick: lint
 test-data: $(VENV)/.installed
 	$(RUN) -m pytest -m "data and not slow" -rs $$(grep -rl --include='test_*.py' mark.data tests)
 
-# Computes every simulated table of the manual again. `make test` does so for a row of each. Rows without their data set skip.
+# Computes every simulated table of the manual again. `make test-integration` does so for a row of each. Rows without their data set skip.
 verify: $(VENV)/.installed
 	$(RUN) -m pytest tests/results -rfEs $(AT_ONCE)
 
-# The laws of devices on this machine's GPUs, and with NCCL if there are enough of them. `make test` runs them on an emulator.
+# The laws of devices on this machine's GPUs, and with NCCL if there are enough of them. `make test-integration` runs them on an emulator.
 test-gpu: $(VENV)/.installed
 	GOSSIP_TEST_DEVICE=real $(RUN) -m pytest -rfEs tests/laws/device tests/laws/test_accelerator.py
 

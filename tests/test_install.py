@@ -48,6 +48,7 @@ def python(folder: Path, *words: str) -> subprocess.CompletedProcess:
     )
 
 
+@pytest.mark.integration
 def test_there_is_one_version(tmp_path):
     assert gossip.__version__ == experiments.__version__ == PROJECT["version"]
     assert f"\n## {gossip.__version__}\n" in (ROOT / "CHANGELOG.md").read_text()
@@ -62,6 +63,7 @@ def test_the_oldest_versions_are_the_declared_bounds():
     assert [name for name, pin in pins.items() if not re.fullmatch(rf"{bounds[name]}(\.0)*", pin)] == []
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("command", console.COMMANDS)
 def test_each_command_has_help(command, tmp_path):
     code, output = script("from experiments.console import main; main()", tmp_path, command, "--help")
@@ -75,6 +77,7 @@ def test_an_unknown_command_is_refused(monkeypatch, capsys):
     assert "Choose from train, compare" in capsys.readouterr().err
 
 
+@pytest.mark.integration
 def test_the_command_and_its_workers_run_beside_namesakes(tmp_path):
     (tmp_path / "experiments").mkdir()
     for name in ("experiments/__init__.py", "graphs.py"):
@@ -99,6 +102,7 @@ def project(tmp_path):
     return tmp_path
 
 
+@pytest.mark.integration
 def test_the_modules_of_a_folder_without_init_import_beside_ours(project):
     program = "import experiments.utils, experiments.nets.small, experiments.config; from experiments import models"
     ran = python(project, "-W", "error", "-c", f"{program}; print(experiments.config.__file__)")
@@ -107,6 +111,7 @@ def test_the_modules_of_a_folder_without_init_import_beside_ours(project):
     assert python(project, "-m", "experiments.utils").stdout == "my utils\n"
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     "words", [("-m", "experiments.train"), ("-c", "import experiments.train"), ("-c", "from experiments import train")]
 )
@@ -118,6 +123,7 @@ def test_a_module_that_both_have_is_refused_and_the_remedy_works(project, words)
     assert python(project, *words).stdout == "my train\n"
 
 
+@pytest.mark.integration
 def test_no_file_of_such_a_folder_replaces_a_module_of_ours(project):
     names = {*(module.name for module in pkgutil.iter_modules(experiments.__path__)), "load"}
     for name in (names | {former.split(".")[1] for former in experiments.deprecated.MOVED}) - {"compare"}:
@@ -133,6 +139,7 @@ def test_no_file_of_such_a_folder_replaces_a_module_of_ours(project):
 LOOKS = ("compare .", "watch .", "compare . html=page.html", "export .", "graphs ring n=4", "train --help")
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("words", [slow_unless(words in LOOKS[:2], words) for words in LOOKS])
 def test_looking_at_a_run_executes_nothing_of_its_folder(words, tmp_path):
     """The folder has namesakes of installed modules, and of missing ones that libraries try to import."""
@@ -183,6 +190,7 @@ def test_the_working_directory_is_imported_only_for_training_or_by_name(words, t
     assert entry._takes_own_modules(words.split()) == takes
 
 
+@pytest.mark.integration
 def test_a_sweep_sets_an_option_of_its_choices_even_without_the_internals_of_hydra(tmp_path):
     program = (
         "import random, sys; sys.modules['experiments.config.composing'] = None\n"
@@ -200,6 +208,7 @@ def test_a_sweep_sets_an_option_of_its_choices_even_without_the_internals_of_hyd
     )
 
 
+@pytest.mark.integration
 def test_a_run_leaves_the_start_method_and_the_random_state(tmp_path):
     config, state = options.make_config([*SMALL, "launch=workers"]), random.getstate()
     with pool.start_method():
@@ -251,6 +260,7 @@ def test_store_and_interface_on_windows(monkeypatch):
     assert addresses.interface("localhost") is None
 
 
+@pytest.mark.integration
 def test_runs_latest_without_the_right_to_make_links(monkeypatch, tmp_path, capsys):
     def refused(*_):
         raise OSError(1314, "A required privilege is not held")

@@ -24,5 +24,6 @@ def attempts(rank, size, store):
     return reasons, os.system("true")
 
 
+@pytest.mark.integration
 def test_every_way_to_start_a_process_skips_the_test_and_works_afterwards(tmp_path):
     assert values(launch(attempts, 1, tmp_path)) == [(["starts a process"] * 4, 0)]

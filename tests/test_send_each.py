@@ -44,6 +44,7 @@ class Addressed(gossip.Algorithm):
         return state
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("launch", ["here", "blocks"])
 def test_each_receiver_gets_its_own_message(launch, tmp_path):
     config = make_config([*COMMAND.split(), "schedule.local=true", f"launch={launch}"])

@@ -22,6 +22,7 @@ class Logging(gossip.DPSGD):
         return {"square": state.x.square().sum(1), "constant": 2}
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     "options",
     [
@@ -70,6 +71,7 @@ def _wrapped(rank, size, store, folder):
     return found
 
 
+@pytest.mark.integration
 def test_wrap_reports_the_workers_own_number_and_records_the_mean(tmp_path):
     assert values(launch(_wrapped, 2, tmp_path, tmp_path)) == [[(1, 2.5)] * 2, [(4, 2.5)] * 2]
     for clock in ("lockstep", "live"):

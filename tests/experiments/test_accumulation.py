@@ -32,6 +32,7 @@ def commanded(folder, *words):
     return train.run(make_config([*COMMON, *words]), folder, keep=1), records.read(folder).rows[-1] | {"seconds": 0}
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     "options",
     [
@@ -164,6 +165,7 @@ def test_a_full_batch_is_divided(task):
     same(found, list(whole.gradient(x, torch.arange(3), 0)))
 
 
+@pytest.mark.integration
 def test_a_run_resumes_exactly(tmp_path):
     words = [*COMMON, *SMALL, "checkpoint_every=2", "optimizer=momentum"]
     trainer.train(make_config([*words, "rounds=2"]), build(make_config(words)), lambda row: None, folder=tmp_path)
@@ -192,6 +194,7 @@ def _loop(rank, transport, send):
     return models
 
 
+@pytest.mark.integration
 def test_all_three_entry_points_agree(tmp_path):
     task = build(make_config([*COMMON, "batch=50"])).task
     *_, last = gossip.simulate(task, gossip.DPSGD(), graphs.ring(3), 4, accumulate=3, label_smoothing=0.1)

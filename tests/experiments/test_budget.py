@@ -32,6 +32,7 @@ def run_to_end(config):
     return {key: value for key, value in rows[-1].items() if key != "seconds"}
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("budget", "words"),
     [
@@ -107,6 +108,7 @@ def test_a_budget_that_cannot_be_kept_is_refused(words, message):
         config_of(words)
 
 
+@pytest.mark.integration
 def test_seeds_of_different_lengths_are_repetitions(here, tmp_path):  # noqa: F811
     words = [*COMMON, "cost/work=exponential", "rounds=300", "warmup_steps=30", "hydra.sweep.dir=sweep"]
     here("-m", *words, "budget=simulated:0.3,simulated:0.6", "seed=0,1,2")
@@ -118,6 +120,7 @@ def test_seeds_of_different_lengths_are_repetitions(here, tmp_path):  # noqa: F8
     assert result.by == "algorithm,budget"
 
 
+@pytest.mark.integration
 def test_a_resumed_run_spends_the_rest_of_its_budget(tmp_path):
     def run(name, more):
         train.run(config_of(f"scheduler=constant checkpoint_every=5 {more}"), tmp_path / name)
@@ -129,6 +132,7 @@ def test_a_resumed_run_spends_the_rest_of_its_budget(tmp_path):
     assert 0.9 < last["simulated"] <= 1
 
 
+@pytest.mark.integration
 def test_a_notebook_takes_a_budget():
     x = torch.randn(60, 4, generator=torch.Generator().manual_seed(0))
     data = x, x[:, 0] > 0
@@ -149,6 +153,7 @@ def test_a_warm_up_keeps_its_length_unless_a_length_is_given():
     assert found == [30, 5]
 
 
+@pytest.mark.integration
 def test_a_missed_budget_and_a_long_warm_up_are_on_record(tmp_path):
     config = config_of("scheduler=constant warmup_steps=20 budget=simulated:0.3")
     for name, rounds in {"kept": 14, "above": 15, "below": 12}.items():

@@ -76,6 +76,7 @@ def test_everybody_meets_everybody_once(n):
     assert all(partner[j] == i for partner in rounds for i, j in enumerate(partner))
 
 
+@pytest.mark.integration
 def test_the_file_of_the_command_is_read_by_a_run(tmp_path, capsys):
     out, trace = tmp_path / "cost.yaml", tmp_path / "steps.csv"
     began = time.perf_counter()

@@ -25,7 +25,7 @@ from experiments.record import records, writing
 from experiments.record.latest import link_latest
 from experiments.runners import trainer
 from experiments.train import run
-from tests.support import configs, under_torchrun
+from tests.support import PATIENCE, configs, under_torchrun
 
 ROOT = Path(train.__file__).parents[1]
 CONF = ROOT / "experiments" / "conf"
@@ -93,6 +93,7 @@ def test_resume_of_the_latest_run(tmp_path):
     assert [row["round"] for row in records.read(latest).rows] == [0, 2, 4, 6]
 
 
+@pytest.mark.integration
 def test_a_refused_run_leaves_a_former_one_in_its_folder_as_it_is(tmp_path):
     run(config(), tmp_path)
     before = {p.name: p.read_text() for p in tmp_path.glob("*.json*")}
@@ -106,6 +107,7 @@ def test_a_refused_run_leaves_a_former_one_in_its_folder_as_it_is(tmp_path):
     assert (status["status"], status["planned"], status["overrides"]) == ("failed", 4, ["n=4"])
 
 
+@pytest.mark.integration
 def test_wandb_mode_disabled(tmp_path, monkeypatch):
     monkeypatch.setenv("WANDB_MODE", "disabled")
     run(config("track=offline"), tmp_path)
@@ -113,6 +115,7 @@ def test_wandb_mode_disabled(tmp_path, monkeypatch):
     assert not (tmp_path / "wandb").exists()
 
 
+@pytest.mark.integration
 def test_the_latest_run_is_the_one_that_goes_on(tmp_path, monkeypatch):
     monkeypatch.setattr(job, "train", lambda *_, **__: os.replace(tmp_path / "runs" / "latest", tmp_path / "seen"))
     with pytest.raises(KeyError):  # of the summary: nothing was trained
@@ -131,10 +134,11 @@ def test_runs_latest_is_the_newest_run_or_sweep_and_no_job_of_a_sweep(tmp_path):
     assert (tmp_path / "runs" / "latest").resolve() == newest
 
 
+@pytest.mark.integration
 def test_help(tmp_path):
     # In a process of its own: the choices that Hydra lists depend on what earlier tests have registered.
     command = [sys.executable, "-m", "experiments.train", "--help"]
-    said = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=True, timeout=120).stdout
+    said = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=True, timeout=PATIENCE).stdout
     for line in (
         *(
             f"{group}: {', '.join(sorted(p.stem for p in (CONF / group).glob('*.yaml')))}"
@@ -153,7 +157,7 @@ def test_two_commands_at_once(tmp_path):
     words = [sys.executable, "-m", "experiments.train", *SMALL, "launch=blocks", "progress=false"]
     env = {**ENV, "PYTHONPATH": str(ROOT)}
     both = [subprocess.Popen(words, cwd=tmp_path, env=env, stderr=subprocess.PIPE, text=True) for _ in range(2)]
-    said = [p.communicate(timeout=110)[1] for p in both]
+    said = [p.communicate(timeout=PATIENCE)[1] for p in both]
     assert [p.returncode for p in both] == [0, 0], said
     assert said == ["", ""]  # no complaints of a store or a connection at the end
     assert len(list(tmp_path.glob("runs/*/*/run.json"))) == 2
@@ -187,6 +191,7 @@ def test_a_sweep_records_incompatible_pairs_and_goes_on_and_seeds_equal_single_r
     assert same(jobs[0]) != same(jobs[1])
 
 
+@pytest.mark.integration
 def test_a_sweep_goes_on_past_failures_and_exits_with_1(here, tmp_path, capsys):
     with pytest.raises(SystemExit) as ended:
         here("-m", *SMALL[1:], "n=4,7", "optimizer.lr=0.1,bad", "topology=torus")
@@ -204,6 +209,7 @@ def test_a_sweep_goes_on_past_failures_and_exits_with_1(here, tmp_path, capsys):
     assert "sweep: 1 done, 3 failed" in said.out
 
 
+@pytest.mark.integration
 def test_a_sweep_that_is_repeated_in_its_folder_does_what_is_left_and_another_is_refused(
     here, tmp_path, monkeypatch, capsys
 ):
@@ -234,6 +240,7 @@ def test_a_sweep_that_is_repeated_in_its_folder_does_what_is_left_and_another_is
     assert capsys.readouterr().out.count("sweep: 3 done") == 2
 
 
+@pytest.mark.integration
 def test_a_sweep_with_more_values_runs_only_what_is_missing(here, tmp_path, monkeypatch, capsys):
     swept = ("-m", *SMALL, "progress=false", "hydra.sweep.dir=s")
     here(*swept, "algorithm=dpsgd", "seed=0,1")
@@ -249,6 +256,7 @@ def test_a_sweep_with_more_values_runs_only_what_is_missing(here, tmp_path, monk
     assert "sweep: 4 done" in capsys.readouterr().out
 
 
+@pytest.mark.integration
 def test_a_sweep_from_before_demo_compressed_continues_with_or_without_naming_it(here, tmp_path, capsys):
     swept = ("-m", *SMALL, "progress=false", "hydra.sweep.dir=s", "algorithm=demo", "checkpoint_every=2")
     here(*swept, "compressor=identity", "seed=0")
@@ -279,6 +287,7 @@ def test_the_checkpoint_of_a_training_loop_is_named_as_such(tmp_path):
         run(config(f"resume={tmp_path}"), tmp_path / "run")
 
 
+@pytest.mark.integration
 def test_a_shuffled_sweep_can_be_repeated(here, tmp_path, capsys):
     for last in (4, 5):
         random.seed(last)
@@ -286,6 +295,7 @@ def test_a_shuffled_sweep_can_be_repeated(here, tmp_path, capsys):
         assert f"sweep: {last} done" in capsys.readouterr().out
 
 
+@pytest.mark.integration
 def test_a_recipe_of_one_s_own_is_recorded_by_its_name(here, tmp_path):
     (tmp_path / "own" / "recipe").mkdir(parents=True)
     (tmp_path / "own" / "recipe" / "slow.yaml").write_text("# @package _global_\noptimizer: {lr: 0.01}\n")
@@ -294,6 +304,7 @@ def test_a_recipe_of_one_s_own_is_recorded_by_its_name(here, tmp_path):
     assert (config["recipe"], config["study"], config["optimizer"]["lr"]) == ("slow", None, 0.01)
 
 
+@pytest.mark.integration
 def test_a_repeated_study_moves_nothing(here, tmp_path, monkeypatch):
     file = tmp_path / "conf" / "study" / "mine.yaml"
     file.parent.mkdir(parents=True)
@@ -340,6 +351,7 @@ def test_a_job_that_was_killed_before_its_run_json_moves_too(tmp_path):
     assert [path.name for path in tmp_path.iterdir()] == ["1"]
 
 
+@pytest.mark.integration
 def test_options_of_one_choice_in_a_sweep_over_a_group_and_m_in_the_middle(here, tmp_path, capsys):
     swept = ("compressor=topk,sign", "-m", "++compressor.ratio=0.3", "hydra.sweep.dir=s", "hydra.job.chdir=true")
     here(*SMALL, "progress=false", "algorithm=choco", *swept)
@@ -356,6 +368,7 @@ def test_options_of_one_choice_in_a_sweep_over_a_group_and_m_in_the_middle(here,
         here("-m", *SMALL, "compressor=topk", "++compressor.ration=0.3")
 
 
+@pytest.mark.integration
 def test_a_console_without_the_letters_of_a_report_ends_no_run(here, tmp_path, monkeypatch):
     said = io.TextIOWrapper(io.BytesIO(), encoding="ascii")
     monkeypatch.setattr(sys, "stdout", said)
@@ -365,11 +378,13 @@ def test_a_console_without_the_letters_of_a_report_ends_no_run(here, tmp_path, m
     assert "‖∇fᵢ(x*)‖²" in (tmp_path / "r" / "log.txt").read_text(encoding="utf-8")
 
 
+@pytest.mark.integration
 def test_jobs_that_share_a_folder_end_the_sweep(here, capsys):
     with pytest.raises(SystemExit, match="s/x holds a run with seed=0, and this job has seed=1.*hydra.sweep.subdir"):
         here("-m", *SMALL, "progress=false", "hydra.sweep.dir=s", "hydra.sweep.subdir=x", "seed=0,1")
 
 
+@pytest.mark.integration
 def test_config_files_that_are_edited_during_a_sweep_change_no_later_job(here, tmp_path, monkeypatch, capsys):
     file = tmp_path / "conf" / "optimizer" / "mine.yaml"
     file.parent.mkdir(parents=True)
@@ -388,6 +403,7 @@ def test_config_files_that_are_edited_during_a_sweep_change_no_later_job(here, t
     assert "sweep: 3 without a record" in capsys.readouterr().out
 
 
+@pytest.mark.integration
 def test_the_launcher_of_a_sweep_is_named_and_another_in_a_study_gets_a_warning(here, tmp_path, monkeypatch, capsys):
     asks = "# @package _global_\ndefaults: [override /hydra/launcher: mine]"
     for name, text in {"hydra/launcher/mine": "defaults: [basic]", "study/mine": asks, "study/other": ""}.items():
@@ -418,6 +434,7 @@ def test_an_interval_is_nothing_to_sweep_over(here):
         here("-m", *SMALL, "optimizer.lr=interval(0.1,1)")
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGHUP])  # from Slurm, and from a terminal that is closed
 def test_a_signal_ends_a_sweep_with_a_summary_and_how_to_go_on(here, tmp_path, monkeypatch, capsys, number):
     def ended(config, folder, **options):
@@ -529,6 +546,7 @@ def test_processes_of_srun_do_one_run_if_it_has_several_processes(monkeypatch):
     ]
 
 
+@pytest.mark.integration
 def test_a_diverged_run_does_not_end_the_sweep_of_an_agent(here, monkeypatch):
     words = [*SMALL, "progress=false", "optimizer.lr=1e30"]
     with pytest.raises(SystemExit) as stop:
@@ -543,6 +561,7 @@ def test_text_with_signs_is_told_how_to_be_quoted(here):
         here("task=csv", "task.path=a(1).csv")
 
 
+@pytest.mark.integration
 def test_the_number_of_a_job_in_a_sweep_and_in_a_single_run(here, tmp_path, capsys):
     here("-m", *SMALL, "progress=false", "hydra.sweep.dir=s", "seed=${hydra:job.num}", "n=2,3")
     assert [records.read(tmp_path / "s" / job).config["seed"] for job in "01"] == [0, 1]
@@ -658,6 +677,7 @@ def trains(*overrides):
     train.cli()
 
 
+@pytest.mark.integration
 def test_parts_of_their_own_by_searchpath_here_and_under_torchrun(own, here):
     here(*OWN)
     alone = trajectory(own / "runs" / "latest")
@@ -698,7 +718,6 @@ def test_under_torchrun_a_rank_that_cannot_build_the_run_is_on_record(own):
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(300)
 def test_under_torchrun_a_failing_worker_does_not_wait_and_refusals_are_told_once(own):
     began = time.monotonic()
     done = torchrun(3, *OWN, "task.fails=true", "launch=blocks", cwd=own)

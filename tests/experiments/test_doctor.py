@@ -15,6 +15,7 @@ def examined(broken):
     print("exit code", doctor.main(["device=cpu", f"timeout={PATIENCE}"]))
 
 
+@pytest.mark.integration
 def test_a_healthy_cluster_passes(tmp_path):
     first, *others = under_torchrun(3, tmp_path, examined, False)
     assert f"torch {torch.__version__}" in first
@@ -24,6 +25,7 @@ def test_a_healthy_cluster_passes(tmp_path):
     assert others == ["exit code 0\n"] * 2
 
 
+@pytest.mark.integration
 def test_wrong_numbers_fail_at_every_rank(tmp_path):
     first, second = under_torchrun(2, tmp_path, examined, True)
     assert "D-PSGD: FAILED at ranks [0, 1]" in first

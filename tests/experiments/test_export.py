@@ -20,6 +20,7 @@ def run(folder, *words):
     return train.run(config(*SMALL, *words), folder, keep=True)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("method", "saving"),
     [
@@ -42,6 +43,7 @@ def test_every_way_to_save_resumes_and_exports(tmp_path, method, saving, monkeyp
     torch.testing.assert_close(resumed[-1], run(tmp_path / "whole", *method, "rounds=7")[-1], rtol=0, atol=1e-12)
 
 
+@pytest.mark.integration
 def test_live_workers_save_in_the_background_and_are_exported(tmp_path):
     live = ["task=quadratic", "clock=live", "launch=workers", "clock.consensus=0", "checkpoint_background=true"]
     run(tmp_path / "run", *live, "rounds=10", "checkpoint_every=2")
@@ -49,6 +51,7 @@ def test_live_workers_save_in_the_background_and_are_exported(tmp_path):
     torch.testing.assert_close(gossip.export(tmp_path / "run"), {"x": torch.cat(rows).mean(0)})
 
 
+@pytest.mark.integration
 def test_the_command_exports_a_model_that_loads(tmp_path, capsys):
     folder, out = tmp_path / "lr=0.1", tmp_path / "model.pt"
     last = run(folder, "task=digits", "rounds=2", "checkpoint_every=2")[-1]
@@ -66,6 +69,7 @@ def test_the_command_exports_a_model_that_loads(tmp_path, capsys):
         assert error in capsys.readouterr().err
 
 
+@pytest.mark.integration
 @live_workers_in_step()
 def test_a_lost_live_worker_is_left_out_and_resumes_without_a_file(tmp_path, caplog):
     live = ["task=quadratic", "topology=ring", "clock=live", "launch=workers", "checkpoint_every=2"]
@@ -84,6 +88,7 @@ def test_a_lost_live_worker_is_left_out_and_resumes_without_a_file(tmp_path, cap
     assert "worker 1 has no checkpoint" in record.reason
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     "words",
     [

@@ -28,6 +28,7 @@ def make_task(n):
     return instantiate(compose_config([f"n={n}"]).task)
 
 
+@pytest.mark.integration
 def test_the_record_of_teleportation_equals_a_plain_loop(monkeypatch):
     code = re.search(r"teleportation.py -->\n```python\n(.*?)```", PAGE.read_text(encoding="utf-8"), re.DOTALL)[1]
     assert len(code.splitlines()) < 50
@@ -50,6 +51,7 @@ def test_the_record_of_teleportation_equals_a_plain_loop(monkeypatch):
     assert torch.allclose(task.layout.flatten(result.model), x.mean(0), atol=1e-5)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("count_idle", "share"), [(False, 8), (True, 1)])
 def test_epochs_count_the_gradients_of_a_walk(count_idle, share):
     task = make_task(8)
@@ -78,6 +80,7 @@ def last_row(folder, *options):
     return {key: value for key, value in records.read(folder).rows[-1].items() if key != "seconds"}
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("launch", ["here", slow_unless(False, "blocks"), slow_unless(False, "workers")])
 def test_a_resumed_run_has_the_record_of_a_simulation(tmp_path, launch):
     options = [*FEDAVG, "worker_tests=0.2"]
@@ -89,12 +92,14 @@ def test_a_resumed_run_has_the_record_of_a_simulation(tmp_path, launch):
     assert resumed == pytest.approx(whole, abs=1e-9)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("launch", ["here", slow_unless(False, "workers")])
 def test_the_steps_of_a_worker_that_leaves_and_returns_are_kept(tmp_path, launch):
     row = last_row(tmp_path, *FEDAVG, "faults=rejoin", "faults.round=2", "faults.back=4", f"launch={launch}")
     assert row["samples"] == 6 * 2 * 32 * 2 / 4
 
 
+@pytest.mark.integration
 def test_an_export_is_the_evaluated_model(tmp_path):
     row = last_row(tmp_path, "algorithm=random_walk", "checkpoint_every=6")
     norm = sum(float(p.square().sum()) for p in gossip.export(tmp_path).values())
@@ -102,6 +107,7 @@ def test_an_export_is_the_evaluated_model(tmp_path):
     assert row["consensus/distance"] == 0
 
 
+@pytest.mark.integration
 def test_the_recipe_names_the_published_method(tmp_path):
     said = []
     train.run(make_config(["recipe=fedavg", *SMALL, "rounds=1", "schedule.count=2"]), tmp_path, say=said.append)

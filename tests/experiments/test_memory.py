@@ -39,6 +39,7 @@ def count_copies(folder, *options):
     return allocations.peak / MODEL
 
 
+@pytest.mark.integration
 @pytest.mark.usefixtures("model_is_large")
 def test_adamw_holds_four_copies_for_each_worker_and_two_more(tmp_path):
     """Each worker has its model, its gradient and two moments."""

@@ -27,6 +27,7 @@ def result():
     return experiments.run(nn.Linear(4, 2), *DATA, n=4, rounds=30, lr=0.5, **QUIET)
 
 
+@pytest.mark.integration
 def test_the_result_says_how_it_went(result):
     said = repr(result)
     assert said.startswith("DPSGD, 4 workers, round 30, ")
@@ -40,12 +41,14 @@ def test_the_result_says_how_it_went(result):
         result["accuracy"]
 
 
+@pytest.mark.integration
 def test_the_model_is_the_average_and_predicts(result):
     right = (result.model(DATA[1][0]).argmax(1) == DATA[1][1]).double().mean()
     assert float(right) == result["eval/average/accuracy"] > 0.8
     torch.testing.assert_close(result.model.weight, result.models[:, :8].mean(0).view(2, 4))
 
 
+@pytest.mark.integration
 def test_the_model_takes_bytes_as_in_the_training_and_metrics_have_any_name():
     x, y = (X * 60 + 128).clamp(0, 255).byte(), X[:, 0] > 0
     own_metric = {"right/all": lambda outputs, targets: (outputs.argmax(1) == targets).double().mean()}
@@ -56,6 +59,7 @@ def test_the_model_takes_bytes_as_in_the_training_and_metrics_have_any_name():
     assert f"right/all: {right:.4g} averaged model" in repr(found)
 
 
+@pytest.mark.integration
 def test_frozen_layers_stay_in_the_model():
     model = nn.Sequential(nn.Linear(4, 3), nn.Linear(3, 2))
     model[0].requires_grad_(False)
@@ -64,6 +68,7 @@ def test_frozen_layers_stay_in_the_model():
     torch.testing.assert_close(found.model[1].weight, found.models[:, :6].mean(0).view(2, 3))
 
 
+@pytest.mark.integration
 def test_names_and_objects_give_the_same_run(result):
     factory = partial(torch.optim.SGD, lr=0.5)
     more = {"rounds": 5, **QUIET}
@@ -76,6 +81,7 @@ def test_names_and_objects_give_the_same_run(result):
     assert torch.equal(named.models, mixed.models)
 
 
+@pytest.mark.integration
 def test_records_compare_whether_they_are_kept_or_not(result, tmp_path):
     choco = gossip.Choco(compressor=gossip.TopK(0.5))
     kept = experiments.run(nn.Linear(4, 2), *DATA, algorithm=choco, n=4, rounds=30, folder=tmp_path, progress=False)
@@ -84,6 +90,7 @@ def test_records_compare_whether_they_are_kept_or_not(result, tmp_path):
     assert [row["label"] for row in table.rows] == ["dpsgd", "Choco"]
 
 
+@pytest.mark.integration
 def test_runs_with_different_objects_are_no_repetitions():
     path = graphs.path(4)
     matrices, rates = (graphs.metropolis(path), graphs.fdla(path)), (0.1, 0.5)
@@ -101,6 +108,7 @@ def test_runs_with_different_objects_are_no_repetitions():
         assert not any("left out" in note for note in compare(runs, figure=False).notes), options
 
 
+@pytest.mark.integration
 def test_an_algorithm_keeps_its_optimizer_at_another_learning_rate(capsys):
     momentum = gossip.DPSGD(partial(torch.optim.SGD, lr=1.0, momentum=0.9))
     found = experiments.run(quadratic(4), algorithm=momentum, lr=0.1, compressor="topk", rounds=2, **QUIET)
@@ -114,6 +122,7 @@ def test_an_algorithm_keeps_its_optimizer_at_another_learning_rate(capsys):
     assert "gossip.TopK is not used" in capsys.readouterr().out
 
 
+@pytest.mark.integration
 def test_a_warning_is_shown_once(capsys, monkeypatch):
     monkeypatch.setattr(logging.getLogger(), "handlers", [])  # as in a notebook
     algorithm = gossip.Choco(compressor=gossip.TopK(0.01), gamma=1.0)
@@ -122,12 +131,14 @@ def test_a_warning_is_shown_once(capsys, monkeypatch):
     assert (said.out + said.err).count("beyond the stability limit") == 1
 
 
+@pytest.mark.integration
 def test_an_algorithm_takes_the_compressor_that_is_named(result):
     found = experiments.run(result.model, *DATA, algorithm=gossip.Choco(), compressor="sign", n=4, rounds=2, **QUIET)
     assert found.config["algorithm"]["compressor"]["_target_"] == "gossip.Sign"
     assert found["train/compression"] > 2
 
 
+@pytest.mark.integration
 def test_the_users_model_stays_as_it_is():
     model = nn.Linear(4, 2)
     before = model.weight.clone()
@@ -136,6 +147,7 @@ def test_the_users_model_stays_as_it_is():
     assert torch.equal(model.weight, before)
 
 
+@pytest.mark.integration
 def test_what_else_the_process_does_has_no_influence(tmp_path):
     (tmp_path / "mine.yaml").write_text("a: 1")
     made = [experiments.run("mlp", *DATA, n=4, rounds=2, **QUIET)]
@@ -151,6 +163,7 @@ def test_what_else_the_process_does_has_no_influence(tmp_path):
     assert torch.equal(made[0].models, made[1].models)
 
 
+@pytest.mark.integration
 def test_whole_tasks_and_values():
     found = experiments.run(quadratic(6), algorithm="exact_diffusion", rounds=200, **QUIET)
     assert found["eval/worst/distance"] < 1e-6
@@ -165,17 +178,20 @@ def test_whole_tasks_and_values():
     assert line["eval/average/r2"] > 0.8
 
 
+@pytest.mark.integration
 def test_a_recipe_chooses_algorithm_and_graph():
     found = experiments.run(nn.Linear(4, 2), *DATA, recipe="parameter_server", **QUIET, rounds=1)
     assert [found.config[part]["_target_"] for part in ("algorithm", "topology")] == ["gossip.AllReduce", "graphs.star"]
 
 
+@pytest.mark.integration
 def test_options_may_be_numbers_of_numpy():
     options = {"n": np.int64(4), "rounds": np.int64(2), "seed": np.int64(1), "lr": np.float32(0.5)}
     found = experiments.run("logreg", *DATA, **options, **QUIET)
     assert (found.config["seed"], found["round"], found["train/lr"]) == (1, 2, 0.5)
 
 
+@pytest.mark.integration
 def test_a_run_that_diverges_says_so():
     found = experiments.run(quadratic(4), lr=1e9, rounds=300, **QUIET)
     assert found.status == "diverged"

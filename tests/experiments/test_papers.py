@@ -59,6 +59,7 @@ def test_the_learning_rates_of_the_ring_table(cifar, recipe, peak):
         assert local.lr == pytest.approx(rate)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("options", "neighbours", "mebibytes", "gamma"),
     [
@@ -73,6 +74,7 @@ def test_a_message_of_resnet20_has_the_size_in_the_paper(tmp_path, cifar, option
     assert (rows[0]["train/lr"], chosen["algorithm"].get("gamma")) == (0.1, gamma)
 
 
+@pytest.mark.integration
 def test_the_language_model_starts(tmp_path):
     small = [f"task.path={datasets.put(datasets.wikitext(), tmp_path)}", "task.model.width=4", "batch=2"]
     _, rows = first_round(tmp_path, "study=choco_wikitext2", "recipe=choco_sign", *small)
@@ -80,6 +82,7 @@ def test_the_language_model_starts(tmp_path):
     assert rows[-1]["eval/average/perplexity"] < rows[0]["eval/average/perplexity"]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("name", "gamma", "bits"), [("topk", 0.04, 1504), ("randk", 0.01, 1344), ("qsgd", 0.34, 12_064)]
 )
@@ -113,6 +116,7 @@ def plain_ddp(rank, transport, send, model, batches):
     return model.state_dict()
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("real", [False, pytest.param(True, marks=[pytest.mark.data, pytest.mark.slow])])
 def test_all_reduce_is_plain_ddp(tmp_path, real):
     if real:

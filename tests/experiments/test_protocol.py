@@ -48,6 +48,7 @@ def test_the_later_of_epochs_and_rounds_counts():
         assert (found["rounds"], found["epochs"]) == (7, None)
 
 
+@pytest.mark.integration
 def test_epochs_in_a_notebook_are_of_its_own_data():
     x = torch.linspace(-1, 1, 160).view(80, 2)
     data, options = (x, x[:, 0] > 0), {"scheduler": "multistep", "folder": None, "progress": False}
@@ -56,6 +57,7 @@ def test_epochs_in_a_notebook_are_of_its_own_data():
     assert [row["train/lr"] for row in result.rows] == pytest.approx([0.1, 0.1, 0.01, 0.001])
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("options", "rates"),
     [
@@ -116,6 +118,7 @@ def test_without_rounds_a_schedule_stays_at_its_final_rate(scheduler):
     assert rates[4] > 0.02
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("options", ["scheduler=cosine cosine_floor=0.1", "scheduler=multistep algorithm=adpsgd"])
 def test_a_run_that_is_interrupted_in_its_warm_up_resumes_exactly(tmp_path, options):
     words = [*SMALL, "epochs=8", "warmup_epochs=3", "checkpoint_every=2", "evaluate_every=1", *options.split()]
@@ -151,6 +154,7 @@ def test_exempt_parameters_are_a_group_without_weight_decay(kind):
     torch.testing.assert_close(x[0], layout.flatten(plain), rtol=0, atol=1e-13)
 
 
+@pytest.mark.integration
 def test_per_layer_sends_a_scale_for_each_tensor(tmp_path):
     rows = rows_of(tmp_path, "rounds=1", "algorithm=choco", "compressor=sign", "per_layer=true")
     assert rows[-1]["bits"] == 2 * (640 + 32 + 16 + 32)  # two neighbours; 10 biases take two bytes
@@ -165,6 +169,7 @@ def test_reshuffled_workers_share_every_epoch_anew_whoever_else_is_hosted():
     assert torch.equal(batches(torch.tensor([2, 0]), torch.tensor([1, 0])), torch.stack((second[2], first[0])))
 
 
+@pytest.mark.integration
 def test_adpsgd_is_dpsgd_under_the_clock_of_its_launch(tmp_path):
     common = [*SMALL, "rounds=5", "cost=stragglers", "clock.wait=false"]
     named = train.run(make_config([*common, "algorithm=adpsgd"]), tmp_path / "a", keep=1)
@@ -230,6 +235,7 @@ def test_a_worker_without_validation_samples_does_not_count_in_the_workers_own_v
         assert math.isnan(row.each["val_local_accuracy"][1])
 
 
+@pytest.mark.integration
 def test_held_out_sets_and_the_final_average_agree_between_placements(tmp_path):
     options = [
         "n=5",
@@ -245,6 +251,7 @@ def test_held_out_sets_and_the_final_average_agree_between_placements(tmp_path):
     assert here | {"seconds": 0} == pytest.approx(blocks | {"seconds": 0}, abs=1e-10)
 
 
+@pytest.mark.integration
 def test_a_final_average_gives_all_the_average_model_for_one_all_reduce(tmp_path):
     options = ["n=5", "rounds=4", "partition=dirichlet", "evaluate_workers=false"]
     apart, merged = (rows_of(tmp_path / value, *options, f"final_average={value}") for value in ("false", "true"))

@@ -49,6 +49,7 @@ def plain_loop(task, compress):
     return torch.stack([parameters_to_vector(model.parameters()).detach() for model in models])
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("recipe", "compress"), [("choco_sign", sign), pytest.param("choco_topk", top, marks=pytest.mark.slow)]
 )

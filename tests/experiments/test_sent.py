@@ -106,6 +106,7 @@ def _digit(run):
     path.write_bytes(path.read_bytes().replace(b'"bits": 10000000.0', b'"bits": 20000000.0'))
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("kind", BAD)
 def test_a_bad_run_is_named_and_left_out(runs, capsys, kind):
     change, reason = BAD[kind]
@@ -121,6 +122,7 @@ def test_a_bad_run_is_named_and_left_out(runs, capsys, kind):
     assert "2 done, 1 unreadable" in sweep.summarize_sweep(runs)
 
 
+@pytest.mark.integration
 def test_an_unsigned_record_of_old_is_read(runs):
     told = json.loads((runs / "1" / records.RUN).read_text())
     del told["digest"]
@@ -132,6 +134,7 @@ def test_an_unsigned_record_of_old_is_read(runs):
     assert records.read(runs / "1").complete
 
 
+@pytest.mark.integration
 def test_names_and_values_cannot_speak_to_the_terminal_a_browser_or_a_spreadsheet(runs, capsys, monkeypatch):
     monkeypatch.setenv("FUZZ_SECRET", fuzzed.SECRET)
     for nasty in (
@@ -156,6 +159,7 @@ def test_names_and_values_cannot_speak_to_the_terminal_a_browser_or_a_spreadshee
         fuzzed.template(runs)
 
 
+@pytest.mark.integration
 def test_a_long_name_tells_settings_apart_all_the_same(runs, capsys):
     line(b"gossip.DPSGD", b"x" * 300 + b"a")(runs / "0")
     line(b"gossip.DPSGD", b"x" * 300 + b"b")(runs / "1")
@@ -165,6 +169,7 @@ def test_a_long_name_tells_settings_apart_all_the_same(runs, capsys):
     assert len(set(labels)) == 3
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("make", [lambda p, out: p.symlink_to(out), lambda p, out: os.mkfifo(p)])
 def test_the_figure_takes_the_place_of_a_link(runs, tmp_path, capsys, make):
     outside = tmp_path / "outside"
@@ -176,6 +181,7 @@ def test_the_figure_takes_the_place_of_a_link(runs, tmp_path, capsys, make):
     assert not [p for p in runs.iterdir() if p.name.startswith(".compare")]
 
 
+@pytest.mark.integration
 def test_links_to_folders_are_not_followed(runs, tmp_path):
     (tmp_path / "one").mkdir()
     (tmp_path / "one" / "in").symlink_to(runs)
@@ -185,6 +191,7 @@ def test_links_to_folders_are_not_followed(runs, tmp_path):
     assert len(compare.find(runs)[0]) == 3
 
 
+@pytest.mark.integration
 def test_the_summary_of_a_sweep_resolves_and_loads_nothing(runs, tmp_path, monkeypatch):
     monkeypatch.setenv("FUZZ_SECRET", fuzzed.SECRET)
     writing.write_status(runs / "1", {"status": "failed", "reason": "a\n\x1b[2Jb ${oc.env:FUZZ_SECRET}", "planned": 3})
@@ -231,11 +238,13 @@ def test_a_file_is_written_whole_or_not_at_all(tmp_path):
     assert {p.name: p.read_text() for p in tmp_path.iterdir()} == {"a": "before"}
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("trials", [30, pytest.param(400, marks=pytest.mark.slow)])
 def test_random_alterations(trials):
     assert fuzzed.fuzz(trials, seed=1) == []
 
 
+@pytest.mark.integration
 def test_the_command_of_the_alterations(capsys):
     assert command(["folder", "trials=2"]) == 0
     assert capsys.readouterr().out.strip() == "folder: 2 of 2 trials held"

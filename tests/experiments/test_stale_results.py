@@ -95,6 +95,7 @@ def test_a_former_trial_of_a_changed_method_is_repeated_once_with_a_note(options
     assert tune(options, {}, 3.0) == (value, [])
 
 
+@pytest.mark.integration
 def test_a_sweep_follows_a_moved_file_and_is_refused_after_an_edit(here):
     here("-m", *CSV, "hydra.sweep.dir=sweep", "task.path=d.csv", "seed=0")
     first = Path("sweep/0/metrics.jsonl").read_bytes()
@@ -110,6 +111,7 @@ def test_a_sweep_follows_a_moved_file_and_is_refused_after_an_edit(here):
     assert len(records.find(Path("sweep"))) == 2
 
 
+@pytest.mark.integration
 def test_runs_on_an_edited_file_are_never_pooled():
     groups = []
     for seed, period in enumerate([2, 2, 3]):
@@ -122,6 +124,7 @@ def test_runs_on_an_edited_file_are_never_pooled():
     assert any("the content of d.csv differs" in note for note in compare("runs", figure=False).notes)
 
 
+@pytest.mark.integration
 def test_a_former_sweep_is_extended_and_only_a_corrected_method_is_kept_apart(here):
     words = ["-m", *CSV, "task.path=d.csv", *CORRECTED, "objective=samples,workers", "hydra.sweep.dir=sweep"]
     words.remove("objective=samples")
@@ -133,6 +136,7 @@ def test_a_former_sweep_is_extended_and_only_a_corrected_method_is_kept_apart(he
     assert count_runs("sweep", by="algorithm", where={"objective": "samples"}) == [1, 1]
 
 
+@pytest.mark.integration
 def test_a_resumed_run_says_what_has_changed_and_keeps_its_revisions():
     words, said = [*CSV, "task.path=d.csv", *CORRECTED, "checkpoint_every=2"], []
     run(make_config(words), Path("first"))
@@ -146,6 +150,7 @@ def test_a_resumed_run_says_what_has_changed_and_keeps_its_revisions():
     assert "the content of d.csv has changed" in "".join(said)
 
 
+@pytest.mark.integration
 def test_seeds_that_are_added_to_a_sweep_of_0_4_0_repeat_its_stretched_warm_up(here):
     def drop_length(header, status):
         del header["config"]["count_idle"]
@@ -161,6 +166,7 @@ def test_seeds_that_are_added_to_a_sweep_of_0_4_0_repeat_its_stretched_warm_up(h
     assert count_runs("sweep") == [2]
 
 
+@pytest.mark.integration
 def test_a_study_finds_its_points_and_runs_until_their_data_change():
     config = make_config([*CSV, "task.path=d.csv"])
     run(config, Path("runs/own-0123abcd/0"))

@@ -131,6 +131,7 @@ def test_what_cannot_be_tuned_is_said_before_anything_runs(words, said, capsys, 
     assert not (tmp_path / "new").exists()
 
 
+@pytest.mark.integration
 def test_a_sweeper_gets_the_accuracy_of_a_run_that_is_done(tmp_path):
     chosen = make_config([*QUADRATIC, "rounds=3", "evaluate_every=3"])
     job.run(chosen, tmp_path)

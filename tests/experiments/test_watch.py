@@ -39,6 +39,7 @@ def looked(*words, **more):
     return code, said
 
 
+@pytest.mark.integration
 def test_one_look_says_what_became_of_each_job(folder):
     code, (text,) = looked(folder)
     assert code == 0
@@ -49,6 +50,7 @@ def test_one_look_says_what_became_of_each_job(folder):
     assert "best eval/average/loss\n  0.125  seed=1\n" in looked(folder, "metric=eval/average/loss")[1][0]
 
 
+@pytest.mark.integration
 def test_a_terminal_is_looked_at_until_nothing_runs(tmp_path):
     record = begun(tmp_path, 0, 0.25)
 
@@ -65,6 +67,7 @@ def test_a_terminal_is_looked_at_until_nothing_runs(tmp_path):
     assert ["round 10 of 40" in said[0], "round 20 of 40" in said[1], "1 of 1 done" in said[2]] == [True] * 3
 
 
+@pytest.mark.integration
 def test_ctrl_c_ends_the_view_also_amid_a_look(folder, monkeypatch):
     def interrupted(*_):
         raise KeyboardInterrupt
@@ -74,6 +77,7 @@ def test_ctrl_c_ends_the_view_also_amid_a_look(folder, monkeypatch):
     assert looked(folder, terminal=True) == (0, [])
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("line", ["[1]", "5", "null", '"text"', '{"round": "soon"}', "[" * 9999])
 def test_lines_that_are_no_evaluation_are_passed_over(tmp_path, line):
     with begun(tmp_path, 0, 0.25), (tmp_path / records.METRICS).open("a") as file:
@@ -81,6 +85,7 @@ def test_lines_that_are_no_evaluation_are_passed_over(tmp_path, line):
     assert "0.25" in looked(tmp_path)[1][0]
 
 
+@pytest.mark.integration
 def test_of_a_long_record_only_the_end_is_read_and_of_one_that_has_ended_nothing_again(tmp_path, monkeypatch):
     row = {"round": 1, "eval/average/accuracy": 0.5}
     with begun(tmp_path, 0) as record:
@@ -98,6 +103,7 @@ def test_of_a_long_record_only_the_end_is_read_and_of_one_that_has_ended_nothing
     assert len(read) == count
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("words", "said"),
     [
@@ -117,6 +123,7 @@ def test_what_is_wrong_is_one_line(folder, capsys, words, said):
     assert error.count("\n") == 1
 
 
+@pytest.mark.integration
 def test_a_run_before_its_first_evaluation(tmp_path):
     record = begun(tmp_path, 0)
     assert "running\n  round 0 of 40  n=4 algorithm=dpsgd seed=0" in looked(tmp_path, "metric=eval/average/loss")[1][0]

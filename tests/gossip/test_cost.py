@@ -429,6 +429,7 @@ def simulated(folder):
     return [(r["round"], r["simulated"], r.get("idle/mean")) for r in records.read(folder).rows]
 
 
+@pytest.mark.integration
 def test_every_placement_simulates_the_same_seconds_and_a_resumed_run_goes_on(tmp_path):
     run(config(*WAN), tmp_path / "here")
     expected = simulated(tmp_path / "here")
@@ -441,6 +442,7 @@ def test_every_placement_simulates_the_same_seconds_and_a_resumed_run_goes_on(tm
     assert simulated(tmp_path / "rest")[-1] == expected[-1]
 
 
+@pytest.mark.integration
 def test_the_seconds_of_a_run_are_those_of_its_bytes(tmp_path):
     run(config("cost=wan", "rounds=5", "task.d=10"), tmp_path)
     last = records.read(tmp_path).rows[-1]
@@ -453,6 +455,7 @@ def test_the_seconds_of_a_run_are_those_of_its_bytes(tmp_path):
     assert result.rows[0]["simulated"].mean == pytest.approx(last["simulated"])
 
 
+@pytest.mark.integration
 def test_an_all_reduce_and_a_server_by_name(tmp_path):
     model, rounds, n = 80, 3, 4
     for average, seconds in (

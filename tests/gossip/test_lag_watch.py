@@ -236,6 +236,7 @@ def _wrapped(rank, size, store):
     return notices
 
 
+@pytest.mark.integration
 def test_under_wrap_the_first_worker_says_it(tmp_path):
     first, second = values(launch(_wrapped, 2, tmp_path))
     assert not any(second.values())
@@ -250,6 +251,7 @@ COMMAND = f"algorithm=choco compressor=topk topology=ring n=16 rounds={ROUNDS} t
 SHOWN = "warning: Compression leaves 3.weight of shape (10, 128) behind."
 
 
+@pytest.mark.integration
 def test_the_command_shows_it_once_and_keeps_it_in_its_log(tmp_path):
     code, output = script(
         "from experiments.train import cli; cli()", tmp_path, *COMMAND.split(), f"hydra.run.dir={tmp_path}/run"

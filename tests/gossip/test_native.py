@@ -54,6 +54,7 @@ def host(tmp_path, monkeypatch):
     return Host(tmp_path, monkeypatch)
 
 
+@pytest.mark.integration
 def test_a_damaged_library_is_never_loaded(host, monkeypatch):
     assert host.answer() == 42
     (file,) = host.cache.glob("*.so")
@@ -73,6 +74,7 @@ def test_a_damaged_library_is_never_loaded(host, monkeypatch):
     assert len(host.calls) == 6
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     "make", [os.mkdir, os.mkfifo, lambda path: os.symlink(path, path)], ids=["folder", "pipe", "loop"]
 )
@@ -84,6 +86,7 @@ def test_other_things_may_stand_in_the_cache(host, make):
     assert host.answer() == 42
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("script", "expected"),
     [
@@ -111,6 +114,7 @@ def test_a_process_goes_on_and_warns_once_whatever_the_compiler_does(host, caplo
     assert len(list(host.cache.glob("*.so"))) == (expected is not None)
 
 
+@pytest.mark.integration
 def test_a_failure_is_forgotten_with_another_compiler_and_with_time(host, monkeypatch):
     host.use("exit 1")
     assert host.answer() is None
@@ -122,6 +126,7 @@ def test_a_failure_is_forgotten_with_another_compiler_and_with_time(host, monkey
     assert host.answer() == 42
 
 
+@pytest.mark.integration
 def test_a_compiler_that_hangs_is_ended_and_not_tried_for_the_next_library(host, monkeypatch):
     file, popen = host.folder / "child", subprocess.Popen
 
@@ -141,6 +146,7 @@ def test_a_compiler_that_hangs_is_ended_and_not_tried_for_the_next_library(host,
         until(lambda: psutil.Process(int(file.read_text())).status() == psutil.STATUS_ZOMBIE)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("script", "expected", "calls"), [(f'{REAL} "$@"', 42, 1), ("exit 1", None, 2)], ids=["works", "fails"]
 )
@@ -173,6 +179,7 @@ def test_ranks_that_find_nothing_after_the_first_do_not_queue(tmp_path, monkeypa
         assert sorted(results) == [0, 1, 2]
 
 
+@pytest.mark.integration
 def test_a_library_is_loaded_beside_the_cache_if_temporary_files_may_not_run(host, monkeypatch):
     load = native._load
 
@@ -186,6 +193,7 @@ def test_a_library_is_loaded_beside_the_cache_if_temporary_files_may_not_run(hos
     assert len(host.calls) == 1
 
 
+@pytest.mark.integration
 def test_macos_links_no_second_openmp(host, monkeypatch):
     monkeypatch.setattr(sys, "platform", "darwin")
     assert host.answer() == 42

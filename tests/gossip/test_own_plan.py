@@ -252,6 +252,7 @@ def _planned(rank, transport, send):
     return str(found), repr(found.choices[0].algorithm)
 
 
+@pytest.mark.integration
 def test_processes_agree_on_a_plan_whose_choices_wrap_takes():
     first, second = launch.run_processes(_planned, (), 2)
     assert first == second

@@ -56,6 +56,7 @@ def test_processing_is_a_number_of_seconds(value):
         gossip.Cost(processing=value)
 
 
+@pytest.mark.integration
 def test_the_command_adds_the_seconds(tmp_path):
     small = "n=4", "rounds=4", "track=off", "progress=false", "task=quadratic", "cost=compute"
     run(configs.config(*small, "cost.processing=0.5"), tmp_path)

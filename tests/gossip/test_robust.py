@@ -316,6 +316,7 @@ class Constant(attacks.Attack):
         return torch.full_like(super().__call__(seen), float(self.value))
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
 @pytest.mark.parametrize("rule", [*sorted(set(RULES) - {"mean"}), "ClippedGossip"])
 def test_nan_infinite_and_huge_messages_act_like_any_distant_one(rule, dtype):

@@ -476,6 +476,7 @@ def test_an_algorithm_that_chooses_its_own_w_is_refused_by_the_asynchronous_cloc
         )
 
 
+@pytest.mark.integration
 def test_a_simulation_that_is_left_unfinished_ends_silently_with_python():
     code = """
 import torch, gossip, graphs

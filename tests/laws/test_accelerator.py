@@ -47,6 +47,7 @@ def waits_of_later_rounds(rank, size, store, kind):
     return done, counts["waits"]
 
 
+@pytest.mark.integration
 @emulated_only
 def test_a_round_reads_no_number_back(tmp_path):
     assert values(launch_on_accelerator(waits_of_later_rounds, 1, tmp_path)) == [([*range(3, 11)], 0)]

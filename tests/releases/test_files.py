@@ -48,6 +48,7 @@ def test_a_missing_key_gets_the_default_of_the_chosen_file_only():
     assert "ratio" not in upgrade.upgrade_config(stored, {"compressor": "own_file"})["algorithm"]["compressor"]
 
 
+@pytest.mark.integration
 @releases()
 def test_a_sweep_is_extended_and_its_runs_are_compared_as_repetitions(release, tmp_path):
     sweep = shutil.copytree(release / "sweep", tmp_path / "sweep")
@@ -100,6 +101,7 @@ def test_token_files(release):
     assert len(train) > len(val) > 0
 
 
+@pytest.mark.integration
 @releases("tuned")
 def test_a_search_continues_and_its_recipe_is_read(release, tmp_path, monkeypatch):
     (recipe,), (trials,) = (release / "tuned").glob("*.yaml"), (release / "tuned").glob("*.jsonl")

@@ -31,6 +31,7 @@ def assert_as_expected(folder, expected):
         assert metrics == pytest.approx(expected[key], rel=1e-8, abs=1e-12), key
 
 
+@pytest.mark.integration
 @CASES
 @pytest.mark.filterwarnings("ignore:The code has changed since this sweep began")
 def test_a_sweep_is_extended_by_its_own_command_and_repeats_its_setting(name, here, tmp_path):
@@ -44,6 +45,7 @@ def test_a_sweep_is_extended_by_its_own_command_and_repeats_its_setting(name, he
     assert [len(runs) for runs in compare(tmp_path / "sweep").members.values()] == [2] * len(stored)
 
 
+@pytest.mark.integration
 @CASES
 def test_a_run_is_resumed_by_its_own_options_and_once_more(name, here, tmp_path, capsys):
     expected = unpack(name, tmp_path)
@@ -57,6 +59,7 @@ def test_a_run_is_resumed_by_its_own_options_and_once_more(name, here, tmp_path,
     assert "other settings" not in capsys.readouterr().out
 
 
+@pytest.mark.integration
 def test_a_checkpoint_without_its_record_is_resumed_alike(tmp_path):
     expected = unpack("optional_compressor", tmp_path)
     (tmp_path / "alone").mkdir()
@@ -68,6 +71,7 @@ def test_a_checkpoint_without_its_record_is_resumed_alike(tmp_path):
         assert last == pytest.approx(expected["gossip.DiLoCo 1 4"], rel=1e-8)
 
 
+@pytest.mark.integration
 def test_a_run_without_a_compressor_is_not_resumed_with_one(tmp_path):
     words = ["task=quadratic", "n=4", "algorithm=diloco", "track=off", "progress=false"]
     run(make_config([*words, "rounds=1", "checkpoint_every=1"]), tmp_path / "first")
@@ -75,6 +79,7 @@ def test_a_run_without_a_compressor_is_not_resumed_with_one(tmp_path):
         run(make_config([*words, "rounds=2", "compressor=sign"], resume=str(tmp_path / "first")), tmp_path / "second")
 
 
+@pytest.mark.integration
 def test_pooled_statistics_are_read_and_exported_as_such_unless_an_option_overrules_them(here, tmp_path, capsys):
     unpack("batchnorm", tmp_path)
     assert records.read(tmp_path / "sweep" / "0").config["batchnorm"] == "pool"
@@ -108,6 +113,7 @@ def test_only_a_model_that_may_have_batchnorm_is_read_as_pooled(options, read_as
     assert upgrade.upgrade_config(stored)["batchnorm"] == read_as
 
 
+@pytest.mark.integration
 def test_a_refused_extension_changes_nothing_and_the_option_that_an_error_asks_for_is_taken(here, tmp_path):
     """As for a study whose file has changed since."""
 

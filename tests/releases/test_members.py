@@ -36,6 +36,7 @@ for cls, members in defined:
 """
 
 
+@pytest.mark.integration
 def test_no_import_replaces_a_member():
     done = subprocess.run([sys.executable, "-c", COMPARE_MEMBERS], capture_output=True, text=True, timeout=300)
     assert done.stdout.splitlines() == ["replaced: Timeline report"], done.stderr

@@ -395,6 +395,7 @@ def largest_norm(algorithm, **options):
     return max(NORMS)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("accumulate", [1, 2])
 def test_the_command_clips_as_in_0_3_0(here, accumulate):
     with pytest.warns(DeprecationWarning, match="Private gets per-example clipping"):
@@ -402,6 +403,7 @@ def test_the_command_clips_as_in_0_3_0(here, accumulate):
     assert largest_norm(Public(), accumulate=accumulate) > 0.1
 
 
+@pytest.mark.integration
 def test_no_entry_point_trains_it_unclipped_in_silence(here):
     for run in (train, freeze_in_loop, partial(largest_norm, batch=16)):
         with pytest.warns(UserWarning, match="Private has batch=32 and clip=0.01, but nothing here clips"):

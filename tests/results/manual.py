@@ -1,7 +1,7 @@
 """The simulated results of the README and the manual, each with the code that computes it anew.
 
 The scores that studies store have rows too, because their commands print them beside new results.
-`make test` reruns the quick rows, and `make verify` all. A row that needs a data set skips without it.
+`make test-integration` reruns the quick rows, and `make verify` all. A row that needs a data set skips without it.
 """
 
 import math

@@ -16,6 +16,7 @@ def marked(row):
     return pytest.param(row, marks=marks, id=f"{row.page}: {row.section}: {row.label}")
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("row", [marked(row) for row in manual.ROWS])
 def test_a_row_is_what_the_code_gives(row, tmp_path, monkeypatch):
     if row.data:

@@ -1,6 +1,6 @@
 """The option --no-processes of `make test-quick`: a test is skipped at the moment when it would start a process.
 
-So no test needs a mark for it, and no process is ever started. `make test` runs the skipped tests.
+So no test needs a mark for it, and no process is ever started. `make test` and `make test-integration` run the skipped tests.
 """
 
 import multiprocessing.process

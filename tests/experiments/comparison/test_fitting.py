@@ -7,6 +7,8 @@ import pytest
 from experiments.compare import compare
 from tests.experiments.comparison.test_columns import ACCURACY, write_cell, write_skews
 
+pytestmark = pytest.mark.integration
+
 LONG = "a method whose name is so long that it does not fit into one line of a column of a paper"
 
 

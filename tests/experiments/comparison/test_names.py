@@ -26,6 +26,7 @@ def skews(tmp_path_factory):
     return write_skews(tmp_path_factory.mktemp("skews"))
 
 
+@pytest.mark.integration
 def test_names_rename_and_order_rows_columns_and_metrics(skews):
     names = {"eval/mean/accuracy": "Workers", **NAMES, "partition.alpha=1e-2": "extreme", 0.1: "high"}
     result = compare(
@@ -41,6 +42,7 @@ def test_names_rename_and_order_rows_columns_and_metrics(skews):
     assert not any(note.startswith("names=") for note in result.notes)
 
 
+@pytest.mark.integration
 def test_a_plain_table_has_the_names_in_every_format(skews):
     result = compare(skews, by="algorithm,partition.alpha", names=NAMES, baseline="D-PSGD α = 1")
     assert [row["label"] for row in result.rows[2:4]] == ["D² α = 0.01", "Gradient tracking α = 1"]
@@ -52,6 +54,7 @@ def test_a_plain_table_has_the_names_in_every_format(skews):
     assert result.figure.axes[0].lines[-1].get_color() == "#0072B2"  # D-PSGD keeps its colour
 
 
+@pytest.mark.integration
 def test_a_name_that_applies_to_nothing_gets_a_note_and_equal_names_are_refused(skews):
     note = compare(skews, columns="partition.alpha", names={"dspgd": "D-PSGD"}, figure=False).notes[-1]
     assert note.startswith("names= lists dspgd, which the table does not have. It has algorithm, partition.alpha")
@@ -72,6 +75,7 @@ def test_the_text_of_the_option(text, names):
     assert read_names(text) == names
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("arguments", "words"),
     [
@@ -90,6 +94,7 @@ def test_bad_options_are_one_line(skews, capsys, arguments, words):
     assert words in capsys.readouterr().err
 
 
+@pytest.mark.integration
 def test_a_name_stays_text(skews):
     names = {"dpsgd": f"={ODD}", "partition.alpha": ODD, ACCURACY: ODD, "algorithm": ODD}
     for columns in (None, "partition.alpha"):
@@ -101,6 +106,7 @@ def test_a_name_stays_text(skews):
         assert r"\$x_1\$" in result.figure.legends[0].texts[0].get_text()
 
 
+@pytest.mark.integration
 def test_percent_converts_accuracies_and_nothing_else(skews):
     options = {"y": [ACCURACY, "eval/average/loss"], "target": 0.4, "baseline": "dpsgd", "columns": "partition.alpha"}
     plain, result = compare(skews, **options, figure=False), compare(skews, **options, percent=True)
@@ -119,6 +125,7 @@ def test_percent_converts_accuracies_and_nothing_else(skews):
     assert float(line[f"{ACCURACY} (%)"]) == pytest.approx(96)
 
 
+@pytest.mark.integration
 def test_an_accuracy_that_is_in_percent_already_stays(tmp_path):
     write(tmp_path, setting(), gain=90)
     result = compare(tmp_path, percent=True, figure=False)
@@ -126,6 +133,7 @@ def test_an_accuracy_that_is_in_percent_already_stays(tmp_path):
     assert result.notes[0].startswith("percent=true changes nothing")
 
 
+@pytest.mark.integration
 def test_the_page_has_the_headings_of_the_text_table(skews):
     assert "<button>accuracy of the averaged model</button>" in page(compare(skews, figure=False))
 

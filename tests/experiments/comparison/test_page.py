@@ -38,6 +38,7 @@ def made(tmp_path_factory) -> str:
     return page(compare(root, by="algorithm.name"), f"compare {EVIL}")
 
 
+@pytest.mark.integration
 def test_what_a_record_says_is_text(made):
     assert "<img src=x" not in made
     assert "alert(1)</script>" not in made
@@ -46,6 +47,7 @@ def test_what_a_record_says_is_text(made):
     assert "gossip-sgd train algorithm.name=DPSGD seed=0" in made
 
 
+@pytest.mark.integration
 def test_only_the_page_s_own_scripts_are_allowed(made):
     (policy,) = re.findall(r'Content-Security-Policy" content="([^"]*)"', made)
     scripts = re.findall(r"<script>(.*?)</script>", made, re.DOTALL)
@@ -82,6 +84,7 @@ def test_a_browser_draws_the_curves_with_their_names_as_text(made, tmp_path):
     assert "&lt;b&gt;bold&lt;/b&gt;</text>" in drawn
 
 
+@pytest.mark.integration
 def test_the_curves_are_those_of_the_table_and_of_the_workers(made):
     (text,) = re.findall(r'<script type="application/json" id="data">(.*?)</script>', made)
     data = json.loads(text)
@@ -97,6 +100,7 @@ def test_the_graph_of_rounds_that_differ_has_the_speed_of_their_product():
     assert numbers["neighbours"] == "2–3"
 
 
+@pytest.mark.integration
 def test_a_partition_is_drawn_and_what_is_none_is_left_out(made):
     assert made.count('<figure class="split">') == 1
     for counts in ([[1]], [[1, -1]], [[0, 0]], [], [[1, 2], [3]], [["a", 1]], None, [[10**30, 1]]):
@@ -104,6 +108,7 @@ def test_a_partition_is_drawn_and_what_is_none_is_left_out(made):
             picture.from_record({"classes": [0, 1], "counts": counts})
 
 
+@pytest.mark.integration
 def test_weights_that_are_none_are_left_out(made):
     assert made.count("<figure>") == 1
     for entries in ([[0, 5, 1.0]], [[0, 0]], "x", [[0, 0, float("nan")]], [["a", 0, 1]]):
@@ -111,6 +116,7 @@ def test_weights_that_are_none_are_left_out(made):
             graph.read_weights({"n": 2, "entries": entries})
 
 
+@pytest.mark.integration
 def test_the_page_begins_with_the_axes_that_were_asked_for(tmp_path):
     with writing.Writer(tmp_path, writing.make_header({"n": 2, "seed": 0, "algorithm": "a"})) as record:
         record.log({"round": 0, "megabytes": 0.0, "consensus/distance": 1.0})

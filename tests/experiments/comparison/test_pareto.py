@@ -23,6 +23,7 @@ def sweep(tmp_path):
     return tmp_path
 
 
+@pytest.mark.integration
 def test_only_rows_that_no_other_beats_are_marked(sweep):
     result = compare(sweep, x="megabytes,round", by="algorithm", figure=False)
     assert {cost: sorted(labels) for cost, labels in result.pareto.items()} == {"megabytes": ["AllReduce", "Choco"]}
@@ -35,12 +36,14 @@ def test_only_rows_that_no_other_beats_are_marked(sweep):
     assert page(result).count("*</td>") == 2
 
 
+@pytest.mark.integration
 def test_a_lower_loss_is_better(sweep):
     assert sorted(compare(sweep, x="bits", y="eval/average/loss", figure=False).pareto["bits"])[0].startswith(
         "AllReduce"
     )
 
 
+@pytest.mark.integration
 def test_equal_costs_and_equal_budgets_get_no_marks(sweep):
     for options in ({}, {"x": "megabytes", "at": ("megabytes", 5.0)}):
         assert "*" not in compare(sweep, by="algorithm", figure=False, **options).table()

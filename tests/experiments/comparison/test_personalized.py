@@ -34,6 +34,7 @@ def write_sweep(folder, local=True, **header):
     return folder
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("header", [{}, {"personalized": True}])
 def test_the_default_is_the_metric_on_the_workers_own_tests(tmp_path, header):
     result = compare(write_sweep(tmp_path, **header), x="bits")
@@ -45,6 +46,7 @@ def test_the_default_is_the_metric_on_the_workers_own_tests(tmp_path, header):
     assert result.rows[0][AVERAGE].mean == pytest.approx(0.902)  # as programs read it
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("y", [AVERAGE, "eval/accuracy"])
 @pytest.mark.parametrize("more", [{}, {"at": ("round", 2)}, {"plot": "pareto"}])
 def test_the_averaged_model_is_shown_on_request_and_judges_nothing(tmp_path, y, more):
@@ -58,12 +60,14 @@ def test_the_averaged_model_is_shown_on_request_and_judges_nothing(tmp_path, y, 
     assert all(LOCAL in note for note in claims)
 
 
+@pytest.mark.integration
 def test_without_own_tests_the_workers_models_count_and_a_note_names_the_option(tmp_path):
     result = compare(write_sweep(tmp_path, local=False), figure=False)
     assert list(result.rows[0])[2] == "eval/mean/accuracy"
     assert any("worker_tests=0.2" in note for note in result.notes)
 
 
+@pytest.mark.integration
 def test_runs_that_are_not_selected_change_nothing(tmp_path):
     result = compare(write_sweep(tmp_path), where={"algorithm": "DPSGD"}, figure=False)
     assert list(result.rows[0])[2] == AVERAGE
@@ -91,6 +95,7 @@ class Alone(gossip.DPSGD):
     personalizes = True
 
 
+@pytest.mark.integration
 def test_a_sweeper_and_the_progress_rank_a_users_class_by_the_workers_own_validation(tmp_path):
     train.run(make_config([*SMALL, f"algorithm={__file__}:Alone", "validation=0.1", "worker_tests=0.2"]), tmp_path)
     run, key = records.read(tmp_path), "eval/mean/val_local_accuracy"

@@ -14,6 +14,7 @@ QUIET = ["track=off", "progress=false"]
 SMALL = "task=quadratic n=4"
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("begun", "given"),
     [

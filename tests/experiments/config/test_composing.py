@@ -48,6 +48,7 @@ def test_values_need_no_composing(loaders, monkeypatch):
         ours.load_sweep_config(master, ["algorithm=sgp", "sed=1"])
 
 
+@pytest.mark.integration
 def test_the_words_of_the_command_are_read_without_torch():
     program = "import sys, experiments.train; sys.exit('torch' in sys.modules)"
     assert subprocess.run([sys.executable, "-c", program], timeout=PATIENCE).returncode == 0

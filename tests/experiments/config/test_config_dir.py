@@ -48,6 +48,7 @@ def test_a_missing_folder_is_named(flag, capsys):
     assert "names no folder" in said
 
 
+@pytest.mark.integration
 def test_what_tune_finds_runs_without_the_flag(monkeypatch):
     words = ["over={optimizer.lr: [0.1, 0.2]}", "algorithm=mine,dpsgd", *SMALL, "rounds=3", "jobs=1", "out=tuned"]
     assert tune.main(["--config-dir", FOLDER, *words]) == 0
@@ -75,6 +76,7 @@ def test_a_plan_keeps_the_folder():
     assert make_config(planned)["task"]["_target_"] == make_config(["task=digits"])["task"]["_target_"]
 
 
+@pytest.mark.integration
 def test_data_and_export_find_the_task(monkeypatch):
     task = ["--config-dir", FOLDER, "task=mine", "n=2"]
     run_train(monkeypatch, *task, "rounds=1", "checkpoint_every=1", "track=off", "progress=false", "hydra.run.dir=r")

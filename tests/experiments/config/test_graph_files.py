@@ -44,6 +44,7 @@ def test_weights_given_mixes_by_the_file_and_the_default_warns():
     assert build(make_config(words("W.npy", "weights=metropolis"))).schedule.digest == default.digest
 
 
+@pytest.mark.integration
 def test_a_run_on_given_weights_is_the_run_on_the_matrix():
     x = torch.arange(160.0).view(40, 4).sin()
     data, options = (x, x[:, 0] > 0), {"n": 4, "rounds": 5, "partition": "iid", "folder": None, "progress": False}

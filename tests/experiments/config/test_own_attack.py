@@ -9,6 +9,8 @@ import experiments
 from experiments.record import records
 from tests.support.command import here  # noqa: F401
 
+pytestmark = pytest.mark.integration
+
 SOURCE = """from dataclasses import dataclass
 import gossip
 

@@ -86,6 +86,7 @@ def test_libraries_have_no_version_and_a_loaded_module_keeps_its_own():
     assert make_config(["algorithm._target_=leaky.Leaky"])["code"] == before
 
 
+@pytest.mark.integration
 def test_a_sweep_is_not_continued_with_other_code_unless_its_version_is_given(here, tmp_path):
     def sweep(folder, *words):
         here("-m", "--config-dir", "conf", *SMALL, "algorithm=leaky", f"hydra.sweep.dir={folder}", *words)
@@ -115,6 +116,7 @@ def test_a_search_repeats_its_trials_after_an_edit():
     assert search(3.0) == [3.0]
 
 
+@pytest.mark.integration
 def test_a_class_of_a_notebook_has_the_version_of_its_methods(monkeypatch):
     def version(leak, rest=""):
         cell = {"__name__": "__main__", "gossip": gossip}

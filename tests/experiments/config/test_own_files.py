@@ -107,6 +107,7 @@ def test_an_edit_makes_another_config_and_leaves_the_former_alone():
     assert [hasattr(build(each).algorithm, "edited") for each in (before, after)] == [False, True]
 
 
+@pytest.mark.integration
 def test_a_sweep_against_a_baseline_records_the_source(tmp_path):
     swept = "algorithm=mine.py:Mine,choco", "++algorithm.boost=0.5"
     command(tmp_path, "-m", *SMALL, *swept, *ALL[1:], "hydra.sweep.dir=sweep")
@@ -129,6 +130,7 @@ OWN = (
 )
 
 
+@pytest.mark.integration
 def test_a_schedule_and_an_optimizer_run_and_resume_like_those_of_the_library(tmp_path):
     same = "schedule=matchings", "optimizer=momentum", "optimizer.lr=0.1", "optimizer.momentum=0.5", *OWN[3:]
     expected = run(make_config([*SMALL, *same]), tmp_path / "library", keep=1)[-1]

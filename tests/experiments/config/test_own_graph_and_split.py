@@ -76,6 +76,7 @@ def test_an_argument_of_that_name_keeps_its_default_and_a_given_value():
     assert hub(built("topology=mine.py:optional", "topology.histograms=from_task", ALL[2], "seed=2")) == 2
 
 
+@pytest.mark.integration
 def test_a_notebook_counts_its_own_samples_even_if_iid_reads_no_labels():
     class Samples(torch.utils.data.Dataset):
         def __len__(self):
@@ -106,6 +107,7 @@ def test_mistakes_are_named(options, error):
         built(*options.split())
 
 
+@pytest.mark.integration
 def test_a_resumed_run_equals_the_whole_one_and_needs_the_same_source(tmp_path):
     whole = run(make_config([*SMALL, *ALL]), tmp_path / "whole", keep=1)[-1]
     run(make_config([*SMALL, *ALL, "rounds=2", "checkpoint_every=2"]), tmp_path / "half")

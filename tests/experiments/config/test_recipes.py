@@ -11,6 +11,8 @@ from experiments.record import records
 from experiments.train import CONF, cli
 from tests.support import slow_unless
 
+pytestmark = pytest.mark.integration
+
 RECIPES = sorted(path.stem for path in CONF.glob("recipe/*.yaml"))
 
 

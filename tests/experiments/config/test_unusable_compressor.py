@@ -48,6 +48,7 @@ def test_other_mistakes_are_still_refused(options, error):
         build(make_config(["task=quadratic", "n=4", "algorithm=noloco", "compressor=topk", *options.split()]))
 
 
+@pytest.mark.integration
 def test_a_sweep_says_it_once_for_each_algorithm(here, capsys):
     small = (
         "task=quadratic",

@@ -47,6 +47,7 @@ def pretrain(folder, model):
     return chosen, train.run(chosen, folder, keep=1)[-1]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("name", MODELS)
 def test_the_folder_has_the_logits_of_the_average_and_its_tokenizer(corpus, tmp_path, monkeypatch, name):
     monkeypatch.chdir(corpus)
@@ -64,6 +65,7 @@ def test_the_folder_has_the_logits_of_the_average_and_its_tokenizer(corpus, tmp_
     assert loaded.generate(prompt, max_new_tokens=1)[0, -1] == logits(average(prompt))[0, -1].argmax()
 
 
+@pytest.mark.integration
 def test_a_model_without_a_counterpart_is_refused(corpus, tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(corpus)
     pretrain(tmp_path / "run", "task/model=lstm task.model.width=4")
@@ -81,6 +83,7 @@ def exported(run, out, *words):
     return export.main([str(run), "format=transformers", f"out={out}", *words])
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("name", ["gpt", "llama", "pretrained"])
 def test_the_folder_of_a_run_is_enough_and_options_only_change_its_own(corpus, tmp_path, monkeypatch, capsys, name):
     monkeypatch.chdir(corpus)
@@ -97,6 +100,7 @@ def test_the_folder_of_a_run_is_enough_and_options_only_change_its_own(corpus, t
         assert "task.model.heads=2" in capsys.readouterr().err
 
 
+@pytest.mark.integration
 def test_a_second_export_leaves_nothing_of_the_first_and_destroys_nothing_else(corpus, tmp_path, monkeypatch):
     monkeypatch.chdir(corpus)
     pretrain(tmp_path / "run", MODELS["gpt"])
@@ -126,6 +130,7 @@ def test_a_second_export_leaves_nothing_of_the_first_and_destroys_nothing_else(c
     assert (out / "model.safetensors").read_bytes() == before
 
 
+@pytest.mark.integration
 def test_a_pretrained_model_keeps_its_stop_tokens(corpus, tmp_path, monkeypatch):
     monkeypatch.chdir(corpus)
     small = transformers.GPT2Config(vocab_size=6, n_layer=1, n_embd=8, n_head=2, bos_token_id=0, eos_token_id=[5, 4])

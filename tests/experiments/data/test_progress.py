@@ -59,6 +59,7 @@ def run(tmp_path):
     return run
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("both", "changes"),
     [
@@ -78,6 +79,7 @@ def test_the_second_half_of_an_epoch_has_the_other_samples(run, drawn, both, cha
     assert sorted(drawn) == list(range(0, 512, 4))
 
 
+@pytest.mark.integration
 def test_a_chain_of_resumes_keeps_its_place(run, drawn):
     run("tokens=128")
     run("batch=4 tokens=192")
@@ -87,6 +89,7 @@ def test_a_chain_of_resumes_keeps_its_place(run, drawn):
     assert sorted(drawn[:128]) == sorted(drawn[128:]) == list(range(0, 512, 4))
 
 
+@pytest.mark.integration
 def test_workers_of_the_asynchronous_clock_go_on_in_their_own_orders(run, drawn):
     clock = "clock=asynchronous cost=stragglers"
     run(f"{clock} batch=2 tokens=64")
@@ -103,6 +106,7 @@ def test_real_workers_under_the_live_clock_end_at_the_asked_tokens(run):
     assert 512 <= run(f"{live} batch=8 tokens=512")["tokens"] < 512 + 64  # the tokens of one round
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("missing", [(), ("tokens",), ("worked", "run")])
 def test_the_checkpoints_of_releases_need_no_further_fields(run, drawn, tmp_path, missing):
     run("tokens=256")
@@ -116,6 +120,7 @@ def test_the_checkpoints_of_releases_need_no_further_fields(run, drawn, tmp_path
     assert sorted(drawn) == list(range(0, 512, 4))
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("kind", ["tensors", "reshuffled", "stream"])
 @pytest.mark.parametrize("changes", [{"batch": 6}, {"n": 3, "batch": 4, "resume_average": True}])
 def test_own_data_in_python(drawn, tmp_path, kind, changes):

@@ -167,6 +167,7 @@ def test_what_cannot_work_is_refused(tmp_path, options, message):
         Tokens(numbered(tmp_path, a=50), 1, **{"model": bigram, "context": 4} | options)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("clock", "launch"),
     [
@@ -198,6 +199,7 @@ def test_the_live_clock(tmp_path, small):
     assert last["eval/average/loss"] < first["eval/average/loss"]
 
 
+@pytest.mark.integration
 def test_tune_compare_and_data(tmp_path, small, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     assert tune.main([*small, "tokens=240", "validation=0.1", "over={optimizer.lr:[0.01,0.03]}", "jobs=1"]) == 0
@@ -230,6 +232,7 @@ def test_lengths_in_tokens(small):
             make_config([word])
 
 
+@pytest.mark.integration
 def test_accumulated_batches_count_as_the_large_one(tmp_path, small):
     words = [*small, "tokens=192", "warmup_tokens=96", "label_smoothing=0.1", "validation=0.1"]
     accumulated, rows = run(tmp_path / "accumulated", *words, "accumulate=2")
@@ -237,6 +240,7 @@ def test_accumulated_batches_count_as_the_large_one(tmp_path, small):
     torch.testing.assert_close(accumulated, run(tmp_path / "large", *words, "batch=4")[0], rtol=0, atol=1e-7)
 
 
+@pytest.mark.integration
 def test_the_other_language_models_count_tokens(tmp_path):
     (tmp_path / "text.txt").write_text("to be or not to be " * 50)
     words = [
@@ -253,6 +257,7 @@ def test_the_other_language_models_count_tokens(tmp_path):
     assert tokens_per_step(next_token(texts, texts, 7, {}, "", n=2, model=bigram, context=3, batch=4)) == 24
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("launch", ["here", pytest.param("workers", marks=pytest.mark.slow)])
 def test_a_llama_learns_and_its_export_loads_in_transformers(tmp_path, small, launch):
     transformers = pytest.importorskip("transformers")
@@ -295,6 +300,7 @@ def test_tiny_llm_has_the_size_the_rates_and_the_tokens_of_the_protocol(c4):
         assert local.lr == pytest.approx(0.0056 * (share / 0.05 if share < 0.05 else cosine), rel=3e-3)
 
 
+@pytest.mark.integration
 def test_tiny_llm_starts_and_clips_then_mixes_then_steps(tmp_path, c4):
     words = [*c4, "task.vocabulary=16", "task.model.layers=1", "task.model.width=10", "task.context=4", "clip=0.1"]
     assert run(tmp_path / "bf16", *words, "rounds=1", "task.test_samples=2")[1][-1]["tokens"] == 8 * 16 * 4

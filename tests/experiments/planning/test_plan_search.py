@@ -146,7 +146,7 @@ def _timed(rank, transport, send):
 
 @pytest.mark.slow
 def test_all_processes_time_the_rounds_that_the_first_one_names():
-    found, other = launch.run_processes(_timed, (), 2, timeout=60)
+    found, other = launch.run_processes(_timed, (), 2)
     assert found == other
     assert [len(turns) for turns in found] == [2, 2, 2]
     assert min(map(min, found)) > 0

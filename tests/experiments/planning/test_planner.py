@@ -163,6 +163,7 @@ def planned():
     return plan(QUADRATIC, WAN, Target(0.05, "eval/average/distance"), local_steps=(1, 4), seeds=1)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("part", [slow_unless(part == 0, part) for part in range(12)])
 def test_the_first_is_what_trying_everything_finds(planned, part):
     """Without bounds and limits, every candidate at every number of local steps; a twelfth of them in each case."""

@@ -69,6 +69,7 @@ def read_claims(text):
     return best, read_names(r" is ahead of (.*)\."), read_names(r"cannot rank .* against (.*):")
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("planner", [plan_by_law, plan_by_pilots])
 @pytest.mark.parametrize("scenario", [slow_unless(name in QUICK, name) for name in STORED])
 def test_the_benchmark_refutes_no_order_that_a_planner_claims(scenario, planner):

@@ -37,6 +37,7 @@ def contents(folder: Path) -> dict[str, bytes]:
     return {str(p.relative_to(folder)): p.read_bytes() for p in sorted(folder.rglob("*")) if p.is_file()}
 
 
+@pytest.mark.integration
 def test_the_holder_is_named_and_a_broken_lock_is_taken_over(holder, tmp_path, capsys):
     with pytest.raises(lock.Locked, match=f"is in use by process {holder.pid} on {socket.gethostname()}"):
         writing.Writer(tmp_path / "a", {})
@@ -54,6 +55,7 @@ def test_the_lock_is_free_for_its_process_and_gone_afterwards(tmp_path):
     assert not (tmp_path / lock.LOCK).exists()
 
 
+@pytest.mark.integration
 def test_a_run_and_a_sweep_in_a_folder_in_use_write_nothing(holder, here, tmp_path):  # noqa: F811
     before = contents(tmp_path / "a")
     for words in (["hydra.run.dir=a"], ["resume=a", "hydra.run.dir=a"], ["-m", "hydra.sweep.dir=a", "seed=0,1"]):
@@ -63,6 +65,7 @@ def test_a_run_and_a_sweep_in_a_folder_in_use_write_nothing(holder, here, tmp_pa
     assert not (tmp_path / "runs").exists()
 
 
+@pytest.mark.integration
 def test_a_refused_run_leaves_everything_of_a_finished_one(here, tmp_path):  # noqa: F811
     here(*SMALL, "progress=false", "seed=1", "hydra.run.dir=runs/day/same")
     (tmp_path / "runs" / "latest").unlink()
@@ -83,6 +86,7 @@ def test_a_refused_run_leaves_everything_of_a_finished_one(here, tmp_path):  # n
     assert contents(tmp_path / "runs") == before
 
 
+@pytest.mark.integration
 def test_no_files_of_hydra_where_they_are_not_wanted(here, tmp_path):  # noqa: F811
     here("-m", *SMALL, "progress=false", "hydra.output_subdir=null", "hydra.sweep.dir=s", "seed=0,1")
     assert not list(tmp_path.rglob(".hydra"))
@@ -111,6 +115,7 @@ def test_a_folder_that_vanishes_ends_the_run(tmp_path):
     assert contents(tmp_path / "a") == theirs
 
 
+@pytest.mark.integration
 def test_a_run_whose_folder_vanishes_is_one_line(here, tmp_path, monkeypatch, capsys):  # noqa: F811
     def vanishes(config, setup, emit, **options):
         emit({"round": 0, "consensus/distance": 0.0})
@@ -127,6 +132,7 @@ def test_a_run_whose_folder_vanishes_is_one_line(here, tmp_path, monkeypatch, ca
     assert "was moved or removed during the run" in error
 
 
+@pytest.mark.integration
 def test_a_full_disk_is_one_line_and_on_record(here, tmp_path, monkeypatch, capsys):  # noqa: F811
     def full(*_):
         raise OSError(errno.ENOSPC, "No space left on device")
@@ -154,6 +160,7 @@ def test_a_place_that_cannot_be_written_is_one_line(here, tmp_path, words):  # n
         here(*SMALL, *words)
 
 
+@pytest.mark.integration
 def test_a_run_that_diverges_exits_with_3_and_a_sweep_goes_on(here, tmp_path, capsys):  # noqa: F811
     with pytest.raises(SystemExit) as caught:
         here(*SMALL, "rounds=500", "optimizer.lr=1e3", "progress=false", "hydra.run.dir=a")

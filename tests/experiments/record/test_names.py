@@ -100,6 +100,7 @@ def test_a_method_is_said_to_use_no_graph_exactly_if_the_graph_changes_nothing()
         assert uses_graph({"algorithm": describe_object(method)}) != same, method
 
 
+@pytest.mark.integration
 def test_labels_name_the_graph_that_ran(tmp_path):
     for topology in ("topology=ring", "topology=path"):
         for other in ("algorithm=dpsgd", "algorithm=allreduce", "schedule=one_peer_exponential"):
@@ -114,6 +115,7 @@ def test_labels_name_the_graph_that_ran(tmp_path):
     assert not any("left out" in note for note in result.notes)
 
 
+@pytest.mark.integration
 def test_labels_name_a_schedule_on_a_topology_and_no_unused_compressor(tmp_path):
     for words in ("schedule=static", "schedule=matchings", "schedule=one_peer_exponential"):
         write(tmp_path / "a", words)
@@ -126,12 +128,14 @@ def test_labels_name_a_schedule_on_a_topology_and_no_unused_compressor(tmp_path)
     assert labels(tmp_path / "b", by="compressor") == ["identity", "sign", "topk"]
 
 
+@pytest.mark.integration
 def test_an_unused_topology_still_counts_where_faults_or_costs_depend_on_it(tmp_path):
     for topology in ("topology=ring", "topology=path"):
         write(tmp_path, topology, "algorithm=allreduce", "faults=kill")
     assert len(labels(tmp_path)) == 2
 
 
+@pytest.mark.integration
 def test_a_record_has_gamma_gap_and_the_users_commit(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     git = ["git", "-c", "user.name=a", "-c", "user.email=a@example.org", "-c", "commit.gpgsign=false"]
@@ -157,6 +161,7 @@ def test_a_record_has_gamma_gap_and_the_users_commit(tmp_path, monkeypatch):
         }
 
 
+@pytest.mark.integration
 def test_a_record_of_a_later_format_is_refused(tmp_path):
     writing.Writer(tmp_path, writing.make_header({}) | {"format": records.FORMAT + 1}).finish()
     with pytest.raises(ValueError, match=f"This version reads formats up to {records.FORMAT}. Update"):

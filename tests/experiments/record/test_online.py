@@ -16,6 +16,8 @@ from experiments.jobs import job
 from experiments.record import names, records, tracking
 from tests.support.wandb_server import ENTITY, PROJECT, Server
 
+pytestmark = pytest.mark.integration
+
 SMALL = ["task=quadratic", "n=4", "rounds=4", "evaluate_every=2", "progress=false", "track=online"]
 
 

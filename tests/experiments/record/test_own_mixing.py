@@ -65,6 +65,7 @@ def sweep(folder, *options):
     return compare(folder, by="algorithm,topology", figure=False)
 
 
+@pytest.mark.integration
 def test_the_unused_graph_is_in_no_label_and_has_no_gap(tmp_path):
     (row,) = sweep(tmp_path).rows
     assert not {"ring", "complete"} & set(row["label"].split())
@@ -73,6 +74,7 @@ def test_the_unused_graph_is_in_no_label_and_has_no_gap(tmp_path):
     assert tracking._make_wandb_config(run.config, run.header)["graph"] is None
 
 
+@pytest.mark.integration
 def test_compare_notices_a_wrong_prediction(tmp_path, monkeypatch):
     monkeypatch.setattr(own_mixing, "ROUNDS", 2)
     result = sweep(tmp_path, "algorithm.graph_from=4")

@@ -63,6 +63,7 @@ def test_the_counted_uses_bound_those_that_are_drawn(kind, ranges):
         assert begin != (0, 0) or bound <= uses + 2
 
 
+@pytest.mark.integration
 def test_a_run_records_the_epsilon_of_its_worst_worker_also_when_resumed(tmp_path):
     def last(name, *options):
         train.run(config(*PRIVATE, "partition=iid", "checkpoint_every=12", *options), tmp_path / name)
@@ -85,12 +86,14 @@ def test_the_accountant_agrees_with_the_closed_form_for_any_noise(sigma, count):
     )
 
 
+@pytest.mark.integration
 def test_the_accountant_does_not_configure_logging(tmp_path):
     program = "import logging; from experiments.record import privacy; privacy.compute_epsilon(1, 1)\n"
     exitcode, printed = script(program + "assert (logging.root.handlers, logging.root.level) == ([], 30)", tmp_path)
     assert exitcode == 0, printed
 
 
+@pytest.mark.integration
 def test_the_secret_does_not_reach_wandb(here, tmp_path):  # noqa: F811
     here(*PRIVATE, "rounds=1", "algorithm.secret=918273645", "track=offline")
     (run,) = tmp_path.rglob("*.wandb")
@@ -115,6 +118,7 @@ def test_an_algorithm_that_adds_noise_has_its_secret_masked_whatever_its_name(tm
     assert (secret, type(secret)) == (recorded, type(recorded))
 
 
+@pytest.mark.integration
 def test_running_statistics_have_no_privacy():
     data = torch.rand(16, 2), torch.arange(16) % 2
     model = torch.nn.Sequential(torch.nn.BatchNorm1d(2), torch.nn.Linear(2, 2))
@@ -123,6 +127,7 @@ def test_running_statistics_have_no_privacy():
     assert (result.status, result["privacy/epsilon"]) == ("done", math.inf)
 
 
+@pytest.mark.integration
 def test_a_sweep_records_how_it_read_its_files_but_not_the_secret(here, tmp_path, capsys):  # noqa: F811
     (tmp_path / "t.csv").write_text("x;y\n" + "".join(f"{k % 7},5;{k % 2}\n" for k in range(40)))
     (tmp_path / "g.txt").write_text("1 2\n2 3\n3 4\n")

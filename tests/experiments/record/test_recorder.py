@@ -31,6 +31,7 @@ def _loops(rank, size, store, folder):
     gossip.disconnect()
 
 
+@pytest.mark.integration
 def test_a_loop_is_recorded_resumed_and_compared(tmp_path, capsys):
     values(launch(_loops, 3, tmp_path, tmp_path))
     run = records.read(tmp_path / "runs" / "a")
@@ -44,6 +45,7 @@ def test_a_loop_is_recorded_resumed_and_compared(tmp_path, capsys):
     assert all(word in table for word in ("DPSGD", "SGP", "144", "81"))
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("end", "status"), [("pass", "done"), ("sys.last_value = ValueError()", "failed")])
 def test_the_end_of_the_script_ends_the_record(tmp_path, end, status):
     code = f"""import sys, torch, experiments, gossip, graphs

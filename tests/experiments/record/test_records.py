@@ -19,6 +19,7 @@ def rows_of(folder: Path) -> list[int]:
     return [row["round"] for row in records.read(folder).rows]
 
 
+@pytest.mark.integration
 def test_header_rows_and_status_come_back(tmp_path):
     config = {"n": 4, "seed": 3, "task": {"split_seed": 0}, "clip": math.inf, "gamma": None}
     with writing.Writer(tmp_path, writing.make_header(config, graphs.ring(4), note="x"), planned=20) as record:
@@ -40,6 +41,7 @@ def test_header_rows_and_status_come_back(tmp_path):
         json.loads(line, parse_constant=lambda name: pytest.fail(f"{name} is no JSON"))
 
 
+@pytest.mark.integration
 def test_the_commit_and_its_changes_are_named(tmp_path):
     def git(*words):
         identity = ["-c", "user.name=a", "-c", "user.email=a@b"]
@@ -113,6 +115,7 @@ def crashes(rank, size, store, folder):
     os._exit(9)
 
 
+@pytest.mark.integration
 def test_a_crash_loses_at_most_one_evaluation(tmp_path):
     assert launch(crashes, 1, tmp_path.parent, tmp_path) == [(None, None, 9)]
     assert rows_of(tmp_path) == [0, 1, 2, 3, 4]
@@ -194,6 +197,7 @@ def long_record(folder: Path, rounds: int = 1500) -> None:
             record.log({"round": k, "eval/average/accuracy": 1 / (k + 3), "bits": 8 * k} | extra)
 
 
+@pytest.mark.integration
 def test_a_long_record_is_read_from_its_cache_until_it_changes(tmp_path, monkeypatch):
     monkeypatch.setattr(cache, "MIN_BYTES", 100)
     long_record(tmp_path, 20)
@@ -211,6 +215,7 @@ def test_a_long_record_is_read_from_its_cache_until_it_changes(tmp_path, monkeyp
     assert cache.read(tmp_path).rows[0]["eval/average/accuracy"] == 0.5
 
 
+@pytest.mark.integration
 def test_a_cache_of_somebody_else_is_never_believed(tmp_path, monkeypatch):
     """Copied with all its times, it belongs to other files; cut or changed, it is no cache."""
     monkeypatch.setattr(cache, "MIN_BYTES", 100)

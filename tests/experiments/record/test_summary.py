@@ -9,6 +9,7 @@ from experiments.record.summary import choose_main_keys
 ACCURACY = "eval/average/accuracy eval/average/loss eval/mean/accuracy eval/worst/accuracy consensus/distance"
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("command", "keys"),
     [

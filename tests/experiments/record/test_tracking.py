@@ -84,6 +84,7 @@ def modes(monkeypatch):
     return seen
 
 
+@pytest.mark.integration
 def test_an_offline_run_holds_config_group_axes_and_rows(tmp_path, caplog, modes):
     caplog.set_level(logging.INFO)
     with tracking.open_tracker("offline", CONFIG, tmp_path) as track:
@@ -104,6 +105,7 @@ def test_an_offline_run_holds_config_group_axes_and_rows(tmp_path, caplog, modes
     assert f"wandb sync {tmp_path}/wandb/offline-run-" in caplog.text
 
 
+@pytest.mark.integration
 def test_the_workers_own_metrics_are_a_table_and_the_graph_a_picture(tmp_path):
     mixing = {"n": 2, "entries": [[0, 0, 0.5], [0, 1, 0.5], [1, 0, 0.5], [1, 1, 0.5]]}
     split = {"classes": [0, 1], "counts": [[3, 0], [1, 2]]}
@@ -151,6 +153,7 @@ class Api:
         ]
 
 
+@pytest.mark.integration
 def test_runs_of_a_server_are_compared_with_those_on_disk(tmp_path, monkeypatch):
     import wandb
 
@@ -196,6 +199,7 @@ def test_a_workspace_needs_a_project_and_its_package(monkeypatch):
         workspace.build("wandb:us/gossip", "Curves", ())
 
 
+@pytest.mark.integration
 def test_a_second_part_is_listed_beside_the_first(tmp_path):
     tracking.open_tracker("offline", CONFIG, tmp_path).finish()
     (part,) = tracking.offline_parts(tmp_path)
@@ -205,6 +209,7 @@ def test_a_second_part_is_listed_beside_the_first(tmp_path):
     assert first.name.split("-")[-1] == second.name.split("-")[-1]  # one run of W&B, not two repetitions
 
 
+@pytest.mark.integration
 def test_a_job_of_a_sweep_has_a_run_of_its_own(tmp_path, monkeypatch, capsys):
     monkeypatch.setenv("WANDB_RUN_ID", "mine")
     for name, swept in (("single", False), ("a", True), ("b", True)):
@@ -215,6 +220,7 @@ def test_a_job_of_a_sweep_has_a_run_of_its_own(tmp_path, monkeypatch, capsys):
     assert "every job has a run of its own" in capsys.readouterr().err
 
 
+@pytest.mark.integration
 def test_the_environment_is_honoured(tmp_path, monkeypatch, caplog):
     import wandb
 
@@ -244,6 +250,7 @@ def test_the_environment_is_honoured(tmp_path, monkeypatch, caplog):
     assert type(tracking.open_tracker("offline", CONFIG, tmp_path)) is tracking.NullTracker
 
 
+@pytest.mark.integration
 def test_a_run_that_the_user_has_opened_stays_open(tmp_path, monkeypatch):
     import wandb
 
@@ -259,6 +266,7 @@ def test_a_run_that_the_user_has_opened_stays_open(tmp_path, monkeypatch):
         assert "WANDB_MODE" not in os.environ  # the user's next run goes online
 
 
+@pytest.mark.integration
 def test_runs_of_a_sweep_agent_are_online(tmp_path, monkeypatch, capsys):
     monkeypatch.setenv("WANDB_SWEEP_ID", "abc")
     monkeypatch.setattr(tracking, "_find_connection_problem", lambda *_: "no answer to the agent")
@@ -294,6 +302,7 @@ def test_errors_of_the_tracker_never_end_training(tmp_path, caplog):
     assert "training goes on (ValueError: NaN in a histogram)" in caplog.text
 
 
+@pytest.mark.integration
 def test_a_tracker_that_cannot_start_is_one_warning_and_offline_where_it_was_online(
     tmp_path, monkeypatch, caplog, capsys
 ):
@@ -325,6 +334,7 @@ def test_a_tracker_that_cannot_start_is_one_warning_and_offline_where_it_was_onl
     assert capsys.readouterr().err.count("track=off silences this") == 2
 
 
+@pytest.mark.integration
 def test_a_server_that_is_not_there_or_says_nothing_is_noticed_in_time(tmp_path, monkeypatch, caplog, modes):
     monkeypatch.setenv("WANDB_MODE", "online")  # to be restored
     with socket.create_server(("127.0.0.1", 0)) as silent:

@@ -50,6 +50,7 @@ def run(tmp_path):
     return rows
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("kind", ["buffers=local", "buffers=mix", "clock=asynchronous"])
 def test_a_run_resumed_in_other_processes_ends_the_same(kind, run, tmp_path):
     blocks = "launch=blocks", "launch.processes=2"
@@ -58,6 +59,7 @@ def test_a_run_resumed_in_other_processes_ends_the_same(kind, run, tmp_path):
     assert run("third", kind, f"resume={tmp_path}/second") == pytest.approx(run("whole", kind), abs=1e-10)
 
 
+@pytest.mark.integration
 def test_resume_average_starts_all_with_the_pooled_statistics(run, tmp_path):
     run("first", "rounds=4", "checkpoint_every=4")
     with pytest.warns(UserWarning, match="average model"):
@@ -66,6 +68,7 @@ def test_resume_average_starts_all_with_the_pooled_statistics(run, tmp_path):
     assert [int(own["1.num_batches_tracked"]) for own in saved] == [8] * 4
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("launch", [slow_unless(True, "here"), slow_unless(False, "workers")])
 def test_a_returning_worker_takes_the_statistics_of_its_neighbour(launch, run, tmp_path):
     run("run", "topology=ring", "faults=rejoin", "checkpoint_every=8", f"launch={launch}")
@@ -73,6 +76,7 @@ def test_a_returning_worker_takes_the_statistics_of_its_neighbour(launch, run, t
     assert saved[1]["1.num_batches_tracked"] == saved[0]["1.num_batches_tracked"] >= 8
 
 
+@pytest.mark.integration
 @live_workers_in_step()
 def test_live_workers_are_evaluated_and_resumed_with_their_statistics(run, tmp_path):
     live = "clock=live", "launch=workers", "n=2", "checkpoint_every=50", "evaluate_every=50"
@@ -112,6 +116,7 @@ def by_torch(model, task, workers):
     return means.mean(0), variances.mean(0) + means.var(0, correction=0)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     "options", [{}, {"clock": "asynchronous"}, {"faults": "kill", "faults.worker": 2, "faults.round": 2}]
 )
@@ -127,6 +132,7 @@ def test_the_average_model_has_statistics_of_training_batches(options):
     assert float(loss) == pytest.approx(result["eval/average/loss"], rel=1e-9)
 
 
+@pytest.mark.integration
 def test_pooling_is_an_option_and_neither_changes_the_training():
     model, data = skewed()
     common = {
@@ -146,6 +152,7 @@ def test_pooling_is_an_option_and_neither_changes_the_training():
     torch.testing.assert_close(pooled.model[4].running_mean, means.mean(0))
 
 
+@pytest.mark.integration
 def test_the_average_of_a_simulation_is_tested_with_estimated_statistics():
     model, data = skewed()
     task = Supervised(model, data, data, iid, n=3, batch=8, dtype="float64")
@@ -165,6 +172,7 @@ def test_frozen_layers_keep_their_statistics_and_their_mode():
     assert model[4].momentum == 0.1
 
 
+@pytest.mark.integration
 def test_an_export_is_the_model_that_was_tested(run, tmp_path, capsys, monkeypatch):
     loss = run("run", "checkpoint_every=8")[0]
     options = "task=python", f"task.path={tmp_path}/problem.py", "partition=iid", "n=3", "batch=6", "dtype=float64"

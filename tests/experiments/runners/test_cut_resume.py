@@ -28,6 +28,7 @@ def run(folder, *options):
     return row["eval/average/suboptimality"], row["bits"]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("algorithm", "stop", "launch"),
     [(f"{__file__}:Served", 4, "here"), ("fedavg", 5, "here"), slow_unless(False, "fedavg", 3, "workers")],

@@ -7,6 +7,8 @@ from experiments.record import records
 from experiments.train import run
 from tests.support import configs
 
+pytestmark = pytest.mark.integration
+
 SMALL = "n=5", "rounds=4", "evaluate_every=2", "track=off", "progress=false", "dtype=float64", "task.model.hidden=[8]"
 
 

@@ -300,6 +300,7 @@ def test_while_a_bridge_is_cut_both_sides_go_on_alone():
     assert events == []
 
 
+@pytest.mark.integration
 def test_faults_overlap_cost_time_and_are_saved(tmp_path):
     """A run with a death, a return and a cut that is broken off and resumed is the run in one piece, in every respect."""
     kill, cut = (
@@ -366,6 +367,7 @@ def test_a_killed_worker_costs_neither_the_run_nor_the_accuracy(tmp_path, whole,
     assert hurt.status["reason"] == f"worker {worker} lost at round 75; 5 of 6 go on"
 
 
+@pytest.mark.integration
 def test_a_real_death_part_and_return(tmp_path):
     """On a path the second worker's death cuts off the first; CHOCO restarts, twice."""
     faults = "faults.events=[{_target_: gossip.faults.Kill, worker: 1, round: 10, back: 40}]"
@@ -399,6 +401,7 @@ def test_a_death_at_seconds(tmp_path):
     assert "worker 1 lost at round" in record.status["reason"]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("algorithm", ["allreduce", "diloco"])
 def test_models_that_are_equal_stay_equal_after_a_return(algorithm, tmp_path):
     """A worker that returns has no momentum, so that of the others starts anew, too."""
@@ -409,6 +412,7 @@ def test_models_that_are_equal_stay_equal_after_a_return(algorithm, tmp_path):
     assert max(row["consensus/distance"] for row in record.rows) < 1e-12
 
 
+@pytest.mark.integration
 def test_a_process_that_returns_has_the_learning_rate_of_the_others(tmp_path):
     """Its schedule would begin anew, and models that are to be equal part. SGD's first step knows no dampening, either."""
     options = ("task=quadratic", "partition=iid", "n=3", "topology=complete", "algorithm=allreduce", "launch=workers")
@@ -427,6 +431,7 @@ def test_a_death_while_a_run_is_resumed_is_told_at_its_round():
     assert [row["event"] for row in said] == [f"worker 1 lost at round {k}; 2 of 3 go on" for k in (20, 25)]
 
 
+@pytest.mark.integration
 def test_a_death_at_round_0_and_a_return_one_round_later(tmp_path):
     options = ("launch=workers", "n=4", "rounds=4", "evaluate_every=1", "task=quadratic", "partition=iid")
     record = ran(tmp_path / "first", *options, "faults=kill", "faults.round=0")
@@ -479,6 +484,7 @@ def test_a_wrong_pace_is_refused():
         build(configured("clock=live", "launch=workers", "clock.pace=[1,2]"))
 
 
+@pytest.mark.integration
 def test_a_real_run_with_a_death_overlaps_and_resumes(tmp_path):
     options = (
         "n=4",

@@ -76,6 +76,7 @@ def connects(interface):
     gossip.connect()
 
 
+@pytest.mark.integration
 def test_an_interface_that_does_not_exist_is_told_with_the_remedy(tmp_path):
     with pytest.raises(AssertionError) as caught:
         under_torchrun(1, tmp_path, connects, "no0")

@@ -41,6 +41,7 @@ def assert_same(one, other):
     torch.testing.assert_close(one, other, rtol=0, atol=1e-10, equal_nan=True)
 
 
+@pytest.mark.integration
 def test_the_command_gives_the_run_of_simulate_and_records_its_true_cost(tmp_path):
     models, rows = run(tmp_path, *SLOW)
     setup, cosine = build(config(*SLOW)), partial(CosineAnnealingLR, T_max=15)  # 6 rounds of (1 + 3 + 3 + 3) / 4 steps
@@ -60,6 +61,7 @@ def test_epochs_count_the_samples_of_all_workers(accumulate, steps_per_round):
     assert chosen["scheduler"]["T_max"] == int(chosen["rounds"] * steps_per_round)
 
 
+@pytest.mark.integration
 def test_seeds_with_random_step_times_share_a_setting_and_each_schedule_ends_with_its_run(tmp_path):
     options = [(*RANDOM, "epochs=2", f"seed={seed}") for seed in (1, 2)]
     assert extract_setting(config(*options[0])) == extract_setting(config(*options[1]))
@@ -68,6 +70,7 @@ def test_seeds_with_random_step_times_share_a_setting_and_each_schedule_ends_wit
     assert one["train/lr"] == other["train/lr"] == pytest.approx(0)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("faults", [(), ("faults=kill", "faults.round=2")])
 def test_a_resumed_run_goes_on_as_if_it_had_not_stopped(tmp_path, faults):
     options = (*RANDOM, *faults, "scheduler.T_max=25")
@@ -79,6 +82,7 @@ def test_a_resumed_run_goes_on_as_if_it_had_not_stopped(tmp_path, faults):
         assert their_rows[-1][key] == pytest.approx(rows[-1][key])
 
 
+@pytest.mark.integration
 def test_a_resume_may_change_the_interval_or_the_workers_but_not_drop_it(tmp_path):
     options = (*SLOW, "scheduler=constant")
     run(tmp_path / "first", *options, "rounds=2", "checkpoint_every=2")

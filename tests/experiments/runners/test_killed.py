@@ -7,6 +7,8 @@ import sys
 import threading
 from multiprocessing import forkserver
 
+import pytest
+
 from experiments import train
 from experiments.record import records, writing
 from experiments.runners import trainer
@@ -50,6 +52,7 @@ def command(folder, address):
     train.cli()
 
 
+@pytest.mark.integration
 def test_a_killed_run_goes_on_and_its_record_is_that_of_an_unbroken_one(tmp_path):
     folder, metrics = tmp_path / "killed", tmp_path / "killed" / records.METRICS
     context = multiprocessing.get_context("forkserver")

@@ -57,6 +57,7 @@ def _works(rank, transport, send, factor):
     return rank * factor, float(total), torch.get_num_threads(), os.environ.get("GOSSIP_DATA")
 
 
+@pytest.mark.integration
 def test_results_in_rank_order_items_and_one_log_per_rank(tmp_path, monkeypatch, caplog):
     caplog.set_level(logging.DEBUG)  # the processes have the same
     forkserver.ensure_running()
@@ -74,6 +75,7 @@ def _writes_after_sending(rank, transport, send, folder):
     Path(folder, "checkpoint").touch()
 
 
+@pytest.mark.integration
 def test_what_is_written_after_an_item_was_sent_is_never_ahead_of_the_record(tmp_path):
     early = []
 
@@ -114,6 +116,7 @@ def _leaves(rank):
         os._exit(0)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("fail", "told"),
     [
@@ -191,6 +194,7 @@ def _stops(rank, transport, send, supervised):
     return rank
 
 
+@pytest.mark.integration
 def test_a_process_that_somebody_stops_for_good_is_lost_after_the_timeout(monkeypatch):
     hurried = SimpleNamespace(
         monotonic=lambda: time.monotonic() * NEVER
@@ -208,6 +212,7 @@ def _sleeps(rank, transport, send, folder):
     time.sleep(NEVER)
 
 
+@pytest.mark.integration
 def test_an_error_of_the_receiver_ends_the_processes(tmp_path):
     def receive(item):
         raise OSError("disk full")
@@ -251,6 +256,7 @@ def test_processes_end_when_the_one_that_started_them_is_killed_although_one_is_
             os.kill(pid, signal.SIGKILL)
 
 
+@pytest.mark.integration
 def test_two_runs_at_once_do_not_meet():
     results = {}
 
@@ -269,6 +275,7 @@ def test_two_runs_at_once_do_not_meet():
     }
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("target", [lambda rank, transport, send: rank, "local", "bound"])
 def test_what_cannot_be_sent_is_named(target):
     if target == "local":
@@ -290,12 +297,14 @@ def _stalls(rank, transport, send):
     transport.barrier()
 
 
+@pytest.mark.integration
 def test_the_timeout_bounds_every_wait(monkeypatch):
     monkeypatch.setattr(launch, "GRACE", 0.5)  # for a failure of the one that is waited for, which does not come
     with pytest.raises(launch.WorkerError, match=r"rank 0 failed[\s\S]*no answer from rank 1 within 0.5 s"):
         launch.run_processes(_stalls, (), 2, timeout=NEVER)
 
 
+@pytest.mark.integration
 def test_processes_that_are_spawned(monkeypatch, tmp_path, caplog):
     """The only way on Windows, and the default on macOS."""
     caplog.set_level(logging.DEBUG)
@@ -327,6 +336,7 @@ def _multiplies(rank, transport, send):
     return float((torch.ones(300, 300) @ torch.ones(300, 300))[0, 0])
 
 
+@pytest.mark.integration
 def test_matrix_products_before_and_inside():
     """A fork after the parent's thread pool has run would hang here."""
     threads = torch.get_num_threads()

@@ -73,6 +73,7 @@ def exit_codes(ranks):
     return [process.exitcode for process in ranks]
 
 
+@pytest.mark.integration
 def test_all_save_at_rank_0_on_a_sigterm_to_another_rank_and_resume_from_there(tmp_path):
     first, second, words = tmp_path / "0/first", tmp_path / "0/second", ["clock.pace=[0.005,0.005,0.05]"]
     words += ["checkpoint_every=1000000"]
@@ -98,6 +99,7 @@ def test_all_save_at_rank_0_on_a_sigterm_to_another_rank_and_resume_from_there(t
     assert not [*(tmp_path / "1").iterdir(), *(tmp_path / "2").iterdir(), *second.glob("*.tmp")]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("word", "told"), [("resume=nowhere", "no checkpoint at"), ("seed=RANK", "differ in")])
 def test_every_rank_tells_why_the_run_does_not_start(tmp_path, word, told):
     with on_loopback("srun", tmp_path, word) as ranks:

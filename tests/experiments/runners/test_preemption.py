@@ -17,6 +17,7 @@ from tests.support.elastic import running
 WORDS = ["task=quadratic", "n=3", "track=off", "progress=false", "evaluate_every=1000000", "dtype=float64"]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     "launch",
     [

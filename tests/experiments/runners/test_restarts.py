@@ -37,6 +37,7 @@ def test_a_later_attempt_continues_in_the_folder_of_the_first(tmp_path, monkeypa
     assert attempt(2, "seed=1") == ["seed=1"]  # another command of the same script
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     "kind", ["overlap=true", "clock=asynchronous", "faults=kill", "launch=workers", "launch=workers clock=live"]
 )
@@ -56,6 +57,7 @@ def test_a_run_that_was_killed_after_its_final_checkpoint_only_ends_its_record(t
     assert str(list(records.read(tmp_path).rows)) == str(list(whole.rows))
 
 
+@pytest.mark.integration
 def test_a_resumed_online_run_keeps_its_id_and_sends_each_row_once(tmp_path, monkeypatch):
     import wandb
 

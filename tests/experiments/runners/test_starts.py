@@ -46,6 +46,7 @@ def notebook(model, **options):
     return experiments.run(model, DATA, DATA, n=3, rounds=0, folder=None, progress=False, init="independent", **options)
 
 
+@pytest.mark.integration
 def test_a_run_equals_a_plain_loop_from_four_different_models(tmp_path):
     setup, x = build(config()), starts()
     assert len(x.unique(dim=0)) == 4
@@ -70,6 +71,7 @@ def test_tasks_of_other_kinds_have_independent_starts(task):
     assert torch.equal(make_initial_rows(pickle.loads(pickle.dumps(setup.task)), chosen, [2]), x[2:3])
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("launch", "options"),
     [
@@ -82,6 +84,7 @@ def test_processes_compute_the_simulated_run(tmp_path, launch, options):
     assert_same(run(tmp_path / "real", f"launch={launch}", *options), run(tmp_path / "here", *options))
 
 
+@pytest.mark.integration
 def test_live_workers_start_from_their_own_models(tmp_path):
     train.run(config("launch=workers", "algorithm=adpsgd", "n=2", "topology=complete"), tmp_path / "live")
     run(tmp_path / "here", "n=2", "topology=complete")
@@ -89,6 +92,7 @@ def test_live_workers_start_from_their_own_models(tmp_path):
     assert live == pytest.approx(here, rel=1e-5)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     "options", [("algorithm=choco", "compressor=topk"), ("algorithm=adpsgd",), ("algorithm=fedavg",)]
 )
@@ -109,12 +113,14 @@ def wide():
     return model
 
 
+@pytest.mark.integration
 def test_a_function_makes_each_model_with_its_own_initialization():
     weights = notebook(wide).models[:, :6]
     assert len(weights.unique(dim=0)) == 3
     assert weights.min() >= 10
 
 
+@pytest.mark.integration
 def test_the_layers_of_a_model_object_are_reset_in_a_copy(caplog):
     model = nn.Sequential(nn.Linear(3, 3).requires_grad_(False), nn.LayerNorm(3), nn.Linear(3, 2))
     before = {name: p.clone() for name, p in model.named_parameters()}
@@ -125,6 +131,7 @@ def test_the_layers_of_a_model_object_are_reset_in_a_copy(caplog):
     assert "the same at all workers" not in caplog.text
 
 
+@pytest.mark.integration
 def test_parameters_that_are_not_drawn_are_named(caplog):
     def loaded_body():
         model = nn.Sequential(nn.Linear(3, 3, bias=False), nn.Linear(3, 2))

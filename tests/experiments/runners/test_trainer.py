@@ -45,6 +45,7 @@ def assert_same(got, expected):
         assert one["bits"] == other["bits"]
 
 
+@pytest.mark.integration
 def test_the_same_metrics_and_bits_in_every_placement(tmp_path):
     digits = ("task=digits", "task.model.hidden=[8]", *[o for o in CHOCO if "sigma" not in o], "rounds=3")
     expected = run(config(*digits), tmp_path / "here", keep=True)
@@ -66,6 +67,7 @@ def test_the_same_metrics_and_bits_in_every_placement(tmp_path):
     assert all(float(line.split(",")[2]) >= 0 for line in waits[1:])
 
 
+@pytest.mark.integration
 def test_a_row_and_its_bits(tmp_path):
     run(config("algorithm=dpsgd", "rounds=5"), tmp_path)
     first, *_, last = rows(tmp_path)
@@ -84,6 +86,7 @@ def test_a_row_and_its_bits(tmp_path):
     assert header["seeds"] == {"seed": 0, "task.seed": 0}
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("clock", ["lockstep", "asynchronous"])
 def test_the_compression_is_that_of_the_sent_bits(tmp_path, clock):
     run(config(*CHOCO, f"clock={clock}", "task.d=100", "rounds=4"), tmp_path)
@@ -93,6 +96,7 @@ def test_the_compression_is_that_of_the_sent_bits(tmp_path, clock):
     assert last["train/compression"] == pytest.approx(100 * 64 / message)
 
 
+@pytest.mark.integration
 def test_evaluations_and_checkpoints_change_nothing(tmp_path):
     seldom = run(config(*CHOCO, "evaluate_every=8"), tmp_path / "seldom", keep=True)
     often = run(config(*CHOCO, "evaluate_every=1", "checkpoint_every=3"), tmp_path / "often", keep=True)
@@ -101,6 +105,7 @@ def test_evaluations_and_checkpoints_change_nothing(tmp_path):
     assert rows(tmp_path / "seldom")[-1] == rows(tmp_path / "often")[-1]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("before", "after"),
     [(("launch=here",), ("launch=blocks", "launch.processes=3")), (("launch=workers",), ("launch=here",))],
@@ -119,6 +124,7 @@ def test_resume_equals_the_unbroken_run_also_in_another_placement(tmp_path, befo
     assert seconds == sorted(seconds)
 
 
+@pytest.mark.integration
 def test_resume_in_the_same_folder_appends(tmp_path):
     run(config(*CHOCO), tmp_path / "unbroken")
     run(config(*CHOCO, "rounds=4", "checkpoint_every=2"), tmp_path / "run")
@@ -129,6 +135,7 @@ def test_resume_in_the_same_folder_appends(tmp_path):
     assert records.read(tmp_path / "run").status["done"] == 8
 
 
+@pytest.mark.integration
 def test_other_settings_than_the_resumed_run_had_are_told(tmp_path):
     run(config("rounds=2", "checkpoint_every=2"), tmp_path / "run")
     said = []
@@ -142,6 +149,7 @@ def test_other_settings_than_the_resumed_run_had_are_told(tmp_path):
     assert not any("other settings" in text for text in said[2:])
 
 
+@pytest.mark.integration
 def test_samples_are_counted_with_the_batch_and_local_steps_that_they_were_drawn_with(tmp_path):
     digits = ("task=digits", "partition=iid", "evaluate_every=2", "task.model=logreg")
     digits += ("scheduler=step", "scheduler.step_size=6")
@@ -155,12 +163,14 @@ def test_samples_are_counted_with_the_batch_and_local_steps_that_they_were_drawn
     assert rates == pytest.approx([0.1, 0.1, 0.01, 0.001])
 
 
+@pytest.mark.integration
 def test_epochs_do_not_shrink_when_a_worker_dies(tmp_path):
     run(config("task=digits", "task.model=logreg", "faults=kill", "faults.worker=3", "faults.round=5"), tmp_path)
     epochs = [row["epoch"] for row in records.read(tmp_path).rows]
     assert [epoch / epochs[-1] for epoch in epochs] == pytest.approx([row["round"] / 8 for row in rows(tmp_path)])
 
 
+@pytest.mark.integration
 def test_another_n_starts_at_the_average_on_request(tmp_path):
     run(config(*CHOCO, "rounds=4", "checkpoint_every=2"), tmp_path / "four")
     fewer = ("n=2", f"resume={tmp_path / 'four'}", "resume_average=true")
@@ -179,6 +189,7 @@ def test_another_n_starts_at_the_average_on_request(tmp_path):
     torch.testing.assert_close(again[-1], x[-1], rtol=0, atol=1e-12)
 
 
+@pytest.mark.integration
 def test_the_same_n_starts_at_the_average_on_request_too_and_on_another_graph(tmp_path):
     run(config(*CHOCO, "checkpoint_every=2"), tmp_path)
     again = config(*CHOCO, "topology=complete", f"resume={tmp_path}", "resume_average=true")
@@ -302,6 +313,7 @@ def test_wrong_input_is_one_paragraph_before_any_process(tmp_path, monkeypatch, 
     assert re.search(says, text), text
 
 
+@pytest.mark.integration
 def test_resume_refused(tmp_path, monkeypatch):
     run(config("rounds=4", "checkpoint_every=2"), tmp_path / "run")
     resume = f"resume={tmp_path / 'run'}"
@@ -343,6 +355,7 @@ def failing(n):
     return Failing(torch.arange(n, dtype=torch.float64)[:, None])
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("kind", ["here", "workers"])
 def test_a_failing_worker_is_on_record(tmp_path, kind):
     broken = config(f"launch={kind}") | {"task": {"_target_": f"{__name__}.failing", "n": 4}}
@@ -386,6 +399,7 @@ def test_a_run_that_only_recovers_ends(monkeypatch):
         TrainingLoop(started, settings, lambda row: None, recover=recovered.append).train()
 
 
+@pytest.mark.integration
 def test_a_run_whose_models_are_not_finite_stops_and_says_so(tmp_path, monkeypatch):
     said, ended = [], []
     monkeypatch.setattr(tracking.NullTracker, "finish", lambda self, failed=False: ended.append(failed))
@@ -398,6 +412,7 @@ def test_a_run_whose_models_are_not_finite_stops_and_says_so(tmp_path, monkeypat
     assert ended[0]  # also for W&B it has failed
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("kind", ["here", "workers"])
 def test_a_compressor_that_refuses_a_diverged_row_ends_the_run_with_its_record(tmp_path, kind):
     """Long before the next evaluation."""
@@ -412,6 +427,7 @@ def test_a_compressor_that_refuses_a_diverged_row_ends_the_run_with_its_record(t
     assert [row["round"] for row in record.rows] == [0]
 
 
+@pytest.mark.integration
 def test_a_run_that_explodes_stops_before_its_models_are_not_finite(tmp_path):
     said = []
     options = "algorithm=choco", "compressor=randk", "algorithm.gamma=1.5", "rounds=4000", "evaluate_every=1"
@@ -426,6 +442,7 @@ def test_a_run_that_explodes_stops_before_its_models_are_not_finite(tmp_path):
     assert said[0].startswith("warning: algorithm.gamma=1.5 is beyond the stability limit")
 
 
+@pytest.mark.integration
 def test_gamma_auto_is_found_before_the_run_and_on_record(tmp_path):
     run(config("task=quadratic", "algorithm=choco", "compressor=sign", "algorithm.gamma=auto"), tmp_path)
     found = records.read(tmp_path).header["config"]["algorithm"]["gamma"]
@@ -446,6 +463,7 @@ def test_random_schedules_are_drawn_by_the_seed_of_the_run():
     assert drawn == dict.fromkeys(files, 3)
 
 
+@pytest.mark.integration
 def test_a_compressor_without_use_is_told(tmp_path):
     said = []
     options = "task=quadratic", "n=4", "rounds=2", "compressor=topk"
@@ -457,6 +475,7 @@ def test_a_compressor_without_use_is_told(tmp_path):
     assert not any(text.startswith("note") for text in other)
 
 
+@pytest.mark.integration
 def test_an_algorithm_that_compresses_notes_that_it_has_no_compressor(tmp_path):
     options = "task=quadratic", "n=4", "rounds=2", "algorithm=choco"
     run(config(*options), tmp_path, say=(notes := []).append)
@@ -465,6 +484,7 @@ def test_an_algorithm_that_compresses_notes_that_it_has_no_compressor(tmp_path):
     )
 
 
+@pytest.mark.integration
 def test_the_checkpoint_of_another_run_is_refused_by_the_key_that_differs(tmp_path):
     run(config("rounds=2", "checkpoint_every=1", "algorithm=choco"), tmp_path / "run")
     for other, told in (

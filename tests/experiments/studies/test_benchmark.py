@@ -59,6 +59,7 @@ def test_every_entry_has_a_start_with_muon(name):
         assert any(uses_muon(options) for options, _ in running.plan_starts(SCENARIOS[name], key, entry, None))
 
 
+@pytest.mark.integration
 def test_entries_have_equal_seconds_and_trials_and_are_reported_on_other_seeds(small, tmp_path, capsys, monkeypatch):
     words = ["only=ceiling,diloco,adpsgd", "jobs=1", f"out={tmp_path}"]
     study.main(words)
@@ -86,6 +87,7 @@ def test_entries_have_equal_seconds_and_trials_and_are_reported_on_other_seeds(s
     assert load_results("images_8", tmp_path) == results
 
 
+@pytest.mark.integration
 def test_a_scenario_begins_at_its_parents_options_and_gives_rounds_of_equal_time(small, tmp_path):
     line = {"key": "diloco", "name": "DiLoCo", "trials": 1, "validation": 0.5, "scores": {}}
     options = [
@@ -179,6 +181,7 @@ def test_muon_goes_to_the_two_best_on_the_validation_set(tmp_path):
     }
 
 
+@pytest.mark.integration
 def test_a_method_from_a_file_is_tuned_and_shown_beside_the_stored_ones(small, tmp_path, capsys):
     (tmp_path / "mine.py").write_text(MINE)
     study.main([f"algorithm={tmp_path}/mine.py:Mine", "over={algorithm.beta: [0.5]}", "jobs=1", f"out={tmp_path}"])

@@ -25,6 +25,7 @@ def sweep_in_this_process(monkeypatch, tmp_path):
     monkeypatch.setattr(studies, "subprocess", SimpleNamespace(run=run))
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("study", "options", "label", "figures"),
     [
@@ -48,6 +49,7 @@ def test_tune(monkeypatch, capsys):
     assert "best: optimizer.lr=" in capsys.readouterr().out
 
 
+@pytest.mark.integration
 @pytest.mark.data
 def test_fashion_ring(tmp_path):
     require("fashion")

@@ -46,6 +46,7 @@ def test_every_entry_has_the_same_means(key):
     assert (config.warmup_epochs, config.validation, config.cost.average) == (0.15, 0.09, "fastest")
 
 
+@pytest.mark.integration
 def test_a_method_from_a_file_is_tuned_and_shown_beside_the_others(small, tmp_path, capsys, monkeypatch):
     (tmp_path / "mine.py").write_text(MINE)
     words = [f"algorithm={tmp_path}/mine.py:Mine", "split=even", "jobs=1", f"out={tmp_path}/out"]
@@ -114,6 +115,7 @@ def test_every_entry_of_the_language_model_has_the_same_means(key):
     assert config.optimizer.get("others", config.optimizer)._target_.endswith("AdamW")
 
 
+@pytest.mark.integration
 def test_the_language_model_is_tuned_towards_the_lowest_loss(tmp_path, capsys):
     (tmp_path / "text.txt").write_text("to be, or not to be: that is the question. " * 200)
     text = ["task=text", f"task.path={tmp_path}/text.txt", "partition=iid", "~partition.column", "task.model.layers=1"]

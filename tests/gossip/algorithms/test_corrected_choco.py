@@ -113,6 +113,7 @@ def test_strengths_out_of_range_are_refused(option):
         gossip.CorrectedChoco(**option)
 
 
+@pytest.mark.integration
 def test_it_obeys_the_laws_with_compression_and_under_wrap():
     algorithm = gossip.CorrectedChoco(compressor=gossip.NearestRounding(bits=3))
     assert "wrap" in str(check_algorithm(algorithm, processes=True)).splitlines()[0]

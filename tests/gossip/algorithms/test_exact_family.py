@@ -462,6 +462,7 @@ def test_published_rounds_to_the_optimum_by_heterogeneity(make, graph, zeta2, lr
     assert rounds_to(1e-6, make(sgd(2 * lr)), graph(32), A, b, 10_000) == rounds
 
 
+@pytest.mark.integration
 @pytest.mark.filterwarnings("ignore:forced although incompatible")
 def test_published_errors_by_the_weight_of_neighbours():
     """32 workers, d = 100, η = 0.1; the figure's last point is that of round 995. Gossip weights 0.001, 0.01, 0.1, 0.33."""

@@ -93,5 +93,6 @@ def _wrapped(rank, size, store, folder):
     gossip.disconnect()
 
 
+@pytest.mark.integration
 def test_wrapped_workers_send_and_resume(tmp_path):
     values(launch(_wrapped, 3, tmp_path, tmp_path))

@@ -222,6 +222,7 @@ def _misread(rank, size, store):
         gossip.disconnect()
 
 
+@pytest.mark.integration
 def test_messages_from_other_processes_are_checked(tmp_path):
     first, second = values(launch(_misread, 2, tmp_path))
     assert "Worker 0 cannot read" in first
@@ -251,6 +252,7 @@ def configured(*overrides):
     return configs.config("task=quadratic", "n=4", "track=off", "progress=false", *overrides)
 
 
+@pytest.mark.integration
 def test_the_command_wants_theta_and_runs(tmp_path):
     with pytest.raises(Exception, match="theta=None") as caught:
         train.run(configured("algorithm=moniqua"), tmp_path)

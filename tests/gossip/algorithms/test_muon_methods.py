@@ -205,6 +205,7 @@ def test_the_compressed_allreduce_is_a_plain_loop(compresses, overlap, ahead):
     same(found[-1], finished.expand(N, -1))
 
 
+@pytest.mark.integration
 def test_the_command_runs_and_resumes_the_late_allreduce(tmp_path):
     expected, _ = plain_allreduce(muon(gossip.BatchedMuon, 0.8), to_grid, True)
     same(commanded(tmp_path / "half", *LATE, "rounds=3", "checkpoint_every=3")[1:], expected[:3])
@@ -299,6 +300,7 @@ def test_late_replicas_stay_equal_if_one_worker_freezes_a_layer_and_another_over
 # -- DeMuon --------------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("kind", [gossip.BatchedMuon, torch.optim.Muon])
 def test_demuon_orthogonalises_the_tracked_momentum(kind, tmp_path):
     by_role = muon(kind, 0.0)

@@ -180,6 +180,7 @@ def embeddings_under_wrap(rank, size, store, folder):
     return ends
 
 
+@pytest.mark.integration
 def test_under_wrap_runs_resume_and_max_norm_leaves_the_common_model_equal(tmp_path):
     ranks = values(launch(embeddings_under_wrap, 3, tmp_path, tmp_path))
     for (algorithm, _), ends in zip(WRAPPED, zip(*ranks)):

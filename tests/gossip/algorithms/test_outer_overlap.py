@@ -158,6 +158,7 @@ def _wrapped(rank, size, store, folder, surviving):
     return results, survived
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("surviving", ["4 bits", slow_unless(False, "int8"), slow_unless(False, "sparse, ring")])
 def test_under_wrap_all_hops_leave_between_steps_and_runs_resume_and_survive(tmp_path, surviving):
     *outcomes, killed = launch(_wrapped, N, tmp_path, tmp_path, surviving)
@@ -173,6 +174,7 @@ def test_under_wrap_all_hops_leave_between_steps_and_runs_resume_and_survive(tmp
     assert [outcome.value[1] for outcome in outcomes] == [(phi, N - 1)] * (N - 1)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("method", ["algorithm=diloco compressor=nearest", "algorithm=sparseloco"])
 @pytest.mark.parametrize("where", ["simulated", slow_unless(False, "workers")])
 def test_the_command_hides_all_hops(tmp_path, method, where):

@@ -82,6 +82,7 @@ def both(worker, size, store):
     return results
 
 
+@pytest.mark.integration
 def test_the_models_are_those_of_torchs_hook(tmp_path):
     first, second = values(launch(both, N, tmp_path))
     for (own, hooked), (other, _) in zip(first, second):

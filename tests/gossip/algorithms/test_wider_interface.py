@@ -200,6 +200,7 @@ def _wrapped(rank, size, store):
     return ends
 
 
+@pytest.mark.integration
 def test_wrap_has_the_models_statistics_and_losses_of_the_simulation(tmp_path):
     for algorithm, *ends in zip(WRAPPED, *values(launch(_wrapped, 3, tmp_path))):
         task, (x, means, losses) = Normalized(), map(torch.stack, zip(*ends))

@@ -118,12 +118,14 @@ def before(tmp_path_factory):
     return folder
 
 
+@pytest.mark.integration
 def test_round_0_of_a_live_run_is_before_any_exchange(before):
     first = records.read(before).rows[0]
     assert (first["round"], first["bits"]) == (0, 0)
     assert first["consensus/distance"] < 1e-12
 
 
+@pytest.mark.integration
 @live_workers_in_step()
 def test_a_live_run_resumes_from_its_workers_checkpoints(before, tmp_path):
     former = records.read(before)
@@ -146,6 +148,7 @@ def test_a_live_run_resumes_from_its_workers_checkpoints(before, tmp_path):
     assert record.rows[reached + 1]["bits"] >= former.rows[-1]["bits"]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("change", "lacks", "told"),
     [

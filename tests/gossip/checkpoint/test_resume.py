@@ -215,6 +215,7 @@ def saved(tmp_path_factory):
     return folder, values(launch(_unbroken, N, folder, str(folder)))
 
 
+@pytest.mark.integration
 def test_a_run_goes_on_bit_by_bit_in_other_processes(saved, tmp_path):
     folder, unbroken = saved
     resumed = values(launch(_goes_on, N, tmp_path, str(folder)))
@@ -228,6 +229,7 @@ def test_a_run_goes_on_bit_by_bit_in_other_processes(saved, tmp_path):
     assert not list(folder.glob("*.part"))
 
 
+@pytest.mark.integration
 def test_a_file_holds_tensors_and_plain_types_only(saved):
     table = torch.load(saved[0] / "choco, overlapped.pt", weights_only=True)
     assert table == table | {"version": checkpoint.VERSION, "n": N, "round": MIDDLE, "steps": MIDDLE}
@@ -236,6 +238,7 @@ def test_a_file_holds_tensors_and_plain_types_only(saved):
     assert len({worker["random"]["python"] for worker in table["workers"]}) == N
 
 
+@pytest.mark.integration
 def test_another_number_of_workers_starts_at_the_average(saved, tmp_path):
     said = values(launch(_with_fewer, 2, tmp_path, str(saved[0])))
     for case, (warned, steps, distance, state, inner) in said[0].items():
@@ -300,6 +303,7 @@ def _plain_loop(rank, size, store, folder):
     return said
 
 
+@pytest.mark.integration
 def test_a_simulation_goes_on_from_real_workers(tmp_path):
     said = values(launch(_plain_loop, N, tmp_path, str(tmp_path)))
     for name, make in {"momentum": MOMENTUM, "adam": partial(Adam, lr=0.01)}.items():
@@ -316,6 +320,7 @@ def test_a_simulation_goes_on_from_real_workers(tmp_path):
         assert len(tree.leaves(state)) > 3
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("case", "reason"),
     [("choco, overlapped", "a message is in flight"), ("sgp", "step 5, in the middle of a round")],

@@ -18,6 +18,8 @@ from tests.gossip.checkpoint.test_storage import WAYS
 from tests.support import launch, slow_unless, values
 from tests.support.configs import config
 
+pytestmark = pytest.mark.integration
+
 # Options of connect and of wrap. The timeout is longer than a test may take, so a run that waits for it fails.
 KINDS = {
     "continue": ({}, {"on_loss": "continue"}),

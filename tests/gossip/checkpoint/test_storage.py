@@ -120,6 +120,7 @@ def _at_each_rank(rank, size, store, check, folder):
     gossip.disconnect()
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     "check",
     [
@@ -170,6 +171,7 @@ def _two_workers_of_two_shards(transport, folder):
         gossip.load(folder / f"{shard}.pt", optimizer)
 
 
+@pytest.mark.integration
 def test_fsdp2_workers_share_one_checkpoint(tmp_path):
     values(launch(_at_each_rank, 4, tmp_path, _two_workers_of_two_shards, tmp_path))
 
@@ -235,6 +237,7 @@ def _dies_in_a_save(rank, size, store, path):
     gossip.disconnect()
 
 
+@pytest.mark.integration
 def test_the_others_save_again_if_a_worker_dies_in_the_middle_of_the_file(tmp_path):
     *survivors, dead = launch(_dies_in_a_save, 3, tmp_path, tmp_path / "run.pt")
     values(survivors)

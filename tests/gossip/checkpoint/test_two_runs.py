@@ -51,6 +51,7 @@ def interrupt(patch, moment, other):
     return happened
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("system", ["ordinary", "without links", "without locks"])
 @pytest.mark.parametrize(("first", "second"), [(False, False), (True, True), (True, False), (False, True)])
 @pytest.mark.parametrize("keep", [0, 2])

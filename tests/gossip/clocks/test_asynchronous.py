@@ -725,6 +725,7 @@ def test_other_refusals():
 SLOW = ("clock=asynchronous", "cost=stragglers", "algorithm=dpsgd", "optimizer=momentum")
 
 
+@pytest.mark.integration
 def test_a_config_runs_and_resumes_in_any_launch(tmp_path):
     unbroken = run_config(config(*SLOW), tmp_path / "unbroken", keep=True)
     assert unbroken.shape == (5, 4, 10)
@@ -741,6 +742,7 @@ def test_a_config_runs_and_resumes_in_any_launch(tmp_path):
     assert_same([row for row in rows(tmp_path / "second") if row["round"] != 5], found)
 
 
+@pytest.mark.integration
 def test_evaluations_lie_on_a_grid_of_virtual_seconds(tmp_path):
     run_config(config(*SLOW, "clock.every_seconds=0.02"), tmp_path)
     found = rows(tmp_path)
@@ -750,6 +752,7 @@ def test_evaluations_lie_on_a_grid_of_virtual_seconds(tmp_path):
     assert len(found) > 4
 
 
+@pytest.mark.integration
 def test_a_grid_finer_than_events_are_apart_is_evaluated_where_something_happened(tmp_path):
     run_config(config(*SLOW, "clock.every_seconds=1e-9"), tmp_path)
     times = [row["simulated"] for row in rows(tmp_path)]
@@ -757,6 +760,7 @@ def test_a_grid_finer_than_events_are_apart_is_evaluated_where_something_happene
     assert all(b > a for a, b in zip(times, times[1:-1]))
 
 
+@pytest.mark.integration
 def test_options_of_the_algorithm_reach_the_clock(tmp_path):
     for clock in ("swarm", "hybrid", "adaptive"):
         extra = ["clock.groups=2"] if clock == "hybrid" else []
@@ -783,6 +787,7 @@ def test_a_config_that_cannot_run_is_refused(tmp_path, overrides, says):
         run_config(config("clock=asynchronous", *overrides), tmp_path)
 
 
+@pytest.mark.integration
 def test_a_checkpoint_of_the_other_clock_is_refused(tmp_path):
     run_config(config("rounds=2", "checkpoint_every=2"), tmp_path / "lockstep")
     run_config(config("clock=asynchronous", "rounds=2", "checkpoint_every=2"), tmp_path / "asynchronous")

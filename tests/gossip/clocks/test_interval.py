@@ -89,6 +89,7 @@ def train_wrapped(algorithm, overlap, clock, transport):
     return x.detach().clone()
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("name", "overlap"), [run for run in RUNS if run[0] not in SHARED_COUNT])
 def test_a_simulation_gives_the_models_of_wrap(name, overlap, monkeypatch):
     clock = threading.local()
@@ -99,6 +100,7 @@ def test_a_simulation_gives_the_models_of_wrap(name, overlap, monkeypatch):
     assert_same(last.x, torch.stack(models))
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("name", CASES)
 def test_placements_agree_even_if_a_process_hosts_only_the_straggler(name):
     schedule = mixing(CASES[name])

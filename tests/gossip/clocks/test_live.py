@@ -276,6 +276,7 @@ def with_a_signal(rank, size, store, folder, number, seconds=0.0):
     return worker.finish(rounds=10 if number == signal.SIGKILL else 0), worker.x
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("exchanges", [400, pytest.param(10_000, marks=pytest.mark.slow)])
 def test_processes_of_any_speed_conserve_the_sum(tmp_path, exchanges):
     reports, rows = zip(*values(launch(with_a_slow_one, 4, tmp_path, tmp_path, exchanges)))
@@ -286,6 +287,7 @@ def test_processes_of_any_speed_conserve_the_sum(tmp_path, exchanges):
     assert gossip.consensus_distance(torch.cat(rows)) < 1e-12
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("seconds", [0.0, pytest.param(5.0, marks=pytest.mark.slow)])
 def test_while_one_is_paused_the_others_go_on(tmp_path, seconds):
     reports, rows = zip(*values(launch(with_a_signal, 4, tmp_path, tmp_path, signal.SIGSTOP, seconds)))
@@ -326,6 +328,7 @@ def restarted(rank, size, store, folder):
     return worker.finish(), worker.x, taken
 
 
+@pytest.mark.integration
 def test_a_restarted_worker_takes_a_neighbours_model_and_is_back(tmp_path):
     outcomes = launch(restarted, 4, tmp_path, str(tmp_path))
     assert outcomes.pop(2).exitcode == -signal.SIGKILL
@@ -409,6 +412,7 @@ if child:
 """
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("trouble", [pytest.param("none", marks=pytest.mark.slow), "a mistake"])
 def test_scripts_end_with_their_exit_codes(tmp_path, trouble):
     """In an interpreter of its own, and one forked from it, whose finalization aborts while a thread waits for a message."""
@@ -438,6 +442,7 @@ def unfinished(rank, size, store):
     return model.bias.tolist(), [thread.name for thread in threading.enumerate() if "gossip with" in thread.name]
 
 
+@pytest.mark.integration
 def test_disconnect_finishes_a_live_run_that_nobody_holds_any_more(tmp_path):
     assert values(launch(unfinished, 3, tmp_path)) == [([1.0, 1.0], [])] * 3
 
@@ -470,6 +475,7 @@ def automatic(rank, size, store):
     return algorithm.step, after / before, layout is not None
 
 
+@pytest.mark.integration
 def test_gamma_is_found_and_layers_are_bound_before_a_live_run(tmp_path):
     for gamma, shrunk, bound in values(launch(automatic, 2, tmp_path)):
         assert 0.05 < gamma <= 1

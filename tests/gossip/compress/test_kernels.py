@@ -115,6 +115,7 @@ def test_the_kernel_runs_unless_it_is_switched_off():
     assert plain is None
 
 
+@pytest.mark.integration
 def test_the_portable_code_gives_the_same_messages(monkeypatch):
     x = rows(2, 1007)
     expected = [compressor(x, keys(2)) for compressor in QUANTIZERS]
@@ -201,6 +202,7 @@ def test_parts_of_another_shape_never_reach_the_kernel():
         assert not quantize.add(into, [(q, None, 1.0)])
 
 
+@pytest.mark.integration
 def test_a_changed_header_is_compiled_anew(monkeypatch, tmp_path):
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
     source = tmp_path / "answer.cpp"
@@ -402,6 +404,7 @@ def train(rank, size, store):
     return found
 
 
+@pytest.mark.integration
 def test_workers_with_and_without_kernels_train_together(tmp_path):
     workers = values(launch(train, 3, tmp_path, timeout=300))
     for name in METHODS:

@@ -100,6 +100,7 @@ def compare(name, folder):
     ref.assert_equal(ref.flat(model), average[4])
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("name", NAMES)
 def test_accelerate_equals_the_plain_loop(name, tmp_path_factory):
     failure = ref.failures(tmp_path_factory, check, NAMES, ref.ACCELERATE)[name]

@@ -115,6 +115,7 @@ def compare(name, folder):
     ref.assert_equal(ref.flat(type(module).load_from_checkpoint(folder / "epoch=0.ckpt")), average[4])
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("name", NAMES)
 def test_lightning_equals_the_plain_loop(name, tmp_path_factory):
     failure = ref.failures(tmp_path_factory, check, NAMES, ref.LIGHTNING)[name]

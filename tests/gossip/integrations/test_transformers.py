@@ -99,6 +99,7 @@ def compare(name, folder):
         ref.assert_equal(steps[8], unbroken)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("name", NAMES)
 def test_the_trainer_equals_the_plain_loop(name, tmp_path_factory):
     failure = ref.failures(tmp_path_factory, check, NAMES, ref.TRANSFORMERS)[name]

@@ -31,6 +31,7 @@ def hosts():
         yield made
 
 
+@pytest.mark.integration
 def test_elastic_workers_with_two_interfaces_train_together(hosts, tmp_path):
     with Cluster(tmp_path, 3, hosts=hosts, method="allreduce", interface="eth0,eth1") as cluster:
         cluster.found(0, 1, 2)
@@ -54,11 +55,13 @@ def loses_worker_2(rank, size, store, hosts):
     return members
 
 
+@pytest.mark.integration
 def test_survivors_with_two_interfaces_go_on_together(hosts, tmp_path):
     outcomes = launch(loses_worker_2, 4, tmp_path, hosts)
     assert values([outcomes[rank] for rank in (0, 1, 3)]) == [[0, 1, 3]] * 3
 
 
+@pytest.mark.integration
 def test_elastic_workers_on_the_host_of_the_store_publish_an_address_that_others_reach(tmp_path):
     if reason := netlab.unavailable():
         pytest.skip(reason)
@@ -70,6 +73,7 @@ def test_elastic_workers_on_the_host_of_the_store_publish_an_address_that_others
         cluster.finish()
 
 
+@pytest.mark.integration
 def test_workers_that_others_cannot_reach_are_refused_and_the_members_say_so(hosts, tmp_path):
     with Cluster(tmp_path, 4, hosts=hosts, method="ring") as cluster:
         cluster.found(0, 1)
@@ -85,6 +89,7 @@ def test_workers_that_others_cannot_reach_are_refused_and_the_members_say_so(hos
         assert "at step" not in cluster.workers[0].log
 
 
+@pytest.mark.integration
 def test_founders_that_reach_only_the_store_do_not_train_alone(hosts, tmp_path):
     with Cluster(tmp_path, 3, hosts=hosts, method="allreduce", interface="lo", min_workers=3) as cluster:
         for founder in [cluster.spawn(rank) for rank in range(3)]:
@@ -118,6 +123,7 @@ def examines(rank, size, store, hosts, interfaces):
     return status, output.getvalue()
 
 
+@pytest.mark.integration
 def test_ranks_on_the_master_take_the_interface_that_leads_to_the_others(hosts, tmp_path):
     (status, output), *_ = values(launch(examines, 3, tmp_path, hosts, [None] * 3))
     assert status == 0, output
@@ -126,6 +132,7 @@ def test_ranks_on_the_master_take_the_interface_that_leads_to_the_others(hosts, 
     assert "other hosts cannot reach localhost by the address of that name" in output
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("interface", ["lo", "eth0,lo"])
 def test_doctor_names_an_unreachable_rank_at_every_rank(interface, hosts, tmp_path):
     for status, output in values(launch(examines, 3, tmp_path, hosts, ["eth0", interface, "eth0"])):

@@ -49,6 +49,7 @@ def saves_end_at_a_loss():
     _after_recovery(lambda run: setattr(gossip, "save", lambda *args, **options: None))
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("mistake", "method", "finding"),
     [

@@ -18,6 +18,7 @@ from tests.support import launch, slow_unless, values
 from tests.support.elastic import METHODS, WITH_MEMORY, Cluster
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     "method", [slow_unless(name in ("one-peer", "choco", "diloco", "live"), name) for name in METHODS | WITH_MEMORY]
 )
@@ -40,6 +41,7 @@ def test_workers_join_die_return_and_leave(method, tmp_path):
             assert event in cluster.workers[1].log
 
 
+@pytest.mark.integration
 def test_strangers_are_turned_away_and_the_run_goes_on(tmp_path):
     with Cluster(tmp_path, 3, method="ring") as cluster:
         cluster.found(0, 1)
@@ -84,6 +86,7 @@ def test_a_silent_store_is_given_up_well_before_the_other_workers_give_up(timeou
     assert silence_limit(timeout) < timeout / 2
 
 
+@pytest.mark.integration
 def test_saving_goes_on_while_the_store_is_frozen(tmp_path):
     with Cluster(tmp_path, 2, _saves) as cluster:
         cluster.found(0, 1)
@@ -94,6 +97,7 @@ def test_saving_goes_on_while_the_store_is_frozen(tmp_path):
         assert "no answer" not in cluster.workers[1].log
 
 
+@pytest.mark.integration
 def test_a_checkpoint_is_loaded_only_when_all_workers_were_lost(tmp_path):
     with Cluster(tmp_path, 3, _saves, store=str(tmp_path / "store")) as cluster:
         cluster.found(0, 1)
@@ -125,6 +129,7 @@ def test_a_silent_host_is_replaced_and_cannot_come_back(method, tmp_path):
         cluster.finish()
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGSTOP])
 @pytest.mark.parametrize("method", ["ring", "live"])
 def test_training_outlives_its_store(method, number, tmp_path):
@@ -135,6 +140,7 @@ def test_training_outlives_its_store(method, number, tmp_path):
         cluster.finish()
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     "event",
     [slow_unless(event is chaos_wrap.donor_dies, event) for event in (*chaos_wrap.EVENTS, *chaos_wrap.LONG_EVENTS)],
@@ -158,6 +164,7 @@ def _regroups(rank, size, store, clock):
     return files[9] - files[3]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("clock", ["lockstep", "live"])
 def test_changes_leave_no_connections_open(clock, tmp_path):
     assert max(values(launch(_regroups, 2, tmp_path, clock))) < 6

@@ -39,6 +39,7 @@ def wrap_in_a_row(rank, size, store, options):
     return held, ports
 
 
+@pytest.mark.integration
 @pytest.mark.skipif(not Path("/proc/self/fd").is_dir(), reason="counts descriptors in /proc")
 @pytest.mark.parametrize("options", [{"on_loss": "continue"}, {"clock": "live"}], ids=["continue", "live"])
 def test_wraps_in_a_row_hold_no_more_than_one(tmp_path, options):
@@ -62,6 +63,7 @@ def end_unlike(rank, size, store, dies):
     return ports, count_ports()
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("dies", [None, 0, 1])
 def test_ranks_end_together_although_each_has_dropped_another_optimizer(tmp_path, dies):
     outcomes = launch(end_unlike, 2, tmp_path, dies)

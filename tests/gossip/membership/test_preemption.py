@@ -15,6 +15,8 @@ from tests.gossip.checkpoint.test_storage import WAYS
 from tests.support import launch, slow_unless, values
 from tests.support.elastic import Cluster
 
+pytestmark = pytest.mark.integration
+
 
 def _loop(rank, n, folder, note, way="line", clock="lockstep", elastic=True, every=10**9, **connect):
     os.setpgid(0, 0)

@@ -13,6 +13,8 @@ from experiments.runners import trainer
 from experiments.runners.launch import run_processes
 from tests.support import configs, launch, until, values, variants
 
+pytestmark = pytest.mark.integration
+
 
 def _trains(rank, size, store, algorithm, elastic, death):
     gossip.connect(rank, size, store, **({"elastic": True, "min_workers": size} if elastic else {}))

@@ -42,6 +42,7 @@ def _trains(rank, size, store, algorithm, mixing, deaths, path):
     return own, average, distances, report
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("algorithm", "mixing", "deaths"),
     [
@@ -101,6 +102,7 @@ def _a_step_ahead(rank, size, store, algorithm, local_steps):
     return own
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("algorithm", "local_steps"),
     [(gossip.AllReduce(), 1), pytest.param(gossip.DiLoCo(), 2, marks=pytest.mark.slow)],

@@ -111,6 +111,7 @@ def _meets(rank, size, store, home):
             connecting.abort_connections()
 
 
+@pytest.mark.integration
 def test_deaths_before_and_amid_a_meeting_cost_no_timeout(tmp_path):
     outcomes = launch(_meets, 4, tmp_path, tmp_path)  # it fails before the timeout of 300 s
     assert [o.value for o in outcomes] == [((0, 1), [0, 1], 2.0)] * 2 + [None] * 2
@@ -137,5 +138,6 @@ def _meets_after_a_failure(rank, size, store):
     return meeting.connect((0, 1)).gather(rank), sys.excepthook is hook
 
 
+@pytest.mark.integration
 def test_a_meeting_that_failed_in_one_process_leaves_no_trace(tmp_path):
     assert values(launch(_meets_after_a_failure, 2, tmp_path)) == [([0, 1], True)] * 2

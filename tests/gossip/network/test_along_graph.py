@@ -107,6 +107,7 @@ FORMATS = {
 }
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("name", FORMATS)
 @pytest.mark.parametrize("graph", ["tree", "directed"])
 def test_compressed_messages_are_metered_where_they_travel(name, graph, form):
@@ -175,6 +176,7 @@ def test_equal_paths_share_the_load():
     assert sum(step.size.max() for step in steps) <= 6  # 15 messages over 4 edges; one edge for all would take 15
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("name", ["quantized", "varying", "int8", "gradients", "gathered, varying"])
 def test_the_laws_hold(name, form):
     laws = ["placement", "resume", "metering"]
@@ -240,6 +242,7 @@ def wrapped(rank, size, store):
     return results, peers
 
 
+@pytest.mark.integration
 def test_real_processes_under_wrap_equal_the_simulation(tmp_path):
     results, peers = zip(*values(launch(wrapped, N, tmp_path)))
     assert peers[1:] == ({0},) * (N - 1)

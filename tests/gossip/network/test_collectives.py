@@ -168,6 +168,7 @@ def wrapped(rank, size, store):
     return results
 
 
+@pytest.mark.integration
 def test_real_processes_under_wrap_equal_the_simulation(tmp_path):
     for (algorithm, options), *workers in zip(RUNS, *values(launch(wrapped, N, tmp_path))):
         models, bits = zip(*workers)
@@ -201,6 +202,7 @@ def loses(rank, size, store, algorithm, options):
     return workers, x.detach()
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("algorithm", "options"),
     [

@@ -105,6 +105,7 @@ def test_without_a_relay_later_steps_follow_the_local_steps(algorithm, blocked):
     assert run(algorithm, graphs.ring(4), replace(hidden, relay=False), d, 2, overlap=True).seconds == 2 + blocked / 4
 
 
+@pytest.mark.integration
 def test_the_command_runs_along_the_graph_and_charges_a_blocking_hop(tmp_path):
     def seconds(name, *words):
         small = "n=4", "rounds=2", "track=off", "progress=false", "task=quadratic", "cost=wan"

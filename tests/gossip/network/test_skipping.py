@@ -128,6 +128,7 @@ def sick(rank, size, store):
     return said
 
 
+@pytest.mark.integration
 def test_a_wrapped_loop_goes_on_and_counts_it(tmp_path):
     said = values(launch(sick, 3, tmp_path))
     for name in CASES:
@@ -148,6 +149,7 @@ def once_nan(n):
     return OnceNaN(torch.arange(n, dtype=torch.float64)[:, None])
 
 
+@pytest.mark.integration
 def test_the_command_stops_with_the_workers_name_or_goes_on_and_counts(tmp_path):
     sick = {"task": {"_target_": f"{__name__}.once_nan", "n": 4}}
     run(config("rounds=40", "optimizer.lr=0.1") | sick, tmp_path / "stop")

@@ -110,6 +110,7 @@ def threads(request, monkeypatch):
     torch.set_num_threads(before)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("name", LAYERS)
 def test_training_equals_that_of_a_module_for_each_worker(name, threads):
     torch.manual_seed(0)

@@ -39,6 +39,7 @@ def problem(activation=nn.ReLU, widths=(11, 9, 17, 3), dtype=torch.float64, rows
     return model, x, torch.randn(rows, B, widths[0], dtype=dtype), targets
 
 
+@pytest.mark.integration
 @needs_compiler
 @pytest.mark.parametrize(
     ("activation", "widths", "dtype", "error"),
@@ -63,6 +64,7 @@ def test_compiled_gradients_are_those_of_torch(activation, widths, dtype, error)
     assert losses.isnan().tolist() == [False, False, True, False, False, False, False]  # a batch without targets
 
 
+@pytest.mark.integration
 @needs_compiler
 @pytest.mark.parametrize(("loss", "outputs", "shape"), [(F.mse_loss, 3, (M, B, 3)), (squared_error, 1, (M, B))])
 @pytest.mark.parametrize("compile", [False, True])
@@ -78,6 +80,7 @@ def test_squared_errors_have_a_closed_form_too(loss, outputs, shape, compile):
     assert torch.allclose(losses, values, rtol=1e-12)
 
 
+@pytest.mark.integration
 @needs_compiler
 @pytest.mark.parametrize("compile", [False, True])
 def test_layers_may_have_no_bias(compile):
@@ -91,6 +94,7 @@ def test_layers_may_have_no_bias(compile):
     assert (g - Oracle(model, lambda y, t: F.cross_entropy(y, t))(x, *batch)[0]).norm() <= 1e-14 * g.norm()
 
 
+@pytest.mark.integration
 @needs_compiler
 def test_numbers_depend_on_nothing_but_the_row_and_its_batch():
     """Neither on the other rows, nor on their place in memory, nor on threads."""
@@ -111,6 +115,7 @@ def test_numbers_depend_on_nothing_but_the_row_and_its_batch():
         assert torch.equal(loss.nan_to_num(), losses[i : i + 1].nan_to_num())
 
 
+@pytest.mark.integration
 @needs_compiler
 def test_other_batches_are_taken_by_torch():
     model, x, inputs, targets = problem()
@@ -123,6 +128,7 @@ def test_other_batches_are_taken_by_torch():
         oracle(x, inputs, targets)
 
 
+@pytest.mark.integration
 @needs_compiler
 def test_copies_of_an_oracle_are_compiled_too():
     model, *batch = problem(widths=(4, 3))
@@ -133,6 +139,7 @@ def test_copies_of_an_oracle_are_compiled_too():
         assert torch.equal(other(*batch)[0], g)
 
 
+@pytest.mark.integration
 @needs_compiler
 def test_compilation_can_be_taken_back():
     model, *batch = problem(widths=(4, 3))
@@ -143,6 +150,7 @@ def test_compilation_can_be_taken_back():
     assert oracle._dense.kernel is None
 
 
+@pytest.mark.integration
 @needs_compiler
 def test_small_numbers_keep_their_digits():
     model, x, *batch = problem(nn.Tanh, (8, 6, 3), torch.float32)
@@ -152,6 +160,7 @@ def test_small_numbers_keep_their_digits():
     assert (g - expected).norm() <= 1e-6 * expected.norm()
 
 
+@pytest.mark.integration
 @needs_compiler
 def test_a_library_is_compiled_once(cache, caplog, monkeypatch):
     caplog.set_level(logging.INFO, "gossip.native")
@@ -191,6 +200,7 @@ def test_what_has_no_compiled_form_is_told():
         assert torch.equal(g, Oracle(network, F.cross_entropy)(x, *batch)[0])
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("program", "reason"), [("/nothing/g++", "No such file"), ("false", "false ended with exit code 1")]
 )
@@ -202,6 +212,7 @@ def test_a_compiler_that_fails_is_told(program, reason, monkeypatch):
     assert torch.equal(g, Oracle(model, F.cross_entropy)(x, *batch)[0])
 
 
+@pytest.mark.integration
 @needs_compiler
 @pytest.mark.parametrize(("steps", "compiles"), [(10, False), (10**8, True)])
 def test_auto_compiles_for_long_runs(steps, compiles, caplog):

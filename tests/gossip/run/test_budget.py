@@ -55,6 +55,7 @@ def check_lengths(algorithm, schedule, rounds=ROUNDS, axes=("simulated", "megaby
     return task.calls
 
 
+@pytest.mark.integration
 @pytest.mark.filterwarnings("ignore")
 @pytest.mark.parametrize("name", quick(VARIANTS))
 def test_a_rehearsal_costs_what_the_run_does(name):

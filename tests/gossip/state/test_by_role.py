@@ -81,6 +81,7 @@ def test_patterns_replace_the_rule():
         SPLIT.select_matrices(gossip.Layout.of(model.named_parameters()))
 
 
+@pytest.mark.integration
 def test_all_three_entry_points_take_the_steps_of_torch(tmp_path):
     (tmp_path / "text.txt").write_text("to be, or not to be: that is the question. " * 20)
     words = [

@@ -35,6 +35,7 @@ def count_fresh_pages():
     return min(counts)
 
 
+@pytest.mark.integration
 def test_memory_is_reused_until_the_last_run_ends():
     first, second = start(2), start(2)
     next(first), next(second)

@@ -116,6 +116,7 @@ def test_which_kernels_are_hidden():
     ]
 
 
+@pytest.mark.integration
 def test_all_three_entry_points_take_the_steps_of_a_plain_loop(tmp_path):
     options = config(*CNN, "algorithm=allreduce", "optimizer=muon_batched", "optimizer.kernels=true")
     task, split = build(options).task, gossip.ByRole(partial(BatchedMuon, lr=0.02), ADAM, kernels=True)
@@ -142,6 +143,7 @@ def test_all_three_entry_points_take_the_steps_of_a_plain_loop(tmp_path):
     same(torch.stack(wrapped_in_threads(2, run_wrapped)), expected)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     "method",
     [

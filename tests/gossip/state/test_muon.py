@@ -128,6 +128,7 @@ def test_a_vector_is_refused():
 RUN = "task=digits task.model.hidden=[8,8] n=4 batch=4 dtype=float64 track=off progress=false optimizer=muon_batched"
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("clock", ["lockstep", "asynchronous"])
 def test_a_resumed_run_ends_as_the_whole_one(clock, tmp_path):
     words = [*RUN.split(), f"clock={clock}", "scheduler=step", "scheduler.step_size=2", "checkpoint_every=3"]
@@ -145,6 +146,7 @@ def test_processes_with_blocks_of_rows_end_as_the_simulation(tmp_path):
     torch.testing.assert_close(blocks, here, rtol=0, atol=1e-10)
 
 
+@pytest.mark.integration
 def test_a_note_names_an_inherited_factor_and_the_rates_in_effect(tmp_path):
     def notes(text):
         words = f"task=digits partition=iid {text}".split()

@@ -25,6 +25,7 @@ class Model(nn.Module):
         return y if self.branches and x[0, 0] > 0 else self.sometimes(y)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("kind", [gossip.DPSGD, gossip.AllReduce, gossip.GradientTracking])
 def test_a_parameter_that_nobody_uses_does_not_decay(kind, tmp_path):
     model, x = Model(), torch.randn(32, 2)

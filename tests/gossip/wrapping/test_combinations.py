@@ -88,6 +88,7 @@ def _lost_in_the_average(rank, size, store, folder):
     return model.weight.item()
 
 
+@pytest.mark.integration
 def test_the_end_of_an_evaluation_does_not_undo_a_recovery(tmp_path):
     assert values(launch(_lost_in_the_average, 3, tmp_path, tmp_path)) == [0.5, 0.5, None]
 
@@ -110,6 +111,7 @@ def _clamps_and_records(rank, n, folder, note, **connect):
         time.sleep(0.05)
 
 
+@pytest.mark.integration
 def test_an_elastic_loop_may_clamp_resize_buffers_and_record(tmp_path):
     with Cluster(tmp_path, 2, _clamps_and_records) as cluster:
         cluster.found(1)
@@ -123,6 +125,7 @@ def test_an_elastic_loop_may_clamp_resize_buffers_and_record(tmp_path):
     assert {row["train/rank"] for row in records.read(tmp_path / "run").rows} == {1, 0.5}
 
 
+@pytest.mark.integration
 def test_recorded_bits_do_not_fall_when_a_worker_joins(tmp_path):
     with Cluster(tmp_path, 3, _clamps_and_records) as cluster:
         cluster.found(0, 1)

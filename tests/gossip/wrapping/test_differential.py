@@ -198,6 +198,7 @@ def results(tmp_path_factory):
     return list(zip(*made_once(tmp_path_factory, __name__, lambda: values(launch(_all, N, folder)))))
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("seed", range(SEEDS))
 def test_wrap_equals_plain_models_or_says_why_not(results, seed):
     case = drawn(seed)
@@ -209,6 +210,7 @@ def test_wrap_equals_plain_models_or_says_why_not(results, seed):
             torch.testing.assert_close(found, expected, rtol=0, atol=error, msg=lambda text: f"{case}: {text}")
 
 
+@pytest.mark.integration
 def test_every_habit_is_compared_in_some_case(results):
     compared = [drawn(seed) for seed, found in enumerate(results) if not isinstance(found[0], str)]
     assert {name for case in compared for name in case.habits} == {*BEFORE, *AFTER}

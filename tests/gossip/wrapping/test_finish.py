@@ -50,6 +50,7 @@ def ends(rank, size, store):
     return said
 
 
+@pytest.mark.integration
 def test_finish_mixes_what_was_not_mixed_and_average_makes_all_equal(tmp_path):
     said = values(launch(ends, N, tmp_path))
     W = graphs.metropolis(graphs.ring(N)).to_dense().float()

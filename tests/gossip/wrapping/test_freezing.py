@@ -123,11 +123,13 @@ def ranks(tmp_path_factory):
     return made_once(tmp_path_factory, __name__, lambda: values(launch(_all, N, folder, folder, timeout=280)))
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("name", PLAIN)
 def test_it_equals_plain_models_that_are_mixed(ranks, name):
     torch.testing.assert_close(torch.stack([rank[name]["end"] for rank in ranks]), plain(name), rtol=0, atol=1e-12)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("name", PLAIN | OTHERS)
 def test_thawed_layers_train_frozen_ones_rest_and_checkpoints_resume(ranks, name):
     for found in (rank[name] for rank in ranks):

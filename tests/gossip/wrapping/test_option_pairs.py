@@ -136,6 +136,7 @@ def test_a_pair_in_the_table_is_refused_before_any_connection(pair):
         gossip.wrap(SGD(model.parameters()), gossip.DPSGD(), graphs.path(N), model=model, **keywords(pair))
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("pair", ALLOWED, ids="+".join)
 def test_any_other_pair_works(pair, results):
     options, workers = keywords(pair), results[pair]
@@ -191,6 +192,7 @@ def _both(rank, size, store):
     return _damaged(rank, size, f"{store}-1"), _joins_after_a_loss(rank, size, f"{store}-2")
 
 
+@pytest.mark.integration
 def test_a_damaged_message_costs_one_exchange_and_uneven_loops_outlast_a_loss(tmp_path):
     damaged, uneven = zip(*values(launch(_both, N, tmp_path)))
     assert damaged == (((0, 1, 2), STEPS, 1, True),) * N

@@ -124,6 +124,7 @@ def _mistakes(rank, size, store):
     return counts, heard.buffer[0].getMessage()
 
 
+@pytest.mark.integration
 def test_different_rates_of_replicas_and_ddp_over_the_workers_are_named_at_once(tmp_path):
     for counts, warning in values(launch(_mistakes, 2, tmp_path)):
         assert counts == [0, 0, 1, 1, 1, 2]

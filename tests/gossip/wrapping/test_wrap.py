@@ -153,6 +153,7 @@ def _wrapped_runs(rank, size, store, everything):
     return said
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("everything", [False, slow_unless(False, True)])
 def test_the_trajectory_of_the_engine_for_every_algorithm(tmp_path, everything):
     assert {type(case[0]).__name__ for case in _cases(everything).values()} == set(gossip.algorithms.__all__)
@@ -198,6 +199,7 @@ def _mixed_by_given_weights(rank, size, store, path):
     return torch.stack(rows), [str(warning.message) for warning in said]
 
 
+@pytest.mark.integration
 def test_the_weights_of_a_file_are_used_if_given_and_else_said_to_be_ignored(tmp_path):
     W = torch.tensor([[0.875, 0.125, 0], [0.125, 0.625, 0.25], [0, 0.25, 0.75]], dtype=torch.float64)
     torch.save(W, tmp_path / "W.pt")
@@ -302,6 +304,7 @@ def _wrapped_as_users_do(rank, size, store):
     return said
 
 
+@pytest.mark.integration
 def test_any_optimizer_groups_scheduler_closure_accumulation_and_local_steps(tmp_path):
     said = values(launch(_wrapped_as_users_do, N, tmp_path))
     for case in HAND:
@@ -367,6 +370,7 @@ def _resumes(rank, size, store):
     return True
 
 
+@pytest.mark.integration
 def test_state_dict_continues_identically(tmp_path):
     assert values(launch(_resumes, N, tmp_path)) == [True] * N
 
@@ -505,6 +509,7 @@ def _disagrees(rank, size, store):
     return True
 
 
+@pytest.mark.integration
 def test_ranks_that_differ_are_named_and_wrong_options_refused(tmp_path):
     assert values(launch(_disagrees, N, tmp_path)) == [True] * N
 
@@ -590,6 +595,7 @@ def _diverges_before_the_exchange(rank, size, store):
     return None
 
 
+@pytest.mark.integration
 def test_a_model_that_diverged_between_exchanges_is_refused_for_that(tmp_path):
     step, error = values(launch(_diverges_before_the_exchange, 2, tmp_path))[1]
     assert step == 1
@@ -605,10 +611,12 @@ def _loses_a_rank_in_an_average(rank, size, store):
         optimizer.step()
 
 
+@pytest.mark.integration
 def test_a_lost_average_names_its_round(tmp_path):
     first, _ = launch(_loses_a_rank_in_an_average, 2, tmp_path)
     assert "rank 0 lost another rank in round 2" in first.error
 
 
+@pytest.mark.integration
 def test_who_diverged_is_named_with_the_parameter(tmp_path):
     assert values(launch(_diverges, 2, tmp_path)) == [True] * 2

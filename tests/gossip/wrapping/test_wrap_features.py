@@ -170,6 +170,7 @@ def loops(rank, transport):
     return said
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("name", LOOPS)
 def test_a_loop_equals_the_same_loop_by_hand(world, name):
     make, optimize, loop = LOOPS[name]
@@ -243,6 +244,7 @@ def scaled(rank, transport):
     return said
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("name", SCALED)
 def test_an_overflow_skips_one_local_update_and_no_exchange(world, name):
     algorithm, clip = SCALED[name]
@@ -295,6 +297,7 @@ def half(rank, transport):
     return said
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16])
 def test_half_precision_is_mixed_by_a_float32_master(world, dtype):
     """Against masters by hand, whose gradients are taken at the rounded model."""
@@ -341,6 +344,7 @@ def _drift(found):
     return float((end - end.mean(0)).abs().max()), float((end.mean(0) / start.mean(0) - 1)[:6].abs().max())
 
 
+@pytest.mark.integration
 def test_the_mean_does_not_drift_in_half_precision(world):
     apart, moved = _drift([said["drifting"] for said in world])
     assert apart < 1e-5
@@ -398,6 +402,7 @@ def buffers(rank, transport):
     return said
 
 
+@pytest.mark.integration
 def test_buffers_stay_local_or_are_mixed_and_counters_never(world):
     for policy in ("local", "mix"):
         before, after = zip(*(said["buffers"][policy] for said in world))
@@ -411,6 +416,7 @@ def test_buffers_stay_local_or_are_mixed_and_counters_never(world):
             torch.testing.assert_close(torch.stack(got), wanted, rtol=0, atol=1e-12)
 
 
+@pytest.mark.integration
 def test_the_average_model_has_the_average_statistics(world):
     variances = torch.stack([said["buffers"]["mix"][1][1] for said in world])
     for mean, variance, _ in (said["buffers"]["averaged"] for said in world):
@@ -418,6 +424,7 @@ def test_the_average_model_has_the_average_statistics(world):
         torch.testing.assert_close(variance, variances.mean(0) + 1.25)  # 1.25 is the variance of the means 0, 1, 2, 3
 
 
+@pytest.mark.integration
 def test_the_average_model_gets_statistics_of_its_own(world):
     model = norm_net()
     x = torch.stack([said["buffers"]["average"][0] for said in world]).mean(0)
@@ -489,6 +496,7 @@ def changes(rank, transport):
     return said
 
 
+@pytest.mark.integration
 def test_what_changes_after_wrap_is_refused_and_hooks_run(world):
     assert [said["changes"] for said in world] == N * [["before", "inner before", "inner after", "after"]]
 
@@ -555,6 +563,7 @@ def _resumed(rank, size, store, saved):
     return said
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("name", OVERLAPPED)
 def test_overlap_is_the_overlapped_engine(world, name):
     algorithm, mixing, local_steps, *late = OVERLAPPED[name]
@@ -572,6 +581,7 @@ def test_overlap_is_the_overlapped_engine(world, name):
         torch.testing.assert_close(average, x.mean(0), rtol=0, atol=1e-12)
 
 
+@pytest.mark.integration
 def test_a_message_in_flight_is_saved_and_goes_on_in_other_processes(world, tmp_path):
     saved = [{name: said["overlapped"][name][1] for name in OVERLAPPED} for said in world]
     for rank, said in enumerate(values(launch(_resumed, N, tmp_path, saved))):
@@ -603,6 +613,7 @@ if child:
 """
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("how", [pytest.param("disconnect", marks=pytest.mark.slow), "just end"])
 def test_a_script_may_end_with_a_message_in_flight(tmp_path, how):
     assert script(EXITS, tmp_path, f"file://{tmp_path}/store", how) == (0, "done done ")
@@ -662,6 +673,7 @@ def paced(rank, transport):
     return *said, flat(model)
 
 
+@pytest.mark.integration
 def test_slow_workers_make_fewer_steps_between_exchanges(world):
     x, steps = flat(Net()).expand(N, -1).clone(), [0] * N
     for seconds in (6, 6, 2):
@@ -676,6 +688,7 @@ def test_slow_workers_make_fewer_steps_between_exchanges(world):
         torch.testing.assert_close(finished, mixed, rtol=0, atol=1e-12)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("name", JOINED)
 def test_loops_of_uneven_length(world, name):
     algorithm, options = JOINED[name]
@@ -714,6 +727,7 @@ def _one_raises(rank, size, store):
             plain(model, optimizer, rank, step)
 
 
+@pytest.mark.integration
 def test_an_exception_inside_join_is_seen_at_once(tmp_path):
     outcomes = launch(_one_raises, N, tmp_path)
     for rank, outcome in enumerate(outcomes):
@@ -738,6 +752,7 @@ def some(rank, transport):
     return said
 
 
+@pytest.mark.integration
 def test_groups_of_ranks(world):
     for name, sets, offset in (("three", [[0, 2, 3]], 0), ("pairs", [[0, 1], [2, 3]], 10)):
         for ranks in sets:
@@ -782,6 +797,7 @@ def same(rank, transport):
     return said
 
 
+@pytest.mark.integration
 def test_workers_with_the_same_batch_are_told_that_they_exchange_nothing(world):
     assert [found["same"] for found in world] == [[1, 0], *[[0, 0]] * (N - 1)]  # rank 0 tells
 
@@ -836,6 +852,7 @@ def nodes(rank, transport):
     return said
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("name", INSIDE)
 def test_two_nodes_of_two_shards_equal_two_workers(world, name):
     def of_nodes(x, workers, step):
@@ -890,6 +907,7 @@ def bucketed(rank, transport):
     return said
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("name", BUCKETED)
 def test_buckets_compute_the_same_and_leave_during_backward(world, name):
     algorithm, peers = BUCKETED[name][2], 1 if name == "one-peer" else 2
@@ -1120,6 +1138,7 @@ def _twins(rank, size, store, options):
     return True
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("options", [{}, {"buckets": 2}], ids=["whole", "buckets"])
 def test_two_optimizers_of_one_shape_are_not_mixed_with_each_other(options, tmp_path):
     assert values(launch(_twins, 2, tmp_path, options)) == [True] * 2
@@ -1371,6 +1390,7 @@ def _memory(rank, size, store):
     return said
 
 
+@pytest.mark.integration
 def test_no_row_per_neighbour_is_held(tmp_path):
     """Two neighbours, two chunks of each, and scratch space for payloads."""
     chunks = 2 * 2 * CHUNK / (4 * WIDE)

@@ -223,6 +223,7 @@ def ranks(tmp_path_factory):
     return made_once(tmp_path_factory, __name__, lambda: values(launch(_all, N, folder, folder, timeout=280)))
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("projection", PROJECTIONS)
 @pytest.mark.parametrize("name", REMEMBERING)
 def test_a_projection_is_local_progress(ranks, name, projection):
@@ -232,10 +233,12 @@ def test_a_projection_is_local_progress(ranks, name, projection):
         assert ["takes that for a projection" in text for text in warnings[0]] == [True]
 
 
+@pytest.mark.integration
 def test_a_write_under_sgp_is_scaled_by_the_push_sum_weight(ranks):
     assert [rank["SGP", "push-sum"] for rank in ranks] == [(pytest.approx([5, 1]), [])] * N
 
 
+@pytest.mark.integration
 def test_the_best_weights_are_saved_and_the_run_resumes_from_them(ranks):
     for rank in ranks:
         for key in (key for key in rank if key[1].startswith("best")):
@@ -245,6 +248,7 @@ def test_the_best_weights_are_saved_and_the_run_resumes_from_them(ranks):
     assert "may amplify" in ranks[0]["DiLoCo", "best in flight"][1][0]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("name", ["SGP", "DiLoCo"])
 def test_weights_that_are_swapped_in_and_out_leave_the_training_alone(ranks, name):
     for rank in ranks:
@@ -320,6 +324,7 @@ def test_the_same_weights_in_other_memory_are_no_write(alone, algorithm, options
     assert not caplog.text
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("frozen", [False, True])
 def test_a_simulation_takes_weights_that_move_to_other_memory(frozen):
     inputs = torch.randn(16, 2, generator=torch.Generator().manual_seed(0))

@@ -25,6 +25,7 @@ ALWAYS_READ = {
 }
 
 
+@pytest.mark.integration
 @pytest.mark.filterwarnings("ignore::UserWarning")
 @pytest.mark.parametrize("name", WRITERS)
 def test_a_written_graph_is_read_back_or_refused(tmp_path, name):

@@ -149,6 +149,7 @@ def test_the_contraction_under_loss_is_exact():
     assert contraction(drop(0.0, metropolis(ring(8)))) == pytest.approx(contraction(static(metropolis(ring(8)))))
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     "s",
     [

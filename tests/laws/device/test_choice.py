@@ -20,7 +20,7 @@ from tests.support import under_torchrun, until, values
 from tests.support.accelerator import assert_equal, attach, emulated_only, launch_on_accelerator, require
 from tests.support.configs import config
 
-pytestmark = pytest.mark.timeout(1800)  # one launch of processes runs many cases
+pytestmark = [pytest.mark.integration, pytest.mark.timeout(1800)]  # one launch of processes runs many cases
 # (the launcher's variables, the device that the user has set, the device that the process gets) with four GPUs
 LAUNCHES = [
     ({}, None, 0),

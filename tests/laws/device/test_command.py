@@ -189,6 +189,7 @@ def failures_with(tmp_path_factory):
     return failures
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("setting", "name"), [slow_unless(is_quick(s, name), s, name) for s in SETTINGS for name in CASES]
 )

@@ -1,10 +1,12 @@
 """A wrapped step launches few kernels, reads one number back, and copies no more than its messages."""
 
+import pytest
+
 from gossip.compress.coding.tiles import TILE
 from tests.benchmarks.device import counted, counted_powersgd
 from tests.support.accelerator import emulated_only
 
-pytestmark = emulated_only
+pytestmark = [pytest.mark.integration, emulated_only]
 
 
 def test_a_step_under_nccl_takes_few_kernels_and_one_read():

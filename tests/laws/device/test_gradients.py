@@ -212,6 +212,7 @@ def failures(tmp_path_factory):
     return values(launch_on_accelerator(run_cases, 1, tmp_path_factory.mktemp("gradients")))[0]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("name", CASES)
 def test_all_workers_together_get_the_results_of_each_alone(name, failures):
     assert not failures[name], failures[name]

@@ -22,7 +22,7 @@ from tests.support import emulator, made_once, values
 from tests.support.accelerator import emulated_only, failure, launch_on_accelerator
 from tests.support.variants import COMPRESSORS, coarse
 
-pytestmark = pytest.mark.timeout(1800)  # one launch of processes runs many cases
+pytestmark = [pytest.mark.integration, pytest.mark.timeout(1800)]  # one launch of processes runs many cases
 M = 3
 SHAPES = [(6, 7), (5,), (7, 6), (6, 7), (0,), (5,), (70, 60), (3, 3, 2), (70, 60), (5,)]
 

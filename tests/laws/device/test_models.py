@@ -24,5 +24,6 @@ def _compare(rank, size, store, kind):
         torch.testing.assert_close(there.model.cpu().state_dict(), here.model.state_dict(), rtol=1e-4, atol=1e-5)
 
 
+@pytest.mark.integration
 def test_buffers_datasets_and_class_weights_follow_the_device(tmp_path):
     values(launch_on_accelerator(_compare, 1, tmp_path))

@@ -16,6 +16,8 @@ from tests.support import emulator, values
 from tests.support.accelerator import emulated_only, launch_on_accelerator
 from tests.support.timing import is_waiting, when
 
+pytestmark = pytest.mark.integration
+
 
 def optimizer_on(kind, transport, algorithm=None, **options):
     """Worker i starts at 3 i, and its steps only mix."""

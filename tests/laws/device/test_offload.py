@@ -2,6 +2,7 @@
 
 from dataclasses import replace
 
+import pytest
 import torch
 from torch import nn
 
@@ -47,5 +48,6 @@ def _offloaded(rank, size, store, kind, folder):
     gossip.disconnect()
 
 
+@pytest.mark.integration
 def test_offloaded_state_lies_in_host_memory_and_resumes(tmp_path):
     values(launch_on_accelerator(_offloaded, 2, tmp_path, tmp_path))

@@ -299,6 +299,7 @@ def results_with(tmp_path_factory):
     return results
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("setting", "name"), [slow_unless(is_quick(*run), *run) for run in RUNS])
 def test_the_device_equals_the_cpu(results_with, results_on_cpu, setting, name):
     quick = is_quick(setting, name)
@@ -325,6 +326,7 @@ def trains_on_device(rank, n, folder, note, **connect):
     gossip.disconnect()
 
 
+@pytest.mark.integration
 def test_a_newcomer_gets_the_state_onto_its_device(tmp_path):
     require()
     with Cluster(tmp_path, 3, trains_on_device) as cluster:

@@ -132,6 +132,7 @@ def failures_with(tmp_path_factory):
     return failures
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("setting", "name"), [slow_unless(REAL or s == "no float64", s, name) for s in NAMES for name in NAMES[s]]
 )

@@ -2,6 +2,7 @@
 
 import threading
 
+import pytest
 import torch
 
 import gossip
@@ -41,6 +42,7 @@ def train_on_side_streams(rank, size, store, kind):
     return found
 
 
+@pytest.mark.integration
 def test_exchanges_follow_the_loop_from_stream_to_stream(tmp_path):
     for found in values(launch_on_accelerator(train_on_side_streams, 2, tmp_path)):
         assert len({stream for stream, _ in found}) == 3

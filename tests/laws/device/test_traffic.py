@@ -1,9 +1,12 @@
 """A compressed exchange on an accelerator makes few passes over memory."""
 
+import pytest
+
 from tests.benchmarks.traffic import counted
 from tests.support.accelerator import emulated_only
 
 
+@pytest.mark.integration
 @emulated_only
 def test_an_exchange_reads_and_writes_few_model_sizes():
     sizes = counted()

@@ -14,7 +14,7 @@ import graphs
 from tests.support import emulator, made_once, values
 from tests.support.accelerator import assert_equal, emulated_only, launch_on_accelerator
 
-pytestmark = [emulated_only, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.integration, emulated_only, pytest.mark.timeout(1800)]
 SIGNS = gossip.Sign(bucket=16)
 METHODS = {
     "D-PSGD": (gossip.DPSGD(), {}),

@@ -30,18 +30,21 @@ def stored(tmp_path_factory):
     return folders
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("release", "name"), [(r, name) for r in RELEASES for name in runs.commands(r)])
 def test_the_command_resumes(stored, tmp_path, release, name):
     words = [*runs.commands(release)[name], f"rounds={runs.END}", f"resume={stored[release] / name}"]
     assert_close(runs.command(tmp_path / "run", *words), torch.load(stored[release] / "commands.ends")[name])
 
 
+@pytest.mark.integration
 def test_the_command_takes_the_file_of_a_training_loop_of_version_1(stored, tmp_path):
     (tmp_path / "checkpoint.pt").write_bytes((stored[1] / "dpsgd.pt").read_bytes())
     runs.command(tmp_path / "run", "task.d=24", "rounds=5", "evaluate_every=1", f"resume={tmp_path}")
     assert [row["round"] for row in records.read(tmp_path / "run").rows] == [runs.MIDDLE + 1, 5]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("release", [2, pytest.param(4, marks=pytest.mark.slow)])
 @live_workers_in_step()
 def test_the_live_command_resumes(stored, tmp_path, release):
@@ -74,6 +77,7 @@ def _resume_loops(rank, size, store, release, folder):
     return errors
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("release", RELEASES)
 def test_training_loops_resume(stored, tmp_path, release):
     for errors in values(launch(_resume_loops, runs.N, tmp_path, release, stored[release])):

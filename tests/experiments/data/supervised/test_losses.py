@@ -123,6 +123,7 @@ def test_metrics_follow_binary_soft_and_regression_losses():
     assert counts == pytest.approx(measured(linear, (x, 5.0 * Y)))
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     "options",
     [
@@ -144,6 +145,7 @@ def test_the_model_of_a_result_is_the_one_that_was_evaluated(options):
     assert type(result.model[2]) is nn.Dropout
 
 
+@pytest.mark.integration
 def test_an_embedding_with_max_norm_trains():
     x = torch.randint(30, (200, 2))
     model, data = nn.Sequential(nn.Embedding(30, 3, max_norm=1), nn.Flatten(), nn.Linear(6, 2)), (x, x[:, 0] % 2)

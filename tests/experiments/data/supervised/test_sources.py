@@ -65,12 +65,14 @@ def test_draws_depend_on_seed_worker_and_step_alone(train):
     assert not torch.equal(task_of(train, seed=1).batch(ALL, 0)[0][..., 1:], steps[0, ..., 1:])
 
 
+@pytest.mark.integration
 def test_loading_processes_give_the_same_batches():
     here, ahead = task_of(Noisy()), task_of(Noisy(), num_workers=1)
     for step in (0, 1, 5, 6, torch.tensor([2, 0, 1])):
         assert_close(ahead.batch(ALL, step), here.batch(ALL, step), rtol=0, atol=0)
 
 
+@pytest.mark.integration
 def test_only_the_batches_of_a_large_dataset_are_read():
     data = Noisy(100_000)
     experiments.run(nn.Linear(4, 2), data, (X, Y), n=3, batch=4, rounds=5, lr=1e-6, **QUIET)
@@ -80,6 +82,7 @@ def test_only_the_batches_of_a_large_dataset_are_read():
     assert data.reads < 800
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("train", [Noisy(), endless, TensorDataset(X, Y)], ids=["dataset", "stream", "tensors"])
 def test_a_resumed_run_ends_the_same(train, tmp_path):
     options = {"n": 3, "batch": 4, "lr": 1e-3, "folder": tmp_path, "progress": False, "clock": "asynchronous"}
@@ -147,6 +150,7 @@ def padded(texts):
     return {"input_ids": labels.clamp(min=0), "attention_mask": (labels >= 0).long(), "labels": labels}
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("lora", [False, True])
 def test_a_language_model_of_hugging_face_needs_no_wrapper(lora):
     transformers, peft = pytest.importorskip("transformers"), pytest.importorskip("peft")
@@ -172,6 +176,7 @@ def test_a_language_model_of_hugging_face_needs_no_wrapper(lora):
     assert result["eval/average/loss"] < result.rows[0]["eval/average/loss"]
 
 
+@pytest.mark.integration
 def test_a_classifier_of_hugging_face_takes_a_dataset_of_its_library():
     transformers, datasets = pytest.importorskip("transformers"), pytest.importorskip("datasets")
     sizes = {"hidden_size": 8, "intermediate_size": 8, "num_hidden_layers": 1, "num_attention_heads": 2}

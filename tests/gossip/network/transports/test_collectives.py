@@ -104,6 +104,7 @@ def pretending(rank, size, store, path, way):
     return None
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("way", ["as a notice", "as a value"])
 def test_nothing_that_came_over_the_network_is_unpickled(way, tmp_path):
     path = tmp_path / "made by the pickle"
@@ -123,6 +124,7 @@ def claiming(rank, size, store):
     return True
 
 
+@pytest.mark.integration
 def test_a_claim_of_any_size_allocates_nothing(tmp_path):
     assert values(launch(claiming, 2, tmp_path)) == [True, True]
 
@@ -141,6 +143,7 @@ def not_plain(rank, size, store):
     return True
 
 
+@pytest.mark.integration
 def test_what_is_not_plain_is_refused_at_every_rank_and_nobody_waits(tmp_path):
     assert values(launch(not_plain, 2, tmp_path)) == [True, True]
 
@@ -158,6 +161,7 @@ def different(rank, size, store, calls):
     return str(caught.value)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("calls", [("small", "large"), ("large", "small"), ("told", "small"), ("gathered", "small")])
 def test_different_collectives_are_refused_and_named(calls, tmp_path):
     words = {
@@ -206,6 +210,7 @@ def late(rank, size, store, folder, what):
     return str(caught.value)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     "what",
     [slow_unless(w == "disconnect", w) for w in ("save", "disconnect", "average_model", "consensus_distance")],
@@ -240,6 +245,7 @@ def skipping(rank, size, store, sizes):
     return str(caught.value)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     "sizes",
     [
@@ -272,6 +278,7 @@ def sized(rank, size, store):
     return True
 
 
+@pytest.mark.integration
 def test_messages_of_any_size_arrive(tmp_path):
     assert values(launch(sized, 3, tmp_path)) == [True] * 3
 
@@ -297,6 +304,7 @@ def again(rank, size, store, port):
     return totals
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("way", ["file", "torchrun"])
 def test_processes_may_meet_again(way, tmp_path):
     kept = dist.TCPStore("localhost", 0, is_master=True, wait_for_workers=False) if way == "torchrun" else None

@@ -66,6 +66,7 @@ def loses_worker_0(rank, size, store, folder, options):
             (folder / "hold").unlink(missing_ok=True)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("options", "expected"),
     [({"on_loss": "continue"}, [[1, 2, 3]] * 3), ({}, ["PeerError"] * 3), ({"clock": "live"}, [[0], [], [0]])],
@@ -93,6 +94,7 @@ def reads_a_loader(rank, size, store, algorithm, mixing, options):
     return members
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     "run", [(gossip.DPSGD(), graphs.ring(4), {}), (gossip.DiLoCo(), graphs.complete(4), {"local_steps": 4})]
 )
@@ -123,6 +125,7 @@ def dies_inside_a_message(rank, size, store, kind):
     return True
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("kind", ["exchange", "sum", "broadcast"])
 def test_a_death_in_the_middle_of_a_message_is_noticed_before_the_timeout(kind, tmp_path):
     assert launch(dies_inside_a_message, 2, tmp_path, kind)[0][:2] == (True, None)
@@ -146,6 +149,7 @@ def drops_a_handle(rank, size, store, end):
     return True
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("end", ["abort", "close", "garbage"])
 def test_a_message_that_nobody_awaits_any_more_does_not_block_the_end(end, tmp_path):
     assert values(launch(drops_a_handle, 2, tmp_path, end)) == [True, True]
@@ -172,6 +176,7 @@ transport.barrier()
 """
 
 
+@pytest.mark.integration
 def test_ctrl_c_ends_a_wait_without_a_crash(tmp_path):
     command = [sys.executable, "-c", INTERRUPTED, tmp_path / "store"]
     done = subprocess.run(command, capture_output=True, text=True, timeout=PATIENCE, check=False)
@@ -212,6 +217,7 @@ def counts_sockets(rank, size, store, folder):
     return max(counts)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("n", [11, slow_unless(False, 64)])
 def test_with_a_low_limit_of_files_a_worker_of_a_ring_has_few_sockets_also_after_a_loss(n, tmp_path):
     counts = values(launch(counts_sockets, n, tmp_path, tmp_path)[:-1])
@@ -239,6 +245,7 @@ def uses_the_default_group(rank, size, store):
     return senders
 
 
+@pytest.mark.integration
 def test_a_receive_of_the_users_own_does_not_wait_for_its_sender(tmp_path):
     senders = values(launch(uses_the_default_group, 10, tmp_path)[:-1])
     assert senders == [[(rank - 3) % 10, (rank - 3) % 9] for rank in range(9)]
@@ -263,6 +270,7 @@ def dies_while_the_default_group_connects(rank, size, store, victim):
     return members
 
 
+@pytest.mark.integration
 def test_a_second_death_while_the_default_group_connects_is_noticed_before_the_timeout(tmp_path):
     outcomes = launch(dies_while_the_default_group_connects, 5, tmp_path, 1)
     assert values([outcomes[rank] for rank in (0, 2, 3)]) == [[0, 2, 3]] * 3
@@ -279,6 +287,7 @@ def connects_as_on_windows(rank, size, store):
     return int(total)
 
 
+@pytest.mark.integration
 def test_a_torch_without_a_hash_store_connects_all_pairs(tmp_path):
     assert values(launch(connects_as_on_windows, 2, tmp_path)) == [3, 3]
 
@@ -293,6 +302,7 @@ def meets_the_dead(rank, size, store):
     return True
 
 
+@pytest.mark.integration
 def test_a_peer_that_died_before_the_first_contact_is_lost_at_once(tmp_path):
     assert launch(meets_the_dead, 2, tmp_path)[0][:2] == (True, None)
 
@@ -349,6 +359,7 @@ def starts_and_recovers(rank, size, store):
     return len(noting.requests)
 
 
+@pytest.mark.integration
 def test_the_store_requests_of_a_start_and_a_recovery_do_not_grow_with_the_workers(tmp_path):
     few, many = (median(values(launch(starts_and_recovers, n, tmp_path)[:-1])) for n in (4, 12))
     assert many < few + 8  # one request for each worker would add 8 to each of the two meetings

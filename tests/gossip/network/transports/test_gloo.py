@@ -110,6 +110,7 @@ def trains_with_another_gloo(rank, size, store, change):
     return result
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("change", ["options", "keys", "format"])
 def test_if_an_assumption_fails_all_pairs_connect_at_the_start(change, tmp_path):
     assert values(launch(trains_with_another_gloo, 2, tmp_path, change)) == [(False, False, -1.0)] * 2

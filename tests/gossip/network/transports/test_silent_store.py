@@ -26,6 +26,7 @@ def server():
         yield process
 
 
+@pytest.mark.integration
 def test_requests_fail_while_the_store_is_silent_and_work_afterwards(server):
     store = BoundedStore(dist.TCPStore("127.0.0.1", server.port), PATIENCE)
     store.set("before", "1")
@@ -74,6 +75,7 @@ def test_a_wait_for_a_key_is_no_silence_and_lets_other_threads_pass(monkeypatch)
         store.wait(["other"], datetime.timedelta(seconds=0.05))
 
 
+@pytest.mark.integration
 def test_a_bounded_store_has_the_methods_of_torchs(server):
     store = BoundedStore(dist.TCPStore("127.0.0.1", server.port), PATIENCE).view("own")
     store.multi_set(["a", "b"], ["1", "2"])
@@ -84,6 +86,7 @@ def test_a_bounded_store_has_the_methods_of_torchs(server):
     assert (store.queue_len("queue"), store.queue_pop("queue")) == (1, b"first")
 
 
+@pytest.mark.integration
 def test_an_elastic_client_finds_the_store_that_replaces_a_silent_one(server):
     store = ReconnectingStore("127.0.0.1", server.port, timeout=NEVER)
     store.set("decision", "kept")
@@ -99,6 +102,7 @@ def test_an_elastic_client_finds_the_store_that_replaces_a_silent_one(server):
     assert store.get("decision") == b"kept"
 
 
+@pytest.mark.integration
 def test_connect_gives_up_on_a_silent_store(server, monkeypatch):
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
     with server.frozen():
@@ -152,6 +156,7 @@ finally:
 """
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("options", [{}, {"on_loss": "continue"}])
 def test_a_rank_raises_and_exits_when_the_host_of_the_store_freezes(options, tmp_path):
     try:

@@ -44,6 +44,7 @@ def mixing(rank, size, store, topology, d, rounds):
     return float(x[0, 0]), bool((x == x[0, 0]).all())
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("make", [graphs.path, graphs.ring, graphs.star, graphs.complete], ids=lambda f: f.__name__)
 def test_large_messages_pass_on_any_graph(make, tmp_path):
     """Everybody sending first would deadlock: receives are posted first. 1 MB, an odd number of ranks."""
@@ -70,6 +71,7 @@ def idle(rank, size, store):
     return float(x), means, dict(net.meter.edges)
 
 
+@pytest.mark.integration
 def test_a_rank_may_be_idle_and_metrics_may_be_taken_in_flight(tmp_path):
     for rank, (x, means, edges) in enumerate(values(launch(idle, 3, tmp_path))):
         assert x == pytest.approx(3)
@@ -83,6 +85,7 @@ def ahead(rank, size, store):
     net.mix(torch.zeros(1, 4))
 
 
+@pytest.mark.integration
 def test_a_neighbour_one_round_ahead_is_detected_on_both_sides(tmp_path):
     errors = [o.error for o in launch(ahead, 2, tmp_path)]
     assert "from rank 1 is out of step" in errors[0]
@@ -99,6 +102,7 @@ def skipping(rank, size, store):
             net.mix(torch.zeros(1, 4))
 
 
+@pytest.mark.integration
 def test_a_skipped_message_is_detected(tmp_path):
     error = launch(skipping, 2, tmp_path)[0].error
     assert "out of step" in error
@@ -117,6 +121,7 @@ def dying(rank, size, store, victim, how):
         net.mix(x)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("how", ["killed", "raised"])
 def test_a_dead_peer_is_reported_by_name_with_rank_and_round(how, tmp_path):
     outcomes = launch(dying, 4, tmp_path, 1, how)
@@ -154,6 +159,7 @@ def chained(rank, size, store, folder):
     return said
 
 
+@pytest.mark.integration
 def test_a_stall_is_explained_by_who_waits_for_whom(tmp_path):
     first, second, _ = values(launch(chained, 3, tmp_path, tmp_path))
     assert re.fullmatch(
@@ -179,6 +185,7 @@ def absent(rank, size, store, folder):
     return str(caught.value)
 
 
+@pytest.mark.integration
 def test_a_wait_ends_at_the_timeout_and_names_the_absent_rank(tmp_path):
     said, _ = values(launch(absent, 2, tmp_path, tmp_path))
     assert "rank 0 could not receive 80 bytes from rank 1 in round 1: no answer from rank 1 within 0.5 s" in said
@@ -227,6 +234,7 @@ def packets(rank, size, store):
     return x, counts
 
 
+@pytest.mark.integration
 def test_packets_over_real_connections(tmp_path):
     said = values(launch(packets, 4, tmp_path))
     W = torch.linalg.matrix_power(graphs.metropolis(graphs.ring(4)).to_dense(), 7)
@@ -255,6 +263,7 @@ def traced(rank, size, store, path):
     return optimizer.report(), recording
 
 
+@pytest.mark.integration
 def test_report_and_timeline(tmp_path):
     path = tmp_path / "trace.json"
     for report, recording in values(launch(traced, 2, tmp_path, path)):
@@ -299,6 +308,7 @@ def straggling(rank, size, store, path, overlap):
     return optimizer.report()
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("overlap", [slow_unless(False, False), True])
 def test_who_was_waited_for_is_told(overlap, tmp_path):  # COMM-23
     path = tmp_path / "trace.json"
@@ -362,6 +372,7 @@ def disagreeing(rank, size, store, facts):
     return None
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("facts", "expected"),
     [
@@ -400,6 +411,7 @@ def collective(rank, size, store):
     return result
 
 
+@pytest.mark.integration
 def test_collectives(tmp_path):
     for rank, said in enumerate(values(launch(collective, 3, tmp_path))):
         assert said == (3.0, 1.0, [(0, ""), (1, "a"), (2, "aa")], rank, 3)
@@ -426,6 +438,7 @@ def partial(rank, size, store):
     return transport.rank, transport.size, float(x), float(total), float(told)
 
 
+@pytest.mark.integration
 def test_a_subgroup_has_its_own_ranks(tmp_path):
     said = values(launch(partial, 3, tmp_path))
     assert said == [None, (0, 2, 1.5, 2.0, 2.0), (1, 2, 1.5, 2.0, 2.0)]
@@ -449,6 +462,7 @@ def started_by_mpirun(rank, size, store, job):
     return total
 
 
+@pytest.mark.integration
 def test_processes_of_mpirun_and_srun_find_each_other(tmp_path, monkeypatch):
     assert values(launch(started_by_mpirun, 2, tmp_path, str(tmp_path))) == [3.0, 3.0]
     monkeypatch.delenv("RANK", raising=False)
@@ -521,6 +535,7 @@ def test_the_store_of_rank_0_is_open_to_the_interface_in_use_only(monkeypatch):
     assert connecting._host_store(f"tcp://localhost:{port}", 1, 2, bound) is None
 
 
+@pytest.mark.integration
 def test_processes_that_torchrun_restarts_do_not_meet_those_of_before(tmp_path):
     kept = torch.distributed.TCPStore("localhost", 0, is_master=True, wait_for_workers=False)
     assert values(launch(restarted, 2, tmp_path, kept.port)) == [3.0, 3.0]
@@ -581,6 +596,7 @@ def early(rank, size, store):
     return True
 
 
+@pytest.mark.integration
 def test_leaving_early_disturbs_nobody(tmp_path):
     assert values(launch(early, 3, tmp_path)) == [True] * 3
 
@@ -602,6 +618,7 @@ def _fails_once(rank, size, store):
         gossip.disconnect()
 
 
+@pytest.mark.integration
 def test_an_error_is_not_hidden_by_a_disconnect_that_waits_for_the_others(tmp_path):
     other, culprit = launch(_fails_once, 2, tmp_path)
     assert "PeerError" in other.error
