@@ -291,9 +291,8 @@ def straggling(rank, size, store, path, overlap):
     optimizer = gossip.wrap(sgd, gossip.DPSGD(), graphs.complete(size), overlap=overlap, transport=transport)
 
     def is_blocked():
-        return is_waiting(transport, size - 1, round=1 + overlap) and (
-            not overlap or transport._blocked_since < math.inf
-        )
+        blocks_the_loop = not optimizer.net._exchange.in_background or transport._blocked_since < math.inf
+        return blocks_the_loop and is_waiting(transport, size - 1, round=1 + overlap)
 
     when(is_blocked, (path.parent / f"blocked {rank}").touch)
     with optimizer.trace(path):
