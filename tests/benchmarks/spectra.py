@@ -8,9 +8,11 @@ from typing import Any
 
 import networkx as nx
 import numpy as np
+import torch
 from scipy.sparse.linalg import ArpackNoConvergence, LinearOperator, eigsh
 
 import graphs
+from graphs import design
 from graphs.analysis.solvers import extreme_deficits
 from graphs.io.convert import join
 from graphs.properties import csr
@@ -44,6 +46,20 @@ def deflated(W: Any) -> tuple[float, float]:
     except ArpackNoConvergence:
         return math.nan, math.nan
     return 1 - ends[0], 1 - ends[1]
+
+
+def construction_rows() -> Iterator[Row]:
+    """The other families at 10⁶ workers, and the designs for a hundred hosts, against the clock."""
+    families = {name: getattr(graphs, name) for name in ("path", "star", "tree", "double_tree", "margulis")}
+    for name, make in (families | {"grid": lambda n: graphs.grid(n=n)}).items():
+        _, built = clocked(lambda make=make: graphs.metropolis(make(10**6)))
+        yield at_most(f"W of {name}, n = 10⁶", "15 s", built / 15, 1, f"{built:.2f} s")
+    draw = np.random.default_rng(0)
+    latency, bandwidth = (torch.from_numpy(draw.uniform(*ends, (100, 100))) for ends in ((0.001, 0.1), (1e6, 1e8)))
+    links = graphs.Links(latency, bandwidth, nic=1e8)
+    designs = design.spanning_tree, design.bottleneck_tree, design.ring, design.two_level
+    _, taken = clocked(lambda: [make(links, 1e6) for make in designs])
+    yield at_most("four designs for 100 hosts", "20 s", taken / 20, 1, f"{taken:.2f} s")
 
 
 def rows() -> Iterator[Row]:
@@ -93,3 +109,4 @@ def rows() -> Iterator[Row]:
     memory = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / 1e6
     yield at_most("gap of a random 4-regular graph, n = 10⁶", "60 s", taken / 60, 1, f"{taken:.1f} s, {gap:.6g}")
     yield at_most("memory of all that", "4 GB", memory / 4, 1, f"{memory:.2f} GB")
+    yield from construction_rows()

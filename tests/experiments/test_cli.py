@@ -8,7 +8,6 @@ import re
 import signal
 import subprocess
 import sys
-import time
 from pathlib import Path
 
 import pytest
@@ -25,7 +24,7 @@ from experiments.record import records, writing
 from experiments.record.latest import link_latest
 from experiments.runners import trainer
 from experiments.train import run
-from tests.support import PATIENCE, configs, under_torchrun
+from tests.support import NEVER, PATIENCE, configs, under_torchrun
 
 ROOT = Path(train.__file__).parents[1]
 CONF = ROOT / "experiments" / "conf"
@@ -33,7 +32,7 @@ SMALL = ("n=4", "rounds=4", "evaluate_every=2", "task=quadratic", "track=off")
 ENV = {k: v for k, v in os.environ.items() if not k.startswith(("RANK", "WORLD"))} | {"OMP_NUM_THREADS": "1"}
 
 
-def python(*words, cwd, timeout=110, env=None):
+def python(*words, cwd, timeout=PATIENCE, env=None):
     """A command in a folder of its own. The package is found on the path whether or not it is installed."""
     return subprocess.run(
         [sys.executable, *words],
@@ -691,10 +690,8 @@ def test_parts_of_their_own_by_searchpath_here_and_under_torchrun(own, here):
 
 
 def test_a_failing_worker_ends_the_run_with_its_traceback(own, here, capsys):
-    began = time.monotonic()
     with pytest.raises(SystemExit) as ended:
-        here(*OWN, "task.fails=true", "launch=blocks", "launch.processes=3")
-    assert time.monotonic() - began < 60
+        here(*OWN, "task.fails=true", "launch=blocks", "launch.processes=3", f"launch.timeout={NEVER}")
     assert ended.value.code == 1
     said = capsys.readouterr().err
     assert "error: rank 1 failed, and the run was ended:\nTraceback" in said
@@ -719,16 +716,14 @@ def test_under_torchrun_a_rank_that_cannot_build_the_run_is_on_record(own):
 
 @pytest.mark.slow
 def test_under_torchrun_a_failing_worker_does_not_wait_and_refusals_are_told_once(own):
-    began = time.monotonic()
     done = torchrun(3, *OWN, "task.fails=true", "launch=blocks", cwd=own)
-    assert time.monotonic() - began < 60
     assert done.returncode == 1
     assert "error: rank 1 failed:\nTraceback" in done.stderr
     assert "ZeroDivisionError: worker 3 divides" in done.stderr
     status = records.read(own / "runs" / "latest").status  # written by rank 0, with the cause at rank 1
     assert status["status"] == "failed"
     assert status["reason"].rstrip().endswith("ZeroDivisionError: worker 3 divides")
-    done = torchrun(3, *OWN, "task.fails=true", "task.slow=8", "launch=blocks", cwd=own)
+    done = torchrun(3, *OWN, "task.fails=true", f"task.slow={NEVER}", "launch=blocks", cwd=own)
     assert done.returncode == 1
     status = records.read(own / "runs" / "latest").status
     assert status["status"] == "failed"
