@@ -12,7 +12,7 @@ from tests.support import PATIENCE, under_torchrun
 def examined(broken):
     if broken and os.environ["RANK"] == "1":
         doctor.SGD = lambda params: torch.optim.SGD(params, lr=0.1, maximize=True)
-    print("exit code", doctor.main(["device=cpu", f"timeout={PATIENCE}"]))
+    print("exit code", doctor.main(["device=cpu", f"timeout={PATIENCE:g}"]))
 
 
 @pytest.mark.integration

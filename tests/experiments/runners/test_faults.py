@@ -37,7 +37,9 @@ def configured(*overrides):
 
 def ran(folder, *overrides):
     """The record of a run. A run that has to wait for its timeout does not end."""
-    train.run(configured(*overrides, f"launch.timeout={NEVER}"), folder)
+    if "launch=workers" in overrides:
+        overrides += (f"launch.timeout={NEVER}",)
+    train.run(configured(*overrides), folder)
     return records.read(folder)
 
 

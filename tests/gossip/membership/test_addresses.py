@@ -119,7 +119,7 @@ def examines(rank, size, store, hosts, interfaces):
     if rank == 0:
         examines.store = dist.TCPStore("127.0.0.1", PORT, is_master=True, wait_for_workers=False)
     with contextlib.redirect_stdout(io.StringIO()) as output, contextlib.redirect_stderr(output):
-        status = doctor.main(["device=cpu", f"timeout={PATIENCE / 2}"])
+        status = doctor.main(["device=cpu", f"timeout={PATIENCE / 2:g}"])
     return status, output.getvalue()
 
 
