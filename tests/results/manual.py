@@ -29,6 +29,7 @@ from experiments.studies import (
     topologies,
     worker_killed,
 )
+from experiments.studies.benchmark import lead
 from experiments.studies.benchmark.protocol import SCENARIOS
 from experiments.studies.benchmark.results import load_results
 from experiments.studies.benchmark.running import list_shared_options
@@ -220,7 +221,16 @@ def in_benchmark(scenario, result):
     }
 
 
+def in_figure(name):
+    point = lead.find_point(name)
+    rounding = 0.0051 if point.metric == "accuracy" else 0.00051
+    return {"steps": (point.steps, {"abs": 0.06}), "lead": (point.lead.mean, {"abs": rounding})}
+
+
 def of_benchmark():
+    for name, label in lead.NETWORKS.items():
+        data = "fashion" if SCENARIOS[name].metric == "accuracy" else "shakespeare"
+        yield Row("benchmark", "Summary", label, partial(in_figure, name), name in ("ring_64", "geant"), data)
     for name, scenario in SCENARIOS.items():
         data = "fashion" if scenario.metric == "accuracy" else "shakespeare"
         for result in load_results(name):

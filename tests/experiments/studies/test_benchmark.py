@@ -230,6 +230,8 @@ def test_stored_results_have_every_entry_and_seed_within_the_budget(name):
         assert result.commits
         assert all(re.fullmatch("[0-9a-f]{8}", commit) for commit in result.commits)
         assert list(result.scores["simulated"]) == [str(scenario.first_seed + k) for k in range(scenario.seeds)]
+        # This entry has 15 rounds, and a 16th would exceed the budget.
+        share = 15 / 16 if (name, result.key) == ("ring_64", "compressed_allreduce") else 0.95
         assert all(
-            0.95 * budget < seconds <= budget + 1e-9 for seconds in result.scores["simulated"].values() if seconds
+            share * budget < seconds <= budget + 1e-9 for seconds in result.scores["simulated"].values() if seconds
         )

@@ -1,0 +1,156 @@
+"""Shows how far the best gossip method is ahead of the best baseline, against the time that an all-reduce takes.
+
+python -m experiments.studies.benchmark.lead [out=FILE]
+
+The command prints a row and draws a point for each network in the benchmark's stored results. It simulates one round on each
+network to time the all-reduce, so it needs the data sets. The figure is written to runs/benchmark/lead.png, or to FILE.
+"""
+
+import warnings
+from collections.abc import Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from experiments.comparison.statistics import subtract
+from experiments.config.options import make_config, split_options
+from experiments.runners.building import build
+from experiments.runners.trainer import train
+from experiments.studies import command
+from experiments.studies.benchmark.entries import CEILING
+from experiments.studies.benchmark.protocol import SCENARIOS, Scenario
+from experiments.studies.benchmark.results import Result, load_results, rank_results
+
+if TYPE_CHECKING:
+    from matplotlib.axes import Axes
+    from matplotlib.figure import Figure
+
+# scenario → its name in the figure. The straggler is left out, as it changes the steps and not the network.
+NETWORKS = {
+    "images_8": "WAN of 8",
+    "images_32": "WAN of 32",
+    "calibrated": "WAN, gloo",
+    "geant": "GÉANT",
+    "ring_16": "ring of 16",
+    "ring_32": "ring of 32",
+    "ring_64": "ring of 64",
+    "language_32": "WAN of 32, language",
+}
+ONE_ALL_REDUCE = (
+    "algorithm=compressed_allreduce compressor=nearest compressor.bits=4 budget=null epochs=null tokens=null rounds=1 "
+    "task.test_samples=64 progress=false"
+)
+
+
+class Lead(NamedTuple):
+    """The best gossip method against the best baseline, which is an entry that averages over all workers.
+
+    Attributes:
+        gossip, baseline: their names.
+        mean: in points of accuracy or in nats of loss, paired by seed. It is positive if gossip is better.
+        error: half of its 95 % interval.
+    """
+
+    gossip: str
+    baseline: str
+    mean: float
+    error: float
+
+
+class Point(NamedTuple):
+    """A network, on which an all-reduce takes as long as so many gradient `steps`."""
+
+    label: str
+    metric: str
+    steps: float
+    lead: Lead
+
+
+def find_lead(scenario: Scenario, results: Sequence[Result]) -> Lead:
+    """The lead of gossip in these results. The ceiling is no baseline."""
+    averages_all = {each.name: (each.setup or {})["graph"] == "all" for each in results if each.key != CEILING}
+    ranked = [standing for standing in rank_results(scenario, results) if standing.name in averages_all]
+    gossip = next(standing for standing in ranked if not averages_all[standing.name])
+    baseline = next(standing for standing in ranked if averages_all[standing.name])
+    difference = subtract(gossip.value, baseline.value)
+    sign = 1 if scenario.metric == "accuracy" else -1
+    return Lead(gossip.name, baseline.name, sign * difference.mean, difference.error)
+
+
+def time_all_reduce(scenario: Scenario) -> float:
+    """The simulated time of the fastest all-reduce of a 4-bit model, in gradient steps."""
+    config = make_config([*scenario.options.split(), *ONE_ALL_REDUCE.split()])
+    rows: list[dict[str, Any]] = []
+    with warnings.catch_warnings(action="ignore"):  # advice on training does not concern a single round
+        train(config, build(config), rows.append)
+    seconds = max(row.get("simulated", 0.0) for row in rows)
+    cost = config["cost"]
+    assert cost is not None
+    return seconds / cost["work"]["seconds"] - 1
+
+
+def find_point(name: str) -> Point:
+    """The point of one of the `NETWORKS`."""
+    scenario = SCENARIOS[name]
+    return Point(NETWORKS[name], scenario.metric, time_all_reduce(scenario), find_lead(scenario, load_results(name)))
+
+
+def format_points(points: Sequence[Point]) -> str:
+    """A Markdown table with the numbers of the figure."""
+    lines = ["| network | steps per all-reduce | best gossip method | best baseline | lead of gossip |"]
+    lines.append("|---|---:|---|---|---:|")
+    for label, metric, steps, lead in points:
+        digits, unit = (2, "points") if metric == "accuracy" else (3, "nats")
+        value = f"{lead.mean:+.{digits}f} ± {lead.error:.{digits}f} {unit}"
+        lines.append(f"| {label} | {steps:.1f} | {lead.gossip} | {lead.baseline} | {value} |")
+    return "\n".join(lines)
+
+
+def draw(points: Sequence[Point]) -> "Figure":
+    """Two panels with the same horizontal axis, as accuracy and loss have different units."""
+    from matplotlib.figure import Figure
+
+    figure = Figure(figsize=(7.5, 5.2), layout="constrained")
+    images, language = figure.subplots(2, sharex=True, height_ratios=(5, 2))
+    _draw_panel(images, [point for point in points if point.metric == "accuracy"], "o", "#0072B2")
+    _draw_panel(language, [point for point in points if point.metric == "loss"], "s", "#D55E00")
+    images.set_title("MLP on skewed Fashion-MNIST", loc="left", fontsize=10)
+    images.set_ylabel("lead, points of accuracy")
+    language.set_title("Transformer on Shakespeare", loc="left", fontsize=10)
+    language.set_ylabel("lead, nats")
+    ticks = [2, 5, 10, 20, 40]
+    language.set(xscale="log", xlim=(1.6, 64), xlabel="time of one all-reduce, in gradient steps")
+    language.set_xticks(ticks, list(map(str, ticks)))
+    language.minorticks_off()
+    figure.suptitle("Lead of the best gossip method over the best baseline, with 95 % intervals", fontsize=11)
+    return figure
+
+
+def _draw_panel(axes: "Axes", points: Sequence[Point], marker: str, colour: str) -> None:
+    for label, _, steps, lead in points:
+        axes.errorbar(steps, lead.mean, lead.error, marker=marker, color=colour, capsize=3)
+        text, top = label.replace(", ", ",\n"), (steps, lead.mean + lead.error)
+        axes.annotate(text, top, xytext=(0, 4), textcoords="offset points", ha="center", fontsize=9)
+    reach = max(abs(point.lead.mean) + 4 * point.lead.error for point in points)
+    axes.set_ylim(-reach, reach)
+    axes.axhline(0, color="black", linewidth=0.8)
+    axes.axhspan(-reach, 0, color="0.95", zorder=0)
+    for text, y, side in (("gossip is better", 0.97, "top"), ("a baseline is better", 0.03, "bottom")):
+        axes.text(0.99, y, text, transform=axes.transAxes, ha="right", va=side, color="0.4", fontsize=9)
+    axes.spines[["top", "right"]].set_visible(False)
+
+
+def main(words: list[str]) -> None:
+    """Print the table and write the figure."""
+    given, others = split_options(words, {"out": "runs/benchmark/lead.png"})
+    if others:
+        raise ValueError(f"{others[0]} has no effect, as the figure shows stored results. The only option is out=FILE.")
+    points = [find_point(name) for name in NETWORKS]
+    print(format_points(points))
+    path = Path(given["out"])
+    path.parent.mkdir(parents=True, exist_ok=True)
+    draw(points).savefig(path, dpi=150)
+    print(f"figure: {path}")
+
+
+if __name__ == "__main__":
+    command(main)
