@@ -7,12 +7,9 @@ torchrun --nproc-per-node 4 -m experiments.train launch=blocks n=16
 It exits with 0, with 1 after an error, and with 3 after a single run that has diverged.
 """
 
-import io
-import logging
 import os
 import shlex
 import sys
-import warnings
 from pathlib import Path
 from typing import Any
 
@@ -40,19 +37,18 @@ def _main(cfg: DictConfig) -> float | None:
     return job.main(cfg, CONF)
 
 
-def cli() -> None:
-    """`gossip-sgd train`."""
-    if isinstance(sys.stdout, io.TextIOWrapper):
-        sys.stdout.reconfigure(errors="replace")  # a console without ‖ ends no run
-    warnings.formatwarning = lambda message, *_, **__: f"warning: {message}\n"  # without the line of code
-    warnings.filterwarnings(
-        "once", r"(gossip|graphs|experiments)\.\S+ is deprecated\. Use ", DeprecationWarning
-    )  # such as a former `_target_`
-    logging.raiseExceptions = False  # nor does a full disk end it by its log
+def cli(all_cores: bool = False) -> None:
+    """`gossip-sgd train`.
+
+    With `all_cores`, a sweep runs its jobs in new processes. These import the main module again, and lack what the caller has
+    set up in this one, so only the command itself asks for that.
+    """
+    command_line.prepare_console()
     sys.argv[1:] = restarts.add_restart_options(command_line.translate_arguments(sys.argv[1:], CONF))
     if {"-m", "--multirun"} & set(sys.argv):
-        from experiments.config import swept_options
+        from experiments.config import sweep, swept_options
 
+        sweep.Sweep.may_use_pool = all_cores
         sys.argv[1:] = swept_options.mark_swept_options(sys.argv[1:], CONF)
     rank = os.environ["RANK"] if under_torchrun() else "0"
     if rank == "0":
@@ -76,4 +72,4 @@ def cli() -> None:
 
 
 if __name__ == "__main__":
-    cli()
+    cli(all_cores=True)

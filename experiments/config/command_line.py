@@ -2,10 +2,13 @@
 
 import contextlib
 import difflib
+import io
+import logging
 import os
 import re
 import signal
 import sys
+import warnings
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
@@ -294,6 +297,17 @@ def explain_hydra_error(error: Exception) -> str:
     if several := re.match("Ambiguous value for argument '(.*?)=(.*)'\n", str(error)):
         return f"{several[1]}={several[2]} gives several values. A single run takes one. Add -m for a sweep over them."
     return " ".join(str(error).split())
+
+
+def prepare_console() -> None:
+    """Print warnings as single lines, and let no failure of the console or the log end a run."""
+    if isinstance(sys.stdout, io.TextIOWrapper):
+        sys.stdout.reconfigure(errors="replace")  # a console without ‖ ends no run
+    warnings.formatwarning = lambda message, *_, **__: f"warning: {message}\n"  # without the line of code
+    warnings.filterwarnings(
+        "once", r"(gossip|graphs|experiments)\.\S+ is deprecated\. Use ", DeprecationWarning
+    )  # such as a former `_target_`
+    logging.raiseExceptions = False  # nor does a full disk end it by its log
 
 
 def handle_signals() -> None:

@@ -1,4 +1,4 @@
-"""Tells a long sweep, whose jobs run one after the other, how to use all cores."""
+"""Tells a long sweep that has Hydra's basic launcher, such as one that a script starts, how to use all cores."""
 
 import time
 from collections.abc import Mapping, Sequence
@@ -12,6 +12,7 @@ from tqdm import tqdm
 
 from experiments.config.sweep import to_unresolved
 from experiments.record.records import read_sweep_definition
+from experiments.runners import pool
 
 MANY_JOBS = 8  # a sweep of so many is long, whatever a job takes
 LONG_SECONDS = 60.0
@@ -29,7 +30,8 @@ class LauncherAdvice(Callback):
 
     def on_multirun_start(self, config: DictConfig, **kwargs: Any) -> None:
         """Advise a sweep of many jobs."""
-        if config.hydra.runtime.choices["hydra/launcher"] == "basic":
+        is_basic = config.hydra.launcher._target_.endswith(".BasicLauncher")  # `Sweep` may have replaced it
+        if is_basic and config.hydra.runtime.choices["hydra/launcher"] == "basic":
             self.left = read_sweep_definition(Path(config.hydra.sweep.dir)).get("jobs")
             self.config, self.overrides = to_unresolved(config), to_unresolved(config.hydra.overrides.task)
             self._advise(0.0)
@@ -61,9 +63,7 @@ def advise_launcher(config: Mapping[str, Any], overrides: Sequence[str], left: i
     launch = given.get("launch", (config.get("launch") or {}).get("kind", "here"))
     if launch != "here" or given.get("device", config.get("device", "cpu")) != "cpu":
         return ""  # one job has several processes already, or a GPU
-    from experiments.runners.pool import cores  # here, as it imports torch, which a sweep's summary does not need
-
-    if (count := min(cores(), left)) < 2:
+    if (count := min(pool.cores(), left)) < 2:
         return ""
     words = f"hydra/launcher=joblib hydra.launcher.n_jobs={count}"
     note = f"note: these jobs run one after the other. For {count} at a time, add {words}"

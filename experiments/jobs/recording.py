@@ -26,7 +26,9 @@ from experiments.record.latest import link_latest
 from experiments.record.summary import format_summary
 from experiments.record.workers import Evaluation
 from experiments.run_config import RunConfig
+from experiments.runners.admission import Stage
 from experiments.runners.interval import count_steps, has_simulated_interval
+from experiments.runners.pool_worker import report_stage
 from experiments.runners.setup import Setup
 from gossip.state.by_shape import bind_layout
 from gossip.state.optimizer import get_final_step
@@ -153,6 +155,8 @@ class _Reporter:
             self.events.append(evaluation["event"])
             log.info("%s", evaluation["event"])
             return
+        has_trained = isinstance(evaluation, Evaluation) and evaluation["round"] > 0
+        report_stage(Stage.TRAINING if has_trained else Stage.BEGUN)
         if self.rate is not None and isinstance(evaluation, Evaluation):  # those of a resumed run have it already
             evaluation = copy(evaluation)  # keeps its `each`, the metrics per worker
             evaluation["train/lr"] = self.rate(evaluation.steps)

@@ -191,20 +191,13 @@ def open_tracker(
         except Exception as error:  # from its packages or the disk
             _warn_once(f"TensorBoard did not start, the run goes on without it ({type(error).__name__}: {error})")
             return NullTracker()
-    mode = os.environ.get("WANDB_MODE") or ("online" if "WANDB_SWEEP_ID" in os.environ else track)
-    mode = {"dryrun": "offline", "run": "online"}.get(mode, mode)
-    mode = "offline" if mode == "online" and OFFLINE in os.environ else mode
-    if track == "off" or mode in ("off", "disabled"):
+    if not (mode := choose_mode(track)):
         return NullTracker()
     try:
         import wandb
 
-        if wandb.setup().settings.mode == "disabled":  # by `wandb disabled` in this folder
+        if not _start_service(mode, timeout):
             return NullTracker()
-        if mode == "online":
-            if reason := _find_connection_problem(wandb.setup().settings.base_url, timeout / 2):
-                raise ConnectionError(reason)
-            _log_in(timeout)
         named = with_own_mixing(config, header or {})
         id, continued = _identify(config, Path(folder), mode == "online", swept)
         run = wandb.init(
@@ -232,8 +225,7 @@ def open_tracker(
             Path(folder).mkdir(parents=True, exist_ok=True)
             Path(folder, ONLINE_ID).write_text(run.id, encoding="utf-8")
     except Exception as error:
-        reason = f"{type(error).__name__}: {' '.join(str(error).split())[:200]}"
-        text = f"W&B did not start, the run goes on {'offline' if mode == 'online' else 'without it'} ({reason})"
+        text = _describe_failed_start(mode, error)
         log.warning("%s. Its record is in %s all the same. track=off silences this.", text, folder)
         _warn_once(text)
         if mode != "online":
@@ -242,6 +234,45 @@ def open_tracker(
         return open_tracker(track, config, folder, timeout, swept, header=header, varied=varied)
     log.info("W&B: %s", run.url if mode == "online" else mode)  # an offline run warns that it has none
     return Tracker(run, Path(folder), sent=sent)
+
+
+def choose_mode(track: str) -> str:
+    """W&B's mode for a value of `track`; empty if W&B is not used."""
+    mode = os.environ.get("WANDB_MODE") or ("online" if "WANDB_SWEEP_ID" in os.environ else track)
+    mode = {"dryrun": "offline", "run": "online"}.get(mode, mode)
+    if track not in ("offline", "online") or mode in ("off", "disabled"):
+        return ""
+    return "offline" if mode == "online" and OFFLINE in os.environ else mode
+
+
+def prepare_processes(track: str, timeout: float = 12.0) -> None:
+    """Start W&B's service, probe its server and log in, once for all processes that get this one's environment afterwards."""
+    if not (mode := choose_mode(track)):
+        return
+    try:
+        _start_service(mode, timeout)
+    except Exception as error:
+        if mode == "online":  # an offline run tries again, and warns by itself
+            _warn_once(_describe_failed_start(mode, error))
+            os.environ[OFFLINE] = "1"
+
+
+def _start_service(mode: str, timeout: float) -> bool:
+    """Prepare W&B for runs in this mode; False after `wandb disabled` in this folder."""
+    import wandb
+
+    if wandb.setup().settings.mode == "disabled":
+        return False
+    if mode == "online":
+        if reason := _find_connection_problem(wandb.setup().settings.base_url, timeout / 2):
+            raise ConnectionError(reason)
+        _log_in(timeout)
+    return True
+
+
+def _describe_failed_start(mode: str, error: Exception) -> str:
+    reason = f"{type(error).__name__}: {' '.join(str(error).split())[:200]}"
+    return f"W&B did not start, the run goes on {'offline' if mode == 'online' else 'without it'} ({reason})"
 
 
 def _make_wandb_config(config: Mapping[str, Any], header: Mapping[str, Any]) -> dict[str, Any]:

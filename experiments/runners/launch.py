@@ -10,11 +10,8 @@ The launcher has a pipe to each child, which sends pairs of a kind and an item:
 """
 
 import contextlib
-import ctypes
-import gc
 import logging
 import math
-import multiprocessing
 import os
 import pickle
 import signal
@@ -35,8 +32,9 @@ import torch
 import gossip
 from experiments.run_config import RunConfig
 from experiments.runners import preemption
-from experiments.runners.outcome import WorkerError, under_torchrun
-from experiments.runners.pool import cores, set_environment, start_context, start_method
+from experiments.runners.outcome import WorkerError, describe_exit, under_torchrun
+from experiments.runners.pool import cores, start_context, start_method
+from experiments.runners.pool_worker import end_with_parent, set_environment
 from experiments.runners.replies import GRACE, Replies
 from experiments.runners.supervisor import SupervisedWorker, Supervisor
 from gossip.network.transports.connecting import refuse_few_files
@@ -255,7 +253,7 @@ def _collect_results(
         if kind == "exit":
             if supervisor is not None and supervisor.handle_exit(rank, item):
                 continue
-            kind, item = "error", _describe_exit(item)
+            kind, item = "error", describe_exit(item)
         if kind == "result":
             results[rank] = item
         elif kind == "error":
@@ -267,14 +265,6 @@ def _collect_results(
             receive(item)
     if failure is not None:
         raise WorkerError(f"rank {failed_rank} failed, and the run was ended:\n{failure}")
-
-
-def _describe_exit(code: int | None) -> str:
-    if code is not None and code < 0:
-        reason = "A signal of this number killed it. The system sends 9 when memory is full."
-    else:
-        reason = "Its code ended the process, such as os._exit."
-    return f"It ended without an error message, exit code {code}. {reason}"
 
 
 def _terminate_children(children: Sequence[BaseProcess], grace: float) -> None:
@@ -300,9 +290,7 @@ def _run_child(settings: ChildSettings, pipe: Pipe, target: Callable[..., Any], 
     if settings.preemption_file is not None:  # first, as SIGTERM would otherwise kill this process while it starts
         preemption.follow_launcher(settings.preemption_file)
     set_environment(settings.environment)
-    gc.freeze()  # garbage collection over everything that the fork server has imported takes half a second
-    _end_with_parent()
-    threading.Thread(target=_end_with_launcher, daemon=True).start()
+    end_with_parent()
     pipe_lock = threading.Lock()  # held until the answer has come, so that no other thread can take it
 
     def send(kind: str, item: Any) -> None:
@@ -359,28 +347,3 @@ def _configure_logging(folder: str | Path, rank: int, level: int) -> None:
     terminal = logging.StreamHandler()  # as in conf/hydra/job_logging/quiet.yaml
     terminal.setFormatter(logging.Formatter("warning: %(message)s"))
     lag.log.addHandler(terminal)
-
-
-def _end_with_parent() -> None:
-    """Let Linux kill this process when its parent has ended, even if this one is stopped.
-
-    The parent is the fork server, which runs as long as any process holds an end of its pipe. All children inherit one, so it is
-    closed here.
-    """
-    if sys.platform != "linux":
-        return
-    from multiprocessing import forkserver
-
-    with contextlib.suppress(AttributeError):  # without these internals, `_end_with_launcher` ends all but stopped ones
-        server: Any = forkserver._forkserver
-        if server._forkserver_pid is None and server._forkserver_alive_fd is not None:
-            os.close(server._forkserver_alive_fd)
-            server._forkserver_alive_fd = None
-    ctypes.CDLL(None).prctl(1, signal.SIGKILL)  # PR_SET_PDEATHSIG
-
-
-def _end_with_launcher() -> None:
-    """End this process when the launcher has ended."""
-    if (parent := multiprocessing.parent_process()) is not None:
-        parent.join()
-        os._exit(1)

@@ -14,3 +14,12 @@ def under_torchrun() -> bool:
     """
     rank, size = (os.environ.get(name, "") for name in ("RANK", "WORLD_SIZE"))
     return rank.isdigit() and size.isdigit() and int(size) > 1
+
+
+def describe_exit(code: int | None) -> str:
+    """Why a process has ended without a result."""
+    if code is not None and code < 0:
+        reason = "A signal of this number killed it. The system sends 9 when memory is full."
+    else:
+        reason = "Its code ended the process, such as os._exit."
+    return f"It ended without an error message, exit code {code}. {reason}"

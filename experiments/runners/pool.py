@@ -1,23 +1,31 @@
 """Processes on this machine: how they start, and a pool for many independent runs, one per core with one thread each."""
 
+import contextlib
 import multiprocessing
 import os
+import pickle
+import signal
 import sys
 import threading
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from concurrent.futures import ProcessPoolExecutor
+import time
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from dataclasses import dataclass
 from multiprocessing import forkserver
-from typing import Any
+from multiprocessing.connection import Connection, wait
+from typing import Any, NamedTuple
 
-import torch
 from tqdm import tqdm
 
+from experiments.runners import pool_worker, resources
+from experiments.runners.admission import PROCESS_BYTES, RESERVE_BYTES, Admission, Load, Stage
+from experiments.runners.outcome import WorkerError, describe_exit
+from experiments.runners.resources import cores
 
-def cores() -> int:
-    """How many cores this process may use."""
-    return len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
-
+POLL_SECONDS = 0.1  # between two looks at the memory
+SAVE_SECONDS = 330.0  # that an interrupted job has to write its checkpoint and its record
+EXIT_SECONDS = 5.0  # that it has after a second interrupt, and that an idle process has to end
 
 _environment_lock = threading.Lock()  # runs may start in several threads, which share one environment
 
@@ -30,7 +38,9 @@ def start_context(preloaded: Sequence[str]) -> Any:
     method = "forkserver" if "forkserver" in multiprocessing.get_all_start_methods() else "spawn"
     context: Any = multiprocessing.get_context(method)
     if method == "forkserver":
-        context.set_forkserver_preload([*preloaded, "experiments.runners.fork_server"])
+        context.set_forkserver_preload(
+            ["experiments.runners.fork_server_start", *preloaded, "experiments.runners.fork_server"]
+        )
         with start_method():
             _start_fork_server()
     return context
@@ -68,28 +78,252 @@ def _start_fork_server() -> None:
                     os.environ[name] = value
 
 
+def say(text: str) -> None:
+    """Print lines above the progress bar."""
+    tqdm.write(text, file=sys.stderr)
+
+
+class Death(NamedTuple):
+    """The result of a job whose process has ended without one."""
+
+    code: int | None
+
+    def __str__(self) -> str:
+        return describe_exit(self.code)
+
+
+@dataclass(eq=False)
+class _Worker:
+    """A process of the pool, with the index of its job, or None while it is idle."""
+
+    process: Any
+    pipe: Connection
+    slot: int
+    inherited: int = 0  # bytes that it shares with the fork server
+    job: int | None = None
+    had_company: bool = False  # whether another job has run beside its present one
+
+    def measure_memory(self) -> int:
+        """The bytes that it has taken since it was forked, without mapped files."""
+        import psutil
+
+        with contextlib.suppress(psutil.Error):  # it has ended
+            memory = psutil.Process(self.process.pid).memory_info()
+            return max(0, memory.rss - getattr(memory, "shared", 0) - self.inherited)
+        return 0
+
+
+class Pool:
+    """Processes that run one function for many jobs, as many at a time as fit into memory. Use it once, in a `with` block.
+
+    If memory runs out all the same, the youngest job is ended, and runs again alone. So does one that the system has killed
+    beside others. Leaving the block interrupts the jobs that still run, and ends all processes.
+
+    Args:
+        function: is called with the arguments of a job. It is pickled, like these and its result.
+        processes: the most jobs at a time.
+        prepare: is called in each new process.
+        shared: environment variables that reach all later jobs once a job has set them.
+        has_ranks: give each process its own LOCAL_RANK, so that they take different GPUs.
+    """
+
+    def __init__(
+        self,
+        function: Callable[..., Any],
+        processes: int,
+        prepare: Callable[[], object] = tuple,
+        shared: Sequence[str] = (),
+        has_ranks: bool = False,
+    ) -> None:
+        self._function, self._processes, self._prepare = function, processes, prepare
+        self._shared, self._has_ranks = shared, has_ranks
+        self._context = start_context(["experiments.runners.trainer"])
+        self._workers: list[_Worker] = []  # in the order in which their jobs began
+        self._admission = Admission()
+        self._loads: Sequence[Load] = ()
+        self._pending: deque[int] = deque()
+        self._alone: set[int] = set()
+        self._errors: dict[int, BaseException] = {}
+        self._warned: dict[str, int] = {}  # a warning → the slot that has given it first
+
+    def __enter__(self) -> "Pool":
+        return self
+
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        number = signal.SIGTERM
+        if isinstance(error, KeyboardInterrupt):  # its text names any other signal
+            number = getattr(signal, str(error).removeprefix("ended by "), signal.SIGINT)
+        try:
+            self._interrupt_jobs(number)
+        finally:
+            self._end_workers(self._workers)
+
+    def run(self, jobs: Sequence[tuple], loads: Sequence[Load] | None = None) -> Iterator[tuple[int, Any]]:
+        """The index and the result, or the `Death`, of each job as it ends.
+
+        Jobs that have `loads` call `pool_worker.report_stage`. Without them, the first jobs start at once. An exception is
+        raised when all earlier jobs have ended.
+        """
+        if loads is None:
+            loads = [Load("")] * len(jobs)
+            self._admission.observe(Load(""), 0, Stage.TRAINING)
+        self._loads, self._pending = loads, deque(range(len(jobs)))
+        for _ in range(int(min(self._processes, len(jobs), self._measure_room() / PROCESS_BYTES / 2))):
+            self._start_worker()
+        while self._pending or self._list_busy():
+            if not self._errors:
+                self._start_jobs(jobs)
+            for worker in self._wait(self._workers, POLL_SECONDS):
+                yield from self._receive(worker)
+            self._watch_memory()
+            if self._errors and all(job > min(self._errors) for job, _ in self._list_busy()):
+                raise self._errors[min(self._errors)]
+
+    def _list_busy(self) -> list[tuple[int, _Worker]]:
+        return [(worker.job, worker) for worker in self._workers if worker.job is not None]
+
+    def _list_idle(self) -> list[_Worker]:
+        return [worker for worker in self._workers if worker.job is None]
+
+    def _measure_room(self) -> float:
+        """The bytes that all jobs together may take."""
+        taken = sum(worker.measure_memory() for worker in self._workers)
+        inherited = max((worker.inherited for worker in self._workers), default=0)
+        return min(resources.find_free_memory() + taken, resources.find_granted_memory() - inherited)
+
+    def _start_worker(self) -> _Worker:
+        slot = min(set(range(self._processes)) - {worker.slot for worker in self._workers})
+        environment = dict(os.environ) | ({"LOCAL_RANK": str(slot)} if self._has_ranks else {})
+        ours, theirs = self._context.Pipe()
+        arguments = theirs, self._function, self._prepare, environment, self._shared
+        worker = _Worker(self._context.Process(target=pool_worker.serve, args=arguments), ours, slot)
+        with theirs, start_method(self._context.get_start_method()):  # an open copy would hide the process's death
+            worker.process.start()
+        self._workers.append(worker)
+        worker.inherited = worker.measure_memory()
+        return worker
+
+    def _start_jobs(self, jobs: Sequence[tuple]) -> None:
+        while self._pending and len(busy := self._list_busy()) < self._processes:
+            job, running = self._pending[0], [job for job, _ in busy]
+            loads = [self._loads[each] for each in running]
+            if running and self._alone & {job, *running}:
+                return
+            if not self._admission.admits(self._loads[job], loads, self._measure_room()):
+                return
+            worker = next(reversed(self._list_idle()), None) or self._start_worker()  # the last one has its caches
+            self._workers.remove(worker)
+            self._workers.append(worker)
+            worker.job, worker.had_company = self._pending.popleft(), bool(busy)
+            for _, other in busy:
+                other.had_company = True
+            with contextlib.suppress(OSError):  # its death is noticed next
+                worker.pipe.send_bytes(pickle.dumps((jobs[job], pool_worker.read_variables(self._shared))))
+
+    @staticmethod
+    def _wait(workers: Sequence[_Worker], seconds: float) -> list[_Worker]:
+        """Those that have sent a message or have ended. A child of a dead process may keep its pipe open."""
+        ready = wait([end for worker in workers for end in (worker.pipe, worker.process.sentinel)], seconds)
+        return [worker for worker in workers if worker.pipe in ready or worker.process.sentinel in ready]
+
+    def _read(self, worker: _Worker) -> tuple[str, Any]:
+        """The next message of a process that is ready; of the kind "exit" if there is none. A text is printed."""
+        try:
+            if not worker.pipe.poll():
+                return "exit", None
+            message = worker.pipe.recv_bytes()
+        except (EOFError, OSError):
+            return "exit", None
+        kind, item, variables = pickle.loads(message)
+        os.environ.update(variables)
+        if kind == "text":
+            self._print(item, worker)
+        return kind, item
+
+    def _print(self, text: str, worker: _Worker) -> None:
+        """Print a job's lines. A warning that a process gives only once must not come once from each."""
+        if not text.startswith("warning: ") or self._warned.setdefault(text, worker.slot) == worker.slot:
+            say(text)
+
+    def _receive(self, worker: _Worker) -> Iterator[tuple[int, Any]]:
+        """Handle a message, and yield the result that it has."""
+        (kind, item), job = self._read(worker), worker.job
+        if kind in ("exit", "error"):
+            self._end_workers([worker])
+        if kind == "error":
+            self._errors[-1 if job is None or isinstance(item, KeyboardInterrupt) else job] = item
+        elif job is None:
+            return
+        elif kind == "stage":
+            self._admission.observe(self._loads[job], worker.measure_memory(), item)
+        elif kind == "result":
+            worker.job = None
+            yield job, item
+        elif kind == "exit" and worker.process.exitcode == -9 and worker.had_company:
+            self._repeat_alone(job, "was killed, probably for lack of memory")
+        elif kind == "exit":
+            yield job, Death(worker.process.exitcode)
+
+    def _watch_memory(self) -> None:
+        for job, worker in self._list_busy():
+            self._admission.observe(self._loads[job], worker.measure_memory())
+        if self._measure_room() - sum(worker.measure_memory() for worker in self._workers) > RESERVE_BYTES:
+            return
+        if idle := self._list_idle():
+            self._end_workers(idle)
+        elif len(busy := self._list_busy()) > 1:
+            job, youngest = busy[-1]
+            youngest.process.kill()
+            self._end_workers([youngest])
+            self._repeat_alone(job, "was ended, as memory ran short")
+
+    def _repeat_alone(self, job: int, fate: str) -> None:
+        say(f"note: a job {fate}. It will run again, alone")
+        self._alone.add(job)
+        self._pending.appendleft(job)
+
+    def _interrupt_jobs(self, number: int) -> None:
+        """Send a signal to the jobs that run, and wait until they have recorded it."""
+        waiting = [worker for _, worker in self._list_busy()]
+        for worker in waiting:
+            if worker.process.is_alive():
+                with contextlib.suppress(ProcessLookupError):
+                    os.kill(worker.process.pid, number)
+        deadline = time.monotonic() + SAVE_SECONDS
+        while waiting and time.monotonic() < deadline:
+            try:
+                for worker in self._wait(waiting, POLL_SECONDS):
+                    if self._read(worker)[0] in ("exit", "error", "result"):
+                        waiting.remove(worker)
+            except KeyboardInterrupt:
+                deadline = min(deadline, time.monotonic() + EXIT_SECONDS)
+        for worker in waiting:
+            worker.process.kill()
+
+    def _end_workers(self, workers: Sequence[_Worker]) -> None:
+        """Close their pipes, upon which they end, and kill those that do not."""
+        self._workers = [worker for worker in self._workers if worker not in workers]
+        for worker in workers:
+            worker.pipe.close()
+        deadline = time.monotonic() + EXIT_SECONDS
+        for worker in workers:
+            worker.process.join(max(0.0, deadline - time.monotonic()))
+            if worker.process.is_alive():
+                worker.process.kill()
+                worker.process.join(EXIT_SECONDS)
+
+
 def parallel_map(
     function: Callable[..., Any], *arguments: Sequence[Any], unit: str, processes: int = 0
 ) -> Iterator[Any]:
     """Like `map`, in so many processes (0: one per core), with a progress bar."""
-    context = start_context(["experiments.runners.trainer"])
-    with ProcessPoolExecutor(
-        processes or cores(), context, _initialise, (dict(os.environ), context.Value("i", 0))
-    ) as pool:
-        with start_method(context.get_start_method()):
-            results = tqdm(pool.map(function, *arguments), total=len(arguments[0]), unit=unit)
-        yield from results
-
-
-def _initialise(environment: Mapping[str, str], started: Any) -> None:
-    set_environment(environment)
-    torch.set_num_threads(1)
-    with started.get_lock():  # so that the processes take different GPUs
-        os.environ["LOCAL_RANK"] = str(started.value)
-        started.value += 1
-
-
-def set_environment(environment: Mapping[str, str]) -> None:
-    """Give this process the variables of the one that started it; the fork server's are those of its own start."""
-    os.environ.clear()
-    os.environ.update(environment)
+    jobs, results, done = list(zip(*arguments)), {}, 0
+    with Pool(function, processes or cores(), has_ranks=True) as pool, tqdm(total=len(jobs), unit=unit) as bar:
+        for index, result in pool.run(jobs):
+            if isinstance(result, Death):
+                raise WorkerError(f"The process of {unit} {index + 1} of {len(jobs)} has died. {result}")
+            results[index] = result
+            bar.update()
+            while done in results:
+                yield results.pop(done)
+                done += 1

@@ -1,4 +1,4 @@
-"""A long sweep says how to use all cores, and that advice works."""
+"""A long sweep with the basic launcher says how to use all cores, and that advice works."""
 
 import subprocess
 import sys
@@ -44,5 +44,5 @@ def test_the_advice_comes_once_and_can_be_followed(tmp_path):
         assert "sweep: 8 done" in said
         return [line for line in said.splitlines() if "one after the other" in line]
 
-    (note,) = sweep()
+    (note,) = sweep("hydra/launcher=basic")
     assert not sweep(*note.partition(" add ")[2].split())

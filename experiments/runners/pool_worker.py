@@ -1,0 +1,176 @@
+"""A process of the pool. It gets the arguments of one job after the other, and sends messages of a kind and an item:
+
+| kind | item |
+|---|---|
+| stage | how far the job has come |
+| text | complete lines for the standard error stream |
+| result, error | the job's value; its exception |
+
+The pool and its processes send their values of some environment variables with every message.
+"""
+
+import contextlib
+import ctypes
+import multiprocessing
+import os
+import pickle
+import signal
+import sys
+import threading
+import traceback
+from collections.abc import Callable, Mapping, Sequence
+from multiprocessing.connection import Connection
+from typing import Any
+
+from tqdm import tqdm
+
+from experiments.runners.admission import Stage
+
+_report: Callable[[Stage], None] | None = None  # in a process of the pool
+
+
+def report_stage(stage: Stage) -> None:
+    """Tell the pool how far this process's job has come. In other processes this does nothing."""
+    if _report is not None:
+        _report(stage)
+
+
+def read_variables(names: Sequence[str]) -> dict[str, str]:
+    """Those of these environment variables that are set."""
+    return {name: os.environ[name] for name in names if name in os.environ}
+
+
+def set_environment(environment: Mapping[str, str]) -> None:
+    """Give this process the variables of the one that started it; the fork server's are those of its own start."""
+    os.environ.clear()
+    os.environ.update(environment)
+
+
+def serve(
+    pipe: Connection,
+    function: Callable[..., Any],
+    prepare: Callable[[], object],
+    environment: Mapping[str, str],
+    shared: Sequence[str],
+) -> None:
+    """The main function of the process: call `prepare`, and then `function` for each job, until the pipe is closed."""
+    global _report
+    lock, reported = threading.Lock(), set[Stage]()
+
+    def send(kind: str, item: Any) -> None:
+        # Plain pickle copies tensors. `pipe.send` would share their memory, which ends with this process.
+        message = pickle.dumps((kind, item, read_variables(shared)))
+        with lock:
+            pipe.send_bytes(message)
+
+    def report(stage: Stage) -> None:
+        if stage not in reported:
+            reported.add(stage)
+            send("stage", stage)
+
+    try:
+        _interrupt_once()
+        set_environment(environment)
+        end_with_parent()
+        _prepare_libraries()
+        _report, sys.stderr = report, _ForwardedStream(sys.stderr, lambda text: send("text", text))
+        prepare()
+        while True:
+            try:
+                arguments, variables = pickle.loads(pipe.recv_bytes())
+            except EOFError:
+                return
+            os.environ.update(variables)
+            reported.clear()
+            result = function(*arguments)
+            sys.stdout.flush()
+            send("result", result)
+    except BaseException as error:
+        with contextlib.suppress(OSError, KeyboardInterrupt):  # the pool has ended, or is ending this process
+            send("error", _make_portable(error))
+
+
+def _prepare_libraries() -> None:
+    import numpy as np
+    import torch  # here, as the process that starts the pool may not need it
+
+    tqdm.set_lock(threading.RLock())  # its own is a named semaphore, which a killed process would leave behind
+    torch.set_num_threads(1)
+    torch.seed()  # forked processes would all draw the same numbers where a user's code sets no seed
+    np.random.seed()  # noqa: NPY002
+
+
+def _make_portable(error: BaseException) -> BaseException:
+    """The error with its traceback as a note, or a RuntimeError with that text if pickle cannot restore it."""
+    text = "".join(traceback.format_exception(error))
+    if isinstance(error, Exception):
+        error.add_note(f"In a process of the pool:\n{text}")
+    try:
+        return pickle.loads(pickle.dumps(error))
+    except Exception:
+        return RuntimeError(text)
+
+
+def _interrupt_once() -> None:
+    """End the job by KeyboardInterrupt at the first signal. One to the whole group comes again, as the pool passes it on."""
+    is_interrupted = False
+
+    def interrupt(number: int, frame: object) -> None:
+        nonlocal is_interrupted
+        if not is_interrupted:
+            is_interrupted = True
+            if number == signal.SIGINT:
+                raise KeyboardInterrupt
+            raise KeyboardInterrupt(f"ended by {signal.Signals(number).name}")
+
+    for name in ("SIGINT", "SIGTERM", "SIGHUP", "SIGUSR1"):
+        number = getattr(signal, name, None)  # Windows has only the first two
+        if number is not None and signal.getsignal(number) != signal.SIG_IGN:  # nohup ignores SIGHUP
+            signal.signal(number, interrupt)
+
+
+class _ForwardedStream:
+    """Stands in for `sys.stderr`, so that only the pool draws on the terminal."""
+
+    def __init__(self, stream: Any, send: Callable[[str], None]) -> None:
+        self._stream, self._send, self._line, self._pid = stream, send, "", os.getpid()
+
+    def write(self, text: str) -> int:
+        if os.getpid() != self._pid:  # a child of the job, such as a DataLoader's
+            return self._stream.write(text)
+        lines, newline, rest = (self._line + text).rpartition("\n")
+        self._line = rest.rpartition("\r")[2]  # of a progress bar, only the last state is kept
+        if newline:
+            self._send(lines)
+        return len(text)
+
+    def isatty(self) -> bool:
+        return False
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._stream, name)
+
+
+def end_with_parent() -> None:
+    """End this process when the one that asked for it has ended, even if that was killed.
+
+    Linux kills even a stopped process when the fork server has ended, which runs as long as any process holds an end of its
+    pipe. All children inherit one, so it is closed here.
+    """
+    threading.Thread(target=_wait_for_parent, daemon=True).start()
+    if sys.platform != "linux":
+        return
+    from multiprocessing import forkserver
+
+    with contextlib.suppress(AttributeError):  # without these internals, the thread ends all but stopped ones
+        server: Any = forkserver._forkserver
+        if server._forkserver_pid is None and server._forkserver_alive_fd is not None:
+            os.close(server._forkserver_alive_fd)
+            server._forkserver_alive_fd = None
+    ctypes.CDLL(None).prctl(1, signal.SIGKILL)  # PR_SET_PDEATHSIG
+
+
+def _wait_for_parent() -> None:
+    if (parent := multiprocessing.parent_process()) is not None:
+        parent.join()
+        os._exit(1)

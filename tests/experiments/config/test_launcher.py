@@ -1,0 +1,134 @@
+"""The command runs the simulations of a sweep side by side, with the records and the endings of one after the other."""
+
+import os
+import signal
+import subprocess
+import sys
+from pathlib import Path
+
+import psutil
+import pytest
+
+from experiments import train
+from experiments.config import sweep
+from experiments.jobs import job
+from experiments.record import records, writing
+from experiments.runners import pool
+from tests.experiments.test_cli import ENV, ROOT
+from tests.support import until
+
+SMALL = ["-m", "task=quadratic", "task.sigma=0.5", "n=4", "rounds=4", "evaluate_every=2", "hydra.sweep.dir=s"]
+MEETING = '''
+import os, pathlib, time
+import gossip
+
+class Meeting(gossip.DPSGD):
+    """Waits in its first round until a second process trains too, and then edits this file."""
+
+    def compute(self, *arguments, **options):
+        pathlib.Path(f"{os.getpid()}.pid").touch()
+        deadline = time.monotonic() + 100
+        while len(list(pathlib.Path().glob("*.pid"))) < 2:
+            assert time.monotonic() < deadline
+            time.sleep(0.01)
+        pathlib.Path("mine.py").write_text("raise RuntimeError")
+        return super().compute(*arguments, **options)
+
+class Dying(gossip.DPSGD):
+    def compute(self, *arguments, **options):
+        os._exit(5)
+'''
+
+
+@pytest.fixture
+def command(here, monkeypatch):
+    """The command as `gossip-sgd train` calls it, on two cores."""
+    cli = train.cli
+    monkeypatch.setattr(pool, "cores", lambda: 2)
+    monkeypatch.setattr(sweep.Sweep, "may_use_pool", False)
+    monkeypatch.setattr(train, "cli", lambda: cli(all_cores=True))
+    return here
+
+
+def read_numbers(folder):
+    return [[row | {"seconds": 0} for row in run.rows] for run in sweep.read_jobs(Path(folder))]
+
+
+def test_records_keep_their_bits_and_a_sweep_is_extended_and_refused_as_before(command, capsys):
+    words = [*SMALL, "track=off", "algorithm=dpsgd,choco"]
+    command(*words, "seed=1")
+    first = Path("s/0/metrics.jsonl").read_bytes()
+    command(*words, "seed=0,1")
+    said = capsys.readouterr()
+    assert "up to 2 jobs run at a time" in said.err
+    assert "4/4" in said.err
+    assert Path("s/1/metrics.jsonl").read_bytes() == first
+    command(*words, "seed=0,1", "hydra/launcher=basic", "hydra.sweep.dir=basic")
+    assert read_numbers("s") == read_numbers("basic")
+    Path("s/0").rename("s/first")
+    Path("s/1").rename("s/0")
+    writing.write_status("s/0", records.read("s/0").status | {"overrides": []})
+    with pytest.raises(SystemExit, match="holds a run with seed=1, and this job has seed=0"):
+        command(*words, "seed=0,1")
+
+
+def test_jobs_overlap_and_neither_an_edit_nor_a_failure_nor_a_death_stops_the_others(command, capsys):
+    Path("mine.py").write_text(MEETING)
+    with pytest.raises(SystemExit) as ended:
+        command(*SMALL, "track=off", "optimizer.lr=0.1,0.2,0.3,bad", "algorithm=mine.py:Meeting", "progress=false")
+    assert ended.value.code == 1
+    assert "sweep: 3 done, 1 failed" in capsys.readouterr().out
+    Path("mine.py").write_text(MEETING)
+    with pytest.raises(SystemExit):
+        command(*SMALL, "track=off", "algorithm=mine.py:Dying,dpsgd", "hydra.sweep.dir=died")
+    dead, done = sweep.read_jobs(Path("died"))
+    assert (dead.status["status"], "exit code 5" in dead.reason, done.complete) == ("failed", True, True)
+
+
+@pytest.mark.parametrize(
+    "words",
+    [
+        "hydra/launcher=basic",
+        "study=basic",
+        "device=cpu,cuda",
+        "launch=here,workers",
+        "launch.threads=2",
+        "hydra.sweep.subdir=x",
+        "+hydra.callbacks.mine._target_=hydra.experimental.callback.Callback",
+    ],
+)
+def test_other_sweeps_run_in_the_process_of_the_command(command, monkeypatch, words):
+    Path("conf/study").mkdir(parents=True)
+    Path("conf/study/basic.yaml").write_text("# @package _global_\ndefaults: [override /hydra/launcher: basic]")
+    ran = []
+    monkeypatch.setattr(pool, "start_context", lambda preloaded: None)
+    monkeypatch.setattr(job, "main", lambda config, conf: ran.append(config.seed))
+    with pytest.raises(SystemExit):  # as these jobs leave no record
+        command(*SMALL, "seed=0,1", words, "--config-dir", "conf")
+    assert sorted(set(ran)) == [0, 1]
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(pool.cores() < 2, reason="needs two cores")
+@pytest.mark.parametrize(
+    ("kill", "number"), [(os.killpg, signal.SIGINT), (os.kill, signal.SIGTERM), (os.killpg, signal.SIGHUP)]
+)
+def test_a_signal_is_recorded_by_all_jobs_and_leaves_no_process(tmp_path, kill, number):
+    words = [*SMALL, "rounds=10000000", "evaluate_every=200", "checkpoint_every=100000", "seed=0,1,2", "track=offline"]
+    program = [sys.executable, "-m", "experiments.train", *words]
+    options = {"cwd": tmp_path, "env": ENV | {"PYTHONPATH": str(ROOT)}, "start_new_session": True, "text": True}
+    files = [tmp_path / "s" / name / records.METRICS for name in "01"]
+    with subprocess.Popen(program, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, **options) as process:
+        try:
+            until(lambda: all(file.exists() and file.read_text().count("\n") > 2 for file in files), 200)
+            children = psutil.Process(process.pid).children(recursive=True)
+            kill(process.pid, number)
+            said, _ = process.communicate(timeout=100)
+        finally:
+            process.kill()
+    assert process.returncode == 128 + number, said
+    assert "sweep: 2 interrupted, 1 without a record" in said
+    assert "Traceback" not in said
+    assert len(list(tmp_path.glob("s/*/wandb/offline-run-*/*.wandb"))) == 2
+    assert len(list(tmp_path.glob("s/*/checkpoint.pt"))) == (2 if number == signal.SIGTERM else 0)
+    until(lambda: not any(child.is_running() and child.status() != psutil.STATUS_ZOMBIE for child in children))

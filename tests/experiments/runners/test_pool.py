@@ -1,0 +1,102 @@
+"""The pool runs jobs side by side while they fit into memory, survives the death of one, and leaves no process."""
+
+import os
+import signal
+import sys
+from pathlib import Path
+
+import psutil
+import pytest
+
+from experiments.runners import admission, pool, resources
+from experiments.runners.admission import Load, Stage
+from experiments.runners.outcome import WorkerError
+from experiments.runners.pool_worker import report_stage
+from tests.support import until
+
+SHARED = "GOSSIP_TEST_SHARED"
+
+
+def act(folder, number, plan):
+    """Follow a plan of steps; returns the id of the process, the jobs that had begun at the end, and the shared variable."""
+    is_first_try = not Path(folder, str(number)).exists()
+    Path(folder, str(number)).write_text(str(os.getpid()))
+    for step in plan.split():
+        if step == "train":
+            report_stage(Stage.TRAINING)
+        elif step == "share":
+            os.environ[SHARED] = "1"
+        elif step == "warn":
+            print("warning: once", file=sys.stderr)
+        elif step.isdecimal():
+            until(Path(folder, step).exists)
+        elif step == "raise":
+            raise KeyError(number)
+        elif step == "exit":
+            os._exit(7)
+        elif step == "kill" and is_first_try:
+            os.kill(os.getpid(), signal.SIGKILL)
+        elif step == "hang" and is_first_try:
+            signal.pause()
+    return os.getpid(), sorted(path.name for path in Path(folder).iterdir()), os.environ.get(SHARED)
+
+
+def run(folder, *plans):
+    with pool.Pool(act, 2, shared=[SHARED]) as workers:
+        results = dict(workers.run([(folder, *job) for job in enumerate(plans)], [Load("")] * len(plans)))
+    return [results[number] for number in range(len(plans))]
+
+
+@pytest.fixture(autouse=True)
+def no_process_is_left(tmp_path, monkeypatch):
+    monkeypatch.setattr(resources, "find_free_memory", lambda: 2**40)
+    yield
+    os.environ.pop(SHARED, None)
+    assert not [path for path in tmp_path.iterdir() if psutil.pid_exists(int(path.read_text()))]
+
+
+def test_jobs_meet_and_share_a_variable_and_a_warning(tmp_path, capsys):
+    first, second = run(tmp_path, "share warn train 1", "warn 0")
+    assert first[0] != second[0]
+    assert second[2] == "1"
+    assert capsys.readouterr().err.count("warning: once") == 1
+
+
+def test_jobs_that_do_not_fit_together_run_one_after_the_other(tmp_path, monkeypatch):
+    monkeypatch.setattr(admission, "PROCESS_BYTES", 2**39)
+    results = run(tmp_path, "train", "train", "train")
+    assert [begun for _, begun, _ in results] == [["0"], ["0", "1"], ["0", "1", "2"]]
+    assert len({pid for pid, _, _ in results}) == 1
+
+
+def test_the_youngest_job_gives_way_when_memory_runs_out(tmp_path, monkeypatch, capsys):
+    def find_free_memory():
+        pid = (tmp_path / "1").read_text() if (tmp_path / "1").exists() else ""
+        if pid and not (tmp_path / "9").exists():
+            if psutil.pid_exists(int(pid)):
+                return 0
+            (tmp_path / "9").write_text(pid)
+        return 2**40
+
+    monkeypatch.setattr(resources, "find_free_memory", find_free_memory)
+    assert all(isinstance(pid, int) for pid, _, _ in run(tmp_path, "train 9", "hang"))
+    assert "memory ran short. It will run again, alone" in capsys.readouterr().err
+
+
+def test_a_job_that_is_killed_beside_another_runs_again_and_other_deaths_are_results(tmp_path, capsys):
+    _, killed, dead, last = run(tmp_path, "train 1", "kill", "exit", "")
+    assert (len(killed), dead, len(last)) == (3, pool.Death(7), 3)
+    assert capsys.readouterr().err.count("It will run again") == 1
+
+
+def test_an_error_is_raised_and_ends_the_later_jobs(tmp_path):
+    with pytest.raises(KeyError, match="0"):
+        run(tmp_path, "train 1 raise", "hang", "")
+    assert not (tmp_path / "2").exists()
+
+
+def test_a_map_keeps_its_order_and_names_a_death(tmp_path):
+    results = pool.parallel_map(act, [tmp_path] * 3, range(3), ["2", "", ""], unit="trial", processes=2)
+    assert [pid for pid, _, _ in results] == [int((tmp_path / name).read_text()) for name in "012"]
+    with pytest.raises(WorkerError, match="trial 1 of 1 has died.*exit code 7"):
+        list(pool.parallel_map(act, [tmp_path], [3], ["exit"], unit="trial"))

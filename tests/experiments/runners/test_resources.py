@@ -1,0 +1,53 @@
+"""The cores and the memory are the least of what the machine has, and what control groups and Slurm grant."""
+
+import math
+import os
+
+import pytest
+
+from experiments.runners import resources
+
+
+@pytest.fixture
+def grant(monkeypatch, tmp_path):
+    monkeypatch.setattr(os, "sched_getaffinity", lambda pid: set(range(64)), raising=False)
+    monkeypatch.setattr(resources, "GROUPS", tmp_path)
+    monkeypatch.setattr(resources, "OWN_GROUPS", tmp_path / "own")
+
+    def write(files):
+        for name, text in files.items():
+            if name.startswith("SLURM"):
+                monkeypatch.setenv(name, text)
+            else:
+                (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+                (tmp_path / name).write_text(text)
+
+    for name in [name for name in os.environ if name.startswith("SLURM")]:
+        monkeypatch.delenv(name)
+    return write
+
+
+@pytest.mark.parametrize(
+    ("files", "count"),
+    [
+        ({}, 64),
+        ({"SLURM_CPUS_PER_TASK": "4", "SLURM_CPUS_ON_NODE": "16"}, 4),
+        ({"SLURM_CPUS_ON_NODE": "16"}, 16),
+        ({"own": "0::/\n", "cpu.max": "max 100000\n"}, 64),
+        ({"own": "0::/a/b\n", "a/cpu.max": "250000 100000\n", "a/b/cpu.max": "max 100000\n"}, 3),
+        ({"own": "2:cpu,acct:/x\n", "cpu,acct/cpu.cfs_quota_us": "50000", "cpu,acct/cpu.cfs_period_us": "100000"}, 1),
+        ({"own": "2:cpu:/\n", "cpu/cpu.cfs_quota_us": "-1", "cpu/cpu.cfs_period_us": "100000"}, 64),
+    ],
+)
+def test_cores(grant, files, count):
+    grant(files)
+    assert resources.cores() == count
+
+
+def test_memory(grant):
+    assert resources.find_granted_memory() == math.inf
+    grant({"SLURM_CPUS_PER_TASK": "4", "SLURM_MEM_PER_CPU": "100"})
+    assert resources.find_granted_memory() == 400 * 2**20
+    stat = "anon 600\nactive_file 50\ninactive_file 150\n"
+    grant({"own": "0::/a/b\n", "a/memory.max": "1000", "a/memory.current": "800", "a/memory.stat": stat})
+    assert resources.find_free_memory() == 400
