@@ -7,9 +7,11 @@ torchrun --nproc-per-node 4 -m experiments.train launch=blocks n=16
 It exits with 0, with 1 after an error, and with 3 after a single run that has diverged.
 """
 
+import contextlib
 import os
 import shlex
 import sys
+import traceback
 from pathlib import Path
 from typing import Any
 
@@ -21,6 +23,8 @@ from experiments.config.schema import CONF
 from experiments.record.settings import format_override
 from experiments.run_config import RunConfig
 from experiments.runners.outcome import under_torchrun
+
+_ENTRY_FILES = ("gossip_sgd/__main__.py", "experiments/console.py", "experiments/train.py")
 
 
 # What imports torch is imported when a job begins: --help and misspelt words are answered at once.
@@ -37,24 +41,32 @@ def _main(cfg: DictConfig) -> float | None:
     return job.main(cfg, CONF)
 
 
-def cli(all_cores: bool = False) -> None:
-    """`gossip-sgd train`.
+def _is_own_process() -> bool:
+    """Whether Python was started for this command, and not for a script, a notebook or a profiler that calls it.
 
-    With `all_cores`, a sweep runs its jobs in new processes. These import the main module again, and lack what the caller has
-    set up in this one, so only the command itself asks for that.
+    New processes would lack what such a caller has set up in this one, and may run the script again.
     """
+    first = next(
+        Path(frame.filename) for frame in traceback.extract_stack() if "runpy" not in Path(frame.filename).name
+    )
+    return first.name == "gossip-sgd" or "/".join(first.parts[-2:]) in _ENTRY_FILES
+
+
+def cli() -> None:
+    """`gossip-sgd train`."""
     command_line.prepare_console()
     sys.argv[1:] = restarts.add_restart_options(command_line.translate_arguments(sys.argv[1:], CONF))
+    processes = contextlib.ExitStack()
     if {"-m", "--multirun"} & set(sys.argv):
         from experiments.config import sweep, swept_options
 
-        sweep.Sweep.may_use_pool = all_cores
+        sweep.Sweep.processes = processes if _is_own_process() else None
         sys.argv[1:] = swept_options.mark_swept_options(sys.argv[1:], CONF)
     rank = os.environ["RANK"] if under_torchrun() else "0"
     if rank == "0":
         command_line.handle_signals()
     try:
-        with command_line.exit_on_hydra_error():
+        with command_line.exit_on_hydra_error(), processes:
             hydra.main(version_base="1.3", config_path=str(CONF), config_name="train")(_main)()
     except KeyboardInterrupt as stop:
         from experiments.config import sweep
@@ -72,4 +84,4 @@ def cli(all_cores: bool = False) -> None:
 
 
 if __name__ == "__main__":
-    cli(all_cores=True)
+    cli()

@@ -9,7 +9,7 @@ import warnings
 from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, ClassVar, NamedTuple
 
 from hydra import version
 from hydra._internal.callbacks import Callbacks
@@ -22,22 +22,17 @@ from omegaconf.errors import OmegaConfBaseException
 
 from experiments.config import command_line
 from experiments.config.schema import CONF
+from experiments.config.sweep import to_unresolved
 from experiments.record import tracking, writing
 from experiments.runners import pool
 from experiments.runners.admission import Load
 
-_PLUGIN = "hydra_plugins.gossip_sgd.PoolLauncher"  # Hydra takes a launcher only under a name in this package
+_BASIC = f"{BasicLauncher.__module__}.{BasicLauncher.__name__}"
 # What the first job of each process would import, without and with W&B. One that is not installed is skipped.
 _PRELOADED = ["experiments.jobs.job", "torch._dynamo", "scipy.sparse.csgraph"]
 _PRELOADED_FOR_WANDB = ["wandb", "requests", "pandas"]
-_SIZE_KEYS = (
-    "n",
-    "batch",
-    "dtype",
-    "task",
-    "algorithm._target_",
-    "optimizer._target_",
-)  # they decide on a job's memory
+# The keys that decide how much memory a job takes.
+_SIZE_KEYS = ("n", "batch", "dtype", "task", "algorithm._target_", "optimizer._target_")
 
 
 class _Job(NamedTuple):
@@ -51,34 +46,39 @@ class _Job(NamedTuple):
     load: Load
 
 
-def choose_pool(config: DictConfig, loader: Any) -> bool:
-    """Let a sweep use `PoolLauncher`, unless the user has named a launcher, or has callbacks, which may expect one process."""
+def choose_pool(config: DictConfig, loader: Any, processes: contextlib.ExitStack) -> bool:
+    """Put `PoolLauncher` in the place of Hydra's basic launcher until `processes` is closed; returns whether it was.
+
+    It is not if the user has named a launcher, or has callbacks, which may expect one process.
+    """
+    if config.hydra.launcher._target_ != _BASIC or not _count_threads(config):
+        return False
     if any(not str(node.get("_target_")).startswith("experiments.") for node in config.hydra.callbacks.values()):
         return False
-    if any("launcher" in word.partition("=")[0] for word in config.hydra.overrides.hydra):
-        return False
-    if config.hydra.launcher._target_ != f"{BasicLauncher.__module__}.{BasicLauncher.__name__}":
-        return False
-    words = [*config.hydra.overrides.hydra, *OmegaConf.to_container(config.hydra.overrides.task)]  # pyrefly: ignore
+    words = [*config.hydra.overrides.hydra, *to_unresolved(config.hydra.overrides.task)]
     defaults = loader.compute_defaults_list(config.hydra.job.config_name, words, RunMode.MULTIRUN)
-    if "hydra/launcher" in defaults.overrides.override_choices:  # by a config file
+    if "hydra/launcher" in defaults.overrides.override_choices:  # on the command line or in a config file
         return False
-    if _count_threads(config):  # the fork server imports while the configs of the jobs are composed
-        uses_wandb = tracking.choose_mode(OmegaConf.select(config, "track", throw_on_resolution_failure=False))
-        pool.start_context([*_PRELOADED, *(_PRELOADED_FOR_WANDB if uses_wandb else [])])
-    Plugins.instance().class_name_to_class[_PLUGIN] = PoolLauncher
-    with flag_override(config.hydra.launcher, "readonly", False):
-        config.hydra.launcher._target_ = _PLUGIN
+    classes = Plugins.instance().class_name_to_class
+    processes.callback(classes.update, {_BASIC: BasicLauncher})
+    classes[_BASIC], PoolLauncher.processes = PoolLauncher, processes
+    uses_wandb = tracking.choose_mode(OmegaConf.select(config, "track", throw_on_resolution_failure=False))
+    pool.start_context([*_PRELOADED, *(_PRELOADED_FOR_WANDB if uses_wandb else [])])  # imports while Hydra composes
+    processes.callback(pool.end_fork_server)
     return True
 
 
 class PoolLauncher(BasicLauncher):
-    """Runs as many jobs at a time as there are cores and memory for."""
+    """Runs as many jobs at a time as there are cores and memory for.
 
+    One pool serves all batches of a sweeper, so each of its processes loads the data and the user's code once.
+    """
+
+    processes: ClassVar[contextlib.ExitStack]
     config: Any
     hydra_context: Any
     task_function: Any
-    is_announced = False
+    workers: pool.Pool | None = None
 
     def launch(self, job_overrides: Sequence[Sequence[str]], initial_job_idx: int) -> Sequence[JobReturn]:
         """The results of a batch of jobs, in their order."""
@@ -86,23 +86,27 @@ class PoolLauncher(BasicLauncher):
         jobs = self._plan_jobs(job_overrides, initial_job_idx)
         if not jobs:
             return super().launch(job_overrides, initial_job_idx)
-        count = min(len(jobs), pool.cores() // max(job.threads for job in jobs))
-        if not self.is_announced:
-            self.is_announced = True
-            pool.say(f"up to {count} jobs run at a time; with hydra/launcher=basic they run one after the other")
+        self.workers = self.workers or self._open_pool(jobs)
+        results: dict[int, JobReturn] = {}
+        for index, result in self.workers.run([(job.config,) for job in jobs], [job.load for job in jobs]):
+            results[index] = self._end_job(jobs[index], result)
+        return [results[index] for index in range(len(jobs))]
+
+    def _open_pool(self, jobs: Sequence[_Job]) -> pool.Pool:
+        count = pool.cores() // max(job.threads for job in jobs)
+        pool.say(
+            f"note: up to {min(count, len(jobs))} jobs run at a time. With hydra/launcher=basic they run one after the other."
+        )
         for track in dict.fromkeys(job.track for job in jobs):
             tracking.prepare_processes(track)
-        words = list(dict.fromkeys(word for job in jobs for word in job.overrides))
-        prepare = partial(_prepare_process, words, JobRuntime.instance().get("name"))
-        results: dict[int, JobReturn] = {}
-        with pool.Pool(partial(_run_job, self.task_function), count, prepare, shared=[tracking.OFFLINE]) as workers:
-            for index, result in workers.run([(job.config,) for job in jobs], [job.load for job in jobs]):
-                results[index] = self._end_job(jobs[index], result)
-        return [results[index] for index in range(len(jobs))]
+        words = [*to_unresolved(self.config.hydra.overrides.task), *(word for job in jobs for word in job.overrides)]
+        prepare = partial(_prepare_process, list(dict.fromkeys(words)), JobRuntime.instance().get("name"))
+        workers = pool.Pool(partial(_run_job, self.task_function), count, prepare, shared=[tracking.OFFLINE])
+        return self.processes.enter_context(workers)
 
     def _plan_jobs(self, job_overrides: Sequence[Sequence[str]], first: int) -> list[_Job]:
         """The jobs for the pool; none if any of them must run in this process, or if they share a folder."""
-        if len(job_overrides) < 2:
+        if len(job_overrides) < 2 and self.workers is None:
             return []
         jobs = []
         for number, overrides in enumerate(job_overrides, first):
@@ -156,6 +160,7 @@ def _prepare_process(words: Sequence[str], name: str) -> None:
     command_line.prepare_console()
     version.setbase("1.3")
     setup_globals()
+    Plugins.instance()  # a user's plugin may register resolvers
     JobRuntime.instance().set("name", name)
     for word in words:  # the user's files are loaded now, so that an edit changes no later job
         if ".py" in word or word.startswith("recipe="):

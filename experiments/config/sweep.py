@@ -34,7 +34,7 @@ class Sweep(Callback):
     """Hydra's hooks around the jobs of `--multirun`, and before a single run."""
 
     folder: ClassVar[Path | None] = None  # of the sweep that runs
-    may_use_pool: ClassVar[bool] = False  # see `experiments.train.cli`
+    processes: ClassVar[contextlib.ExitStack | None] = None  # ends the pool with the command; None forbids a pool
 
     def __init__(self) -> None:
         self.bar: tqdm | None = None
@@ -104,10 +104,10 @@ class Sweep(Callback):
         text = json.dumps(encode(values), indent=1) + "\n"
         write_atomically(folder / SWEEP, lambda file: file.write(text.encode()))
         Sweep.folder = folder
-        launcher = f", hydra/launcher={config.hydra.runtime.choices['hydra/launcher']}"
-        if Sweep.may_use_pool and total != 1 and _choose_pool(config, loader):
-            launcher = ""
-        print(f"sweep: {total or 'some'} jobs{launcher}", flush=True)
+        launcher = f"hydra/launcher={config.hydra.runtime.choices['hydra/launcher']}"
+        if Sweep.processes is not None and total != 1 and _choose_pool(config, loader, Sweep.processes):
+            launcher = "default launcher"
+        print(f"sweep: {total or 'some'} jobs, {launcher}", flush=True)
         self.bar = tqdm(total=total, desc="sweep", unit="run", disable=to_unresolved(config).get("progress") is False)
         self.lock.enter_context(extending.fixed_shuffle())
 
@@ -259,12 +259,12 @@ def _make_loader(loader: Any) -> Any:
         return loader
 
 
-def _choose_pool(config: DictConfig, loader: Any) -> bool:
+def _choose_pool(config: DictConfig, loader: Any, processes: contextlib.ExitStack) -> bool:
     """`launcher.choose_pool`, or False if Hydra lacks the internals for that."""
     try:
         from experiments.config.launcher import choose_pool
 
-        return choose_pool(config, loader)
+        return choose_pool(config, loader, processes)
     except (ImportError, AttributeError, TypeError):
         warnings.warn("With this version of Hydra, the jobs run one after the other by default.", stacklevel=2)
         return False

@@ -78,6 +78,15 @@ def _start_fork_server() -> None:
                     os.environ[name] = value
 
 
+def end_fork_server() -> None:
+    """End the fork server and wait for it, so that `time` counts its children. Only a command that ends may call this."""
+    with contextlib.suppress(AttributeError, OSError):  # without these internals, it ends just after this process
+        server: Any = forkserver._forkserver
+        if server._forkserver_pid is not None:
+            os.kill(server._forkserver_pid, signal.SIGKILL)  # it may still be importing
+            server._stop()
+
+
 def say(text: str) -> None:
     """Print lines above the progress bar."""
     tqdm.write(text, file=sys.stderr)
@@ -114,7 +123,7 @@ class _Worker:
 
 
 class Pool:
-    """Processes that run one function for many jobs, as many at a time as fit into memory. Use it once, in a `with` block.
+    """Processes that run one function for many jobs, as many at a time as fit into memory. Use it in a `with` block.
 
     If memory runs out all the same, the youngest job is ended, and runs again alone. So does one that the system has killed
     beside others. Leaving the block interrupts the jobs that still run, and ends all processes.
@@ -167,8 +176,9 @@ class Pool:
         if loads is None:
             loads = [Load("")] * len(jobs)
             self._admission.observe(Load(""), 0, Stage.TRAINING)
-        self._loads, self._pending = loads, deque(range(len(jobs)))
-        for _ in range(int(min(self._processes, len(jobs), self._measure_room() / PROCESS_BYTES / 2))):
+        self._loads, self._pending, self._alone = loads, deque(range(len(jobs))), set()
+        wanted = int(min(self._processes, len(jobs), self._measure_room() / PROCESS_BYTES / 2))
+        for _ in range(wanted - len(self._workers)):
             self._start_worker()
         while self._pending or self._list_busy():
             if not self._errors:

@@ -31,6 +31,7 @@ def time_job(options: str, more: int = 3) -> float:
 
     def time_sweep(jobs: int, *length: str) -> float:
         words = ["study=benchmark", *options.split(), *length, "progress=false", f"seed=range(0,{jobs})"]
+        words.append("hydra/launcher=basic")  # the start of a pool is no part of a job
         with tempfile.TemporaryDirectory() as folder:
             before = resource.getrusage(resource.RUSAGE_CHILDREN)
             command = [sys.executable, "-m", "experiments.train", "-m", *words, f"hydra.sweep.dir={folder}"]

@@ -24,7 +24,7 @@ def job(track: str) -> float:
     def sweep(jobs: int) -> float:
         with tempfile.TemporaryDirectory() as folder:
             words = ("task=quadratic", "n=8", "rounds=50", f"track={track}", f"hydra.sweep.dir={folder}")
-            return taken("-m", "experiments.train", "-m", *words, f"seed=range(0,{jobs})")
+            return taken("-m", "experiments.train", "-m", *words, "hydra/launcher=basic", f"seed=range(0,{jobs})")
 
     return min((sweep(1 + JOBS) - sweep(1)) / JOBS for _ in range(2))
 

@@ -43,10 +43,10 @@ class Dying(gossip.DPSGD):
 @pytest.fixture
 def command(here, monkeypatch):
     """The command as `gossip-sgd train` calls it, on two cores."""
-    cli = train.cli
     monkeypatch.setattr(pool, "cores", lambda: 2)
-    monkeypatch.setattr(sweep.Sweep, "may_use_pool", False)
-    monkeypatch.setattr(train, "cli", lambda: cli(all_cores=True))
+    monkeypatch.setattr(pool, "end_fork_server", lambda: None)  # later tests need it
+    monkeypatch.setattr(sweep.Sweep, "processes", None)
+    monkeypatch.setattr(train, "_is_own_process", lambda: True)
     return here
 
 
