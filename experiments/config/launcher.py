@@ -22,7 +22,6 @@ from omegaconf.errors import OmegaConfBaseException
 
 from experiments.config import command_line
 from experiments.config.schema import CONF
-from experiments.config.sweep import to_unresolved
 from experiments.record import tracking, writing
 from experiments.runners import pool
 from experiments.runners.admission import Load
@@ -55,7 +54,7 @@ def choose_pool(config: DictConfig, loader: Any, processes: contextlib.ExitStack
         return False
     if any(not str(node.get("_target_")).startswith("experiments.") for node in config.hydra.callbacks.values()):
         return False
-    words = [*config.hydra.overrides.hydra, *to_unresolved(config.hydra.overrides.task)]
+    words = [*config.hydra.overrides.hydra, *_list_overrides(config)]
     defaults = loader.compute_defaults_list(config.hydra.job.config_name, words, RunMode.MULTIRUN)
     if "hydra/launcher" in defaults.overrides.override_choices:  # on the command line or in a config file
         return False
@@ -99,7 +98,7 @@ class PoolLauncher(BasicLauncher):
         )
         for track in dict.fromkeys(job.track for job in jobs):
             tracking.prepare_processes(track)
-        words = [*to_unresolved(self.config.hydra.overrides.task), *(word for job in jobs for word in job.overrides)]
+        words = [*_list_overrides(self.config), *(word for job in jobs for word in job.overrides)]
         prepare = partial(_prepare_process, list(dict.fromkeys(words)), JobRuntime.instance().get("name"))
         workers = pool.Pool(partial(_run_job, self.task_function), count, prepare, shared=[tracking.OFFLINE])
         return self.processes.enter_context(workers)
@@ -130,6 +129,11 @@ class PoolLauncher(BasicLauncher):
             config.hydra.runtime.output_dir = str(job.folder)
         self.hydra_context.callbacks.on_job_end(config=config, job_return=result)
         return result
+
+
+def _list_overrides(config: DictConfig) -> Any:
+    """The options of the command, without those for Hydra. Their interpolations stay unresolved."""
+    return OmegaConf.to_container(config.hydra.overrides.task)
 
 
 def _count_threads(config: DictConfig) -> int:

@@ -10,7 +10,7 @@ import psutil
 import pytest
 
 from experiments import train
-from experiments.config import sweep
+from experiments.config import launcher, sweep
 from experiments.jobs import job
 from experiments.record import records, writing
 from experiments.runners import pool
@@ -83,6 +83,23 @@ def test_jobs_overlap_and_neither_an_edit_nor_a_failure_nor_a_death_stops_the_ot
         command(*SMALL, "track=off", "algorithm=mine.py:Dying,dpsgd", "hydra.sweep.dir=died")
     dead, done = sweep.read_jobs(Path("died"))
     assert (dead.status["status"], "exit code 5" in dead.reason, done.complete) == ("failed", True, True)
+
+
+def test_all_batches_of_a_sweeper_get_their_objectives_in_order_from_one_pool(command, monkeypatch):
+    returned, launch = [], launcher.PoolLauncher.launch
+
+    def launch_and_keep(self, *arguments, **options):
+        results = launch(self, *arguments, **options)
+        returned.extend(result.return_value for result in results)
+        return results
+
+    monkeypatch.setattr(launcher.PoolLauncher, "launch", launch_and_keep)
+    command(*SMALL, "track=off", "seed=range(0,5)", "hydra.sweeper.max_batch_size=2")
+    assert returned == [job.objective(Path("s", str(number))) for number in range(5)]
+    assert len(set(returned)) == 5
+    processes = {run.status["pid"] for run in sweep.read_jobs(Path("s"))}
+    assert len(processes) <= 2
+    assert os.getpid() not in processes
 
 
 @pytest.mark.parametrize(
