@@ -87,6 +87,7 @@ class AllReduce(Algorithm):
     accepts_writes = True  # at a model of zeros, the initial gradient looks like a copy of it
     exact = True
     one_step = "averages every gradient"
+    optimizer_input = "the averaged gradient"
 
     def __post_init__(self) -> None:
         if self.by not in WAYS:

@@ -60,6 +60,7 @@ class APIBCD(Walk, Algorithm):
     lends = True
     requires = frozenset({"column_stochastic", "nonnegative", "static", "contractive"})  # weights are probabilities
     unites = False  # a worker keeps a model of its own, near to the tokens
+    optimizer_input = "the gradient plus the pull to the tokens"
 
     def __post_init__(self) -> None:
         whole("tokens", self.tokens, 1)

@@ -48,6 +48,7 @@ class AugDGM(Algorithm):
     lends = True
     exact = True
     one_step = "steps when the neighbours' gradients have arrived"
+    optimizer_input = "the tracked gradient"
 
     def invariant(self, state: State) -> tuple[Tensor, ...]:
         return state.x, state.y

@@ -92,6 +92,7 @@ class BEER(Algorithm):
     overlaps = True
     concurrent_exchanges = False  # dx and dv hold one message
     exact = True
+    optimizer_input = "the tracked gradient"
     lag_watch: ClassVar[LagWatch | None] = None  # set by `gossip.prepare`
 
     def __post_init__(self) -> None:

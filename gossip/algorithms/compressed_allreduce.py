@@ -81,6 +81,7 @@ class CompressedAllReduce(Algorithm):
     accepts_writes = True  # at a model of zeros, the initial error looks like a copy of it
     momenta = ("lead",)
     one_step = "averages every gradient"
+    optimizer_input = "the averaged gradient"
 
     def __post_init__(self) -> None:
         refuse_classes(self.compressor)

@@ -63,6 +63,7 @@ class DAMSGrad(Algorithm):
     requires = frozenset({"doubly_stochastic", "contractive", "nonnegative"})
     overlaps = True
     mixes = ("x", "u")
+    optimizer_input = "the adaptive step direction"
 
     def __post_init__(self) -> None:
         within("beta1", self.beta1, 0, 1)

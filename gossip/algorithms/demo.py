@@ -83,6 +83,7 @@ class DeMo(Algorithm):
     requires = frozenset()
     averages_all = True
     steps_locally = False
+    optimizer_input = "the signs of the averaged momentum"
 
     def __post_init__(self) -> None:
         refuse_way(self.by)

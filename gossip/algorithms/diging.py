@@ -51,6 +51,7 @@ class DIGing(Algorithm):
     overlaps = True
     exact = True
     one_step = "steps when the neighbours' gradients have arrived"
+    optimizer_input = "the tracked gradient"
 
     def rate(self, W: Tensor) -> None:
         """None: disagreement shrinks by the SLEM of W, but at W = 11ᵀ/n this is not mini-batch SGD."""

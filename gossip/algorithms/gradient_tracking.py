@@ -50,6 +50,7 @@ class GradientTracking(MultiGossip):
     mixes = ("x", "y")
     accepts_writes = True  # at a model of zeros, the initial gradient looks like a copy of it
     exact = True
+    optimizer_input = "the tracked gradient"
 
     @net_optional
     def init(self, x: Tensor, net: Network) -> State:

@@ -54,6 +54,7 @@ class GTHSGD(Algorithm):
     reevaluates = True
     accepts_writes = True
     one_step = "steps when the neighbours' gradients have arrived"
+    optimizer_input = "the tracked gradient"
 
     def __post_init__(self) -> None:
         if not 0 <= self.beta <= 1:

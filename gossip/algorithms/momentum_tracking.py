@@ -51,6 +51,7 @@ class MomentumTracking(Algorithm):
     requires = frozenset({"doubly_stochastic", "contractive"})
     mixes = ("x", "y")
     exact = True
+    optimizer_input = "the tracked momentum"
 
     def __post_init__(self) -> None:
         within("beta", self.beta, 0, 1)

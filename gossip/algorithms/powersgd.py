@@ -68,6 +68,7 @@ class PowerSGD(Algorithm):
     accepts_writes = True  # at a model of zeros, the initial error looks like a copy of it
     exact = True
     one_step = "averages every gradient"
+    optimizer_input = "the averaged gradient"
 
     def __post_init__(self) -> None:
         whole("rank", self.rank, 1)

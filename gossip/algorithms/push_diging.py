@@ -51,6 +51,7 @@ class PushDIGing(Algorithm):
     requires = frozenset({"column_stochastic", "contractive"})
     mixes = ("x", "y", "w")
     exact = True
+    optimizer_input = "the tracked gradient"
 
     def init(self, x: Tensor, net: Network) -> State:
         zeros, w = torch.zeros_like, x.new_ones(len(x), 1)

@@ -61,6 +61,7 @@ class QGAdam(Algorithm):
     lends = True
     requires = frozenset({"doubly_stochastic", "contractive"})
     anchors = ("old",)
+    optimizer_input = "the adaptive step direction"
 
     def __post_init__(self) -> None:
         within("beta1", self.beta1, 0, 1)
