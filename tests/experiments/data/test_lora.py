@@ -2,22 +2,27 @@
 
 import copy
 import json
+import shlex
+import sys
 
 import pytest
 import torch
 from hydra.errors import InstantiationException
 
 import experiments
+import gossip
 from experiments import export, train
 from experiments.config.options import make_config
 from experiments.data import __main__ as data
 from experiments.data import adapter_folder
 from experiments.runners.building import task_of
+from tests.support.guides import blocks, page, ran
 
 transformers, peft = pytest.importorskip("transformers"), pytest.importorskip("peft")
 PROMPT = torch.tensor([[3, 0, 1, 2]])
 TOKENS = "task=tokens task.path=tokens task.context=6"
 GPT2 = f"{TOKENS} task.model=transformers:base"
+LAUNCHES = pytest.mark.parametrize("launch", ["here", pytest.param("workers", marks=pytest.mark.slow)])
 OWN = """
 import peft, transformers
 
@@ -79,15 +84,16 @@ def assert_same_logits(found, expected, inputs=PROMPT):
     torch.testing.assert_close(found.eval()(inputs).logits, expected.eval()(inputs).logits, atol=1e-4, rtol=1e-4)
 
 
-def test_the_command_agrees_with_a_plain_loop(tmp_path):
+@LAUNCHES
+def test_the_command_agrees_with_a_plain_loop(tmp_path, launch):
     task, average = fine_tune(
-        tmp_path, f"{GPT2} task.lora={{r:2,lora_alpha:6,bias:none,use_dora:null}} topology=complete"
+        tmp_path, f"{GPT2} task.lora={{r:2,lora_alpha:6,bias:none,use_dora:null}} launch={launch}"
     )
     torch.manual_seed(0)
     config = peft.LoraConfig(r=2, lora_alpha=6, task_type="CAUSAL_LM", fan_in_fan_out=True)
     model = peft.get_peft_model(transformers.AutoModelForCausalLM.from_pretrained("base"), config)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.5)
-    for step in range(3):  # on the complete graph, D-PSGD is SGD on the workers' batches together
+    for step in range(3):  # with two workers, D-PSGD is SGD on the workers' batches together
         inputs, targets = (part.flatten(0, 1) for part in task.batch(torch.arange(2), step))
         optimizer.zero_grad()
         torch.nn.functional.cross_entropy(model(inputs).logits.flatten(0, 1), targets.flatten()).backward()
@@ -96,6 +102,66 @@ def test_the_command_agrees_with_a_plain_loop(tmp_path):
     assert len(task.initial()) == 2 * (8 + 24)
     with model.disable_adapter():
         assert not torch.allclose(model(PROMPT).logits, average(PROMPT).logits, atol=1e-2)
+
+
+def test_bf16_agrees_with_a_loop_under_autocast(tmp_path):
+    task, average = fine_tune(tmp_path, f"{GPT2} task.lora=2 precision=bf16")
+    model = copy.deepcopy(task.oracle.model)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.5)
+    for step in range(3):
+        optimizer.zero_grad()
+        for inputs, targets in task.each_batch(torch.arange(2), step):
+            with torch.autocast("cpu", torch.bfloat16):
+                loss = torch.nn.functional.cross_entropy(model(inputs).logits.flatten(0, 1), targets.flatten())
+            (loss / 2).backward()
+        optimizer.step()
+    found, expected = (task.layout.flatten(each).detach() for each in (average, model))
+    assert (found - expected).norm() < 0.1 * (expected - task.initial()).norm()
+
+
+@LAUNCHES
+def test_a_resnet_on_resized_images_agrees_with_a_plain_loop(tmp_path, launch):
+    words = f"task.model=transformers:resnet task.size=12 dtype=float64 launch={launch}"
+    fine_tune(tmp_path, words)
+    small = task_of(make_config(["n=2", "batch=2", "dtype=float64"]))
+    torch.manual_seed(0)
+    options = {"num_labels": 10, "ignore_mismatched_sizes": True}
+    model = transformers.AutoModelForImageClassification.from_pretrained("resnet", **options).double().train()
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.5)
+    for step in range(3):  # two workers average at each step, but BatchNorm sees each one's batch alone
+        optimizer.zero_grad()
+        for pixels, labels in small.each_batch(torch.arange(2), step):
+            images = torch.nn.functional.interpolate(pixels.view(2, 1, 8, 8), 12, mode="bilinear").expand(-1, 3, -1, -1)
+            (torch.nn.functional.cross_entropy(model(images).logits, labels) / 2).backward()
+        optimizer.step()
+    found = gossip.export(tmp_path / "checkpoint.pt")
+    for name, expected in model.named_parameters():
+        torch.testing.assert_close(found[name], expected.detach(), atol=1e-8, rtol=0)
+
+
+def test_a_resumed_run_ends_as_an_unbroken_one(tmp_path):
+    words = f"{GPT2} task.lora={{r:2,lora_dropout:0.3}} optimizer=adamw"
+    _, unbroken = fine_tune(tmp_path / "whole", f"{words} rounds=6")
+    fine_tune(tmp_path / "half", words)
+    _, resumed = fine_tune(tmp_path / "half", f"{words} rounds=6 resume={tmp_path / 'half'}")
+    torch.testing.assert_close(resumed.state_dict(), unbroken.state_dict())
+
+
+def test_the_tutorial_goes_from_a_text_to_generated_text(files, tmp_path, monkeypatch):
+    pytest.importorskip("datasets")
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "lines.txt").write_text(f"{'to be or not ' * 10}\n" * 50)
+    text = page("tutorials/pretrained.md").replace("distilbert/distilgpt2", str(files / "base"))
+    training, exporting = map(shlex.split, blocks(text, "bash")[0].replace("\\\n", "").splitlines())
+    monkeypatch.setattr(sys, "argv", ["train", *training[2:], "track=off", "progress=false"])
+    train.cli()
+    assert export.main(exporting[2:]) == 0
+    names, said = ran(blocks(text)[0])
+    assert said[0][0].startswith("? ? ?")  # the tiny tokenizer knows none of the prompt's three tokens
+    assert names["tokens"].shape[1] > 3
+    adapted = names["model"](PROMPT).logits
+    with names["model"].disable_adapter():
+        assert not torch.allclose(names["model"](PROMPT).logits, adapted, atol=1e-2)
 
 
 def test_all_workers_use_one_copy_of_the_base_model():
