@@ -230,7 +230,7 @@ def _collect_results(
     """Handle messages until all children have returned; raises the failure that caused the others.
 
     When one child fails, its peers fail with a `PeerError`, and their messages may arrive first. So the first failure only sets
-    a deadline, until which a cause can still take the place of a consequence.
+    a deadline, until which a cause can still take the place of a consequence. Of equal failures, the earliest is raised.
     """
     replies = Replies(children)
     failed_rank, failure = -1, None
@@ -257,7 +257,7 @@ def _collect_results(
         if kind == "result":
             results[rank] = item
         elif kind == "error":
-            if failure is None or "PeerError" in failure:
+            if failure is None or _rate_as_cause(item) > _rate_as_cause(failure):
                 failed_rank, failure = rank, item
             wait_for_cause = GRACE if "PeerError" in failure else 1.0
             deadline = min(deadline, time.monotonic() + wait_for_cause)
@@ -265,6 +265,13 @@ def _collect_results(
             receive(item)
     if failure is not None:
         raise WorkerError(f"rank {failed_rank} failed, and the run was ended:\n{failure}")
+
+
+def _rate_as_cause(error: str) -> int:
+    """2 for a process's own error, 1 for a timeout, and 0 for a lost peer, which may have ended after its own timeout."""
+    if "PeerError" not in error:
+        return 2
+    return 1 if "no answer from" in error else 0
 
 
 def _terminate_children(children: Sequence[BaseProcess], grace: float) -> None:
