@@ -126,8 +126,7 @@ class Timeline:
             self._busy.present, self._repeats = present.numpy(), Repeats()
 
     def cut_lines(self, cut: Collection[tuple[int, int]]) -> None:
-        """From now on, route messages around the links between exactly these pairs of sites. This applies to routed links only.
-        """
+        """From now on, route messages around the links between exactly these pairs of sites. For routed links only."""
         if isinstance(self.cost.links, RoutedLinks):
             self._cut_cost = replace(self.cost, links=self.cost.links.without(cut))
             self._exchanges.clear()
