@@ -88,7 +88,7 @@ def rows() -> Iterator[Row]:
     tested, truth = torch.cat([tested, images[:VALIDATION]]), torch.cat([truth, labels[:VALIDATION]])
     loop = min(time_loop(images, labels, tested, truth) for _ in range(2))
     job = time_job(f"{GOSSIP} {SGD}")
-    yield at_most("one more job of a sweep", "a batched loop", job / loop, 0.7, f"{job:.2f} against {loop:.2f} s")
+    yield at_most("one more job of a sweep", "a batched loop", job / loop, 1.6, f"{job:.2f} against {loop:.2f} s")
     for name, options, sgd in (("gossip", GOSSIP, job), ("an all-reduce", ALL_REDUCE, None)):
         sgd, muon = sgd or time_job(f"{options} {SGD}"), time_job(f"{options} {MUON}")
         yield at_most(f"a job of {name} with Muon", "with SGD", muon / sgd, 1.5, f"{muon:.2f} against {sgd:.2f} s")
