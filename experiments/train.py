@@ -74,8 +74,8 @@ def cli() -> None:
         code = command_line.find_exit_code(stop)
         if sweep.Sweep.folder is not None:
             print(f"\n{sweep.summarize_sweep(sweep.Sweep.folder)}", flush=True)
-            again = f"the same command with {shlex.quote(format_override('hydra.sweep.dir', str(sweep.Sweep.folder)))} goes on"
-            print(f"interrupted: {again}", file=sys.stderr, flush=True)
+            option = shlex.quote(format_override("hydra.sweep.dir", str(sweep.Sweep.folder)))
+            print(f"interrupted: the same command with {option} continues the sweep", file=sys.stderr, flush=True)
         elif rank == "0":
             print(f"\ninterrupted{''.join(getattr(stop, '__notes__', []))}", file=sys.stderr, flush=True)
         if under_torchrun():

@@ -35,8 +35,8 @@ from gossip.state.optimizer import get_final_step
 
 log = logging.getLogger(__name__)
 FEDAVG_NOTE = (
-    "recipe=fedavg is D-PSGD among sampled workers, who start from their own models while the others train on. FedAvg as "
-    "published is algorithm=fedavg algorithm.count=K"
+    "recipe=fedavg is D-PSGD among sampled workers. They start from their own models, and the other workers keep training. "
+    "FedAvg as published is algorithm=fedavg algorithm.count=K"
 )
 
 

@@ -449,7 +449,7 @@ def test_a_signal_ends_a_sweep_with_a_summary_and_how_to_go_on(here, tmp_path, m
     assert re.search(
         f"interrupted .*seed=0.*: ended by {number.name}\nsweep: 1 interrupted, 1 without a record", said.out
     )
-    assert "the same command with hydra.sweep.dir=s goes on" in said.err
+    assert "the same command with hydra.sweep.dir=s continues the sweep" in said.err
     assert records.read(tmp_path / "s" / "0").status["done"] == 2
 
 
