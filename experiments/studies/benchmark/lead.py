@@ -128,8 +128,9 @@ def draw(points: Sequence[Point]) -> "Figure":
 def _draw_panel(axes: "Axes", points: Sequence[Point], marker: str, colour: str) -> None:
     for label, _, steps, lead in points:
         axes.errorbar(steps, lead.mean, lead.error, marker=marker, color=colour, capsize=3)
-        text, top = label.replace(", ", ",\n"), (steps, lead.mean + lead.error)
-        axes.annotate(text, top, xytext=(0, 4), textcoords="offset points", ha="center", fontsize=9)
+        side, edge = (1, "bottom") if lead.mean > 0 else (-1, "top")  # away from the line at zero
+        text, end = label.replace(", ", ",\n"), (steps, lead.mean + side * lead.error)
+        axes.annotate(text, end, xytext=(0, 4 * side), textcoords="offset points", ha="center", va=edge, fontsize=9)
     reach = max(abs(point.lead.mean) + 4 * point.lead.error for point in points)
     axes.set_ylim(-reach, reach)
     axes.axhline(0, color="black", linewidth=0.8)
