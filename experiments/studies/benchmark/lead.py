@@ -129,7 +129,8 @@ def _draw_panel(axes: "Axes", points: Sequence[Point], marker: str, colour: str)
     for label, _, steps, lead in points:
         axes.errorbar(steps, lead.mean, lead.error, marker=marker, color=colour, capsize=3)
         side, edge = (1, "bottom") if lead.mean > 0 else (-1, "top")  # away from the line at zero
-        text, end = label.replace(", ", ",\n"), (steps, lead.mean + side * lead.error)
+        text = label.removesuffix(", language").replace(", ", ",\n")  # the panel's title names the model
+        end = (steps, lead.mean + side * lead.error)
         axes.annotate(text, end, xytext=(0, 4 * side), textcoords="offset points", ha="center", va=edge, fontsize=9)
     reach = max(abs(point.lead.mean) + 4 * point.lead.error for point in points)
     axes.set_ylim(-reach, reach)
