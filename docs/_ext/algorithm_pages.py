@@ -38,7 +38,7 @@ def _page(cls: type[gossip.Algorithm]) -> str:
     algorithm = facts.made(cls)
     summary = {
         "Paper": re.sub(r"\d{4}\.\d{5}", r"`\g<0> <https://arxiv.org/abs/\g<0>>`__", paper.strip("–")),
-        "Recipes": ", ".join(f"``recipe={recipe}``" for recipe in usage.find_recipes(cls)),
+        "Recipes": ", ".join(map(_list_recipe, usage.find_recipes(cls))),
     }
     features = {
         "the synchronous (lockstep) clock": True,
@@ -119,3 +119,11 @@ def _table(head: str, rows: dict) -> str:
     cells = {head: ""} | {k: {True: "yes", False: "no"}.get(v, v) for k, v in rows.items() if v != ""}
     body = "".join(f"   * - {key}\n     - {value}\n" for key, value in cells.items())
     return f".. list-table::\n   :header-rows: 1\n   :widths: 85 15\n\n{body}"
+
+
+def _list_recipe(recipe: str) -> str:
+    """The option that selects a recipe, with a caution if its name is that of another class."""
+    namesake = {"fedavg": "FedAvg", "gasloc": "GASLoC"}.get(recipe)
+    if namesake is None:
+        return f"``recipe={recipe}``"
+    return f"``recipe={recipe}`` (which is not the class ``{namesake}``)"
