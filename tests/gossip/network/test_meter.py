@@ -33,6 +33,7 @@ def test_counts_are_sums_per_edge(log):
             for i, j, size in rows:
                 a, b = expected.get((i, j), (0, 0))
                 expected[i, j] = a + messages, b + bits * size
+    expected = {edge: counts for edge, counts in expected.items() if any(counts)}  # an edge without traffic is unused
     assert meter.edges == expected
     for worker in range(N):
         assert int(meter.messages[worker]) == sum(a for (i, _), (a, _) in expected.items() if i == worker)
