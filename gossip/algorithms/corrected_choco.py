@@ -47,8 +47,8 @@ class CorrectedChoco(Choco):
     η_max is the largest learning rate so far. This combination is the library's own, but its parts are published. e is the dual
     variable of TiCoPD (Liu et al. 2025, arXiv 2501.05701), as in `LEAD` and `ExactDiffusion`: with κ > 0 and one local step, a
     constant η reaches the exact optimum. p is the momentum that a share s of the gossip update would build up, as in `DecentLaM`
-    and `QGDSGDm`. p has its own buffer, so any local optimizer works. With several local steps, the first one adds e + p. With
-    `overlap`, the order of operations is that of `Choco`. On the benchmark's skewed images, the overlapped form gained little
+    and `QGDSGDm`. p has its own buffer, so any local optimizer works. With several local steps, the first one adds e + p.
+    With `overlap`, the order of operations is that of `Choco`. On the benchmark's skewed images, that form gained little
     over CHOCO-SGD, and diverged at lower learning rates.
 
     Both terms amplify compression errors. The default κ is a quarter of the stability limit for the graph, the compressor and γ

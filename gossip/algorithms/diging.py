@@ -29,9 +29,9 @@ class DIGing(Algorithm):
         y_i^k = Σ_j W_{ij} y_j^{k−1} + g_i^k − g_i^{k−1}, \\quad x_i^{k+1} = Σ_j W_{ij} x_j^k − η y_i^k
 
     Before the first round, y = g = 0. The mean of y is the mean of g, so a constant η reaches the exact optimum on heterogeneous
-    data. `overlap` gives the same iterates, because x^k and y^{k−1} are known before the gradient. DIGing needs the smallest
-    learning rate of all variants of gradient tracking. On quadratics of curvature h it is stable for η h < (1 + λ_n)²/2. That is
-    0.22 on a ring with an even number of workers, where `GradientTracking` allows 2. A message is two models.
+    data. With `overlap` the iterates are the same, because x^k and y^{k−1} are known before the gradient. DIGing needs the
+    smallest learning rate of all variants of gradient tracking. On quadratics of curvature h it is stable for η h < (1 + λ_n)²/2.
+    That is 0.22 on a ring with an even number of workers, where `GradientTracking` allows 2. A message is two models.
 
     Args:
         optimizer: a factory of the local optimizer; it steps x along y.

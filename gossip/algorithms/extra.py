@@ -30,7 +30,7 @@ class EXTRA(Algorithm):
         x_i^{k+1} = Σ_j W_{ij} x_j^k − η g_i(x_i^k) + c_i^k, \\quad c_i^{k+1} = c_i^k + \\tfrac12 Σ_j W_{ij} (x_j^k − x_i^k)
 
     At first, c = 0. For a constant η the method equals x^{k+2} = (I + W) x^{k+1} − (I + W)/2 x^k − η (g^{k+1} − g^k), with x¹ = W
-    x⁰ − η g⁰. A constant η reaches the exact optimum on heterogeneous data. `overlap` gives the same iterates, because the
+    x⁰ − η g⁰. A constant η reaches the exact optimum on heterogeneous data. With `overlap` the iterates are the same, because the
     message is known before the gradient. So EXTRA stays exact when it overlaps communication with computation. On quadratics of
     curvature h it is stable for η h < (5 + 3 λ_n)/4, whereas exact diffusion allows 2. With several local steps, c is divided
     among them. The method stays exact, but η must be smaller if λ_n < 0: with 10 steps on a ring with an even number of workers,

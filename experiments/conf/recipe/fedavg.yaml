@@ -1,5 +1,5 @@
 # @package _global_
-# This recipe is not `gossip.FedAvg`. It is D-PSGD in which `schedule.count` random workers average after five local steps. There
+# D-PSGD among sampled workers and not the class `FedAvg`: `schedule.count` random workers average after five local steps. There
 # is no server model, and workers that are not sampled continue from their own models.
 # For FedAvg as published (McMahan et al. 2017, arXiv 1602.05629), give algorithm=fedavg algorithm.count=K.
 # lr: best of the grid of `python -m experiments.studies.tune recipe=fedavg`.
