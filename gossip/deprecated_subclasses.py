@@ -7,7 +7,7 @@ import dataclasses
 import inspect
 from collections.abc import Callable
 from functools import partial, wraps
-from typing import Any, ClassVar
+from typing import Any
 
 from gossip import algorithms
 from gossip.algorithm import Algorithm
@@ -120,36 +120,6 @@ def _warn_of_namesake_field(cls: type, base: type, name: str, is_taken: Callable
             "values that are valid for that field, and ignores others. If it is an option of your own, rename it, and until then "
             "pass your own options by name. To change only the default, write dataclasses.field(default=…, kw_only=True)."
         )
-        _separate_member(cls, base, name, is_taken)
-
-
-def _separate_member(cls: Any, base: type, name: str, is_taken: Callable[[Any], bool]) -> None:
-    """A method, a property or a constant takes the place of the field, whose value would otherwise hide it."""
-    own = [each for each in cls.__mro__ if not is_built_in(each)]
-    if any("ClassVar" not in str(inspect.get_annotations(each).get(name, ClassVar)) for each in own):
-        return  # it is a field
-    members = [vars(each)[name] for each in own if name in vars(each)]
-    if not members or is_taken(members[0]):
-        return
-    setattr(cls, name, _OwnMember(members[0], name, getattr(base, name)))
-    cls.__annotations__[name] = ClassVar  # so that `dataclass` leaves the field out
-    cls.__dataclass_fields__ = {key: field for key, field in cls.__dataclass_fields__.items() if key != name}
-
-
-class _OwnMember:
-    """A member of a subclass, which stays visible when an inherited `__init__` assigns the default of the field."""
-
-    def __init__(self, member: Any, name: str, default: Any) -> None:
-        self.member, self.name, self.default = member, name, default
-
-    def __get__(self, instance: Any, owner: type | None = None) -> Any:
-        if instance is not None and self.name in vars(instance):
-            return vars(instance)[self.name]
-        return self.member.__get__(instance, owner) if hasattr(self.member, "__get__") else self.member
-
-    def __set__(self, instance: Any, value: Any) -> None:
-        if value is not self.default:
-            vars(instance)[self.name] = value
 
 
 # -- an algorithm's own members with the names of newer ones ---------------------------------------------------------

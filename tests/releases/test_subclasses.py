@@ -232,28 +232,6 @@ def test_a_cost_may_have_its_own_field_relay(value):
     assert measure(Mine) == measure(gossip.Cost) < measure(gossip.Cost, relay=False) == measure(Mine, relay=False)
 
 
-@pytest.mark.parametrize("decorate", [dataclass(frozen=True), lambda cls: cls], ids=["dataclass", "plain"])
-@pytest.mark.parametrize("kind", ["method", "property", "constant", "mixin"])
-def test_a_cost_may_have_its_own_method_relay(kind, decorate):
-    def relay(self):
-        return self.processing
-
-    members = {"relay": {"property": property(relay), "constant": 0.5}.get(kind, relay)}
-    bases = (gossip.Cost, type("Mixin", (), members)) if kind == "mixin" else (gossip.Cost,)
-    with pytest.warns(UserWarning, match="Mine.relay has the name of a field that gossip.Cost"):
-        mine = decorate(type("Mine", bases, {} if kind == "mixin" else members))
-
-    def measure(cls):
-        cost, algorithm = cls(links=gossip.Links(latency=0.1)), gossip.DiLoCo(compressor=gossip.Sign())
-        *_, last = gossip.simulate(lambda x, *_: x, algorithm, graphs.ring(4), 3, x0=X[1], cost=cost, overlap=True)
-        return last.seconds
-
-    for cls in (mine, decorate(type("Further", (mine,), {}))):
-        cost = dataclasses.replace(cls(), processing=0.5)
-        assert (cost.relay() if kind in ("method", "mixin") else cost.relay) == 0.5
-        assert measure(cls) == measure(gossip.Cost)
-
-
 @pytest.mark.parametrize("value", ["fp16", torch.float32, 8])
 def test_an_all_reduce_may_have_its_own_field_message_dtype(value):
     with pytest.warns(UserWarning, match="Mine.message_dtype has the name of a field that gossip.AllReduce"):
