@@ -6,7 +6,6 @@ import io
 import logging
 import os
 import re
-import signal
 import sys
 import warnings
 from collections.abc import Callable, Iterator, Sequence
@@ -29,6 +28,7 @@ from experiments.config import own_files, schema
 from experiments.config.secret import mask_option
 from experiments.record import settings
 from experiments.record.settings import flatten_config
+from experiments.runners import signals
 from experiments.runners.outcome import WorkerError, under_torchrun
 
 # Under torchrun, for all ranks but 0: no folder and no log from Hydra.
@@ -312,16 +312,13 @@ def prepare_console() -> None:
 
 def handle_signals() -> None:
     """End like after an interrupt if Slurm ends the job or the terminal is closed: it is recorded, and all processes end."""
-    for name in ("SIGTERM", "SIGHUP", "SIGUSR1"):
-        number = getattr(signal, name, None)  # Windows has only the first
-        if number is not None and signal.getsignal(number) != signal.SIG_IGN:  # nohup ignores SIGHUP
-            signal.signal(number, _interrupt)
+    signals.install_handler(_interrupt)
 
 
 def _interrupt(number: int, frame: Any) -> None:
-    raise KeyboardInterrupt(f"ended by {signal.Signals(number).name}")
+    raise signals.make_interrupt(number)
 
 
 def find_exit_code(stop: KeyboardInterrupt) -> int:
     """The exit code of a command that was ended by a signal."""
-    return 128 + (signal.Signals[str(stop).removeprefix("ended by ")] if stop.args else signal.SIGINT)
+    return 128 + signals.find_signal(stop)

@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 
 from tqdm import tqdm
 
-from experiments.runners import pool_worker, resources
+from experiments.runners import pool_worker, resources, signals
 from experiments.runners.admission import PROCESS_BYTES, RESERVE_BYTES, Admission, Load, Stage
 from experiments.runners.outcome import WorkerError, describe_exit
 from experiments.runners.resources import cores
@@ -159,9 +159,7 @@ class Pool:
         return self
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
-        number = signal.SIGTERM
-        if isinstance(error, KeyboardInterrupt):  # its text names any other signal
-            number = getattr(signal, str(error).removeprefix("ended by "), signal.SIGINT)
+        number = signals.find_signal(error) if isinstance(error, KeyboardInterrupt) else signal.SIGTERM
         try:
             self._interrupt_jobs(number)
         finally:
@@ -195,9 +193,10 @@ class Pool:
     def _list_idle(self) -> list[_Worker]:
         return [worker for worker in self._workers if worker.job is None]
 
-    def _measure_room(self) -> float:
-        """The bytes that all jobs together may take."""
-        taken = sum(worker.measure_memory() for worker in self._workers)
+    def _measure_room(self, taken: int | None = None) -> float:
+        """The bytes that all jobs together may take, including those that they have `taken` already."""
+        if taken is None:
+            taken = sum(worker.measure_memory() for worker in self._workers)
         inherited = max((worker.inherited for worker in self._workers), default=0)
         return min(resources.find_free_memory() + taken, resources.find_granted_memory() - inherited)
 
@@ -275,9 +274,11 @@ class Pool:
             yield job, Death(worker.process.exitcode)
 
     def _watch_memory(self) -> None:
+        sizes = {worker: worker.measure_memory() for worker in self._workers}
         for job, worker in self._list_busy():
-            self._admission.observe(self._loads[job], worker.measure_memory())
-        if self._measure_room() - sum(worker.measure_memory() for worker in self._workers) > RESERVE_BYTES:
+            self._admission.observe(self._loads[job], sizes[worker])
+        taken = sum(sizes.values())
+        if self._measure_room(taken) - taken > RESERVE_BYTES:
             return
         if idle := self._list_idle():
             self._end_workers(idle)

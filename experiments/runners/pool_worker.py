@@ -24,6 +24,7 @@ from typing import Any
 
 from tqdm import tqdm
 
+from experiments.runners import signals
 from experiments.runners.admission import Stage
 
 _report: Callable[[Stage], None] | None = None  # in a process of the pool
@@ -119,14 +120,9 @@ def _interrupt_once() -> None:
         nonlocal is_interrupted
         if not is_interrupted:
             is_interrupted = True
-            if number == signal.SIGINT:
-                raise KeyboardInterrupt
-            raise KeyboardInterrupt(f"ended by {signal.Signals(number).name}")
+            raise signals.make_interrupt(number)
 
-    for name in ("SIGINT", "SIGTERM", "SIGHUP", "SIGUSR1"):
-        number = getattr(signal, name, None)  # Windows has only the first two
-        if number is not None and signal.getsignal(number) != signal.SIG_IGN:  # nohup ignores SIGHUP
-            signal.signal(number, interrupt)
+    signals.install_handler(interrupt, (signal.SIGINT, *signals.ENDING))
 
 
 class _ForwardedStream:

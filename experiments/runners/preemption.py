@@ -7,6 +7,7 @@ import threading
 from collections.abc import Iterator
 from pathlib import Path
 
+from experiments.runners.signals import make_interrupt
 from gossip.membership.sigterm import Sigterm
 
 WAIT_FOR_LAUNCHER = 1.0  # seconds after which a worker concludes that its launcher has not got the signal
@@ -52,7 +53,7 @@ def deferred(active: bool) -> Iterator[None]:
     if stopped or sigterm.received is not None:
         signal.raise_signal(signal.SIGTERM)
     if stopped:  # the handler has returned
-        raise KeyboardInterrupt("ended by SIGTERM")
+        raise make_interrupt(signal.SIGTERM)
 
 
 def follow_launcher(request: Path) -> None:

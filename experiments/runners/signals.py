@@ -1,0 +1,30 @@
+"""Signals that end a command as Ctrl-C does, so that its runs are recorded and all its processes end."""
+
+import signal
+from collections.abc import Callable
+
+# Slurm sends SIGTERM or SIGUSR1, and a closed terminal sends SIGHUP. Windows has only SIGTERM.
+ENDING = tuple(getattr(signal, name) for name in ("SIGTERM", "SIGHUP", "SIGUSR1") if hasattr(signal, name))
+
+
+def make_interrupt(number: int) -> KeyboardInterrupt:
+    """The exception for a signal. Its text is the reason in a run's record."""
+    return (
+        KeyboardInterrupt() if number == signal.SIGINT else KeyboardInterrupt(f"ended by {signal.Signals(number).name}")
+    )
+
+
+def find_signal(interrupt: KeyboardInterrupt) -> int:
+    """The signal behind an interrupt. One that other code has raised counts as Ctrl-C.
+
+    >>> find_signal(make_interrupt(signal.SIGTERM)).name, find_signal(KeyboardInterrupt("enough")).name
+    ('SIGTERM', 'SIGINT')
+    """
+    return next((number for number in ENDING if str(make_interrupt(number)) == str(interrupt)), signal.SIGINT)
+
+
+def install_handler(handler: Callable[[int, object], None], numbers: tuple[int, ...] = ENDING) -> None:
+    """Handle these signals, except those that the process ignores, as `nohup` does with SIGHUP."""
+    for number in numbers:
+        if signal.getsignal(number) != signal.SIG_IGN:
+            signal.signal(number, handler)
