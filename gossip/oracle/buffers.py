@@ -32,6 +32,7 @@ class WorkerBuffers:
         of_average: the buffers with which the command last evaluated the average model.
         sample_weights: how much the data of each worker count in the run's objective, by its id; None if they count equally.
         trainers: the workers that have trained the model last, if it has been handed on to others since; else None.
+        model_workers: the workers whose rows make up the model, if the algorithm names them; else None.
 
     >>> from gossip import Oracle
     >>> oracle = Oracle(nn.BatchNorm1d(1, momentum=1.0), nn.functional.mse_loss)
@@ -43,6 +44,7 @@ class WorkerBuffers:
 
     sample_weights: Sequence[float] | None = None
     trainers: frozenset[int] | None = None
+    model_workers: frozenset[int] | None = None
 
     def __init__(self, model: nn.Module) -> None:
         self._model, self._initial = model, Slots(model).read()
@@ -75,7 +77,7 @@ class WorkerBuffers:
 
     def reset(self) -> None:
         """Let every worker start anew, with the buffers of the model."""
-        self.held, self.trainers = {}, None
+        self.held, self.trainers, self.model_workers = {}, None, None
 
     @contextlib.contextmanager
     def by_row(self, each: Sequence[Buffers]) -> Iterator[None]:
@@ -133,11 +135,13 @@ class WorkerBuffers:
     def weigh(self, workers: Sequence[int], counted: Sequence[bool] | None = None) -> list[float]:
         """How much the buffers of these workers count in those of a model that is made up of the `counted` ones' rows.
 
-        Only the `trainers` count if there are any. Each counts by its `sample_weights`.
+        Only the `trainers` count if there are any. Each counts by its `sample_weights`. By default, the `model_workers` are
+        counted, or all if none of them is among these.
         """
         counts = [worker in (self.trainers or ()) for worker in workers]
         if not any(counts):
-            counts = [True] * len(workers) if counted is None else counted
+            named = (self.model_workers or frozenset()).intersection(workers) or set(workers)
+            counts = [worker in named for worker in workers] if counted is None else counted
         weights = self.sample_weights
         return [float(count) * (1 if weights is None else weights[worker]) for worker, count in zip(workers, counts)]
 

@@ -272,15 +272,16 @@ class LockstepRun:
                 self.note_trainers()
 
     def note_trainers(self) -> None:
-        """Tell the buffers who has trained the model, if it was handed on without them. Every process must call it."""
+        """Tell the buffers whose rows make up the model, and who has trained it. Every process must call it."""
         counted = None
         if self.activity is not None and self.buffers and not self.options.mix_buffers:
             counted = find_model_rows(self.algorithm, self.engine.state)
         if counted is None:
-            self.buffers.trainers = None
+            self.buffers.trainers = self.buffers.model_workers = None
             return
         stepped = torch.zeros_like(counted) if self.stepped is None else self.stepped
         counted, stepped = self.net.gather(torch.stack((counted, stepped), 1)).T
+        self.buffers.model_workers = frozenset(compress(self.alive, counted.tolist()))
         if stepped.any():  # else the former trainers stay, as after a restart
             trainers = frozenset(compress(self.alive, stepped.tolist()))
             self.buffers.trainers = trainers if is_handed_on(counted, stepped) else None

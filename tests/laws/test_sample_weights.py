@@ -137,6 +137,16 @@ def test_buffers_come_from_the_workers_that_make_up_the_model(name):
     torch.testing.assert_close(read_statistics(task.oracle.buffers.average()), pool(trained, by_samples))
 
 
+def test_a_walking_model_has_the_buffers_of_its_last_trainer_also_if_it_stays_there():
+    task = make_task(make_normalised)
+    asked, stays = note_workers(task), 0
+    for _ in gossip.simulate(task, gossip.RandomWalk(), graphs.ring(N), 20):
+        if asked:
+            stays += task.oracle.buffers.trainers is None and asked[-1] != asked[0]
+            torch.testing.assert_close(read_statistics(task.oracle.buffers.average()), pool(asked[-1], False))
+    assert stays
+
+
 @pytest.mark.parametrize("batchnorm", ["pool", "estimate"])
 @pytest.mark.parametrize(
     ("algorithm", "objective"),
