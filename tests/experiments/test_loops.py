@@ -14,18 +14,22 @@ from experiments.examples import fashion_loop
 from tests.support import PATIENCE, outside, until
 
 ROOT = fashion_loop.__file__.rpartition("/experiments/")[0]
+# The example, but it stands still after its third evaluation, before it has saved that.
+STALLING = """
+import threading
+import gossip
+from experiments.examples import fashion_loop
+
+save = gossip.save
+gossip.save = lambda path, optimizer, **more: (
+    save(path, optimizer, **more) if optimizer.steps < 9 else threading.Event().wait(3600)
+)
+fashion_loop.main()
+"""
 
 
-def start(out):
-    words = [
-        "-m",
-        "torch.distributed.run",
-        "--standalone",
-        "--nproc-per-node",
-        "2",
-        "-m",
-        "experiments.examples.fashion_loop",
-    ]
+def start(out, program=("-m", "experiments.examples.fashion_loop")):
+    words = ["-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2", *program]
     words += ["--out", str(out), "--samples", "1600", "--test-samples", "100", "--epochs", "2", "--every", "3"]
     with out.with_suffix(".txt").open("a") as said:
         env = {**os.environ, "OMP_NUM_THREADS": "1", "PYTHONPATH": ROOT}
@@ -42,7 +46,8 @@ def curve(out):
 def test_killed_and_started_again_the_curve_is_that_of_an_unbroken_run(tmp_path):
     outside.require("fashion")
     killed, unbroken = tmp_path / "killed", tmp_path / "unbroken"
-    process = start(killed)
+    (tmp_path / "stalling.py").write_text(STALLING)
+    process = start(killed, [str(tmp_path / "stalling.py")])
     try:
         until(
             lambda: process.poll() is not None or (killed / fashion_loop.CHECKPOINT).exists() and len(curve(killed)) > 2
@@ -53,12 +58,11 @@ def test_killed_and_started_again_the_curve_is_that_of_an_unbroken_run(tmp_path)
         for pid in (process.pid, *map(int, workers)):  # torchrun's workers have process groups of their own
             os.kill(pid, signal.SIGKILL)
         process.wait()
-    assert len(curve(killed)) < 17
+    assert len(curve(killed)) == 3
     for out in (killed, unbroken):
         process = start(out)
         assert process.wait(PATIENCE) == 0, out.with_suffix(".txt").read_text()
     begun = re.findall(r"begins at step (\d+) of 50", killed.with_suffix(".txt").read_text())
-    assert len(begun) == 2
-    assert 6 <= int(begun[1]) < 50
+    assert begun == ["0", "6"]
     assert curve(killed) == curve(unbroken)
     assert [row["step"] for row in curve(unbroken)] == [*range(3, 50, 3), 50]

@@ -36,12 +36,12 @@ class Pace:
 
 
 @contextlib.contextmanager
-def live_workers_in_step() -> Iterator[None]:
-    """The workers of the live runs that the command starts in this block all have the same speed. It is also a decorator."""
+def live_workers_in_step(pace: Pace | None = None) -> Iterator[None]:
+    """The live workers that the command starts in this block have this pace, or all the same speed. It is also a decorator."""
     run_processes = launch.run_processes
 
     def run_paced(target, args, processes, *more, **options):
-        return run_processes(_call_paced, (Pace([1.0] * processes), target, *args), processes, *more, **options)
+        return run_processes(_call_paced, (pace or Pace([1.0] * processes), target, *args), processes, *more, **options)
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(launch, "run_processes", run_paced)
@@ -49,6 +49,12 @@ def live_workers_in_step() -> Iterator[None]:
 
 
 def _call_paced(rank, transport, send, pace, target, *args, **options):
+    follow_pace(pace, rank)
+    return target(rank, transport, send, *args, **options)
+
+
+def follow_pace(pace: Pace, rank: int) -> None:
+    """Let the live worker of this process step at its pace, from now on."""
     exchange, finish, die = Live.exchange, Live.finish, SupervisedWorker.die
 
     def exchange_and_wait(live):
@@ -65,4 +71,3 @@ def _call_paced(rank, transport, send, pace, target, *args, **options):
         die(supervised)
 
     Live.exchange, Live.finish, SupervisedWorker.die = exchange_and_wait, leave_and_finish, leave_and_die
-    return target(rank, transport, send, *args, **options)

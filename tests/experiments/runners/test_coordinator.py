@@ -23,7 +23,8 @@ from gossip import checkpoint
 from gossip.checkpoint.transfer import to_plain_types
 from gossip.oracle.buffers import buffers_of
 from tests.experiments.runners.test_buffers import PROBLEM
-from tests.support import PATIENCE, configs, until
+from tests.support import NEVER, PATIENCE, configs, until
+from tests.support.timing import Clock
 
 LIVE = ("algorithm=adpsgd", "launch=workers", "task=quadratic", "rounds=10", "evaluate_every=1")
 COUNTS = ("exchanges", "answers", "busy", "seconds waited", "seconds per exchange")
@@ -118,20 +119,46 @@ def test_the_coordinator_holds_a_few_models_whatever_the_number_of_workers(start
     assert max(counts) == 2
 
 
-def test_closed_silent_and_absent_workers_are_lost_and_an_idle_one_is_not(start):
-    run = start(4, timeout=2)
+def test_closed_silent_and_absent_workers_are_lost_and_an_idle_one_is_not(start, monkeypatch, caplog):
+    clock, timeouts = Clock(), []
+
+    def connect(sock, timeout, *handlers):
+        """Only the third connection, that of the silent worker, has little patience."""
+        timeouts.append(timeout)
+        return Connection(sock, 0.01 if len(timeouts) == 3 else timeout, *handlers)
+
+    monkeypatch.setattr(coordinator, "time", clock)
+    monkeypatch.setattr(coordinator, "Connection", connect)
+    run = start(4, timeout=NEVER)
     idle, closed, address = run.join(0), run.join(1), run.coordinator.address
     send(closed, [0, 1])
     closed.flush()
-    until(lambda: closed._welcome)
+    until(lambda: idle._welcome and closed._welcome)
     closed.close()
+    until(lambda: idle.incidents(4)[0] == [1])
     with socket.create_connection(address[:2]) as silent:
         silent.sendall(HELLO.pack(address.token, 2, 0))
-        idle.await_start()
-    assert sorted(idle.incidents(4)[0]) == [1, 2, 3]
+        until(lambda: idle.incidents(4)[0] == [1, 2])
+    clock.now += NEVER + 1
+    idle.await_start()
+    assert (idle.incidents(4)[0], timeouts) == ([1, 2, 3], [NEVER] * 3)
+    assert "Worker 2 is lost: it did not answer within launch.timeout" in caplog.text
+    assert "Worker 3 is lost: it did not connect within launch.timeout" in caplog.text
     finish(idle)
     assert run.rows()[-1]["workers"] == 1
     assert run.events()[0] == "worker 1 lost after round 1; 3 of 4 go on"
+
+
+def test_an_idle_connection_sends_heartbeats_well_within_its_timeout():
+    with socket.create_server(("127.0.0.1", 0)) as server, socket.create_connection(server.getsockname()) as sock:
+        waits, errors = [], []
+        connection = Connection(sock, NEVER, print, errors.append)
+        connection._changed.wait_for = lambda condition, seconds: waits.append(seconds)  # each pause ends at once
+        with server.accept()[0] as peer, contextlib.closing(connection):
+            peer.settimeout(PATIENCE)
+            connection.start()
+            until(lambda: peer.recv(1000, socket.MSG_PEEK).count(b"heartbeat") >= 2)
+    assert (max(waits) <= NEVER / 4, errors) == (True, [])
 
 
 def test_a_worker_of_another_run_is_turned_away(start):

@@ -15,6 +15,7 @@ from experiments.record import records
 from gossip import checkpoint
 from tests import netlab
 from tests.support import PATIENCE, until
+from tests.support.pace import Pace, follow_pace, live_workers_in_step
 from tests.support.preloaded import PRELOADED
 
 WORDS = ("algorithm=adpsgd", "launch=workers", "task=quadratic", "task.spread=0.1", "track=off", "progress=false")
@@ -34,7 +35,9 @@ def saved_steps(folder, n):
     return [checkpoint.read(folder / f"live-{worker}.pt")["steps"] for worker in range(n)]
 
 
-def _command(folder, variables, words):
+def _command(folder, variables, words, pace):
+    if pace is not None:
+        follow_pace(pace, int(folder.name))
     folder.mkdir(exist_ok=True)
     os.chdir(folder)
     output = os.open(folder.with_suffix(".out"), os.O_CREAT | os.O_WRONLY | os.O_TRUNC)
@@ -42,11 +45,12 @@ def _command(folder, variables, words):
     os.dup2(output, 2)
     os.environ.update(variables)
     sys.argv = ["train", *(word.replace("RANK", folder.name) for word in words)]
-    train.cli()
+    with live_workers_in_step(pace) if pace else contextlib.nullcontext():  # rank 0 trains in a child process
+        train.cli()
 
 
 @contextlib.contextmanager
-def on_loopback(launcher, folder, *words):
+def on_loopback(launcher, folder, *words, pace=None):
     """Three ranks with the variables of a launcher. Each has a working directory of its own, which is its disk."""
     context = multiprocessing.get_context("forkserver")
     context.set_forkserver_preload(PRELOADED)
@@ -57,7 +61,7 @@ def on_loopback(launcher, folder, *words):
         for rank in range(3):
             variables = dict(zip(VARIABLES[launcher], (str(rank), "3", "3"))) | {"MASTER_PORT": port}
             ranks.append(
-                context.Process(target=_command, args=(folder / str(rank), variables, [*WORDS, "n=3", *words]))
+                context.Process(target=_command, args=(folder / str(rank), variables, [*WORDS, "n=3", *words], pace))
             )
             ranks[-1].start()
         yield ranks
@@ -75,9 +79,9 @@ def exit_codes(ranks):
 
 @pytest.mark.integration
 def test_all_save_at_rank_0_on_a_sigterm_to_another_rank_and_resume_from_there(tmp_path):
-    first, second, words = tmp_path / "0/first", tmp_path / "0/second", ["clock.pace=[0.005,0.005,0.05]"]
-    words += ["checkpoint_every=1000000"]
-    with on_loopback("srun", tmp_path, *words, "rounds=1000000", "hydra.run.dir=first") as ranks:
+    first, second, words = tmp_path / "0/first", tmp_path / "0/second", ["checkpoint_every=1000000"]
+    pace = Pace([1, 1, 10])
+    with on_loopback("srun", tmp_path, *words, "rounds=1000000", "hydra.run.dir=first", pace=pace) as ranks:
         until(lambda: recorded_rounds(first) > 10 or not ranks[0].is_alive(), 250)
         os.kill(ranks[1].pid, signal.SIGTERM)
         assert exit_codes(ranks) == [143, -15, -15], (tmp_path / "0.out").read_text()
@@ -86,7 +90,8 @@ def test_all_save_at_rank_0_on_a_sigterm_to_another_rank_and_resume_from_there(t
     assert steps[2] < min(steps[:2])
 
     rounds = sum(steps) // 30 * 10 + 30
-    with on_loopback("mpirun", tmp_path, *words, f"rounds={rounds}", "resume=first", "hydra.run.dir=second") as ranks:
+    words += [f"rounds={rounds}", "resume=first", "hydra.run.dir=second"]
+    with on_loopback("mpirun", tmp_path, *words, pace=Pace([1, 1, 10])) as ranks:
         assert exit_codes(ranks) == [0, 0, 0], (tmp_path / "0.out").read_text()
     after = records.read(second)
     assert after.status["status"] == "done"

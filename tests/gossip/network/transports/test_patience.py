@@ -1,6 +1,7 @@
 """In a run with idle workers, a rank waits for as long as the others take steps."""
 
 import time
+from types import SimpleNamespace
 from typing import Any, NamedTuple
 
 import pytest
@@ -8,40 +9,59 @@ import torch
 
 import gossip
 import graphs
-from tests.support import launch, until, values
+from gossip.network import progress
+from tests.support import NEVER, launch, until, values
 
-TIMEOUT = 2.0
+SHORT = 0.5  # real seconds after which gloo would give up, if the wait had a timeout of its own
 
 
-def train(rank, size, store, folder, stops):
-    """Rank 2 is never sampled. The others go on for several timeouts, and one of them may stop after that."""
-    transport = gossip.connect(rank, size, store)
+def train(rank, size, store, times, stops):
+    """Rank 1 is never sampled. Rank 0 goes on for three timeouts, and may stop after that.
+
+    `times` holds the time by which silence is measured, and the time at which rank 1 has last learnt of a step.
+    """
+    transport, times = gossip.connect(rank, size, store, timeout=NEVER), times.numpy()
     x = torch.nn.Parameter(torch.zeros(2))
-    optimizer = gossip.wrap(torch.optim.SGD([x], lr=0.1), TwoOfThree(), graphs.complete(size), transport=transport)
-    # from here on: to meet takes longer on a busy machine
-    transport.timeout = transport._board.timeout = transport._connections.timeout = TIMEOUT
+    optimizer = gossip.wrap(torch.optim.SGD([x], lr=0.1), OneOfTwo(), graphs.complete(size), transport=transport)
+    progress.time = SimpleNamespace(perf_counter=lambda: times[0])
+    transport._board.timeout = SHORT  # sets how often the steps are reported
+    if rank == 1:
+        transport.timeout, update = SHORT, transport._progress.update
+
+        def update_and_tell(is_waiting):
+            update(is_waiting)
+            times[1] = transport._progress._changed_at
+
+        transport._progress.update = update_and_tell
     for _ in range(30):
         if gossip.is_active(optimizer):
-            time.sleep(TIMEOUT / 10)
             x.grad = x.detach() - 1
+            times[0] += NEVER / 10
         optimizer.step()
-    if stops and rank == 1:
-        return until((folder / "gave up").exists)
+        if rank == 0:
+            until(lambda: times[1] == times[0])
+            time.sleep(SHORT / 10)
+    if stops and rank == 0:
+        times[0] += 1.1 * NEVER
+        return until(lambda: times[0] == 0)
     try:
         with optimizer.average_model():
             return x.tolist()
     except gossip.PeerError as error:
+        times[0] = 0
         return str(error)
-    finally:
-        if rank == 0:
-            (folder / "gave up").touch()
 
 
-class TwoOfThree(gossip.DPSGD):
-    """Workers 0 and 1 train without messages."""
+def run(folder, stops):
+    times = torch.tensor([time.perf_counter(), 0], dtype=torch.float64).share_memory_()
+    return values(launch(train, 2, folder, times, stops))
+
+
+class OneOfTwo(gossip.DPSGD):
+    """Worker 0 trains without messages."""
 
     def init(self, x, net):
-        return State(x, net.workers < 2, gossip.LocalOptimizer(self.optimizer, x))
+        return State(x, net.workers == 0, gossip.LocalOptimizer(self.optimizer, x))
 
     def select_active_rows(self, state):
         return state.active
@@ -58,13 +78,12 @@ class State(NamedTuple):
     opt: Any
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_an_idle_rank_waits_while_the_others_step(tmp_path):
-    for model in values(launch(train, 3, tmp_path, tmp_path, False)):
+    for model in run(tmp_path, stops=False):
         assert model == pytest.approx([1 - 0.9**30] * 2)
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_the_wait_ends_when_nobody_steps(tmp_path):
-    first, _, last = values(launch(train, 3, tmp_path, tmp_path, True))
-    assert "no answer from rank" in first + last
+    assert "no answer from rank 0" in run(tmp_path, stops=True)[1]
