@@ -10,6 +10,7 @@ import torch
 import gossip
 import graphs
 from gossip.network import progress
+from gossip.network.transports.channels import Channel
 from tests.support import NEVER, launch, until, values
 
 SHORT = 0.5  # real seconds after which gloo would give up, if the wait had a timeout of its own
@@ -26,13 +27,14 @@ def train(rank, size, store, times, stops):
     progress.time = SimpleNamespace(perf_counter=lambda: times[0])
     transport._board.timeout = SHORT  # sets how often the steps are reported
     if rank == 1:
-        transport.timeout, update = SHORT, transport._progress.update
+        update, wait_each = transport._progress.update, Channel.wait_each
 
         def update_and_tell(is_waiting):
             update(is_waiting)
             times[1] = transport._progress._changed_at
 
         transport._progress.update = update_and_tell
+        Channel.wait_each = lambda channel, works, peers, timeout: wait_each(channel, works, peers, SHORT)
     for _ in range(30):
         if gossip.is_active(optimizer):
             x.grad = x.detach() - 1
