@@ -28,7 +28,7 @@ from experiments.record import lock, records, writing
 from experiments.record.keys import higher_is_better, tuning_metric
 from experiments.record.latest import link_latest
 from experiments.run_config import RunConfig
-from experiments.runners import launch, pool
+from experiments.runners import launch, pool, preemption
 from experiments.runners.devices import Backend, backend_for, devices_of, reserve_gpus
 from experiments.runners.loop import Emit
 from experiments.runners.supervisor import DeathReporter
@@ -150,10 +150,22 @@ def _run_under_torchrun(
     if rank == 0:
         _announce_backend(backend._replace(name=transport.backend), config, say)
 
+    # When a rank has failed, torchrun sends SIGTERM to the others. It must wait while the record opens and while an error is
+    # on its way there, or the record would call the run interrupted and lack the cause.
+    deferral = contextlib.ExitStack()
+
+    def train_with_sigterm(emit: Emit) -> torch.Tensor | None:
+        try:
+            deferral.close()
+            return run_rank(rank, transport, emit, config, str(folder), keep)
+        except BaseException:
+            deferral.enter_context(preemption.deferred(True))
+            raise
+
     def train_share(emit: Emit) -> torch.Tensor | None:
         """A rank that fails leaves its traceback in the store before it ends, where the others find it on their error."""
         try:
-            return run_rank(rank, transport, emit, config, str(folder), keep)
+            return train_with_sigterm(emit)
         except gossip.PeerError as error:  # a consequence; the record names the cause as well
             raise launch.WorkerError(f"{error}{_read_first_failure(failures)}") from None
         except KeyboardInterrupt as stop:
@@ -170,10 +182,9 @@ def _run_under_torchrun(
 
     try:
         restarts.remember_folder(transport.gather(str(folder.resolve()), "share the folder of the run")[0])
-        if rank == 0:
-            result = write(train_share)
-        else:
-            result = train_share(lambda entry: None)
+        with deferral:
+            deferral.enter_context(preemption.deferred(True))
+            result = write(train_share) if rank == 0 else train_share(lambda entry: None)
     except Exception as error:  # without a disconnect, as the others wait in an exchange and not in a barrier
         text = str(error) if isinstance(error, launch.WorkerError) else traceback.format_exc()
         raise launch.WorkerError(f"rank {rank} failed:\n{text}") from error
