@@ -149,6 +149,8 @@ def outcome(words, device, folder):
     if "checkpoint_every" in words:
         models = train.run(config(*options, "rounds=6", f"resume={folder}"), folder := folder / "resumed", 1)
     last = records.read(folder).rows[-1]
+    if "eval/std/perplexity" in last:  # a difference of large numbers, whose rounding errors grow with their mean
+        last["eval/std/perplexity"] /= last["eval/mean/perplexity"]
     return models, {key: value for key, value in last.items() if key.startswith(("eval", "train", "consensus"))}
 
 
