@@ -59,7 +59,9 @@ NEEDS = {
     "task=python": "task.path=own.py",
     "task=text": TEXT,
     "task=tokens": TOKENS,
-    "task=hf": "task.path=hf task.target=null task.context=8 task/model=lstm task.model.width=4 task.model.dropout=0",
+    # With a small learning rate, all perplexities stay near 256, and float32 cannot resolve their spread.
+    "task=hf": "task.path=hf task.target=null task.context=8 task/model=lstm task.model.width=4 task.model.dropout=0 "
+    "optimizer.lr=3",
     "task/model=lstm": f"task=text {TEXT} task.model.width=4 task.model.dropout=0",
     "task/model=llama": f"task=tokens {TOKENS} task.model.layers=1 task.model.width=8 task.model.heads=2",
     "task/model=resnet": "task.model.depth=8 task.model.width=4 task.model.norm=batch",
@@ -149,8 +151,6 @@ def outcome(words, device, folder):
     if "checkpoint_every" in words:
         models = train.run(config(*options, "rounds=6", f"resume={folder}"), folder := folder / "resumed", 1)
     last = records.read(folder).rows[-1]
-    if "eval/std/perplexity" in last:  # a difference of large numbers, whose rounding errors grow with their mean
-        last["eval/std/perplexity"] /= last["eval/mean/perplexity"]
     return models, {key: value for key, value in last.items() if key.startswith(("eval", "train", "consensus"))}
 
 
