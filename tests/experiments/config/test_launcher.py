@@ -4,7 +4,6 @@ import os
 import signal
 import subprocess
 import sys
-from functools import partial
 from pathlib import Path
 
 import psutil
@@ -134,9 +133,8 @@ def test_other_sweeps_run_in_the_process_of_the_command(command, monkeypatch, wo
 def test_a_signal_is_recorded_by_all_jobs_and_leaves_no_process(tmp_path, request, kill, number):
     words = [*SMALL, "rounds=10000000", "evaluate_every=200", "checkpoint_every=100000", "seed=0,1,2", "track=offline"]
     program = [sys.executable, "-m", "experiments.train", *words]
-    request.addfinalizer(
-        partial(signal.signal, number, signal.signal(number, signal.SIG_DFL))
-    )  # as `&` and nohup ignore some
+    former = signal.signal(number, signal.SIG_DFL)  # the command would inherit a signal that `&` or nohup ignores
+    request.addfinalizer(lambda: signal.signal(number, former))
     options = {"cwd": tmp_path, "env": ENV | {"PYTHONPATH": str(ROOT)}, "start_new_session": True, "text": True}
     files = [tmp_path / "s" / name / records.METRICS for name in "01"]
     with subprocess.Popen(program, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, **options) as process:
