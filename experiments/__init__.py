@@ -11,7 +11,7 @@ if TYPE_CHECKING:
     from experiments.notebook import run
     from experiments.record.recorder import Recorder
 
-__version__ = "0.6.0"
+__version__ = "0.7.0"
 __all__ = ["Recorder", "compare", "load", "run"]
 # imported when first used: the commands start without
 _FROM = {

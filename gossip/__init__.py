@@ -90,7 +90,7 @@ else:
         raise AttributeError(f"module 'gossip' has no attribute {name!r}{hint if is_adpsgd else ''}")
 
 
-__version__ = "0.6.0"
+__version__ = "0.7.0"
 __all__ = [
     *algorithms.__all__,
     "QSGD",

@@ -15,7 +15,7 @@ from experiments.record.effective import class_of
 from experiments.record.upgrade import is_walk, may_have_batchnorm
 
 Config = Mapping[str, Any]
-RELEASES = {1: "0.6.0"}  # revision → the release that began it
+RELEASES = {1: "0.6.0", 2: "0.7.0"}  # revision → the release that began it
 REVISION = max(RELEASES)
 
 

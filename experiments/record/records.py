@@ -11,6 +11,8 @@ type. `experiments.record.writing` writes records.
 
 Format 2 added the digest, and format 3 added `gamma`, `spectral_gap` and `user_git` to the header. Format 4 added
 `personalized` and `own_mixing`, and format 5 `files` and `revisions`, see `experiments.record.identity`.
+Format 6 added these fields:
+
 Readers accept up to 256 MiB for `metrics.jsonl` and 4 MiB for `run.json`.
 """
 
@@ -33,7 +35,7 @@ from experiments.record.settings import decode, dump, extract_setting
 from experiments.record.upgrade import upgrade_config
 
 METRICS, RUN, SWEEP = "metrics.jsonl", "run.json", "sweep.json"
-FORMAT = 5
+FORMAT = 6
 SAME_FILES = "same_files"  # in the header of a compared run: the paths under which other runs have read its data
 STATUSES = ("running", "done", "failed", "incompatible", "diverged", "interrupted")
 RESULTS = (

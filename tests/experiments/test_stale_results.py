@@ -10,7 +10,7 @@ from experiments.compare import compare
 from experiments.config.options import make_config
 from experiments.jobs.job import run
 from experiments.record import records
-from experiments.record.corrections import find_corrections
+from experiments.record.corrections import REVISION, find_corrections
 from experiments.record.names import make_group_name
 from experiments.studies import find_place, remembered
 from experiments.tuning.halving import Tuner
@@ -143,7 +143,7 @@ def test_a_resumed_run_says_what_has_changed_and_keeps_its_revisions():
     shutil.copytree("first", "former")
     make_former("former")
     run(make_config(words, rounds=3, resume="former"), Path("mixed"), say=said.append)
-    assert records.read(Path("mixed")).header["revisions"] == [0, 1]
+    assert records.read(Path("mixed")).header["revisions"] == [0, REVISION]
     Path("d.csv").write_text(Path("d.csv").read_text().replace("6,", "5,"))
     run(make_config(words, rounds=3, resume="first"), Path("edited"), say=said.append)
     assert "mixes two methods" in "".join(said)
