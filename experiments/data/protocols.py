@@ -102,6 +102,12 @@ class HasAbout(Task, Protocol):
     about: str
 
 
+class HasClassNames(Task, Protocol):
+    """It names its classes, in the order of the model's outputs. The tuple is empty if it has none, or does not know them."""
+
+    class_names: tuple[str, ...]
+
+
 class Reports(Task, Protocol):
     """It describes itself before a run."""
 

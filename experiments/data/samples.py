@@ -42,6 +42,7 @@ class Samples(NamedTuple):
     columns: Mapping[str, Any] | None = None
     unit: float = 1.0
     scale: float = 1.0
+    class_names: tuple[str, ...] = ()
 
     def task(
         self,
@@ -60,6 +61,7 @@ class Samples(NamedTuple):
         make = maker(model, self.train[0].shape[1:], self.outputs)
         metrics = losses.default(self.train[1], self.test[1], self.unit)[1]
         more: dict[str, Any] = {"columns": self.columns, "about": self.about, "scale": self.scale, "lora": lora}
+        more["class_names"] = self.class_names
         if standardise or augment:
             images = self.train[0][:, None] if self.train[0].ndim == 3 else self.train[0]
             if images.ndim != 4:
@@ -162,4 +164,4 @@ def split(inputs: Any, y: Targets, tested: np.ndarray, **more: Any) -> Samples:
         torch.as_tensor(np.array(values)),
         torch.as_tensor(np.array(tested)),
     )  # copies, as pandas' may be read-only
-    return Samples((x[~mask], t[~mask]), (x[mask], t[mask]), y.outputs, unit=unit, **more)
+    return Samples((x[~mask], t[~mask]), (x[mask], t[mask]), y.outputs, unit=unit, class_names=y.names, **more)

@@ -72,6 +72,7 @@ class Supervised:
         dtype: "float32" or "float64". The initial parameters of both agree to float32.
         context: the tokens that a language model predicts in each sample, for lengths and an axis in tokens.
         lora: a rank, or fields of `peft.LoraConfig`. The model is frozen, and the workers train low-rank adapters.
+        class_names: the name of each class, in the order of the model's outputs. Exports store them.
 
     Raises ValueError for a partition with empty workers, or with another number of workers than n.
 
@@ -86,6 +87,7 @@ class Supervised:
 
     _weights: Tensor | None = None  # (n,) of the workers in F; None: all equal
     held_out: HeldOut | None = None
+    class_names: tuple[str, ...] = ()
     batches_per_step = 1  # `batch_size` is that of so many batches, see `with_accumulation`
     inputs, targets = _part("train", "inputs"), _part("train", "targets")
     test_inputs, test_targets = _part("test", "inputs"), _part("test", "targets")
@@ -116,7 +118,9 @@ class Supervised:
         device: str = "cpu",
         context: int | None = None,
         lora: Lora = None,
+        class_names: Sequence[str] = (),
     ) -> None:
+        self.class_names = tuple(class_names)
         self.dtype, self.device, self.tokens_per_sample = getattr(torch, dtype), torch.device(device), context
         self.n, self.about, self._seed, self._augment, self.normalise = n, about, seed, augment, normalise
         train, test = intake.source(train, "train", collate_fn, num_workers), intake.source(test, "test", collate_fn)

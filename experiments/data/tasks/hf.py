@@ -71,8 +71,9 @@ def hf(
         return _language(
             parts, inputs, _tokenizer(tokenizer, model), columns, model=model or models.lstm, context=context, **run
         )
-    ys, outputs = _targets(parts, target, kind)
-    run |= {"columns": columns, "labels": ys[0] if outputs > 1 else None}
+    ys, names = _targets(parts, target, kind)
+    outputs = len(names) or 1
+    run |= {"class_names": names, "columns": columns, "labels": ys[0] if outputs > 1 else None}
     if form == "text":
         return _texts(parts, inputs, ys, outputs, model, tokenizer, context, **run)
     if form == "image":
@@ -180,18 +181,18 @@ def _numbers(data: Any, columns: Sequence[str]) -> Tensor:
     return torch.cat([part.reshape(len(part), -1) for part in parts], 1)
 
 
-def _targets(parts: Sequence[Any], target: str, kind: str) -> tuple[Sequence[Tensor], int]:
-    """The targets of both parts, and the outputs that a model needs."""
+def _targets(parts: Sequence[Any], target: str, kind: str) -> tuple[Sequence[Tensor], tuple[str, ...]]:
+    """The targets of both parts, and the names of the classes; none for a regression."""
     values = np.concatenate([_values(part, target) for part in parts])
-    outputs = getattr(parts[0].features[target], "num_classes", 0)
-    if outputs and not (values >= 0).all():
+    names = tuple(getattr(parts[0].features[target], "names", ()))
+    if names and not (values >= 0).all():
         raise ValueError(
             f"some samples have no {target}. Each needs a class. Choose other splits by task.train and task.test."
         )
-    if not outputs or kind == "regression":
+    if not names or kind == "regression":
         found = samples.targets(values, target, kind)
-        values, outputs = found.values, found.outputs
-    return torch.from_numpy(values).split([len(part) for part in parts]), outputs
+        values, names = found.values, found.names
+    return torch.from_numpy(values).split([len(part) for part in parts]), names
 
 
 class _Images(torch.utils.data.Dataset):

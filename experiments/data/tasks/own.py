@@ -51,6 +51,7 @@ def of(
     >>> of(torch.nn.Linear, (x, y), (x, y), n=5).evaluate(torch.zeros(1, 15))["accuracy"]
     tensor([0.3333], dtype=torch.float64)
     """
+    run.setdefault("class_names", _find_class_names(train))
     collate_fn, default_loss = run.pop("collate_fn", None), run.get("loss") is None
     train = intake.source(train, "train", collate_fn, run.pop("num_workers", 0))
     test = intake.source(test, "test", collate_fn)
@@ -78,6 +79,16 @@ def of(
         trial.refuse_too_few_outputs(task.loss, outputs if classes else 0)
         trial.refuse_misfit(task.loss, task.metrics)
     return task
+
+
+def _find_class_names(data: Any) -> tuple[str, ...]:
+    """The `classes` of a Dataset such as torchvision's ImageFolder, unless a transform changes its targets."""
+    while isinstance(data, torch.utils.data.Subset):
+        data = data.dataset
+    names = getattr(data, "classes", None)
+    if getattr(data, "target_transform", None) is not None or not isinstance(names, list | tuple):
+        return ()
+    return tuple(names) if all(isinstance(name, str) for name in names) else ()
 
 
 def _without_targets(inputs: Any) -> list[Tensor]:

@@ -136,3 +136,10 @@ def test_a_named_model_gets_the_classes_and_images_of_the_task(monkeypatch, libr
     monkeypatch.setitem(sys.modules, library, None)
     with pytest.raises(ValueError, match=f"pip install {library}"):
         maker(f"{library}:net", (64,), 10)()
+
+
+def test_class_names_are_in_the_order_of_the_outputs(datasets, tmp_path):
+    data = datasets.Dataset.from_dict({"x": [0.0, 1.0] * 10, "label": [0, 1] * 10, "colour": ["red", "blue"] * 10})
+    data.cast_column("label", datasets.ClassLabel(names=["yes", "no"])).save_to_disk(tmp_path / "set")
+    assert hf.hf(str(tmp_path / "set"), 2, input="x").class_names == ("yes", "no")
+    assert hf.hf(str(tmp_path / "set"), 2, input="x", target="colour").class_names == ("blue", "red")
