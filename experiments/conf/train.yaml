@@ -1,6 +1,6 @@
 # gossip-sgd train recipe=choco_block_sign topology=ring n=16 task=digits
 defaults:
-  - schema
+  - gossip_schema
   - compressor: identity  # before the algorithm, which may choose another default
   - algorithm: dpsgd
   - optimizer: sgd
@@ -9,10 +9,10 @@ defaults:
   - weights: auto
   - schedule: static
   - task: digits
-  - partition: ${partition:dirichlet,${oc.select:task,none}}  # task=tokens has iid
+  - partition: ${gossip.partition:dirichlet,${oc.select:task,none}}  # task=tokens has iid
   - launch: here
   - cost: none
-  - clock: ${clock:lockstep,${algorithm},${launch}}  # algorithm=adpsgd has another
+  - clock: ${gossip.clock:lockstep,${algorithm},${launch}}  # algorithm=adpsgd has another
   - faults: none
   - attack: none
   - _self_

@@ -15,9 +15,9 @@ from hydra.core.config_store import ConfigStore
 from omegaconf import MISSING, DictConfig, OmegaConf, flag_override
 
 from experiments.config import epochs, own_files
+from experiments.config.resolvers import register_resolvers
 from experiments.record import keys
 from experiments.run_config import GROUPS, RunConfig
-from experiments.runners.interval import resolve_steps
 
 CONF = Path(__file__).parent.parent / "conf"
 
@@ -28,26 +28,11 @@ KEYS = tuple(TYPES)
 Schema = make_dataclass("Schema", [(key, Any, None) if key in GROUPS else (key, TYPES[key], MISSING) for key in KEYS])
 Schema.__module__ = __name__  # composed configs are pickled
 
+ConfigStore.instance().store(name="gossip_schema", node=Schema)
+if "schema.yaml" not in ConfigStore.instance().repo:  # its name in configs of releases before 0.7.0
+    ConfigStore.instance().store(name="schema", node=Schema)
+register_resolvers()
 
-def _choose_clock(default: str, algorithm: str, launch: str) -> str:
-    """The choice of clock if none is given."""
-    if algorithm != "adpsgd":
-        return default
-    return "live" if launch == "workers" else "asynchronous"
-
-
-def _choose_partition(default: str, task: str) -> str:
-    """The choice of partition if none is given."""
-    return "iid" if task == "tokens" else default
-
-
-OmegaConf.register_new_resolver("clock", _choose_clock, replace=True)
-OmegaConf.register_new_resolver("partition", _choose_partition, replace=True)
-ConfigStore.instance().store(name="schema", node=Schema)
-OmegaConf.register_new_resolver("mul", lambda a, b: a * b, replace=True)
-OmegaConf.register_new_resolver("unless", lambda given, value: value if given is None else None, replace=True)
-OmegaConf.register_new_resolver("steps", resolve_steps, replace=True)
-OmegaConf.register_new_resolver("share", lambda part, whole: int(part * whole), replace=True)
 REQUIRED_GROUPS = ("algorithm", "schedule", "task", "launch")
 OPTIONAL_GROUPS = ("attack", "faults", "cost")  # their choice `none` is an empty node
 CHECKED_FIRST = (

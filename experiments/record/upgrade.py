@@ -182,10 +182,10 @@ def _load_file(group: str, name: str) -> dict[str, Any]:
 def default_choice(entry: str | None) -> str | None:
     """The file that an entry of a defaults list names; of one that depends on other choices, its first argument.
 
-    >>> default_choice("ring"), default_choice("${clock:lockstep,${algorithm},${launch}}")
+    >>> default_choice("ring"), default_choice("${gossip.clock:lockstep,${algorithm},${launch}}")
     ('ring', 'lockstep')
     """
-    return entry and re.sub(r"\$\{\w+:(\w+),.*", r"\1", entry)
+    return entry and re.sub(r"\$\{[\w.]+:(\w+),.*", r"\1", entry)
 
 
 def _resolve_references(value: Any, root: Mapping[str, Any]) -> Any:

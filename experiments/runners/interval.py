@@ -4,8 +4,8 @@ The workers' mean number of steps includes those that a dead worker misses. With
 all seeds the rounds that seed 0 needs.
 
 Faster workers weigh more, except under `KGT`, `ExactDiffusion`, `EXTRA` and `LEAD`. The last three do not correct for it under
-`wrap`, where a worker does not know the others' steps. `overlap` covers the whole round. In a scheduler's config, `${steps:}`
-is the length of the run.
+`wrap`, where a worker does not know the others' steps. `overlap` covers the whole round. In a scheduler's config,
+`${gossip.steps:}` is the length of the run.
 """
 
 import contextlib
@@ -92,7 +92,7 @@ def count_steps(config: RunConfig, batches: int | None = None, nominal: bool = T
 
 
 def resolve_steps(*, _root_: Any) -> int:
-    """`count_steps` as the interpolation `${steps:}`."""
+    """`count_steps` as the interpolation `${gossip.steps:}`."""
     try:
         return count_steps(_root_)
     except (InstantiationException, ValueError):  # a wrong cost; its error is clearer when the run is built

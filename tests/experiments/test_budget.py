@@ -68,7 +68,7 @@ def test_other_processes_spend_what_was_rehearsed(tmp_path):
         ("rounds=400 warmup_steps=20", {"rounds": 100, "warmup_steps": 5, "T_max": 100}),
         ("rounds=100 local_steps=8 warmup_steps=200", {"rounds": 12, "warmup_steps": 24, "T_max": 96}),
         ("task=digits epochs=3 warmup_epochs=0.15 local_steps=50", {"rounds": 2, "warmup_steps": 5, "epochs": None}),
-        ("rounds=400 warmup_steps='${share:0.1,${rounds}}'", {"warmup_steps": 10}),
+        ("rounds=400 warmup_steps='${gossip.share:0.1,${rounds}}'", {"warmup_steps": 10}),
         ("interval=0.1 rounds=40 warmup_steps=20", {"rounds": 10, "warmup_steps": 5, "T_max": 100}),
         ("scheduler=multistep", {"steps": 100, "milestones": [0.5, 0.75]}),
         (

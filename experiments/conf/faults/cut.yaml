@@ -1,5 +1,5 @@
 # A link carries nothing from round `round` to `until` - 1.
 _target_: gossip.faults.Cut
 link: [0, 1]
-round: ${share:0.5,${rounds}}   # half of the rounds
-until: ${share:0.75,${rounds}}
+round: ${gossip.share:0.5,${rounds}}   # half of the rounds
+until: ${gossip.share:0.75,${rounds}}

@@ -1,3 +1,3 @@
 _target_: torch.optim.lr_scheduler.CosineAnnealingLR
 _partial_: true
-T_max: ${steps:}
+T_max: ${gossip.steps:}

@@ -23,7 +23,7 @@ batch: 16  # 131,072 tokens in a step of all workers
 tokens: 408068096
 evaluate_every_tokens: 10207232
 evaluate_workers: false
-warmup_steps: ${share:0.05,${steps:}}
+warmup_steps: ${gossip.share:0.05,${gossip.steps:}}
 cosine_floor: 0.1
 overlap: true  # adapt while combining: the gradient is taken before the mixing, and AdamW's step is added to the mixed model
 clip: 1.0

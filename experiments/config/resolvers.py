@@ -1,0 +1,64 @@
+"""The OmegaConf resolvers of the built-in configs, such as `${gossip.steps:}`.
+
+OmegaConf has one registry for the whole process, so the names have a prefix. Configs from before 0.7.0 use them without it.
+"""
+
+import functools
+import warnings
+from collections.abc import Callable
+from typing import Any
+
+from omegaconf import Container, OmegaConf
+
+from experiments.runners.interval import resolve_steps
+
+
+def _choose_clock(default: str, algorithm: str, launch: str) -> str:
+    """The choice of clock if none is given."""
+    if algorithm != "adpsgd":
+        return default
+    return "live" if launch == "workers" else "asynchronous"
+
+
+def _choose_partition(default: str, task: str) -> str:
+    """The choice of partition if none is given."""
+    return "iid" if task == "tokens" else default
+
+
+_RESOLVERS: dict[str, Callable[..., Any]] = {
+    "clock": _choose_clock,
+    "partition": _choose_partition,
+    "mul": lambda a, b: a * b,
+    "unless": lambda given, value: value if given is None else None,
+    "steps": resolve_steps,
+    "share": lambda part, whole: int(part * whole),
+}
+
+
+def register_resolvers() -> None:
+    """Register the resolvers as `gossip.NAME`. A plain `NAME` means the same, unless the user defines it."""
+    for name, resolver in _RESOLVERS.items():
+        OmegaConf.register_new_resolver(f"gossip.{name}", resolver, replace=True)
+    _accept_unprefixed_names()
+
+
+def _accept_unprefixed_names() -> None:
+    """Fall back to `gossip.NAME` where OmegaConf would report that there is no resolver `NAME`.
+
+    The plain names cannot be registered, because a user's later `register_new_resolver` would then raise. OmegaConf has no public
+    hook for unknown names.
+    """
+    evaluate = getattr(Container, "_evaluate_custom_resolver", None)
+    if evaluate is None:
+        return
+
+    @functools.wraps(evaluate)
+    def evaluate_with_fallback(*args: Any, **kwargs: Any) -> Any:
+        name = kwargs.get("inter_type")
+        if name in _RESOLVERS and not OmegaConf.has_resolver(name):
+            message = f"The resolver ${{{name}:...}} is deprecated. Write ${{gossip.{name}:...}} instead."
+            warnings.warn(message, DeprecationWarning, stacklevel=2)
+            kwargs["inter_type"] = f"gossip.{name}"
+        return evaluate(*args, **kwargs)
+
+    Container._evaluate_custom_resolver = evaluate_with_fallback
