@@ -1,11 +1,13 @@
 """Makes stored samples into what a model takes: on its device, in its dtype, under the names of its arguments."""
 
+import copy
 import inspect
 from collections.abc import Mapping
 from typing import Any
 
 import torch
 from torch import Tensor, nn
+from torch.nn.utils.rnn import PackedSequence
 
 from experiments.data.supervised import pixels
 from experiments.data.supervised.sources import TARGETS, Source, Tensors
@@ -55,9 +57,23 @@ class Feeder:
         if isinstance(inputs, Tensor):
             inputs = self._moved(inputs).to(self.input_dtype)
             return inputs if self.scale == 1 else inputs * self.scale, targets
-        if hasattr(inputs, "to"):  # such as a PackedSequence, or a batch of graphs
-            return inputs.to(self.device), targets
-        return mapped(self._moved, inputs), targets
+        return self._converted(inputs), targets
+
+    def _converted(self, value: Any) -> Any:
+        """Nested inputs on the device, with their floating-point tensors in the model's dtype."""
+        if isinstance(value, Tensor):
+            return self._moved(value)
+        if isinstance(value, PackedSequence):  # its batch sizes stay on the CPU
+            return value._replace(data=self._moved(value.data)).to(self.device)
+        if hasattr(value, "stores") and hasattr(value, "apply"):  # graphs of PyG, which `apply` changes in place
+            return copy.copy(value).apply(lambda item: mapped(self._moved, item)).to(self.device)
+        if isinstance(value, Mapping):
+            return {key: self._converted(item) for key, item in value.items()}
+        if hasattr(value, "to"):
+            return value.to(self.device)
+        if isinstance(value, tuple | list):
+            return getattr(value, "_make", type(value))([self._converted(item) for item in value])
+        return value
 
     def selected(self, samples: Tensors, index: Tensor) -> Batch:
         """The converted batch of these samples, valid until the next call: plain tensors use the same memory each time."""
