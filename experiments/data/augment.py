@@ -10,6 +10,7 @@ from torch import Tensor
 from torch.nn import functional
 
 import gossip
+from experiments.data.pixel_statistics import find_pixel_statistics
 from gossip.devices import upload
 
 SHIFT = 4  # pixels
@@ -69,6 +70,20 @@ class Standardise:
         return torch.stack(scaled, 1).view(images.shape)
 
 
+@dataclass(frozen=True)
+class StandardiseAsColour(Standardise):
+    """Repeats grey images in each channel of the statistics, and standardises these.
+
+    >>> StandardiseAsColour((0.0, 0.5, 1.0), (1.0, 1.0, 1.0))(torch.ones(1, 1, 1, 1)).flatten().tolist()
+    [1.0, 0.5, 0.0]
+    """
+
+    def __call__(self, images: Tensor) -> Tensor:
+        if images.ndim == 3:
+            images = images[:, None]
+        return super().__call__(torch.cat([images] * len(self.mean), 1))
+
+
 def _sum_values(images: Tensor) -> Tensor:
     """(2, c): the sums of each channel's values and of their squares."""
     sums = torch.zeros(2, images.shape[1], dtype=torch.float64)
@@ -108,9 +123,8 @@ class Resize:
         if self.standardise is not None:
             images = self.standardise(images)
         shrinks = self.size < max(self.shape[1:])  # otherwise antialiasing changes nothing, and is slower
-        resized = functional.interpolate(
-            images.reshape(len(images), *self.shape), (self.size, self.size), mode="bilinear", antialias=shrinks
-        )
+        planes = images.reshape(len(images), -1, *self.shape[1:])  # standardising may have added channels
+        resized = functional.interpolate(planes, (self.size, self.size), mode="bilinear", antialias=shrinks)
         return resized.flatten(1) if images.ndim == 2 else resized
 
 
@@ -131,19 +145,28 @@ def resized_shape(shape: tuple[int, ...], size: int | None, flat: bool = False) 
 
 def preprocessing(
     images: Tensor,
-    standardise: bool,
+    standardise: bool | str,
     augment: bool,
     scale: float = 1 / 255,
     mirror: bool = True,
     *,
     size: int | None = None,
+    model: Any = None,
 ) -> dict[str, Any]:
     """The arguments `scale`, `normalise` and `augment` of `Supervised` for (N, c, h, w) training images; batches may be flat.
 
     Images are shifted by up to an eighth of their side: 4 pixels for CIFAR and MNIST. With a `size`, each batch is resized
-    after that, so the data set takes no more memory.
+    after that, so the data set takes no more memory. `standardise="pretrained"` takes the statistics of `model`, the value of
+    `task.model`, in place of those of the images.
     """
-    normalise = Standardise.of(images, scale) if standardise else None
+    if standardise == "pretrained":
+        mean, deviation = find_pixel_statistics(model, images.shape[1])
+        kind = Standardise if len(mean) == images.shape[1] else StandardiseAsColour
+        normalise = kind(mean, deviation)
+    elif isinstance(standardise, str) and standardise.lower() not in ("true", "yes", "on"):
+        raise ValueError(f"task.standardise must be true, false or pretrained, got {standardise!r}.")
+    else:
+        normalise = Standardise.of(images, scale) if standardise else None
     return {
         "scale": scale,
         "normalise": normalise if size is None else Resize(tuple(images.shape[1:]), size, normalise),

@@ -172,4 +172,7 @@ def _for_images(model: nn.Module, shape: Sequence[int], channels: int) -> nn.Mod
 
 
 def _as_images(shape: Sequence[int], channels: int, model: nn.Module, inputs: tuple[Tensor, ...]) -> tuple[Tensor, ...]:
-    return inputs and (inputs[0].reshape(-1, *shape).expand(-1, channels, -1, -1), *inputs[1:])
+    if not inputs:
+        return inputs
+    images = inputs[0].reshape(len(inputs[0]), -1, *shape[1:])  # grey ones may be in three channels already
+    return (images.expand(-1, channels, -1, -1), *inputs[1:])

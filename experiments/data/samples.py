@@ -53,7 +53,7 @@ class Samples(NamedTuple):
         seed: int = 0,
         dtype: str = "float32",
         device: str = "cpu",
-        standardise: bool = False,
+        standardise: bool | str = False,
         augment: bool = False,
         lora: Lora = None,
     ) -> Supervised:
@@ -69,7 +69,7 @@ class Samples(NamedTuple):
                     f"task.standardise or task.augment with samples of the shape {tuple(images.shape[1:])}. Both are for "
                     "images, (channels, height, width) or (height, width). Leave them out."
                 )
-            more |= preprocessing(images, standardise, augment, self.scale)
+            more |= preprocessing(images, standardise, augment, self.scale, model=model)
         return Supervised(
             make, self.train, self.test, partition, n, batch, seed, metrics=metrics, dtype=dtype, device=device, **more
         )

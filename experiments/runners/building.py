@@ -14,6 +14,7 @@ from torch import Tensor
 import gossip
 import graphs
 from experiments.data.histograms import offer_histograms
+from experiments.data.pixel_statistics import advise_on_standardising
 from experiments.data.protocols import (
     ClipsExamples,
     FlipsLabels,
@@ -22,6 +23,7 @@ from experiments.data.protocols import (
     Task,
     WeighsWorkers,
     batch_and_size,
+    model_of,
     supports,
 )
 from experiments.data.supervised.held_out import hold_out
@@ -84,6 +86,7 @@ def build(config: RunConfig, objects: Mapping[str, Any] | None = None) -> Setup:
         setup = _build_with_task(config, objects)
     if (config["task"] or {}).get("path") and supports(setup.task, HasAbout):
         read += setup.task.about.splitlines()
+    read += advise_on_standardising(config["task"] or {}, model_of(setup.task))
     return setup._replace(read=tuple(dict.fromkeys(read)))
 
 

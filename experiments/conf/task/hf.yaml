@@ -15,7 +15,7 @@ kind: auto        # classification, regression
 tokenizer: null   # null: that of task.model=transformers, else bytes
 context: 128      # tokens of a sample, at most
 size: null        # pixels to which images are scaled; null: the shorter side of the first
-standardise: false
+standardise: false  # of images; true: by the data's statistics, pretrained: by the model's
 augment: false
 split_seed: 0
 model: null

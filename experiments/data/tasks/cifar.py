@@ -103,7 +103,7 @@ def cifar10(
     test_samples: int | None = None,
     *,
     augment: bool = True,
-    standardise: bool = False,
+    standardise: bool | str = False,
     size: int | None = None,
     lora: Lora = None,
     classes: int = 10,
@@ -115,7 +115,8 @@ def cifar10(
     make = maker(model, resized_shape((3, 32, 32), size), classes)
     train, test = load(path, classes)
     test = (test[0][:test_samples], test[1][:test_samples])
-    run = preprocessing(train[0], standardise, augment, size=size) | {"dtype": dtype, "device": device, "lora": lora}
+    run = preprocessing(train[0], standardise, augment, size=size, model=model)
+    run |= {"dtype": dtype, "device": device, "lora": lora}
     return Supervised(make, train, test, partition, n, batch, seed, **run)
 
 

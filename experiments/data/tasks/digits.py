@@ -47,7 +47,7 @@ def digits(
     dtype: str = "float32",
     device: str = "cpu",
     *,
-    standardise: bool = False,
+    standardise: bool | str = False,
     augment: bool = False,
     size: int | None = None,
     lora: Lora = None,
@@ -58,5 +58,6 @@ def digits(
     """
     train, test = load(split_seed)
     make = maker(model, resized_shape((1, 8, 8), size, flat=True), 10)
-    pixels = preprocessing(train[0].reshape(-1, 1, 8, 8), standardise, augment, scale=1.0, mirror=False, size=size)
+    images = train[0].reshape(-1, 1, 8, 8)
+    pixels = preprocessing(images, standardise, augment, scale=1.0, mirror=False, size=size, model=model)
     return Supervised(make, train, test, partition, n, batch, seed, **pixels, dtype=dtype, device=device, lora=lora)

@@ -142,7 +142,7 @@ def fashion(
     dtype: str = "float32",
     device: str = "cpu",
     *,
-    standardise: bool = False,
+    standardise: bool | str = False,
     augment: bool = False,
     flat: bool = True,
     size: int | None = None,
@@ -162,7 +162,8 @@ def fashion(
         train, test = ((x.view(-1, 1, 28, 28), y) for x, y in (train, test))
     test = (test[0][:test_samples], test[1][:test_samples])
     make = maker(model, resized_shape((1, 28, 28), size, flat), 10)
-    pixels = preprocessing(train[0].view(-1, 1, 28, 28), standardise, augment, mirror=source is not MNIST, size=size)
+    images = train[0].view(-1, 1, 28, 28)
+    pixels = preprocessing(images, standardise, augment, mirror=source is not MNIST, size=size, model=model)
     return Supervised(make, train, test, partition, n, batch, seed, **pixels, dtype=dtype, device=device, lora=lora)
 
 

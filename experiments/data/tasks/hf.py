@@ -42,7 +42,7 @@ def hf(
     tokenizer: str | None = None,
     context: int = 128,
     size: int | None = None,
-    standardise: bool = False,
+    standardise: bool | str = False,
     augment: bool = False,
     split_seed: int = 0,
     **run: Any,
@@ -219,7 +219,7 @@ def _images(
     outputs: int,
     model: Any,
     size: int | None,
-    standardise: bool,
+    standardise: bool | str,
     augment: bool,
     **run: Any,
 ) -> Supervised:
@@ -229,9 +229,13 @@ def _images(
     train, test = (_Images(part, column, y, side, grey) for part, y in zip(parts, ys))
     make = maker(model, train[0][0].shape, outputs)
     if (len(train) + len(test)) * train[0][0].numel() > HELD:
-        return Supervised(make, train, test, **preprocessing(train.stacked(step), standardise, augment), **run)
+        return Supervised(
+            make, train, test, **preprocessing(train.stacked(step), standardise, augment, model=model), **run
+        )
     x = train.stacked()
-    return Supervised(make, (x, ys[0]), (test.stacked(), ys[1]), **preprocessing(x, standardise, augment), **run)
+    return Supervised(
+        make, (x, ys[0]), (test.stacked(), ys[1]), **preprocessing(x, standardise, augment, model=model), **run
+    )
 
 
 def _tokenizer(name: str | None, model: Any) -> Any:
