@@ -31,7 +31,7 @@ from experiments.config.options import (
     split_options,
 )
 from experiments.config.swept_options import has_option
-from experiments.data.protocols import Task
+from experiments.data.protocols import CanHoldOut, Task, supports
 from experiments.record import metrics
 from experiments.record.files import say
 from experiments.record.keys import AVERAGED, OWN_TEST, OWN_VALIDATION, get_metric, personal_metric, tuning_metric
@@ -44,7 +44,7 @@ from experiments.train import CONF
 from experiments.tuning import ranges, sampling
 from experiments.tuning.halving import Trial, Tuner, run_trial, words
 from experiments.tuning.report import figure, table
-from experiments.tuning.search import BAD_OPTIONS, SAMPLERS, normalise_point, plan_trial, search
+from experiments.tuning.search import BAD_OPTIONS, SAMPLERS, has_former_points, normalise_point, plan_trial, search
 from experiments.tuning.stress import FACTOR, stress_rates
 
 USAGE = """gossip-sgd tune over='{key: values, …}' [option=value …] [any option of gossip-sgd train]
@@ -62,6 +62,7 @@ sampler=even   even spreads the trials evenly over the ranges. local starts from
 halving=true   Successive halving: all configurations train briefly, then the best third train three times as long, and so
                on. With halving=false or sampler=local, every trial has the full length.
 metric=…       The objective. The default is the accuracy of the averaged model, or its first metric if it has no accuracy.
+               On a convex task with a known optimum, it is the suboptimality f(x) − f*.
                If any method is personalized, the default is that metric of each worker's model on the worker's own samples.
 validation=0.1 Holds out this fraction of the training samples, and tunes on it instead of the test set.
 seeds=1        The number of runs that each trial averages. Their seeds start at 1000, so they differ from your final runs.
@@ -89,6 +90,7 @@ MOST = 10_000  # trials
 PROBES = 12  # points of a method of which one must be valid before anything runs
 MORE_WORK = ("local_steps", "local_epochs", "accumulate", "batch", "interval")  # in a round
 OF_TRAINING = ("suboptimality", "distance")  # metrics of convex tasks that no test set has a part in
+SUBOPTIMALITY = f"{AVERAGED}suboptimality"
 
 
 def main(arguments: Sequence[str], say: Callable[[str], None] = print) -> int:
@@ -109,11 +111,13 @@ def _tune(arguments: Sequence[str], say: Callable[[str], None]) -> None:
     personalized = any(
         _personalizes(options, spaces[name], first) for (name, options), (first, _) in zip(named.items(), firsts)
     )
-    measured = _list_metrics(firsts[0][1], personalized)
+    task = firsts[0][1]
+    measured = _list_metrics(task, personalized)
     metric = _metric(own["metric"], measured, personalized)
-    warnings = list(_find_unfairness(over, metric, [first for first, _ in firsts]))
+    warnings = list(_find_use_of_test_set(metric, measured, firsts[0][0], task))
+    warnings += _find_unequal_work(over, [first for first, _ in firsts])
     if personalized:
-        warnings += _find_unfairness_to_personalized(metric, measured)
+        warnings += _find_unfairness_to_personalized(metric, measured, task)
     for warning in warnings:
         say(f"warning: {warning}")
     folder = Path(own["out"] or time.strftime("runs/tuned/%Y-%m-%d_%H-%M-%S"))
@@ -129,6 +133,11 @@ def _tune(arguments: Sequence[str], say: Callable[[str], None]) -> None:
     found: dict[str, list[Trial]] = {}
     commands, notes = [], []
     for name, options in named.items():
+        if own["sampler"] != "local" and has_former_points(tuner, options, spaces[name], trials):
+            notes.append(
+                f"note: the search for {name} began before 0.7.0 and keeps its points, which cover the ranges unevenly. "
+                "For even points, pass a new folder as out="
+            )
         found[name] = search(tuner, options, spaces[name], trials, own["sampler"], own["halving"] == "true")
         if factor is not None:
             found[name], survived, told = stress_rates(tuner, found[name], spaces[name], factor)
@@ -200,17 +209,24 @@ def _start_first_trial(
     raise errors[0]
 
 
-def _find_unfairness(
-    over: Mapping[str, ranges.Values], metric: str, firsts: Sequence[Mapping[str, Any]]
-) -> Iterator[str]:
-    """What would make the result of the search look better than it is."""
+def _find_use_of_test_set(metric: str, measured: Collection[str], config: RunConfig, task: Task) -> Iterator[str]:
+    """A warning if the search selects on the test set, with a remedy that the task accepts."""
     name = metric.rpartition("/")[2]
-    if metric.startswith("eval/") and not name.startswith("val_") and name not in OF_TRAINING:
-        if firsts[0]["validation"]:
-            remedy = "Leave out metric=…, or take one whose name begins with val_"
-        else:
-            remedy = "validation=0.1 holds out training samples for tuning"
-        yield f"the options are chosen on the test set, which makes the result optimistic. {remedy}"
+    if not metric.startswith("eval/") or name.startswith("val_") or name in OF_TRAINING:
+        return
+    if SUBOPTIMALITY in measured:  # a convex task has no test set
+        return
+    if config["validation"] or any("/val_" in key for key in measured):
+        remedy = "Leave out metric=…, or take one whose name begins with val_"
+    elif supports(task, CanHoldOut):
+        remedy = "validation=0.1 holds out training samples for tuning"
+    else:
+        remedy = "This task cannot hold out samples, so tune on other data than you report"
+    yield f"the options are chosen on the test set, which makes the result optimistic. {remedy}"
+
+
+def _find_unequal_work(over: Mapping[str, ranges.Values], firsts: Sequence[Mapping[str, Any]]) -> Iterator[str]:
+    """A warning if some trials would get more computation than others."""
     in_rounds = any(all(first.get(key) is None for key in ("budget", "epochs", "tokens")) for first in firsts)
     more_work = [key for key in MORE_WORK if key in over]
     if in_rounds and more_work:
@@ -220,11 +236,11 @@ def _find_unfairness(
         )
 
 
-def _find_unfairness_to_personalized(metric: str, measured: Collection[str]) -> Iterator[str]:
+def _find_unfairness_to_personalized(metric: str, measured: Collection[str], task: Task) -> Iterator[str]:
     """What would misjudge a method whose workers keep their own models."""
     if metric.startswith(AVERAGED):
         yield "a method personalizes, and none of its workers uses the averaged model. Leave out metric=…"
-    if not personal_metric(measured, (OWN_TEST,)):
+    if supports(task, CanHoldOut) and not personal_metric(measured, (OWN_TEST,)):
         yield "a method personalizes, and the workers have no test sets of their own. worker_tests=0.2 holds them out"
 
 
@@ -288,6 +304,8 @@ def _list_metrics(task: Task, of_workers: bool) -> dict[str, float]:
 
 def _metric(asked: str, measured: Mapping[str, float], personalized: bool) -> str:
     """The metric that is asked for, or the default; ValueError if the task does not measure it."""
+    if not asked and SUBOPTIMALITY in measured and not personalized:
+        return SUBOPTIMALITY
     if not asked:
         return tuning_metric(measured, personalized=personalized)
     if asked.startswith(AVERAGED):

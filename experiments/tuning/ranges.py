@@ -68,10 +68,11 @@ def _number(key: Any, text: str) -> float:
         raise ValueError(f"{key}: {text} is no number. {REMEDY}") from None
 
 
-def points(ranges: Mapping[str, Any], trials: int) -> list[dict[str, Any]]:
+def points(ranges: Mapping[str, Any], trials: int, *, former: bool = False) -> list[dict[str, Any]]:
     """The values that are tried: all combinations of lists, and as many places of the ranges as the trials allow.
 
-    One range is cut evenly. Several are covered by an additive recurrence (Roberts 2018): even, without a grid's waste.
+    One range is cut into equal steps. Several ranges are covered by `sobol_places`, or with `former` by the sequence that
+    releases before 0.7.0 used.
 
     >>> [round(point["lr"], 3) for point in points({"lr": (0.001, 1.0, True)}, 4)]
     [0.001, 0.01, 0.1, 1.0]
@@ -83,21 +84,41 @@ def points(ranges: Mapping[str, Any], trials: int) -> list[dict[str, Any]]:
     combined = [dict(zip(lists, values)) for values in itertools.product(*lists.values())]
     if not spans:
         return combined
-    count, found = max(2, trials // len(combined)), []
-    for k in range(count):
-        places = _places(k, count, len(spans))
-        found.append({key: value_at(span, u) for (key, span), u in zip(spans.items(), places)})
+    count = max(2, trials // len(combined))
+    if len(spans) == 1:
+        places = [[k / (count - 1)] for k in range(count)]
+    elif former:
+        places = _former_places(count, len(spans))
+    else:
+        places = sobol_places(count, len(spans))
+    found = [{key: value_at(span, u) for (key, span), u in zip(spans.items(), place)} for place in places]
     return [one | other for one in combined for other in found]
 
 
-def _places(k: int, count: int, dimensions: int) -> list[float]:
-    """The k-th of `count` places in the unit cube."""
-    if dimensions == 1:
-        return [k / (count - 1)]
+def sobol_places(count: int, dimensions: int) -> list[list[float]]:
+    """The first `count` points of a shifted Sobol sequence in the unit cube, as a list of shape (count, dimensions).
+
+    Along every axis, the first 2^m points are equally spaced, and the following points halve the gaps. So no gap is as wide as
+    2 / count, and a larger count keeps the points of a smaller one. The sequence is not scrambled, because the result of
+    scrambling may depend on the version of SciPy.
+
+    >>> sorted(round(24 * x) for x, _ in sobol_places(8, 2))
+    [2, 5, 8, 11, 14, 17, 20, 23]
+    """
+    from scipy.stats import qmc  # slow to import
+
+    sequence = qmc.Sobol(dimensions, scramble=False).random_base2(math.ceil(math.log2(count)))
+    # A shift by thirds keeps the outermost points about equally far from both ends, for every m.
+    shifts = [(1 + axis % 2) / 3 for axis in range(dimensions)]
+    return ((sequence[:count] + shifts) % 1).tolist()
+
+
+def _former_places(count: int, dimensions: int) -> list[list[float]]:
+    """An additive recurrence (Roberts 2018). Its first few dozen points form clusters along single axes."""
     root = 2.0
     for _ in range(60):  # the root of x^(d + 1) = x + 1
         root = (1 + root) ** (1 / (dimensions + 1))
-    return [(0.5 + (k + 1) * root ** -(i + 1)) % 1 for i in range(dimensions)]
+    return [[(0.5 + (k + 1) * root ** -(i + 1)) % 1 for i in range(dimensions)] for k in range(count)]
 
 
 def value_at(span: tuple[float, float, bool], u: float) -> float:

@@ -25,16 +25,23 @@ def check() -> None:
 
 
 def points(
-    given: Mapping[str, Any], trials: int, cost: Callable[[Sequence[Mapping[str, Any]]], Sequence[float]]
+    given: Mapping[str, Any],
+    trials: int,
+    cost: Callable[[Sequence[Mapping[str, Any]]], Sequence[float]],
+    *,
+    former: bool = False,
 ) -> list[dict[str, Any]]:
-    """So many points, a third of them spread evenly; `cost` measures a few at once, lower is better, infinity for a failure."""
+    """So many points, a third of them spread evenly; `cost` measures a few at once, lower is better, infinity for a failure.
+
+    `former` is passed to `ranges.points`.
+    """
     import optuna  # pyrefly: ignore
 
     kinds = {key: _distribution(values) for key, values in given.items()}
     with warnings.catch_warnings(action="ignore", category=optuna.exceptions.ExperimentalWarning):  # in Optuna 4
         sampler = optuna.samplers.TPESampler(seed=0, multivariate=True, constant_liar=True, n_startup_trials=0)
     study, found = optuna.create_study(sampler=sampler), list[dict[str, Any]]()
-    spread = ranges.points(given, max(2, trials // 3))
+    spread = ranges.points(given, max(2, trials // 3), former=former)
     for point in spread[:: max(1, 3 * len(spread) // trials)]:  # of many combinations some
         study.enqueue_trial({key: _place(values, point[key]) for key, values in given.items()})
     while len(found) < trials:

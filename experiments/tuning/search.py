@@ -60,11 +60,14 @@ def search(
             chosen = choose_with_margin(found, space, higher_is_better(tuner.metric))
             found.sort(key=lambda trial: trial is not chosen)
     else:
+        former = has_former_points(tuner, method, space, trials)
         if sampler == "optuna" and space:
             shortest = lengths(trials, rounds)[0] if halving else rounds
-            points = sampling.points(space, trials, lambda new: tuner.costs(method, shortest, [*map(normalise, new)]))
+            points = sampling.points(
+                space, trials, lambda new: tuner.costs(method, shortest, [*map(normalise, new)]), former=former
+            )
         else:
-            points = ranges.points(space, trials)
+            points = ranges.points(space, trials, former=former)
         distinct = list({repr(point): point for point in map(normalise, points)}.values())
         if halving:
             found = tuner(method, distinct, rounds, trials if sampler == "optuna" else 0)
@@ -73,6 +76,28 @@ def search(
     if not found:
         raise ValueError(list(tuner.refusals.values())[-1])
     return found
+
+
+def has_former_points(tuner: Tuner, method: Sequence[str], space: Mapping[str, Values], trials: int) -> bool:
+    """Whether a release before 0.7.0 began this search, so that it continues with the points of that release.
+
+    The file of trials does not name its sampler, and the two samplers can share points after rounding to integers. So the
+    sampler with more stored points is taken.
+    """
+    stored = {_drop_budget(options) for options in tuner.trials.list_options()}
+    if not stored:
+        return False
+
+    def count_stored(former: bool) -> int:
+        points = [normalise_point(method, space, point) for point in ranges.points(space, trials, former=former)]
+        return len(stored & {_drop_budget([*method, *words(point)]) for point in points})
+
+    return count_stored(former=True) > count_stored(former=False)
+
+
+def _drop_budget(options: Sequence[str]) -> tuple[str, ...]:
+    """The options without the budget, which differs between the trials of one point."""
+    return tuple(option for option in options if not option.startswith("budget="))
 
 
 def plan_trial(method: Sequence[str], point: Point, rounds: int) -> tuple[tuple[str, ...], int | None]:

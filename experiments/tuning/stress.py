@@ -18,6 +18,7 @@ FACTOR = 1.3  # by which a rate is raised, and lowered in a step back
 SHARE = 0.25  # of the rounds after the warm-up, at which a short run stops
 SEEDS = 3  # for one rate; one fewer for each of several
 STEPS_BACK = 4  # at most
+NOISE = 0.05  # a smaller fall of the accuracy is no breakdown, even if the run has learned so little that it is a tenth
 RATE = re.compile(r"(^|[._])(lr|learning_rate)$")  # the key of one
 
 
@@ -99,7 +100,8 @@ def _find_failing_rate(
             notes.append(f"{_name(trial.point, key)} is not tested, as {_name(raised, key)} is refused")
             continue
         runs = f"short runs at {factor:g} times its value"
-        failures = sum(_has_broken_down(tuner, trial, seed, value) for seed, value in ran.items())
+        lowered = {**trial.point, key: float(f"{trial.point[key] / factor:.4g}")}
+        failures = sum(_has_broken_down(tuner, trial, lowered, seed, value) for seed, value in ran.items())
         if failures:
             notes.append(f"{_name(trial.point, key)} broke down in {failures} of {len(ran)} {runs}")
             return key
@@ -107,26 +109,34 @@ def _find_failing_rate(
     return None
 
 
-def _has_broken_down(tuner: Tuner, trial: Trial, seed: int, value: float) -> bool:
-    """Whether a short run at a raised rate has diverged, or has collapsed beside short runs of the trial's own rate.
+def _has_broken_down(tuner: Tuner, trial: Trial, lowered: Point, seed: int, value: float) -> bool:
+    """Whether a short run at a raised rate has diverged, or is much worse than a short run of the same seed at a lower rate.
 
-    These run only if they are needed to tell a collapse from a run that is unfinished, or from a seed that is harder.
+    Early in training, seeds differ more than rates do. So results of other seeds only decide which further runs are needed.
     """
     if not math.isfinite(value):
         return True
     grows = higher_is_better(tuner.metric)
 
-    def run_unraised(seed: int) -> float:
-        (found,) = tuner.run_beginnings(trial.method, trial.point, trial.rounds, [seed], SHARE)
+    def run_short(point: Point, seed: int) -> float:
+        (found,) = tuner.run_beginnings(trial.method, point, trial.rounds, [seed], SHARE)
         return math.nan if found is None else found
 
-    if not broke_down(value, trial.value, grows):
+    def is_much_worse_than(reference: float) -> bool:
+        if grows and reference - value < NOISE:
+            return False
+        return broke_down(value, reference, grows)
+
+    if not is_much_worse_than(trial.value):
         return False
-    usual = run_unraised(tuner.seeds[0])
-    if not broke_down(value, usual, grows):
+    if is_much_worse_than(run_short(trial.point, seed)):
+        return True
+    # Far below the tuner's seed, this seed is either harder, or it collapses at the trial's own rate too.
+    usual = run_short(trial.point, tuner.seeds[0])
+    if not is_much_worse_than(find_breakdown_limit(usual, grows)):
         return False
-    # Twice over is more than a harder seed explains, and on such a seed the trial's own rate may collapse too.
-    return broke_down(value, find_breakdown_limit(usual, grows), grows) or broke_down(value, run_unraised(seed), grows)
+    safe = run_short(lowered, seed)
+    return math.isfinite(safe) and is_much_worse_than(safe)
 
 
 def _lower_rate(rate: float, values: Values, factor: float) -> float | None:

@@ -100,6 +100,11 @@ class Trials:
         """The result of a trial that was added or found; None for another."""
         return self._results.get(key.identity)
 
+    def list_options(self) -> list[list[str]]:
+        """The command-line options of each stored trial of the tuner."""
+        firsts = [_parse_name(name)[0] for name in self.known]
+        return [list(map(str, options)) for options in firsts if isinstance(options, list)]
+
     def add(self, key: TrialKey, result: Any) -> None:
         """Keep a result, also in the file."""
         name = json.dumps([*key.arguments, {"identity": key.identity}])

@@ -15,6 +15,7 @@ from experiments.jobs import job
 from experiments.runners.building import build
 from experiments.tuning import ranges, report, sampling
 from experiments.tuning.halving import Trial, Tuner, measured
+from experiments.tuning.search import plan_trial, search
 
 QUADRATIC = ["task=quadratic", "n=4", "track=off", "progress=false"]
 DISTANCE = "eval/average/distance"
@@ -71,9 +72,26 @@ def test_the_processes_are_as_many_as_asked_for_and_values_need_not_be_numbers(t
 
 
 def test_without_a_metric_it_is_one_that_the_task_measures():
-    for options, name in ((QUADRATIC, "suboptimality"), (["task=digits", "n=4"], "accuracy")):
+    for task, name in (("quadratic", "suboptimality"), ("logistic", "suboptimality"), ("digits", "accuracy")):
+        options = [f"task={task}", "n=4"]
         measured = tune._list_metrics(build(make_config(options)).task, of_workers=False)
         assert tune._metric("", measured, personalized=False) == f"eval/average/{name}"
+
+
+@pytest.mark.parametrize(
+    ("task", "metric", "advice"),
+    [
+        ("digits", "accuracy", "validation=0.1"),
+        ("karate", "accuracy", "cannot hold out"),
+        ("logistic", "accuracy", None),
+    ],
+)
+def test_validation_is_advised_only_if_the_task_accepts_it(task, metric, advice):
+    config = make_config([f"task={task}", "n=2", "batch=null"])
+    built = build(config).task
+    measured = tune._list_metrics(built, of_workers=False)
+    warnings = list(tune._find_use_of_test_set(f"eval/average/{metric}", measured, config, built))
+    assert [advice in warning for warning in warnings] == ([True] if advice else [])
 
 
 def test_a_method_whose_trials_all_diverge_is_said_to():
@@ -146,6 +164,34 @@ def test_several_ranges_are_covered_evenly():
     found = ranges.points({"a": (0.0, 1.0, False), "b": (0.0, 1.0, False)}, 64)
     boxes = {(int(4 * p["a"]), int(4 * p["b"])) for p in found}
     assert len(boxes) == 16  # none of 16 boxes is empty
+
+
+@pytest.mark.parametrize("dimensions", [2, 3, 8])
+def test_no_range_has_a_wide_gap_for_any_number_of_trials_and_more_trials_keep_the_points(dimensions):
+    longest = ranges.sobol_places(70, dimensions)
+    for count in range(2, 71):
+        places = ranges.sobol_places(count, dimensions)
+        assert places == longest[:count]
+        for axis in zip(*places):
+            edges = [0, *sorted(axis), 1]
+            assert max(high - low for low, high in itertools.pairwise(edges)) < 2 / count
+
+
+@pytest.mark.parametrize("length", ["rounds=45", "budget=megabytes:0.01"])
+@pytest.mark.parametrize("former", [False, True])
+def test_a_continued_search_keeps_the_points_of_its_release(former, length, tmp_path):
+    space = ranges.read("{optimizer.lr: loguniform(0.05, 3), task.spread: loguniform(0.05, 1)}")
+    method = [*QUADRATIC, length]
+    begun = ranges.points(space, 6, former=former)
+    if former:
+        assert begun[0] == {"optimizer.lr": 0.142, "task.spread": 0.0616}  # as 0.6.0 has run it
+
+    def make_tuner():
+        return Tuner(tmp_path / "trials.jsonl", DISTANCE, run=lambda jobs: [1.0] * len(jobs), plan_trial=plan_trial)
+
+    make_tuner().run_trials(method, begun[:2], 5)
+    tried = [trial.point for trial in search(make_tuner(), method, space, 6, halving=False)]
+    assert tried == begun
 
 
 def test_optuna_finds_a_narrow_optimum_that_even_points_miss_and_goes_on_from_the_file(tmp_path):

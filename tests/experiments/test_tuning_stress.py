@@ -61,6 +61,26 @@ def test_an_unfinished_run_or_a_harder_seed_is_no_collapse(raised, unraised, cho
     assert stress(tmp_path, accuracy, {"lr": 0.1}, {"lr": RANGE})[0].trials[0].point == {"lr": chosen}
 
 
+@pytest.mark.parametrize("slope", [0.1, -0.5])
+def test_seeds_that_start_slowly_at_every_rate_are_no_collapse(slope, tmp_path):
+    def accuracy(point, seed, share):
+        if share == 1:
+            return 0.23
+        return (0.25 if seed == 1000 else 0.15) + slope * point["lr"]
+
+    found, _ = stress(tmp_path, accuracy, {"lr": 0.1}, {"lr": [0.001, 0.01, 0.1]})
+    assert (found.trials[0].point, found.survived) == ({"lr": 0.1}, True)
+
+
+def test_a_collapse_on_an_easy_seed_is_not_hidden_by_the_seed_of_the_tuner(tmp_path):
+    def accuracy(point, seed, share):
+        if share == 1:
+            return 0.9
+        return 0.8 if seed == 1002 and point["lr"] < 0.12 else 0.5
+
+    assert stress(tmp_path, accuracy, {"lr": 0.1}, {"lr": RANGE})[0].trials[0].point == {"lr": 0.0769}
+
+
 def test_only_the_rate_that_fails_steps_back_and_a_list_has_its_own_steps(tmp_path):
     point = {"optimizer.lr": 0.1, "algorithm.outer.lr": 1.0, "algorithm.gamma": 0.5}
     space = dict.fromkeys(point, RANGE) | {"algorithm.outer.lr": [0.2, 0.7, 1.0]}
