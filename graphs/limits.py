@@ -1,10 +1,10 @@
 """Limits on sizes, checked before memory is taken."""
 
-import contextlib
 import math
 import sys
 from functools import cache
-from pathlib import Path
+
+from graphs.resources import find_memory_limit
 
 MAX_MESSAGES = 2**28  # directed edges of a graph: a complete graph of 16,384 workers
 _BYTES_PER_MESSAGE = 80  # while a graph is built: ends, keys, their order and copies
@@ -12,14 +12,10 @@ _BYTES_PER_MESSAGE = 80  # while a graph is built: ends, keys, their order and c
 
 @cache
 def memory() -> int:
-    """Bytes of this machine's main memory, or the limit of its container if that is lower."""
+    """Bytes of this machine's main memory, or the limit of its container or Slurm job if that is lower."""
     import psutil
 
-    total = psutil.virtual_memory().total
-    for name in ("memory.max", "memory/memory.limit_in_bytes"):
-        with contextlib.suppress(OSError, ValueError):  # no control group, or "max"
-            total = min(total, int(Path("/sys/fs/cgroup", name).read_text()))
-    return total
+    return int(min(psutil.virtual_memory().total, find_memory_limit()))
 
 
 def address_space() -> float:
@@ -38,12 +34,19 @@ def address_space() -> float:
 
 
 def check_memory(what: str, size: float, remedy: str) -> None:
-    """Raise `ValueError` if `size` bytes exceed the machine's memory, or what this process may still allocate."""
-    limit, name = min((memory(), "this machine's memory"), (address_space(), "what ulimit leaves this process"))
-    if size > limit:
-        raise ValueError(
-            f"{what} would need at least {size / 1e9:,.1f} GB. The limit is {name}, {limit / 1e9:,.1f} GB. {remedy}."
-        )
+    """Raise `ValueError` if `size` bytes exceed `memory()`, or what this process may still allocate."""
+    limit = min(memory(), address_space())
+    if size <= limit:
+        return
+    if limit < memory():
+        name = "what ulimit leaves this process"
+    elif limit == find_memory_limit():
+        name = "the memory of this job or container"
+    else:
+        name = "this machine's memory"
+    raise ValueError(
+        f"{what} would need at least {size / 1e9:,.1f} GB. The limit is {name}, {limit / 1e9:,.1f} GB. {remedy}."
+    )
 
 
 def check_messages(n: int, messages: float) -> None:
