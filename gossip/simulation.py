@@ -33,7 +33,7 @@ from gossip.run.options import RunOptions
 from gossip.run.preparation import check_run, prepare_run, weigh_samples_once
 from gossip.run.rehearsal import ModelWithoutData
 from gossip.state.buffers import should_mix
-from gossip.state.heap import keep_freed_memory, reuse_large_blocks
+from gossip.state.heap import keep_freed_memory
 from gossip.state.metrics import gather_metrics
 from gossip.step_size.search import prepare
 from graphs import Incompatible, Schedule, Topology, as_schedule
@@ -347,7 +347,6 @@ class _Simulation:
             )
         if self.clock is None:
             lockstep = LockstepRun(task, algorithm, self.schedule, x, dataclasses.replace(options, cost=cost))
-            reuse_large_blocks(lockstep, x)
             return lockstep, buffers
         buffers.reset()
         gradient: Any = getattr(task, "gradient", task)

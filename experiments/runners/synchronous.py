@@ -20,7 +20,6 @@ from gossip.checkpoint.rows import find_models_leaf
 from gossip.clocks.idle import find_model_rows, refuse_empty_model
 from gossip.membership.sigterm import SignalPoll
 from gossip.run.lockstep import LEFT_OUT, LockstepRun
-from gossip.state.heap import reuse_large_blocks
 from gossip.state.metrics import gather_metrics
 
 
@@ -48,7 +47,6 @@ class SynchronousRun(LockstepRun):
         x = make_initial_rows(setup.task, config, self.list_local_workers(placement))
         algorithm = with_all_workers_counted(setup.algorithm) if config.get("count_idle") else setup.algorithm
         super().__init__(setup.task, algorithm, setup.lossless or setup.schedule, x, options, placement, transport)
-        reuse_large_blocks(self, x)
 
     def list_local_workers(self, placement: gossip.Placement | None) -> Sequence[int]:
         """The workers that begin in this process."""
