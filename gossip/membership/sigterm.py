@@ -1,8 +1,6 @@
 """Defers SIGTERM until a worker has saved or left, and lets the ranks agree on the step at which they save."""
 
-import functools
 import logging
-import mmap
 import os
 import signal
 import threading
@@ -11,12 +9,12 @@ from types import FrameType
 from typing import Any
 
 import torch
-from torch.utils.data._utils import signal_handling
+
+from gossip.membership.loaders import ParentState, tell_loaders
 
 log = logging.getLogger("gossip")
 GRACE = 20.0  # seconds from SIGTERM to the end of a process that reaches no step; launchers kill after 30
 CHECK_EVERY = 1.0  # seconds from one agreement to the next, roughly
-_set_loader_signals = getattr(signal_handling, "_set_worker_signal_handlers", None)
 
 
 class Sigterm:
@@ -49,7 +47,7 @@ class Sigterm:
         """Handle the signal, also if the user has set a handler since."""
         if _in_main_thread() and signal.getsignal(signal.SIGTERM) != self._handle_signal:
             self._former_handler = signal.signal(signal.SIGTERM, self._handle_signal)
-            _deferral_flag(self._pid)[0] = 1
+            tell_loaders(ParentState.DEFERRING if self.received is None else ParentState.SIGNALLED)
 
     def postpone(self, seconds: float | None = None) -> None:
         """After a signal, count the grace from now, or so many seconds."""
@@ -64,7 +62,8 @@ class Sigterm:
         """Give SIGTERM back to its former handler."""
         if self._deadline is not None:
             self._deadline.cancel()
-        _deferral_flag(os.getpid())[0] = 0
+        if self.received is None:  # otherwise the loaders have the signal too, and the program may still need them
+            tell_loaders(ParentState.NOT_DEFERRING)
         is_installed = _in_main_thread() and signal.getsignal(signal.SIGTERM) == self._handle_signal
         if is_installed and self._former_handler is not None:
             signal.signal(signal.SIGTERM, self._former_handler)
@@ -78,6 +77,7 @@ class Sigterm:
             return
         if self.received is None:
             self.received = time.monotonic()
+            tell_loaders(ParentState.SIGNALLED)
             self.postpone()
         if self._chain and self.has_user_handler:
             self._in_user_handler = True
@@ -90,12 +90,6 @@ class Sigterm:
 def _in_main_thread() -> bool:
     """Python lets no other thread set a signal handler."""
     return threading.current_thread() is threading.main_thread()
-
-
-@functools.cache
-def _deferral_flag(process: int) -> mmap.mmap:
-    """Whether a process defers SIGTERM, in a byte that it shares with the children that it forks later."""
-    return mmap.mmap(-1, 1)
 
 
 def _exit_after_grace() -> None:
@@ -129,29 +123,3 @@ class SignalPoll:
         self.next = step + self._stride
         self._last = time.monotonic()
         return counts
-
-
-def shield_loaders() -> None:
-    """Let DataLoader processes that are forked from now on outlive a SIGTERM to the whole job, while their parent defers it.
-
-    Otherwise torch raises an error in the parent, before that can save. Torch has no public hook for all loaders.
-    """
-    if _set_loader_signals is not None and hasattr(signal, "sigwaitinfo"):
-        _deferral_flag(os.getpid())  # created now, so that the children inherit it
-        signal_handling._set_worker_signal_handlers = _set_shielded_signals
-
-
-def _set_shielded_signals(*arg: Any) -> None:
-    def await_sigterm() -> None:
-        while signal.sigwaitinfo({signal.SIGTERM}).si_pid != parent:
-            if not _deferral_flag(parent)[0]:
-                signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGTERM})
-                signal.raise_signal(signal.SIGTERM)
-        os._exit(0)  # as under torch's handler, when the parent ends its loader
-
-    parent = os.getppid()
-    assert _set_loader_signals is not None
-    _set_loader_signals()
-    # Blocked before the thread starts, which inherits the mask. Only `sigwaitinfo` tells who has sent a signal.
-    signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
-    threading.Thread(target=await_sigterm, name="gossip sigterm", daemon=True).start()

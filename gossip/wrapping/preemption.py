@@ -9,9 +9,10 @@ import time
 from typing import ClassVar, Protocol
 
 from gossip.membership.changes import PlannedChanges
+from gossip.membership.loaders import shield_loaders
 from gossip.membership.member import Member
-from gossip.membership.sigterm import SignalPoll, Sigterm, shield_loaders
-from gossip.network.transports.connecting import BEFORE_DISCONNECT, connect, disconnect
+from gossip.membership.sigterm import SignalPoll, Sigterm
+from gossip.network.transports.connecting import AFTER_DISCONNECT, connect, disconnect
 from gossip.network.transports.transport import Transport
 
 log = logging.getLogger("gossip")
@@ -48,7 +49,7 @@ class Preemption:
         self._all_signalled = False
         self._requested_save = 0  # live: the number of the save that a worker has asked for
         self._polled_at = 0.0  # live: when that was read
-        shield_loaders()
+        AFTER_DISCONNECT.enter_context(shield_loaders())  # now, as the loop starts its loader before it first asks
 
     def should_save(self, manager: Preemptible) -> bool:
         """See `WrappedOptimizer.preempted`."""
@@ -109,7 +110,7 @@ class Preemption:
                 changes.waits_for_handler = False
             else:
                 self._sigterm = Sigterm()
-                BEFORE_DISCONNECT[id(self)] = self._sigterm.close
+                AFTER_DISCONNECT.callback(self._sigterm.close)
                 if manager.transport.group is not None:
                     self._world = connect()
         self._sigterm.install()

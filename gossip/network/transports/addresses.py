@@ -118,6 +118,14 @@ def _choose(name: str | None) -> None:
         os.environ[INTERFACE] = _chosen = name
 
 
+def forget_interface() -> None:
+    """Remove the variable with the interface, if this module has set it."""
+    global _chosen
+    if _chosen is not None and os.environ.get(INTERFACE) == _chosen:
+        del os.environ[INTERFACE]
+    _chosen = None
+
+
 def _outward_interface(peer: str) -> str | None:
     """The interface that leads to a peer. Without a route to it, the only one besides loopback, if there is just one."""
     source = _source_address(peer)

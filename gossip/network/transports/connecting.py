@@ -21,9 +21,15 @@ import torch.distributed as dist
 
 from gossip.devices import host_as_default, local_device, local_rank
 from gossip.network.transports.addresses import address as address  # its former place
-from gossip.network.transports.addresses import interface, listens_everywhere, open_to_other_hosts, use_interface_to
+from gossip.network.transports.addresses import (
+    forget_interface,
+    listens_everywhere,
+    open_to_other_hosts,
+    use_interface_to,
+)
+from gossip.network.transports.addresses import interface as interface  # its former place
 from gossip.network.transports.bounded_store import BoundedStore, call_store, open_file_store, with_deadlines
-from gossip.network.transports.deadlines import BackgroundCall
+from gossip.network.transports.deadlines import BackgroundCall, end_idle_threads
 from gossip.network.transports.default_group import (
     abort_default_group,
     connect_ring,
@@ -39,6 +45,9 @@ from gossip.network.transports.transport import OPEN_TRANSPORTS, TIMEOUT, PeerEr
 from gossip.network.waits import logger
 
 BEFORE_DISCONNECT: dict[int, Callable[[], Any]] = {}  # called by `disconnect` on every rank, oldest first
+AFTER_DISCONNECT = (
+    contextlib.ExitStack()
+)  # undoes changes to the process, also if `disconnect` fails or follows an error
 # Kept until `disconnect`: if only some ranks had garbage-collected a transport, they would end with different barriers.
 _connected: weakref.WeakKeyDictionary[Any, list[Transport]] = weakref.WeakKeyDictionary()  # by default group
 _STORES: dict[tuple, tuple[tuple[dist.Store, Any, Any], int]] = {}  # address → (store, rank, size), former uses
@@ -246,6 +255,7 @@ def _initialise_group(
     if backend == backend_of(device):
         limit *= 2  # NCCL's own timeout ends the process, so the transport's must come first
     few_files = backend == "gloo" and not has_files_for_all_pairs(shared, own, count)
+    excepthook = sys.excepthook
     with lazy_groups() if few_files else contextlib.nullcontext(False) as lazy:
         # The group gets torch's own store: the user's program and NCCL's threads use it, too.
         initialise = partial(dist.init_process_group, backend, store=names, rank=own, world_size=count, timeout=limit)
@@ -260,8 +270,15 @@ def _initialise_group(
         else:
             initialise()
     _STORES[place] = (base, own, count), uses
+    AFTER_DISCONNECT.callback(_restore_excepthook, excepthook, sys.excepthook)
     if lazy:
         connect_ring(own, count)
+
+
+def _restore_excepthook(former: Any, torch_hook: Any) -> None:
+    """Remove torch's hook, which prefixes tracebacks with the rank, unless it may still have an exception to print."""
+    if sys.excepthook is torch_hook and sys.exc_info()[0] is None:
+        sys.excepthook = former
 
 
 def _open_store(
@@ -358,8 +375,7 @@ def as_store(store: Any, timeout: float = TIMEOUT) -> Any:
     """A key-value store, which may be given by its path. Its requests fail once it has been silent for `timeout` seconds."""
     if not isinstance(store, str | os.PathLike):
         return with_deadlines(store, timeout)
-    if not os.environ.get("GLOO_SOCKET_IFNAME") and (name := interface("localhost")):
-        os.environ["GLOO_SOCKET_IFNAME"] = name
+    use_interface_to("localhost")
     return open_file_store(os.fspath(store), timeout)
 
 
@@ -371,6 +387,13 @@ def disconnect() -> None:
     barrier while an exception is being handled, so `finally: gossip.disconnect()` does not hide the exception. The same processes
     can `connect` again afterwards.
     """
+    with AFTER_DISCONNECT:
+        AFTER_DISCONNECT.callback(forget_interface)
+        AFTER_DISCONNECT.callback(end_idle_threads)
+        _leave_group()
+
+
+def _leave_group() -> None:
     global _elastic
     connection, _elastic = _elastic, None
     if sys.exc_info()[0] is not None:

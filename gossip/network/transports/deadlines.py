@@ -5,6 +5,7 @@ it. The same holds for a file store whose lock a stopped process has. Such a cal
 """
 
 import atexit
+import contextlib
 import os
 import queue
 import threading
@@ -86,14 +87,20 @@ class BackgroundCall(Generic[T]):
 
 
 def _serve_calls(inbox: queue.SimpleQueue) -> None:
-    while True:
-        call = inbox.get()
+    while (call := inbox.get()) is not None:
         call._run()
         ended = call._ended
         _running.discard(call)
         del call  # before the caller goes on: a thread that frees a store while the interpreter ends would crash it
         _idle.append(inbox)
         ended.set()
+
+
+def end_idle_threads() -> None:
+    """Let the threads that wait for a call end."""
+    with contextlib.suppress(IndexError):
+        while True:
+            _idle.pop().put(None)
 
 
 @atexit.register
