@@ -144,7 +144,7 @@ def test_results_of_the_benchmark(release, tmp_path):
     found = results.load_results("images_8", release / "benchmark")
     results.save_results(found, tmp_path / "images_8.jsonl")
     assert results.load_results("images_8", tmp_path) == found
-    version, accuracy = {"0.4.0": (1, "**84.96** ± 0.67"), "0.5.0": (2, "**87.23** ± 0.45")}[release.name]
+    version, accuracy = (1, "**84.96** ± 0.67") if release.name == "0.4.0" else (2, "**87.23** ± 0.45")
     for line, result in zip(stored, found, strict=True):
         assert line.pop("format") == version
         assert {key: result._asdict()[key] for key in line} == line

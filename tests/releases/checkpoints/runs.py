@@ -31,6 +31,7 @@ ARCHIVES = {
     4: "version-3-0.3.0.tar.xz",
     5: "version-3-0.4.0.tar.xz",
     6: "version-4-0.5.0.tar.xz",
+    7: "version-5-0.6.0.tar.xz",
 }
 N, MIDDLE, END = 3, 3, 6
 SIGN = ["compressor=sign", "algorithm.gamma=0.3"]
@@ -63,7 +64,13 @@ def commands(release):
     runs["dpsgd-timed"] = ["cost=wan", "optimizer=adam", "scheduler=step"]
     runs["dpsgd-hybrid"] = ["clock=hybrid", "cost=lan", "n=4", "clock.groups=2"]
     runs["dpsgd-bound"] = ["clock=swarm", "cost=stragglers", "clock.bound=1", "local_steps=2"]
-    if release > 5:  # the states that this release added, and one of each clock
+    if release > 6:  # the states that this release added, and one of each clock
+        runs = {name: runs[name] for name in ("choco", "sgp-asynchronous", "dpsgd-timed")}
+        runs["dpsgd-independent"] = ["init=independent", "optimizer=adam"]
+        fedavg = ["algorithm=fedavg", "algorithm.count=2", "n=5", "local_steps=2", "optimizer=adamw"]
+        runs["fedavg-adamw"] = [*fedavg, "scheduler=step", "checkpoint_sharded=true"]
+        runs["fedavg-adamax"] = [*fedavg, "optimizer._target_=torch.optim.Adamax"]
+    elif release > 5:
         runs = {name: runs[name] for name in ("choco", "sgp-asynchronous", "dpsgd-timed")}
         fedavg = ["algorithm=fedavg", "algorithm.count=2", "n=5", "local_steps=2"]
         runs["fedavg"] = [*fedavg, "checkpoint_sharded=true"]
