@@ -37,20 +37,35 @@ def read(address: str, api: Any = None) -> Iterator[Run | str]:
             import wandb
 
             api = wandb.Api(timeout=30)
-        runs = [api.run(path)] if path.count("/") == 2 else list(api.runs(path))
-        configs = Counter(dump(run.config) for run in runs if _is_partial(run.config))
+        runs = [api.run(path)] if path.count("/") == 2 else _list_runs(api, path)
     except Exception as error:  # W&B's own errors have no common type
         reason = (str(error).splitlines() or [type(error).__name__])[0]
         remedy = "Check the name of the project and the connection, and try again."
         if _needs_login(error):
             remedy = "It asks who reads them. Run `wandb login`."
         raise ValueError(f"W&B gives no runs of {path} ({reason}). {remedy}") from None
+    readable = {}
+    partial_configs: Counter[str] = Counter()
     for run in runs:
         name = f"{PREFIX}{path if path.count('/') == 2 else f'{path}/{run.id}'}"
-        try:
-            yield _run(Path(name), run, configs[dump(run.config)] > 1)
+        try:  # a run may have been deleted since it was listed
+            if _is_partial(run.config):
+                partial_configs[dump(run.config)] += 1
+            readable[name] = run
         except Exception as error:
             yield f"{name}: left out: {error}"
+    for name, run in readable.items():
+        try:
+            yield _run(Path(name), run, partial_configs[dump(run.config)] > 1)
+        except Exception as error:
+            yield f"{name}: left out: {error}"
+
+
+def _list_runs(api: Any, project: str) -> list[Any]:
+    """List the runs of a project with their configs. By default, newer clients would request each config separately."""
+    if "lazy" in inspect.signature(api.runs).parameters:
+        return list(api.runs(project, lazy=False))
+    return list(api.runs(project))
 
 
 def _needs_login(error: BaseException) -> bool:

@@ -52,6 +52,21 @@ def make_tags(config: Mapping[str, Any]) -> list[str]:
     return [tag[:64] for tag in dict.fromkeys(map(class_of, parts)) if tag]
 
 
+def name_used_parts(used: Mapping[str, Any]) -> dict[str, str | None]:
+    """Return the plain keys of W&B's config that name the method, the graph and the compressor of an effective config.
+
+    The last key is `compression`, because `compressor` holds the compressor's options, also in a run that does not use it.
+
+    >>> name_used_parts({"algorithm": {"_target_": "gossip.DPSGD"}, "topology": {"_target_": "graphs.ring"}})
+    {'method': 'DPSGD', 'graph': 'ring', 'compression': None}
+    """
+    return {
+        "method": class_of(used.get("algorithm")) or None,
+        "graph": graph_name(used) or None,
+        "compression": class_of(_get_compressor(used)) or None,
+    }
+
+
 def graph_name(used: Mapping[str, Any]) -> str:
     """The graph of an effective config, such as "ring", "matchings(ring)" or "one_peer_exponential"; empty without one."""
     graph = used.get("topology")

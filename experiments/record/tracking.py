@@ -277,9 +277,8 @@ def _describe_failed_start(mode: str, error: Exception) -> str:
 
 def _make_wandb_config(config: Mapping[str, Any], header: Mapping[str, Any]) -> dict[str, Any]:
     """W&B's config: ours, the fields that follow from it, and under `CONFIG_KEY` what `experiments.comparison.remote` reads."""
-    fields = records.fields_of({"config": config, **header}) | {
-        "graph": names.graph_name(drop_unused_parts(with_own_mixing(config, header))) or None
-    }
+    used = drop_unused_parts(with_own_mixing(config, header))
+    fields = records.fields_of({"config": config, **header}) | names.name_used_parts(used)
     read = (
         "format",
         "choices",

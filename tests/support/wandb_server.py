@@ -63,6 +63,7 @@ class Server(http.server.ThreadingHTTPServer):
         super().__init__(("127.0.0.1", 0), _Handler)
         self.url = f"http://127.0.0.1:{self.server_port}"
         self.runs: dict[str, StoredRun] = {}
+        self.deleted: set[str] = set()  # runs that are still listed, but gone when they are requested
         self.failing: str | None = None
         self.failure = 503
 
@@ -95,10 +96,13 @@ class Server(http.server.ThreadingHTTPServer):
             return {"createRunFiles": {"runID": variables["run"], "uploadHeaders": [], "files": files}}
         if "createArtifact(" in query:  # of a table; one that is committed already needs no upload
             return {"createArtifact": {"artifact": {"id": "1", "state": "COMMITTED", "artifactSequence": {}}}}
-        run = self.runs.get(
-            variables.get("name") or variables.get("run") or variables.get("runName") or variables.get("runId")
-        )
-        edges = [{"node": each.node(self.url), "cursor": name} for name, each in self.runs.items()]
+        name = variables.get("name") or variables.get("run") or variables.get("runName") or variables.get("runId")
+        run = None if name in self.deleted else self.runs.get(name)
+        requested = set(re.findall(r"\w+", query))
+        edges = [
+            {"node": {key: value for key, value in each.node(self.url).items() if key in requested}, "cursor": cursor}
+            for cursor, each in self.runs.items()
+        ]
         project = {"id": "1", "name": PROJECT, "internalId": "1", "readOnly": False, "runCount": len(edges)}
         project |= {"runs": {"edges": edges, "pageInfo": {"endCursor": None, "hasNextPage": False}}}
         project |= dict.fromkeys(("run", "bucket"), run and run.node(self.url)) | {"artifact": None}

@@ -59,6 +59,7 @@ def test_runs_of_an_agent_are_compared_from_the_server_as_from_their_folders(ser
     assert (first.state, first.values["displayName"]) == ("finished", "Choco Sign ring n4 optimizer.lr=0.05 seed0")
     shown = [first.config[key] for key in ("algorithm", "gamma", "spectral_gap", "graph")]
     assert shown == ["choco", 0.1, pytest.approx(2 / 3), "ring"]
+    assert (first.config["method"], first.config["compression"]) == ("Choco", "Sign")
     here, there = (compare(runs, figure=False) for runs in (tmp_path / "runs", f"wandb:{ENTITY}/{PROJECT}"))
     assert [row["label"] for row in there.rows] == ["choco gamma=0.1", "choco gamma=0.2"]
     assert (there.table("csv"), there.notes) == (here.table("csv"), here.notes)
@@ -68,6 +69,17 @@ def test_runs_of_an_agent_are_compared_from_the_server_as_from_their_folders(ser
     for run in server.runs.values():  # as an earlier release has left them
         run.values["config"] = '{"algorithm": {"value": "choco"}, "seed": {"value": 0}}'
     assert len(compare(f"wandb:{ENTITY}/{PROJECT}", figure=False).rows) == 2
+
+
+def test_a_run_that_is_deleted_after_the_listing_is_left_out(server, tmp_path):
+    for seed in (0, 1):
+        job.run(options.make_config([*SMALL, "compressor=topk", f"seed={seed}"]), tmp_path / str(seed))
+    gone, kept = server.runs
+    assert [server.runs[kept].config[key] for key in ("method", "graph", "compression")] == ["DPSGD", "ring", None]
+    server.deleted.add(gone)
+    result = compare(f"wandb:{ENTITY}/{PROJECT}", figure=False)
+    assert result.rows[0]["runs"] == 1
+    assert any(gone in note and "left out" in note for note in result.notes)
 
 
 def test_a_resumed_run_goes_on_under_its_id(server, tmp_path):
