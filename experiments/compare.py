@@ -42,9 +42,11 @@ RUNS are folders, which are searched at any depth, such as runs/latest. wandb:EN
 
 Choose what to compare
   x=megabytes,round        The axes of the figure: round (the default), epoch, samples, tokens, bits, megabytes, seconds,
-                           simulated, or any metric. With a config key, as in x=n, the figure shows the final metric against it.
+                           simulated, or any metric. With a config key, as in x=n, or with x=spectral_gap, the figure shows
+                           the final metric against it. With target=, it shows the rounds to the target, or with
+                           x=n,megabytes the megabytes.
   y=eval/mean/accuracy     The metrics. The default is the accuracy of the averaged model, or that of the workers' own models
-                           if a method is personalized.
+                           if a method is personalized. Config keys, as in y=optimizer.lr, give a table of their values.
   by=algorithm,topology    The config keys that tell the rows apart. The default is every key that differs, except the seed.
   columns=partition.alpha  Each value of these config keys gets a column in the table and a panel in the figure. Bold type,
                            the baseline and the notes then apply within each column.
@@ -56,8 +58,9 @@ Choose what to measure
   at=megabytes:10          Reads every run as if it had ended at this budget. Training with budget=… is fairer,
                            because it also fits the learning rate schedule to the budget.
   baseline=dpsgd           Adds the difference from this row, paired by seed. With a target, it also adds the speed-up.
-  interval=t               se is the standard error (the default), t and bootstrap are 95 % confidence intervals, and median
-                           is the median with its 95 % confidence interval.
+  interval=t               se is the standard error (the default), std the standard deviation, t and bootstrap are 95 %
+                           confidence intervals, and median is the median with its 95 % confidence interval.
+  last=5                   Takes the mean of each run's last 5 evaluations as its final value.
   best=true                Adds the best value of the first metric during each run. On test data, this value is optimistic.
 
 Choose the output
@@ -120,7 +123,7 @@ def _compared(arguments: Sequence[str], say: Callable[[str], None], cores: bool)
     if cores:
         cache.write_caches(folders)
     runs, unusable = find(folders)
-    for key in ("columns", "names", "percent"):  # the runs of a user's own loop may have these as config keys
+    for key in ("columns", "names", "percent", "last"):  # the runs of a user's own loop may have these as config keys
         if key in options and _is_selection(key, options[key], runs):
             where[key] = options.pop(key)
     result = compare_runs(runs, unusable, Options(**_typed(options), where=where, figure=drawn))
@@ -176,6 +179,8 @@ def _typed(options: dict[str, str]) -> dict[str, Any]:
             if options[key] not in ("true", "false"):
                 raise ValueError(f"{key}={options[key]} is neither true nor false. {meaning}. Give {key}=true.")
             found[key] = options[key] == "true"
+    if options.get("last", "").isdecimal():
+        found["last"] = int(options["last"])
     if "at" in options:
         axis, _, budget = options["at"].rpartition(":")
         found["at"] = None if options["at"] == "null" else (axis or "round", _number("at", budget))

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from experiments.comparison import against, labels, notes, percent, sheet, versions
+from experiments.comparison import against, gaps, labels, notes, percent, sheet, versions
 from experiments.comparison import runs as selection
 from experiments.comparison.curves import Curve
 from experiments.comparison.figure import Look, draw
@@ -139,6 +139,7 @@ def compare(
     columns: str | Sequence[str] | None = None,
     names: Mapping[Any, str] | str | None = None,
     percent: bool = False,
+    last: int = 1,
 ) -> Comparison:
     """Compare all runs under some folders, and return a table and a figure.
 
@@ -147,15 +148,18 @@ def compare(
 
     Args:
         runs: folders, results of `experiments.run`, or "wandb:ENTITY/PROJECT".
-        x: the axes of the figure, such as "round" or "megabytes". With a config key such as "n", the figure shows the final
-            metric against that key, and the table has a column for each of its values.
+        x: the axes of the figure, such as "round" or "megabytes". With a config key such as "n", or with "spectral_gap", the
+            figure shows the final metric against that key, and the table has a column for each of its values.
         y: the metrics. The default is the accuracy of the averaged model. If the workers of any run keep their own models, it
-            is the mean accuracy of these, and the averaged model is not judged.
+            is the mean accuracy of these, and the averaged model is not judged. For a config key such as "optimizer.lr", the
+            table shows the value with which the runs ran.
         by: the config keys that tell the rows apart. The default is every key in which the runs differ, except the seed.
         target: a value of the first metric. The table then shows the cost to reach it, interpolated between evaluations.
+            With a config key in `x`, the figure shows this cost: in rounds, or in the other axes of `x`.
         at: a budget such as `("megabytes", 10)`. Each run is then read at its last evaluation within that budget.
         baseline: a word that identifies one row. The table then shows each row's difference from it, paired by seed.
-        interval: "se" for the standard error, "t" or "bootstrap" for a 95 % confidence interval, or "median".
+        interval: "se" for the standard error, "std" for the standard deviation, "t" or "bootstrap" for a 95 % confidence
+            interval, or "median".
         where: config key → value. Only the runs with these values are compared.
         plot: the metrics that the figure shows, if not all of `y`, or "pareto" for the Pareto front.
         figure: whether to draw the figure.
@@ -168,6 +172,7 @@ def compare(
             notes then apply within each column.
         names: old name → new name, for rows, columns, config keys and metrics. The table follows the order of this mapping.
         percent: whether the result has accuracies in percent. `target` remains a fraction.
+        last: the final value of a metric is its mean over this many evaluations at the end of each run.
 
     A row counts as better than another only if the 95 % confidence interval of their difference, paired by seed, excludes zero.
     A row in which a run diverged or failed is not judged.
@@ -176,7 +181,19 @@ def compare(
     """
     shown = {"plot": plot, "figure": figure, "width": width, "xscale": xscale, "yscale": yscale, "best": best}
     options = Options(
-        x, y, by, target, at, baseline, interval, where, columns=columns, names=names, percent=percent, **shown
+        x,
+        y,
+        by,
+        target,
+        at,
+        baseline,
+        interval,
+        where,
+        columns=columns,
+        names=names,
+        percent=percent,
+        last=last,
+        **shown,
     )
     return compare_runs(*find(runs), options)
 
@@ -193,6 +210,13 @@ def compare_runs(all_runs: list[Run], unusable: Sequence[str], options: Options)
     if shares:
         unique = [percent.convert(run, shares) for run in unique]
 
+    is_gap_named = any(gaps.KEY in keys_of(keys or []) for keys in (options.x, options.by, options.columns))
+    if is_gap_named and not gaps.is_taken(all_runs):
+        unique, more = gaps.add_to_configs(unique)
+        first_notes += more
+        of_interest = unique
+        all_runs = [*all_runs, *unique]
+
     xs, x_key = split_x(options, of_interest)
     by = None if options.by is None else keys_of(options.by)
     keys = [key for key in dict.fromkeys(keys_of(options.columns or [])) if key != x_key]
@@ -205,7 +229,7 @@ def compare_runs(all_runs: list[Run], unusable: Sequence[str], options: Options)
         layout = arrange(unique, [*layout.by, *mixed], keys, chosen, Names(given))
     finished = complete([run for members in layout.list_groups() for run in complete(members)])  # others lack axes
     measures = choose_measures(options, xs, finished, unique, shares)
-    names = Names(given, [*shares, "difference"] if measures.ys[0] in shares else shares)
+    names = Names(given, [*shares, "difference"] if measures.ys and measures.ys[0] in shares else shares)
     if options.percent and set(shares).isdisjoint([*measures.ys, *measures.plotted]):
         first_notes.append("percent=true changes nothing, as no metric of the table is an accuracy between 0 and 1")
 
@@ -237,7 +261,9 @@ def compare_runs(all_runs: list[Run], unusable: Sequence[str], options: Options)
     if given:
         result.table()  # it looks up the remaining names
         words = [word for row in [*layout.rows, *layout.cells] for word in row if word]
-        result.notes += names.describe_unused(list(dict.fromkeys([*layout.by, *keys, *measures.ys, *words])))
+        result.notes += names.describe_unused(
+            list(dict.fromkeys([*layout.by, *keys, *measures.ys, *measures.config_keys, *words]))
+        )
     return result
 
 
@@ -252,7 +278,7 @@ def _compare_groups(
     is_column: bool,
 ) -> Rows:
     """The rows of a plain table, or of one column. `keys` are the config keys in which the groups may differ."""
-    part = summarize(groups, measures, options, names)
+    part = summarize(groups, measures, options, names, chosen)
     counted = {label: complete(members) for label, members in groups.items()}
     part.notes[:0] = notes.describe_incomplete(groups) + notes.describe_mixed(counted, keys, chosen)
     if baseline is None:
@@ -275,7 +301,7 @@ def _finish_list(
     look = look._replace(style_keys=style_keys, scale=scale, fronts=part.fronts, failures=part.failures)
     by = ",".join(layout.by)
     result = Comparison(part.rows, part.curves, part.notes, None, by, part.members, look, options.interval, part.pareto)
-    if options.figure:
+    if options.figure and measures.plotted:
         result.figure, more = draw(part.curves, measures.xs, measures.plotted, title, look)
         result.notes += more
     return result
@@ -290,12 +316,29 @@ def _finish_grid(
     result = GridComparison(
         flat.rows, flat.curves, all_notes, None, by, flat.members, look, options.interval, flat.pareto, grid=grid
     )
-    if options.figure:
-        xs = measures.xs if grid.axis is None else [grid.axis.key]
-        panels = grid.make_panels(measures.plotted)
-        result.figure, more = draw_panels(panels, grid.methods, xs, measures.plotted, title, look, grid.axis)
+    xs = measures.xs
+    ys = measures.plotted
+    costs = {}
+    if grid.axis is not None:
+        xs = [grid.axis.key]
+        if options.plot is None and measures.target is not None:
+            costs = {column: _title_cost(axis, measures, look.names) for axis, column in measures.name_costs().items()}
+            ys = list(costs)
+            title = f"target: {look.names.title(measures.ys[0])} = {measures.target:g}; {title}"
+        elif options.plot is None:
+            ys = [*ys, *measures.config_keys]
+        if measures.last > 1 and not costs:
+            title += f"; mean of the last {measures.last} evaluations"
+    if options.figure and ys:
+        result.figure, more = draw_panels(grid.make_panels(ys), grid.methods, xs, ys, title, look, grid.axis, costs)
         result.notes += more
     return result
+
+
+def _title_cost(axis: str, measures: Measures, names: Names) -> str:
+    """Return the label of a y-axis that shows the cost to reach the target."""
+    title = names.heading(measures.name_costs()[axis])
+    return title or f"{'rounds' if axis == 'round' else names.title(axis)} to the target"
 
 
 def _title(parts: Mapping[Any, Rows], runs: Sequence[Run], interval: str) -> str:
@@ -304,6 +347,7 @@ def _title(parts: Mapping[Any, Rows], runs: Sequence[Run], interval: str) -> str
     count = "–".join(map(str, dict.fromkeys((counts[0], counts[-1]))))
     names = {
         "se": "mean ± standard error",
+        "std": "mean ± standard deviation",
         "t": "mean, 95 % interval (t)",
         "bootstrap": "mean, 95 % interval (bootstrap)",
     }

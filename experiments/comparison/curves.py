@@ -108,11 +108,41 @@ def value(run: Run, key: str, at: int | None) -> float | None:
     return run.columns[key][at].item() if at is not None and run.columns.present(key)[at] else None
 
 
+def final_value(run: Run, key: str, at: int | None, last: int = 1) -> float | None:
+    """Return the mean of a metric over its `last` evaluations up to the one with the index `at`, or None."""
+    newest = value(run, key, at)
+    if at is None or newest is None or last == 1:
+        return newest
+    with np.errstate(all="ignore"):  # a diverged run may have infinities of both signs
+        return float(_list_values(run, key, at)[-last:].mean())
+
+
+def describe_last(
+    members: Mapping[str, Sequence[Run]], key: str, budget: tuple[str, float] | None, last: int
+) -> list[str]:
+    """Return notes on what `last` means, and on the rows with fewer evaluations than that."""
+    if last == 1:
+        return []
+    short = []
+    for label, runs in members.items():
+        ends = [(run, end(run, budget)) for run in runs]
+        if any(at is not None and len(_list_values(run, key, at)) < last for run, at in ends):
+            short.append(label)
+    notes = [f"each run's metrics are the mean of its last {last} evaluations"]
+    if short:
+        notes.append(f"runs of {join_labels(short)} have fewer than {last} evaluations, so all of them are averaged")
+    return notes
+
+
+def _list_values(run: Run, key: str, until: int) -> NDArray[np.float64]:
+    return _filled(run, key)[: until + 1][run.columns.present(key)[: until + 1]]
+
+
 def best(run: Run, key: str, until: int | None) -> float | None:
     """The best value up to the evaluation with this index, or None."""
     if until is None:
         return None
-    values = _filled(run, key)[: until + 1][run.columns.present(key)[: until + 1]]
+    values = _list_values(run, key, until)
     values = values[~np.isnan(values)]
     return (values.max() if higher_is_better(key) else values.min()).item() if len(values) else None
 

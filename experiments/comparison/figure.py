@@ -12,7 +12,7 @@ import numpy as np
 from experiments.comparison import fitting, sensitivity
 from experiments.comparison.curves import Curve, FrontPoint
 from experiments.comparison.names import Names
-from experiments.comparison.styles import assign_styles
+from experiments.comparison.styles import MARKER_STYLE, assign_markers, assign_styles
 from experiments.record.files import printable
 from experiments.record.keys import higher_is_better
 
@@ -22,6 +22,7 @@ if TYPE_CHECKING:
 LARGEST = 1e100  # larger values have diverged, and are gaps in the curve
 GREY = ("0.8", "-")
 MANY = 12  # most curves with a style of their own
+_MARKS = 5  # markers on a curve
 _BEST, _WORST = 6, 3  # of more curves only these have one
 
 
@@ -214,6 +215,7 @@ def plot_curves(
     all_x, all_y = (_drawable(v for c in curves for v in getattr(c, axis)) for axis in "xy")
     left = find_floor(all_x, look.xscale, min(ends, default=0) > 0 and max(ends) > 8 * min(ends))
     low = find_y_floor(all_y, metric, look.yscale)
+    markers = assign_markers(styles) if len(styles) > 1 and not (look.scale or look.pareto) else {}
     for panel, own in panels.items():
         for label, curve in own.items():
             color, dash = styles.get(label, GREY)
@@ -221,7 +223,12 @@ def plot_curves(
             thin, alpha = label not in styles, 0.45 if look.pareto else 1.0
             width = 0.7 if thin else 1.2 if look.width or look.scale else 1.8
             y = lift(curve.y, low)
-            panel.plot(x, y, color=color, linestyle=dash, linewidth=width, alpha=alpha, zorder=1 if thin else 2)
+            style = {"color": color, "linestyle": dash, "linewidth": width, "alpha": alpha, "zorder": 1 if thin else 2}
+            if label in markers:
+                shift = list(markers).index(label) / len(markers)
+                style |= {"marker": markers[label], "markevery": _place_markers(x, shift, left is not None)}
+                style |= MARKER_STYLE
+            panel.plot(x, y, **style)
             if any(map(math.isfinite, curve.low)) and not (thin or look.scale or look.pareto):
                 band = lift(curve.low, low), lift(curve.high, low)
                 panel.fill_between(x, *band, color=color, alpha=0.18, linewidth=0)
@@ -239,6 +246,18 @@ def plot_curves(
                 panel.xaxis.set_major_formatter("{x:g}")
         remarks += ["without 0"] if min(all_x) < left else []
     return remarks + finish_y_axis(list(panels), all_y, low, target)
+
+
+def _place_markers(x: Sequence[float], shift: float, logarithmic: bool) -> list[int]:
+    """Return the indices of a few evenly spaced points. Each curve has its own `shift` in [0, 1), so that markers alternate."""
+    indices = np.flatnonzero(np.isfinite(x))
+    if not len(indices):
+        return []
+    positions = np.asarray(x)[indices]
+    if logarithmic:
+        positions = np.log(positions)
+    wanted = positions.min() + np.ptp(positions) * (np.arange(_MARKS) + 0.1 + 0.9 * shift) / _MARKS
+    return sorted({int(indices[np.abs(positions - position).argmin()]) for position in wanted})
 
 
 def finish_y_axis(

@@ -26,7 +26,7 @@ class Grid:
         columns: the headings of a column, one for each level of the header → its rows.
         axis: the config key on the x-axis, if there is one. It is the last level of the header.
         positions: the heading of each of its values → its position on the axis.
-        at: the budget at which runs are read.
+        measures: what the cells show.
         interval: the kind of uncertainty.
         baseline: the method that differences refer to.
     """
@@ -35,7 +35,7 @@ class Grid:
     columns: dict[Words, Rows]
     axis: KeyAxis | None
     positions: dict[str, float]
-    at: tuple[str, float] | None
+    measures: Measures
     interval: str
     baseline: str | None
 
@@ -80,32 +80,50 @@ class Grid:
         return {method: f" (runs diverged or failed at {'; '.join(where)})" for method, where in failed.items()}
 
     def make_panels(self, metrics: Sequence[str]) -> list[Panel]:
-        """A panel for each column. With a key on the x-axis, its columns become the points of one panel, for these metrics."""
+        """A panel for each column. With a key on the x-axis, its columns become the points of one panel.
+
+        There, `metrics` may also name columns of the table, such as the cost to reach a target.
+        """
         if self.axis is None:
             return [
                 Panel(headings, {name: rows.curves[row["label"]] for name, row in rows.by_group.items()}, rows.fronts)
                 for headings, rows in self.columns.items()
             ]
-        members, panels = self.list_members(), []
+        panels = []
         for outer in dict.fromkeys(headings[:-1] for headings in self.columns):
             points = sorted(
                 (self.positions[headings[-1]], headings) for headings in self.columns if headings[:-1] == outer
             )
             lines, failed = {}, {}
             for method in self.methods:
-                rows = {x: self.columns[headings].by_group.get(method) for x, headings in points}
-                runs = {x: members[headings][method] for x, headings in points if rows[x]}
-                if runs:
-                    lines[method] = {(self.axis.key, key): self._trace(runs, key) for key in metrics}
-                    failed[method] = [x for x, row in rows.items() if row and (row.failed or row.progress)]
+                columns = {x: self.columns[headings] for x, headings in points}
+                columns = {x: column for x, column in columns.items() if method in column.by_group}
+                if columns:
+                    lines[method] = {(self.axis.key, key): self._trace(columns, method, key) for key in metrics}
+                    failed[method] = [
+                        x for x, rows in columns.items() if self._lacks_runs(rows.by_group[method], metrics)
+                    ]
             panels.append(Panel(outer, lines, failed=failed))
         return panels
 
-    def _trace(self, runs: Mapping[float, Sequence[Run]], metric: str) -> Curve:
+    def _lacks_runs(self, row: Row, metrics: Sequence[str]) -> bool:
+        """Return whether some runs of a cell failed, did not finish, or missed the target whose cost is drawn."""
+        costs = [row[name] for name in self.measures.name_costs().values() if name in metrics]
+        return bool(row.failed or row.progress) or any(cost.n < cost.of for cost in costs)
+
+    def _trace(self, columns: Mapping[float, Rows], method: str, metric: str) -> Curve:
         """The final value of a metric at each position, with the ends of its interval."""
         line = Curve([], [], [], [])
-        for x, members in runs.items():
-            stat = Stat.over((curves.value(run, metric, curves.end(run, self.at)) for run in members), self.interval)
+        at, last = self.measures.at, self.measures.last
+        for x, column in columns.items():
+            row = column.by_group[method]
+            if metric in row:
+                stat = row[metric]
+            else:
+                runs = column.members[row["label"]]
+                stat = Stat.over(
+                    (curves.final_value(run, metric, curves.end(run, at), last) for run in runs), self.interval
+                )
             low, high = stat.interval or (stat.mean - stat.error, stat.mean + stat.error)
             for part, value in zip(line, (x, stat.mean, low, high)):
                 part.append(value if math.isfinite(value) else math.nan)
@@ -129,9 +147,9 @@ def make_grid(
     levels = [names.rename_all(values, short) for values in layout.values]
     columns = {tuple(level[word] for level, word in zip(levels, words)): part for words, part in parts.items()}
     if not on_axis:
-        return Grid(methods, columns, None, {}, measures.at, interval, baseline)
+        return Grid(methods, columns, None, {}, measures, interval, baseline)
     values = {levels[-1][word]: value for word, value in layout.values[-1].items()}
     numeric = all(map(is_number, values.values()))
     positions = {heading: float(value if numeric else k) for k, (heading, value) in enumerate(values.items())}
     ticks = {position: heading.rpartition(" = ")[2] for heading, position in positions.items()}
-    return Grid(methods, columns, KeyAxis(keys[-1], ticks, numeric), positions, measures.at, interval, baseline)
+    return Grid(methods, columns, KeyAxis(keys[-1], ticks, numeric), positions, measures, interval, baseline)

@@ -5,7 +5,7 @@ from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
-from experiments.comparison import labels
+from experiments.comparison import gaps, labels
 from experiments.comparison import runs as selection
 from experiments.comparison.marks import join_labels
 from experiments.comparison.names import Names
@@ -15,6 +15,7 @@ from experiments.record.settings import dump, extract_setting, flatten_config
 
 Words = tuple[str, ...]  # the name of a row or of a column, with a word for each of its config keys
 MOST_COLUMNS = 100
+_SETTING_KEYS = ("n", "topology", "partition", "task")
 
 
 class Layout(NamedTuple):
@@ -52,7 +53,7 @@ def arrange(
     """
     if not keys:
         by = selection.distinguishing(runs) if by is None else list(by)
-        groups = selection.groups(runs, by, chosen)
+        groups = _name_settings(selection.groups(runs, by, chosen), by, chosen)
         return Layout(by, list(groups), {(): groups}, [], [])
     shown = [*keys, *(by or selection.distinguishing(runs))]
     levels = [_name_values(runs, key, shown, by or ["algorithm"], chosen) for key in keys]
@@ -89,8 +90,46 @@ def arrange(
     return Layout(by, rows, cells, values, notes)
 
 
+def _name_settings(groups: dict[Words, list[Run]], by: Sequence[str], chosen: labels.Choices) -> dict[Words, list[Run]]:
+    """Add the setting to the names of rows that show one method in different settings, told apart only by its options.
+
+    A method that is tuned for each partition has a row for each learning rate. These rows must also name their partition.
+    """
+    families: dict[Words, list[Words]] = defaultdict(list)
+    for row, runs in groups.items():
+        family = tuple(labels.name_of(key, extract_setting(labels.get(runs[0].effective, key)), chosen) for key in by)
+        families[family].append(row)
+    candidates = [key for key in _SETTING_KEYS if not any(f"{shown}.".startswith(f"{key}.") for shown in by)]
+    names = {row: row for row in groups}
+    for rows in families.values():
+        keys = [key for key in candidates if _differs_only_between([groups[row] for row in rows], key)]
+        members = [run for row in rows for run in groups[row]]
+        # The task holds a copy of the partition, and the topology one of n, so a key counts only if it tells more runs apart.
+        needed: list[str] = []
+        for key in keys:
+            if _count_values(members, [*needed, key]) > _count_values(members, needed):
+                needed.append(key)
+        if needed:
+            settings = selection.groups(members, needed, chosen)
+            setting_of = {id(run): words for words, runs in settings.items() for run in runs}
+            names |= {row: (*row, *setting_of[id(groups[row][0])]) for row in rows}
+    return {names[row]: runs for row, runs in groups.items()}
+
+
+def _count_values(runs: Sequence[Run], keys: Sequence[str]) -> int:
+    settings = {run.setting: run for run in runs}.values()
+    return len({dump([extract_setting(labels.get(run.effective, key)) for key in keys]) for run in settings})
+
+
+def _differs_only_between(groups: Sequence[Sequence[Run]], key: str) -> bool:
+    all_runs = [run for runs in groups for run in runs]
+    return _count_values(all_runs, [key]) > 1 and all(_count_values(runs, [key]) == 1 for runs in groups)
+
+
 def _is_indifferent(run: Run, key: str, by: Sequence[str]) -> bool:
     """Whether a key says nothing about a run: the run uses no such part, or the key is an option of another row's method."""
+    if key == gaps.KEY:
+        return labels.has(run.config, key) and run.config[key] is None
     part = key.partition(".")[0]
     if part in GRAPH:
         return run.config.get(part) is not None and run.effective.get(part) is None

@@ -31,7 +31,7 @@ def least_gain(ours: Stat, theirs: Stat, grows: bool) -> float:
     """
     if not (is_testable(ours) and is_testable(theirs)):
         return math.nan
-    mean, half_width, _ = estimate_difference(ours.sample.by_seed, theirs.sample.by_seed)
+    mean, half_width, _ = estimate_difference(ours.sample.by_seed, theirs.sample.by_seed, is_cost=ours.sample.is_cost)
     gain = (mean if grows else -mean) - half_width
     if abs(gain) <= _ROUNDING * max(abs(ours.mean), abs(theirs.mean)):
         return 0.0

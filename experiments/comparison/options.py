@@ -3,9 +3,10 @@
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from numbers import Integral
 from typing import Any, NamedTuple
 
-from experiments.comparison import labels, percent, personal
+from experiments.comparison import hyperparameters, labels, percent, personal
 from experiments.comparison.runs import available, metric
 from experiments.record.keys import AXES, higher_is_better
 from experiments.record.records import Run
@@ -35,8 +36,11 @@ class Options:
     columns: Keys | None = None
     names: Mapping[Any, str] | str | None = None
     percent: bool = False
+    last: int = 1
 
     def __post_init__(self) -> None:
+        if isinstance(self.last, bool) or not isinstance(self.last, Integral) or self.last < 1:
+            raise ValueError(f"last must be an integer >= 1, got {self.last!r}")
         for name in ("x", "y", "by", "plot", "columns"):
             keys = getattr(self, name)
             if keys is not None and not keys_of(keys):
@@ -47,12 +51,14 @@ class Measures(NamedTuple):
     """What every row of a comparison measures.
 
     Attributes:
-        xs, ys: the axes and the metrics of the table.
+        xs, ys: the axes and the metrics of the table. It has no metrics if `y` names only config keys.
         plotted: the metrics of the figure.
         hidden: metrics that only a program gets, which reads the default metric of runs that do not personalize.
         target, at: as in `Options`, but in percent if their metrics are.
         personalized: whether the workers of any run keep their own models.
         local: the metric of these models, see `personal.choose_metric`.
+        config_keys: the config keys in `y`, whose values the table shows.
+        last: the number of evaluations whose mean is the final value of a metric.
     """
 
     xs: list[str]
@@ -63,6 +69,14 @@ class Measures(NamedTuple):
     at: tuple[str, float] | None
     personalized: bool
     local: str
+    config_keys: Sequence[str] = ()
+    last: int = 1
+
+    def name_costs(self) -> dict[str, str]:
+        """Return the name of the column with the cost to reach the target, for each axis. It is empty without a target."""
+        if self.target is None:
+            return {}
+        return {axis: f"{axis} to {self.target:g}" for axis in self.xs}
 
     def name_column(self, key: str) -> str:
         """The name of the table's column with the final value of a metric."""
@@ -74,8 +88,15 @@ def choose_measures(
 ) -> Measures:
     """The measures of some runs, of which the metrics in `shares` are in percent. Raises ValueError for an unknown metric."""
     local = personal.choose_metric(finished) or personal.choose_metric(runs)
-    hidden = [_default(finished)] if local and not options.y else []
-    asked = _choose_ys(options.y, local, finished)
+    named = keys_of(options.y or [])
+    config_keys = [key for key in dict.fromkeys(named) if hyperparameters.is_config_key(key, runs)]
+    metrics = [key for key in named if key not in config_keys]
+    if config_keys and not metrics:
+        _check_no_metric_is_needed(options)
+        asked = []
+    else:
+        asked = _choose_ys(metrics, local, finished)
+    hidden = [_default(finished)] if (local and not options.y) or not asked else []
     plot = asked if options.plot in (None, "pareto") else options.plot
     xs, ys, plotted = (
         list(dict.fromkeys(metric(key, finished, runs) for key in keys_of(keys))) for keys in (xs, asked, plot)
@@ -86,7 +107,23 @@ def choose_measures(
     if at is not None:
         axis = metric(at[0], finished, runs)
         at = axis, percent.convert_threshold(f"at={at[0]}:", at[1]) if axis in shares else at[1]
-    return Measures(xs, ys, plotted, hidden, target, at, any(run.personalized for run in runs), local)
+    personalized = any(run.personalized for run in runs)
+    return Measures(xs, ys, plotted, hidden, target, at, personalized, local, config_keys, options.last)
+
+
+def _check_no_metric_is_needed(options: Options) -> None:
+    needs_metric = {
+        "target": options.target is not None,
+        "baseline": options.baseline is not None,
+        "best": options.best,
+        "last": options.last > 1,
+        "plot": options.plot == "pareto",
+    }
+    for name, is_given in needs_metric.items():
+        if is_given:
+            raise ValueError(
+                f"{name}= needs a metric in y, but y={','.join(keys_of(options.y or []))} has only config keys"
+            )
 
 
 def split_x(options: Options, runs: Sequence[Run]) -> tuple[list[str], str | None]:

@@ -192,6 +192,10 @@ def _data(result: Comparison, worker_curves: list[dict[str, Any]]) -> dict[str, 
     titles = {key: title for key in keys if (title := names.heading(key))}
     data: dict[str, Any] = {"series": series, "panels": list(map(", ".join, groups)), "workers": worker_curves}
     if grid is not None and grid.axis is not None:
+        costs = list(grid.measures.name_costs().values())
+        if costs:
+            y = costs[0]
+            ys = [*costs, *ys]
         x, panels, finals = grid.axis.key, grid.make_panels(ys), []
         xs, titles[x] = [x, *xs], names.key(x)
         for k, panel in enumerate(panels):

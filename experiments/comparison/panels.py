@@ -8,11 +8,11 @@ from experiments.comparison import figure as drawing
 from experiments.comparison import fitting
 from experiments.comparison.curves import Curve, FrontPoint
 from experiments.comparison.figure import GREY, LARGEST, Look, as_text
+from experiments.comparison.styles import MARKER_STYLE, assign_markers
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
-_MARKERS = "os^Dv<>PX*ph"
 _NARROWEST = 0.72  # inches of a panel
 
 
@@ -53,8 +53,11 @@ def draw_panels(
     title: str,
     look: Look,
     axis: KeyAxis | None = None,
+    costs: Mapping[str, str] = {},  # noqa: B006
 ) -> "tuple[Figure, list[str]]":
     """A row of panels for each y and x. With a key on the x-axis, the curves are final values, which get error bars.
+
+    `costs` has the title of each y that is the cost to reach a target.
 
     Returns the figure, and notes on what it omits and on the Pareto fronts.
     """
@@ -67,7 +70,7 @@ def draw_panels(
     first_curves = {method: next(p.curves[method] for p in panels if method in p.curves) for method in texts}
     named, notes = drawing.few(first_curves, xs[0], ys[0])
     styles = drawing.styles_of(named, look)
-    markers = dict(zip(named, _MARKERS)) if axis else {}
+    markers = assign_markers(named) if axis or (len(named) > 1 and not look.pareto) else {}
     across = _count_across(panels, look.width)
     with drawing.print_style(look.width):
         figure = drawing.make_figure(look.width or 1.2 + max(5.2, 3.2 * across), 4.0)
@@ -77,11 +80,11 @@ def draw_panels(
                 axes: {method: panel.curves[method][x, y] for method in texts if method in panel.curves}
                 for axes, panel in zip(band, panels)
             }
-            target = look.target if y == ys[0] else None
+            target = look.target if y == ys[0] and y not in costs else None
             if axis is None:
                 remarks = drawing.plot_curves(curves, styles, y, look, target)
             else:
-                remarks = _plot_final_values(curves, panels, axis, styles, markers, y, look, target)
+                remarks = _plot_final_values(curves, panels, axis, styles, markers, y, look, target, y in costs)
             if any(point.level for panel in panels for point in panel.fronts.get((x, y), ())):
                 remarks.append("hollow: lead not significant")
             for k, (axes, panel) in enumerate(zip(band, panels)):
@@ -91,13 +94,13 @@ def draw_panels(
                 axes.set_title(as_text(heading))
                 drawing.finish_panel(axes, look.names.title(x) if axis is None else look.names.key(x), remarks)
                 if k % across == 0:
-                    axes.set_ylabel(as_text(look.names.title(y)))
+                    axes.set_ylabel(as_text(costs.get(y) or look.names.title(y)))
                 else:
                     axes.tick_params(axis="y", which="both", labelleft=False)
         entries = []
         for method in named:
             colour, dash = styles[method]
-            line = Line2D([], [], color=colour, linestyle=dash, marker=markers.get(method, ""), markersize=3.5)
+            line = Line2D([], [], color=colour, linestyle=dash, marker=markers.get(method, ""), **MARKER_STYLE)
             entries.append((line, as_text(texts[method]) + look.failures.get(method, "")))
         figure.suptitle(title, fontsize="small", color="0.35")
         fitting.fit(figure, [band[k : k + across] for band in bands for k in range(0, len(band), across)], entries)
@@ -134,16 +137,19 @@ def _plot_final_values(
     metric: str,
     look: Look,
     target: float | None,
+    is_cost: bool,
 ) -> list[str]:
     """Draw a line with error bars for each method; returns remarks for the label of the x-axis."""
     values = [y for own in curves.values() for curve in own.values() for y in curve.y if abs(y) < LARGEST]
     floor = drawing.find_y_floor(values, metric, look.yscale)
+    if is_cost and axis.is_logarithmic(look.xscale):  # a power law, such as a linear speed-up, is then a straight line
+        floor = drawing.find_floor(values, look.yscale, wanted=True)
     remarks = []
     for (axes, own), panel in zip(curves.items(), panels):
         for method, curve in own.items():
             colour, dash = styles.get(method, GREY)
             y, low, high = (drawing.lift(part, floor) for part in curve[1:])
-            axes.plot(curve.x, y, color=colour, linestyle=dash, marker=markers.get(method, "."), markersize=3.5)
+            axes.plot(curve.x, y, color=colour, linestyle=dash, marker=markers.get(method, "."), **MARKER_STYLE)
             # The bars stand on their own, as the interval of a bootstrap need not contain the mean.
             halves = [abs(upper - lower) / 2 for lower, upper in zip(low, high)]
             middles = [(lower + upper) / 2 for lower, upper in zip(low, high)]
@@ -154,6 +160,8 @@ def _plot_final_values(
             if crossed := [point for point in zip(curve.x, y) if point[0] in panel.failed.get(method, ())]:
                 axes.scatter(*zip(*crossed), marker="x", color="black", s=40, linewidths=0.8, zorder=5)
                 remarks = ["×: runs diverged, failed or did not finish"]
+                if is_cost:
+                    remarks = ["×: some runs missed the target; no point: all did"]
         if axis.is_logarithmic(look.xscale):
             axes.set_xscale("log")
         if len(axis.ticks) <= 8 or not axis.numeric:

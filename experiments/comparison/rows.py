@@ -4,7 +4,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from experiments.comparison import against, curves, marks, notes, personal
+from experiments.comparison import against, curves, hyperparameters, labels, marks, notes, personal
 from experiments.comparison.curves import Curve, FrontPoint
 from experiments.comparison.names import Names
 from experiments.comparison.options import Measures, Options
@@ -62,15 +62,20 @@ class Rows:
         return list(self.by_group.values())
 
 
-def summarize(groups: Mapping[str, list[Run]], measures: Measures, options: Options, names: Names) -> Rows:
+def summarize(
+    groups: Mapping[str, list[Run]], measures: Measures, options: Options, names: Names, chosen: labels.Choices
+) -> Rows:
     """A row and curves for each group of runs, with marks, and notes on what the seeds show."""
-    xs, ys, plotted, _, target, at, personalized, local = measures
+    xs, ys, plotted, _, target, at, personalized, local, _, last = measures
     result = Rows()
     counted = {label: complete(members) for label, members in groups.items()}
     result.notes += curves.describe_early_ends(counted, at) + notes.describe_misses(counted)
     for label, seeds in name_seeds(counted).items():
-        _add_row(result, label, groups[label], seeds, measures, options)
+        _add_row(result, label, groups[label], seeds, measures, options, chosen)
     result.notes += notes.describe_empty_curves(result.curves, plotted)
+    if not ys:
+        return result
+    result.notes += curves.describe_last(result.members, ys[0], at, last)
     judges_first = _is_judged(ys[0], measures)
     if personalized and any(run.personalized for runs in result.members.values() for run in runs):
         result.notes.append(personal.describe(result.members, local))
@@ -98,7 +103,7 @@ def summarize(groups: Mapping[str, list[Run]], measures: Measures, options: Opti
 def add_baseline(result: Rows, baseline: str, measures: Measures, names: Names) -> None:
     """Add each row's difference from the baseline and its speed-ups. Raises ValueError unless the name identifies one row."""
     metric, target = measures.ys[0], measures.target
-    costs = {} if target is None else {axis: f"{axis} to {target:g}" for axis in measures.xs}
+    costs = measures.name_costs()
     judged, title = _is_judged(metric, measures), names.heading(metric) or metric
     result.notes += against.add_columns(
         result.rows, baseline, metric, measures.name_column(metric), costs, target, judged=judged, title=title
@@ -110,7 +115,13 @@ def _is_judged(metric: str, measures: Measures) -> bool:
 
 
 def _add_row(
-    result: Rows, label: str, members: list[Run], seeds: list[str], measures: Measures, options: Options
+    result: Rows,
+    label: str,
+    members: list[Run],
+    seeds: list[str],
+    measures: Measures,
+    options: Options,
+    chosen: labels.Choices,
 ) -> None:
     used = complete(members)
     progress = ""
@@ -120,9 +131,12 @@ def _add_row(
     failures = [run.status["status"] for run in members if run.status["status"] in _FAILURES]
     if failures:
         result.failures[name] = f" ({len(failures)} of {len(members)} {' or '.join(sorted(set(failures)))})"
-    columns = _columns(used, seeds, 0 if progress else len(failures), measures, options.interval)
-    if measures.personalized:
-        columns = _without_claims(columns, measures)
+    columns: dict[str, Stat] = {key: hyperparameters.read_value(used, key, chosen) for key in measures.config_keys}
+    if measures.ys:
+        measured = _columns(used, seeds, 0 if progress else len(failures), measures, options.interval)
+        if measures.personalized:
+            measured = _without_claims(measured, measures)
+        columns = measured | columns
     row = Row({"label": name, "runs": len(used), **columns}, hide_best=not options.best)
     if measures.hidden:
         row.hide(_columns(used, seeds, 0, measures._replace(xs=[], ys=measures.hidden, target=None), options.interval))
@@ -176,15 +190,17 @@ def _columns(members: list[Run], seeds: list[str], failed: int, measures: Measur
     ends = [curves.end(run, at) for run in members]
     finished = all(run.complete for run in members)
 
-    def over_runs(values: list[float | None], reach: bool = False) -> Stat:
+    def over_runs(values: list[float | None], reach: bool = False, is_cost: bool = False) -> Stat:
         statistic = Stat.reached if reach else Stat.over
         stat = statistic([*values, *[None] * failed], interval, [*seeds, *[None] * failed])
-        return stat if finished else replace(stat, sample=stat.sample._replace(unbiased=False))
+        return replace(stat, sample=stat.sample._replace(unbiased=finished and stat.sample.unbiased, is_cost=is_cost))
 
-    def final(key: str) -> Stat:
-        return over_runs([curves.value(run, key, end) for run, end in zip(members, ends)])
+    def final(key: str, last: int = 1) -> Stat:
+        if key in AXES:
+            return over_runs([curves.value(run, key, end) for run, end in zip(members, ends)], is_cost=True)
+        return over_runs([curves.final_value(run, key, end, last) for run, end in zip(members, ends)])
 
-    columns = {measures.name_column(key): final(key) for key in ys}
+    columns = {measures.name_column(key): final(key, measures.last) for key in ys}
     best = [curves.best(run, ys[0], end) for run, end in zip(members, ends)]
     columns[f"best {measures.name_column(ys[0])}"] = over_runs(best)
     for key in xs:
@@ -193,5 +209,5 @@ def _columns(members: list[Run], seeds: list[str], failed: int, measures: Measur
         for key in dict.fromkeys(["round", *xs]):
             costs = [curves.cost_to_target(run, key, ys[0], target, at) for run in members]
             measured = any(key in run.columns for run in members)  # simulated seconds only in runs with a cost
-            columns[f"{key} to {target:g}"] = over_runs(costs, reach=measured)
+            columns[f"{key} to {target:g}"] = over_runs(costs, reach=measured, is_cost=True)
     return columns

@@ -33,6 +33,7 @@ OPTIONS = (
     "baseline",
     "interval",
     "best",
+    "last",
     "plot",
     "out",
     "width",

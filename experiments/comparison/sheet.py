@@ -7,6 +7,7 @@ from itertools import groupby
 from typing import Any, NamedTuple
 
 from experiments.comparison import table, tex
+from experiments.comparison.hyperparameters import ConfigValue
 from experiments.comparison.layout import Words
 from experiments.comparison.names import Names
 from experiments.comparison.rows import Row
@@ -76,9 +77,9 @@ def make_sheet(
 
     with_baseline_first = sorted(rows, key=lambda row: "difference" not in row)
     legend = table.legend(with_baseline_first, interval)
-    if counts == {1}:
+    if counts == {1} and table.has_measurements(rows):
         legend.insert(0, "one run in each cell")
-    elif len(counts) == 1 and any(row["runs"] > 1 for row in rows):
+    elif legend and len(counts) == 1 and any(row["runs"] > 1 for row in rows):
         legend[0] += f" over {min(counts)} runs"
     if any(cell.text == MISSING for _, block in blocks for line in block.values() for cell in line):
         legend.append(f"{MISSING}: there are no runs for this cell")
@@ -123,7 +124,7 @@ def _fill_block(cells: Cells, methods: Sequence[str], measure: str, is_first: bo
 
 
 def _format_stat(stat: Stat, decimals: int | None) -> str:
-    if decimals is None or not stat.n or not math.isfinite(stat.mean):
+    if isinstance(stat, ConfigValue) or decimals is None or not stat.n or not math.isfinite(stat.mean):
         return str(stat)
     text = f"{stat.mean:z.{decimals}f}"
     if stat.interval is not None and stat.interval[0] != stat.interval[1]:

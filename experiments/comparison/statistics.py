@@ -3,6 +3,7 @@
 | interval | meaning |
 |---|---|
 | `se` | mean ± standard error, s / √m over m runs |
+| `std` | mean ± standard deviation s of the runs |
 | `t` | mean ± t · s / √m: the 95 % interval for about normal values; right for few seeds |
 | `bootstrap` | mean, and the middle 95 % of the means of 2,000 resamples; for ten runs or more |
 | `median` | median, and the 95 % interval of its order statistics; below six runs their whole range |
@@ -18,7 +19,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-INTERVALS = ("se", "t", "bootstrap", "median")
+INTERVALS = ("se", "t", "bootstrap", "median", "std")
 
 
 class Sample(NamedTuple):
@@ -27,10 +28,12 @@ class Sample(NamedTuple):
     Attributes:
         by_seed: seed → value; the mean of runs that share a seed.
         unbiased: every run finished with a finite value, so the mean is not one of the lucky runs alone.
+        is_cost: the values are bytes, rounds or the like. Unlike two accuracies, two costs do not differ equally by chance.
     """
 
     by_seed: Mapping[Hashable, float] = {}
     unbiased: bool = False
+    is_cost: bool = False
 
     @classmethod
     def collect(cls, values: Sequence[float | None], seeds: Sequence[Hashable] | None) -> "Sample":
@@ -76,7 +79,7 @@ class Stat:
             return cls(math.nan, math.nan, 0, of)
         centre, low, high = (float(v[0]) for v in spread(np.array(present)[:, None], interval))
         sample = Sample.collect(values, seeds)
-        if interval in ("se", "t"):
+        if interval in ("se", "std", "t"):
             return cls(centre, high - centre, n, of, None, sample)
         return cls(centre, math.nan, n, of, (low, high) if math.isfinite(high - low) else None, sample)
 
@@ -137,7 +140,9 @@ def spread(values: NDArray, interval: str = "se") -> tuple[NDArray, NDArray, NDA
             weights = np.random.default_rng(0).multinomial(m, [1 / m] * m, size=2000) / m
             low, high = np.percentile(weights @ deviations, (2.5, 97.5), axis=0)
             return mean, mean + low, mean + high
-        error = deviations.std(0, ddof=1) / math.sqrt(m) * (_t(m - 1) if interval == "t" else 1.0)
+        error = deviations.std(0, ddof=1)
+        if interval != "std":
+            error = error / math.sqrt(m) * (_t(m - 1) if interval == "t" else 1.0)
         return mean, mean - error, mean + error
 
 
@@ -166,16 +171,26 @@ def is_paired(ours: Mapping[Any, float], theirs: Mapping[Any, float]) -> bool:
     return shared == smaller or shared >= max(2, smaller / 2)
 
 
-def estimate_difference(ours: Mapping[Any, float], theirs: Mapping[Any, float]) -> tuple[float, float, int]:
+def estimate_difference(
+    ours: Mapping[Any, float], theirs: Mapping[Any, float], *, is_cost: bool = False
+) -> tuple[float, float, int]:
     """The mean of ours − theirs, half of its 95 % interval (NaN for one seed), and the number of seeds behind them.
 
     Samples that are not `is_paired` get Welch's interval (Welch 1947), which allows for unequal variances.
+
+    A counted metric such as an accuracy can differ by the same amount on two seeds by chance, and the paired interval would
+    then have no width. So two equal differences get no interval, unless they are costs.
+
+    >>> estimate_difference({0: 0.75, 1: 1.0}, {0: 0.5, 1: 0.75})
+    (0.25, nan, 2)
     """
     if not ours or not theirs:
         return math.nan, math.nan, 0
     if is_paired(ours, theirs):
         differences = [ours[seed] - theirs[seed] for seed in ours if seed in theirs]
         mean, error = _mean_and_error(differences)
+        if len(differences) == 2 and error == 0 and mean != 0 and not is_cost:
+            return mean, math.nan, 2
         return mean, error * _t(len(differences) - 1) if error > 0 else error, len(differences)
     our_mean, our_error = _mean_and_error(list(ours.values()))
     their_mean, their_error = _mean_and_error(list(theirs.values()))
@@ -197,22 +212,23 @@ def _mean_and_error(values: Sequence[float]) -> tuple[float, float]:
     return mean, math.hypot(*(value - mean for value in values)) / math.sqrt(count * (count - 1))
 
 
-def difference(ours: Mapping[Any, float], theirs: Mapping[Any, float]) -> Stat:
+def difference(ours: Mapping[Any, float], theirs: Mapping[Any, float], *, is_cost: bool = False) -> Stat:
     """The mean of ours − theirs with its 95 % interval, see `estimate_difference`; both are seed → value.
 
     It has the ends of the interval, so that a table shows these and not a ± of another kind than its other columns.
 
     >>> difference({0: 3.0, 1: 5.0, 2: 9.0}, {0: 1.0, 1: 3.0})
-    Stat(mean=2.0, error=0.0, n=2, of=2, interval=None)
+    Stat(mean=2.0, error=nan, n=2, of=2, interval=None)
     """
-    mean, half_width, count = estimate_difference(ours, theirs)
+    mean, half_width, count = estimate_difference(ours, theirs, is_cost=is_cost)
     ends = (mean - half_width, mean + half_width) if half_width > 0 else None
     return Stat(mean, half_width, count, count, ends)
 
 
 def subtract(ours: Stat, theirs: Stat) -> Stat:
     """The `difference` of two cells of a table. It shows if runs of either have no value: "(2/3)"."""
-    return _count_failures(difference(ours.sample.by_seed, theirs.sample.by_seed), ours, theirs)
+    result = difference(ours.sample.by_seed, theirs.sample.by_seed, is_cost=ours.sample.is_cost)
+    return _count_failures(result, ours, theirs)
 
 
 def divide(numerator: Stat, denominator: Stat) -> Stat:
@@ -234,7 +250,7 @@ def ratio(ours: Mapping[Any, float], theirs: Mapping[Any, float]) -> Stat:
     """
     our_logs = {seed: math.log(value) for seed, value in ours.items() if value > 0}
     their_logs = {seed: math.log(value) for seed, value in theirs.items() if value > 0}
-    logs = difference(their_logs, our_logs)
+    logs = difference(their_logs, our_logs, is_cost=True)
     if not logs.n:
         return logs
     ends = None

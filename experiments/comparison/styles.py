@@ -1,8 +1,8 @@
-"""Colours and dashes of curves. A well-known method has the same colour in every figure, and its variants differ by dash."""
+"""Colours, dashes and markers of curves. A well-known method has the same colour in every figure. Its variants differ by dash."""
 
 import re
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from itertools import count, cycle
 from typing import Any
 
@@ -12,6 +12,8 @@ Style = tuple[str, Any]
 _PALETTE = ("#0072B2", "#D55E00", "#009E73", "#CC79A7", "#000000", "#E69F00", "#56B4E9", "#332288", "#999933")
 _SPARE = ("#882255", "#44AA99", "#AA4499", "#777777")
 _DASHES: tuple[Any, ...] = ("-", "--", "-.", ":", (0, (5, 1, 1, 1, 1, 1)))
+_MARKERS = "os^Dv<>PX*ph"
+MARKER_STYLE: dict[str, Any] = {"markersize": 4.5, "markerfacecolor": "none"}  # hollow, so that none hides another
 # How the label of a method starts: with the name of its config, of its class, or in its paper. The first match counts.
 _METHODS = {
     r"all[-_]?reduce|ddp": "#000000",
@@ -68,6 +70,15 @@ def assign_styles(labels: Sequence[str], keys: Mapping[str, tuple[str, str]] | N
         taken[colour].add(variant)
         styles[label] = _lighten(colour, variant // len(_DASHES)), _DASHES[variant % len(_DASHES)]
     return styles
+
+
+def assign_markers(labels: Iterable[str]) -> dict[str, str]:
+    """Return a marker for each label, so that curves can be told apart in grey print and where they coincide.
+
+    >>> assign_markers(["dpsgd", "choco"])
+    {'dpsgd': 'o', 'choco': 's'}
+    """
+    return dict(zip(labels, cycle(_MARKERS)))
 
 
 def choose_dash(index: int) -> Any:

@@ -9,6 +9,7 @@ import textwrap
 from collections.abc import Callable, Sequence
 from typing import Any
 
+from experiments.comparison.hyperparameters import ConfigValue
 from experiments.comparison.marks import find_leading, is_testable
 from experiments.comparison.names import Names
 from experiments.comparison.statistics import Stat
@@ -20,6 +21,7 @@ FORMATS = ("text", "markdown", "latex", "csv", "parquet")
 # interval → what a cell shows, and what the columns of CSV hold
 _MEANINGS = {
     "se": ("mean ± standard error", "error is the standard error of the mean"),
+    "std": ("mean ± standard deviation", "error is the standard deviation of the runs"),
     "t": ("mean ± 95 % confidence interval (t)", "error is half the 95 % confidence interval of the mean (t)"),
     "bootstrap": (
         "mean [95 % confidence interval (bootstrap)]",
@@ -88,6 +90,8 @@ def legend(rows: Sequence[dict[str, Any]], interval: str = "se", bold: bool = Fa
     ['mean ± standard error', 'against the baseline: mean [95 % confidence interval (t)]']
     """
     lines = []
+    if not has_measurements(rows):
+        return lines
     if any(row["runs"] > 1 for row in rows):
         lines.append(_MEANINGS[interval][0])
         if "difference" in rows[0]:
@@ -102,6 +106,11 @@ def legend(rows: Sequence[dict[str, Any]], interval: str = "se", bold: bool = Fa
     if marks and any(row["runs"] == 1 for row in rows):
         marks.append("a row with a single run is not tested for significance, so it is never marked")
     return lines + marks
+
+
+def has_measurements(rows: Sequence[dict[str, Any]]) -> bool:
+    """Return whether a table shows more than the values of config keys."""
+    return not all(isinstance(rows[0][column], ConfigValue) for column in _value_columns(rows))
 
 
 def _value_columns(rows: Sequence[dict[str, Any]]) -> list[str]:
@@ -126,7 +135,8 @@ def plain(rows: Sequence[dict[str, Any]], interval: str = "se", names: Names = _
     parts = ("", " error", " n", *((" low", " high") if has_ends else ()))
 
     def numbers(stat: Stat) -> list[Any]:
-        return [stat.mean, stat.error, stat.n, *((stat.interval or (math.nan, math.nan)) if has_ends else ())]
+        value = stat.text if isinstance(stat, ConfigValue) and stat.n and math.isnan(stat.mean) else stat.mean
+        return [value, stat.error, stat.n, *((stat.interval or (math.nan, math.nan)) if has_ends else ())]
 
     meaning = _MEANINGS[interval][1]
     if "difference" in columns:

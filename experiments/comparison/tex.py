@@ -19,6 +19,7 @@ _ESCAPES |= {"\\": r"\textbackslash{}", "~": r"\textasciitilde{}", "^": r"\texta
 _ESCAPES |= {"<": r"\textless{}", ">": r"\textgreater{}", "|": r"\textbar{}"}
 _ESCAPES |= {"[": "{[}", "*": "{*}"}  # at the start of a row they would be options of the previous line break
 _NOTE_WIDTH = 56  # characters of a footnote that fit into one column of a two-column paper
+_NUMBERS = re.compile(r"-?\d([-+.,\d\[\] ±e]|inf|nan)*( \([\w/, ?]+\))*|-inf")  # other texts may be a user's
 
 
 def latex(text: str) -> str:
@@ -40,8 +41,8 @@ def format_number(text: str, bold: bool, narrow: bool = False) -> str:
     """
     if text.endswith("*"):
         return format_number(text[:-1], bold, narrow) + "$^*$"
-    if not text[0].isdigit() and text[0] not in "-[":
-        return text.replace("–", "--")
+    if not _NUMBERS.fullmatch(text):
+        return latex(text.replace("–", "--"))
     number, _, remark = text.partition(" (")
     number = re.sub(r"e([+-])0*(\d+)", lambda m: rf" \times 10^{{{m[1].strip('+')}{m[2]}}}", number)
     mean, separator, rest = number.partition(" [" if " [" in number else " ± ")

@@ -55,7 +55,7 @@ def _mark_files(runs: list[Run]) -> list[Run]:
         if edited:
             digests = dict.fromkeys(each[key][1] for key in edited_keys if key in each)
             names = (f"{PurePath(first_paths[digest]).name}@{digest[:6]}" for digest in digests)
-            run = _with_key(run, "files", " ".join(names))
+            run = with_key(run, "files", " ".join(names))
         marked.append(run)
     return marked
 
@@ -82,11 +82,12 @@ def _mark_releases(runs: list[Run]) -> list[Run]:
         lacking = [each.revision for each in find_corrections(run.config, min(revisions)) if each in divisive]
         if lacking:
             text = f"{'begun ' if min(lacking) <= max(revisions) else ''}before {RELEASES[min(lacking)]}"
-        marked.append(_with_key(run, "release", text))
+        marked.append(with_key(run, "release", text))
     return marked
 
 
-def _with_key(run: Run, key: str, value: str) -> Run:
+def with_key(run: Run, key: str, value: str | float | None) -> Run:
+    """Return a copy of the run whose config has a further key."""
     return replace(run, header=run.header | {"config": run.header["config"] | {key: value}})
 
 

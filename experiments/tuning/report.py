@@ -4,7 +4,7 @@ import math
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING
 
-from experiments.comparison.styles import assign_styles
+from experiments.comparison.styles import assign_markers, assign_styles
 from experiments.record.keys import format_title
 from experiments.tuning.halving import Trial, words
 from experiments.tuning.ranges import Values, is_number, value_at
@@ -14,7 +14,6 @@ if TYPE_CHECKING:
 
 NEAR = 0.1  # the share of a range that counts as its end
 COLUMNS = 3  # of panels
-MARKERS = "os^Dv"  # of methods with one colour, whose points may have no line
 
 
 def edges(trials: Sequence[Trial]) -> list[str]:
@@ -83,6 +82,7 @@ def figure(found: Mapping[str, Sequence[Trial]], metric: str) -> "Figure":
     drawn = Figure(figsize=(1 + 4.5 * columns, 3.6 * rows), layout="constrained")
     FigureCanvasAgg(drawn)
     longest, styles = max(trial.rounds for trial in every), assign_styles(list(found))
+    markers = assign_markers(found)
     panels = drawn.subplots(rows, columns, squeeze=False, sharey=True).flatten()
     for panel in panels[len(keys) :]:
         panel.remove()
@@ -90,8 +90,6 @@ def figure(found: Mapping[str, Sequence[Trial]], metric: str) -> "Figure":
         numbers = all(map(is_number, tried[key]))
         for name, trials in found.items():
             colour, dash = styles[name]
-            alike = [other for other in found if styles[other][0] == colour]
-            marker = MARKERS[alike.index(name) % len(MARKERS)]
             if len(trials[0].point) > 1:  # neighbours along this axis differ in other options too
                 dash = ""
             for rounds in sorted({trial.rounds for trial in trials}):
@@ -103,7 +101,7 @@ def figure(found: Mapping[str, Sequence[Trial]], metric: str) -> "Figure":
                 if shown:
                     last = rounds == longest
                     look = {"label": name, "markersize": 6} if last else {"markersize": 3, "alpha": 0.4}
-                    panel.plot(*zip(*shown), marker=marker, color=colour, linestyle=dash, **look)
+                    panel.plot(*zip(*shown), marker=markers[name], color=colour, linestyle=dash, **look)
         values = tried[key] if numbers else []
         if values and min(values) > 0 and max(values) > 20 * min(values):
             panel.set_xscale("log")
@@ -111,7 +109,17 @@ def figure(found: Mapping[str, Sequence[Trial]], metric: str) -> "Figure":
         panel.grid(True, color="0.9", linewidth=0.6)
     for panel in panels[::columns]:
         panel.set_ylabel(format_title(metric))
-    fullest = max(reversed(drawn.axes), key=lambda panel: len(panel.get_legend_handles_labels()[0]))
-    if fullest.get_legend_handles_labels()[0]:  # none where all trials diverged
-        fullest.legend(frameon=False, fontsize="small", handlelength=4)
+    entries = {name: line for panel in drawn.axes for line, name in zip(*panel.get_legend_handles_labels())}
+    if entries:  # none if all trials diverged
+        across = max(1, int(13 * drawn.get_figwidth() / (max(map(len, entries)) + 12)))  # 13 letters to an inch
+        drawn.set_figheight(drawn.get_figheight() + 0.2 * math.ceil(len(entries) / across))
+        drawn.legend(
+            entries.values(),
+            entries,
+            loc="outside lower center",
+            ncols=across,
+            frameon=False,
+            fontsize="small",
+            handlelength=4,
+        )
     return drawn

@@ -3,6 +3,7 @@
 const data = JSON.parse(document.getElementById("data").textContent);
 const element = (id) => document.getElementById(id);
 const night = matchMedia("(prefers-color-scheme: dark)");
+const SYMBOLS = ["circle", "square", "triangle-up", "diamond", "triangle-down", "triangle-left", "triangle-right", "cross", "x", "star"];
 let printed = false;
 const dark = () => night.matches && !printed;
 const colour = (series) => (dark() && series.color === "#000000" ? "#e6e8eb" : series.color);
@@ -67,13 +68,13 @@ function highlightNearest(place) {
 // A curve has a label, a line style, x and y, and optionally the ends of its interval as band: [low, high].
 // The ticks of a config key on the x-axis are pairs of a position and a text.
 function plot(place, curves, [xname, yname], logs, ticks) {
-  const traces = curves.flatMap(({ label, line, x, y, band = [] }, k) => {
+  const traces = curves.flatMap(({ label, line, x, y, symbol, band = [] }, k) => {
     const trace = (values) => ({ ...points(x, values, logs), mode: "lines", legendgroup: `curve ${k}` });
     const edges = band.map(trace).map((edge, upper) => ({
       ...edge, line: { width: 0 }, fill: upper ? "tonexty" : "none", fillcolor: line.color + "2b", showlegend: false, hoverinfo: "skip",
     }));
     const curve = { ...trace(y), name: plain(label), line };
-    if (ticks) Object.assign(curve, { mode: "lines+markers", marker: { color: line.color } });
+    if (symbol) Object.assign(curve, { mode: "lines+markers", marker: { color: line.color, symbol, size: 8, maxdisplayed: ticks ? 0 : 6 } });
     if (curve.x.length === 1) Object.assign(curve, { mode: "markers", marker: { color: line.color } }); // a line would not show
     return [...(edges.every((edge) => edge.x.length) ? edges : []), curve];
   });
@@ -97,7 +98,8 @@ function curves() {
     if (!box.checked || !series.keys[x] || !series.keys[y]) continue;
     const [centre, ...band] = series.keys[y];
     const line = { color: colour(series), width: 2, dash: series.dash.map((length) => `${length}px`).join() || "solid" };
-    drawn[series.panel].push({ label: series.label, line, x: series.keys[x][0], y: centre, band: element("interval").checked ? band : [] });
+    const symbol = `${SYMBOLS[series.row % SYMBOLS.length]}-open`;
+    drawn[series.panel].push({ label: series.label, line, symbol, x: series.keys[x][0], y: centre, band: element("interval").checked ? band : [] });
   }
   element("curves").querySelectorAll(".chart").forEach((chart) => Plotly.purge(chart));
   element("curves").replaceChildren();

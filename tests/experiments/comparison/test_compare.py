@@ -484,13 +484,13 @@ def test_no_budget_and_long_lists_of_values(sweep, capsys):
 
 
 def test_latex_has_bold_bests_and_escaped_names(tmp_path):
-    for seed in (-1, 1):
+    for seed in (-1, 0, 1):
         write(tmp_path / f"a{seed}", config(seed, "Top_K"))
         write(tmp_path / f"b{seed}", config(seed, "50%"), gain=0.1)
     assert latex("[1] *") == "{[}1] {*}"  # a row's first letter is no option of the line break before it
     text = compare(tmp_path, figure=False).table("latex")
-    assert r"Top\_K & 2 & $0.800 \pm 0.010$" in text
-    assert r"50\% & 2 & $\mathbf{0.900} \pm 0.010$" in text
+    assert r"Top\_K & 3 & $0.8000 \pm 0.0058$" in text
+    assert r"50\% & 3 & $\mathbf{0.9000} \pm 0.0058$" in text
     assert text.count(r"\\") == 5
     assert "& accuracy of the averaged model &" in text
     assert [word for word in ("toprule", "midrule", "bottomrule") if word not in text] == []

@@ -17,7 +17,7 @@ from tests.experiments.comparison.test_compare import config, write
 def sweep(tmp_path):
     methods = {"Choco": (1e4, 0.05), "DPSGD": (2e6, 0.1), "AllReduce": (1e6, 0.12), "SGP": (1e6, 0.11)}
     for name, (cost, gain) in methods.items():
-        for seed in (0, 1):
+        for seed in (0, 1, 2):
             write(tmp_path / f"{name}{seed}", config(seed, name), gain=gain, cost=cost)
     write(tmp_path / "cut", config(0, "LEAD"), stop=10, cost=1.0)  # cheapest only because it has not finished
     return tmp_path

@@ -1,0 +1,64 @@
+"""Cells that show the value of a config key, for a table of the chosen hyperparameters."""
+
+import math
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from statistics import fmean
+from typing import Any
+
+from experiments.comparison import labels
+from experiments.comparison.layout import is_number
+from experiments.comparison.marks import join_labels
+from experiments.comparison.statistics import Stat
+from experiments.record.records import Run
+from experiments.record.settings import extract_setting
+
+_FIELDS = {"spectral_gap": "spectral_gap", "gamma": "gamma", "algorithm.gamma": "gamma"}  # key → field of the header
+
+
+@dataclass(frozen=True, kw_only=True)
+class ConfigValue(Stat):
+    """The value of a config key in the runs of a cell. It is never ranked. `mean` is NaN unless the value is a number."""
+
+    text: str
+
+    def __str__(self) -> str:
+        return self.text
+
+
+def is_config_key(key: str, runs: Sequence[Run]) -> bool:
+    """Return whether a name in `y` is no metric but a config key, or a value that follows from the config."""
+    if any(key in run.columns for run in runs):
+        return False
+    return any(labels.has(run.config, key) or _get_field(run, key) is not None for run in runs)
+
+
+def read_value(runs: Sequence[Run], key: str, chosen: labels.Choices) -> ConfigValue:
+    """Return the value with which some runs ran. If they differ in it, the text lists all values."""
+    values = [value for value in (_get_value(run, key) for run in runs) if value is not None]
+    if not values:
+        return ConfigValue(math.nan, math.nan, 0, len(runs), text="–")
+    texts = dict.fromkeys(_format_value(key, value, chosen) for value in values)
+    mean = math.nan
+    if all(map(is_number, values)):
+        mean = values[0] if len(set(values)) == 1 else fmean(values)
+    return ConfigValue(mean, math.nan, len(values), len(runs), text=join_labels(list(texts), most=4))
+
+
+def _get_field(run: Run, key: str) -> Any:
+    return run.fields[_FIELDS[key]] if key in _FIELDS else None
+
+
+def _get_value(run: Run, key: str) -> Any:
+    """Return the config's value. If the config leaves γ to the algorithm, return the γ that the run has recorded."""
+    value = labels.get(run.effective, key)
+    field = _get_field(run, key)
+    if field is not None and not is_number(value) and (labels.has(run.effective, key) or "." not in key):
+        return field
+    return value
+
+
+def _format_value(key: str, value: Any, chosen: labels.Choices) -> str:
+    if isinstance(value, Mapping):
+        return labels.name_of(key, extract_setting(value), chosen)
+    return labels.text_of(value) or '""'
