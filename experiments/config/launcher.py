@@ -1,9 +1,11 @@
-"""Hydra's launcher for a sweep of the command that names none: simulations on the CPU run on all cores, in the pool of `tune`.
+"""Hydra's launcher that runs simulations on the CPU on all cores, in the pool of `tune`.
 
+It is the default for sweeps of built-in parts. The user's code may expect one process, so it needs `hydra/launcher=pool`.
 This process composes all configs, so the pool reads no config files for them. Other jobs run here, one after the other.
 """
 
 import contextlib
+import os
 import pickle
 import warnings
 from collections.abc import Callable, Sequence
@@ -20,9 +22,10 @@ from hydra.types import HydraContext, RunMode
 from omegaconf import DictConfig, OmegaConf, flag_override
 from omegaconf.errors import OmegaConfBaseException
 
-from experiments.config import command_line
+from experiments.config import command_line, own_code
 from experiments.config.schema import CONF
 from experiments.record import tracking, writing
+from experiments.record.user_code import find_user_code
 from experiments.runners import pool
 from experiments.runners.admission import Load
 
@@ -32,6 +35,7 @@ _PRELOADED = ["experiments.jobs.job", "torch._dynamo", "scipy.sparse.csgraph"]
 _PRELOADED_FOR_WANDB = ["wandb", "requests", "pandas"]
 # The keys that decide how much memory a job takes.
 _SIZE_KEYS = ("n", "batch", "dtype", "task", "algorithm._target_", "optimizer._target_")
+_ONLY_SIMULATIONS = "the pool takes only simulations on the CPU that leave cores for another"
 
 
 class _Job(NamedTuple):
@@ -43,27 +47,40 @@ class _Job(NamedTuple):
     threads: int
     track: str
     load: Load
+    user_code: str | None
 
 
-def choose_pool(config: DictConfig, loader: Any, processes: contextlib.ExitStack) -> bool:
+def choose_pool(config: DictConfig, loader: Any, processes: contextlib.ExitStack | None) -> bool:
     """Put `PoolLauncher` in the place of Hydra's basic launcher until `processes` is closed; returns whether it was.
 
-    It is not if the user has named a launcher, or has callbacks, which may expect one process.
+    It is not if the user has named another launcher, or has callbacks, which may expect one process. `processes` is None if a
+    script calls the command.
     """
-    if config.hydra.launcher._target_ != _BASIC or not _count_threads(config):
+    if config.hydra.launcher._target_ != _BASIC:
         return False
-    if any(not str(node.get("_target_")).startswith("experiments.") for node in config.hydra.callbacks.values()):
+    if processes is None:
+        _explain_serial(config, "new processes would lack what the calling script has set up")
         return False
-    words = [*config.hydra.overrides.hydra, *_list_overrides(config)]
-    defaults = loader.compute_defaults_list(config.hydra.job.config_name, words, RunMode.MULTIRUN)
-    if "hydra/launcher" in defaults.overrides.override_choices:  # on the command line or in a config file
+    if not _count_threads(config):
+        _explain_serial(config, _ONLY_SIMULATIONS)
         return False
+    if not _is_pool_named(config):
+        words = [*config.hydra.overrides.hydra, *_list_overrides(config)]
+        defaults = loader.compute_defaults_list(config.hydra.job.config_name, words, RunMode.MULTIRUN)
+        if "hydra/launcher" in defaults.overrides.override_choices:  # on the command line or in a config file
+            return False
+    if callback := find_user_code(_to_plain(config.hydra.callbacks)):
+        pool.announce_serial(f"the callback {callback} may expect one process")
+        return False
+    if _is_pool_named(config) or not _find_code_of_job(config):
+        uses_wandb = tracking.choose_mode(OmegaConf.select(config, "track", throw_on_resolution_failure=False))
+        with contextlib.suppress(OSError):  # the pool tries again, and reports it
+            pool.start_context([*_PRELOADED, *(_PRELOADED_FOR_WANDB if uses_wandb else [])])  # imports meanwhile
+    processes.callback(pool.end_fork_server)
     classes = Plugins.instance().class_name_to_class
     processes.callback(classes.update, {_BASIC: BasicLauncher})
-    classes[_BASIC], PoolLauncher.processes = PoolLauncher, processes
-    uses_wandb = tracking.choose_mode(OmegaConf.select(config, "track", throw_on_resolution_failure=False))
-    pool.start_context([*_PRELOADED, *(_PRELOADED_FOR_WANDB if uses_wandb else [])])  # imports while Hydra composes
-    processes.callback(pool.end_fork_server)
+    classes[_BASIC] = PoolLauncher
+    PoolLauncher.processes = processes
     return True
 
 
@@ -78,34 +95,42 @@ class PoolLauncher(BasicLauncher):
     hydra_context: Any
     task_function: Any
     workers: pool.Pool | None = None
+    is_serial = False  # for the rest of the sweep
 
     def launch(self, job_overrides: Sequence[Sequence[str]], initial_job_idx: int) -> Sequence[JobReturn]:
         """The results of a batch of jobs, in their order."""
         setup_globals()
         jobs = self._plan_jobs(job_overrides, initial_job_idx)
-        if not jobs:
+        if jobs and self.workers is None:
+            self.workers = self._open_pool(jobs)
+        if not jobs or self.workers is None:
             return super().launch(job_overrides, initial_job_idx)
-        self.workers = self.workers or self._open_pool(jobs)
         results: dict[int, JobReturn] = {}
         for index, result in self.workers.run([(job.config,) for job in jobs], [job.load for job in jobs]):
             results[index] = self._end_job(jobs[index], result)
         return [results[index] for index in range(len(jobs))]
 
-    def _open_pool(self, jobs: Sequence[_Job]) -> pool.Pool:
+    def _open_pool(self, jobs: Sequence[_Job]) -> pool.Pool | None:
+        """The pool for these jobs; None if it cannot start."""
         count = pool.cores() // max(job.threads for job in jobs)
-        pool.say(
-            f"note: up to {min(count, len(jobs))} jobs run at a time. With hydra/launcher=basic they run one after the other."
-        )
         for track in dict.fromkeys(job.track for job in jobs):
             tracking.prepare_processes(track)
         words = [*_list_overrides(self.config), *(word for job in jobs for word in job.overrides)]
         prepare = partial(_prepare_process, list(dict.fromkeys(words)), JobRuntime.instance().get("name"))
-        workers = pool.Pool(partial(_run_job, self.task_function), count, prepare, shared=[tracking.OFFLINE])
+        workers = pool.open_pool(partial(_run_job, self.task_function), count, prepare, shared=[tracking.OFFLINE])
+        if workers is None:
+            self.is_serial = True
+            return None
+        if any(job.user_code for job in jobs):
+            advice = "Each process imports your code anew, so results that depend on its global state may vary."
+        else:
+            advice = "With hydra/launcher=basic they run one after the other."
+        pool.say(f"note: up to {min(count, len(jobs))} jobs run at a time. {advice}")
         return self.processes.enter_context(workers)
 
     def _plan_jobs(self, job_overrides: Sequence[Sequence[str]], first: int) -> list[_Job]:
         """The jobs for the pool; none if any of them must run in this process, or if they share a folder."""
-        if len(job_overrides) < 2 and self.workers is None:
+        if self.is_serial or (len(job_overrides) < 2 and self.workers is None):
             return []
         jobs = []
         for number, overrides in enumerate(job_overrides, first):
@@ -113,9 +138,18 @@ class PoolLauncher(BasicLauncher):
             with flag_override(config.hydra.job, ["struct", "readonly"], False):
                 config.hydra.job.id = config.hydra.job.num = number
             if (job := _describe_job(config, overrides)) is None:
+                _explain_serial(self.config, f"{_ONLY_SIMULATIONS}, and whose options need no running job")
                 return []
             jobs.append(job)
-        return jobs if len({job.folder for job in jobs}) == len(jobs) else []
+        if len({job.folder for job in jobs}) < len(jobs):
+            _explain_serial(self.config, "they share a folder")
+            return []
+        user_code = next((job.user_code for job in jobs if job.user_code), None)
+        if user_code and not _is_pool_named(self.config):
+            pool.announce_serial(f"they run your code ({user_code}). hydra/launcher=pool runs them on all cores")
+            self.is_serial = True
+            return []
+        return jobs
 
     def _end_job(self, job: _Job, result: JobReturn | pool.Death) -> JobReturn:
         """Record a job whose process has died as failed, and call the hooks of a job's end."""
@@ -129,6 +163,26 @@ class PoolLauncher(BasicLauncher):
             config.hydra.runtime.output_dir = str(job.folder)
         self.hydra_context.callbacks.on_job_end(config=config, job_return=result)
         return result
+
+
+def _is_pool_named(config: DictConfig) -> bool:
+    return config.hydra.runtime.choices["hydra/launcher"] == "pool"
+
+
+def _explain_serial(config: DictConfig, reason: str) -> None:
+    """Tell a user who has asked for the pool why it is not used."""
+    if _is_pool_named(config):
+        pool.announce_serial(reason)
+
+
+def _find_code_of_job(config: DictConfig) -> str | None:
+    """The name of some code of the user that the job of this config would run; None if there is none."""
+    options = {key: value for key, value in _to_plain(config).items() if key != "hydra"}
+    return find_user_code(options) or own_code.find_user_plugin()
+
+
+def _to_plain(node: DictConfig) -> Any:
+    return OmegaConf.to_container(node, resolve=False)
 
 
 def _list_overrides(config: DictConfig) -> Any:
@@ -154,7 +208,7 @@ def _describe_job(config: DictConfig, overrides: Sequence[str]) -> _Job | None:
         folder = Path(str(config.hydra.sweep.dir), str(config.hydra.sweep.subdir)).absolute()
         sizes = [OmegaConf.select(config, key) for key in _SIZE_KEYS]  # a group stays unresolved, so without its seed
         load = Load(repr(sizes), config.n if config.n > 0 else 1)
-        return _Job(pickled, list(overrides), folder, threads, str(config.track), load)
+        return _Job(pickled, list(overrides), folder, threads, str(config.track), load, _find_code_of_job(config))
     except OmegaConfBaseException:  # such as a reference to Hydra's settings, which only the job has
         return None
 
@@ -162,6 +216,8 @@ def _describe_job(config: DictConfig, overrides: Sequence[str]) -> _Job | None:
 def _prepare_process(words: Sequence[str], name: str) -> None:
     """Give a process of the pool the state that the command has when its first job begins."""
     command_line.prepare_console()
+    # Each process starts its own W&B service. A shared one would keep a killed job's run open, and refuse its repetition.
+    os.environ.pop("WANDB_SERVICE", None)
     version.setbase("1.3")
     setup_globals()
     Plugins.instance()  # a user's plugin may register resolvers

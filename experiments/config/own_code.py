@@ -13,17 +13,17 @@ import site
 import sys
 import sysconfig
 import tokenize
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from functools import cache, lru_cache
 from importlib.machinery import PathFinder
 from pathlib import Path
 from typing import Any, NamedTuple
 
-LIBRARIES = {"graphs", "gossip", "experiments", "torch"}  # never the user's, wherever they are
+from experiments.record.user_code import LIBRARIES, PYTHON_FILE, is_user_code, list_code_names
+
 MOST_FILES = 500  # that one name leads to
 LONGEST_RECORDED = 1 << 20  # letters of all sources in a record
 _DOTTED = re.compile(r"\w+([.:]\w+)+")
-_PATH = re.compile(r"(.+\.py)(:\w+)?")
 _loaded: dict[Path, tuple[Any, str]] = {}  # file → the spec of its module, if that was imported, and its text
 
 
@@ -35,10 +35,19 @@ class _Module(NamedTuple):
     root: Path
 
 
+def find_user_plugin() -> str | None:
+    """The name of a plugin that Hydra has loaded from the user's folders. It may register resolvers that jobs call."""
+    for name, module in list(sys.modules.items()):
+        file = getattr(module, "__file__", None) if name.startswith("hydra_plugins.") else None
+        if file and not _is_installed(Path(file).parent.resolve()):
+            return name
+    return None
+
+
 def compute_version(config: Mapping[str, Any]) -> str | None:
     """A digest of the user's code that a config names; None if there is none. It does not depend on where the files are."""
     parts = sorted(text.encode() for text in _texts(config).values())
-    parts += [_bytecode(name) for name in sorted(set(_names(config))) if name.startswith("__main__.")]
+    parts += [_bytecode(name) for name in sorted(set(list_code_names(config))) if name.startswith("__main__.")]
     if not any(parts):
         return None
     return "v" + hashlib.blake2b(b"\0".join(parts), digest_size=6).hexdigest()  # the letter keeps it text for Hydra
@@ -46,7 +55,7 @@ def compute_version(config: Mapping[str, Any]) -> str | None:
 
 def read_sources(config: Mapping[str, Any]) -> dict[str, str]:
     """Path → text of the named files, as many as fit into a record. Those that they import stay out: one may hold a password."""
-    named = {module.file for name in _names(config) for module in _named_modules(name)}
+    named = {module.file for name in list_code_names(config) for module in _named_modules(name)}
     kept, room = {}, LONGEST_RECORDED
     for file, text in _texts(config).items():
         if file in named and len(text) <= room:
@@ -55,21 +64,9 @@ def read_sources(config: Mapping[str, Any]) -> dict[str, str]:
     return kept
 
 
-def _names(node: Any, key: str = "") -> Iterator[str]:
-    """The texts in a config that may name code."""
-    if isinstance(node, Mapping):
-        for inner, value in node.items():
-            yield from _names(value, str(inner))
-    elif isinstance(node, list):
-        for value in node:
-            yield from _names(value, key)
-    elif isinstance(node, str) and (_PATH.fullmatch(node) or key in ("_target_", "kind", "model")):
-        yield node
-
-
 def _texts(config: Mapping[str, Any]) -> dict[Path, str]:
     texts: dict[Path, str] = {}
-    for name in dict.fromkeys(_names(config)):
+    for name in dict.fromkeys(list_code_names(config)):
         pending, limit = _named_modules(name), len(texts) + MOST_FILES
         while pending and len(texts) < limit:
             module = pending.pop(0)
@@ -83,11 +80,11 @@ def _texts(config: Mapping[str, Any]) -> dict[Path, str]:
 
 
 def _named_modules(name: str) -> list[_Module]:
-    if path := _PATH.fullmatch(name):
+    if path := PYTHON_FILE.fullmatch(name):
         file = Path(path[1]).expanduser().resolve()
         return [_Module(file, "", file.parent)] if file.is_file() else []
     parts = re.split("[.:]", name)
-    if not _DOTTED.fullmatch(name) or parts[0] in {*LIBRARIES, "__main__"}:
+    if not _DOTTED.fullmatch(name) or not is_user_code(name) or parts[0] == "__main__":
         return []
     try:
         spec = importlib.util.find_spec(parts[0])  # which imports nothing
@@ -102,6 +99,7 @@ def _find(parts: Sequence[str], root: Path) -> list[_Module]:
     """The files under a folder that Python runs to reach a dotted name."""
     modules, folders = [], [str(root)]
     for count, part in enumerate(parts, 1):
+        # Stored versions do not cover a user's folder that is named like a library.
         if parts[0] in LIBRARIES or (spec := PathFinder.find_spec(part, folders)) is None:
             break
         if spec.origin is not None and spec.origin.endswith(".py"):

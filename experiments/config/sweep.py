@@ -105,7 +105,7 @@ class Sweep(Callback):
         write_atomically(folder / SWEEP, lambda file: file.write(text.encode()))
         Sweep.folder = folder
         launcher = f"hydra/launcher={config.hydra.runtime.choices['hydra/launcher']}"
-        if Sweep.processes is not None and total != 1 and _choose_pool(config, loader, Sweep.processes):
+        if total != 1 and _choose_pool(config, loader, Sweep.processes) and launcher == "hydra/launcher=basic":
             launcher = "default launcher"
         print(f"sweep: {total or 'some'} jobs, {launcher}", flush=True)
         self.bar = tqdm(total=total, desc="sweep", unit="run", disable=to_unresolved(config).get("progress") is False)
@@ -259,7 +259,7 @@ def _make_loader(loader: Any) -> Any:
         return loader
 
 
-def _choose_pool(config: DictConfig, loader: Any, processes: contextlib.ExitStack) -> bool:
+def _choose_pool(config: DictConfig, loader: Any, processes: contextlib.ExitStack | None) -> bool:
     """`launcher.choose_pool`, or False if Hydra lacks the internals for that."""
     try:
         from experiments.config.launcher import choose_pool

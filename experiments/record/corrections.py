@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 from experiments.deprecated import AVERAGED_ALL_WITHOUT_BY, GOSSIPING_BETWEEN_AVERAGES, SAMPLING_CLIENTS, TRACKERS
 from experiments.record.effective import class_of
 from experiments.record.upgrade import is_walk, may_have_batchnorm
+from experiments.record.user_code import is_user_code
 
 Config = Mapping[str, Any]
 RELEASES = {1: "0.6.0", 2: "0.7.0"}  # revision → the release that began it
@@ -45,7 +46,8 @@ def _list_parts(node: Any) -> Iterator[Config]:
 
 
 def _is_built_in(part: Config) -> bool:
-    return "_file_" not in part and str(part.get("_target_", part.get("kind"))).startswith(("gossip.", "torch.optim."))
+    """Whether a part is a class of the library. Those that `experiments` derives from them count like a user's."""
+    return not is_user_code(part) and not str(part.get("_target_", part.get("kind"))).startswith("experiments.")
 
 
 def _get_part(config: Config, key: str) -> Config:

@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Any
 
 from experiments.record.effective import class_of
+from experiments.record.user_code import is_user_code
 
 WHOLE_BYTES = 2**28  # of one option, up to which every byte is read
 SAMPLED_BYTES = 2**25  # that are read of larger data
@@ -25,7 +26,6 @@ BLOCK_BYTES = 2**14
 CACHED_BYTES = 2**20  # from which a digest is kept in the cache folder
 SETTLED_SECONDS = 2.0  # a file system may give two writes within this time the same timestamp
 
-_BUILT_IN = ("gossip.", "graphs.", "experiments.", "torch.")
 # The options of built-in parts that name files. Others, such as task.target=label, may equal a file's name by chance.
 _FILE_OPTIONS = {"path", "data", "data_files", "tokenizer", "model"}
 _MORE_FILE_OPTIONS = {"libsvm": "test", "movielens": "test", "transformers": "name"}
@@ -81,7 +81,7 @@ def _digest_option(text: str, part: Mapping[str, Any], option: str) -> str | Non
     if not part or not text or option.startswith("_") or text.endswith(".py"):
         return None
     name = class_of(part)
-    is_built_in = "_file_" not in part and str(part["_target_"]).startswith(_BUILT_IN)
+    is_built_in = not is_user_code(part)
     if is_built_in:
         if option not in _FILE_OPTIONS and option != _MORE_FILE_OPTIONS.get(name):
             return None

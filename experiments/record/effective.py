@@ -5,6 +5,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from experiments.deprecated import AVERAGED_ALL_WITHOUT_BY
+from experiments.record.user_code import is_user_code
 
 IDENTITY = {"_target_": "gossip.Identity"}
 GRAPH = ("topology", "weights", "schedule")
@@ -90,13 +91,12 @@ def uses_graph(config: Mapping[str, Any]) -> bool:
         return True
     if config.get(OWN_MIXING):
         return False
-    built_in = str(algorithm.get("_target_", algorithm.get("kind"))).startswith("gossip.")
     gossips_too = algorithm.get("by") in ("neighbours", "graph") or algorithm.get("period", 1) != 1
     if isinstance(cost := config.get("cost"), Mapping) and cost.get("average") == "graph":
         return True
     # The config must tell, as records are read without importing torch.
     reaches_all = "by" in algorithm or class_of(algorithm) in AVERAGED_ALL_WITHOUT_BY
-    return not built_in or not reaches_all or gossips_too
+    return is_user_code(algorithm) or not reaches_all or gossips_too
 
 
 def is_derived(config: Mapping[str, Any]) -> bool:

@@ -246,15 +246,14 @@ def choose_mode(track: str) -> str:
 
 
 def prepare_processes(track: str, timeout: float = 12.0) -> None:
-    """Start W&B's service, probe its server and log in, once for all processes that get this one's environment afterwards."""
-    if not (mode := choose_mode(track)):
+    """Probe W&B's server and log in, once for all processes that get this one's environment afterwards."""
+    if choose_mode(track) != "online":
         return
     try:
-        _start_service(mode, timeout)
+        _start_service("online", timeout)
     except Exception as error:
-        if mode == "online":  # an offline run tries again, and warns by itself
-            _warn_once(_describe_failed_start(mode, error))
-            os.environ[OFFLINE] = "1"
+        _warn_once(_describe_failed_start("online", error))
+        os.environ[OFFLINE] = "1"
 
 
 def _start_service(mode: str, timeout: float) -> bool:

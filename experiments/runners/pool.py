@@ -25,7 +25,9 @@ from experiments.runners.resources import cores
 
 POLL_SECONDS = 0.1  # between two looks at the memory
 SAVE_SECONDS = 330.0  # that an interrupted job has to write its checkpoint and its record
-EXIT_SECONDS = 5.0  # that it has after a second interrupt, and that an idle process has to end
+EXIT_SECONDS = 5.0  # that it has after a second interrupt
+HANDLER_SECONDS = 60.0  # that a process has to run its exit handlers and to end
+_START_ERRORS = (OSError, EOFError)  # the latter if the fork server has died
 
 _environment_lock = threading.Lock()  # runs may start in several threads, which share one environment
 
@@ -92,6 +94,11 @@ def say(text: str) -> None:
     tqdm.write(text, file=sys.stderr)
 
 
+def announce_serial(reason: str) -> None:
+    """Say in one line why the pool is not used."""
+    say(f"note: the jobs run one after the other, because {reason}.")
+
+
 class Death(NamedTuple):
     """The result of a job whose process has ended without one."""
 
@@ -125,6 +132,8 @@ class _Worker:
 class Pool:
     """Processes that run one function for many jobs, as many at a time as fit into memory. Use it in a `with` block.
 
+    The first process starts at once, so that `open_pool` learns whether any can.
+
     If memory runs out all the same, the youngest job is ended, and runs again alone. So does one that the system has killed
     beside others. Leaving the block interrupts the jobs that still run, and ends all processes.
 
@@ -154,6 +163,7 @@ class Pool:
         self._alone: set[int] = set()
         self._errors: dict[int, BaseException] = {}
         self._warned: dict[str, int] = {}  # a warning → the slot that has given it first
+        self._start_worker()
 
     def __enter__(self) -> "Pool":
         return self
@@ -176,8 +186,8 @@ class Pool:
             self._admission.observe(Load(""), 0, Stage.TRAINING)
         self._loads, self._pending, self._alone = loads, deque(range(len(jobs))), set()
         wanted = int(min(self._processes, len(jobs), self._measure_room() / PROCESS_BYTES / 2))
-        for _ in range(wanted - len(self._workers)):
-            self._start_worker()
+        while len(self._workers) < min(wanted, self._processes):
+            self._add_worker()
         while self._pending or self._list_busy():
             if not self._errors:
                 self._start_jobs(jobs)
@@ -200,6 +210,17 @@ class Pool:
         inherited = max((worker.inherited for worker in self._workers), default=0)
         return min(resources.find_free_memory() + taken, resources.find_granted_memory() - inherited)
 
+    def _add_worker(self) -> _Worker | None:
+        """A new process. If the system refuses it, None, and the pool goes on with those that it has."""
+        try:
+            return self._start_worker()
+        except _START_ERRORS as error:
+            if not self._workers:
+                raise
+            self._processes = len(self._workers)
+            say(f"note: only {self._processes} job(s) run at a time, because no further process can start ({error}).")
+            return None
+
     def _start_worker(self) -> _Worker:
         slot = min(set(range(self._processes)) - {worker.slot for worker in self._workers})
         environment = dict(os.environ) | ({"LOCAL_RANK": str(slot)} if self._has_ranks else {})
@@ -220,7 +241,9 @@ class Pool:
                 return
             if not self._admission.admits(self._loads[job], loads, self._measure_room()):
                 return
-            worker = next(reversed(self._list_idle()), None) or self._start_worker()  # the last one has its caches
+            worker = next(reversed(self._list_idle()), None) or self._add_worker()  # the last one has its caches
+            if worker is None:
+                return
             self._workers.remove(worker)
             self._workers.append(worker)
             worker.job, worker.had_company = self._pending.popleft(), bool(busy)
@@ -316,20 +339,39 @@ class Pool:
         self._workers = [worker for worker in self._workers if worker not in workers]
         for worker in workers:
             worker.pipe.close()
-        deadline = time.monotonic() + EXIT_SECONDS
-        for worker in workers:
-            worker.process.join(max(0.0, deadline - time.monotonic()))
-            if worker.process.is_alive():
-                worker.process.kill()
-                worker.process.join(EXIT_SECONDS)
+        deadline = time.monotonic() + HANDLER_SECONDS
+        try:
+            for worker in workers:
+                worker.process.join(max(0.0, deadline - time.monotonic()))
+                if worker.process.is_alive():
+                    say(f"warning: a process of the pool is killed, as it has not ended in {HANDLER_SECONDS:g} s")
+        finally:  # also after Ctrl-C
+            for worker in workers:
+                if worker.process.is_alive():
+                    worker.process.kill()
+                    worker.process.join(EXIT_SECONDS)
+
+
+def open_pool(*arguments: Any, **options: Any) -> Pool | None:
+    """A `Pool` with these arguments. If it cannot start, None, and a note that the jobs run one after the other."""
+    try:
+        return Pool(*arguments, **options)
+    except _START_ERRORS as error:
+        announce_serial(f"the pool of processes cannot start ({error})")
+        return None
 
 
 def parallel_map(
     function: Callable[..., Any], *arguments: Sequence[Any], unit: str, processes: int = 0
 ) -> Iterator[Any]:
-    """Like `map`, in so many processes (0: one per core), with a progress bar."""
+    """Like `map`, in so many processes (0: one per core), with a progress bar. If none can start, it runs in this one."""
     jobs, results, done = list(zip(*arguments)), {}, 0
-    with Pool(function, processes or cores(), has_ranks=True) as pool, tqdm(total=len(jobs), unit=unit) as bar:
+    pool = open_pool(function, processes or cores(), has_ranks=True)
+    if pool is None:
+        for job in tqdm(jobs, unit=unit):
+            yield function(*job)
+        return
+    with pool, tqdm(total=len(jobs), unit=unit) as bar:
         for index, result in pool.run(jobs):
             if isinstance(result, Death):
                 raise WorkerError(f"The process of {unit} {index + 1} of {len(jobs)} has died. {result}")

@@ -9,8 +9,11 @@
 The pool and its processes send their values of some environment variables with every message.
 """
 
+import atexit
 import contextlib
 import ctypes
+import gc
+import io
 import multiprocessing
 import os
 import pickle
@@ -74,6 +77,8 @@ def serve(
         set_environment(environment)
         end_with_parent()
         _prepare_libraries()
+        multiprocessing.set_start_method(None, force=True)  # as in a new interpreter, and not the pool's own
+        sys.stdin = _NoInput()
         _report, sys.stderr = report, _ForwardedStream(sys.stderr, lambda text: send("text", text))
         prepare()
         while True:
@@ -84,11 +89,49 @@ def serve(
             os.environ.update(variables)
             reported.clear()
             result = function(*arguments)
-            sys.stdout.flush()
+            _flush_files()  # now, as this process may be killed during a later job
             send("result", result)
     except BaseException as error:
         with contextlib.suppress(OSError, KeyboardInterrupt):  # the pool has ended, or is ending this process
             send("error", _make_portable(error))
+    finally:
+        with contextlib.suppress(KeyboardInterrupt):
+            _end_like_interpreter()
+
+
+def _end_like_interpreter() -> None:
+    """Wait for threads, run the exit handlers and close files. A process of multiprocessing ends by `os._exit` without that."""
+    for module, name in ((threading, "_shutdown"), (atexit, "_run_exitfuncs")):  # Python has no public way
+        if step := getattr(module, name, None):
+            step()
+    _flush_files()
+    # A compressed file is complete only once it is closed. The plain files below it stay open for that.
+    for file in _list_written_files():
+        if type(file).__module__ in ("gzip", "bz2", "lzma"):
+            with contextlib.suppress(OSError, ValueError):
+                file.close()
+    _flush_files()
+
+
+def _list_written_files() -> list[io.IOBase]:
+    """The file objects that are open for writing. The fork server has frozen its objects, so few are looked at."""
+    objects = gc.get_objects()
+    kinds = {kind for kind in set(map(type, objects)) if issubclass(kind, io.IOBase)}
+    files = []
+    for file in (each for each in objects if type(each) in kinds):
+        with contextlib.suppress(Exception):  # it is closed, or a user's class
+            if not file.closed and file.writable():
+                files.append(file)
+    return files
+
+
+def _flush_files() -> None:
+    sys.stdout.flush()
+    for file in _list_written_files():
+        try:
+            file.flush()
+        except (OSError, ValueError) as error:
+            print(f"warning: cannot flush {getattr(file, 'name', file)}: {error}", file=sys.stderr)
 
 
 def _prepare_libraries() -> None:
@@ -125,6 +168,19 @@ def _interrupt_once() -> None:
     signals.install_handler(interrupt, (signal.SIGINT, *signals.ENDING))
 
 
+class _NoInput(io.TextIOBase):
+    """Stands in for `sys.stdin`, so that a debugger fails with a reason."""
+
+    def read(self, size: int | None = -1, /) -> str:
+        raise OSError(
+            "A job in the pool of processes cannot read from the terminal. A debugger or input() needs "
+            "hydra/launcher=basic, or jobs=1 for tune."
+        )
+
+    def readline(self, size: int | None = -1, /) -> str:  # pyrefly: ignore
+        return self.read(size)
+
+
 class _ForwardedStream:
     """Stands in for `sys.stderr`, so that only the pool draws on the terminal."""
 
@@ -137,7 +193,10 @@ class _ForwardedStream:
         lines, newline, rest = (self._line + text).rpartition("\n")
         self._line = rest.rpartition("\r")[2]  # of a progress bar, only the last state is kept
         if newline:
-            self._send(lines)
+            try:
+                self._send(lines)
+            except OSError:  # the pool has closed the pipe, and an exit handler prints
+                self._stream.write(lines + newline)
         return len(text)
 
     def isatty(self) -> bool:

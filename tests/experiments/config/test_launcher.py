@@ -1,5 +1,6 @@
 """The command runs the simulations of a sweep side by side, with the records and the endings of one after the other."""
 
+import gzip
 import os
 import signal
 import subprocess
@@ -38,6 +39,49 @@ class Dying(gossip.DPSGD):
     def compute(self, *arguments, **options):
         os._exit(5)
 '''
+STATEFUL = """
+import random
+import graphs
+
+generator = random.Random(0)
+
+def ring(n):
+    with open("draws.txt", "a") as file:
+        print(generator.random(), file=file)
+    return graphs.ring(n)
+"""
+LOGGING = """
+import atexit, gzip, os
+import torch
+from torch.utils.data import DataLoader
+
+X = torch.randn(40, 6)
+Y = (X[:, 0] > 0).long()
+test = X, Y
+LOG = open("log.txt", "a")
+PACKED = gzip.open(f"{os.getpid()}.gz", "wt")
+atexit.register(lambda: open(f"{os.getpid()}.exit", "w").close())
+
+class Samples(torch.utils.data.Dataset):
+    def __len__(self):
+        return len(X)
+
+    def __getitem__(self, index):
+        return X[index], Y[index]
+
+def model():
+    return torch.nn.Linear(6, 2)
+
+def train():
+    return tuple(next(iter(DataLoader(Samples(), batch_size=40, num_workers=1))))
+
+def logged(outputs, targets):
+    print(os.getpid(), file=LOG)
+    print(os.getpid(), file=PACKED)
+    return 0.0
+
+metrics = {"logged": logged}
+"""
 
 
 @pytest.fixture
@@ -74,15 +118,70 @@ def test_records_keep_their_bits_and_a_sweep_is_extended_and_refused_as_before(c
 
 def test_jobs_overlap_and_neither_an_edit_nor_a_failure_nor_a_death_stops_the_others(command, capsys):
     Path("mine.py").write_text(MEETING)
+    words = [*SMALL, "track=off", "hydra/launcher=pool"]
     with pytest.raises(SystemExit) as ended:
-        command(*SMALL, "track=off", "optimizer.lr=0.1,0.2,0.3,bad", "algorithm=mine.py:Meeting", "progress=false")
+        command(*words, "optimizer.lr=0.1,0.2,0.3,bad", "algorithm=mine.py:Meeting", "progress=false")
     assert ended.value.code == 1
     assert "sweep: 3 done, 1 failed" in capsys.readouterr().out
     Path("mine.py").write_text(MEETING)
     with pytest.raises(SystemExit):
-        command(*SMALL, "track=off", "algorithm=mine.py:Dying,dpsgd", "hydra.sweep.dir=died")
+        command(*words, "algorithm=mine.py:Dying,dpsgd", "hydra.sweep.dir=died")
     dead, done = sweep.read_jobs(Path("died"))
     assert (dead.status["status"], "exit code 5" in dead.reason, done.complete) == ("failed", True, True)
+
+
+def test_a_sweep_with_user_code_is_serial_and_says_so_once(command, capsys):
+    Path("stateful.py").write_text(STATEFUL)
+    command(*SMALL, "track=off", "topology=ring,stateful.py:ring", "seed=0,1,2", "hydra.sweeper.max_batch_size=4")
+    assert {run.status["pid"] for run in sweep.read_jobs(Path("s"))} == {os.getpid()}
+    draws = Path("draws.txt").read_text().split()
+    assert len(set(draws)) == len(draws) >= 3
+    (note,) = [line for line in capsys.readouterr().err.splitlines() if "hydra/launcher=pool" in line]
+    assert "stateful.py:ring" in note
+
+
+def test_a_callback_in_a_folder_named_like_our_package_gets_all_its_calls(command, monkeypatch, capsys):
+    Path("experiments").mkdir()
+    Path("experiments/sweep_hooks.py").write_text(
+        "from hydra.experimental.callback import Callback\n"
+        "class Note(Callback):\n"
+        "    def on_job_start(self, config, **options):\n"
+        "        print('began', config.seed)\n"
+    )
+    monkeypatch.syspath_prepend(Path.cwd())
+    command(*SMALL, "track=off", "seed=0,1", "+hydra.callbacks.note._target_=experiments.sweep_hooks.Note")
+    assert capsys.readouterr().out.count("began") == 2
+
+
+def test_user_code_in_the_pool_starts_loaders_and_keeps_its_output(command):
+    Path("logging_task.py").write_text(LOGGING)
+    words = ["task=python", "task.path=logging_task.py", "n=4", "rounds=2", "batch=4", "seed=0,1", "track=off"]
+    command("-m", *words, "hydra/launcher=pool", "hydra.sweep.dir=s")
+    pids = {str(run.status["pid"]) for run in sweep.read_jobs(Path("s"))}
+    assert str(os.getpid()) not in pids
+    lines = Path("log.txt").read_text().split()
+    assert set(lines) == pids
+    for pid in pids:
+        assert Path(f"{pid}.exit").exists()
+        assert gzip.decompress(Path(f"{pid}.gz").read_bytes()).decode().split() == [pid] * lines.count(pid)
+
+
+def test_a_debugger_in_the_pool_fails_with_the_remedy(command, monkeypatch):
+    monkeypatch.delenv("PYTHONBREAKPOINT", raising=False)
+    Path("stopping.py").write_text("import graphs\ndef ring(n):\n    breakpoint()\n    return graphs.ring(n)")
+    with pytest.raises(SystemExit):
+        command(*SMALL, "track=off", "seed=0,1", "topology=stopping.py:ring", "hydra/launcher=pool")
+    assert ["hydra/launcher=basic" in run.reason for run in sweep.read_jobs(Path("s"))] == [True, True]
+
+
+def test_a_sweep_is_serial_if_the_pool_cannot_start(command, monkeypatch, capsys):
+    def refuse(preloaded):
+        raise OSError("AF_UNIX path too long")
+
+    monkeypatch.setattr(pool, "start_context", refuse)
+    command(*SMALL, "track=off", "seed=range(0,4)", "hydra.sweeper.max_batch_size=2")
+    assert [run.status["pid"] for run in sweep.read_jobs(Path("s"))] == [os.getpid()] * 4
+    assert capsys.readouterr().err.count("cannot start (AF_UNIX path too long)") == 1
 
 
 def test_all_batches_of_a_sweeper_get_their_objectives_in_order_from_one_pool(command, monkeypatch):

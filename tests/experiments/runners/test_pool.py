@@ -1,5 +1,7 @@
 """The pool runs jobs side by side while they fit into memory, survives the death of one, and leaves no process."""
 
+import atexit
+import multiprocessing
 import os
 import signal
 import sys
@@ -100,3 +102,38 @@ def test_a_map_keeps_its_order_and_names_a_death(tmp_path):
     assert [pid for pid, _, _ in results] == [int((tmp_path / name).read_text()) for name in "012"]
     with pytest.raises(WorkerError, match="trial 1 of 1 has died.*exit code 7"):
         list(pool.parallel_map(act, [tmp_path], [3], ["exit"], unit="trial"))
+
+
+def leave_output(folder, number):
+    """Write without flushing, now and at the exit; returns the start method."""
+    file = open(Path(folder, f"job{number}"), "w")  # noqa: SIM115
+    atexit.register(file.write, " exit")
+    file.write("job")
+    return multiprocessing.get_start_method()
+
+
+def test_a_job_of_a_map_starts_processes_and_ends_like_an_interpreter(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("output")
+    methods = list(pool.parallel_map(leave_output, [folder] * 3, range(3), unit="trial", processes=2))
+    assert methods == multiprocessing.get_all_start_methods()[:1] * 3
+    assert [path.read_text() for path in folder.iterdir()] == ["job exit"] * 3
+
+
+def test_a_map_runs_in_this_process_if_no_other_can_start(tmp_path, monkeypatch, capsys):
+    def refuse(self):
+        raise BlockingIOError("too many processes")
+
+    monkeypatch.setattr(pool.Pool, "_start_worker", refuse)
+    assert list(pool.parallel_map(lambda x: (x, os.getpid()), "ab", unit="trial")) == [(x, os.getpid()) for x in "ab"]
+    assert "one after the other" in capsys.readouterr().err
+
+
+def test_a_pool_goes_on_with_the_processes_that_it_could_start(tmp_path, monkeypatch, capsys):
+    def refuse(self):
+        raise BlockingIOError("too many processes")
+
+    with pool.Pool(act, 2) as workers:
+        monkeypatch.setattr(pool.Pool, "_start_worker", refuse)
+        results = dict(workers.run([(tmp_path, number, "") for number in range(3)]))
+    assert len(results) == 3
+    assert capsys.readouterr().err.count("only 1 job(s) run at a time") == 1

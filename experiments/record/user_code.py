@@ -1,0 +1,61 @@
+"""Decides whether a name in a config stands for the user's code. Nothing is imported, as the config may be somebody else's."""
+
+import os
+import re
+import sys
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from typing import Any
+
+from experiments.deprecated import ROOT
+
+LIBRARIES = ("graphs", "gossip", "experiments", "torch")
+PYTHON_FILE = re.compile(r"(.+\.py)(:\w+)?")
+_NO_CODE = re.compile(r"\w*|(torchvision|timm|transformers):.+")  # such as kind=auto and task.model=timm:resnet18
+_FILE_TASK = "experiments.data.tasks.own.python"  # which runs a file, whatever its path looks like
+
+
+def is_user_code(part: str | Mapping[str, Any]) -> bool:
+    """Whether a dotted name, a FILE.py:NAME or a node of a config names code that is neither ours nor torch's.
+
+    A module in a user's folder that is named like one of our packages is the user's, see `graphs.own_folders`.
+
+    >>> [is_user_code(name) for name in ("gossip.Choco", "torch.optim.SGD", "mine.Choco", "gossip.py:Mine")]
+    [False, False, True, True]
+    >>> is_user_code({"_target_": "experiments.config.own_files.make", "_file_": "mine.py:Mine"})
+    True
+    """
+    name = part if isinstance(part, str) else str(part.get("_file_") or part.get("_target_") or part.get("kind"))
+    package, *rest = re.split("[.:]", name)
+    if package not in LIBRARIES or re.search(r"\.py(:|$)", name):
+        return True
+    if package == "torch" or len(rest) < 2 or _has_module(ROOT / package, rest[0]):
+        return False
+    return any(_has_module(Path(entry, package), rest[0]) for entry in sys.path if isinstance(entry, str))
+
+
+def find_user_code(config: Mapping[str, Any]) -> str | None:
+    """The first name of the user's code in a config, which need not be resolved; None if all its parts are built in.
+
+    >>> find_user_code({"task": {"model": "timm:resnet18.a1_in1k"}, "topology": {"_target_": "graphs.ring"}})
+    >>> find_user_code({"task": {"model": "nets.py:small"}})
+    'nets.py:small'
+    """
+    names = [name for name in list_code_names(config) if not _NO_CODE.fullmatch(name)]
+    return next(filter(is_user_code, names), "task=python" if _FILE_TASK in names else None)
+
+
+def list_code_names(node: Any, key: str = "") -> Iterator[str]:
+    """The texts in a config that may name code."""
+    if isinstance(node, Mapping):
+        for inner, value in node.items():
+            yield from list_code_names(value, str(inner))
+    elif isinstance(node, list):
+        for value in node:
+            yield from list_code_names(value, key)
+    elif isinstance(node, str) and (PYTHON_FILE.fullmatch(node) or key in ("_target_", "kind", "model")):
+        yield node
+
+
+def _has_module(folder: Path, name: str) -> bool:
+    return name.isidentifier() and (os.path.isfile(folder / f"{name}.py") or os.path.isdir(folder / name))
