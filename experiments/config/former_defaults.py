@@ -12,7 +12,14 @@ from omegaconf import DictConfig, flag_override
 
 from experiments.config import optional_compressor, own_files
 from experiments.record.effective import IDENTITY, class_of
-from experiments.record.upgrade import counted_idle_workers, is_walk, may_have_batchnorm, pooled_batchnorm
+from experiments.record.upgrade import (
+    FORMER_HF_OPTIONS,
+    counted_idle_workers,
+    is_hf_task,
+    is_walk,
+    may_have_batchnorm,
+    pooled_batchnorm,
+)
 from experiments.run_config import RunConfig
 
 StoredConfig = Mapping[str, Any]
@@ -63,6 +70,17 @@ def _pool_batchnorm(config: RunConfig) -> RunConfig:
     return {**config, "batchnorm": "pool"} if may_have_batchnorm(config) else config
 
 
+def _make_hf_default(key: str) -> FormerDefault:
+    """The former default of an option of task=hf."""
+    former = FORMER_HF_OPTIONS[key]
+    return FormerDefault(
+        options=(f"task.{key}",),
+        predates=lambda stored: is_hf_task(stored) and key not in stored["task"],
+        shown_by=lambda stored: is_hf_task(stored) and stored["task"].get(key, former) == former,
+        restore=lambda config: {**config, "task": config["task"] | {key: former}} if is_hf_task(config) else config,
+    )
+
+
 # A stored config does not name its release, but lacks the keys of later ones. Sweeps store these names.
 FORMER_DEFAULTS = {
     "schedule_seed_0": FormerDefault(  # the first release
@@ -101,6 +119,7 @@ FORMER_DEFAULTS = {
         shown_by=lambda stored: False,  # a run's own formulas say so
         restore=lambda config: config,
     ),
+    "test_on_last_rows": _make_hf_default("test_rows"),  # before 0.7.0
 }
 
 

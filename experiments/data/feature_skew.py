@@ -12,7 +12,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from experiments.data.partition import Partition, checked
+from experiments.data.partition import Partition, checked, get_column
 
 FITTED = 10_000  # most samples to which k-means is fitted
 # text in whose order times are: 2026-12-17 09:30:00.5+01:00, but not 09:30 PM
@@ -29,7 +29,7 @@ def by_column(labels: Tensor, n: int, seed: int = 0, *, columns: Mapping[str, An
     >>> [part.tolist() for part in by_column(torch.zeros(6, dtype=int), 2, columns={"user": user}, column="user")]
     [[0, 2, 5], [1, 3, 4]]
     """
-    return _by_group(labels, _values(columns, column, len(labels)), n, seed, f"column {column}")
+    return _by_group(labels, get_column(columns, column, len(labels)), n, seed, f"column {column}")
 
 
 def by_time(
@@ -44,7 +44,7 @@ def by_time(
     [[1, 3], [0, 2]]
     """
     y, _ = checked(labels, n, seed)
-    times = np.arange(len(y)) if column is None else _values(columns, column, len(y))
+    times = np.arange(len(y)) if column is None else get_column(columns, column, len(y))
     given = times.tolist()
     if wrong := [t for t in given if t != t or t is None or (isinstance(t, str) and not SORTS.fullmatch(t))]:
         raise ValueError(
@@ -98,20 +98,3 @@ def _by_group(labels: Tensor, values: np.ndarray, n: int, seed: int, source: str
     worker = owner[groups]
     note = f"by {source}: {len(names)} groups of {sizes.min()} to {sizes.max()} samples"
     return Partition(tuple(torch.as_tensor(np.flatnonzero(worker == i)) for i in range(n)), torch.from_numpy(y), note)
-
-
-def _values(columns: Mapping[str, Any], column: str | int, count: int) -> np.ndarray:
-    column = str(column)
-    if column not in columns:
-        names = f"It has {', '.join(map(str, columns))}" if columns else "It has none; those of task=csv are its file's"
-        raise ValueError(
-            f"partition.column={column} is no column of this task. {names}. Choose one, or another partition."
-        )
-    values = np.asarray(columns[column])
-    if len(values) != count:
-        raise ValueError(
-            f"column {column} has {len(values)} values for {count} samples. Give one for each training sample."
-        )
-    if values.dtype == object:  # text with missing values
-        values = np.array([str(v) for v in values], dtype=object)
-    return values

@@ -5,7 +5,7 @@ only a few labels (McMahan et al. 2017, arXiv 1602.05629, without its unequal sh
 once.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Any
@@ -189,6 +189,33 @@ def checked(labels: Tensor, n: int, seed: int) -> tuple[np.ndarray, np.random.Ge
     return labels.numpy(), np.random.Generator(np.random.PCG64(seed))
 
 
+def get_column(columns: Mapping[str, Any], column: str | int, count: int) -> np.ndarray:
+    """Return the values (count,) of the column that `partition.column` names."""
+    column = str(column)
+    if column not in columns:
+        names = f"It has {', '.join(map(str, columns))}" if columns else "It has none; those of task=csv are its file's"
+        raise ValueError(
+            f"partition.column={column} is no column of this task. {names}. Choose one, or another partition."
+        )
+    values = np.asarray(columns[column])
+    if len(values) != count:
+        raise ValueError(
+            f"column {column} has {len(values)} values for {count} samples. Give one for each training sample."
+        )
+    if values.dtype == object:  # text with missing values
+        values = np.array([str(v) for v in values], dtype=object)
+    return values
+
+
+def number_groups(columns: Mapping[str, Any], column: str | int, count: int) -> Tensor:
+    """Return labels (count,) that number the different values of a column in their sorted order.
+
+    >>> number_groups({"topic": ["maths", "law", "maths"]}, "topic", 3).tolist()
+    [1, 0, 1]
+    """
+    return torch.from_numpy(np.unique(get_column(columns, column, count), return_inverse=True)[1])
+
+
 def iid(labels: Tensor, n: int, seed: int = 0) -> Partition:
     """All samples shuffled with the seed, then cut into n parts whose sizes differ by at most one.
 
@@ -209,7 +236,16 @@ def reshuffled(labels: Tensor, n: int, seed: int = 0) -> Partition:
     return replace(iid(labels, n, seed), note="all samples are dealt anew in each epoch", reshuffle=True)
 
 
-def dirichlet(labels: Tensor, n: int, alpha: float, seed: int = 0, min_size: int = 1) -> Partition:
+def dirichlet(
+    labels: Tensor,
+    n: int,
+    alpha: float,
+    seed: int = 0,
+    min_size: int = 1,
+    *,
+    column: str | int | None = None,
+    columns: Mapping[str, Any] | None = None,
+) -> Partition:
     """Worker i gets the share p_ci of the samples with label c, p_c ~ Dirichlet(α, …, α): a small α concentrates them, a large
     one equalises (Hsu et al. 2019, arXiv 1909.06335).
 
@@ -217,10 +253,14 @@ def dirichlet(labels: Tensor, n: int, alpha: float, seed: int = 0, min_size: int
     again might never end for a small α. The report has the number of moved samples.
     Raises ValueError unless 10⁻²⁰⁰ ≤ α < ∞ and n · min_size ≤ the number of samples. Beyond 10¹⁰⁰ all shares are equal.
 
+    With `column`, the values of that one of the task's `columns`, such as a category, take the place of the labels.
+
     >>> y = torch.arange(10).repeat(100)
     >>> [round(float(dirichlet(y, 8, alpha, seed=0).distance.mean()), 2) for alpha in (0.1, 1, 1000)]
     [0.66, 0.28, 0.02]
     """
+    if column is not None:
+        labels = number_groups(columns or {}, column, len(labels))
     y, rng = checked(labels, n, seed)
     min_size, alpha = whole("min_size", min_size, 0), float(number("alpha", alpha))
     if not 1e-200 <= alpha < np.inf:

@@ -19,8 +19,8 @@ import numpy as np
 from tqdm import tqdm
 
 from experiments.data import libraries
+from experiments.data.hf_splits import EXTRA, load_splits
 from experiments.data.separators import find_separators
-from experiments.data.tasks.hf import EXTRA, load_splits
 from experiments.data.tasks.text import text_files
 from experiments.data.text_files import FORMATS, find_format, list_names, read_head, read_pieces, sort_into_splits
 from experiments.data.token_files import DTYPES, MANIFEST, VERSION, list_files

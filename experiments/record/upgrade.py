@@ -1,8 +1,8 @@
 """Brings a stored config up to date: former `_target_`s get their present names, and newer keys their defaults.
 
 The defaults are read from `experiments/conf`, so a new key needs no entry here. Its default must be the behaviour from before
-the key existed; `batchnorm`, `count_idle` and an algorithm's `compressor` are the exceptions. Nothing that a config names is
-imported, and no stored file is changed.
+the key existed; `batchnorm`, `count_idle`, an algorithm's `compressor` and `FORMER_HF_OPTIONS` are the exceptions. Nothing that
+a config names is imported, and no stored file is changed.
 """
 
 import copy
@@ -16,6 +16,7 @@ from experiments import deprecated
 from experiments.record.effective import IDENTITY, class_of
 
 CONF = Path(__file__).parent.parent / "conf"
+FORMER_HF_OPTIONS = {"test_rows": "last"}  # what task=hf did before 0.7.0
 
 
 def upgrade_config(config: Mapping[str, Any], choices: Mapping[str, str] | None = None) -> dict[str, Any]:
@@ -37,6 +38,8 @@ def upgrade_config(config: Mapping[str, Any], choices: Mapping[str, str] | None 
         root["algorithm"]["secret"] = True  # the number itself was once recorded
     if pooled_batchnorm(root) and may_have_batchnorm(root):
         root["batchnorm"] = "pool"
+    if is_hf_task(root):
+        root["task"] |= {key: value for key, value in FORMER_HF_OPTIONS.items() if key not in root["task"]}
     _share_copies(root, {key: node for key, node in root.items() if isinstance(node, dict) and _get_kind(node)})
     added: list[tuple[dict[str, Any], str]] = []
     _add_defaults(root, _load_file("", "train"), "", choices or {}, added)
@@ -45,6 +48,12 @@ def upgrade_config(config: Mapping[str, Any], choices: Mapping[str, str] | None 
         if node is root["algorithm"] and key == "compressor":  # it used none before it had this option
             node[key] = dict(IDENTITY)
     return _rename_targets(root)  # a copy in which no two keys share a node
+
+
+def is_hf_task(config: Mapping[str, Any]) -> bool:
+    """Whether a config has task=hf."""
+    task = config.get("task")
+    return isinstance(task, Mapping) and task.get("_target_") == "experiments.data.tasks.hf.hf"
 
 
 def pooled_batchnorm(stored: Mapping[str, Any]) -> bool:

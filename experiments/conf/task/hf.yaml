@@ -1,4 +1,4 @@
-# A data set of Hugging Face `datasets`: images, numbers or texts with a target, or texts for a language model
+# A data set of Hugging Face `datasets`: images, numbers or texts with a target, plain texts, or instructions
 defaults:
   - _self_
   - model: null  # null: cnn, mlp or lstm, depending on the data
@@ -11,13 +11,14 @@ train: train      # a split, or a slice of one
 test: null        # a split, or a share of train; null: test, else validation, else 0.1
 input: null       # a column or a list of them; null: the image, else the texts, else all numbers
 target: auto      # a column; null: predict the next token
-kind: auto        # classification, regression
+kind: auto        # classification, regression, or completion: the loss covers only the responses
 tokenizer: null   # null: that of task.model=transformers, else bytes
 context: 128      # tokens of a sample, at most
 size: null        # pixels to which images are scaled; null: the shorter side of the first
 standardise: false  # of images; true: by the data's statistics, pretrained: by the model's
 augment: false
 split_seed: 0
+test_rows: spread  # which rows of texts a share holds out; spread: some from all parts, last: the end
 model: null
 lora: null  # train only low-rank adapters: their rank, or fields of peft's LoraConfig
 n: ${n}

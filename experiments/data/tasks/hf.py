@@ -1,25 +1,28 @@
-"""A data set of Hugging Face `datasets`, task=hf: images, numbers or texts with a target, or texts for a language model."""
+"""A data set of Hugging Face `datasets`, task=hf: images, numbers or texts with a target, plain texts, or instructions."""
 
-import glob
+from collections import Counter
 from collections.abc import Callable, Sequence
 from functools import partial
-from pathlib import Path
 from typing import Any
 
 import numpy as np
 import torch
 from torch import Tensor
 
-from experiments.data import libraries, models, samples
+from experiments.data import completions, hf_splits, libraries, models, samples
 from experiments.data.augment import preprocessing
+from experiments.data.encoding import encode, in_blocks
+from experiments.data.hf_splits import EXTRA, FILE, Parts, load_splits
 from experiments.data.own_model import maker
-from experiments.data.partition import iid
+from experiments.data.partition import iid, number_groups
 from experiments.data.separators import find_separators
 from experiments.data.supervised.task import Supervised
 from experiments.data.tasks.images import pixels_of
+from experiments.data.tasks.text import entropy
 from experiments.data.tasks.wikitext import next_token
+from graphs.numbers import whole
 
-EXTRA = "'.[hf]'"
+KINDS = (*samples.KINDS, "completion")
 TARGETS = ("label", "labels", "fine_label", "target")
 IDENTIFIERS = ("id", "idx")  # columns that are no inputs, unless they are named
 HELD = 2**29  # bytes of images up to which all are decoded once and held in memory
@@ -45,91 +48,122 @@ def hf(
     standardise: bool | str = False,
     augment: bool = False,
     split_seed: int = 0,
+    test_rows: str = "spread",
     **run: Any,
 ) -> Supervised:
     """The task of `datasets.load_dataset(path, name, data_files=data_files)`, or of a folder of `save_to_disk`.
 
-    `conf/task/hf.yaml` describes the options. Plain columns that are no inputs serve partition=by_column.
+    `conf/task/hf.yaml` describes the options. Plain columns that are no inputs serve `partition.column`, and so does `file`.
     """
-    splits = load_splits(path, name, data_files)
-    training = _split(splits, train)
+    if test_rows not in ("spread", "last"):
+        raise ValueError(f"task.test_rows must be spread or last, got {test_rows!r}.")
+    file_format, files = hf_splits.find_files(path, name, data_files)
+    splits = dict(load_splits(path, name, data_files))
+    training = hf_splits.select_split(splits, train)
+    run |= {"n": n, "partition": partition}
+    source = data_files if isinstance(data_files, str) else path
+
+    given_target = target
     target = _target(training, target)
-    parts = _with_test(splits, training, test, target, split_seed)
-    form, inputs = _inputs(training, input, target)
+    pair = _find_completions(training, input, given_target, kind)
+    is_completion = kind == "completion" or (pair is not None and not _is_other_task(training, input, target))
+    if is_completion:
+        assert pair is not None
+        form, inputs, target = "completion", [*pair.prompt, pair.response], None
+    else:
+        form, inputs = _inputs(training, input, target)
     if form != "image" and (standardise or augment):
         raise ValueError(
             f"task.standardise or task.augment with the inputs {inputs}. Both are for images. Leave them out."
         )
-    plain = [c for c, f in training.features.items() if c not in inputs and type(f).__name__ in ("Value", "ClassLabel")]
-    columns = {column: _values(parts[0], column) for column in plain}
-    run |= {"n": n, "partition": partition, "about": f"{path}: {', '.join(inputs)} → {target or 'the next token'}"}
+    if target is None and form not in ("text", "completion"):
+        raise ValueError(f"{path} has no column of labels. Give task.target, one of {', '.join(training.features)}.")
+
+    if getattr(partition, "keywords", {}).get("column") == FILE and FILE not in training.features:
+        splits |= {key: hf_splits.add_file_column(splits[key], file_format, files[key]) for key in files}
+    is_one_text = file_format == "text" and all(len(names) == 1 for names in files.values())
+    order = "random" if target else "last" if is_one_text else test_rows
+    parts = hf_splits.choose_test(splits, train, test, target, order, split_seed)
+    if is_completion:
+        assert pair is not None
+        return _completions(parts, pair, source, tokenizer, model or models.lstm, context, **run)
+
+    note = f"\nnote: task.kind=completion would train on responses ({pair})" if pair else ""
     if target is None:
-        if form != "text":
-            raise ValueError(
-                f"{path} has no column of labels. Give task.target, one of {', '.join(training.features)}."
-            )
-        return _language(
-            parts, inputs, _tokenizer(tokenizer, model), columns, model=model or models.lstm, context=context, **run
-        )
-    ys, names = _targets(parts, target, kind)
+        about = f"{source}: language model, {inputs[0]} → the next token\n{_describe_rows(parts)}"
+        task = _language(parts, inputs, tokenizer, model or models.lstm, context=context, about=about, **run)
+        task.about += note
+        return task
+    ys, names = _targets(parts[:2], target, kind)
     outputs = len(names) or 1
-    run |= {"class_names": names, "columns": columns, "labels": ys[0] if outputs > 1 else None}
+    run |= {"class_names": names, "columns": _columns(parts.train, inputs), "labels": ys[0] if outputs > 1 else None}
+    run["about"] = f"{source}: {', '.join(inputs)} → {target}\n{_describe_rows(parts)}{note}"
     if form == "text":
-        return _texts(parts, inputs, ys, outputs, model, tokenizer, context, **run)
+        return _texts(parts[:2], inputs, ys, outputs, model, tokenizer, context, **run)
     if form == "image":
-        return _images(parts, inputs[0], ys, outputs, model or models.cnn, size, standardise, augment, **run)
-    x, test_x = (_numbers(part, inputs) for part in parts)
+        return _images(parts[:2], inputs[0], ys, outputs, model or models.cnn, size, standardise, augment, **run)
+    x, test_x = (_numbers(part, inputs) for part in parts[:2])
     return Supervised(maker(model or models.mlp, x.shape[1:], outputs), (x, ys[0]), (test_x, ys[1]), **run)
 
 
-def load_splits(
-    path: str, name: str | None, data_files: Any, option: str = "task.path", streaming: bool = False, **options: Any
-) -> Any:
-    """{name of a split: its samples}. Errors name the `option` that has given the path."""
-    datasets, folder = libraries.imported("datasets", EXTRA), Path(path).expanduser()
-    if any((folder / file).is_file() for file in ("dataset_dict.json", "state.json")):
-        found = datasets.load_from_disk(str(folder))
-        return found if isinstance(found, dict) else {"train": found}
-    if isinstance(data_files, str) and Path(data_files).is_file():  # else the brackets in a name would be a pattern
-        data_files = glob.escape(data_files)
+def _describe_rows(parts: Parts) -> str:
+    return f"{len(parts.train)} training rows; {len(parts.test)} test rows: {parts.origin}"
+
+
+def _columns(data: Any, inputs: Sequence[str]) -> dict[str, np.ndarray]:
+    """Return the plain columns that are not inputs, for the partition."""
+    plain = [name for name, feature in data.features.items() if type(feature).__name__ in ("Value", "ClassLabel")]
+    return {name: _values(data, name) for name in plain if name not in inputs}
+
+
+def _find_completions(
+    data: Any, given: str | Sequence[str] | None, target: str | None, kind: str
+) -> completions.Columns | None:
+    """Return the columns of prompts and responses, or None if the data set or the options suggest another task."""
+    is_asked = kind == "completion"
+    if not is_asked and (kind != "auto" or target is None):
+        return None
+    response = None if target in ("auto", None) else _known(data, "target", str(target))
+    found = completions.find_format(data.features, response)
+    names = [given] if isinstance(given, str) else given or []
+    prompt = tuple(_known(data, "input", name) for name in names)
+    if found is not None:
+        return found._replace(prompt=tuple(name for name in prompt if name != found.response) or found.prompt)
+    response = response or _target(data, "auto")
+    if response is not None and (is_asked or _is_free_text(data, response)):
+        if isinstance(data[0][response], list) and not prompt:
+            return completions.Columns((), response)
+        others = [name for name in data.features if name not in (response, *IDENTIFIERS) and _is_text(data, name)]
+        if prompt or len(others) == 1:
+            return completions.Columns(prompt or tuple(others), response)
+    if is_asked:
+        raise ValueError(
+            f"task.kind=completion needs the columns messages, prompt and completion, instruction and output, or "
+            f"instruction and response, got {', '.join(data.features)}. Name others by task.input and task.target."
+        )
+    return None
+
+
+def _is_text(data: Any, column: str) -> bool:
+    return "string" in str(getattr(data.features[column], "dtype", ""))
+
+
+def _is_free_text(data: Any, column: str) -> bool:
+    """Whether a column has too many different texts for classes."""
+    return _is_text(data, column) and 2 * len(data.unique(column)) > len(data)
+
+
+def _is_other_task(data: Any, given: str | Sequence[str] | None, target: str | None) -> bool:
+    """Whether the columns make a classification, a regression or a plain language model. These take precedence."""
     try:
-        return datasets.load_dataset(
-            str(folder) if folder.is_dir() else path, name, data_files=data_files, streaming=streaming, **options
-        )
-    except StopIteration:  # the reader of JSON has found no first row
-        raise ValueError(f"{data_files or path} has no rows. It may be truncated. Copy or write it again.") from None
-    except (OSError, RuntimeError, datasets.exceptions.DatasetsError) as error:
-        prefix = "task." if option.startswith("task.") else ""
-        raise ValueError(
-            f"{option}={path} cannot be loaded ({error.__cause__ or error}). It is a name on the Hugging Face Hub, a folder, "
-            f"or a format with {prefix}data_files. Without a network, give a folder that save_to_disk has written."
-        ) from error
-
-
-def _split(splits: Any, name: str) -> Any:
-    """A split by its name, which may have a slice: train[:10%]."""
-    datasets = libraries.imported("datasets", EXTRA)
-    pieces = datasets.ReadInstruction.from_spec(name).to_absolute({key: len(part) for key, part in splits.items()})
-    return datasets.concatenate_datasets(
-        [splits[p.splitname].select(range(p.from_, p.to)) for p in pieces]
-    ).with_format(None)
-
-
-def _with_test(splits: Any, training: Any, test: str | float | None, target: str | None, seed: int) -> tuple[Any, Any]:
-    if test is None:
-        present = [name for name in ("test", "validation", "valid") if name in splits]
-        # the test splits of benchmarks such as GLUE hide their labels as −1
-        test = next((name for name in present if not target or set(splits[name].unique(target)) - {-1, None}), 0.1)
-    if isinstance(test, str):
-        return training, _split(splits, test)
-    if not 0 < test < 1 or not 0 < (count := round(test * len(training))) < len(training):
-        raise ValueError(
-            f"task.test={test} of {len(training)} samples leaves none to test or to train on. Use 0.1, say."
-        )
-    order = (
-        np.random.default_rng(seed).permutation(len(training)) if target else np.arange(len(training))
-    )  # a text's end
-    return training.select(order[:-count]), training.select(order[-count:])
+        form, _ = _inputs(data, given, target)
+    except ValueError:
+        return False
+    if target is None:
+        return form == "text"
+    if not _is_text(data, target):
+        return not isinstance(data[0][target], list)
+    return min(Counter(data[target][:]).values()) > 1
 
 
 def _target(data: Any, target: str | None) -> str | None:
@@ -153,7 +187,7 @@ def _inputs(data: Any, given: str | Sequence[str] | None, target: str | None) ->
     if given:
         names = [_known(data, "input", name) for name in ([given] if isinstance(given, str) else given)]
     images = [name for name in names if type(data.features[name]).__name__ == "Image"]
-    texts = [name for name in names if "string" in str(getattr(data.features[name], "dtype", ""))]
+    texts = [name for name in names if _is_text(data, name)]
     texts = ["text"] if "text" in texts and not given else texts
     form, chosen = ("image", images) if images else ("text", texts) if texts else ("numbers", names)
     most = {"image": 1, "text": 2 if target else 1}.get(form, len(names))
@@ -238,38 +272,119 @@ def _images(
     )
 
 
+def _name_model(model: Any) -> str | None:
+    """Return the name, folder or architecture of a model of transformers, or None for any other model."""
+    if isinstance(model, str) and model.startswith("transformers:"):
+        return model.removeprefix("transformers:")
+    if getattr(model, "func", None) is libraries.transformers:
+        return model.keywords["name"]
+    return None
+
+
 def _tokenizer(name: str | None, model: Any) -> Any:
     """The tokenizer of this name, else that of a named model of transformers, else one of bytes."""
     library = libraries.imported("transformers", EXTRA)
-    if name is None and isinstance(model, str) and model.startswith("transformers:"):
-        name = model.removeprefix("transformers:")
-    elif name is None and getattr(model, "func", None) is libraries.transformers:
-        options = model.keywords
-        name = (
-            options["name"]
-            if options.get("pretrained", True) or options["name"] not in library.CONFIG_MAPPING
-            else None
-        )
+    if name is None:
+        name = _name_model(model)
+        if name in library.CONFIG_MAPPING and not getattr(model, "keywords", {}).get("pretrained", True):
+            name = None
     tokenizer = library.ByT5Tokenizer(extra_ids=0) if name is None else library.AutoTokenizer.from_pretrained(name)
     tokenizer.pad_token = tokenizer.pad_token or tokenizer.eos_token
     return tokenizer
 
 
-def _language(
-    parts: Sequence[Any], inputs: Sequence[str], tokenizer: Any, columns: dict[str, Any], **run: Any
-) -> Supervised:
+def _language(parts: Parts, inputs: Sequence[str], tokenizer_name: str | None, model: Any, **run: Any) -> Supervised:
     """Prediction of the next token of all texts in a row, with the tokenizer's end token after each."""
-    begin, end = find_separators(tokenizer)
+    tokenizer = _tokenizer(tokenizer_name, model)
+    begin, end = (np.array(ids, np.int32) for ids in find_separators(tokenizer))
 
-    def tokens(data: Any) -> list[Tensor]:
-        blocks = ([text or "" for text in block[inputs[0]]] for block in data.select_columns(inputs).iter(1000))
-        texts = (
-            ids for block in blocks for ids in tokenizer(block, add_special_tokens=False, verbose=False)["input_ids"]
+    def tokenize(data: Any) -> list[Tensor]:
+        blocks = data.select_columns(inputs).iter(1000)
+        texts = (text or "" for block in blocks for text in block[inputs[0]])
+        encoded = (ids for block in in_blocks(texts, len(data)) for ids in encode(tokenizer, block))
+        return [torch.from_numpy(np.concatenate([begin, ids, end]) if len(ids) else ids) for ids in encoded]
+
+    columns = _columns(parts.train, inputs)
+    task = next_token(tokenize(parts.train), tokenize(parts.test), len(tokenizer), columns, model=model, **run)
+    task.tokenizer = tokenizer
+    return task
+
+
+def _completions(
+    parts: Parts,
+    pair: completions.Columns,
+    source: str,
+    tokenizer_name: str | None,
+    model: Any,
+    context: int,
+    **run: Any,
+) -> Supervised:
+    """Instruction tuning: prediction of the next token of each response, given its prompt."""
+    whole("task.context", context, 2)
+    _check_causal(model)
+    tokenizer = _tokenizer(tokenizer_name, model)
+    is_plain = completions.is_plain(pair, parts.train[0])
+    if is_plain:
+        layout = "joined as they are"
+    elif tokenizer.chat_template:
+        layout = "in the tokenizer's chat template"
+    else:
+        layout = "under the headings ### Instruction and ### Response, as the tokenizer has no chat template"
+        completions.add_plain_template(tokenizer)
+
+    used = [*pair.prompt, pair.response]
+    train, test = (
+        completions.encode_rows(part.select_columns(used), pair, tokenizer, context, is_plain) for part in parts[:2]
+    )
+    for name, encoded in (("training", train), ("test", test)):
+        if not len(encoded.rows):
+            raise ValueError(
+                f"No {name} row has a response ({pair}) within its first task.context={context} tokens. Raise "
+                "task.context, or choose other columns by task.input and task.target."
+            )
+    columns = {name: values[train.rows] for name, values in _columns(parts.train, used).items()}
+    if "category" in columns:
+        labels = number_groups(columns, "category", len(train.rows))
+    else:  # as for other texts, the label is the tenth of the data in which a row lies
+        labels = torch.arange(len(train.rows)) * 10 // len(train.rows)
+    dropped = len(parts.train) + len(parts.test) - len(train.rows) - len(test.rows)
+    about = (
+        f"{source}: completion, {pair}, {layout}\n"
+        f"{len(train.rows)} training rows; {len(test.rows)} test rows: {parts.origin}\n"
+        f"{train.truncated + test.truncated} rows truncated to task.context={context} tokens; {dropped} dropped without "
+        "a response in these tokens"
+    )
+    task = Supervised(
+        maker(model, (context,), len(tokenizer), context=context, vocabulary=len(tokenizer)),
+        (train.inputs, train.targets),
+        (test.inputs, test.targets),
+        loss=entropy,
+        metrics={"perplexity": (entropy, torch.exp)},
+        labels=labels,
+        columns=columns,
+        about=about,
+        **run,
+    )
+    task.tokenizer = tokenizer
+    return task
+
+
+def _check_causal(model: Any) -> None:
+    """Reject an encoder-decoder model of transformers."""
+    name = _name_model(model)
+    if name is None:
+        return
+    library = libraries.imported("transformers", EXTRA)
+    if name in library.CONFIG_MAPPING and not getattr(model, "keywords", {}).get("pretrained", True):
+        config = library.AutoConfig.for_model(name)
+    else:
+        config = library.AutoConfig.from_pretrained(name)
+    if config.is_encoder_decoder:
+        raise ValueError(
+            f"task.kind=completion needs a causal language model, but {name} is an encoder-decoder model. Train it from "
+            "Python: pass it to experiments.run, or define it for task=python, with "
+            "collate_fn=transformers.DataCollatorForSeq2Seq(tokenizer)."
         )
-        return [torch.tensor(ids and begin + ids + end, dtype=torch.int32) for ids in texts]
-
-    train, test = map(tokens, parts)
-    return next_token(train, test, len(tokenizer), columns, **run)
 
 
 def _texts(
@@ -278,7 +393,7 @@ def _texts(
     ys: Sequence[Tensor],
     outputs: int,
     model: Any,
-    tokenizer: str | None,
+    tokenizer_name: str | None,
     context: int,
     **run: Any,
 ) -> Supervised:
@@ -288,10 +403,12 @@ def _texts(
             f"the inputs {inputs} are texts with a target, for which there is no default model. Give task.model=transformers "
             "task.model.name=…, or other columns by task.input, or task.target=null for a language model."
         )
-    encode = _tokenizer(tokenizer, model)
+    tokenizer = _tokenizer(tokenizer_name, model)
     train, test = (part.select_columns(inputs).add_column("labels", y.numpy()) for part, y in zip(parts, ys))
-    make = maker(model, (context,), outputs, vocabulary=len(encode), padding=encode.pad_token_id)
-    return Supervised(make, train, test, collate_fn=partial(_encoded, encode, inputs, context), **run)
+    make = maker(model, (context,), outputs, vocabulary=len(tokenizer), padding=tokenizer.pad_token_id)
+    task = Supervised(make, train, test, collate_fn=partial(_encoded, tokenizer, inputs, context), **run)
+    task.tokenizer = tokenizer
+    return task
 
 
 def _encoded(tokenizer: Any, inputs: Sequence[str], context: int, items: list[dict[str, Any]]) -> dict[str, Tensor]:

@@ -1,5 +1,6 @@
 """task=hf and the models of other libraries, on small local data sets and without the Hub."""
 
+import json
 import sys
 from types import SimpleNamespace
 
@@ -41,6 +42,11 @@ def saved(datasets, tmp_path):
     }
     datasets.DatasetDict(splits).cast_column("label", datasets.ClassLabel(2)).save_to_disk(tmp_path / "set")
     return f"task.path={tmp_path / 'set'}"
+
+
+def write_rows(path, rows):
+    path.write_text("".join(json.dumps(row) + "\n" for row in rows))
+    return str(path)
 
 
 def trained(*options):

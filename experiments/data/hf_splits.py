@@ -1,0 +1,158 @@
+"""Loads the splits of a Hugging Face data set, and chooses its training and test rows."""
+
+import glob
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from experiments.data import libraries
+from experiments.data.token_files import natural
+
+EXTRA = "'.[hf]'"
+FILE = "file"  # the column that numbers the file of each row
+TEST_SPLITS = ("test", "validation", "valid")
+TEST_SHARE = 0.1
+
+
+class Parts(NamedTuple):
+    """The training rows, the test rows, and a phrase that says where the test rows come from."""
+
+    train: Any
+    test: Any
+    origin: str
+
+
+def load_splits(
+    path: str, name: str | None, data_files: Any, option: str = "task.path", streaming: bool = False, **options: Any
+) -> Any:
+    """{name of a split: its samples}. Errors name the `option` that has given the path."""
+    datasets, folder = libraries.imported("datasets", EXTRA), Path(path).expanduser()
+    if _is_saved(folder):
+        found = datasets.load_from_disk(str(folder))
+        return found if isinstance(found, dict) else {"train": found}
+    try:
+        return datasets.load_dataset(
+            str(folder) if folder.is_dir() else path,
+            name,
+            data_files=_escape(data_files),
+            streaming=streaming,
+            **options,
+        )
+    except StopIteration:  # the reader of JSON has found no first row
+        raise ValueError(f"{data_files or path} has no rows. It may be truncated. Copy or write it again.") from None
+    except (OSError, RuntimeError, datasets.exceptions.DatasetsError) as error:
+        prefix = "task." if option.startswith("task.") else ""
+        raise ValueError(
+            f"{option}={path} cannot be loaded ({error.__cause__ or error}). It is a name on the Hugging Face Hub, a folder, "
+            f"or a format with {prefix}data_files. Without a network, give a folder that save_to_disk has written."
+        ) from error
+
+
+def _is_saved(folder: Path) -> bool:
+    return any((folder / file).is_file() for file in ("dataset_dict.json", "state.json"))
+
+
+def _escape(data_files: Any) -> Any:
+    """Keep the brackets in the name of a file from being read as a pattern."""
+    if isinstance(data_files, str) and Path(data_files).is_file():
+        return glob.escape(data_files)
+    return data_files
+
+
+def find_files(path: str, name: str | None, data_files: Any) -> tuple[str, dict[str, list[str]]]:
+    """Return the format of a local data set, such as "json", and the files of each split in the order of their rows.
+
+    For any other data set, and for one that `load_splits` rejects, return ("", {}).
+    """
+    datasets = libraries.imported("datasets", EXTRA)
+    folder = Path(path).expanduser()
+    if _is_saved(folder) or not (folder.is_dir() or (data_files and "/" not in path)):
+        return "", {}
+    try:
+        builder = datasets.load_dataset_builder(
+            str(folder) if folder.is_dir() else path, name, data_files=_escape(data_files)
+        )
+    except (OSError, RuntimeError, ValueError, datasets.exceptions.DatasetsError):
+        return "", {}
+    files = {str(split): list(names) for split, names in builder.config.data_files.items()}
+    if not all(Path(file).is_file() for names in files.values() for file in names):
+        return "", {}
+    return builder.name, files
+
+
+def add_file_column(split: Any, form: str, files: list[str], sizes: list[int] | None = None) -> Any:
+    """Add the column `file`, which numbers the files of a split in their natural order: client2 comes before client10.
+
+    Args:
+        form: the format of the files.
+        sizes: the number of rows in each file; by default they are counted.
+    """
+    if sizes is None:
+        sizes = [len(load_splits(form, None, file)["train"]) for file in files]
+    if sum(sizes) != len(split):
+        raise ValueError(f"Cannot tell the file of each row in the format {form}. Add a column that names the client.")
+    numbers = {file: number for number, file in enumerate(sorted(files, key=natural))}
+    return split.add_column(FILE, np.repeat([numbers[file] for file in files], sizes))
+
+
+def select_split(splits: Any, name: str) -> Any:
+    """A split by its name, which may have a slice: train[:10%]."""
+    datasets = libraries.imported("datasets", EXTRA)
+    pieces = datasets.ReadInstruction.from_spec(name).to_absolute({key: len(part) for key, part in splits.items()})
+    return datasets.concatenate_datasets(
+        [splits[p.splitname].select(range(p.from_, p.to)) for p in pieces]
+    ).with_format(None)
+
+
+def choose_test(splits: Any, train: str, test: str | float | None, target: str | None, order: str, seed: int) -> Parts:
+    """Return the rows of the split `train`, and those of a test split or a share that is held out.
+
+    Args:
+        test: a split or a share; None is the first of `TEST_SPLITS` that has labels, or else a tenth.
+        target: the column of labels, if there is one.
+        order: which rows are held out: "random", "spread" (see `spread_rows`) or "last".
+    """
+    training = select_split(splits, train)
+    hint = ""
+    if test is None:
+        labelled = [name for name in splits if _has_labels(splits[name], target)]
+        test = next((name for name in TEST_SPLITS if name in labelled), TEST_SHARE)
+        unused = [name for name in labelled if name not in train.replace("[", "+").split("+")]
+        if unused and test == TEST_SHARE:
+            hint = f" (task.test can name the split {' or '.join(unused[:4])})"
+    if isinstance(test, str):
+        return Parts(training, select_split(splits, test), f"the split {test}")
+    size = len(training)
+    if not 0 < test < 1 or not 0 < (count := round(test * size)) < size:
+        raise ValueError(f"task.test={test} of {size} samples leaves none to test or to train on. Use 0.1, say.")
+    if order == "random":
+        rows = np.random.default_rng(seed).permutation(size)
+        return Parts(training.select(rows[:-count]), training.select(rows[-count:]), f"random rows of {train}{hint}")
+    if order == "spread":
+        tested = spread_rows(size, count, seed)
+        origin = f"random rows from all parts of {train}"
+    else:
+        tested = np.arange(size - count, size)
+        origin = f"the last rows of {train}"
+    return Parts(training.select(np.delete(np.arange(size), tested)), training.select(tested), origin + hint)
+
+
+def _has_labels(split: Any, target: str | None) -> bool:
+    """The test splits of benchmarks such as GLUE hide their labels as −1, or lack the column."""
+    if not target:
+        return True
+    return target in split.features and bool(set(split.unique(target)) - {-1, None})
+
+
+def spread_rows(size: int, count: int, seed: int) -> np.ndarray:
+    """Draw one row from each of `count` equal stretches of `size` rows.
+
+    If the rows are sorted by client, every client gives its share of the test set, and keeps the rest. The choice does not
+    depend on the partition, so runs with different partitions have the same test set.
+
+    >>> (spread_rows(40, 4, seed=0) // 10).tolist()
+    [0, 1, 2, 3]
+    """
+    bounds = np.arange(count + 1) * size // count
+    return np.random.default_rng(seed).integers(bounds[:-1], bounds[1:])
