@@ -125,6 +125,8 @@ QUIET = ["gossip.network.transport"]
 RENAMED: dict[str, str] = {
     "gossip.cost.timeline._Exchange": "types.SimpleNamespace",  # in the caches of a pickled Timeline, which are dropped
     "gossip.timeline._Wires": "types.SimpleNamespace",
+    "gossip.oracle.modules.Dropout": "torch.nn.Dropout",  # likewise in those of a pickled Oracle
+    "gossip.oracle.modules.Masks": "types.SimpleNamespace",
     "gossip.Rows": "gossip.ModelState",
     "gossip.algorithm.Rows": "gossip.ModelState",
     "gossip.checkpoint.gathered": "gossip.checkpoint.gather_table",
@@ -279,6 +281,8 @@ def _open_former_pickles() -> None:
 def _restore_oracle(self: Oracle, state: dict[str, Any]) -> None:
     if "buffers" in state:
         vars(self).update(state)
+        if vars(self).pop("_vectorised", None) is not None:  # before 0.7.0; the next call chooses its path again
+            vars(self).pop("_vmapped", None)
         return
     Oracle.__init__(self, state["model"], state["loss"], state.get("clip"))  # of 0.1.0, whose other parts were caches
     self.compile(state.get("_wanted", False), state.get("_steps"))

@@ -63,6 +63,21 @@ def seed_torch(key: int, device: torch.device) -> None:
         torch.manual_seed(key)
 
 
+def get_torch_state(device: torch.device) -> list[Tensor]:
+    """The states of torch's generators: that of the CPU, and that of the device if it is an accelerator."""
+    states = [torch.get_rng_state()]
+    if device.type not in ("cpu", "meta"):
+        states.append(torch.get_device_module(device).get_rng_state(device))
+    return states
+
+
+def set_torch_state(states: list[Tensor], device: torch.device) -> None:
+    """Restore what `get_torch_state` has returned for this device."""
+    torch.set_rng_state(states[0])
+    if len(states) > 1:
+        torch.get_device_module(device).set_rng_state(states[1], device)
+
+
 def host_generators() -> tuple[Any, ...]:
     """The states of the global generators of Python and NumPy, to see whether some code draws from them."""
     numpy: Any = np.random.get_state()  # noqa: NPY002

@@ -18,6 +18,7 @@ from torch import Tensor
 from gossip.cache_folder import cache_folder, keep
 from gossip.devices import copy_all
 from gossip.native import compiler
+from gossip.oracle.attention import restrict_attention
 from gossip.state.layout import Layout
 
 log = logging.getLogger(__name__)
@@ -52,7 +53,8 @@ class Compiled:
         losses = x.new_empty(len(x))
         for begin in range(0, len(x), self.rows):
             block = slice(min(begin, len(x) - self.rows), min(begin + self.rows, len(x)))
-            grads, losses[block] = self._call(self.layout.views(x[block]), inputs[block], targets[block])
+            with contextlib.nullcontext() if x.is_cpu else restrict_attention(x.device):
+                grads, losses[block] = self._call(self.layout.views(x[block]), inputs[block], targets[block])
             copy_all(self.layout.pieces(g[block]), list(grads.values()))
         return losses
 

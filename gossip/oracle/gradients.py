@@ -15,17 +15,18 @@ from torch import Tensor, nn
 from torch.func import grad_and_value, vmap
 
 from gossip import rng
-from gossip.oracle import modules
+from gossip.oracle import modules, paths
 from gossip.oracle.buffers import WorkerBuffers
 from gossip.oracle.calls import Batch, Loss, default_loss, logits, mapped, signature, take, tensors
 from gossip.oracle.compiled import Compile, Compiled, fastest
 from gossip.oracle.criteria import refuse_unless_mean
 from gossip.oracle.dense import BLANK, SQUARED, Dense
-from gossip.oracle.halving import Halving, is_out_of_memory
+from gossip.oracle.halving import Halving
 from gossip.oracle.joining import joined_gradient
 from gossip.oracle.looped import Job, Looped, Profile
 from gossip.oracle.objective import Objective, checked_smoothing
 from gossip.oracle.parts import WeightedMean, count_samples, keys_of_part, size_of, slices
+from gossip.oracle.paths import GradientPath
 from gossip.oracle.replica import Buffers, copied
 from gossip.oracle.vectorised import Vectorised
 from gossip.oracle.weighting import Weighting
@@ -48,6 +49,8 @@ class Oracle:
     of their gradients. Networks of linear layers with cross-entropy or squared error have a closed form (`gossip.oracle.dense`).
     Other small models run under vmap. Large ones, convolutions on a CPU and whatever vmap refuses run in a loop over rows, which
     torch's threads share. If a pass over all rows runs out of device memory, it is repeated in blocks of half as many rows.
+    Under vmap, dropout and stochastic depth give each worker the masks that it gets in the loop (`gossip.oracle.masks`). On an
+    accelerator, the loop is much slower, so its first use gives a warning.
 
     Each worker has its own `buffers`, such as BatchNorm's running statistics. Frozen parameters are held once, in the memory of
     the given model. A forward pass that writes its parameters, as `nn.Embedding(max_norm=…)` does, writes them in the rows.
@@ -75,12 +78,22 @@ class Oracle:
             alone, and dropout draws other masks.
         label_smoothing: ε; every cross-entropy over C classes gets the targets (1 − ε) y + ε / C.
 
+    Attributes:
+        gradient_path: how the latest gradients were computed, or None before the first. Its `name` is "closed form", "compiled",
+            "vmap" or "loop", and its `reason` says why.
+
     >>> oracle = Oracle(nn.Linear(3, 1, bias=False), nn.functional.mse_loss)
     >>> x = torch.zeros(2, 3)                                           # two workers
     >>> g, loss = oracle(x, torch.ones(2, 4, 3), torch.tensor([1.0, 2.0])[:, None, None].expand(2, 4, 1))
     >>> g.tolist(), loss.tolist()
     ([[-2.0, -2.0, -2.0], [-4.0, -4.0, -4.0]], [1.0, 4.0])
+    >>> oracle.gradient_path.name
+    'closed form'
     """
+
+    gradient_path: GradientPath | None = None
+    _fallback: GradientPath | None = None  # set once vmap has failed, so that it is not tried again
+    _has_warned = False
 
     def __init__(
         self,
@@ -105,9 +118,7 @@ class Oracle:
         self.buffers = WorkerBuffers(self.model)
         self._dense = Dense.of(self.model, self.loss, self.layout)
         self._looped = Looped(self.model, self.layout)
-        # under vmap they are grouped convolutions, which are slower on a CPU than one model after the other
-        convolves = any(isinstance(module, nn.modules.conv._ConvNd) for module in model.modules())
-        self._vectorised = self._predicts_together = not (convolves and self.layout.device.type == "cpu")
+        self._predicts_together = True
         self._profile: Profile | None = None  # known after the first batch
         self._separable = False  # whether model and loss are known to take each example alone
         self.draws = self._dense is None  # whether `keys` may matter
@@ -334,8 +345,11 @@ class Oracle:
         ids = _ids(workers, len(x))
         if batches and self.clip is None and self._dense is None:
             self._examine(x[0], batches[0])
-            if not self._wanted and (not self._takes_vmap(()) or 2 * len(alike) > len(x)):
-                return self._room_for(x), self._loop(x, batches, keys, ids)
+            path = self._choose_path(x, None, workers, shapes=len(alike))
+            if path.name == "loop" and not self._wanted:
+                g, losses = self._room_for(x), self._loop(x, batches, keys, ids)
+                self._report_path(path, len(x))
+                return g, losses
         g, losses = torch.empty_like(x), x.new_empty(len(x), *(self._objective.shape if self.clip is None else ()))
         for rows in alike.values():
             batch = mapped(_stack, *(batches[i] for i in rows))
@@ -355,7 +369,7 @@ class Oracle:
             buffers: the buffers to use for each row instead, such as `[oracle.buffers.average()]` for the average model.
         """
         buffers = self.buffers.of(_ids(workers, len(x))) if buffers is None else buffers
-        together = self._predicts_together and self._takes_vmap(buffers)
+        together = self._predicts_together and self._find_reason_to_loop(buffers) is None
         dense = self._dense if together and self._looped.autocast is None else None
         if dense is not None and dense.can_predict(self.model, x, inputs):
             return _concatenate(self._prediction_blocks.run(lambda block: dense.predict(x[block], inputs), len(x)))
@@ -401,26 +415,100 @@ class Oracle:
         self, x: Tensor, batch: Batch, keys: Tensor | None, workers: Tensor | None
     ) -> tuple[Tensor, Tensor]:
         g = self._room_for(x)
-        plain = isinstance(batch[0], Tensor) and isinstance(batch[1], Tensor) and self._looped.autocast is None
-        if plain and self._dense is not None and self._dense.fits(x, *batch):
-            if self._wanted:
-                self._compile_dense(x, *batch)
-            losses = self._in_closed_form(self._dense, x, batch, g)
-            if self.accumulate == 1:
-                return g, losses
-            counts = torch.ones_like(batch[1]) if self._dense.loss in SQUARED else batch[1] != BLANK
-            return g, torch.stack((losses, counts.flatten(1).sum(1).to(losses)), 1)
-        if plain and self._compiled is not None and self._compiled.fits(x, *batch):
-            return g, self._compiled(x, *batch, g)
         if not len(x):
             return g, x.new_empty(0, *self._objective.shape)
-        self._examine(x[0], take(batch, 0))
-        losses = self._by_autograd(x, batch, keys, _ids(workers, len(x)))
-        if self._wanted:
-            self._compile(x, batch, plain)
-            if self._compiled is not None:
-                losses = self._compiled(x, *batch, g)
+        path = self._choose_path(x, batch, workers)
+        if path in (paths.CLOSED_FORM, paths.COMPILED_CLOSED_FORM):
+            assert self._dense is not None
+            if self._wanted:
+                self._compile_dense(x, *batch)
+                path = self._choose_path(x, batch, workers)
+            losses = self._in_closed_form(self._dense, x, batch, g)
+            if self.accumulate > 1:
+                counts = torch.ones_like(batch[1]) if self._dense.loss in SQUARED else batch[1] != BLANK
+                losses = torch.stack((losses, counts.flatten(1).sum(1).to(losses)), 1)
+        elif path == paths.COMPILED:
+            assert self._compiled is not None
+            losses = self._compiled(x, *batch, g)
+        else:
+            path, losses = self._by_autograd(path, x, batch, keys, _ids(workers, len(x)))
+            if self._wanted:
+                self._compile(x, batch, path)
+                if self._compiled is not None:
+                    path, losses = paths.COMPILED, self._compiled(x, *batch, g)
+        self._report_path(path, len(x))
         return g, losses
+
+    def _choose_path(self, x: Tensor, batch: Batch | None, workers: Tensor | None, shapes: int = 1) -> GradientPath:
+        """Choose how to compute the gradients of x (m, d). No clock has a say, so that runs are repeatable.
+
+        Args:
+            batch: the stacked batches of the workers, or None if they are not stacked yet.
+            shapes: how many different shapes these batches have.
+        """
+        if batch is not None:
+            if self._is_plain(batch):
+                if self._dense is not None and self._dense.fits(x, *batch):
+                    return paths.CLOSED_FORM if self._dense.kernel is None else paths.COMPILED_CLOSED_FORM
+                if self._compiled is not None and self._compiled.fits(x, *batch):
+                    return paths.COMPILED
+            if self._profile is None:
+                self._examine(x[0], take(batch, 0))
+        if self._fallback is not None:
+            return self._fallback
+        if reason := self._find_reason_to_loop(self.buffers.of(_ids(workers, len(x)))):
+            return GradientPath("loop", reason)
+        if batch is None and len(x) == 1:
+            return paths.ONE_WORKER
+        if batch is None and 2 * shapes > len(x):
+            return paths.UNEQUAL_BATCHES
+        return paths.VMAP
+
+    def _find_reason_to_loop(self, buffers: Sequence[Buffers]) -> str | None:
+        """Why gradients and predictions of workers with these buffers do not run under vmap; None if they do."""
+        profile = self._profile
+        statistics = self.buffers.statistics.keys()
+        if self._fallback is not None:
+            return self._fallback.reason
+        if profile is not None and profile.writes_parameters:
+            return "the forward pass writes to the model's parameters"
+        if profile is not None and profile.serial:
+            return "the model draws from the generators of Python or NumPy, or in its backward pass"
+        if profile is not None:
+            buffers = [profile.buffers, *buffers]
+        if any(own.keys() != statistics for own in buffers):
+            return "the forward pass writes to buffers other than the running statistics of normalisation layers"
+        if self.layout.device.type != "cpu":
+            return None
+        if self._convolves:
+            return "on a CPU, convolutions are faster in a loop than as the grouped convolutions of vmap"
+        if self._looped.autocast is not None:
+            return "on a CPU, mixed precision runs in a loop, which rounds exactly as plain training does"
+        if profile is not None and profile.nbytes > LARGE * profile.tensors and not self._wanted:
+            return "the activations are so large that a CPU gains nothing from vmap"
+        return None
+
+    def _report_path(self, path: GradientPath, workers: int) -> None:
+        """Note the path of a call, and warn the first time that several workers run in a loop on an accelerator."""
+        if path == paths.ONE_WORKER and self.gradient_path is not None:
+            return  # under an asynchronous clock, such calls come between those for several workers
+        self.gradient_path = path
+        if path.name != "loop" or workers == 1 or self.layout.device.type == "cpu" or self._has_warned:
+            return
+        self._has_warned = True
+        if path != paths.OUT_OF_MEMORY:  # `Halving` has reported that
+            warnings.warn(
+                f"The workers' gradients are computed one after the other instead of in one batched pass, because {path.reason}.",
+                stacklevel=4,
+            )
+
+    def _is_plain(self, batch: Batch) -> bool:
+        """Whether inputs and targets are one tensor each, and the precision is full."""
+        return isinstance(batch[0], Tensor) and isinstance(batch[1], Tensor) and self._looped.autocast is None
+
+    @cached_property
+    def _convolves(self) -> bool:
+        return any(isinstance(module, nn.modules.conv._ConvNd) for module in self.model.modules())
 
     def _in_closed_form(self, dense: Dense, x: Tensor, batch: Batch, g: Tensor) -> Tensor:
         if x.is_cpu:  # `Dense` itself takes as many rows at a time as fit the cache
@@ -430,49 +518,41 @@ class Oracle:
         return _concatenate(blocks)
 
     def _examine(self, x: Tensor, batch: Batch) -> None:
-        """Choose between vmap and the loop at the first batch: by sizes and never by a clock, so that runs are repeatable."""
+        """Profile the model at its first batch."""
         if self._profile is None:
-            profile = self._profile = self._looped.profile(self._objective, x, batch, self.buffers.statistics)
-            if profile.writes_parameters or profile.buffers.keys() != self.buffers.statistics.keys():
-                self._vectorised = False
-
-    @property
-    def _large(self) -> bool:
-        profile = self._profile
-        return profile is not None and self.layout.device.type == "cpu" and profile.nbytes > LARGE * profile.tensors
-
-    def _takes_vmap(self, buffers: Sequence[Buffers]) -> bool:
-        statistics = self.buffers.statistics.keys()
-        if self._looped.autocast is not None and self.layout.device.type == "cpu":
-            return False  # a CPU launches no kernels, and the loop rounds exactly as a plain training loop does
-        able = self._vectorised and all(own.keys() == statistics for own in buffers)
-        return able and (bool(self._wanted) or not self._large)
+            self._profile = self._looped.profile(self._objective, x, batch, self.buffers.statistics)
 
     @cached_property
     def _vmapped(self) -> Vectorised:
         return Vectorised(self.model, self.layout, self._looped.autocast)
 
-    def _by_autograd(self, x: Tensor, batch: Batch, keys: Tensor | None, workers: Sequence[int]) -> Tensor:
-        refusal, too_large = None, False
-        if self._takes_vmap(self.buffers.of(workers)):
+    def _by_autograd(
+        self, path: GradientPath, x: Tensor, batch: Batch, keys: Tensor | None, workers: Sequence[int]
+    ) -> tuple[GradientPath, Tensor]:
+        """Return the path that was taken, which is the loop if vmap fails, and the losses."""
+        error_text = None
+        if path == paths.VMAP:
             try:
-                return self._together(x, batch, keys, workers)
+                return path, self._together(x, batch, keys, workers)
             except (RuntimeError, ValueError) as error:
-                refusal, too_large = str(error), is_out_of_memory(error)
+                path = paths.explain_vmap_error(error, self.model, batch)
+                error_text = str(error)
         losses = self._loop(x, [take(batch, i) for i in range(len(x))], keys, workers)  # raises a user's mistake, too
-        if too_large:  # even for one row, which needs a little less memory in the loop
-            self._gradient_blocks.tell(len(x))
-        elif refusal is not None:
-            log.info("vmap refused this model. So gradients are taken in a loop over workers: %s", refusal)
-        if refusal is not None:
-            self._vectorised, self.draws = False, True
-        return losses
+        if error_text is not None:
+            self._fallback = path
+            self.draws = True
+            if path == paths.OUT_OF_MEMORY:  # even for one row, which needs a little less memory in the loop
+                self._gradient_blocks.tell(len(x))
+            else:
+                log.info("vmap refused this model. So gradients are taken in a loop over workers: %s", error_text)
+        return path, losses
 
     def _together(self, x: Tensor, batch: Batch, keys: Tensor | None, workers: Sequence[int]) -> Tensor:
         """Under vmap; on a CPU as many rows at a time as fit its cache, and on an accelerator as fit its memory."""
         assert self._profile is not None
         rows = max(1, TOGETHER // max(1, self._profile.nbytes)) if x.is_cpu else sys.maxsize
         losses = x.new_empty(len(x), *self._objective.shape)
+        draws = self._profile.draws
 
         def differentiate(block: slice) -> list[Buffers]:
             losses[block], written = self._vmapped.gradients(
@@ -482,13 +562,14 @@ class Oracle:
                 take(keys, block),
                 self.buffers.of(workers[block]),
                 self._g[block],
+                draws=draws,
             )
             return written
 
         buffers = [own for written in self._gradient_blocks.run(differentiate, len(x), rows) for own in written]
         if buffers:
             self.buffers.update(workers, buffers)
-        self.draws = bool(self._vmapped.masks.layers)  # vmap refuses other random layers
+        self.draws = draws  # if a later pass draws after all, vmap refuses it
         return losses
 
     def _loop(self, x: Tensor, batches: Sequence[Batch], keys: Tensor | None, workers: Sequence[int]) -> Tensor:
@@ -524,15 +605,15 @@ class Oracle:
             self._stay_eager(str(reason))
         self._wanted = False
 
-    def _compile(self, x: Tensor, batch: Batch, plain: bool) -> None:
+    def _compile(self, x: Tensor, batch: Batch, path: GradientPath) -> None:
         """Compile for such batches if that pays; a call has shown whether vmap takes the model."""
-        if not plain or self.buffers.statistics:
+        if not self._is_plain(batch) or self.buffers.statistics:
             self._stay_eager("The model has running statistics, several inputs or mixed precision")
             return
         if self.accumulate > 1:
             self._stay_eager("Only networks of linear layers are compiled with accumulate")
             return
-        if not self._vectorised or self._vmapped.masks.layers:
+        if path.name == "loop" or self.draws:
             self._stay_eager("They are taken in a loop over workers, or have dropout")
             return
         loss, steps = (

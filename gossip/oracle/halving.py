@@ -12,7 +12,14 @@ log = logging.getLogger(__name__)
 T = TypeVar("T")
 
 # MPS, cuDNN, cuBLAS and the CPU's allocator raise a plain RuntimeError with one of these texts.
-_TEXTS = "out of memory", "ALLOC_FAILED", "can't allocate memory"
+_TEXTS = (
+    "out of memory",
+    "ALLOC_FAILED",
+    "ALLOCATION_FAILED",
+    "can't allocate memory",
+    "unable to find an engine",  # torch skips the plans of a convolution whose workspace does not fit
+    "Unable to find a valid cuDNN algorithm",
+)
 
 
 def is_out_of_memory(error: BaseException) -> bool:

@@ -89,15 +89,16 @@ class Looped:
             replica.at(self.layout.pieces(x.detach().clone())),
         ):
             before = {name: p.data for name, p in named.items()}
-            stamps, start = {name: stamp(p) for name, p in named.items()}, torch.get_rng_state()
+            stamps = {name: stamp(p) for name, p in named.items()}
+            start = rng.get_torch_state(x.device)
             with torch.autograd.graph.saved_tensors_hooks(note, lambda t: t):
                 value = loss(partial(self._forward, replica), inputs, targets).sum()
-            middle = torch.get_rng_state()
+            middle = rng.get_torch_state(x.device)
             with contextlib.ExitStack() as hooks:
                 for i in self._large:
                     hooks.enter_context(replica.parameters[i].register_post_accumulate_grad_hook(_drop_gradient))
                 _backward(value, replica.parameters)
-            serial = not torch.equal(middle, torch.get_rng_state()) or others != rng.host_generators()
+            serial = not torch.equal(middle[0], torch.get_rng_state()) or others != rng.host_generators()
             changed = [name for name, p in named.items() if stamp(p) != stamps[name]]
         for name in changed:
             owner = replica.module.get_submodule(name.rpartition(".")[0])
@@ -108,7 +109,8 @@ class Looped:
                     f"The forward pass writes the frozen parameter {name!r}. All simulated workers share frozen parameters. "
                     "Make it a buffer with register_buffer, so that each worker has its own."
                 )
-        return Profile(sum(kept.values()), len(kept), not torch.equal(start, middle), serial, written, bool(changed))
+        draws = not all(map(torch.equal, start, middle))
+        return Profile(sum(kept.values()), len(kept), draws, serial, written, bool(changed))
 
     def gradients(self, loss: Objective, jobs: Sequence[Job], profile: Profile) -> list[tuple[Tensor, Buffers]]:
         """Do the jobs; returns the loss and the new buffers of each."""
@@ -167,7 +169,7 @@ class Looped:
                 grads = [(torch.zeros_like(p) if g is None else g.to_dense()).flatten() for g, p in pairs]
             return traced._replace(value=traced.value.detach()), torch.cat(grads).detach()
 
-        with self._forked(), torch.backends.cudnn.flags(enabled=False):  # whose RNNs have no backward pass in this mode
+        with self._forked(), _without_cudnn():  # whose RNNs have no backward pass in this mode
             return self._in_any_format(differentiate)
 
     def statistics(self, x: Tensor, batches: Sequence[Any], buffers: Buffers) -> Buffers:
@@ -305,6 +307,17 @@ def _backward(loss: Tensor, parameters: Sequence[Tensor]) -> list[Tensor | None]
     for p in parameters:
         p.grad = None
     return grads
+
+
+@contextlib.contextmanager
+def _without_cudnn() -> Generator[None]:
+    """Disable cuDNN inside. `cudnn.flags` would reset the other settings too, and raises after `fp32_precision` was set."""
+    was_enabled = torch.backends.cudnn.enabled
+    torch.backends.cudnn.enabled = False
+    try:
+        yield
+    finally:
+        torch.backends.cudnn.enabled = was_enabled
 
 
 def _drop_gradient(parameter: Tensor) -> None:

@@ -9,11 +9,13 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 from torch.func import functional_call, vmap
-from torch.nn.attention import SDPBackend, sdpa_kernel
 
+from gossip import rng
 from gossip.devices import copy_all
 from gossip.oracle import modules
+from gossip.oracle.attention import restrict_attention
 from gossip.oracle.calls import Batch, arguments, logits, mapped, signature, take, tensors, widened
+from gossip.oracle.masks import Draw, Masks, UseMasks
 from gossip.oracle.objective import Objective
 from gossip.oracle.precision import Casts
 from gossip.oracle.replica import Buffers, Replica, copied
@@ -33,10 +35,8 @@ class Vectorised:
         self.layout, self._evaluating = layout, Replica(model, training=False)
         model = copied(model, [*model.parameters(), *model.buffers()])
         modules.keep_padding(model)
-        if layout.device.type == "cpu":
-            modules.take_masks(model)
         self._training = Replica(model)
-        self.masks = modules.Masks(self._training.module if layout.device.type == "cpu" else nn.Module())
+        self._masks = Masks(layout.device)
         self._tried: set[Replica] = set()
         self._writes_batch = False
         self._casts = None if autocast is None else Casts(layout.device, autocast)
@@ -62,46 +62,77 @@ class Vectorised:
         self._learnt.add(key)
 
     def gradients(
-        self, loss: Objective, x: Tensor, batch: Batch, keys: Tensor | None, buffers: Sequence[Buffers], g: Tensor
+        self,
+        loss: Objective,
+        x: Tensor,
+        batch: Batch,
+        keys: Tensor | None,
+        buffers: Sequence[Buffers],
+        g: Tensor,
+        *,
+        draws: bool = False,
     ) -> tuple[Tensor, list[Buffers]]:
-        """Losses (m,) and new buffers of rows x (m, d); their gradients are written into g (m, d)."""
-        start = torch.get_rng_state() if self.masks.layers and keys is None else None
+        """Losses (m,) and new buffers of rows x (m, d); their gradients are written into g (m, d).
+
+        `draws` says that the forward pass uses random numbers, which each row then gets from its key.
+        """
+        start = rng.get_torch_state(x.device) if draws and keys is None else None
         copies = self._writes_batch or self._training not in self._tried
         if copies:
             batch = mapped(torch.clone, batch)
         try:
-            result = self._differentiate(loss, x, batch, keys, buffers, g)
+            result = self._differentiate(loss, x, batch, keys, buffers, g, draws)
         except (RuntimeError, ValueError):
             if start is not None:
-                torch.set_rng_state(start)
+                rng.set_torch_state(start, x.device)
             raise
         if copies:
             self._writes_batch |= any(t.is_inference() or t._version for t in tensors(batch))
         return result
 
     def _differentiate(
-        self, loss: Objective, x: Tensor, batch: Batch, keys: Tensor | None, buffers: Sequence[Buffers], g: Tensor
+        self,
+        loss: Objective,
+        x: Tensor,
+        batch: Batch,
+        keys: Tensor | None,
+        buffers: Sequence[Buffers],
+        g: Tensor,
+        is_random: bool,
     ) -> tuple[Tensor, list[Buffers]]:
-        of_row, stacks, masks = partial(self.loss_of_row, loss), _stacked(buffers), {}
+        stacks = _stacked(buffers)
         with self._guarded(self._training), torch.enable_grad():
             if self._casts is not None:
                 self._learn_casts(self._training, x, stacks, take(batch[0], 0))
-            if self.masks.layers:
-                first = mapped(torch.clone, take(batch, 0))
-                row = self.layout.views(x[0]) | {k: b[0].clone() for k, b in stacks.items()}
-                masks = self.masks.drawn(partial(of_row, row, *first), signature(first), x, keys)
+            draws: list[Draw] = []
+            masks: list[Tensor] = []
+            if is_random:
+                trial = partial(self._run_first_worker, loss, x, stacks, batch)
+                draws = self._masks.trace(trial, signature(take(batch, 0)))
+                masks = self._masks.draw(draws, len(x), keys)
+
+            def compute_loss(tensors: dict[str, Tensor], inputs: Any, targets: Any, masks: list[Tensor]) -> Tensor:
+                with UseMasks(draws, masks, masks[0]) if masks else contextlib.nullcontext():
+                    return self.loss_of_row(loss, tensors, inputs, targets)
+
             leaves = {k: v.detach().requires_grad_() for k, v in self.layout.views(x).items()}
-            losses = vmap(of_row, (0, 0, None if batch[1] is None else 0))(leaves | masks | stacks, *batch)
-            grads = torch.autograd.grad(losses.sum(), list(leaves.values()), allow_unused=True)
+            with restrict_attention(x.device):
+                losses = vmap(compute_loss, (0, 0, None if batch[1] is None else 0, 0))(leaves | stacks, *batch, masks)
+                grads = torch.autograd.grad(losses.sum(), list(leaves.values()), allow_unused=True)
         grads = self.layout.filled(grads, leaves.values())
         with torch.no_grad():  # in older versions of torch, the zeros of unused parameters require gradients
             copy_all(self.layout.pieces(g), [grad.to_dense() if grad.is_sparse else grad for grad in grads])
         return losses.detach().to(x.dtype), [dict(zip(stacks, own)) for own in zip(*stacks.values())]
 
+    def _run_first_worker(self, loss: Objective, x: Tensor, stacks: dict[str, Tensor], batch: Batch) -> None:
+        """A forward pass without vmap, on copies of the first worker's buffers and batch."""
+        row = self.layout.views(x[0]) | {name: stack[0].clone() for name, stack in stacks.items()}
+        self.loss_of_row(loss, row, *mapped(torch.clone, take(batch, 0)))
+
     def predict(self, x: Tensor, inputs: Any, buffers: Sequence[Buffers]) -> Any:
         """Outputs (k, b, …) of k rows on the same inputs, in evaluation mode."""
         replica, stacks = self._evaluating, _stacked(buffers)
-        with self._guarded(replica), torch.no_grad():
+        with self._guarded(replica), restrict_attention(x.device), torch.no_grad():
             self._learn_casts(replica, x, stacks, inputs)
             inputs = mapped(torch.clone, inputs)  # a first layer may work in place
             return vmap(lambda own: logits(self._forward(replica, own, inputs)))(self.layout.views(x) | stacks)
@@ -109,8 +140,6 @@ class Vectorised:
     @contextlib.contextmanager
     def _guarded(self, replica: Replica) -> Iterator[None]:
         with contextlib.ExitStack() as stack:
-            if self.layout.device.type == "cpu":  # its fused attention has no batching rule
-                stack.enter_context(sdpa_kernel(SDPBackend.MATH))
             if replica not in self._tried:
                 stack.enter_context(warnings.catch_warnings())
                 warnings.filterwarnings("error", "There is a performance drop")

@@ -57,7 +57,7 @@ def test_what_is_certain_costs_no_bits(tmp_path):
     assert found["bits_per_character"] < 0.1
     assert found["bits_per_character"] == pytest.approx(found["loss"] / np.log(2))
     assert found["accuracy"] > 0.96
-    assert task.oracle._vectorised  # all workers at once
+    assert task.oracle.gradient_path.name == "vmap"  # all workers at once
 
 
 def test_no_output_depends_on_a_later_character():
@@ -148,7 +148,7 @@ def test_ratings_are_learnt_and_each_worker_has_whole_users(ratings, model):
     assert float(task.evaluate(task.initial()[None])["rmse"]) == pytest.approx(2, abs=0.1)
     found = task.evaluate(adam(task, 60, 0.05))
     assert float(found["rmse"]) < 0.5
-    assert task.oracle._vectorised
+    assert task.oracle.gradient_path.name == "vmap"
 
 
 def test_ratings_may_have_a_test_file_and_others_are_refused(ratings):

@@ -10,8 +10,10 @@ from torch.nn import functional as F
 
 from gossip import Layout, Oracle, rng
 from gossip.oracle import dense, gradients
+from gossip.oracle.paths import GradientPath
 
 M, B = 4, 5
+LOOP = GradientPath("loop", "a test asks for it")
 
 
 class Tied(nn.Module):
@@ -163,9 +165,9 @@ def test_vmap_loop_and_per_model_autograd_agree(name):
         assert torch.allclose(value, losses, rtol=0, atol=1e-10)
         assert not found.requires_grad
         assert not value.requires_grad
-    assert vectorised in (None, oracle._vectorised)
+    assert vectorised in (None, oracle.gradient_path.name != "loop")
     looping = Oracle(model, loss)
-    looping._dense, looping._vectorised = None, False
+    looping._dense, looping._fallback = None, LOOP
     found, value = looping(x, inputs, targets)
     assert torch.allclose(found, g, rtol=0, atol=1e-10)
     assert torch.allclose(value, losses, rtol=0, atol=1e-10)
@@ -359,9 +361,7 @@ class Dropped(nn.Module):
 
 
 @pytest.mark.parametrize("shared", [False, True])
-def test_dropout_for_all_workers_at_once_is_that_of_each_alone(shared, caplog):
-    """The masks are those of a loop over workers, in which a layer that is called twice still runs."""
-    caplog.set_level(logging.INFO, "gossip.oracle")
+def test_dropout_for_all_workers_at_once_is_that_of_each_alone(shared):
     model = Dropped(shared).double()
     x = Layout.of(model).flatten(model) + 0.1 * torch.randn(M, Layout.of(model).d).double()
     keys, alone, oracle = (
@@ -369,15 +369,14 @@ def test_dropout_for_all_workers_at_once_is_that_of_each_alone(shared, caplog):
         Oracle(model, F.cross_entropy),
         Oracle(model, F.cross_entropy),
     )
-    alone._vectorised = False
+    alone._fallback = LOOP
     for samples in (B, 2 * B):
         batch = torch.randn(M, samples, 6).double(), torch.randint(3, (M, samples)), keys
         g, losses = oracle(x, *batch)
         expected, values = alone(x, *batch)
         assert torch.allclose(g, expected, rtol=1e-12, atol=1e-14)
         assert torch.allclose(losses, values, rtol=1e-12)
-    assert oracle._vectorised is not shared
-    assert ("a dropout layer is called twice" in caplog.text) is shared
+    assert oracle.gradient_path.name == "vmap"
 
 
 def test_dropout_layers_keep_their_hooks():
@@ -389,7 +388,7 @@ def test_dropout_layers_keep_their_hooks():
 
 
 class Noisy(nn.Module):
-    """A random layer that is no dropout, as stochastic depth is none."""
+    """A random layer that is neither dropout nor stochastic depth."""
 
     def __init__(self):
         super().__init__()
@@ -460,7 +459,7 @@ def test_the_users_own_mistake_surfaces_and_does_not_disable_vmap(inputs, target
     with pytest.raises(error, match=message):
         oracle(x, inputs, targets)
     oracle(x, good, labels)
-    assert oracle._vectorised
+    assert oracle._fallback is None
 
 
 def test_a_mistake_in_the_loss_surfaces_as_it_is():

@@ -1,5 +1,6 @@
 """On an accelerator, all workers share one pass, also in mixed precision, and the pass is halved if memory runs out."""
 
+import contextlib
 import copy
 import logging
 import weakref
@@ -16,6 +17,7 @@ from torch.utils.checkpoint import checkpoint
 import gossip
 from gossip import rng
 from gossip.oracle.dense import Dense
+from gossip.oracle.paths import GradientPath
 from gossip.oracle.precision import Casts
 from tests.support import values
 from tests.support.accelerator import failure, launch_on_accelerator
@@ -107,7 +109,8 @@ def compare_with_autocast(name, kind):
     model, x, inputs, targets = setting((BATCHED | LOOPED)[name], kind)
     seen = watch(model)
     oracle = gossip.Oracle(model, precision="bf16")
-    oracle(x, inputs, targets)
+    with pytest.warns(UserWarning, match="one after the other") if name in LOOPED else contextlib.nullcontext():
+        oracle(x, inputs, targets)
     oracle.buffers.reset()
     seen.clear()
     g, losses = oracle(x, inputs, targets)
@@ -133,9 +136,11 @@ def compare_with_autocast(name, kind):
 def compare_options(options, kind):
     model, x, inputs, targets = setting(BATCHED["LayerNorm"], kind)
     oracle, looping = (gossip.Oracle(model, precision="bf16", **options) for _ in range(2))
-    looping._vectorised = False
-    assert distance(oracle(x, inputs, targets)[0], looping(x, inputs, targets)[0]) < 0.02
-    assert oracle._vectorised
+    looping._fallback = GradientPath("loop", "a test asks for it")
+    with pytest.warns(UserWarning, match="a test asks for it"):
+        expected = looping(x, inputs, targets)[0]
+    assert distance(oracle(x, inputs, targets)[0], expected) < 0.02
+    assert oracle.gradient_path.name == "vmap"
 
 
 class Memory:
@@ -154,9 +159,8 @@ class Memory:
 
 
 def compare_halved(name, kind, precision="full", keyed=True):
-    first = [nn.Dropout(0.3)] if kind == "cpu" else []  # an accelerator takes dropout in a loop
     models = {
-        "in place": lambda: vectors(nn.ELU(inplace=True), *first, nn.Linear(6, 3), nn.BatchNorm1d(3)),
+        "in place": lambda: vectors(nn.ELU(inplace=True), nn.Dropout(0.3), nn.Linear(6, 3), nn.BatchNorm1d(3)),
         "closed form": BATCHED["linear layers"],
     }
     model, x, inputs, targets = setting(models[name], kind)
