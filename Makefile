@@ -9,7 +9,7 @@ unexport PYTHONDONTWRITEBYTECODE
 # One more than the two cores that the suite is measured on: some tests wait. Neighbours in a file share what they have started.
 AT_ONCE := -n 3 --dist worksteal --max-worker-restart 0
 
-.PHONY: demo test test-integration test-quick test-gpu test-data test-all test-oldest verify lint bench docs data clean
+.PHONY: demo test test-integration test-quick test-gpu test-data test-all test-oldest test-newest verify lint bench docs data clean
 
 $(VENV)/.installed: pyproject.toml constraints.txt
 	$(PYTHON) -m venv $(VENV)
@@ -54,18 +54,32 @@ test-gpu: $(VENV)/.installed
 test-all: lint
 	GOSSIP_EXAMPLES=200 $(RUN) -m pytest -m "not verify" -rfE --durations=30 $(AT_ONCE)
 
-# The doctests and the tests closest to other libraries, with the lower bounds of pyproject.toml. OLDEST may name an existing
-# environment, such as one with a CPU build of torch from conda-forge. Old libraries warn of each other's deprecations.
+# The doctests, and the tests that are closest to other libraries.
+NEAR_LIBRARIES := graphs gossip experiments tests/releases tests/test_install.py tests/graphs/test_topology.py \
+	tests/graphs/analysis/test_solvers.py tests/gossip/state tests/gossip/oracle/test_oracle.py tests/gossip/wrapping/test_wrap.py \
+	tests/gossip/membership/test_survivors.py tests/experiments/config/test_composing.py \
+	tests/experiments/record/test_tracking.py tests/experiments/comparison tests/experiments/test_tuning.py
+
+# Those tests with the lower bounds of pyproject.toml. OLDEST may name an existing environment, such as one with a CPU build of
+# torch from conda-forge. Old libraries warn of each other's deprecations.
 OLDEST ?= $(VENV)/oldest
 test-oldest:
 	test -x $(OLDEST)/bin/python || $(PYTHON) -m venv $(OLDEST)
 	$(OLDEST)/bin/python -m pip install -q -r tests/oldest.txt pytest pytest-timeout hypothesis topohub 'pyparsing<3.3'
-	$(OLDEST)/bin/python -m pytest -m "not slow and not data" -W ignore::DeprecationWarning \
-		--ignore gossip/integrations --ignore experiments/examples/shakespeare_lora.py \
-		graphs gossip experiments tests/releases tests/test_install.py tests/graphs/test_topology.py tests/graphs/analysis/test_solvers.py \
-		tests/gossip/state tests/gossip/oracle/test_oracle.py tests/gossip/wrapping/test_wrap.py \
-		tests/gossip/membership/test_survivors.py tests/experiments/config/test_composing.py \
-		tests/experiments/record/test_tracking.py tests/experiments/comparison tests/experiments/test_tuning.py
+	$(OLDEST)/bin/python -m pytest -m "not slow and not data" -rfE -W ignore::DeprecationWarning \
+		--ignore gossip/integrations --ignore experiments/examples/shakespeare_lora.py $(NEAR_LIBRARIES)
+
+# The same tests and those of the optional libraries, with the versions that pip chooses without constraints.txt. Only this
+# environment has torchvision and timm. Their tests skip if they cannot be imported, so the import is checked first.
+NEWEST ?= $(VENV)/newest
+test-newest:
+	test -x $(NEWEST)/bin/python || $(PYTHON) -m venv $(NEWEST)
+	$(NEWEST)/bin/python -m pip install -q --upgrade --upgrade-strategy eager \
+		-e '.[dev,data,hf,lightning,transformers]' torchvision timm
+	$(NEWEST)/bin/python -c "import timm, torchvision"
+	$(NEWEST)/bin/python -m pytest -m "not slow and not data" -rfE tests/test_vision_libraries.py \
+		$(addprefix tests/experiments/data/,test_hf.py test_lora.py test_nodes.py test_pretrained.py) \
+		$(NEAR_LIBRARIES) tests/gossip/integrations
 
 bench: $(VENV)/.installed
 	$(RUN) -m tests.benchmarks only=$(only)

@@ -239,8 +239,9 @@ class Topology:
         weights on loops. A sum over PyG's messages is then W x.
         """
         with warnings.catch_warnings():
-            # torch_geometric 2.8 scripts a class on import, which torch 2.13 deprecates
+            # torch_geometric 2.8 calls torch.jit.script on import, which torch deprecates
             warnings.simplefilter("ignore", DeprecationWarning)
+            warnings.filterwarnings("ignore", "`torch.jit.script` is deprecated", FutureWarning)
             from torch_geometric.data import Data
 
         fields: dict[str, Any] = {"edge_index": self.edge_index.clone(), "num_nodes": self.n, "pos": self.positions}

@@ -35,6 +35,16 @@ jobs:
           python-version: "3.11"
       - run: make test-oldest
 
+  test-newest:
+    runs-on: ubuntu-latest
+    timeout-minutes: 90
+    steps:
+      - uses: actions/checkout@v4
+      - uses: actions/setup-python@v5
+        with:
+          python-version: "3.11"
+      - run: make test-newest
+
   docs:
     runs-on: ubuntu-latest
     timeout-minutes: 30

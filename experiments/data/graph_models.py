@@ -10,8 +10,9 @@ from torch import nn
 def geometric(module: str) -> ModuleType:
     """`torch_geometric.<module>`, which takes seconds to import."""
     with warnings.catch_warnings():
-        # torch_geometric 2.8 calls torch.jit.script on import, which torch 2.13 deprecates
+        # torch_geometric 2.8 calls torch.jit.script on import, which torch deprecates
         warnings.simplefilter("ignore", DeprecationWarning)
+        warnings.filterwarnings("ignore", "`torch.jit.script` is deprecated", FutureWarning)
         return importlib.import_module(f"torch_geometric.{module}")
 
 
