@@ -85,9 +85,7 @@ else:
                 fits = isinstance(value, type) and (issubclass(value, Algorithm) or hasattr(value, "delta"))
                 if fits and value.__module__ == module.name:
                     return value
-        hint = '. AD-PSGD is gossip.DPSGD() with clock=gossip.Asynchronous() in simulate, or clock="live" in wrap.'
-        is_adpsgd = name.replace("_", "").lower() == "adpsgd"
-        raise AttributeError(f"module 'gossip' has no attribute {name!r}{hint if is_adpsgd else ''}")
+        raise AttributeError(f"module 'gossip' has no attribute {name!r}")
 
 
 __version__ = "0.7.0"

@@ -137,6 +137,8 @@ class Algorithm(ABC):
         steps_locally: whether several local steps between exchanges are defined. False if the class sets `one_step`.
         one_step: why the algorithm allows only one local step per round. The text names what it does in every step.
         needs_progress: whether an exchange is only correct after a local step. The asynchronous clock then refuses groups.
+        needs_asynchronous_clock: whether it has no synchronous rounds. `simulate` then selects the asynchronous clock, and
+            `wrap` the live clock.
         restarts: whether a run can continue after the loss of a worker or a link. The library then calls `restart`.
         may_be_left_out: whether an exchange can leave out a worker whose model has NaN or an infinity (`nonfinite="skip"`). That
             worker then continues from its neighbours' average. This is impossible if other workers remember its messages.
@@ -179,6 +181,7 @@ class Algorithm(ABC):
     steps_locally: ClassVar[bool] = True
     one_step: ClassVar[str] = "exchanges after every step"
     needs_progress: ClassVar[bool] = False
+    needs_asynchronous_clock: ClassVar[bool] = False
     restarts: ClassVar[bool] = True
     may_be_left_out: ClassVar[bool] = False
 
@@ -236,6 +239,10 @@ class Algorithm(ABC):
     def traffic_period(self) -> int | None:
         """The period, in rounds, of the message sizes, or None if they may never repeat. A budget's dry run takes two periods."""
         return None if self.follows_rounds else 1
+
+    def _name_in_checkpoints(self) -> str:
+        """The name that `gossip.save` stores and `gossip.load` compares."""
+        return type(self).__name__
 
     # -- a round -----------------------------------------------------------------------------------------------------
 

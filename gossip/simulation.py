@@ -180,7 +180,8 @@ def simulate(
         force: run with a warning if the algorithm refuses the schedule.
         cost: a model of how long steps and messages take. It gives the records their simulated `seconds`.
         clock: None for synchronous rounds. With `gossip.Asynchronous(…)`, every worker runs at its own speed, and a round is n ·
-            local_steps gradients of any workers. The task's `gradient` then gets a tensor (m,) of step numbers.
+            local_steps gradients of any workers. The task's `gradient` then gets a tensor (m,) of step numbers. For `ADPSGD`,
+            None means `gossip.Asynchronous()`.
         attack: makes some workers send wrong messages or train on wrong labels; see `gossip.attacks`. The records cover all
             workers, including the attackers.
         buffers: "local" or "mix", as for `gossip.wrap`. It applies to the model's buffers, such as BatchNorm's statistics, if the
@@ -330,6 +331,9 @@ class _Simulation:
             raise TypeError(
                 f"simulate got {algorithm!r} for an algorithm. It takes an instance. Pass gossip.DPSGD(), say."
             )
+        if self.clock is None and algorithm.needs_asynchronous_clock:
+            self.options.check_support("simulate", {"asynchronous": type(algorithm).__name__})
+            return dataclasses.replace(self, clock=Asynchronous()).start(algorithm, rounds)
         options, cost = self.options, self.options.cost
         schedule = check_run(algorithm, self.schedule, options, self.clock, rounds=rounds, force=self.force)
         x = _make_start_rows(self.task, self.x0, schedule.n)

@@ -293,5 +293,6 @@ def test_an_algorithm_is_one_file():
     for path in (ROOT / "gossip" / "algorithms").glob("[!_]*.py"):
         classes = [n for n in parsed(path).body if isinstance(n, ast.ClassDef)]
         assert (
-            sum(any(ast.unparse(b) in ("Algorithm", "MultiGossip", "Choco") for b in c.bases) for c in classes) == 1
+            sum(any(ast.unparse(b) in ("Algorithm", "MultiGossip", "Choco", "DPSGD") for b in c.bases) for c in classes)
+            == 1
         ), path.name

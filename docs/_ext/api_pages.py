@@ -75,7 +75,7 @@ TOPICS = (
         "gossip.integrations.lightning gossip.integrations.transformers gossip.integrations.accelerate "
         "gossip.integrations.dcp",
     ),
-    Topic("Simulation and clocks", "gossip.Asynchronous gossip.Live", "simulation clocks oracle faults"),
+    Topic("Simulation and clocks", "gossip.ADPSGD gossip.Asynchronous gossip.Live", "simulation clocks oracle faults"),
     Topic("Simulated time", "gossip.Cost gossip.links.table gossip.work", "cost budget"),
     Topic(
         "Experiments",
@@ -98,7 +98,7 @@ def pages() -> Iterator[tuple[str, str]]:
         rows = "".join(f"   {name}\n" for name in names)
         table = f".. autosummary::\n   :signatures: none\n\n{rows}"
         if topic is ALGORITHMS:
-            adpsgd = "For AD-PSGD, run :class:`gossip.DPSGD` :doc:`under an asynchronous clock </how-to/asynchronous>`."
+            adpsgd = "AD-PSGD is :class:`gossip.ADPSGD`, which runs :doc:`without rounds </how-to/asynchronous>`."
             rows = "".join(f"   * - :class:`{name}`\n     - {words_of(_resolve(name))[1]}\n" for name in names)
             table = f"{adpsgd}\n\n.. list-table::\n\n{rows}"
         else:

@@ -90,7 +90,7 @@ def _fit_to_interval(scheduler: partial, config: RunConfig, task: Task) -> parti
 def adpsgd(optimizer: Any, message_dtype: str | None = None) -> gossip.Algorithm:
     """AD-PSGD (Lian et al. 2018, arXiv 1710.06952): the updates of D-PSGD in pairs of workers, which wait for no others.
 
-    `algorithm=adpsgd` also chooses the clock that makes it so. In Python give `gossip.DPSGD` the clock `gossip.Asynchronous()`
-    in `simulate`, or "live" in `wrap`.
+    `algorithm=adpsgd` also chooses the clock that makes it so. Stored records name this function, and their checkpoints the
+    class that it returns. In Python, use `gossip.ADPSGD`.
     """
     return gossip.DPSGD(optimizer, message_dtype=message_dtype)

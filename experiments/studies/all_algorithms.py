@@ -115,8 +115,9 @@ ALSO_ONE_PEER = {gossip.DPSGD, gossip.MomentumTracking, gossip.MoniquaSGD, gossi
 UNTUNED = {gossip.CompressedAllReduce, gossip.CorrectedChoco, gossip.FedAvg, gossip.GASLoC, gossip.SPICE}
 ALSO_ACCELERATED = (gossip.DPSGD, gossip.GradientTracking)
 ACCELERATED = Search({"gossip_steps": 8}, sparing={"gossip_steps": 2})
+ASYNCHRONOUS = {gossip.ADPSGD}  # the study compares synchronous rounds
 NAMES = sorted(
-    [name for name in gossip.algorithms.__all__ if getattr(gossip, name) not in ELSEWHERE | UNTUNED]
+    [name for name in gossip.algorithms.__all__ if getattr(gossip, name) not in ELSEWHERE | UNTUNED | ASYNCHRONOUS]
     + [f"{cls.__name__}-accelerated" for cls in ALSO_ACCELERATED]
 )
 

@@ -1,6 +1,7 @@
 """The algorithms of the field, one file each."""
 
 from gossip.algorithms.adagossip import AdaGossip
+from gossip.algorithms.adpsgd import ADPSGD
 from gossip.algorithms.allreduce import AllReduce
 from gossip.algorithms.api_bcd import APIBCD
 from gossip.algorithms.aug_dgm import AugDGM
@@ -54,6 +55,7 @@ from gossip.algorithms.state_gossip import StateGossip
 from gossip.algorithms.walkman import Walkman
 
 __all__ = [
+    "ADPSGD",
     "APIBCD",
     "AdaGossip",
     "AllReduce",

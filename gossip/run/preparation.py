@@ -55,6 +55,10 @@ def check_run(
         real: whether the faults hit real processes.
         has_cost: whether the run will have a cost model, although `options` has none yet.
     """
+    if clock is None and algorithm.needs_asynchronous_clock:
+        raise Incompatible(
+            f"{type(algorithm).__name__} has no synchronous rounds. Set clock=asynchronous, or clock=live with launch=workers."
+        )
     faults, lossless = options.faults, schedule
     if faults is not None:
         faults.check(links_of(lossless, faults, topology), algorithm, real, rounds)

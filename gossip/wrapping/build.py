@@ -11,6 +11,7 @@ from torch import Tensor, nn
 from torch.utils.weak import WeakIdKeyDictionary
 
 from gossip.algorithm import Algorithm
+from gossip.algorithms import ADPSGD
 from gossip.devices import host_as_default
 from gossip.network.transports.connecting import connect
 from gossip.network.transports.transport import Transport
@@ -36,6 +37,15 @@ from graphs import Incompatible, Schedule, Topology, as_schedule
 from graphs.numbers import whole
 
 
+@overload
+def wrap(  # pyright: ignore[reportOverlappingOverload]  (ADPSGD is an Algorithm, too)
+    optimizer: torch.optim.Optimizer,
+    algorithm: ADPSGD,
+    mixing: Schedule | Tensor | Topology,
+    *,
+    clock: Literal["live"] = "live",
+    **keywords: Unpack[WrapKeywords],
+) -> LiveOptimizer: ...
 @overload
 def wrap(
     optimizer: torch.optim.Optimizer,
@@ -106,7 +116,8 @@ def wrap(
             exchange. Running variances are mixed as second moments, so that the result includes how much the workers' means
             differ. Counters and the vectors of spectral_norm are always local.
         transport: the connection between the processes, as `connect` returns it. If None, `wrap` makes one from `process_group`.
-            Its sockets and threads last until `disconnect`, so pass the same transport to every `wrap` in a process.
+            Its sockets and threads last until `disconnect`, so pass the same transport to every `wrap` in a process. The
+            exception is `overlap`: a transport carries one exchange at a time, so leave it out if several optimizers overlap.
         process_group: the ranks that gossip; None for all. An example is the outer dimension of a `DeviceMesh` whose inner
             dimension holds a model under DDP or FSDP2. Each shard then exchanges with the same shard on other nodes.
         timeout: the limit of every wait in seconds; None for that of `connect`.
@@ -123,7 +134,7 @@ def wrap(
         clock: "lockstep" (synchronous rounds) returns a `GossipOptimizer`. "live" (asynchronous) returns a
             `gossip.LiveOptimizer`, whose workers average in pairs and never wait. It works with DPSGD, and with Choco for
             compressed exchanges. Call its `finish()` at the end, or `disconnect()` will. `average_model` raises an error before
-            that.
+            that. For `ADPSGD`, the default is "live".
         reweight: only for the live clock: scale the steps so that the data of fast workers do not count more.
         on_loss: what happens when a worker is lost. With "stop", its neighbours raise a `PeerError`, and soon all others do. With
             "continue", the others continue with new weights W on the remaining links. A warning names the lost workers, and the
@@ -149,8 +160,12 @@ def wrap(
     (50, True)
     >>> gossip.disconnect()
     """
+    _check_types(optimizer, algorithm, keywords.get("model"))
+    if algorithm.needs_asynchronous_clock and keywords.setdefault("clock", "live") == "lockstep":
+        raise Incompatible(
+            f'{type(algorithm).__name__} has no synchronous rounds. Leave out clock="lockstep", or use DPSGD.'
+        )
     options = fill_defaults(WrapOptions, keywords)
-    _check_types(optimizer, algorithm, options["model"])
     check_values(options)
     schedule = as_schedule(mixing)
     check_algorithm(options, algorithm, schedule)
@@ -233,7 +248,8 @@ def _check_types(optimizer: object, algorithm: object, model: object) -> None:
             f"wrap got a {type(optimizer).__name__}. It takes a torch optimizer that is not wrapped yet. Pass "
             "torch.optim.SGD(model.parameters(), lr=0.1), say."
         )
-    if not hasattr(optimizer, "_optimizer_step_pre_hooks"):  # it has not called Optimizer.__init__
+    # A shell has not called Optimizer.__init__. timm's Lookahead sets the hooks of `step` itself.
+    if not all(hasattr(optimizer, f"_optimizer_{method}_pre_hooks") for method in ("step", "load_state_dict")):
         raise TypeError(
             f"{type(optimizer).__name__} is a shell around another optimizer. Wrap the optimizer inside it, and put "
             f"{type(optimizer).__name__} around the wrapped optimizer. For a framework, see gossip.integrations."

@@ -18,9 +18,8 @@ from tests.support.placed import needed
 from tests.tables import table
 
 N, D = 8, 1000
-ALGORITHMS = sorted(
-    (getattr(gossip.algorithms, name) for name in gossip.algorithms.__all__), key=lambda c: c.__name__.lower()
-)
+# Those with synchronous rounds. The page of AD-PSGD is how-to/asynchronous.md.
+ALGORITHMS = [getattr(gossip, name) for name in sorted(gossip.algorithms.__all__, key=str.lower) if name != "ADPSGD"]
 
 
 def made(cls: type[Algorithm]) -> Algorithm:
@@ -134,7 +133,7 @@ def cite(paper: str) -> str:
 def algorithms() -> str:
     """What every algorithm does."""
     does = "asynchronous D-PSGD, in which a worker averages with one random neighbour at a time"
-    rows = [("[AD-PSGD](../how-to/asynchronous.md)", "`DPSGD`", does, cite("Lian et al. 2018, arXiv 1710.06952"))]
+    rows = [("[AD-PSGD](../how-to/asynchronous.md)", "`ADPSGD`", does, cite("Lian et al. 2018, arXiv 1710.06952"))]
     for cls in ALGORITHMS:
         name, does, paper = words_of(cls)
         rows.append((f"[{name}]({source(cls)})", f"`{cls.__name__}`", does, cite(paper)))

@@ -42,7 +42,7 @@ def test_the_api_has_every_exported_name_and_starts_with_the_entry_points():
 def test_every_algorithm_has_a_page_that_says_what_it_accepts(monkeypatch):
     monkeypatch.syspath_prepend(DOCS / "_ext")
     pages = dict(runpy.run_path(DOCS / "_ext" / "algorithm_pages.py")["pages"]())
-    assert len(pages) == len(gossip.algorithms.__all__)
+    assert len(pages) == len(gossip.algorithms.__all__) - 1  # the page of AD-PSGD is written by hand
     choco, sgp = pages["algorithms/choco"], pages["algorithms/sgp"]
     assert choco.startswith("CHOCO-SGD\n")
     assert "https://arxiv.org/abs/1902.00340" in choco
@@ -50,8 +50,3 @@ def test_every_algorithm_has_a_page_that_says_what_it_accepts(monkeypatch):
     assert "gossip.Choco(compressor=gossip.Sign(bucket=256))" in choco
     assert "(one-peer exponential)\n     - no" in choco
     assert "(one-peer exponential)\n     - yes" in sgp
-
-
-def test_who_looks_for_adpsgd_is_told_how_to_get_it():
-    with pytest.raises(AttributeError, match=r"AD-PSGD is gossip\.DPSGD\(\) with clock=gossip\.Asynchronous\(\)"):
-        _ = gossip.ADPSGD

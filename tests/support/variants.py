@@ -27,7 +27,8 @@ def discovered(package, keep) -> list[type]:
     return [c for c in classes if keep(c)]
 
 
-ALGORITHMS = discovered(gossip.algorithms, lambda c: issubclass(c, Algorithm))
+# ADPSGD is DPSGD under another clock, which tests/gossip/algorithms/test_adpsgd.py checks.
+ALGORITHMS = discovered(gossip.algorithms, lambda c: issubclass(c, Algorithm) and c is not gossip.ADPSGD)
 COMPRESSORS = discovered(gossip.compress, lambda c: hasattr(c, "delta") and dataclasses.is_dataclass(c))
 KINDS = [gossip.Identity, gossip.TopK, gossip.QSGD, gossip.Sign, gossip.LowRank]  # for all but one algorithm
 

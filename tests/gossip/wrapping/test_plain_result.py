@@ -98,10 +98,14 @@ def test_a_parameter_that_nobody_uses_does_not_decay(alone, algorithm):
     assert spare.tolist() == [1, 1]
 
 
-def test_a_shell_around_an_optimizer_belongs_outside(alone):
+@pytest.mark.parametrize("has_step_hooks", [False, True])
+def test_a_shell_around_an_optimizer_belongs_outside(alone, has_step_hooks):
     class Shell(torch.optim.Optimizer):
         def __init__(self, optimizer):
             self.param_groups = optimizer.param_groups
+            if has_step_hooks:  # as timm's Lookahead
+                self._optimizer_step_pre_hooks = {}
+                self._optimizer_step_post_hooks = {}
 
     with pytest.raises(TypeError, match="put Shell around the wrapped optimizer"):
         gossip.wrap(Shell(SGD(net().parameters())), gossip.DPSGD(), ONE, transport=alone)

@@ -21,7 +21,7 @@ import graphs
 from experiments.examples import own_loop
 from tests.support import launch, slow_unless, under_torchrun, values
 from tests.support.placed import needed
-from tests.support.variants import accepts, with_optimizer
+from tests.support.variants import ALGORITHMS, accepts, with_optimizer
 
 N, STEPS, BATCH = 4, 4, 5
 FUNCTIONAL = nn.functional.mse_loss
@@ -110,7 +110,7 @@ def _cases(everything: bool) -> dict:
     """CASES, or the first of each algorithm, and all other algorithms with their defaults on the first graph that they accept."""
     first = {type(case[0]): name for name, case in reversed(CASES.items())}
     cases = {name: case for name, case in CASES.items() if everything or name in first.values()}
-    for cls in map(vars(gossip.algorithms).get, gossip.algorithms.__all__):
+    for cls in ALGORITHMS:
         if all(type(case[0]) is not cls for case in CASES.values()):
             algorithm = with_optimizer(cls(**needed(cls)), _momentum)
             mixings = (_RING, graphs.path(N), graphs.complete(N), graphs.exponential(N), graphs.one_peer_ceca(N))
@@ -156,7 +156,7 @@ def _wrapped_runs(rank, size, store, everything):
 @pytest.mark.integration
 @pytest.mark.parametrize("everything", [False, slow_unless(False, True)])
 def test_the_trajectory_of_the_engine_for_every_algorithm(tmp_path, everything):
-    assert {type(case[0]).__name__ for case in _cases(everything).values()} == set(gossip.algorithms.__all__)
+    assert {type(case[0]) for case in _cases(everything).values()} == set(ALGORITHMS)
     said = values(launch(_wrapped_runs, N, tmp_path, everything))
     oracle = gossip.Oracle(Net(), FUNCTIONAL)
 

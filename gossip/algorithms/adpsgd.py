@@ -1,0 +1,39 @@
+"""AD-PSGD: asynchronous D-PSGD, in which a worker averages with one random neighbour (Lian et al. 2018, arXiv 1710.06952)."""
+
+from dataclasses import dataclass
+
+from gossip.algorithms.dpsgd import DPSGD
+
+
+@dataclass(frozen=True)
+class ADPSGD(DPSGD):
+    """Asynchronous decentralized parallel SGD (Lian et al. 2018, arXiv 1710.06952).
+
+    .. math:: x_i, x_j ← (x_i + x_j) / 2, \\quad x_i ← x_i − η g_i(\\hat x_i)
+
+    There are no rounds. When worker i has a gradient, it averages its model x_i (d,) with that of one random neighbour j, and
+    applies the gradient. That gradient was taken at x̂_i, the model that the worker had when it began to compute. The graph must
+    be undirected and connected. A message is one model.
+
+    This is `DPSGD` under another clock, with the same results and checkpoints. `simulate` runs it with
+    `clock=gossip.Asynchronous()`, unless you pass such a clock with other options. `wrap` runs it with `clock="live"`, and
+    returns a `LiveOptimizer`.
+
+    Args:
+        optimizer: a factory of the local optimizer, for example `functools.partial(torch.optim.SGD, lr=0.1)`.
+        message_dtype: "bfloat16" or "float16" to send rounded models, as in `DPSGD`.
+
+    >>> import torch, gossip, graphs
+    >>> cost = gossip.Cost(gossip.work.Slow(gossip.work.Constant(1.0), factor=10.0, workers=[0]))   # worker 0 is slow
+    >>> for algorithm in (gossip.DPSGD(), ADPSGD()):
+    ...     *_, last = gossip.simulate(lambda x, *_: x - 1, algorithm, graphs.ring(8), 100, x0=torch.zeros(1), cost=cost)
+    ...     print(round(float(last.model), 2), round(last.seconds))
+    1.0 1000
+    1.0 113
+    """
+
+    needs_asynchronous_clock = True
+
+    def _name_in_checkpoints(self) -> str:
+        """A live run continues under either class."""
+        return "DPSGD" if type(self) is ADPSGD else super()._name_in_checkpoints()

@@ -1,0 +1,75 @@
+"""ADPSGD is DPSGD under the asynchronous or the live clock, which it selects itself."""
+
+from dataclasses import dataclass
+from functools import partial
+
+import pytest
+import torch
+
+import experiments
+import gossip
+import graphs
+from experiments.config.options import make_config
+from experiments.runners.building import build
+from gossip.testing import check_algorithm
+
+SGD = partial(torch.optim.SGD, lr=0.05, momentum=0.5)
+COST = gossip.Cost(gossip.work.Slow(gossip.work.Constant(0.01), factor=5.0, workers=[0]))
+OPTIMA = torch.arange(8.0).view(4, 2)
+
+
+@dataclass(frozen=True)
+class Subclass(gossip.ADPSGD):
+    pass
+
+
+def simulate(algorithm, rounds=10, **options):
+    def gradient(x, workers, step):
+        return x - OPTIMA[workers]
+
+    *_, last = gossip.simulate(gradient, algorithm, graphs.ring(4), rounds, x0=torch.zeros(2), cost=COST, **options)
+    return last.round, last.x.tolist(), last.bits, last.seconds
+
+
+@pytest.mark.parametrize("cls", [gossip.ADPSGD, Subclass])
+@pytest.mark.parametrize("options", [{}, {"local_steps": 3, "seed": 4}])
+def test_simulate_selects_the_asynchronous_clock(cls, options):
+    result = simulate(cls(SGD), **options)
+    assert result == simulate(gossip.DPSGD(SGD), clock=gossip.Asynchronous(), **options)
+    assert result != simulate(gossip.DPSGD(SGD), **options)
+
+
+def test_a_given_clock_keeps_its_options():
+    clock = gossip.Asynchronous(reweight=True)
+    assert simulate(gossip.ADPSGD(SGD), clock=clock) == simulate(gossip.DPSGD(SGD), clock=clock)
+    assert simulate(gossip.ADPSGD(SGD), clock=clock) != simulate(gossip.ADPSGD(SGD))
+
+
+@pytest.mark.parametrize("algorithm", [gossip.ADPSGD(SGD), lambda rounds: gossip.ADPSGD(SGD)])
+def test_a_budget_is_fitted_under_the_asynchronous_clock(algorithm):
+    expected = simulate(gossip.DPSGD(SGD), None, budget="simulated:0.5", clock=gossip.Asynchronous())
+    assert simulate(algorithm, None, budget="simulated:0.5") == expected
+
+
+def test_options_of_synchronous_rounds_are_errors():
+    with pytest.raises(gossip.Incompatible, match="ADPSGD cannot be used with overlap=True"):
+        simulate(gossip.ADPSGD(), overlap=True)
+    optimizer = SGD(torch.nn.Linear(1, 1).parameters())
+    with pytest.raises(gossip.Incompatible, match="ADPSGD has no synchronous rounds"):
+        gossip.wrap(optimizer, gossip.ADPSGD(), graphs.ring(4), clock="lockstep")
+    with pytest.raises(gossip.Incompatible, match="ADPSGD has no synchronous rounds. Set clock=asynchronous"):
+        build(make_config(["task=quadratic", "algorithm._target_=gossip.ADPSGD"]))
+
+
+def test_it_passes_the_checks_of_its_clocks():
+    report = check_algorithm(gossip.ADPSGD(), processes=True, only=["asynchronous", "live", "wrap"])
+    assert "obeys: asynchronous, live" in str(report)
+
+
+def test_a_notebook_gives_the_run_of_the_command():
+    x = torch.randn(40, 3)
+    data = x, x[:, 0] > 0
+    options = {"n": 4, "rounds": 5, "lr": 0.1, "folder": None, "progress": False, "cost": "stragglers"}
+    by_name = experiments.run("logreg", data, data, algorithm="adpsgd", **options)
+    by_object = experiments.run("logreg", data, data, algorithm=gossip.ADPSGD(), **options)
+    torch.testing.assert_close(by_object.model.state_dict(), by_name.model.state_dict(), rtol=0, atol=0)
