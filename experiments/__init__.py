@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any
 from experiments import deprecated
 
 if TYPE_CHECKING:
-    from experiments import compare
+    from experiments.compare import compare  # at run time the module, which can be called like this function
     from experiments.comparison.frame import load
     from experiments.notebook import run
     from experiments.record.recorder import Recorder

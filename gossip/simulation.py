@@ -6,7 +6,7 @@ import math
 import warnings
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import chain
-from typing import Any, NamedTuple, ParamSpec, Protocol, Self, cast
+from typing import Any, Literal, NamedTuple, ParamSpec, Protocol, Self, cast, overload
 
 import torch
 from torch import Tensor, nn
@@ -463,6 +463,45 @@ def _make_start_rows(task: Any, x0: Tensor | None, n: int) -> Tensor:
     return _widen_half(x0).clone(memory_format=torch.contiguous_format)
 
 
+@overload
+def consensus(
+    x: Tensor,
+    mixing: Schedule | Tensor | Topology,
+    rounds: int,
+    *,
+    compressor: Compressor | None = None,
+    gamma: float | str | None = None,
+    seed: int = 0,
+    history: Literal[False] = False,
+    force: bool = False,
+    accelerated: bool = False,
+) -> Tensor: ...
+@overload
+def consensus(
+    x: Tensor,
+    mixing: Schedule | Tensor | Topology,
+    rounds: int,
+    *,
+    compressor: Compressor | None = None,
+    gamma: float | str | None = None,
+    seed: int = 0,
+    history: Literal[True],
+    force: bool = False,
+    accelerated: bool = False,
+) -> tuple[Tensor, Tensor]: ...
+@overload
+def consensus(
+    x: Tensor,
+    mixing: Schedule | Tensor | Topology,
+    rounds: int,
+    *,
+    compressor: Compressor | None = None,
+    gamma: float | str | None = None,
+    seed: int = 0,
+    history: bool,
+    force: bool = False,
+    accelerated: bool = False,
+) -> Tensor | tuple[Tensor, Tensor]: ...
 def consensus(
     x: Tensor,
     mixing: Schedule | Tensor | Topology,
