@@ -11,7 +11,7 @@ from tests.support import under_torchrun
 from tests.support.guides import blocks, page
 
 TEXT = page("how-to/port-ddp.md")
-(SCRIPT,) = blocks(TEXT)
+SCRIPT = blocks(TEXT)[0]
 START, RESUME, EXPORT = map(shlex.split, blocks(TEXT, "bash")[0].splitlines())
 SIZE = int(START[START.index("--nproc-per-node") + 1])
 
