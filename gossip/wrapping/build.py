@@ -146,8 +146,8 @@ def wrap(
         Incompatible: the algorithm refuses the schedule, the overlap or the clock, or two options conflict.
         ValueError: the ranks disagree on shapes, algorithm or schedule; the message names the first difference.
 
-    >>> import gossip, graphs, tempfile                 # a single worker; under torchrun `connect()` needs no arguments
-    >>> transport = gossip.connect(0, 1, f"file://{tempfile.mkdtemp()}/store")
+    >>> import gossip, graphs
+    >>> transport = gossip.connect(0, 1)                # a single worker; under torchrun `connect()` needs no arguments
     >>> model = nn.Linear(2, 1)
     >>> optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     >>> optimizer = gossip.wrap(optimizer, gossip.DPSGD(), graphs.complete(1), transport=transport)

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import atexit
 import contextlib
 import datetime
 import os
 import re
+import shutil
 import socket
 import sys
+import tempfile
 import time
 import weakref
 from collections.abc import Callable
@@ -37,7 +40,7 @@ from gossip.network.transports.default_group import (
     lazy_groups,
 )
 from gossip.network.transports.elastic import ElasticTransport
-from gossip.network.transports.launchers import argument_or_variable, set_variables
+from gossip.network.transports.launchers import argument_or_variable, is_single_worker, set_variables
 from gossip.network.transports.nccl import NcclUnavailable, agree_on_backend, backend_of
 from gossip.network.transports.preflight import Unreachable, check_addresses
 from gossip.network.transports.sockets import check_file_limit
@@ -78,6 +81,10 @@ def connect(
     MASTER_ADDR, an address of the first host. MPICH's `mpirun` always needs MASTER_PORT. `connect` uses the network interface
     that leads to the master, unless GLOO_SOCKET_IFNAME names others. All ephemeral TCP ports must be open between the hosts;
     `connect` tests one at each address.
+
+    Under plain `python`, the process is a single worker, and a warning says so; `connect(0, 1)` does the same silently. If only
+    some of a launcher's variables are set, `connect()` raises an error instead. Under `torch.multiprocessing.spawn`, set
+    MASTER_ADDR and MASTER_PORT, and pass `rank` and `size`, as for `init_process_group`.
 
     Processes on one machine can also find each other through a file, which opens no port for the store: give
     `store="/tmp/store"`, `rank` and `size`. If a process group exists already, `connect` uses it. `timeout` is the longest wait
@@ -125,7 +132,14 @@ def connect(
     if store is not None and not re.match(r"\w\w+:/", str(store)):  # a path, perhaps with a drive letter
         store = Path(store).absolute().as_uri()
     if store is None and not dist.is_initialized():
-        set_variables()
+        if not elastic and is_single_worker(rank, size):
+            if size is None:
+                logger.warning(
+                    "No launcher has started this process, so it trains alone, as worker 0 of 1. For several workers, run "
+                    "`torchrun --nproc-per-node N script.py`, or call connect(rank, size) in each process of mp.spawn."
+                )
+            return connect(0, 1, _make_private_store(), backend, timeout, group, device=device)
+        set_variables(rank, size)
     refuse_few_files(size or int(os.environ.get("WORLD_SIZE") or 1), not elastic and _will_host_store(store, rank))
     if not dist.is_initialized():
         _timeout, device = timeout, local_device(device, local_rank(rank or 0))
@@ -169,6 +183,13 @@ def connect(
     transport = Transport(group, timeout)
     _connected.setdefault(dist.group.WORLD, []).append(transport)
     return transport
+
+
+def _make_private_store() -> str:
+    """The path of a file store for a single worker. Its folder is removed when the process exits."""
+    folder = tempfile.mkdtemp(prefix="gossip-")
+    atexit.register(shutil.rmtree, folder, ignore_errors=True)
+    return os.path.join(folder, "store")
 
 
 def _store_host(store: str | None) -> str:

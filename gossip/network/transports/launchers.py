@@ -1,4 +1,4 @@
-"""Reads who started this process: torchrun, mpirun or srun."""
+"""Reads who started this process: torchrun, mpirun, srun, or none of them."""
 
 import os
 import zlib
@@ -9,6 +9,7 @@ LAUNCHERS = (
     ("PMI_RANK", "PMI_SIZE", "MPI_LOCALNRANKS", "PMI_PORT"),  # MPICH, Intel MPI
     ("SLURM_PROCID", "SLURM_STEP_NUM_TASKS", "SLURM_STEP_TASKS_PER_NODE", "SLURM_STEP_LAUNCHER_PORT"),  # srun
 )
+TORCH_VARIABLES = ("RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT")
 
 
 def launcher_variables() -> dict[str, str]:
@@ -37,18 +38,48 @@ def _is_slurm_task(rank: str, size: str) -> bool:
     return (os.environ.get("SLURM_PROCID"), os.environ.get("SLURM_STEP_NUM_TASKS")) == (rank, size)
 
 
-def set_variables() -> None:
+def is_single_worker(rank: int | None, size: int | None) -> bool:
+    """Whether neither the arguments of `connect` nor the environment mention other processes."""
+    if (rank, size) == (0, 1):  # as under `mp.spawn(nprocs=1)`
+        return "RANK" not in os.environ and not launcher_variables()
+    return rank in (None, 0) and size in (None, 1) and not _find_launcher_settings()
+
+
+def _find_launcher_settings() -> list[str]:
+    """The variables that are set and show that this process is meant to be one of several."""
+    found = [name for name in TORCH_VARIABLES if name in os.environ]
+    for rank, size, _, _ in LAUNCHERS:
+        is_batch_script = rank == "SLURM_PROCID" and os.environ.get(rank) == "0" and size not in os.environ
+        if os.environ.get(size) != "1" and not is_batch_script:
+            found += [name for name in (rank, size) if name in os.environ]
+    return found
+
+
+def set_variables(rank: int | None = None, size: int | None = None) -> None:
     """Set torchrun's variables, if another launcher started this process.
 
     Raises:
-        RuntimeError: no launcher started this process.
+        RuntimeError: no launcher gave this process a rank, and the arguments and variables are too few to find the others.
     """
     os.environ.update(launcher_variables())
-    if "RANK" not in os.environ:
-        raise RuntimeError(
-            "There is no process group, as RANK is not set and no store was given. Start the script with `torchrun "
-            "--nproc-per-node N script.py`, or pass rank, size and store='file:///path'."
-        )
+    if "RANK" in os.environ:
+        return
+    settings = {
+        "RANK": rank,
+        "WORLD_SIZE": argument_or_variable(size, "WORLD_SIZE"),
+        "MASTER_ADDR": os.environ.get("MASTER_ADDR"),
+        "MASTER_PORT": os.environ.get("MASTER_PORT"),
+    }
+    missing = [name for name, value in settings.items() if value is None]
+    if not missing:
+        return
+    found = _find_launcher_settings()
+    although = f", although the environment has {', '.join(found)}" if found else ""
+    raise RuntimeError(
+        f"There is no process group, as {missing[0]} is not set and no store was given{although}. Start the script with "
+        "`torchrun --nproc-per-node N script.py`. Or call connect(rank, size), with MASTER_ADDR and MASTER_PORT set or with "
+        "store='file:///path'. For a single worker, call connect(0, 1)."
+    )
 
 
 def argument_or_variable(number: int | None, name: str) -> int | None:

@@ -515,8 +515,9 @@ def test_ranks_that_differ_are_named_and_wrong_options_refused(tmp_path):
 
 
 def test_without_processes():
-    with pytest.raises(RuntimeError, match="RANK is not set.*torchrun --nproc-per-node"):
+    with pytest.raises(ValueError, match=f"there are 1 processes.*Start {N} processes"):
         gossip.wrap(SGD([nn.Parameter(torch.zeros(2))], lr=0.1), gossip.DPSGD(), _RING)
+    gossip.disconnect()
 
 
 @pytest.mark.parametrize(

@@ -446,7 +446,7 @@ def test_a_subgroup_has_its_own_ranks(tmp_path):
 def test_without_a_process_group_the_remedy_is_named(monkeypatch):
     monkeypatch.delenv("RANK", raising=False)
     with pytest.raises(RuntimeError, match=r"RANK is not set and no store was given. Start the script with `torchrun"):
-        gossip.connect()
+        gossip.connect(size=2)
     with pytest.raises(RuntimeError, match=r"Call gossip\.connect\(\) first"):
         gossip.Transport()
     gossip.disconnect()
