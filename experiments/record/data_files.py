@@ -3,7 +3,7 @@
 A digest depends on the content, and in a folder on the names below it. It does not depend on where the data are, or on when they
 were written. A task that parses a whole file gets a digest of all its bytes, which takes less time than the parsing. Other data
 may be mapped into memory and never be read in full. Beyond `WHOLE_BYTES`, their digest covers the size and evenly spaced blocks
-of each file.
+of each file. Files that runs have added to a folder are left out, see `added_files`.
 """
 
 import contextlib
@@ -17,8 +17,9 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from experiments.record import added_files
 from experiments.record.effective import class_of
-from experiments.record.user_code import is_user_code
+from experiments.record.user_code import find_user_code, is_user_code
 
 WHOLE_BYTES = 2**28  # of one option, up to which every byte is read
 SAMPLED_BYTES = 2**25  # that are read of larger data
@@ -41,26 +42,47 @@ _READ_IN_FOLDER = {
     "cifar100": ("train", "train.bin", "test", "test.bin", "cifar-100-*.tar.gz"),
     "wikitext2": ("wiki.*.tokens", "wikitext-2-*.zip"),
 }
+_ALL = ("*",)
 _OF_OUTPUT_FOLDER = {"run.json", "sweep.json", "trials.jsonl"}
 
 
 def digest_files(config: Mapping[str, Any]) -> dict[str, str]:
     """For each option that names an existing file or folder, by its dotted key, 16 hexadecimal digits.
 
-    Python files are left out, as the key `code` covers them.
+    Python files are left out, as the key `code` covers them. A folder without data has its path in place of a digest, so that
+    it differs from other such folders, and from itself once it has data.
 
     >>> digest_files({"task": {"_target_": "experiments.data.tasks.table.csv", "path": "no such file.csv"}})
     {}
     """
     digests = {}
+    for key, text, part, option in _list_data_options(config):
+        with contextlib.suppress(OSError):  # the part reports what it cannot read
+            if digest := _digest_option(text, part, option):
+                digests[key] = digest
+    return digests
+
+
+@contextlib.contextmanager
+def watch_data_folders(config: Mapping[str, Any]) -> Iterator[None]:
+    """The files that the user's code adds to the data folders of a config during this block do not change their digests."""
+    with contextlib.ExitStack() as stack:
+        if find_user_code(config):
+            for _, text, part, option in _list_data_options(config):
+                path = os.path.expanduser(text)
+                if not os.path.isfile(path) and _choose_patterns(path, part, option) == _ALL:
+                    stack.enter_context(added_files.watch(path, _list_folder))
+        yield
+
+
+def _list_data_options(config: Mapping[str, Any]) -> Iterator[tuple[str, str, Mapping[str, Any], str]]:
+    """Like `_list_texts`, for the options of a config that may name data."""
     for group, node in config.items():
         if not isinstance(node, Mapping | list) or group == "fitted":
             continue
         for key, text, part, option in _list_texts(node, group, {}, group):
-            with contextlib.suppress(OSError):  # the part reports what it cannot read
-                if digest := _digest_option(text, part, option):
-                    digests[key] = digest
-    return digests
+            if path := _find_path(text, part, option):
+                yield key, path, part, option
 
 
 def _list_texts(
@@ -77,34 +99,47 @@ def _list_texts(
             yield from _list_texts(value, f"{key}.{name}", part, option)
 
 
+def _find_path(text: str, part: Mapping[str, Any], option: str) -> str | None:
+    """The path that the text of an option may stand for; None if the option names no data."""
+    if not part or "\0" in text or option.startswith("_") or text.endswith(".py"):
+        return None
+    if is_user_code(part):
+        return None if _OUTPUT_OPTION.search(option) else text
+    if option not in _FILE_OPTIONS and option != _MORE_FILE_OPTIONS.get(class_of(part)):
+        return None
+    if option == "model":
+        return text.removeprefix("transformers:") if text.startswith("transformers:") else None
+    return text
+
+
 def _digest_option(text: str, part: Mapping[str, Any], option: str) -> str | None:
-    if not part or not text or option.startswith("_") or text.endswith(".py"):
-        return None
     name = class_of(part)
-    is_built_in = not is_user_code(part)
-    if is_built_in:
-        if option not in _FILE_OPTIONS and option != _MORE_FILE_OPTIONS.get(name):
-            return None
-        if option == "model":
-            text = text.removeprefix("transformers:") if text.startswith("transformers:") else ""
-    elif _OUTPUT_OPTION.search(option):
-        return None
     path = os.path.expanduser(text)
     if name == "hf" and option == "data_files" and not os.path.isfile(path):
         matches = sorted(filter(os.path.isfile, glob.glob(path, recursive=True)))
         return _digest([(os.path.basename(file), file) for file in matches])
     if os.path.isfile(path):
-        return _digest([("", path)], whole=is_built_in and name != "hf")
-    if not os.path.isdir(path):
+        return _digest([("", path)], whole=not is_user_code(part) and name != "hf")
+    if not os.path.isdir(path) or not (patterns := _choose_patterns(path, part, option)):
         return None
-    if is_built_in and option != "data":  # task.data=digits is a name, even beside a folder digits
-        return _digest(_list_folder(path, _READ_IN_FOLDER.get(name, ("*",))))
-    if not is_built_in and _FOLDER_OPTION.search(option) and not Path.cwd().is_relative_to(Path(path).resolve()):
-        return _digest(_list_folder(path, ("*",)))
-    return None
+    files = [file for file in _list_folder(path, patterns) if os.path.isfile(file[1])]
+    if patterns != _ALL:
+        return _digest(files)
+    return _digest(added_files.leave_out(path, files)) or text
 
 
-def _list_folder(root: str, patterns: Sequence[str]) -> list[tuple[str, str]]:
+def _choose_patterns(folder: str, part: Mapping[str, Any], option: str) -> Sequence[str]:
+    """The patterns of the files that are data in the folder that an option names; none if it is no data folder."""
+    if not is_user_code(part):
+        if option == "data":  # task.data=digits is a name, even beside a folder digits
+            return ()
+        return _READ_IN_FOLDER.get(class_of(part), _ALL)
+    if _FOLDER_OPTION.search(option) and not Path.cwd().is_relative_to(os.path.realpath(folder)):
+        return _ALL
+    return ()
+
+
+def _list_folder(root: str, patterns: Sequence[str] = _ALL) -> list[tuple[str, str]]:
     """The relative name and the path of each file that matches a pattern, without hidden ones and the records of runs."""
     wanted = re.compile("|".join(map(fnmatch.translate, patterns)), re.IGNORECASE)
     files, visited = [], set()
@@ -119,7 +154,7 @@ def _list_folder(root: str, patterns: Sequence[str]) -> list[tuple[str, str]]:
         for name in sorted(names):
             path = os.path.join(folder, name)
             is_cache = fnmatch.fnmatch(name, "cache-*.arrow")  # which `datasets` writes beside its data
-            if wanted.match(name) and not name.startswith(".") and not is_cache and os.path.isfile(path):
+            if wanted.match(name) and not name.startswith(".") and not is_cache:
                 files.append((f"{relative}/{name}", path))
     return files
 

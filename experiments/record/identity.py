@@ -119,6 +119,7 @@ def find_changes(stored: Config, origin: Origin, config: Config) -> Changes:
     if config["algorithm"].get("gamma") == "auto":  # a record has the number that was found
         options.pop("algorithm.gamma", None)
     edited = [key for key, digest in files.items() if origin.files.get(key, digest) != digest]
+    edited = [key for key in edited if files[key] != get_option(config, key)]  # a run may fill an emptied folder again
     paths = [get_option(config, key) for key in edited if get_option(config, key) == get_option(stored, key)]
     return Changes(options, list(dict.fromkeys(paths)), find_corrections(config, since=min(origin.revisions)))
 

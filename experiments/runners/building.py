@@ -27,6 +27,7 @@ from experiments.data.protocols import (
     supports,
 )
 from experiments.data.supervised.held_out import hold_out
+from experiments.record.data_files import watch_data_folders
 from experiments.run_config import RunConfig
 from experiments.runners import live
 from experiments.runners.data_progress import with_progress
@@ -82,7 +83,7 @@ def build(config: RunConfig, objects: Mapping[str, Any] | None = None) -> Setup:
     `objects` are parts that exist already, by name: topology, schedule, algorithm and task.
     """
     select_device(config)
-    with delimited.reports() as read:
+    with delimited.reports() as read, watch_data_folders(config):
         setup = _build_with_task(config, objects)
     if (config["task"] or {}).get("path") and supports(setup.task, HasAbout):
         read += setup.task.about.splitlines()
@@ -113,7 +114,8 @@ def check_parts(config: RunConfig, objects: Mapping[str, Any] | None = None) -> 
     on_cpu = config
     if "device" in (config["task"] or {}):  # this process may not have chosen its GPU yet
         on_cpu = cast("RunConfig", {**config, "task": {**config["task"], "device": "cpu"}})
-    return _check_parts(config, objects, cache(partial(task_of, on_cpu, (objects or {}).get("task"))))
+    with watch_data_folders(config):
+        return _check_parts(config, objects, cache(partial(task_of, on_cpu, (objects or {}).get("task"))))
 
 
 def _check_parts(config: RunConfig, objects: Mapping[str, Any] | None, load_task: Callable[[], Task]) -> Setup:

@@ -10,6 +10,7 @@ import torch
 
 import gossip
 from experiments.data.protocols import HasDigest, supports
+from experiments.record.data_files import watch_data_folders
 from experiments.record.settings import flatten_config, refuse_another_run
 from experiments.run_config import RunConfig, get_resume_folder
 from experiments.runners import live, preemption
@@ -121,7 +122,7 @@ def train(
         keep: return the trajectory (evaluations, n, d) of all models, at rank 0; a number: only the last evaluations.
         supervised: this worker, if processes may die.
     """
-    with torch.no_grad():
+    with torch.no_grad(), watch_data_folders(config):
         # A restarted worker gets its state from a neighbour, as the checkpoint is older.
         is_restarted = supervised is not None and supervised.restarts > 0
         resumes = config["resume"] is not None and not is_restarted
