@@ -14,6 +14,7 @@ from gossip.state.optimizer import LocalOptimizer, OptimizerFactory, sgd
 from graphs import stationary
 from graphs.numbers import whole, within
 from graphs.properties import matrix
+from graphs.subclasses import warn_user
 
 
 class State(NamedTuple):
@@ -32,7 +33,7 @@ class Walk:
     """A mixin for algorithms whose active workers are those at which `here` (m, 1) of the state is positive.
 
     A subclass with its own `compute` may use the rows of all workers. So it has idle workers only if it also defines
-    `select_active_rows`, which may return that of `super()`.
+    `select_active_rows`, which may return that of `super()`. Otherwise its definition warns.
     """
 
     def __init_subclass__(cls, **options: Any) -> None:
@@ -41,6 +42,12 @@ class Walk:
             for name in ("select_active_rows", "select_model_rows"):
                 if _is_built_in(cls, name):
                     setattr(cls, name, None)
+            warn_user(
+                f"{cls.__name__} overrides compute but not select_active_rows, so no worker is idle: all compute gradients and "
+                "count in the loss, the time and the model. For the results of its parent, define select_active_rows in "
+                f"{cls.__name__} and return super().select_active_rows(state). If compute needs the rows of all workers, set "
+                "select_active_rows = select_model_rows = None."
+            )
 
     def select_active_rows(self, state: Any) -> Tensor:
         """The workers that the walks are at."""

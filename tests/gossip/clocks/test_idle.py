@@ -58,11 +58,13 @@ def test_a_gradient_that_expects_all_rows_gets_them(task):
 def test_a_walk_with_its_own_compute_gets_all_rows_unless_it_selects():
     seen = []
 
-    @dataclass(frozen=True)
-    class Own(gossip.RandomWalk):
-        def compute(self, state, grad):
-            seen.append(len(state.x))
-            return super().compute(state, grad)
+    with pytest.warns(UserWarning, match="Own overrides compute but not select_active_rows"):
+
+        @dataclass(frozen=True)
+        class Own(gossip.RandomWalk):
+            def compute(self, state, grad):
+                seen.append(len(state.x))
+                return super().compute(state, grad)
 
     @dataclass(frozen=True)
     class Selecting(Own):
