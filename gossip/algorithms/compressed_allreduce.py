@@ -130,7 +130,8 @@ class CompressedAllReduce(Algorithm):
         if self._compresses(net):
             self._make_average(state.x, net).start(state.e, net, state.own)
         else:
-            net.start_average(state.e.clone(), in_place=net.at_once, by=self.by)
+            sent = _temporary(state.e, net).copy_(state.e) if net.at_once else state.e.clone()
+            net.start_average(sent, in_place=net.at_once, by=self.by)
             state.e.zero_()
 
     def start_relay(self, state: State, net: Network) -> None:
@@ -138,7 +139,7 @@ class CompressedAllReduce(Algorithm):
             self._make_average(state.x, net).start_relay(net, state.own)
 
     def receive(self, state: State, net: Network) -> State:
-        x, lead, q = state.x, state.lead, torch.empty_like(state.x)
+        x, lead, q = state.x, state.lead, _temporary(state.x, net)
         if self._compresses(net):
             self._make_average(x, net).finish(q, net, state.own)
         else:
@@ -158,3 +159,8 @@ class CompressedAllReduce(Algorithm):
 
     def _make_average(self, x: Tensor, net: Network) -> CompressedAverage:
         return make_average(split_layers(self.compressor, x.shape[1], 1, 0), net.n, by=self.by)
+
+
+def _temporary(x: Tensor, net: Network) -> Tensor:
+    """Memory like the rows. Many workers reuse it, as new pages are slow. A single one needs it back for its activations."""
+    return net.scratch(x) if len(x) > 1 else torch.empty_like(x)
