@@ -17,19 +17,20 @@ from experiments.runners import trainer
 from experiments.runners.building import build
 
 torchvision = pytest.importorskip("torchvision")
-timm = pytest.importorskip("timm")
+optim = pytest.importorskip("timm.optim")
 
 pytestmark = pytest.mark.integration
 
 
 @pytest.fixture
 def pictures(tmp_path):
-    """A folder with a class of dark and a class of bright images."""
+    """A folder with a class of red and a class of blue images."""
     generator = np.random.default_rng(0)
-    for name, darkest in {"dark": 0, "bright": 150}.items():
+    for name, channel in {"red": 0, "blue": 2}.items():
         (tmp_path / name).mkdir()
         for index in range(10):
-            pixels = generator.integers(darkest, darkest + 100, (32, 32, 3), dtype=np.uint8)
+            pixels = generator.integers(0, 100, (32, 32, 3), dtype=np.uint8)
+            pixels[:, :, channel] += 150
             Image.fromarray(pixels).save(tmp_path / name / f"{index}.png")
     return tmp_path
 
@@ -94,17 +95,17 @@ def train(model, optimizer):
 def test_a_single_worker_trains_like_the_optimizer_of_timm(transport, name):
     model = nn.Sequential(nn.Linear(4, 3), nn.Tanh(), nn.Linear(3, 2))
     plain = copy.deepcopy(model)
-    train(plain, timm.optim.create_optimizer_v2(plain, name, lr=0.02, weight_decay=0.01))
+    train(plain, optim.create_optimizer_v2(plain, name, lr=0.02, weight_decay=0.01))
 
     def wrap(optimizer):
         return gossip.wrap(optimizer, gossip.DPSGD(), graphs.complete(1), model=model, transport=transport)
 
-    optimizer = timm.optim.create_optimizer_v2(model, name, lr=0.02, weight_decay=0.01)
+    optimizer = optim.create_optimizer_v2(model, name, lr=0.02, weight_decay=0.01)
     if name == "lookahead_sgd":
         with pytest.raises(TypeError, match="Lookahead is a shell around another optimizer"):
             wrap(optimizer)
-        inner = timm.optim.create_optimizer_v2(model, "sgd", lr=0.02, weight_decay=0.01)
-        train(model, timm.optim.Lookahead(wrap(inner)))
+        inner = optim.create_optimizer_v2(model, "sgd", lr=0.02, weight_decay=0.01)
+        train(model, optim.Lookahead(wrap(inner)))
     else:
         train(model, wrap(optimizer))
     torch.testing.assert_close(model.state_dict(), plain.state_dict())

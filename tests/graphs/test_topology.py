@@ -30,6 +30,7 @@ def Data(**fields):
     """A graph of PyTorch Geometric, whose import takes seconds: only the process that runs these tests pays them."""
     with warnings.catch_warnings():
         warnings.simplefilter("ignore", DeprecationWarning)
+        warnings.filterwarnings("ignore", "`torch.jit.script` is deprecated", FutureWarning)
         from torch_geometric import data
     return data.Data(**fields)
 
