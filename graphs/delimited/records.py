@@ -11,6 +11,7 @@ from graphs.delimited.layout import HEAD, Row
 from graphs.delimited.notation import is_word
 
 Remarks = dict[str, list[int]]  # what was noticed, and in which lines
+QUOTE_AS_TEXT = "quote read as text"
 _END = "\x1f"
 _NULLS = frozenset({"NA", "NaN", "nan", "NULL", "null", "None", "N/A", "."})
 
@@ -18,8 +19,9 @@ _NULLS = frozenset({"NA", "NaN", "nan", "NULL", "null", "None", "N/A", "."})
 def split_rows(lines: Sequence[str], separator: str, remarks: Remarks, table: bool) -> Iterator[tuple[int, Row]]:
     """The line number and the cells of each row that is not blank. Raises `csv.Error` for a quote that is never closed.
 
-    A quote that would join lines which are complete rows is read as text. In a table that quotes all text of a column, as R
-    and databases do, a bare NA or NULL in that column is an empty cell.
+    A quote that would join lines which are complete rows is read as text. So are all quotes of a file that has equally many tabs
+    in each line, if they would join cells and do not follow the rules of CSV. In a table that quotes all text of a column,
+    as R and databases do, a bare NA or NULL in that column is an empty cell.
 
     >>> from collections import defaultdict
     >>> lines = ["y,text", "0,fine", '1,"so it began', "0,bad", '1,it ended"']
@@ -32,12 +34,16 @@ def split_rows(lines: Sequence[str], separator: str, remarks: Remarks, table: bo
         lines = [line.replace(separator, "\t") for line in lines]
     csv.field_size_limit(max(csv.field_size_limit(), 2**31 - 1))  # cells may hold whole documents
     text = _Text(lines, separator if len(separator) == 1 else "\t")
+    if separator == "\t" and (stray := text.find_unquoted_tsv()):
+        remarks[QUOTE_AS_TEXT] += stray
+        yield from ((number, line.split("\t")) for number, line in enumerate(lines, 1) if line.strip())
+        return
     start, quoted = 0, text.quoted_columns if table else ()
     while start < len(lines):
         for first, end, row in text.records(start):
             start, unclosed = end, bool(row) and row[-1].endswith(_END)
             if (unclosed or end > first + 1) and text.are_rows(first, end, unclosed):
-                remarks["quote read as text"].append(first + 1)
+                remarks[QUOTE_AS_TEXT].append(first + 1)
                 yield first + 1, text.cells(lines[first])
                 start = first + 1
                 break  # a new parser begins at the next line
@@ -76,6 +82,27 @@ class _Text:
         """The cells of a record with their quotes."""
         mark = re.escape(self.delimiter)
         return [cell.strip() for cell in re.findall(rf'(?:^|{mark}) *("(?:[^"]|"")*+"|[^{mark}]*)', record)]
+
+    def find_unquoted_tsv(self) -> list[int]:
+        """The numbers of the lines with a stray quote, if they show that no quote in this file has a meaning, as in GLUE."""
+        tabs = {line.count("\t") for line in self.lines if line.strip()}
+        if len(tabs) > 1 or not any(tabs):
+            return []
+        width = tabs.pop() + 1
+        stray = []
+        for number, line in enumerate(self.lines, 1):
+            if '"' in line and line.strip():
+                row = next(csv.reader([line + "\n"], delimiter="\t", skipinitialspace=True))
+                if len(row) != width or row[-1].endswith("\n"):
+                    stray.append(number)
+        if not stray:
+            return []
+        try:
+            rows = csv.reader((line + "\n" for line in self.lines if line.strip()), delimiter="\t", strict=True)
+            is_valid = all(len(row) == width for row in rows)
+        except csv.Error:
+            is_valid = False
+        return [] if is_valid else stray
 
     def are_rows(self, first: int, end: int, unclosed: bool) -> bool:
         """Whether lines that a quote joins are rows by themselves: as wide as the others, with values like theirs."""

@@ -169,6 +169,14 @@ def test_a_stray_quote_swallows_no_rows(tmp_path, separator, closing, text_first
     assert found[5] == rows[5]
 
 
+def test_quotes_are_text_if_they_would_join_the_cells_of_a_tsv(tmp_path):
+    rows = [["ab"[k % 2], f"first {k}", f"second {k}"] for k in range(12)]
+    rows[2][1:] = ['"It rains , he said', 'It rains , " he said']
+    rows[4][1:] = ['"Go , " she said', "She left"]
+    rows[7][2] = '"Never closed'
+    assert load(tmp_path, ["\t".join(row) for row in [["y", "p", "q"], *rows]]) == rows
+
+
 @pytest.mark.parametrize("separator", ["\t", ","])
 def test_text_of_several_lines_stays_one_cell(tmp_path, separator):
     frame = pandas.DataFrame({"y": [0, 1] * 10, "text": ["plain", f"Dear all\nwell{separator} then"] * 10})
