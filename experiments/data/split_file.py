@@ -1,14 +1,17 @@
 """Saves and loads a partition, so that others train on the same split: {"samples": N, "workers": [[0, 4, …], …]}."""
 
+import ast
 import hashlib
 import json
 from pathlib import Path
+from typing import Any
 
 import torch
 from torch import Tensor
 
 from experiments.data.partition import Partition, checked
 from experiments.data.paths import existing
+from experiments.data.token_files import natural
 from graphs.delimited import decode
 
 
@@ -22,6 +25,9 @@ def save(partition: Partition, path: str | Path) -> None:
 def load(labels: Tensor, n: int, seed: int = 0, *, path: str) -> Partition:
     """The partition in a file, for partition=file; `seed` has no effect. A file written by hand needs no digest.
 
+    The file may also map each client to its sample numbers, in JSON or as a Python dict: {"0": [0, 4], "1": [1, 5]}. Worker i is
+    the i-th client in numeric order.
+
     >>> import tempfile; from experiments.data.partition import dirichlet
     >>> y, file = torch.arange(60) % 5, tempfile.mkdtemp() + "/split.json"
     >>> save(dirichlet(y, 4, 0.3), file)
@@ -30,14 +36,15 @@ def load(labels: Tensor, n: int, seed: int = 0, *, path: str) -> Partition:
     """
     y = torch.from_numpy(checked(labels, n, 0)[0])
     try:
-        data = json.loads(decode(existing(path))[0])
+        data = _parse(decode(existing(path))[0])
         parts = tuple(torch.tensor(part) for part in data["workers"])
-        if any(part.ndim != 1 for part in parts):
+        if not parts or any(part.ndim != 1 for part in parts):
             raise ValueError("a worker has a list of sample numbers")
         count, digest = data.get("samples", len(y)), data.get("labels", _digest(y))
-    except (ValueError, TypeError, KeyError, AttributeError, RuntimeError, OverflowError) as error:
+    except (ValueError, TypeError, KeyError, AttributeError, RuntimeError, OverflowError, MemoryError) as error:
         raise ValueError(
-            f'{path} is no partition ({type(error).__name__}: {error}). It is JSON, {{"workers": [[0, 4], [1]]}}. Write it anew.'
+            f'{path} is no partition ({type(error).__name__}: {error}). It is JSON, {{"workers": [[0, 4], [1]]}} or '
+            '{"0": [0, 4], "1": [1]}. Write it anew.'
         ) from None
     if count != len(y) or digest != _digest(y):
         raise ValueError(
@@ -45,6 +52,23 @@ def load(labels: Tensor, n: int, seed: int = 0, *, path: str) -> Partition:
             "Use the same data and split_seed, or write the partition anew."
         )
     return Partition(parts, y, f"from {path}")
+
+
+def _parse(text: str) -> dict[str, Any]:
+    """Return the contents of a file in the form that `save` writes."""
+    try:
+        data = json.loads(text)
+    except json.JSONDecodeError as error:
+        try:
+            data = ast.literal_eval(text.strip())  # it runs no code
+        except (ValueError, SyntaxError):
+            raise error from None
+    if not isinstance(data, dict) or "workers" not in data:
+        data = {"workers": data}
+    workers = data["workers"]
+    if isinstance(workers, dict):
+        workers = [workers[client] for client in sorted(workers, key=lambda client: natural(str(client)))]
+    return data | {"workers": [sorted(part) if isinstance(part, set) else part for part in workers]}
 
 
 def _digest(labels: Tensor) -> str:

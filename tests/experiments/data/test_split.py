@@ -89,3 +89,18 @@ def test_a_split_by_hand_needs_no_digest(tmp_path):
 def test_the_command_says_what_is_wrong(capsys, words, says):
     assert main([*words, "n=3"]) == 2
     assert says in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        '{"10": [2, 5], "2": [1, 4], "1": [0, 3]}',
+        "{10: [2, 5], 2: {4, 1}, 1: (0, 3)}",
+        '{"client_10": [2, 5], "client_1": [0, 3], "client_2": [1, 4]}',
+        "[[0, 3], [1, 4], [2, 5]]",
+    ],
+)
+def test_a_mapping_of_clients_is_read_in_numeric_order(tmp_path, text):
+    (tmp_path / "split.txt").write_text(text)
+    parts = split_file.load(torch.arange(6) % 2, 3, path=str(tmp_path / "split.txt"))
+    assert [part.tolist() for part in parts] == [[0, 3], [1, 4], [2, 5]]
