@@ -120,6 +120,7 @@ FORMER_DEFAULTS = {
         restore=lambda config: config,
     ),
     "test_on_last_rows": _make_hf_default("test_rows"),  # before 0.7.0
+    "minus_one_is_a_class": _make_hf_default("unlabelled"),  # before 0.7.0
 }
 
 

@@ -7,12 +7,21 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from experiments.data import libraries
+from experiments.data.samples import FEW
 from experiments.data.token_files import natural
 
 EXTRA = "'.[hf]'"
 FILE = "file"  # the column that numbers the file of each row
 TEST_SPLITS = ("test", "validation", "valid")
 TEST_SHARE = 0.1
+
+
+class LocalFiles(NamedTuple):
+    """The format of a data set, such as "json", the files of each split in the order of their rows, and a table's separator."""
+
+    format: str
+    splits: dict[str, list[str]]
+    separator: str = ","
 
 
 class Parts(NamedTuple):
@@ -60,38 +69,28 @@ def _escape(data_files: Any) -> Any:
     return data_files
 
 
-def find_files(path: str, name: str | None, data_files: Any) -> tuple[str, dict[str, list[str]]]:
-    """Return the format of a local data set, such as "json", and the files of each split in the order of their rows.
-
-    For any other data set, and for one that `load_splits` rejects, return ("", {}).
-    """
+def find_files(path: str, name: str | None, data_files: Any) -> LocalFiles:
+    """Return the files of a local data set. Any other data set has none, nor has one that `load_splits` rejects."""
     datasets = libraries.imported("datasets", EXTRA)
     folder = Path(path).expanduser()
     if _is_saved(folder) or not (folder.is_dir() or (data_files and "/" not in path)):
-        return "", {}
+        return LocalFiles("", {})
     try:
         builder = datasets.load_dataset_builder(
             str(folder) if folder.is_dir() else path, name, data_files=_escape(data_files)
         )
     except (OSError, RuntimeError, ValueError, datasets.exceptions.DatasetsError):
-        return "", {}
+        return LocalFiles("", {})
     files = {str(split): list(names) for split, names in builder.config.data_files.items()}
     if not all(Path(file).is_file() for names in files.values() for file in names):
-        return "", {}
-    return builder.name, files
+        return LocalFiles("", {})
+    return LocalFiles(builder.name, files, getattr(builder.config, "sep", ","))
 
 
-def add_file_column(split: Any, form: str, files: list[str], sizes: list[int] | None = None) -> Any:
-    """Add the column `file`, which numbers the files of a split in their natural order: client2 comes before client10.
-
-    Args:
-        form: the format of the files.
-        sizes: the number of rows in each file; by default they are counted.
-    """
-    if sizes is None:
-        sizes = [len(load_splits(form, None, file)["train"]) for file in files]
+def add_file_column(split: Any, files: list[str], sizes: list[int]) -> Any:
+    """Add the column `file`, which numbers the files of a split in their natural order: client2 comes before client10."""
     if sum(sizes) != len(split):
-        raise ValueError(f"Cannot tell the file of each row in the format {form}. Add a column that names the client.")
+        raise ValueError("Cannot tell the file of each row in this format. Add a column that names the client.")
     numbers = {file: number for number, file in enumerate(sorted(files, key=natural))}
     return split.add_column(FILE, np.repeat([numbers[file] for file in files], sizes))
 
@@ -116,10 +115,11 @@ def choose_test(splits: Any, train: str, test: str | float | None, target: str |
     training = select_split(splits, train)
     hint = ""
     if test is None:
-        labelled = [name for name in splits if _has_labels(splits[name], target)]
-        test = next((name for name in TEST_SPLITS if name in labelled), TEST_SHARE)
-        unused = [name for name in labelled if name not in train.replace("[", "+").split("+")]
-        if unused and test == TEST_SHARE:
+        test = next((name for name in TEST_SPLITS if name in splits and _has_labels(splits[name], target)), None)
+    if test is None:
+        test = TEST_SHARE
+        trained = [piece.partition("[")[0].strip() for piece in train.split("+")]
+        if unused := [name for name in splits if name not in trained and _has_labels(splits[name], target)]:
             hint = f" (task.test can name the split {' or '.join(unused[:4])})"
     if isinstance(test, str):
         return Parts(training, select_split(splits, test), f"the split {test}")
@@ -143,6 +143,50 @@ def _has_labels(split: Any, target: str | None) -> bool:
     if not target:
         return True
     return target in split.features and bool(set(split.unique(target)) - {-1, None})
+
+
+def drop_unlabelled(parts: Parts, target: str, marker: Any) -> tuple[Parts, str]:
+    """Return the rows that have a target, and a phrase that counts the others.
+
+    Args:
+        marker: a label that stands for no label, or None. "auto" is −1 if the other labels are 0, 1, 2, … as in SNLI, and
+            each is at least twice as frequent. An empty cell and a negative `ClassLabel` never count as a label.
+    """
+    import pandas
+
+    columns = [pandas.Series(get_values(part, target)) for part in (parts.train, parts.test)]
+    is_class_label = hasattr(parts.train.features[target], "names")
+    if marker == "auto":
+        marker = -1 if not is_class_label and _marks_by_minus_one(pandas.concat(columns)) else None
+    kept = []
+    for name, part, column in zip(("training", "test"), (parts.train, parts.test), columns):
+        is_missing = column.isna() | column.isin([marker, str(marker)] if marker is not None else [])
+        if is_class_label:
+            is_missing |= column < 0
+        if is_missing.all():
+            raise ValueError(
+                f"some samples have no {target}, including all {name} rows. Choose other splits by task.train and task.test."
+            )
+        kept.append(part.select(np.flatnonzero(~is_missing)) if is_missing.any() else part)
+    count = len(parts.train) + len(parts.test) - sum(map(len, kept))
+    phrase = f"{count} rows dropped without a {target}"
+    if count and marker is not None:
+        phrase += f" ({marker} counts as none, unless task.unlabelled=null)"
+    return Parts(kept[0], kept[1], parts.origin), phrase
+
+
+def _marks_by_minus_one(labels: Any) -> bool:
+    if labels.dtype.kind not in "if":
+        return False
+    counts = labels.value_counts().sort_index()
+    if not 4 <= len(counts) <= FEW or counts.index.tolist() != list(range(-1, len(counts) - 1)):
+        return False
+    return bool(2 * counts.iloc[0] <= counts.iloc[1:].min())
+
+
+def get_values(data: Any, column: str) -> np.ndarray:
+    """Return a column as an array."""
+    return data.select_columns(column).with_format("arrow")[:][column].to_numpy()
 
 
 def spread_rows(size: int, count: int, seed: int) -> np.ndarray:

@@ -103,7 +103,10 @@ def targets(values: Any, name: str = "the target", kind: str = "auto") -> Target
             raise ValueError(
                 f"{name} is {different[0]} everywhere. A model needs targets that differ. Take another one."
             )
-        return Targets(y.astype(np.float64), (), f"{name}: {len(different)} different numbers, so regression")
+        description = f"{name}: {len(different)} different numbers, so regression"
+        if whole and kind == "auto":
+            description += " (if they are classes, set task.kind=classification)"
+        return Targets(y.astype(np.float64), (), description)
     if len(different) == 1:
         raise ValueError(
             f"{name} is {different[0]} everywhere. Classification needs two classes or more. Take another one."
@@ -120,8 +123,26 @@ def targets(values: Any, name: str = "the target", kind: str = "auto") -> Target
             f"class {names[int(counts.argmin())]:.60} of {name} has one sample. A class needs one to train on and one to test. "
             "Leave the sample out, merge classes, or set task.kind=regression if these are values."
         )
+    return Targets(np.searchsorted(different, y), names, f"{name}: {describe_classes(names)}")
+
+
+def describe_classes(names: Sequence[str]) -> str:
+    """Count the classes, and name the first few."""
     shown = ", ".join(name[:60] for name in (names if len(names) <= 10 else (*names[:9], "…")))
-    return Targets(np.searchsorted(different, y), names, f"{name}: {len(names)} classes ({shown})")
+    return f"{len(names)} classes ({shown})"
+
+
+def describe_split(y: Targets, tested: np.ndarray, origin: str | None = None) -> str:
+    """State the kind of task and where its test samples come from, which by default is `held_out`.
+
+    >>> y = targets([0, 0, 0, 1, 1, 1])
+    >>> describe_split(y, held_out(y, 0.3))
+    'classification with 4 training and 2 test samples, drawn at random from each class'
+    """
+    kind = "classification" if y.names else "regression"
+    if origin is None:
+        origin = "drawn at random from each class" if y.names else "drawn at random"
+    return f"{kind} with {int((~tested).sum())} training and {int(tested.sum())} test samples, {origin}"
 
 
 def scale(train: Any, test: Any) -> float:

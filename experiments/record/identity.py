@@ -39,6 +39,12 @@ NEWER_OPTIONS: dict[str, tuple[Any, Collection[str]]] = {
     "kernels": (False, {"ByRole", "ByShape"}),
     "message_dtype": (None, WITH_NEWER_MESSAGE_DTYPE),
     "size": (None, {"cifar10", "cifar100", "digits", "fashion", "mnist"}),
+    "column": (None, {"dirichlet"}),
+    "separator": (None, {"hf"}),
+    "header": (None, {"hf"}),
+    "encoding": (None, {"hf"}),
+    "test_rows": ("last", {"hf"}),
+    "unlabelled": (None, {"hf"}),
 }
 
 

@@ -16,7 +16,7 @@ from experiments import deprecated
 from experiments.record.effective import IDENTITY, class_of
 
 CONF = Path(__file__).parent.parent / "conf"
-FORMER_HF_OPTIONS = {"test_rows": "last"}  # what task=hf did before 0.7.0
+FORMER_HF_OPTIONS = {"test_rows": "last", "unlabelled": None}  # what task=hf did before 0.7.0
 
 
 def upgrade_config(config: Mapping[str, Any], choices: Mapping[str, str] | None = None) -> dict[str, Any]:

@@ -7,10 +7,14 @@ _convert_: all
 path: ???         # a name on the Hub, a folder, or a format such as parquet
 name: null        # its configuration
 data_files: null
+separator: null   # of local CSV files; null: found from the file; or comma, semicolon, tab, space
+header: null      # or true, false, which calls the columns 0, 1, …
+encoding: null    # or a name such as cp1251
 train: train      # a split, or a slice of one
 test: null        # a split, or a share of train; null: test, else validation, else 0.1
 input: null       # a column or a list of them; null: the image, else the texts, else all numbers
 target: auto      # a column; null: predict the next token
+unlabelled: auto  # the label of rows to drop; auto: a rare -1 beside 0, 1, 2, …; null: only empty cells
 kind: auto        # classification, regression, or completion: the loss covers only the responses
 tokenizer: null   # null: that of task.model=transformers, else bytes
 context: 128      # tokens of a sample, at most

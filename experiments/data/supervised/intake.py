@@ -2,9 +2,11 @@
 
 import hashlib
 import itertools
+import operator
 import warnings
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -13,8 +15,18 @@ from torch import Tensor
 from torch.utils.data import DataLoader, IterableDataset, TensorDataset
 
 from experiments.data.models import seeded
-from experiments.data.supervised.sources import BLOCK, Collate, Loaded, Source, Stream, Tensors, separated, spread
-from gossip.oracle.calls import mapped, tensors
+from experiments.data.supervised.sources import (
+    BLOCK,
+    Collate,
+    Loaded,
+    Source,
+    Stream,
+    Tensors,
+    collated,
+    separated,
+    spread,
+)
+from gossip.oracle.calls import Batch, mapped, tensors
 from gossip.rng import host_generators
 from graphs.numbers import whole
 
@@ -157,7 +169,13 @@ def is_cheap(samples: Source) -> bool:
 
 
 def labels_of(samples: Source) -> Tensor | None:
-    """The default labels for a partition: the class of each sample, or the decile of its value. None without a target each."""
+    """The default labels for a partition: the class of each sample, or the decile of its value. None without a target each.
+
+    If a collate function mixes or encodes the classes, as MixUp does, the labels are those of the Dataset itself.
+    """
+    if isinstance(samples, Loaded) and _hides_classes(samples):
+        with suppress(TypeError, ValueError, RuntimeError):  # its samples have no class
+            return torch.cat(list(Loaded(samples.dataset, _collate_classes).all_targets()))
     blocks = []
     for targets in samples.all_targets():
         if not isinstance(targets, Tensor):
@@ -169,6 +187,37 @@ def labels_of(samples: Source) -> Tensor | None:
     if not first.is_floating_point():
         return first.long()
     return torch.bucketize(first.double(), first.double().quantile(torch.arange(0.1, 0.95, 0.1).double()))
+
+
+def _hides_classes(samples: Loaded) -> bool:
+    """Whether a collate function returns random targets, or others than a class or a value for each sample."""
+    if samples.collate_fn is None:
+        return False
+    targets = samples.first()[1]
+    if not isinstance(targets, Tensor) or (targets.is_floating_point() and targets.shape[1:].numel() > 1):
+        return True
+    return len({_hash(batch[1]) for batch in _collate_repeatedly(samples)}) > 1
+
+
+def _collate_classes(items: list[Any]) -> tuple[None, Tensor]:
+    return None, torch.tensor([operator.index(separated(item)[1]) for item in items])
+
+
+def _collate_repeatedly(samples: Loaded | Stream) -> list[Batch]:
+    """Collate the same few samples under several seeds. They are read anew, as a collate function may change them in place."""
+    seeded_collates = [partial(seeded, seed, samples.collate_fn or collated) for seed in range(6)]
+    if isinstance(samples, Stream):
+        return [Stream(samples.stream, collate).first() for collate in seeded_collates]
+    size = len(samples.dataset)
+    some = torch.from_numpy(np.random.default_rng(0).choice(size, min(size, 8), replace=False))
+    return [Loaded(samples.dataset, collate).subset(some).first() for collate in seeded_collates]
+
+
+def has_random_collate(samples: Source) -> bool:
+    """Whether the collate function gives different batches of the same samples."""
+    if not isinstance(samples, Loaded | Stream) or samples.collate_fn is None:
+        return False
+    return len(set(map(_hash, _collate_repeatedly(samples)))) > 1
 
 
 def classes_of(samples: Source, thorough: bool = True) -> set[int]:

@@ -218,9 +218,11 @@ class Stream(Source):
     """
 
     _stages: Sequence[Any] = ()  # of a resumed run, see `continued`
+    collate_fn: Collate | None = None
 
     def __init__(self, stream: Any, collate_fn: Collate | None = None) -> None:
         self.stream, self._collate, self.size = stream, collate_fn or collated, None
+        self.collate_fn = collate_fn
         with suppress(TypeError):
             self.size = len(stream)
         self._cursors: list[_Cursor] = []

@@ -61,6 +61,7 @@ def arrays(path: str, kind: str = "auto", test: float = 0.2, split_seed: int = 0
     tested = samples.held_out(targets, test, split_seed) if len(x) == 1 else given
     inputs = np.concatenate(x)
     inputs = inputs[:, None] if inputs.ndim == 1 else inputs
-    about = f"{path}: {len(inputs)} samples of the shape {inputs.shape[1:]}; {targets.description}"
+    about = f"{path}: {len(inputs)} samples of the shape {inputs.shape[1:]}; {targets.description}\n"
+    about += samples.describe_split(targets, tested, None if len(x) == 1 else "which are x_test and y_test")
     scale = samples.scale(x[0], x[-1])
     return samples.split(torch.as_tensor(inputs), targets, tested, about=about, scale=scale).task(**run)

@@ -3,7 +3,7 @@
 from collections import Counter
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -12,7 +12,8 @@ from torch import Tensor
 from experiments.data import completions, hf_splits, libraries, models, samples
 from experiments.data.augment import preprocessing
 from experiments.data.encoding import encode, in_blocks
-from experiments.data.hf_splits import EXTRA, FILE, Parts, load_splits
+from experiments.data.hf_splits import EXTRA, FILE, Parts, get_values, load_splits
+from experiments.data.hf_tables import read_tables
 from experiments.data.own_model import maker
 from experiments.data.partition import iid, number_groups
 from experiments.data.separators import find_separators
@@ -20,6 +21,7 @@ from experiments.data.supervised.task import Supervised
 from experiments.data.tasks.images import pixels_of
 from experiments.data.tasks.text import entropy
 from experiments.data.tasks.wikitext import next_token
+from graphs.delimited import fold
 from graphs.numbers import whole
 
 KINDS = (*samples.KINDS, "completion")
@@ -27,6 +29,21 @@ TARGETS = ("label", "labels", "fine_label", "target")
 IDENTIFIERS = ("id", "idx")  # columns that are no inputs, unless they are named
 HELD = 2**29  # bytes of images up to which all are decoded once and held in memory
 PROBED = 256  # of more images, so many give the statistics for `standardise`
+
+
+class Inferred(NamedTuple):
+    """What the columns of a data set are used for.
+
+    Attributes:
+        form: "image", "text", "numbers" or "completion".
+        target: the column of labels; None for a language model.
+        pair: the columns of prompts and responses, if the data set has them. They are used only in the form "completion".
+    """
+
+    form: str
+    inputs: list[str]
+    target: str | None
+    pair: completions.Columns | None
 
 
 def hf(
@@ -39,8 +56,8 @@ def hf(
     data_files: Any = None,
     train: str = "train",
     test: str | float | None = None,
-    input: str | Sequence[str] | None = None,
-    target: str | None = "auto",
+    input: str | int | Sequence[str | int] | None = None,
+    target: str | int | None = "auto",
     kind: str = "auto",
     tokenizer: str | None = None,
     context: int = 128,
@@ -49,61 +66,128 @@ def hf(
     augment: bool = False,
     split_seed: int = 0,
     test_rows: str = "spread",
+    unlabelled: str | int | None = "auto",
+    separator: str | None = None,
+    header: bool | None = None,
+    encoding: str | None = None,
     **run: Any,
 ) -> Supervised:
     """The task of `datasets.load_dataset(path, name, data_files=data_files)`, or of a folder of `save_to_disk`.
 
     `conf/task/hf.yaml` describes the options. Plain columns that are no inputs serve `partition.column`, and so does `file`.
     """
+    if kind not in KINDS:
+        raise ValueError(f"task.kind={kind} is not one of {', '.join(KINDS)}.")
     if test_rows not in ("spread", "last"):
         raise ValueError(f"task.test_rows must be spread or last, got {test_rows!r}.")
-    file_format, files = hf_splits.find_files(path, name, data_files)
-    splits = dict(load_splits(path, name, data_files))
+    given = [str(column) for column in ([input] if isinstance(input, str | int) else input or []) if column != ""]
+    target = None if target is None else str(target)  # without a header, columns are called 0, 1, …
+    named = given if target in (None, "auto") else [*given, str(target)]
+    local = hf_splits.find_files(path, name, data_files)
+    table_options = {"separator": separator, "header": header, "encoding": encoding}
+    splits, sizes = _load(path, name, data_files, local, table_options, named)
     training = hf_splits.select_split(splits, train)
-    run |= {"n": n, "partition": partition}
-    source = data_files if isinstance(data_files, str) else path
-
-    given_target = target
-    target = _target(training, target)
-    pair = _find_completions(training, input, given_target, kind)
-    is_completion = kind == "completion" or (pair is not None and not _is_other_task(training, input, target))
-    if is_completion:
-        assert pair is not None
-        form, inputs, target = "completion", [*pair.prompt, pair.response], None
-    else:
-        form, inputs = _inputs(training, input, target)
+    form, inputs, target, pair = _infer(training, given, target, kind)
     if form != "image" and (standardise or augment):
         raise ValueError(
             f"task.standardise or task.augment with the inputs {inputs}. Both are for images. Leave them out."
         )
-    if target is None and form not in ("text", "completion"):
-        raise ValueError(f"{path} has no column of labels. Give task.target, one of {', '.join(training.features)}.")
 
     if getattr(partition, "keywords", {}).get("column") == FILE and FILE not in training.features:
-        splits |= {key: hf_splits.add_file_column(splits[key], file_format, files[key]) for key in files}
-    is_one_text = file_format == "text" and all(len(names) == 1 for names in files.values())
-    order = "random" if target else "last" if is_one_text else test_rows
-    parts = hf_splits.choose_test(splits, train, test, target, order, split_seed)
-    if is_completion:
-        assert pair is not None
+        for key, files in local.splits.items():
+            counts = sizes.get(key) or [len(load_splits(local.format, None, file)["train"]) for file in files]
+            splits[key] = hf_splits.add_file_column(splits[key], files, counts)
+    if target is not None:
+        test_rows = "random"
+    elif local.format == "text" and all(len(files) == 1 for files in local.splits.values()):
+        test_rows = "last"  # its rows are the lines of one text
+    parts = hf_splits.choose_test(splits, train, test, target, test_rows, split_seed)
+    source = data_files if isinstance(data_files, str) else path
+    run |= {"n": n, "partition": partition}
+    if pair is not None and form == "completion":
         return _completions(parts, pair, source, tokenizer, model or models.lstm, context, **run)
 
-    note = f"\nnote: task.kind=completion would train on responses ({pair})" if pair else ""
+    note = _suggest(training, inputs, target, pair)
     if target is None:
         about = f"{source}: language model, {inputs[0]} → the next token\n{_describe_rows(parts)}"
         task = _language(parts, inputs, tokenizer, model or models.lstm, context=context, about=about, **run)
         task.about += note
         return task
-    ys, names = _targets(parts[:2], target, kind)
-    outputs = len(names) or 1
-    run |= {"class_names": names, "columns": _columns(parts.train, inputs), "labels": ys[0] if outputs > 1 else None}
-    run["about"] = f"{source}: {', '.join(inputs)} → {target}\n{_describe_rows(parts)}{note}"
+    if kind == "regression" and unlabelled == "auto":
+        unlabelled = None
+    parts, dropped = hf_splits.drop_unlabelled(parts, target, unlabelled)
+    y = _targets(parts, target, kind)
+    ys = torch.from_numpy(y.values).split([len(parts.train), len(parts.test)])
+    shown = ", ".join(inputs if len(inputs) <= 10 else [*inputs[:9], "…"])
+    run["about"] = (
+        f"{source}: {'classification' if y.names else 'regression'}, {shown} → {y.description}\n"
+        f"{_describe_rows(parts)}; {dropped}{note}"
+    )
+    run |= {
+        "class_names": y.names,
+        "columns": _columns(parts.train, inputs),
+        "labels": ys[0] if y.outputs > 1 else None,
+    }
+    both = (parts.train, parts.test)
     if form == "text":
-        return _texts(parts[:2], inputs, ys, outputs, model, tokenizer, context, **run)
+        return _texts(both, inputs, ys, y.outputs, model, tokenizer, context, **run)
     if form == "image":
-        return _images(parts[:2], inputs[0], ys, outputs, model or models.cnn, size, standardise, augment, **run)
-    x, test_x = (_numbers(part, inputs) for part in parts[:2])
-    return Supervised(maker(model or models.mlp, x.shape[1:], outputs), (x, ys[0]), (test_x, ys[1]), **run)
+        return _images(both, inputs[0], ys, y.outputs, model or models.cnn, size, standardise, augment, **run)
+    x, test_x = (_numbers(part, inputs) for part in both)
+    return Supervised(maker(model or models.mlp, x.shape[1:], y.outputs), (x, ys[0]), (test_x, ys[1]), **run)
+
+
+def _load(
+    path: str,
+    name: str | None,
+    data_files: Any,
+    local: hf_splits.LocalFiles,
+    table_options: dict[str, Any],
+    named: Sequence[str],
+) -> tuple[dict[str, Any], dict[str, list[int]]]:
+    """Return the splits, and the number of rows in each of their files if that is known."""
+    if local.format == "csv":
+        if tables := read_tables(local, table_options, named, usual=("text", *TARGETS)):
+            concatenate = libraries.imported("datasets", EXTRA).concatenate_datasets
+            splits = {key: concatenate(parts) for key, parts in tables.items()}
+            return splits, {key: [len(part) for part in parts] for key, parts in tables.items()}
+    elif any(value is not None for value in table_options.values()):
+        raise ValueError("task.separator, task.header and task.encoding apply only to local CSV and TSV files.")
+    return dict(load_splits(path, name, data_files)), {}
+
+
+def _infer(data: Any, given: Sequence[str], asked: str | None, kind: str) -> Inferred:
+    """Decide what to train on. `given` and `asked` are task.input and task.target."""
+    target = _target(data, asked)
+    pair = _find_completions(data, given, asked, kind)
+    makes_task = _is_other_task(data, given, target)
+    if pair is not None and (kind == "completion" or not makes_task):
+        return Inferred("completion", [*pair.prompt, pair.response], None, pair)
+    if asked == "auto" and target is None and not makes_task:
+        target = _find_alike_target(data, given)
+    form, inputs = _inputs(data, given, target)
+    if target is None and form != "text":
+        raise ValueError(f"The data set has no column of labels. Give task.target, one of {', '.join(data.features)}.")
+    if target is not None and _is_list(data, target):
+        raise ValueError(
+            f"The target {target} holds lists, but must be a class or a number. Choose another task.target."
+        )
+    return Inferred(form, inputs, target, pair)
+
+
+def _find_alike_target(data: Any, inputs: Sequence[str]) -> str | None:
+    """Return a column whose name suggests a target, such as Label."""
+    alike = {*map(fold, TARGETS), "class", "sentiment"}
+    return next((name for name in data.features if fold(name) in alike and name not in inputs), None)
+
+
+def _suggest(data: Any, inputs: Sequence[str], target: str | None, pair: completions.Columns | None) -> str:
+    """Return a line that names the option for another task that the columns allow, or an empty string."""
+    if pair is not None:
+        return f"\nnote: to train on the responses only ({pair}), set task.kind=completion"
+    if target is None and (alike := _find_alike_target(data, inputs)):
+        return f"\nnote: to predict the column {alike}, set task.target={alike}"
+    return ""
 
 
 def _describe_rows(parts: Parts) -> str:
@@ -113,25 +197,26 @@ def _describe_rows(parts: Parts) -> str:
 def _columns(data: Any, inputs: Sequence[str]) -> dict[str, np.ndarray]:
     """Return the plain columns that are not inputs, for the partition."""
     plain = [name for name, feature in data.features.items() if type(feature).__name__ in ("Value", "ClassLabel")]
-    return {name: _values(data, name) for name in plain if name not in inputs}
+    return {name: get_values(data, name) for name in plain if name not in inputs}
 
 
-def _find_completions(
-    data: Any, given: str | Sequence[str] | None, target: str | None, kind: str
-) -> completions.Columns | None:
+def _find_completions(data: Any, given: Sequence[str], target: str | None, kind: str) -> completions.Columns | None:
     """Return the columns of prompts and responses, or None if the data set or the options suggest another task."""
     is_asked = kind == "completion"
     if not is_asked and (kind != "auto" or target is None):
         return None
     response = None if target in ("auto", None) else _known(data, "target", str(target))
     found = completions.find_format(data.features, response)
-    names = [given] if isinstance(given, str) else given or []
-    prompt = tuple(_known(data, "input", name) for name in names)
+    prompt = tuple(_known(data, "input", name) for name in given)
+    if not all(_is_text(data, name) or _is_list(data, name) for name in prompt):
+        if is_asked:
+            raise ValueError(f"task.kind=completion needs texts or messages in task.input, got {', '.join(prompt)}.")
+        return None
     if found is not None:
         return found._replace(prompt=tuple(name for name in prompt if name != found.response) or found.prompt)
     response = response or _target(data, "auto")
     if response is not None and (is_asked or _is_free_text(data, response)):
-        if isinstance(data[0][response], list) and not prompt:
+        if _is_list(data, response) and not prompt:
             return completions.Columns((), response)
         others = [name for name in data.features if name not in (response, *IDENTIFIERS) and _is_text(data, name)]
         if prompt or len(others) == 1:
@@ -148,12 +233,16 @@ def _is_text(data: Any, column: str) -> bool:
     return "string" in str(getattr(data.features[column], "dtype", ""))
 
 
+def _is_list(data: Any, column: str) -> bool:
+    return hasattr(data.features[column], "feature")
+
+
 def _is_free_text(data: Any, column: str) -> bool:
     """Whether a column has too many different texts for classes."""
     return _is_text(data, column) and 2 * len(data.unique(column)) > len(data)
 
 
-def _is_other_task(data: Any, given: str | Sequence[str] | None, target: str | None) -> bool:
+def _is_other_task(data: Any, given: Sequence[str], target: str | None) -> bool:
     """Whether the columns make a classification, a regression or a plain language model. These take precedence."""
     try:
         form, _ = _inputs(data, given, target)
@@ -162,8 +251,8 @@ def _is_other_task(data: Any, given: str | Sequence[str] | None, target: str | N
     if target is None:
         return form == "text"
     if not _is_text(data, target):
-        return not isinstance(data[0][target], list)
-    return min(Counter(data[target][:]).values()) > 1
+        return not _is_list(data, target)
+    return min(Counter(filter(None, data[target][:])).values(), default=0) > 1
 
 
 def _target(data: Any, target: str | None) -> str | None:
@@ -181,11 +270,11 @@ def _known(data: Any, option: str, column: str) -> str:
     return column
 
 
-def _inputs(data: Any, given: str | Sequence[str] | None, target: str | None) -> tuple[str, list[str]]:
+def _inputs(data: Any, given: Sequence[str], target: str | None) -> tuple[str, list[str]]:
     """Whether the inputs are an "image", "text" or "numbers", and their columns."""
     names = [name for name in data.features if name not in (target, *IDENTIFIERS)]
     if given:
-        names = [_known(data, "input", name) for name in ([given] if isinstance(given, str) else given)]
+        names = [_known(data, "input", name) for name in given]
     images = [name for name in names if type(data.features[name]).__name__ == "Image"]
     texts = [name for name in names if _is_text(data, name)]
     texts = ["text"] if "text" in texts and not given else texts
@@ -194,13 +283,9 @@ def _inputs(data: Any, given: str | Sequence[str] | None, target: str | None) ->
     if not 0 < len(chosen) <= most or (given and chosen != names):
         raise ValueError(
             f"the columns {names} are not one kind of input. A model gets an image, a text, a pair of texts with a target, or "
-            "numbers. Choose by task.input."
+            "numbers. Choose by task.input and task.target."
         )
     return form, chosen
-
-
-def _values(data: Any, column: str) -> np.ndarray:
-    return data.select_columns(column).with_format("arrow")[:][column].to_numpy()
 
 
 def _numbers(data: Any, columns: Sequence[str]) -> Tensor:
@@ -215,18 +300,13 @@ def _numbers(data: Any, columns: Sequence[str]) -> Tensor:
     return torch.cat([part.reshape(len(part), -1) for part in parts], 1)
 
 
-def _targets(parts: Sequence[Any], target: str, kind: str) -> tuple[Sequence[Tensor], tuple[str, ...]]:
-    """The targets of both parts, and the names of the classes; none for a regression."""
-    values = np.concatenate([_values(part, target) for part in parts])
-    names = tuple(getattr(parts[0].features[target], "names", ()))
-    if names and not (values >= 0).all():
-        raise ValueError(
-            f"some samples have no {target}. Each needs a class. Choose other splits by task.train and task.test."
-        )
-    if not names or kind == "regression":
-        found = samples.targets(values, target, kind)
-        values, names = found.values, found.names
-    return torch.from_numpy(values).split([len(part) for part in parts]), names
+def _targets(parts: Parts, target: str, kind: str) -> samples.Targets:
+    """The targets of the training rows, followed by those of the test rows."""
+    values = np.concatenate([get_values(part, target) for part in (parts.train, parts.test)])
+    names = tuple(getattr(parts.train.features[target], "names", ()))
+    if names and kind != "regression":
+        return samples.Targets(values, names, f"{target}: {samples.describe_classes(names)}")
+    return samples.targets(values, target, kind)
 
 
 class _Images(torch.utils.data.Dataset):
@@ -334,7 +414,8 @@ def _completions(
 
     used = [*pair.prompt, pair.response]
     train, test = (
-        completions.encode_rows(part.select_columns(used), pair, tokenizer, context, is_plain) for part in parts[:2]
+        completions.encode_rows(part.select_columns(used), pair, tokenizer, context, is_plain)
+        for part in (parts.train, parts.test)
     )
     for name, encoded in (("training", train), ("test", test)):
         if not len(encoded.rows):

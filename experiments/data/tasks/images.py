@@ -40,6 +40,7 @@ def images(
     targets = samples.targets([label for _, label in files], "folder", "classification")
     tested = np.arange(len(files)) >= len(training) if testing else samples.held_out(targets, test, split_seed)
     about = "; ".join([f"{path}: {len(files)} images, {size} × {size} pixels", targets.description, *notes])
+    about += "\n" + samples.describe_split(targets, tested, "as the folders divide them" if testing else None)
     return samples.split(torch.from_numpy(pixels), targets, tested, about=about, scale=1 / 255).task(**run)
 
 

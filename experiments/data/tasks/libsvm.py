@@ -34,7 +34,8 @@ def libsvm(path: str, kind: str = "auto", test: float | str = 0.2, split_seed: i
             "task=libsvm writes them out. Take task=logistic, which keeps them sparse."
         )
     inputs = torch.from_numpy(np.concatenate([part.astype(np.float32).toarray() for part in parts]))
-    about = f"{path}: {count} samples of {x.shape[1]} features; {targets.description}"
+    about = f"{path}: {count} samples of {x.shape[1]} features; {targets.description}\n"
+    about += samples.describe_split(targets, tested, f"which are those of {test}" if isinstance(test, str) else None)
     return samples.split(inputs, targets, tested, about=about).task(**run)
 
 

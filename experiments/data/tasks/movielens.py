@@ -68,6 +68,11 @@ def movielens(
     pairs, stars = torch.as_tensor(np.stack([user, item], 1)), torch.as_tensor(table[:, 2])
     training = torch.as_tensor(~tested)
     ratings = stars - stars[training].mean()
+    origin = f"which are those of {test}" if isinstance(test, str) else "drawn at random"
+    about = (
+        f"{path}: {len(table)} ratings of {len(items)} items by {len(users)} users\n"
+        f"regression of the rating on user and item, with {int(tested.sum())} test samples, {origin}"
+    )
     return Supervised(
         maker(model, (2,), 1, users=len(users), items=len(items)),
         (pairs[training], ratings[training]),
@@ -77,7 +82,7 @@ def movielens(
         metrics={"rmse": (squared_error, torch.sqrt)},
         labels=stars[training].round().long(),
         columns={"user": table[~tested, 0].astype(int), "time": table[~tested, 3]},
-        about=f"{path}: {len(table)} ratings of {len(items)} items by {len(users)} users",
+        about=about,
         **run,
     )
 

@@ -1,21 +1,24 @@
 """A user's Python file with the whole problem, task=python: `model`, `train`, `test`, and optionally a `loss`."""
 
 import inspect
+import warnings
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any
 
 import torch
 from torch import Tensor, nn
+from torch.nn import functional
 
 from experiments.data.models import seeded
 from experiments.data.own_model import attribute, maker, source
 from experiments.data.partition import iid
-from experiments.data.samples import scale
+from experiments.data.samples import describe_classes, scale
 from experiments.data.supervised import intake
 from experiments.data.supervised.batches import BLANK
 from experiments.data.supervised.defaults import Trial
 from experiments.data.supervised.sources import TARGETS, Source, Stream
 from experiments.data.supervised.task import Supervised
+from gossip.oracle import calls
 from gossip.oracle.calls import mapped, tensors
 
 
@@ -27,6 +30,7 @@ def python(path: str, model: Callable[..., nn.Module] | str | None = None, **run
     train = inputs, targets         # arrays, a Dataset, a list or a stream; or a function that returns them; also `test`
     def loss(outputs, targets): ... # optional: the mean over a batch
     metrics, columns = {}, {}       # optional, as are `augment`, `collate_fn` and `num_workers`: see `Supervised`
+    test_collate_fn = ...           # optional: replaces `collate_fn` for the test set
     ```
     The argument `model` replaces the file's.
     """
@@ -35,7 +39,7 @@ def python(path: str, model: Callable[..., nn.Module] | str | None = None, **run
     train, test = _made(train), _made(test)
     optional = {
         name: getattr(module, name)
-        for name in ("loss", "metrics", "columns", "augment", "collate_fn", "num_workers")
+        for name in ("loss", "metrics", "columns", "augment", "collate_fn", "test_collate_fn", "num_workers")
         if hasattr(module, name)
     }
     return of(model or attribute(module, "model", path), train, test, **optional, **run)
@@ -46,6 +50,9 @@ def of(
 ) -> Supervised:
     """The task of a model and samples: `train` and `test` are (inputs, targets), a Dataset, a list of samples or a stream.
 
+    `run` has the options of `Supervised`, and `test_collate_fn`, which replaces `collate_fn` for the test set. None is the
+    default collation.
+
     >>> import numpy as np
     >>> x, y = np.random.rand(60, 4), np.arange(60) % 3
     >>> of(torch.nn.Linear, (x, y), (x, y), n=5).evaluate(torch.zeros(1, 15))["accuracy"]
@@ -54,8 +61,18 @@ def of(
     run.setdefault("class_names", _find_class_names(train))
     collate_fn, default_loss = run.pop("collate_fn", None), run.get("loss") is None
     train = intake.source(train, "train", collate_fn, run.pop("num_workers", 0))
-    test = intake.source(test, "test", collate_fn)
+    has_test_collate = "test_collate_fn" in run
+    test = intake.source(test, "test", run.pop("test_collate_fn", collate_fn))
+    if not has_test_collate and intake.has_random_collate(test):
+        warnings.warn(
+            "collate_fn is random, and it also changes the test samples. To test on the plain samples, as is usual with MixUp, "
+            'define test_collate_fn = None in the file of task=python, or pass data={"test_collate_fn": None}. To keep the '
+            "random test samples, set it to collate_fn.",
+            stacklevel=2,
+        )
     (x, y), (test_x, test_y) = train.first(1), test.first(1)
+    if has_test_collate and default_loss and _are_probabilities(y, test_y):
+        run["loss"] = functional.cross_entropy
     classes, outputs = set[int](), 1
     if isinstance(y, Tensor) and isinstance(test_y, Tensor):
         column = default_loss and not y.is_floating_point() and y.shape[1:] == (1,) and collate_fn is None
@@ -78,7 +95,26 @@ def of(
         trial = Trial(task.oracle.model, batch, kind)
         trial.refuse_too_few_outputs(task.loss, outputs if classes else 0)
         trial.refuse_misfit(task.loss, task.metrics)
+    task.about = "\n".join(filter(None, [_describe(task), task.about]))
     return task
+
+
+def _are_probabilities(targets: Any, test_targets: Any) -> bool:
+    """Whether the training targets are rows of class probabilities, as the test targets are classes."""
+    if not isinstance(targets, Tensor) or not isinstance(test_targets, Tensor):
+        return False
+    has_rows = targets.is_floating_point() and targets.ndim == 2 and targets.shape[1] > 1
+    return has_rows and not test_targets.is_floating_point() and test_targets.ndim == 1
+
+
+def _describe(task: Supervised) -> str:
+    """State the kind of task, the loss and the metrics, which are inferred unless the user gives them."""
+    kind = "classification" if "accuracy" in task.metrics else "regression" if "rmse" in task.metrics else "a task"
+    if task.class_names:
+        kind += f" of {describe_classes(task.class_names)}"
+    loss = getattr(task.loss, "__name__", type(task.loss).__name__)
+    loss = "the model's own loss" if task.loss is calls.default_loss else f"the loss {loss}"
+    return f"{kind}, with {loss} and the metrics {', '.join(task.metrics) or '(none)'}; the test set is the given one"
 
 
 def _find_class_names(data: Any) -> tuple[str, ...]:

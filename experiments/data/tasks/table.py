@@ -86,14 +86,19 @@ def read(
     if table.empty:
         raise ValueError(f"{path} has no rows with a {target}. A task needs samples. Look at the file.")
     y = samples.targets(_plain(table[target]), target, kind)
-    about.append(y.description)
+    target_notes = [y.description]
     if marks := [name for name in y.names if name.lower() in ("na", "n/a", "nan", "null")]:
-        about.append(f"{marks[0]} counts as a class. If it marks a missing {target}, empty these cells or write ?")
+        target_notes.append(
+            f"{marks[0]} counts as a class. If it marks a missing {target}, empty these cells or write ?"
+        )
     tested = _marked(table[test], test) if isinstance(test, str) else samples.held_out(y, test, split_seed)
+    target_notes.append(samples.describe_split(y, tested, f"as {test} marks them" if isinstance(test, str) else None))
     hidden = {target, *left_out, *([test] if isinstance(test, str) else [])}
-    x = _features(table.drop(columns=list(hidden)), tested, counters, about)
+    input_notes: list[str] = []
+    x = _features(table.drop(columns=list(hidden)), tested, counters, input_notes)
     columns = {str(name): _plain(column[~tested]) for name, column in table.items()}
-    return samples.split(x, y, tested, about="\n".join(about), columns=columns)
+    summary = "\n".join("; ".join(notes) for notes in (about, target_notes, input_notes))
+    return samples.split(x, y, tested, about=summary, columns=columns)
 
 
 def load(path: str, drop: Collection[str] = (), target: str | None = None, **form: Any) -> Any:
@@ -284,5 +289,9 @@ def _features(table: Any, tested: np.ndarray, counters: Collection[str], about: 
         (make_pipeline(SimpleImputer(strategy="median"), StandardScaler()), numbers), (one_hot, texts)
     ).fit(table[~tested])
     x = np.asarray(transformer.transform(table), dtype=np.float64)
-    about.append(f"{len(numbers)} columns of numbers and {len(texts)} of text give {x.shape[1]} features")
+    used = [str(name) for name in (*numbers, *texts)]
+    shown = ", ".join(used if len(used) <= 10 else [*used[:9], "…"])
+    about.insert(
+        0, f"inputs {shown}: {len(numbers)} columns of numbers and {len(texts)} of text give {x.shape[1]} features"
+    )
     return x

@@ -117,7 +117,7 @@ def next_character(
         metrics={"bits_per_character": (entropy, lambda nats: nats / math.log(2)), "accuracy": (accuracy, same)},
         labels=torch.from_numpy(labels),
         columns={name: np.array(values)[owner] for name, values in columns.items()},
-        about=f"{size}, {len(letters)} different ones; {short}",
+        about=f"{size}, {len(letters)} different ones; {short}\nlanguage model of characters, tested on the end of each text",
         context=context,
         **run,
     )

@@ -2,6 +2,7 @@
 
 import json
 import sys
+from functools import partial
 from types import SimpleNamespace
 
 import numpy as np
@@ -11,9 +12,14 @@ from hydra.errors import InstantiationException
 from PIL import Image
 from torch import nn
 
+from experiments.config import former_defaults
 from experiments.config.options import make_config
+from experiments.data import libraries
+from experiments.data.encoding import encode
+from experiments.data.feature_skew import by_column
 from experiments.data.own_model import maker
 from experiments.data.tasks import hf
+from experiments.record.upgrade import upgrade_config
 from experiments.runners import trainer
 from experiments.runners.building import build
 
@@ -149,3 +155,127 @@ def test_class_names_are_in_the_order_of_the_outputs(datasets, tmp_path):
     data.cast_column("label", datasets.ClassLabel(names=["yes", "no"])).save_to_disk(tmp_path / "set")
     assert hf.hf(str(tmp_path / "set"), 2, input="x").class_names == ("yes", "no")
     assert hf.hf(str(tmp_path / "set"), 2, input="x", target="colour").class_names == ("blue", "red")
+
+
+BERT = partial(libraries.transformers, name="bert", pretrained=False, **TINY)
+REVIEWS = [(f"Film {k}, très {('poor', 'good')[k % 2]}", ("no", "yes")[k % 2]) for k in range(40)]
+
+
+def read_samples(task):
+    """The (text, class name) of all training and test rows."""
+    rows = [list(row.values()) for part in (task.train, task.test) for row in part.dataset]
+    return sorted((row[0], task.class_names[row[-1]]) for row in rows)
+
+
+@pytest.mark.parametrize(
+    ("separator", "encoding", "first", "options"),
+    [
+        (",", "utf-8", "text,label\n", {}),
+        ("\t", "utf-8", "text\tlabel\n", {}),
+        (";", "cp1252", "Our reviews\n\ntext;label\n", {}),
+        (",", "utf-16", "Text,LABEL\n", {}),
+        (",", "utf-8", "", {"target": 1}),
+        ("|", "cp850", "", {"target": 1, "input": 0, "header": False, "separator": "bar", "encoding": "cp850"}),
+    ],
+)
+def test_local_tables_are_read_in_any_form(datasets, tmp_path, separator, encoding, first, options):
+    lines = "".join(f'"{text}"{separator}{label}\n' for text, label in REVIEWS)
+    (tmp_path / "a.csv").write_text(first + lines, encoding)
+    task = hf.hf("csv", 2, model=BERT, data_files=str(tmp_path / "a.csv"), **options)
+    assert read_samples(task) == sorted(REVIEWS)
+
+
+def test_plain_tables_keep_their_texts_exactly(datasets, tmp_path):
+    rows = [(f"{('# title', ' indented')[k % 2]} {k}", label) for k, (_, label) in enumerate(REVIEWS)]
+    (tmp_path / "a.csv").write_text("text,label\n" + "".join(f"{text},{label}\n" for text, label in rows))
+    assert read_samples(hf.hf("csv", 2, model=BERT, data_files=str(tmp_path / "a.csv"))) == sorted(rows)
+    (tmp_path / "b.csv").write_text("text\n" + "one; two\n" * 40)
+    assert "36 training rows" in hf.hf("csv", 2, data_files=str(tmp_path / "b.csv"), context=4).about
+
+
+def test_stray_quotes_lose_no_rows_and_splits_may_differ_in_columns(datasets, tmp_path):
+    rows = list(REVIEWS)
+    rows[5], rows[20], rows[21] = ('"It began', "no"), ('a "fine" end', "yes"), ('"Go," he said', "no")
+    (tmp_path / "set").mkdir()
+    for name, part in {"train": rows[:30], "dev": rows[30:]}.items():
+        (tmp_path / "set" / f"{name}.tsv").write_text("sentence\tlabel\n" + "".join(f"{t}\t{y}\n" for t, y in part))
+    (tmp_path / "set" / "test.tsv").write_text("index\tsentence\n0\tWho knows\n1\tNot me\n")
+    task = hf.hf(str(tmp_path / "set"), 2, model=BERT)
+    assert read_samples(task) == sorted(rows)
+    assert "30 training rows; 10 test rows: the split validation" in task.about
+
+
+@pytest.mark.parametrize(
+    ("labels", "options", "classes", "dropped"),
+    [
+        ([0, 1, 2] * 10 + [-1] * 3, {}, ("0", "1", "2"), 3),
+        ([0, 1, 2] * 10 + [-1] * 3, {"unlabelled": None}, ("-1", "0", "1", "2"), 0),
+        ([-1, 0, 1, 2] * 10, {}, ("-1", "0", "1", "2"), 0),
+        ([0, 1] * 10 + [-1] * 3, {}, ("-1", "0", "1"), 0),
+        ([0, 1] * 10 + [-1] * 3, {"unlabelled": -1}, ("0", "1"), 3),
+        ([-1, 1] * 10 + [None], {}, ("-1", "1"), 1),
+        (["a", "b"] * 10 + [None], {}, ("a", "b"), 1),
+    ],
+)
+def test_unlabelled_rows_are_dropped_and_counted(datasets, tmp_path, labels, options, classes, dropped):
+    file = write_rows(tmp_path / "a.jsonl", [{"x": float(k), "label": label} for k, label in enumerate(labels)])
+    task = hf.hf("json", 2, data_files=file, **options)
+    assert task.class_names == classes
+    assert task.train.size + task.test.size == len(labels) - dropped
+    assert f"classification, x → label: {len(classes)} classes ({', '.join(classes)})" in task.about
+    assert f"{dropped} rows dropped" in task.about
+
+
+def test_unused_labelled_splits_are_named_and_negative_class_labels_dropped(datasets, tmp_path):
+    labels = {"train": [0, 1] * 10 + [-1], "validation_matched": [0, 1], "test_matched": [-1, -1]}
+    splits = {name: datasets.Dataset.from_dict({"x": [1.0] * len(y), "label": y}) for name, y in labels.items()}
+    datasets.DatasetDict(splits).cast_column("label", datasets.ClassLabel(2)).save_to_disk(tmp_path / "set")
+    about = hf.hf(str(tmp_path / "set"), 2).about
+    assert "random rows of train (task.test can name the split validation_matched); 1 rows dropped" in about
+
+
+def test_doubtful_decisions_name_the_option_that_changes_them(datasets, tmp_path):
+    many = write_rows(tmp_path / "a.jsonl", [{"x": float(k), "label": k % 25} for k in range(50)])
+    assert "regression (if they are classes, set task.kind=classification)" in hf.hf("json", 2, data_files=many).about
+    capital = write_rows(tmp_path / "b.jsonl", [{"text": text, "Label": label} for text, label in REVIEWS])
+    about = hf.hf("json", 2, data_files=capital, context=4).about
+    assert "language model" in about
+    assert "task.target=Label" in about
+
+
+def test_texts_sorted_by_client_are_tested_on_all_clients(datasets, tmp_path):
+    file = write_rows(
+        tmp_path / "a.jsonl", [{"text": letter * 9, "client": letter} for letter in "abcde" for _ in range(10)]
+    )
+    make = partial(hf.hf, "json", 5, partial(by_column, column="client"), data_files=file, context=4)
+    task = make()
+    assert task.tokenizer.decode(task.test_inputs.unique().tolist()) == "</s>abcde"
+    with pytest.raises(ValueError, match="4 groups"):
+        make(test_rows="last", test=0.2)
+
+
+def test_stored_runs_keep_their_test_rows_and_classes():
+    today = make_config(["task=hf", "task.path=json"])
+    new_keys = ("test_rows", "unlabelled")
+    stored = {**today, "task": {key: value for key, value in today["task"].items() if key not in new_keys}}
+    resumed = former_defaults.restore_defaults(today, former_defaults.find_for_run(stored), [])
+    assert [resumed["task"][key] for key in new_keys] == ["last", None]
+    assert upgrade_config(stored)["task"] == resumed["task"]
+    assert former_defaults.restore_defaults(today, former_defaults.find_for_run(today), [])["task"] == today["task"]
+
+
+def test_bytes_are_encoded_to_the_ids_of_the_tokenizer():
+    tokenizer = pytest.importorskip("transformers").ByT5Tokenizer(extra_ids=0)
+    texts = [
+        "",
+        " ",
+        " a  b\n\t",
+        "é ﬁ 中 🙂\0",
+        "a </s> b",
+        "<pad>",
+        "x<unk> ",
+        "<extra_id_0>",
+        "".join(map(chr, range(600))),
+    ]
+    expected = tokenizer(texts, add_special_tokens=False)["input_ids"]
+    assert [ids.tolist() for ids in encode(tokenizer, texts)] == expected

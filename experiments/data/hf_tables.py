@@ -1,0 +1,110 @@
+"""Reads the local CSV and TSV files of task=hf with the reader of task=csv."""
+
+import csv
+from collections.abc import Collection, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from experiments.data import libraries
+from experiments.data.hf_splits import EXTRA, LocalFiles
+from experiments.data.tasks import notation
+from experiments.data.text_files import read_head
+from graphs import delimited
+from graphs.delimited.notation import is_number
+from graphs.delimited.records import QUOTE_AS_TEXT
+
+LARGE = 2**26  # bytes above which a file with commas and a plain header is not searched for stray quotes
+
+
+def read_tables(
+    local: LocalFiles, options: Mapping[str, Any], named: Collection[str], usual: Collection[str]
+) -> dict[str, list[Any]] | None:
+    """Return a data set for each file of each split, or None if `datasets` reads these files correctly by itself.
+
+    That library caches what it has read, and keeps each text exactly as it is. But it knows only UTF-8, a fixed separator and a
+    header in the first line, and it joins the rows between two stray quotes.
+
+    Args:
+        options: `separator`, `header` and `encoding` of `graphs.delimited.read`.
+        named: the columns that the user has named.
+        usual: names that show a header.
+    """
+    files = [Path(file) for names in local.splits.values() for file in names]
+    has_options = any(value is not None for value in options.values())
+    headers = {file: _read_first_row(file, local.separator) for file in files}
+    may_be_plain = not has_options and len(set(headers.values())) == 1
+    if may_be_plain and all(_is_plain(file, headers[file], local.separator, named, usual) for file in files):
+        return None
+    sheets = {str(file): _read_sheet(file, options, named, usual) for file in files}
+    for sheet in {tuple(sheet.notes): sheet for sheet in sheets.values()}.values():
+        sheet.report()  # of many files that were read alike, one stands for all
+    return {split: _make_datasets([sheets[str(Path(name))] for name in names]) for split, names in local.splits.items()}
+
+
+def _read_first_row(file: Path, separator: str) -> tuple[str, ...]:
+    """Return the header as `datasets` would read it; it is empty if the file is not in UTF-8."""
+    return tuple(next(csv.reader(read_head(file)[:1], delimiter=separator), ()))
+
+
+def _is_plain(
+    file: Path, header: Sequence[str], separator: str, named: Collection[str], usual: Collection[str]
+) -> bool:
+    if file.suffix.lower() in (".zip", ".zst", ".lz4"):  # only `datasets` unpacks these
+        return True
+    if len(header) > 1 and separator == "," and file.stat().st_size > LARGE:
+        return True
+    is_one_column = len(header) == 1 and not any(mark in header[0] for mark in ",\t;|")
+    try:
+        sheet = _read_sheet(file, {}, named, usual)
+    except ValueError:  # the library may manage, or else it says why not
+        return len(header) > 1 or is_one_column
+    if not sheet.notes[0].startswith("UTF-8"):
+        return False
+    if is_one_column and (sheet.separator == " " or header[0] in (*named, *usual)):
+        return True
+    return tuple(sheet.names) == header and not any(note.startswith(QUOTE_AS_TEXT) for note in sheet.notes)
+
+
+def _read_sheet(
+    file: Path, options: Mapping[str, Any], named: Collection[str], usual: Collection[str]
+) -> delimited.Sheet:
+    known = {delimited.fold(name) for name in (*named, *usual) if not is_number(name)}
+    sheet = delimited.read(file, table=True, prefix="task.", **options)
+    if not sheet.lines:
+        raise ValueError(f"{file} has no rows. It may be truncated. Copy or write it again.")
+    has_named_columns = bool(known & set(map(delimited.fold, sheet.names))) or (
+        named and set(named) <= set(sheet.names)
+    )
+    if options.get("header") is None and not has_named_columns and _is_sample(sheet):
+        return delimited.read(file, table=True, prefix="task.", **{**options, "header": False})
+    return sheet
+
+
+def _is_sample(sheet: delimited.Sheet) -> bool:
+    """Whether the supposed header is a row of data, because one of its cells recurs in its column, as a class does."""
+    return sheet.named and any(name.strip() in sheet.column(k) for k, name in enumerate(sheet.names) if name.strip())
+
+
+def _make_datasets(sheets: Sequence[delimited.Sheet]) -> list[Any]:
+    """Return a data set for each sheet. A column has the same type in all of them."""
+    import pandas
+
+    frames = [
+        notation.frame(sheet, texts=[*map(str.strip, sheet.names), *map(str, range(sheet.width))]) for sheet in sheets
+    ]
+    for sheet, frame in zip(sheets, frames):
+        if set(frame.columns) != set(frames[0].columns):
+            raise ValueError(
+                f"The files of a split must have the same columns, but {sheets[0].path} has {', '.join(frames[0].columns)} "
+                f"and {sheet.path} has {', '.join(frame.columns)}."
+            )
+        for k, name in enumerate(frame.columns):
+            columns = [other[name].dropna() for other in frames if name in other]
+            if all(column.dtype.kind in "iuf" for column in columns):
+                if all(((column % 1 == 0) & (column.abs() < 2**53)).all() for column in columns):
+                    frame[name] = frame[name].astype("Int64")
+            elif not all(column.dtype.kind == "b" for column in columns):
+                # Unlike the categories of task=csv, texts keep their Unicode forms.
+                frame[name] = pandas.array([cell or None for cell in sheet.column(k)], dtype="string")
+    dataset = libraries.imported("datasets", EXTRA).Dataset
+    return [dataset.from_pandas(frame, preserve_index=False) for frame in frames]
