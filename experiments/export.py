@@ -7,11 +7,14 @@ import os
 import sys
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from experiments.config import command_line
 from experiments.config.options import parse_count, replace_config_dir, split_options
 from experiments.record.files import printable
+
+if TYPE_CHECKING:
+    from experiments.jobs.exported import ExportedRun
 
 USAGE = """gossip-sgd export CHECKPOINT... [out=model.pt] [format=transformers] [merge=true] [task options]
 
@@ -22,7 +25,7 @@ CHECKPOINT    The folder of a run with checkpoint_every, or a file of gossip.sav
 out=model.pt  The file to write.
 worker=3      Writes this worker's own model instead of the average, for example after personalized training.
 format=transformers
-              Writes a folder (default: out=model) with weights, config and tokenizer, for AutoModelForCausalLM.from_pretrained.
+              Writes a folder (default: out=model) for transformers.pipeline, with class names and tokenizer or image processor.
               This works for task.model=gpt, llama and transformers. If the folder holds files of another model that no export
               has written, they are moved to former-1. A run with task.lora or a peft model is exported as an adapter, for
               PeftModel.from_pretrained.
@@ -87,7 +90,7 @@ def _export(paths: list[str], out: str, options: Sequence[str], worker: int | No
 def _export_folder(
     paths: list[str], out: str, tokenizer: str, options: Sequence[str], worker: int | None, merge: bool
 ) -> None:
-    from experiments.data import library_model, pretrained
+    from experiments.data import export_inputs, libraries, library_model, pretrained
     from experiments.data.protocols import model_of
     from experiments.jobs.exported import ExportedRun
     from gossip.checkpoint.exporting import find_files
@@ -105,22 +108,54 @@ def _export_folder(
             f"The model has another {changed} than the run had. An adapter fits only the base model that it was trained on. "
             "Give that one, and the run's task.lora."
         )
+    inner = library_model.unwrap_adapters(model)
+    takes_tokens = getattr(inner, "main_input_name", "input_ids") == "input_ids"
+    inputs = {}
+    if export_inputs.is_classifier(inner):
+        inputs = _describe_classifier(run, inner, node)
+    elif template := (table.get("inputs") or {}).get("chat_template"):
+        inputs["chat_template"] = template
     weights = run.build_weights(model, worker)
     verdict = run.compare_loss(weights) if worker is None else ""
     model.load_state_dict(weights)
     names = [table.get("tokenizer"), library_model.name_tokenizer(node)]
     if any(word.lstrip("+").startswith(("task.tokenizer=", "task.model", "task.path=")) for word in options):
         names.reverse()
-    name = tokenizer or names[0] or names[1]
+    name = tokenizer or (names[0] or names[1] if takes_tokens else None)
+    byte_tokenizer = None
+    if name is None and takes_tokens and str(node.get("_target_")).endswith(".hf.hf"):
+        byte_tokenizer = libraries.import_transformers().ByT5Tokenizer(extra_ids=0)
     base = table.get("transformers", {}).get("base") or library_model.name_base_model(node)
-    written, notes = pretrained.write_folder(model, name, out, base, merge)
-    if name is None:
+    written, notes = pretrained.write_folder(model, name, out, base, merge, inputs=inputs, tokenizer=byte_tokenizer)
+    if name is None and byte_tokenizer is None and takes_tokens:
         run.notes.append("the folder has no tokenizer, as the run names none. Add tokenizer=NAME.")
     _report(
         f"{out}: {_name_model(worker)} as {written}" + (f", with the tokenizer {name}" if name else ""),
         verdict,
         run.notes + notes,
     )
+
+
+def _describe_classifier(run: "ExportedRun", model: Any, node: Mapping[str, Any]) -> dict[str, Any]:
+    """The argument `inputs` of `write_folder`. What is not known becomes a note."""
+    from experiments.data import library_model
+
+    inputs = run.describe_inputs()
+    reason = "the run's task does not provide them"
+    if inputs is None:
+        inputs = {}
+        reason = f"the checkpoint lacks them, and {run.no_task.rstrip('.')}"
+    if not inputs.get("class_names"):
+        inputs.pop("class_names", None)  # a model that the user has built keeps its config
+        if library_model.name_base_model(node) or model.config.num_labels == 1:
+            inputs["class_names"] = []  # those of the base model belong to other data
+            if model.config.num_labels > 1:
+                run.notes.append(f"the classes are called LABEL_0, LABEL_1, …, in place of their names: {reason}.")
+    if model.main_input_name == "pixel_values" and "images" not in inputs:
+        run.notes.append(f"the folder has no image processor, which needs the run's size and statistics: {reason}.")
+    if str(node.get("_target_")).endswith(".hf.hf"):
+        inputs["context"] = node["context"]
+    return inputs
 
 
 def _explain_missing_model(file: Path, table: Mapping[str, Any], no_task: str) -> str:

@@ -7,7 +7,8 @@ from typing import Any
 
 from torch import nn
 
-from experiments.data.export_folder import BASE_FOLDER
+from experiments.data.export_folder import BASE_CONFIG, BASE_FOLDER
+from experiments.data.export_inputs import is_classifier
 from experiments.data.library_model import find_changed_weight, load_base_model, name_peft_base, sum_frozen_weights
 from experiments.data.lora import import_peft
 from experiments.data.output_check import OutputCheck
@@ -49,6 +50,8 @@ def _find_embedding(base: Any) -> nn.Module | None:
 def write_adapter(model: Any, unfinished: Path, folder: Path, check: OutputCheck, tokenizer: Any) -> list[str] | None:
     """Write the active adapter, and also the base model unless its name loads that of the run.
 
+    If only the config of the base model differs, as in its class names, that config is written to `BASE_CONFIG`.
+
     Args:
         unfinished: where the files are written. They are moved to `folder` afterwards.
 
@@ -60,7 +63,10 @@ def write_adapter(model: Any, unfinished: Path, folder: Path, check: OutputCheck
         _save(model, unfinished, base_model_name_or_path=name)
         loaded = _load(base, unfinished, model.active_adapter)
         if find_changed_weight(loaded, sum_frozen_weights(model)) is None and check.passes(loaded, tokenizer):
-            return _advise_on_loading(trained.config, name)
+            notes = _advise_on_loading(trained.config, name)
+            if notes or is_classifier(trained):
+                trained.config.to_json_file(unfinished / BASE_CONFIG)
+            return notes
         del base, loaded
     # An initialisation such as PiSSA has changed the base model, and must not do so again when the adapter is loaded.
     once = {"init_lora_weights": True} if hasattr(model.active_peft_config, "init_lora_weights") else {}
@@ -75,6 +81,17 @@ def write_adapter(model: Any, unfinished: Path, folder: Path, check: OutputCheck
         return None
     reason = "has no name" if name is None else f"is not the one that {name} loads"
     return [f"the run's base model {reason}, so it was written to {folder / BASE_FOLDER}. Load the adapter onto that."]
+
+
+def loads_without_peft_model(kind: Any, folder: Path, check: OutputCheck) -> bool:
+    """Whether transformers itself loads an exported adapter with the right outputs, as a pipeline does."""
+    config = str(folder / BASE_CONFIG) if (folder / BASE_CONFIG).exists() else None
+    with warnings.catch_warnings(action="ignore"):  # they would concern only this check
+        try:
+            loaded = load_base_model(kind, str(folder), config)
+            return loaded is not None and check.passes(loaded)
+        except (RuntimeError, TypeError, KeyError, AttributeError):  # it supports only some kinds of adapters
+            return False
 
 
 def _save(model: Any, folder: Path, **fields: Any) -> None:

@@ -7,6 +7,7 @@ from pathlib import Path
 
 MANIFEST = ".export.json"  # the size and the time of each file that an export has written
 BASE_FOLDER = "base-model"  # beside an adapter whose base model cannot be loaded by its name
+BASE_CONFIG = "base_config.json"  # beside an adapter, where a config.json would be taken for a whole model
 # What `from_pretrained` would take for a part of the new model or its tokenizer.
 READ_BY_TRANSFORMERS = (
     *(
@@ -21,6 +22,7 @@ READ_BY_TRANSFORMERS = (
     *("tokenizer.json", "tokenizer_config.json", "tokenizer.model", "special_tokens_map.json", "added_tokens.json"),
     *("vocab.json", "vocab.txt", "merges.txt", "spiece.model", "sentencepiece*.model", "tekken.json"),
     *("chat_template.j*", "additional_chat_templates/*"),
+    *("preprocessor_config.json", "processor_config.json", BASE_CONFIG),
 )
 
 

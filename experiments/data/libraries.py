@@ -12,7 +12,11 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from experiments.data.heads import list_classes
 from experiments.data.models import image_shape, norm_layer
+
+# Options that say where transformers finds a config, and which it reports as unused.
+HUB_OPTIONS = {"cache_dir", "force_download", "local_files_only", "revision", "subfolder", "token", "trust_remote_code"}
 
 
 def imported(library: str, install: str = "") -> Any:
@@ -60,7 +64,7 @@ def torchvision(
     if norm != "batch":
         options["norm_layer"] = partial(norm_layer, groups=2, norm=norm)
     model = library.get_model(name, num_classes=classes, **options)
-    if "image_size" not in options and getattr(model, "image_size", side := _image(shape)[-1]) != side:
+    if "image_size" not in options and getattr(model, "image_size", side := as_image_shape(shape)[-1]) != side:
         with _suggesting(name, shape, "image_size"):
             model = library.get_model(name, num_classes=classes, image_size=side, **options)
         if pretrained:
@@ -75,13 +79,13 @@ def torchvision(
 
 def timm(name: str, shape: Sequence[int], classes: int, pretrained: bool = False, **options: Any) -> nn.Module:
     """`timm.create_model(name, **options)` with the task's channels and classes, and its image size if the model needs one."""
-    channels, *size = _image(shape)
+    channels, *size = as_image_shape(shape)
     make = partial(
         imported("timm").create_model, name, pretrained=pretrained, num_classes=classes, in_chans=channels, **options
     )
     model = make()
     fixed = getattr(model, "pretrained_cfg", {}).get("fixed_input_size") or hasattr(model, "patch_embed")
-    if fixed and "img_size" not in options and not _accepts(model, _image(shape)):
+    if fixed and "img_size" not in options and not _accepts(model, as_image_shape(shape)):
         with _suggesting(name, shape, "img_size"):
             model = make(img_size=size[0] if size[0] == size[1] else tuple(size))
     return _for_images(model, shape, channels)
@@ -107,8 +111,8 @@ def _suggesting(name: str, shape: Sequence[int], option: str) -> Iterator[None]:
         yield
     except (AssertionError, RuntimeError, TypeError, ValueError) as error:
         raise ValueError(
-            f"{name} cannot be built with {option} for images of the shape {_image(shape)} ({error}). Choose a model with "
-            "smaller patches, or larger images by task.size if the task has this option."
+            f"{name} cannot be built with {option} for images of the shape {as_image_shape(shape)} ({error}). "
+            "Choose a model with smaller patches, or larger images by task.size if the task has this option."
         ) from error
 
 
@@ -119,6 +123,8 @@ def transformers(
     vocabulary: int | None = None,
     padding: int | None = None,
     pretrained: bool = True,
+    *,
+    gradient_checkpointing: bool = False,
     **options: Any,
 ) -> nn.Module:
     """A model of the Hugging Face Hub or of a folder, with the head that the task needs.
@@ -128,6 +134,7 @@ def transformers(
         vocabulary: given by tasks of text. The model predicts the next token; without it, the class of an image.
         padding: the token that pads texts, given by tasks that classify them.
         pretrained: load the weights; else they are random.
+        gradient_checkpointing: compute the activations again in the backward pass, to save memory.
         options: of the model's config, such as `num_hidden_layers`.
     """
     library = import_transformers()
@@ -138,17 +145,27 @@ def transformers(
     else:
         kind, needed = library.AutoModelForSequenceClassification, {"num_labels": classes, "pad_token_id": padding}
     if not pretrained:
-        needed |= {"image_size": _image(shape)[-1]} if vocabulary is None else {"vocab_size": vocabulary}
+        needed |= {"image_size": as_image_shape(shape)[-1]} if vocabulary is None else {"vocab_size": vocabulary}
     architecture = not pretrained and name in library.CONFIG_MAPPING
-    config = (library.AutoConfig.for_model if architecture else library.AutoConfig.from_pretrained)(
-        name, **needed | options
-    )
-    model = (
-        kind.from_pretrained(name, config=config, ignore_mismatched_sizes=True)
-        if pretrained
-        else kind.from_config(config)
-    )
+    if architecture:
+        config = library.AutoConfig.for_model(name, **needed | options)
+    else:
+        config, unused = library.AutoConfig.from_pretrained(name, return_unused_kwargs=True, **needed | options)
+        if ignored := sorted(unused.keys() & options.keys() - HUB_OPTIONS):
+            warnings.warn(f"These options are ignored, as {name} has none such: {', '.join(ignored)}.", stacklevel=2)
+    if pretrained:
+        model, loading = kind.from_pretrained(
+            name, config=config, ignore_mismatched_sizes=True, output_loading_info=True
+        )
+        # BERT's pooler belongs to the head, and checkpoints of masked language models lack it.
+        model.has_new_pooler = any(".pooler." in key for key in loading["missing_keys"])
+        if "num_labels" in needed and not loading["missing_keys"] and not loading["mismatched_keys"]:
+            model.pretrained_classes = list_classes(config)
+    else:
+        model = kind.from_config(config)
     model.train()
+    if gradient_checkpointing:
+        _checkpoint_activations(model)
     if vocabulary is None:
         return _for_images(model, shape, getattr(config, "num_channels", 3))
     if vocabulary > model.get_input_embeddings().num_embeddings:
@@ -156,18 +173,29 @@ def transformers(
     return model
 
 
+def _checkpoint_activations(model: Any) -> None:
+    if not model.supports_gradient_checkpointing:
+        warnings.warn(
+            f"gradient_checkpointing is ignored, as {type(model).__name__} does not support it.", stacklevel=3
+        )
+        return
+    # transformers 5.27 has renamed the method
+    enable = getattr(model, "activation_checkpointing_enable", None) or model.gradient_checkpointing_enable
+    enable({"use_reentrant": False})
+
+
 BY_NAME = {make.__name__: make for make in (torchvision, timm, transformers)}
 
 
-def _image(shape: Sequence[int]) -> tuple[int, ...]:
+def as_image_shape(shape: Sequence[int]) -> tuple[int, ...]:
     """(channels, height, width) of samples, which may be flat or lack the first axis."""
     return image_shape(math.prod(shape)) if len(shape) == 1 else (1, *shape)[-3:]
 
 
 def _for_images(model: nn.Module, shape: Sequence[int], channels: int) -> nn.Module:
     """Let a model of images take samples of this shape; by a hook, so that its class and `state_dict` stay the library's."""
-    if tuple(shape) != (channels, *_image(shape)[1:]):
-        model.register_forward_pre_hook(partial(_as_images, _image(shape), channels))
+    if tuple(shape) != (channels, *as_image_shape(shape)[1:]):
+        model.register_forward_pre_hook(partial(_as_images, as_image_shape(shape), channels))
     return model
 
 

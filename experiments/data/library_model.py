@@ -14,8 +14,9 @@ import torch
 from torch import nn
 
 from experiments.data import libraries
-from experiments.data.lora import IMPORTING, import_peft
+from experiments.data.lora import IMPORTING, find_frozen_factors, import_peft, load_frozen_factors
 from experiments.data.token_files import find_tokenizer
+from gossip.oracle.buffers import portable
 
 
 def name_base_model(task: Mapping[str, Any]) -> str | None:
@@ -34,11 +35,22 @@ def name_tokenizer(task: Mapping[str, Any]) -> str | None:
             name = find_tokenizer(task["path"])
     if not name and kind in ("Tokens", "hf"):  # the others count characters or words themselves
         name = name_base_model(task)
+    if not name and kind == "hf":  # a model with random weights may still be named by a folder or on the Hub
+        name = _name_untrained_model(task.get("model"))
     return _from_anywhere(name) if isinstance(name, str) else None
 
 
+def _name_untrained_model(model: Any) -> str | None:
+    if not isinstance(model, Mapping) or model.get("_target_") != "experiments.data.libraries.transformers":
+        return None
+    return None if model["name"] in libraries.import_transformers().CONFIG_MAPPING else model["name"]
+
+
 def describe_library_model(model: nn.Module | None, task: Mapping[str, Any]) -> dict[str, Any]:
-    """A checkpoint's "tokenizer", and its "transformers" or "peft" if the model is of a class of that library."""
+    """A checkpoint's "tokenizer", and its "transformers" or "peft" if the model is of a class of that library.
+
+    "frozen_factors" holds the factors of adapters that are random but not trained, as nothing else could supply them.
+    """
     fields: dict[str, Any] = {"tokenizer": name} if (name := name_tokenizer(task)) else {}
     own: Any = model
     if _is_of_transformers(own):
@@ -49,12 +61,19 @@ def describe_library_model(model: nn.Module | None, task: Mapping[str, Any]) -> 
             "active": own.active_adapter,
             "frozen": sum_frozen_weights(own),
         }
+    if is_peft_model(own) and (factors := find_frozen_factors(own)):
+        fields["frozen_factors"] = portable({name: factor.detach() for name, factor in factors.items()})
     return fields
 
 
 def is_peft_model(model: Any) -> bool:
     """Whether a model is a `peft.PeftModel`. peft is not imported for this."""
     return isinstance(model, getattr(sys.modules.get("peft"), "PeftModel", ()))
+
+
+def unwrap_adapters(model: Any) -> Any:
+    """The base of a peft model, with the adapters inside it; any other model as it is."""
+    return model.get_base_model() if is_peft_model(model) else model
 
 
 def name_peft_base(model: Any) -> str | None:
@@ -123,7 +142,9 @@ def load_base_model(kind: Any, name: str, config: Any) -> Any:
         logging.set_verbosity(verbosity)
 
 
-def rebuild_peft_model(described: Mapping[str, Any], dtype: torch.dtype) -> nn.Module | None:
+def rebuild_peft_model(
+    described: Mapping[str, Any], dtype: torch.dtype, frozen_factors: Mapping[str, torch.Tensor] | None = None
+) -> nn.Module | None:
     """A model with new adapters from a checkpoint's "peft"; None unless its base model loads with the run's weights."""
     kind, config = _find_class(described)
     base = load_base_model(kind, described["base"], config) if described["base"] else None
@@ -137,7 +158,10 @@ def rebuild_peft_model(described: Mapping[str, Any], dtype: torch.dtype) -> nn.M
                 model = peft.get_peft_model(base, peft.PeftConfig.from_peft_type(**fields), name)
             else:
                 model.add_adapter(name, peft.PeftConfig.from_peft_type(**fields))
-    if model is None or find_changed_weight(model.to(dtype), described["frozen"]) is not None:
+    if model is None:
+        return None
+    load_frozen_factors(model.to(dtype), frozen_factors or {})
+    if find_changed_weight(model, described["frozen"]) is not None:
         return None
     model.set_adapter(described["active"])
     return model

@@ -2,20 +2,28 @@
 
 import dataclasses
 import difflib
+import re
 import warnings
 from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any
 
+import torch
 from omegaconf import DictConfig, OmegaConf
-from torch import nn
+from torch import Tensor, nn
 
 from experiments.data import libraries
+from experiments.data.heads import find_output_layers
+from experiments.data.own_model import find_outputs
 from gossip.oracle.replica import copied
 
 Lora = int | Mapping[str, Any] | None  # a rank, or fields of `peft.LoraConfig`
 # With these fields peft imports any module that they name, and a stored config must not run code.
 IMPORTING = ("megatron_config", "megatron_core")
+FREEZE_A = "freeze_a"  # the one field that peft does not have
+FORMER_HEAD = "_former_head"  # set for checkpoints of 0.6.0, which trained only the heads of transformers by default
+# The factor that begins at random. For an embedding, peft swaps the two.
+RANDOM_FACTORS = (".lora_A.", ".lora_embedding_B.")
 
 
 def import_peft() -> Any:
@@ -26,12 +34,36 @@ def with_lora(model: nn.Module | Callable[[], nn.Module], lora: Lora) -> nn.Modu
     """A function that makes the model with adapters, or the model as it is if `lora` is None.
 
     A weight W (k, m) is frozen and acts as W + (α / r) B A, with trainable A (r, m) and B (k, r). B begins at zero.
+    With the field `freeze_a`, A keeps its random values (FFA-LoRA: Sun et al. 2024, arXiv 2403.12313). The average of the
+    workers' B then gives the average of their updates B A. A head that was built for the task is trained in full.
     """
     if lora is None:
         return model
     if isinstance(model, nn.Module):
         model = partial(copied, model)  # peft changes the model that it is given
     return partial(_adapt, model, _read_fields(lora))
+
+
+def with_former_head(lora: Lora) -> dict[str, Any]:
+    """The value of `task.lora` that trains the same parameters as `lora` did in 0.6.0."""
+    return {**_read_fields(lora), FORMER_HEAD: True}
+
+
+def find_frozen_factors(model: nn.Module) -> dict[str, Tensor]:
+    """The random factors of a model's adapters that are not trained, by name."""
+    return {name: p for name, p in _find_random_factors(model).items() if not p.requires_grad}
+
+
+@torch.no_grad()
+def load_frozen_factors(model: nn.Module, saved: Mapping[str, Tensor]) -> None:
+    """Copy saved factors into a model. Those that do not fit are left to the check of the trained parameters."""
+    for name, factor in _find_random_factors(model).items():
+        if name in saved and saved[name].shape == factor.shape:
+            factor.copy_(saved[name])
+
+
+def _find_random_factors(model: nn.Module) -> dict[str, Tensor]:
+    return {name: p for name, p in model.named_parameters() if any(part in name for part in RANDOM_FACTORS)}
 
 
 def _read_fields(lora: Any) -> dict[str, Any]:
@@ -48,11 +80,14 @@ def _read_fields(lora: Any) -> dict[str, Any]:
             "'task.lora={r:8,lora_alpha:16}', or task.lora=null to train all parameters."
         )
     known = [field.name for field in dataclasses.fields(import_peft().LoraConfig) if field.name not in IMPORTING]
+    if not isinstance(fields.get(FREEZE_A, False), bool):
+        raise ValueError(f"task.lora.freeze_a must be true or false, got {fields[FREEZE_A]!r}.")
+    known.append(FREEZE_A)
     for name in fields:
-        if name not in known:
+        if name not in known and name != FORMER_HEAD:
             similar = {"rank": ["r"]}.get(name) or difflib.get_close_matches(str(name), known, 1)
             raise ValueError(
-                f"task.lora has no field {name}. It takes those of peft.LoraConfig, except Megatron's. "
+                f"task.lora has no field {name}. It takes freeze_a and those of peft.LoraConfig, except Megatron's. "
                 f"Did you mean {' or '.join(similar or ['r', 'lora_alpha', 'lora_dropout', 'target_modules'])}?"
             )
     return fields
@@ -63,26 +98,66 @@ def _adapt(make: Callable[[], nn.Module], fields: Mapping[str, Any]) -> nn.Modul
     if hasattr(model, "peft_config"):
         raise ValueError("task.lora with a model that has adapters already. One set is trained. Leave task.lora out.")
     names_layers = bool({"target_modules", "target_parameters"} & fields.keys())
+    trains_head = not fields.get(FORMER_HEAD, False)
     if isinstance(model, libraries.import_transformers().PreTrainedModel):
         defaults = _describe_head(model)
+        head = _complete_head(model, defaults.get("modules_to_save")) if trains_head else []
         if not names_layers:
-            defaults["target_modules"] = _choose_layers(model)
+            defaults["target_modules"] = _choose_layers(model, head)
     elif names_layers:
         defaults = {}
+        head = find_output_layers(model, find_outputs(make)) if trains_head else []
     else:
         raise ValueError(
             f"task.lora with the model {type(model).__name__}. Only of a model of transformers is it known which layers get "
             "adapters. Give task.model=transformers:NAME, or name the layers: 'task.lora={r:8,target_modules:[NAME]}'."
         )
+    options = {**defaults, **fields}
+    freezes_a = options.pop(FREEZE_A, False)
+    options.pop(FORMER_HEAD, None)
     try:
+        trained_in_place = _request_head(model, head, options)
         with warnings.catch_warnings():
             warnings.filterwarnings("ignore", "fan_in_fan_out")  # peft sets it as each layer needs it
-            return peft.get_peft_model(model, peft.LoraConfig(**{**defaults, **fields}))
-    except (ValueError, TypeError, NotImplementedError) as error:
+            adapted = peft.get_peft_model(model, peft.LoraConfig(**options))
+    except (ValueError, TypeError, NotImplementedError, re.error) as error:
         reason = " ".join(str(error).split())
         raise ValueError(
             f"peft cannot apply task.lora={dict(fields)} to a {type(model).__name__} ({reason:.500}). Correct these fields."
         ) from error
+    for parameter in trained_in_place:
+        parameter.requires_grad_(True)
+    if freezes_a:
+        for factor in _find_random_factors(adapted).values():
+            factor.requires_grad_(False)
+    return adapted
+
+
+def _request_head(model: nn.Module, head: list[str], options: dict[str, Any]) -> list[nn.Parameter]:
+    """Add the head to `modules_to_save` in the options, so that peft trains it and saves it with the adapter.
+
+    Returns:
+        The parameters of the layers for which that fails, and which must be unfrozen instead. peft matches the end of a name,
+        which may fit other layers too, and a layer that it saves cannot have an adapter.
+    """
+    saved = list(options.get("modules_to_save") or ())
+    targets = options.get("target_modules") or ()
+    names = [name for name, _ in model.named_modules()]
+    in_place = []
+    for layer in head:
+        if any(f".{given}." in f".{layer}." for given in saved):
+            continue
+        is_ambiguous = any(name.endswith(f".{layer}") for name in names)
+        if isinstance(targets, str):
+            is_target = re.fullmatch(targets, layer) is not None
+        else:
+            is_target = any(f".{layer}".endswith(f".{target}") for target in targets)
+        if is_ambiguous or is_target:
+            in_place += model.get_submodule(layer).parameters()
+        else:
+            saved.append(layer)
+    options["modules_to_save"] = saved or None
+    return in_place
 
 
 def _describe_head(model: Any) -> dict[str, Any]:
@@ -96,10 +171,23 @@ def _describe_head(model: Any) -> dict[str, Any]:
     return {"modules_to_save": head, "task_type": "SEQ_CLS" if classifies_texts else None}
 
 
-def _choose_layers(model: Any) -> list[str]:
+def _complete_head(model: Any, beside_base: list[str] | None) -> list[str]:
+    """The layers of a classifier's head: those beside its base model, and the new ones inside it."""
+    if beside_base is None:
+        return []
+    if not beside_base:
+        return find_output_layers(model, model.config.num_labels)
+    if getattr(model, "has_new_pooler", False):  # see `libraries.transformers`
+        return [*beside_base, f"{model.base_model_prefix}.pooler"]
+    return list(beside_base)
+
+
+def _choose_layers(model: Any, head: list[str]) -> list[str]:
     """peft's choice for the architecture. Without one, all linear layers below the head, or else all convolutions."""
     usual = import_peft().utils.TRANSFORMERS_MODELS_TO_LORA_TARGET_MODULES_MAPPING.get(model.config.model_type, [])
     body = set(model.base_model.modules())
+    for name in head:
+        body -= set(model.get_submodule(name).modules())
     layers = {name: layer for name, layer in model.named_modules() if layer in body}
     if any(name.rpartition(".")[2] in usual for name in layers):
         return list(usual)

@@ -18,6 +18,8 @@ from torch import nn
 from experiments.data import libraries, models
 from experiments.data.paths import existing
 
+OUTPUTS = ("classes", "outputs", "out_features", "num_classes")  # the names by which a model may ask for their number
+
 
 def maker(model: Any, shape: Sequence[int], classes: int, **more: int) -> Callable[[], nn.Module]:
     """A function without arguments that makes the model for samples of this shape.
@@ -37,7 +39,7 @@ def maker(model: Any, shape: Sequence[int], classes: int, **more: int) -> Callab
     if isinstance(make, nn.Module):
         return partial(copy.deepcopy, make)  # the user's own stays as it is, also its dtype
     arguments: dict[str, Any] = dict.fromkeys(("inputs", "in_features"), math.prod(shape)) | {"shape": tuple(shape)}
-    arguments |= dict.fromkeys(("classes", "outputs", "out_features", "num_classes"), classes) | more
+    arguments |= dict.fromkeys(OUTPUTS, classes) | more
     parameters = inspect.signature(make).parameters
     variadic = (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD)
     required = [p.name for p in parameters.values() if p.default is p.empty and p.kind not in variadic]
@@ -49,6 +51,14 @@ def maker(model: Any, shape: Sequence[int], classes: int, **more: int) -> Callab
     return partial(
         _module, make, _name(model), {name: value for name, value in arguments.items() if name in parameters}
     )
+
+
+def find_outputs(make: Any) -> int | None:
+    """The number of classes or values for which a function of `maker` builds its model; None if it is not told any."""
+    if getattr(make, "func", None) is not _module:
+        return None
+    _, _, arguments = make.args
+    return next((arguments[name] for name in OUTPUTS if name in arguments), None)
 
 
 def _module(make: Callable[..., Any], name: str, arguments: dict[str, Any]) -> nn.Module:

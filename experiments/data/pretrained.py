@@ -1,4 +1,4 @@
-"""Writes a trained language model as a folder that `from_pretrained` of transformers loads, with its config and tokenizer."""
+"""Writes a trained model as a folder that transformers loads, with its config and its tokenizer or image processor."""
 
 import tempfile
 import warnings
@@ -11,14 +11,21 @@ import torch
 from hydra.utils import get_object
 from torch import nn
 
-from experiments.data import adapter_folder, libraries
-from experiments.data.export_folder import move_into
-from experiments.data.library_model import is_peft_model, name_peft_base, rebuild_library_model, rebuild_peft_model
+from experiments.data import adapter_folder, export_inputs, libraries
+from experiments.data.export_folder import BASE_CONFIG, move_into
+from experiments.data.library_model import (
+    is_peft_model,
+    name_peft_base,
+    rebuild_library_model,
+    rebuild_peft_model,
+    unwrap_adapters,
+)
 from experiments.data.output_check import OutputCheck
 from experiments.data.own_model import maker
 from experiments.data.protocols import model_of
 from experiments.data.tokenising import load_tokenizer
 from experiments.data.transformer import GPT
+from gossip.checkpoint.lazy import load_tensors
 
 # What the config in a checkpoint may call. A file from elsewhere must not run other code.
 TASKS = {f"experiments.data.tasks.{name}" for name in ("tokens.Tokens", "text.text", "hf.hf")}
@@ -35,8 +42,10 @@ def rebuild_model(table: Mapping[str, Any], stored: Mapping[str, Any]) -> nn.Mod
     saved |= {key for name in (table.get("buffers") or [{}])[0] for key in layout.get("buffers", {}).get(name, ())}
     if "transformers" in table and saved >= set(layout["keys"]):
         return rebuild_library_model(table["transformers"]).to(layout["parameters"][0]["dtype"])
-    if "peft" in table and (adapted := rebuild_peft_model(table["peft"], layout["parameters"][0]["dtype"])) is not None:
-        return adapted
+    if "peft" in table:
+        factors = load_tensors(table.get("frozen_factors", {}))
+        if (adapted := rebuild_peft_model(table["peft"], layout["parameters"][0]["dtype"], factors)) is not None:
+            return adapted
     make, matrices = _find_maker(stored), [entry for entry in layout.get("parameters", ()) if len(entry["shape"]) == 2]
     if make is None:
         return None
@@ -69,26 +78,46 @@ def _options_of(node: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def write_folder(
-    model: Any, tokenizer_name: str | None, out: str, base: str | None = None, merge: bool = False
+    model: Any,
+    tokenizer_name: str | None,
+    out: str,
+    base: str | None = None,
+    merge: bool = False,
+    *,
+    inputs: Mapping[str, Any] | None = None,
+    tokenizer: Any = None,
 ) -> tuple[str, list[str]]:
     """Write the weights, config and tokenizer of a model, which may be changed, and check that they load with its outputs.
 
     Args:
         base: the pretrained model with which the training began.
         merge: of a peft model, write the whole model with its adapter merged in, and not the adapter.
+        inputs: see `describe_inputs`. Its "context" is the number of tokens to which a classifier's texts were cut.
+        tokenizer: is written if there is no `tokenizer_name`.
 
     Returns:
         What was written, such as "a GPT2LMHeadModel", and notes for the user.
     """
     folder, is_adapted = Path(out).expanduser(), is_peft_model(model)
     converted = _find_counterpart(model)
-    check = OutputCheck(model, converted, 1e-4 if is_adapted else 1e-3)
+    inputs = inputs or {}
+    images = inputs.get("images")
+    if "class_names" in inputs:
+        export_inputs.name_classes(converted, inputs["class_names"])
+    check = OutputCheck(model, converted, 1e-4 if is_adapted else 1e-3, images and images["shape"][1:])
     if is_adapted:
         adapter_folder.refuse_base_folder(model, folder)
         base = name_peft_base(model)
         if merge:
             converted, is_adapted = adapter_folder.merge_adapter(model), False
-    tokenizer = None if tokenizer_name is None else load_tokenizer(tokenizer_name)
+    if tokenizer_name is not None:
+        tokenizer = load_tokenizer(tokenizer_name)
+    if tokenizer is not None:
+        export_inputs.adopt_padding(tokenizer, converted.config)
+        if "chat_template" in inputs:
+            tokenizer.chat_template = inputs["chat_template"]
+        if "context" in inputs:
+            tokenizer.model_max_length = inputs["context"]
     if converted.can_generate():
         converted.config.use_cache = converted.generation_config.use_cache = True  # training has switched it off
         if tokenizer is not None:
@@ -104,6 +133,7 @@ def write_folder(
         if tokenizer is not None:
             tokenizer.save_pretrained(unfinished)
             tokenizer = load_tokenizer(unfinished)
+        image_notes = export_inputs.write_image_processor(images, converted.config, Path(unfinished)) if images else []
         if is_adapted:
             notes = adapter_folder.write_adapter(model, Path(unfinished), folder, check, tokenizer)
         else:
@@ -116,14 +146,49 @@ def write_folder(
             )
         if (aside := move_into(folder, Path(unfinished))) is not None:
             notes.append(f"the files of another model were in the way, and are now in {aside}.")
+    notes += image_notes
+    if is_adapted and not adapter_folder.loads_without_peft_model(type(converted), folder, check):
+        notes.append(
+            "transformers.pipeline cannot load this adapter. Use PeftModel.from_pretrained, or add merge=true."
+        )
+    elif (tokenizer is not None or images) and (call := _format_pipeline_call(converted, folder, is_adapted)):
+        if is_adapted and export_inputs.is_classifier(converted):
+            notes.append(
+                "given only this folder, a pipeline takes class names and preprocessing from the base model. "
+                "Use the call below, or add merge=true."
+            )
+        notes.append(f"load it with {call}")
     return written, notes
+
+
+def _format_pipeline_call(model: Any, folder: Path, is_adapter: bool) -> str | None:
+    """The call of `transformers.pipeline` that repeats the run; None if no pipeline is known for the model."""
+    takes_images = model.main_input_name == "pixel_values"
+    if export_inputs.is_classifier(model):
+        task = "image-classification" if takes_images else "text-classification"
+    elif model.can_generate() and not model.config.is_encoder_decoder:
+        task = "text-generation"
+    else:
+        return None
+    path = repr(str(folder))
+    arguments = [path]
+    if is_adapter:  # a pipeline would load the config, the preprocessing and the dtype of the base model
+        if (folder / BASE_CONFIG).exists():
+            options = f"config={str(folder / BASE_CONFIG)!r}, dtype='float32', ignore_mismatched_sizes=True"
+            arguments = [f"transformers.{type(model).__name__}.from_pretrained({path}, {options})"]
+        else:
+            arguments.append("dtype='float32'")
+        arguments.append(f"{'image_processor' if takes_images else 'tokenizer'}={path}")
+    if task == "text-classification":
+        arguments.append("truncation=True")
+    return f"transformers.pipeline({task!r}, {', '.join(arguments)})"
 
 
 def _find_counterpart(model: Any) -> Any:
     """The model of transformers that a model is, contains or can be converted to."""
     if type(model) is GPT:
         return as_gpt2(model)
-    inner = model.get_base_model() if is_peft_model(model) else model
+    inner = unwrap_adapters(model)
     if not isinstance(inner, libraries.import_transformers().PreTrainedModel):
         raise ValueError(
             f"format=transformers with the model {type(inner).__name__}{' under adapters' * (inner is not model)}, which has "

@@ -14,6 +14,7 @@ from torch import Tensor
 
 from experiments.config.options import make_config
 from experiments.config.stored import apply_options
+from experiments.data.export_inputs import describe_inputs
 from experiments.data.protocols import Task
 from experiments.data.supervised.task import Supervised
 from experiments.record import records
@@ -47,6 +48,7 @@ class ExportedRun:
         self.config: Any = None
         self.task: Task | None = None
         self.no_task = "the checkpoint does not hold its task. Add the run's task options"
+        self._is_on_request = False
         self._stored = upgrade_config(self.tables[0].get("run") or {})
         self._leave_out_recorded_losses()
         if isinstance(self._stored.get("task"), Mapping):
@@ -59,7 +61,7 @@ class ExportedRun:
         elif options:
             self.config = make_config(options)
         if options and self.config is not None:
-            self.task = task_of(self.config)
+            self.task = task_of(self.config, saved=self.tables[0])
         elif self.config is not None and "_target_" not in self.config["task"]:
             self.no_task = "the run's task was made in Python, so the command cannot build it"
         elif self.config is not None and self.config["task"].get("model") is not None:
@@ -69,10 +71,14 @@ class ExportedRun:
         """Build the task if its data are at hand. Most exports do without."""
         if any(ON_REQUEST.match(str(value)) for value in flatten_config(self.config["task"]).values()):
             self.no_task = "the run's task uses another library. To build it anyway, add device=cpu"
-            return
+            self._is_on_request = True
+        else:
+            self._try_building_task()
+
+    def _try_building_task(self) -> None:
         try:
             with _offline():
-                task = task_of(self.config)
+                task = task_of(self.config, saved=self.tables[0])
             parameters = self.tables[0].get("layout", {}).get("parameters")
             if parameters and len(task.initial()) != sum(math.prod(entry["shape"]) for entry in parameters):
                 raise ValueError("its data give another model")
@@ -80,6 +86,17 @@ class ExportedRun:
             self.no_task = f"the run's task cannot be built here ({error.__cause__ or error}). Add task.path=…"
         else:
             self.task = task
+
+    def describe_inputs(self) -> dict[str, Any] | None:
+        """The class names and the preprocessing of a classifier; None if neither the checkpoint nor the task has them.
+
+        Checkpoints before version 6 lack them, so their task is built even if it uses another library.
+        """
+        if self.tables[0].get("inputs") is not None:
+            return dict(self.tables[0]["inputs"])
+        if self.task is None and self._is_on_request:
+            self._try_building_task()
+        return None if self.task is None else describe_inputs(self.task, self.config["task"])
 
     @cached_property
     def _record(self) -> records.Run | None:

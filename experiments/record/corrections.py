@@ -118,6 +118,18 @@ def _leaves_average_to_cost(config: Config) -> bool:
     return class_of(algorithm) in AVERAGED_ALL_WITHOUT_BY or not _is_built_in(algorithm)
 
 
+def _may_train_head_anew(config: Config) -> bool:
+    """Whether LoRA may have left a new head frozen, or a pretrained head may have had its classes in another order."""
+    task = _get_part(config, "task")
+    model = task.get("model")
+    if class_of(task) in ("Tokens", "text", "shakespeare", "wikitext2"):  # a language model gets no new head
+        return False
+    is_pretrained = str(model).startswith("transformers:")
+    if class_of(model) == "transformers":
+        is_pretrained = _get_part(task, "model").get("pretrained", True)
+    return is_pretrained or task.get("lora") is not None
+
+
 CORRECTIONS = (
     Correction(1, "FedAvg under objective=samples", lambda c: _is_fedavg(c) and c.get("objective") == "samples"),
     Correction(1, "whose BatchNorm statistics count", _weighs_statistics_anew),
@@ -127,6 +139,7 @@ CORRECTIONS = (
     Correction(1, "optimizers that overwrite a tracked gradient", _tracks_with_own_optimizer),
     Correction(1, "the latencies and rates of maps", _routes_over_map),
     Correction(1, "the bytes under cost.average", _leaves_average_to_cost),
+    Correction(2, "the heads of fine-tuned classifiers", _may_train_head_anew),
 )
 
 

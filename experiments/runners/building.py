@@ -29,7 +29,7 @@ from experiments.data.protocols import (
 from experiments.data.supervised.held_out import hold_out
 from experiments.record.data_files import watch_data_folders
 from experiments.run_config import RunConfig
-from experiments.runners import live
+from experiments.runners import live, saved_adapters
 from experiments.runners.data_progress import with_progress
 from experiments.runners.devices import select_device
 from experiments.runners.interval import count_steps
@@ -91,19 +91,27 @@ def build(config: RunConfig, objects: Mapping[str, Any] | None = None) -> Setup:
     return setup._replace(read=tuple(dict.fromkeys(read)))
 
 
-def task_of(config: RunConfig, task: Task | None = None) -> Task:
+def task_of(config: RunConfig, task: Task | None = None, saved: Mapping[str, Any] | None = None) -> Task:
     """The task of a config, or the one that is given, without the samples that it holds out, and with its `accumulate`.
 
-    If the config resumes a run, the task's batches go on where those of that run have ended.
+    If the config resumes a run, the task's batches go on where those of that run have ended. Its adapters fit the
+    checkpoint `saved`, which is by default the resumed one.
     """
+    if saved is None:
+        saved = saved_adapters.read_resumed_table(config.get("resume"))
     if task is None:
-        task = instantiate(OmegaConf.create({"task": config["task"]}).task)  # errors name the key
+        task = saved_adapters.make_task_as_saved(_instantiate_task, config["task"], saved)
+    saved_adapters.restore_frozen_factors(task, saved)
     if task.n != config["n"]:
         raise ValueError(
             f"n={config['n']} and the task has {task.n} workers. Both must be the same. Leave task.n=${{n}} as it is."
         )
     hold_out(task, config["validation"], config["worker_tests"], config["seed"])
     return with_progress(with_accumulation(task, config.get("accumulate", 1)), config)
+
+
+def _instantiate_task(node: Any) -> Task:
+    return instantiate(OmegaConf.create({"task": node}).task)  # errors name the key
 
 
 def check_parts(config: RunConfig, objects: Mapping[str, Any] | None = None) -> Setup:

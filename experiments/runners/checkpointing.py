@@ -5,6 +5,7 @@ from typing import Any
 
 from torch import Tensor
 
+from experiments.data.export_inputs import describe_inputs
 from experiments.data.library_model import describe_library_model
 from experiments.data.protocols import Task, layout_of, model_of
 from experiments.record.settings import extract_identity
@@ -73,6 +74,9 @@ def with_estimated_statistics(
 def describe_run(config: RunConfig, setup: Setup) -> dict[str, Any]:
     """The settings that a resume compares, and what an export needs to know."""
     attackers = [] if setup.attack is None else list(setup.attack.workers)
+    library_fields = describe_library_model(model_of(setup.task), config["task"])
+    if library_fields.keys() & {"transformers", "peft"}:
+        library_fields["inputs"] = describe_inputs(setup.task, config["task"])
     return (
         {
             "run": extract_identity(config),
@@ -81,7 +85,7 @@ def describe_run(config: RunConfig, setup: Setup) -> dict[str, Any]:
             "personalized": setup.algorithm.personalizes,
         }
         | saved_stages(setup.task)
-        | describe_library_model(model_of(setup.task), config["task"])
+        | library_fields
     )
 
 

@@ -14,6 +14,7 @@ from gossip.checkpoint import storage
 from gossip.checkpoint.average import average_buffers, average_row, find_model_rows, list_workers, weigh_buffers
 from gossip.checkpoint.description import describe_model, infer_description, strip_wrappers, view_parameters
 from gossip.checkpoint.draft import replace_atomically
+from gossip.checkpoint.lazy import load_tensors
 from gossip.checkpoint.live_files import find_worker, list_live_files, merge_live_tables, name_live_file
 from gossip.checkpoint.schema import CheckpointError, explain_load_errors, hash_tensor
 from gossip.state.layout import Layout
@@ -175,6 +176,7 @@ def _join_shards(
         raise CheckpointError(
             f"The checkpoint holds only some shards of {missing[0]}. Each group of ranks saved its own file. Give all of them."
         )
+    weights |= load_tensors(tables[0].get("frozen_factors", {}))
     if model is not None:
         return _complete_state_dict(weights, model)
     first = tables[0].get("workers", tables)[0]

@@ -13,6 +13,7 @@ from torch import Tensor, nn
 
 import gossip
 from experiments import deprecated
+from experiments.data.heads import with_class_order
 from experiments.data.lora import Lora, with_lora
 from experiments.data.models import seeded
 from experiments.data.partition import Partition, iid, reshuffled
@@ -127,7 +128,7 @@ class Supervised:
         for name, samples in (("train", train), ("test", test)):
             if isinstance(samples, Tensors):
                 intake.refuse_not_finite(name, samples, self.dtype)
-        model = with_lora(model, lora)
+        model = with_class_order(with_lora(model, lora), self.class_names)
         module = (copied(model) if isinstance(model, nn.Module) else seeded(seed, model)).to(self.device, self.dtype)
         self._factory = None if isinstance(model, nn.Module) else ModelFactory(model)
         self._initial = gossip.Layout.of(module).flatten(module).detach().clone()

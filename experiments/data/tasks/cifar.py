@@ -41,6 +41,19 @@ SOURCES = {  # by the number of classes; the last file has the test samples
     ),
 }
 
+CLASS_NAMES = {
+    10: "airplane automobile bird cat deer dog frog horse ship truck",
+    100: (
+        "apple aquarium_fish baby bear beaver bed bee beetle bicycle bottle bowl boy bridge bus butterfly camel can "
+        "castle caterpillar cattle chair chimpanzee clock cloud cockroach couch crab crocodile cup dinosaur dolphin "
+        "elephant flatfish forest fox girl hamster house kangaroo keyboard lamp lawn_mower leopard lion lizard "
+        "lobster man maple_tree motorcycle mountain mouse mushroom oak_tree orange orchid otter palm_tree pear "
+        "pickup_truck pine_tree plain plate poppy porcupine possum rabbit raccoon ray road rocket rose sea seal shark "
+        "shrew skunk skyscraper snail snake spider squirrel streetcar sunflower sweet_pepper table tank telephone "
+        "television tiger tractor train trout tulip turtle wardrobe whale willow_tree wolf woman worm"
+    ),
+}
+
 
 class _Array:
     """Replaces numpy's classes and functions in a pickle and keeps the state. numpy itself would trust the file blindly."""
@@ -116,7 +129,7 @@ def cifar10(
     train, test = load(path, classes)
     test = (test[0][:test_samples], test[1][:test_samples])
     run = preprocessing(train[0], standardise, augment, size=size, model=model)
-    run |= {"dtype": dtype, "device": device, "lora": lora}
+    run |= {"dtype": dtype, "device": device, "lora": lora, "class_names": CLASS_NAMES[classes].split()}
     return Supervised(make, train, test, partition, n, batch, seed, **run)
 
 

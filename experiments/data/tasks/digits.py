@@ -60,4 +60,5 @@ def digits(
     make = maker(model, resized_shape((1, 8, 8), size, flat=True), 10)
     images = train[0].reshape(-1, 1, 8, 8)
     pixels = preprocessing(images, standardise, augment, scale=1.0, mirror=False, size=size, model=model)
-    return Supervised(make, train, test, partition, n, batch, seed, **pixels, dtype=dtype, device=device, lora=lora)
+    run: dict[str, Any] = {"dtype": dtype, "device": device, "lora": lora, "class_names": tuple("0123456789")}
+    return Supervised(make, train, test, partition, n, batch, seed, **pixels, **run)

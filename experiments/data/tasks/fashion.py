@@ -30,6 +30,18 @@ LARGE = 1 << 20  # bytes of a gzip file whose array is kept in the cache folder
 FILES = ("train-images-idx3-ubyte", "train-labels-idx1-ubyte", "t10k-images-idx3-ubyte", "t10k-labels-idx1-ubyte")
 # The first training labels tell the two sets apart. A checksum would not: Debian's files are compressed anew.
 FASHION_LABELS, MNIST_LABELS = [9, 0, 0, 3, 0, 2, 7, 2, 5, 5], [5, 0, 4, 1, 9, 2, 1, 3, 1, 4]
+FASHION_NAMES = (
+    "T-shirt/top",
+    "Trouser",
+    "Pullover",
+    "Dress",
+    "Coat",
+    "Sandal",
+    "Shirt",
+    "Sneaker",
+    "Bag",
+    "Ankle boot",
+)
 FASHION = Source(
     "Fashion-MNIST",
     (
@@ -164,7 +176,9 @@ def fashion(
     make = maker(model, resized_shape((1, 28, 28), size, flat), 10)
     images = train[0].view(-1, 1, 28, 28)
     pixels = preprocessing(images, standardise, augment, mirror=source is not MNIST, size=size, model=model)
-    return Supervised(make, train, test, partition, n, batch, seed, **pixels, dtype=dtype, device=device, lora=lora)
+    names = FASHION_NAMES if source is FASHION else tuple("0123456789")
+    run: dict[str, Any] = {"dtype": dtype, "device": device, "lora": lora, "class_names": names}
+    return Supervised(make, train, test, partition, n, batch, seed, **pixels, **run)
 
 
 def mnist(n: int, flat: bool = False, **options: Any) -> Supervised:

@@ -147,21 +147,25 @@ def test_a_resumed_run_ends_as_an_unbroken_one(tmp_path):
     torch.testing.assert_close(resumed.state_dict(), unbroken.state_dict())
 
 
-def test_the_tutorial_goes_from_a_text_to_generated_text(files, tmp_path, monkeypatch):
+def test_the_tutorial_goes_from_instructions_to_an_answer(files, tmp_path, monkeypatch, capsys):
     pytest.importorskip("datasets")
     monkeypatch.chdir(tmp_path)
-    (tmp_path / "lines.txt").write_text(f"{'to be or not ' * 10}\n" * 50)
-    text = page("tutorials/pretrained.md").replace("distilbert/distilgpt2", str(files / "base"))
+    text = page("tutorials/pretrained.md").replace("HuggingFaceTB/SmolLM2-135M-Instruct", str(files / "base"))
+    (row,) = json.loads(blocks(text, "json")[0])
+    rows = [row | {"response": "to be", "category": category} for category in "abcd" * 10]
+    (tmp_path / "instructions.json").write_text(json.dumps(rows))
     training, exporting = map(shlex.split, blocks(text, "bash")[0].replace("\\\n", "").splitlines())
     monkeypatch.setattr(sys, "argv", ["train", *training[2:], "track=off", "progress=false"])
     train.cli()
     assert export.main(exporting[2:]) == 0
-    names, said = ran(blocks(text)[0])
-    assert said[0][0].startswith("? ? ?")  # the tiny tokenizer knows none of the prompt's three tokens
-    assert names["tokens"].shape[1] > 3
-    adapted = names["model"](PROMPT).logits
-    with names["model"].disable_adapter():
-        assert not torch.allclose(names["model"](PROMPT).logits, adapted, atol=1e-2)
+    call = capsys.readouterr().out.rpartition("load it with ")[2].strip()
+    assert call.replace("'", '"') in blocks(text)[0]
+    names, _ = ran(blocks(text)[0])
+    assert names["answer"][0]["generated_text"][-1]["role"] == "assistant"
+    model = names["chat"].model
+    adapted = model(PROMPT).logits
+    model.disable_adapters()
+    assert not torch.allclose(model(PROMPT).logits, adapted, atol=1e-2)
 
 
 def test_all_workers_use_one_copy_of_the_base_model():

@@ -1,0 +1,135 @@
+"""How a run turned raw texts and images into inputs, and how it named its classes. An export repeats both."""
+
+import json
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from experiments.data import libraries
+from experiments.data.augment import Resize, Standardise
+from experiments.data.completions import PLAIN_TEMPLATE
+from experiments.data.heads import find_order, list_classes, reorder_outputs
+from experiments.data.protocols import HasClassNames, Task, model_of, supports
+from experiments.data.supervised.task import Supervised
+
+BILINEAR = 2  # PIL's number for this filter
+
+
+def describe_inputs(task: Task, node: Mapping[str, Any]) -> dict[str, Any]:
+    """A checkpoint's "inputs", for a task with a model of transformers. `node` is the task's config.
+
+    Returns:
+        "class_names", which may be empty, "images" if the task has preprocessed them itself, and "chat_template" if the
+        task has given one to a tokenizer that lacks it.
+    """
+    described: dict[str, Any] = {"class_names": list(task.class_names) if supports(task, HasClassNames) else []}
+    template = getattr(getattr(task, "tokenizer", None), "chat_template", None)
+    if isinstance(template, str) and template.endswith(PLAIN_TEMPLATE):
+        described["chat_template"] = template
+    if isinstance(task, Supervised) and getattr(model_of(task), "main_input_name", None) == "pixel_values":
+        # The digits are stored as fractions. Of other floats it is not known how they came from pixels.
+        are_fractions = str(node.get("_target_")).endswith(".digits.digits")
+        if images := _describe_images(task, are_fractions):
+            described["images"] = images
+    return described
+
+
+def _describe_images(task: Supervised, are_fractions: bool) -> dict[str, Any] | None:
+    """The shape in which the model gets an image, and the factor, mean and deviation of its bytes."""
+    if task.feeder.raw != torch.uint8 and not are_fractions:
+        return None
+    stored = task.test.first(1)[0]
+    channels, height, width = libraries.as_image_shape(stored.shape[1:])
+    standardise = task.normalise
+    if isinstance(standardise, Resize):
+        height = width = standardise.size
+        standardise = standardise.standardise
+    if standardise is None:
+        standardise = Standardise((0.0,), (1.0,))
+    if not isinstance(standardise, Standardise):
+        return None
+    return {
+        "shape": [channels, height, width],
+        "scale": task.scale / 255 if are_fractions else task.scale,
+        "mean": [float(value) for value in standardise.mean],
+        "deviation": [float(value) for value in standardise.deviation],
+    }
+
+
+def is_classifier(model: Any) -> bool:
+    """Whether a model of transformers gives one class or value for a whole text or image."""
+    return any(kind in type(model).__name__ for kind in ("ForSequenceClassification", "ForImageClassification"))
+
+
+def name_classes(model: Any, names: list[str]) -> None:
+    """Give a classifier the names of its outputs. Without them it gets LABEL_0, LABEL_1 and so on.
+
+    If its config has the same classes in another order, the outputs are put in that order. An adapter is then also right when
+    it is loaded with the config of its base model.
+    """
+    config = model.config
+    if len(names) != config.num_labels:
+        names = [f"LABEL_{k}" for k in range(config.num_labels)]
+    elif (order := find_order(names, list_classes(config))) is not None and reorder_outputs(model, order):
+        names = [names[k] for k in order]
+    config.id2label = dict(enumerate(names))
+    config.label2id = {name: k for k, name in enumerate(names)}
+    if hasattr(config, "label_names"):  # the models of timm store these in place of id2label
+        config.label_names = names
+    if config.num_labels == 1:
+        config.problem_type = "regression"  # otherwise a pipeline applies a sigmoid
+    elif config.problem_type is not None:
+        config.problem_type = "single_label_classification"  # the base model may have had another task
+
+
+def adopt_padding(tokenizer: Any, config: Any) -> None:
+    """Let a tokenizer without a pad token pad as the run did: with the token that the model skips, or the end token."""
+    if tokenizer.pad_token is not None:
+        return
+    number = getattr(config, "pad_token_id", None)
+    token = None if number is None else tokenizer.convert_ids_to_tokens(number)
+    tokenizer.pad_token = token if token in tokenizer.all_special_tokens else tokenizer.eos_token
+
+
+def write_image_processor(images: Mapping[str, Any], config: Any, folder: Path) -> list[str]:
+    """Write a processor that resizes and normalises as the run did, and return notes for the user.
+
+    It is that of ViT for every model, because those of other models also crop, or keep the aspect ratio.
+    """
+    channels, height, width = images["shape"]
+    model_channels = getattr(config, "num_channels", 3)
+    repeats = model_channels // len(images["mean"])
+    mean = images["mean"] * repeats
+    deviation = images["deviation"] * repeats
+    options = {
+        "image_processor_type": "ViTImageProcessor",
+        "do_convert_rgb": model_channels == 3,
+        "do_resize": True,
+        "size": {"height": height, "width": width},
+        "resample": BILINEAR,
+        "do_rescale": True,
+        "rescale_factor": images["scale"],
+        "do_normalize": True,
+        "image_mean": mean,
+        "image_std": deviation,
+    }
+    (folder / "preprocessor_config.json").write_text(json.dumps(options, indent=2) + "\n", encoding="utf-8")
+    if config.model_type == "timm_wrapper":  # transformers reads the preprocessing of these from the model's config
+        config.pretrained_cfg |= {
+            "input_size": [model_channels, height, width],
+            "interpolation": "bilinear",
+            "crop_mode": "squash",
+            "crop_pct": 1.0,
+            "mean": mean,
+            "std": deviation,
+        }
+    if model_channels != 3:
+        return [
+            f"a pipeline converts images to RGB, but the model has num_channels={model_channels}. "
+            "Call the image processor and the model yourself."
+        ]
+    if channels == 1:
+        return ["the model was trained on grey images. Convert colour images with image.convert('L') first."]
+    return []

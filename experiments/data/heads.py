@@ -1,0 +1,78 @@
+"""Finds the output layer of a classifier, and arranges its classes."""
+
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any
+
+import torch
+from torch import nn
+
+
+def find_output_layers(model: nn.Module, outputs: int | None) -> list[str]:
+    """The names of the layers that a classifier has built for so many outputs. A language model has none."""
+    modules = {name: module for name, module in model.named_modules() if name}
+    if outputs is None or any(getattr(module, "num_embeddings", None) == outputs for module in modules.values()):
+        return []  # the output layer of a language model is as large as its embedding
+    of_timm: Any = getattr(model, "timm_model", model)  # transformers wraps the models of timm
+    if hasattr(of_timm, "get_classifier"):
+        found = of_timm.get_classifier()
+        layers = found if isinstance(found, tuple) else (found,)  # a distilled model has two heads
+        return [name for name, module in modules.items() if module in layers]
+    fitting = [
+        name
+        for name, module in modules.items()
+        if outputs in (getattr(module, "out_features", None), getattr(module, "out_channels", None))
+    ]
+    return fitting[-1:]
+
+
+def find_order(names: Sequence[str], wanted: Sequence[str]) -> list[int] | None:
+    """The position in `names` of each wanted class, ignoring case; None unless both have the same classes.
+
+    >>> find_order(["NEGATIVE", "POSITIVE"], ["positive", "negative"]), find_order(["a", "b"], ["a", "c"])
+    ([1, 0], None)
+    """
+    positions = {str(name).casefold(): k for k, name in enumerate(names)}
+    if len(positions) != len(names) or sorted(positions) != sorted(str(name).casefold() for name in wanted):
+        return None
+    return [positions[str(name).casefold()] for name in wanted]
+
+
+def list_classes(config: Any) -> list[str]:
+    """The class names in a config of transformers, in the order of the outputs."""
+    return [str(name) for _, name in sorted(config.id2label.items())]
+
+
+@torch.no_grad()
+def reorder_outputs(model: nn.Module, order: Sequence[int]) -> bool:
+    """Let output k of a classifier be its former output `order[k]`.
+
+    Returns:
+        Whether that was done. It needs a trained linear output layer, as no adapter or checkpoint stores a frozen one.
+    """
+    layers = [layer for layer in model.modules() if type(layer) is nn.Linear and layer.weight.requires_grad]
+    if not layers or layers[-1].out_features != len(order):
+        return False
+    names = {module: name for name, module in model.named_modules()}
+    if ".lora_" in names[layers[-1]]:
+        return False
+    for parameter in layers[-1].parameters():
+        parameter.copy_(parameter[list(order)])
+    return True
+
+
+def with_class_order(
+    model: nn.Module | Callable[[], nn.Module], class_names: Sequence[str]
+) -> nn.Module | Callable[[], nn.Module]:
+    """A function that makes the model. If its pretrained head knows these classes, the outputs are put in their order."""
+    if isinstance(model, nn.Module) or not class_names:
+        return model
+    return partial(_make_in_order, model, tuple(class_names))
+
+
+def _make_in_order(make: Callable[[], nn.Module], class_names: Sequence[str]) -> nn.Module:
+    model = make()
+    order = find_order(getattr(model, "pretrained_classes", ()), class_names)  # see `libraries.transformers`
+    if order is not None:
+        reorder_outputs(model, order)
+    return model
