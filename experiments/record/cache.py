@@ -14,6 +14,7 @@ from typing import Any
 
 import numpy as np
 
+from experiments.deprecated import load_from_graphs
 from experiments.record import records
 from experiments.record.columns import Columns
 from experiments.record.files import FAST_DECODER, read_regular_file, write_atomically
@@ -47,7 +48,7 @@ def write_caches(roots: Sequence[str | Path]) -> None:
     todo = [
         f for root in roots for f in records.find(Path(root)) if not (f / CACHE).exists() and _read_stamp(f) is not None
     ]
-    cores = min(os.cpu_count() or 1, 8)
+    cores = min(load_from_graphs("resources").cores(), 8)
     if (
         cores < 2
         or sum((f / records.METRICS).stat().st_size for f in todo) < MIN_PARALLEL_BYTES

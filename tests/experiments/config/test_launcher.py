@@ -13,8 +13,9 @@ import pytest
 from experiments import train
 from experiments.config import launcher, sweep
 from experiments.jobs import job
-from experiments.record import records, writing
+from experiments.record import records, tracking, writing
 from experiments.runners import pool
+from tests.experiments.record.test_tracking import parsed
 from tests.experiments.test_cli import ENV, ROOT
 from tests.support import until
 
@@ -39,6 +40,20 @@ class Dying(gossip.DPSGD):
     def compute(self, *arguments, **options):
         os._exit(5)
 '''
+KILLED_ONCE = """
+import os, pathlib, signal
+import gossip
+from tests.support import until
+
+class Killed(gossip.DPSGD):
+    def compute(self, *arguments, **options):
+        '''Once two processes train, the one with the lower id is killed.'''
+        pathlib.Path(f"{os.getpid()}.pid").touch()
+        until(lambda: len(list(pathlib.Path().glob("*.pid"))) >= 2)
+        if os.getpid() == min(int(path.stem) for path in pathlib.Path().glob("*.pid")):
+            os.kill(os.getpid(), signal.SIGKILL)
+        return super().compute(*arguments, **options)
+"""
 STATEFUL = """
 import random
 import graphs
@@ -164,6 +179,19 @@ def test_user_code_in_the_pool_starts_loaders_and_keeps_its_output(command):
     for pid in pids:
         assert Path(f"{pid}.exit").exists()
         assert gzip.decompress(Path(f"{pid}.gz").read_bytes()).decode().split() == [pid] * lines.count(pid)
+
+
+@pytest.mark.integration
+def test_a_job_that_is_repeated_after_a_kill_has_a_complete_wandb_run(command, capsys):
+    Path("killed.py").write_text(KILLED_ONCE)
+    tracking._start_service("offline", 60)  # as the command does to log in
+    command(*SMALL, "track=offline", "algorithm=killed.py:Killed", "seed=0,1", "hydra/launcher=pool")
+    assert "It will run again" in capsys.readouterr().err
+    for run in sweep.read_jobs(Path("s")):
+        last = sorted(run.folder.glob("wandb/offline-run-*/*.wandb"))[-1]
+        _, rows, _, has_ended = parsed(last.read_bytes())
+        assert has_ended
+        assert [row["round"] for row in rows if "round" in row] == [row["round"] for row in run.rows]
 
 
 def test_a_debugger_in_the_pool_fails_with_the_remedy(command, monkeypatch):
