@@ -89,8 +89,8 @@ def adopt_padding(tokenizer: Any, config: Any) -> None:
     if tokenizer.pad_token is not None:
         return
     number = getattr(config, "pad_token_id", None)
-    token = None if number is None else tokenizer.convert_ids_to_tokens(number)
-    tokenizer.pad_token = token if token in tokenizer.all_special_tokens else tokenizer.eos_token
+    is_special = number in tokenizer.all_special_ids
+    tokenizer.pad_token = tokenizer.convert_ids_to_tokens(number) if is_special else tokenizer.eos_token
 
 
 def write_image_processor(images: Mapping[str, Any], config: Any, folder: Path) -> list[str]:

@@ -23,6 +23,7 @@ from experiments.data.library_model import (
 from experiments.data.output_check import OutputCheck
 from experiments.data.own_model import maker
 from experiments.data.protocols import model_of
+from experiments.data.saved_adapters import fit_to_checkpoint
 from experiments.data.tokenising import load_tokenizer
 from experiments.data.transformer import GPT
 from gossip.checkpoint.lazy import load_tensors
@@ -50,7 +51,7 @@ def rebuild_model(table: Mapping[str, Any], stored: Mapping[str, Any]) -> nn.Mod
     if make is None:
         return None
     if stored["_target_"].endswith(".hf") or not matrices or not saved >= set(layout["keys"]):
-        return model_of(rebuild_task(stored))
+        return model_of(fit_to_checkpoint(rebuild_task(stored), table, stored, rebuild_task))
     vocabulary, context = matrices[0]["shape"][0], stored["context"]  # the embedding comes first
     return maker(make, (context,), vocabulary, context=context, vocabulary=vocabulary)().to(matrices[0]["dtype"])
 

@@ -14,6 +14,7 @@ from torch import Tensor
 import gossip
 import graphs
 from experiments.data.histograms import offer_histograms
+from experiments.data.library_model import is_peft_model
 from experiments.data.pixel_statistics import advise_on_standardising
 from experiments.data.protocols import (
     ClipsExamples,
@@ -26,10 +27,12 @@ from experiments.data.protocols import (
     model_of,
     supports,
 )
+from experiments.data.saved_adapters import fit_to_checkpoint
 from experiments.data.supervised.held_out import hold_out
 from experiments.record.data_files import watch_data_folders
+from experiments.record.files import resolve_latest
 from experiments.run_config import RunConfig
-from experiments.runners import live, saved_adapters
+from experiments.runners import live
 from experiments.runners.data_progress import with_progress
 from experiments.runners.devices import select_device
 from experiments.runners.interval import count_steps
@@ -41,6 +44,7 @@ from experiments.runners.undeclared_clipping import clip_if_undeclared
 from gossip.accumulation import batches_per_step, scale_private_batch, with_accumulation
 from gossip.algorithm import get_sample_counts
 from gossip.attacks import Attack, LabelFlip
+from gossip.checkpoint.exporting import find_files
 from gossip.clocks.live.pair import PAIR
 from gossip.faults import Kill, Pause
 from gossip.oracle.buffers import buffers_of
@@ -97,11 +101,12 @@ def task_of(config: RunConfig, task: Task | None = None, saved: Mapping[str, Any
     If the config resumes a run, the task's batches go on where those of that run have ended. Its adapters fit the
     checkpoint `saved`, which is by default the resumed one.
     """
-    if saved is None:
-        saved = saved_adapters.read_resumed_table(config.get("resume"))
+    node = None
     if task is None:
-        task = saved_adapters.make_task_as_saved(_instantiate_task, config["task"], saved)
-    saved_adapters.restore_frozen_factors(task, saved)
+        node = config["task"]
+        task = _instantiate_task(node)
+    if is_peft_model(model_of(task)):
+        task = fit_to_checkpoint(task, saved or _read_resumed(config.get("resume")), node, _instantiate_task)
     if task.n != config["n"]:
         raise ValueError(
             f"n={config['n']} and the task has {task.n} workers. Both must be the same. Leave task.n=${{n}} as it is."
@@ -112,6 +117,17 @@ def task_of(config: RunConfig, task: Task | None = None, saved: Mapping[str, Any
 
 def _instantiate_task(node: Any) -> Task:
     return instantiate(OmegaConf.create({"task": node}).task)  # errors name the key
+
+
+def _read_resumed(resume: str | None) -> Mapping[str, Any]:
+    """The checkpoint that `resume` names; empty if it cannot be read, which the resume itself reports."""
+    if resume is None:
+        return {}
+    try:
+        path = resolve_latest(resume)
+        return gossip.checkpoint.read(find_files(path, None)[0], lazy=True)
+    except (OSError, ValueError):
+        return {}
 
 
 def check_parts(config: RunConfig, objects: Mapping[str, Any] | None = None) -> Setup:

@@ -11,6 +11,7 @@ from PIL import Image
 
 from experiments import export, train
 from experiments.config.options import make_config
+from experiments.data import lora
 from experiments.record import records
 from experiments.runners import checkpointing
 from experiments.runners.building import task_of
@@ -136,6 +137,17 @@ def test_pretrained_head_is_matched_to_the_classes_by_name(tmp_path, capsys):
         "text-classification", str(tmp_path / "out"), tokenizer=str(tmp_path / "out")
     )
     assert_metrics(with_base_config, [*MOODS], [name.upper() for name in MOODS.values()], recorded)
+
+
+def test_earlier_checkpoint_with_a_frozen_random_pooler(tmp_path, monkeypatch, capsys):
+    with monkeypatch.context() as patch:
+        patch.setattr(lora, "_complete_head", lambda *_: [])  # as in 0.6.0
+        recorded = fine_tune(
+            tmp_path / "run", "task=hf task.path=topics-data task.model=transformers:masked task.lora=2"
+        )
+    pipeline = load_export(tmp_path / "run", tmp_path / "out", capsys)
+    assert (tmp_path / "out" / "base-model").exists()
+    assert_metrics(pipeline, list(TOPICS), list(TOPICS.values()), recorded)
 
 
 def test_regression_has_no_sigmoid(tmp_path, capsys):
