@@ -130,6 +130,19 @@ def _may_train_head_anew(config: Config) -> bool:
     return is_pretrained or task.get("lora") is not None
 
 
+def _may_partition_by_mixed_labels(config: Config) -> bool:
+    """Whether a partition by labels may have seen the targets of a collate function such as MixUp."""
+    task = _get_part(config, "task")
+    may_collate = class_of(task) == "python" or "collate_fn" in task
+    return may_collate and class_of(config.get("partition")) in ("dirichlet", "by_label")
+
+
+def _may_have_joined_rows(config: Config) -> bool:
+    """Whether task=csv reads a TSV file, whose quotes may have joined cells."""
+    task = _get_part(config, "task")
+    return class_of(task) == "csv" and ".tsv" in str(task.get("path")).lower()
+
+
 CORRECTIONS = (
     Correction(1, "FedAvg under objective=samples", lambda c: _is_fedavg(c) and c.get("objective") == "samples"),
     Correction(1, "whose BatchNorm statistics count", _weighs_statistics_anew),
@@ -140,6 +153,8 @@ CORRECTIONS = (
     Correction(1, "the latencies and rates of maps", _routes_over_map),
     Correction(1, "the bytes under cost.average", _leaves_average_to_cost),
     Correction(2, "the heads of fine-tuned classifiers", _may_train_head_anew),
+    Correction(2, "partitions under a collate_fn that mixes labels", _may_partition_by_mixed_labels),
+    Correction(2, "stray quotes in TSV files", _may_have_joined_rows),
 )
 
 

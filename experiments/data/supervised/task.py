@@ -89,6 +89,7 @@ class Supervised:
     _weights: Tensor | None = None  # (n,) of the workers in F; None: all equal
     held_out: HeldOut | None = None
     class_names: tuple[str, ...] = ()
+    tokenizer: Any = None  # the one of transformers that has encoded the samples, if the task knows it
     batches_per_step = 1  # `batch_size` is that of so many batches, see `with_accumulation`
     inputs, targets = _part("train", "inputs"), _part("train", "targets")
     test_inputs, test_targets = _part("test", "inputs"), _part("test", "targets")

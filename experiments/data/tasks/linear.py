@@ -213,6 +213,7 @@ def logistic(data: str = "digits", normalise: bool = True, l2: float | None = No
     LIBSVM. `normalise` scales each sample to the norm 1, so that L ≤ 1/4 + λ."""
     a: Any
     y: Any
+    classes = ""
     if data == "digits":
         a, digit = _arrays("digits")
         y, columns = np.where(digit < 5, -1.0, 1.0), {"digit": digit}
@@ -225,10 +226,11 @@ def logistic(data: str = "digits", normalise: bool = True, l2: float | None = No
         if targets.outputs != 2:
             raise ValueError(f"{data} has {targets.outputs} classes. task=logistic tells two apart. Take task=libsvm.")
         y, columns = 2.0 * targets.values - 1, {}
+        classes = f"; {targets.description}"
     if normalise:
         norm = np.sqrt(np.asarray((a * a if isinstance(a, np.ndarray) else a.multiply(a)).sum(1))).ravel()
         a = _scaled(a, 1 / np.where(norm, norm, 1))
-    about = f"{data}: logistic regression of {a.shape[0]} samples with {a.shape[1]} features"
+    about = f"{data}: logistic regression of {a.shape[0]} samples with {a.shape[1]} features{classes}"
     return Linear(a, y, n, True, l2=l2, labels=torch.as_tensor(y > 0).long(), columns=columns, about=about, **run)
 
 
