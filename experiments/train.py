@@ -55,7 +55,8 @@ def _is_own_process() -> bool:
 def cli() -> None:
     """`gossip-sgd train`."""
     command_line.prepare_console()
-    sys.argv[1:] = restarts.add_restart_options(command_line.translate_arguments(sys.argv[1:], CONF))
+    arguments = [*command_line.name_recipe_file(sys.argv[1:]), *command_line.make_config_path_absolute(sys.argv[1:])]
+    sys.argv[1:] = restarts.add_restart_options(command_line.translate_arguments(arguments, CONF))
     processes = contextlib.ExitStack()
     if {"-m", "--multirun"} & set(sys.argv):
         from experiments.config import sweep, swept_options
@@ -66,7 +67,7 @@ def cli() -> None:
     if rank == "0":
         command_line.handle_signals()
     try:
-        with command_line.exit_on_hydra_error(), processes:
+        with command_line.exit_on_hydra_error(), command_line.use_own_loader(), processes:
             hydra.main(version_base="1.3", config_path=str(CONF), config_name="train")(_main)()
     except KeyboardInterrupt as stop:
         from experiments.config import sweep

@@ -21,8 +21,9 @@ import yaml
 from hydra.core.override_parser.overrides_parser import OverridesParser
 from hydra.utils import instantiate
 
-from experiments.config import command_line
+from experiments.config import command_line, grids, unused
 from experiments.config.options import (
+    compose_cached,
     make_config,
     parse_count,
     parse_number,
@@ -118,7 +119,11 @@ def _tune(arguments: Sequence[str], say: Callable[[str], None]) -> None:
     warnings += _find_unequal_work(over, [first for first, _ in firsts])
     if personalized:
         warnings += _find_unfairness_to_personalized(metric, measured, task)
-    for warning in warnings:
+    for (name, options), (first, _) in zip(named.items(), firsts):
+        warnings += unused.describe_ignored_options(first, [*options, *spaces[name]])
+        if grid := grids.describe_unused_grid(compose_cached(tuple(options), hydra=True), ignored=["seed", *over]):
+            warnings.append(f"tune does not run the config's grid. To tune each of its cells, add {grid}")
+    for warning in dict.fromkeys(warnings):
         say(f"warning: {warning}")
     folder = Path(own["out"] or time.strftime("runs/tuned/%Y-%m-%d_%H-%M-%S"))
     folder.mkdir(parents=True, exist_ok=True)
@@ -322,6 +327,12 @@ def methods(options: Sequence[str]) -> dict[str, list[str]]:
     each, parser = [], OverridesParser.create()
     with raise_as_value_error():
         for word in command_line.translate_arguments(options, CONF):
+            if word in ("-m", "--multirun"):  # several values define several methods anyway
+                continue
+            if word.startswith("-"):
+                raise ValueError(
+                    f"{word} is a flag of train only. tune takes --config-dir, --config-path and --config-name."
+                )
             found = parser.parse_override(word)
             values = found.sweep_string_iterator() if found.is_sweep_override() else ()
             values = [value.replace("\\:", ":") for value in values]  # Hydra escapes it needlessly
@@ -336,7 +347,10 @@ def _expand_recipes(options: Sequence[str]) -> list[str]:
     """The options of each `recipe=FILE.yaml` in its place. A tuned recipe lists them."""
     expanded = []
     for option in options:
-        expanded += command_line.translate_arguments([option], CONF) if option.startswith("recipe=") else [option]
+        if option.startswith("recipe="):
+            expanded += command_line.translate_arguments([option], CONF, check_keys=False)
+        else:
+            expanded.append(option)
     return expanded
 
 

@@ -18,6 +18,7 @@ from experiments.comparison.grid import Grid, make_grid
 from experiments.comparison.layout import Layout, arrange, is_number
 from experiments.comparison.names import Names, read_names
 from experiments.comparison.options import Measures, Options, choose_measures, keys_of, split_x
+from experiments.comparison.own_keys import accept_hydra_keys
 from experiments.comparison.panels import draw_panels
 from experiments.comparison.rows import Rows, add_baseline, summarize
 from experiments.comparison.runs import complete, find
@@ -201,6 +202,7 @@ def compare(
 def compare_runs(all_runs: list[Run], unusable: Sequence[str], options: Options) -> Comparison:
     """`compare` for the runs and the notes that `find` has returned."""
     given = read_names(options.names)
+    all_runs, options = accept_hydra_keys(all_runs, options)
     all_runs, refuted = selection.with_used_graphs(all_runs)
     chosen = labels.choices(all_runs)
     of_interest, missing = selection.selected(all_runs, options.where or {}, chosen)

@@ -20,6 +20,8 @@ def choices(runs: list[Run]) -> Choices:
     for run in {(run.setting, dump(run.header.get("choices"))): run for run in runs}.values():
         files = run.header.get("choices", {})
         for group, name in files.items():
+            if group == "recipe":  # its key holds a name already, and is empty for a single file
+                continue
             *_, key = path = group.split("/")
             chosen[key, dump(extract_setting(get(run.config, ".".join(path))))] = name
         graph = run.effective.get("topology")

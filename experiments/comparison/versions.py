@@ -86,7 +86,7 @@ def _mark_releases(runs: list[Run]) -> list[Run]:
     return marked
 
 
-def with_key(run: Run, key: str, value: str | float | None) -> Run:
+def with_key(run: Run, key: str, value: object) -> Run:
     """Return a copy of the run whose config has a further key."""
     return replace(run, header=run.header | {"config": run.header["config"] | {key: value}})
 

@@ -15,6 +15,7 @@ from omegaconf import DictConfig, OmegaConf, flag_override
 
 from experiments.config import optional_compressor, resuming
 from experiments.config.former_defaults import DEFAULT_ROUNDS
+from experiments.config.helper_keys import resolve_without_helpers
 from experiments.data.lengths import convert_to_steps, count_warmup_steps, round_up_steps, steps_per_epoch
 from experiments.data.protocols import Task
 from experiments.record import records
@@ -89,7 +90,7 @@ class _Lengths:
 
     def __init__(self, config: DictConfig, task: Task, stretches: bool) -> None:
         self._config = copy.deepcopy(config)
-        self.nominal = cast("RunConfig", OmegaConf.to_container(config, resolve=True))
+        self.nominal = resolve_without_helpers(config)
         self._unresolved = flatten_config(cast("dict[str, Any]", OmegaConf.to_container(config)))
         self.shares: dict[str, float | list[float]] = {}
         short, long = flatten_config(self.resolve(1)), flatten_config(self.resolve(1000))
@@ -143,7 +144,7 @@ class _Lengths:
                 config.warmup_tokens = None
             if "scheduler.milestones" in self.shares and class_of(self.nominal["scheduler"]) == "multistep":
                 config.scheduler.unit = "steps"
-        return cast("RunConfig", OmegaConf.to_container(config, resolve=True))
+        return resolve_without_helpers(config)
 
     def find_formulas(self) -> dict[str, str]:
         """For each key that changes with the length, a text that does not. Records are compared by these texts."""

@@ -21,7 +21,6 @@ from omegaconf.errors import (
     ConfigKeyError,
     MissingMandatoryValue,
     OmegaConfBaseException,
-    ValidationError,
 )
 
 from experiments.config import own_files, schema
@@ -39,28 +38,40 @@ OTHER_RANK_OVERRIDES = [
     "hydra.run.dir=.",
 ]
 INTEGER_KEYS = [name for name, hint in schema.TYPES.items() if hint in (int, int | None)]
+RECIPE_FILE = "recipe_file"  # among Hydra's choices
+# Words after which the user's configs may define further keys.
+_OWN_CONFIGS = re.compile(r"^(--config-|-c[dnp]\b|hydra\.searchpath=|hydra\.job\.config_name=)|\$\{")
 DISK_ERROR = r"(?:OSError|PermissionError|FileNotFoundError): (\[Errno \d+\] .*)"
 
 
-def translate_arguments(arguments: Sequence[str], conf: Path) -> list[str]:
+def translate_arguments(arguments: Sequence[str], conf: Path, *, check_keys: bool = True) -> list[str]:
     """Translate the command's arguments into Hydra's.
 
     -m comes first and other flags last. A W&B agent's --a.b=c becomes a.b=c, and the choice of a nested group gets its slash
     (task.model=cnn becomes task/model=cnn). `recipe=FILE.yaml` is replaced by the options in the file; with several
     values, each job of the sweep does that. Choices FILE.py:NAME become known to Hydra.
 
+    Misspelt keys are refused here, before a sweep has made its folder. They are left to the loader if the user's configs may
+    define them, or without `check_keys`, which is for a part of a command.
+
     Raises SystemExit with a line about a key or a flag that does not exist, or a sweep under torchrun.
     """
     many = [word for word in arguments if word in ("-m", "--multirun")]
+    check_keys = check_keys and not any(map(_OWN_CONFIGS.search, arguments))
     files = (
-        _expand_recipes(word, conf) if word.startswith("recipe=") else [word] for word in arguments if word not in many
+        _expand_recipes(word, conf, check_keys) if word.startswith("recipe=") else [word]
+        for word in arguments
+        if word not in many
     )
-    rest = [mask_option(_normalize_option(word, conf)) for options in files for word in options]
+    rest = [mask_option(normalize_option(word, conf)) for options in files for word in options]
+    check_keys = check_keys and not any(map(_OWN_CONFIGS.search, rest))
     for word in rest:
         if word.startswith("-"):
             _refuse_flag(word)
         elif "=" in word:
-            _refuse_unknown(word, conf)
+            _refuse_malformed(word)
+            if check_keys:
+                _refuse_misspelt(word, conf)
     options, flags = _split_flags(rest)
     options += keep_recipe_optimizer(options, conf)
     with exit_on_hydra_error():
@@ -118,7 +129,7 @@ def is_recipe_file(value: object) -> bool:
     return isinstance(value, str) and re.fullmatch(r".+\.ya?ml", value) is not None
 
 
-def _expand_recipes(word: str, conf: Path) -> list[str]:
+def _expand_recipes(word: str, conf: Path, check_keys: bool) -> list[str]:
     """The options in the file of `recipe=FILE.yaml`. Several recipes stay one word, once their files are checked."""
     value = word.removeprefix("recipe=")
     names = [value] if os.path.isfile(value) else [name.strip("'\"") for name in value.split(",")]
@@ -128,7 +139,8 @@ def _expand_recipes(word: str, conf: Path) -> list[str]:
         return _read_recipe(f"recipe={names[0]}")
     for name in filter(is_recipe_file, names):
         with exit_on_hydra_error():
-            options = OverridesParser.create().parse_overrides(translate_arguments([f"recipe={name}"], conf))
+            words = translate_arguments([f"recipe={name}"], conf, check_keys=check_keys)
+            options = OverridesParser.create().parse_overrides(words)
         if several := [option.input_line for option in options if option.is_sweep_override()]:
             raise SystemExit(
                 f"error: {name} has {several[0]}. In a sweep over recipes, a file is one setting. Move that to the command line"
@@ -150,10 +162,10 @@ def _read_recipe(word: str) -> list[str]:
     return options
 
 
-def _normalize_option(word: str, conf: Path) -> str:
+def normalize_option(word: str, conf: Path) -> str:
     """`--optimizer.lr=0.1` as `optimizer.lr=0.1`, `task.model=cnn` as `task/model=cnn`, and Python's None as null.
 
-    >>> _normalize_option("--clip=None,1.0", Path())  # from W&B, which writes null as None
+    >>> normalize_option("--clip=None,1.0", Path())  # from W&B, which writes null as None
     'clip=null,1.0'
     """
     flag = re.fullmatch(r"--([a-z_]+(?:[./][\w.]+)?=.*)", word, re.DOTALL)
@@ -175,7 +187,7 @@ def _refuse_flag(word: str) -> None:
         raise SystemExit(f"error: {word} is no flag. Options are written key=value, such as seed=1. --help lists them.")
 
 
-def _refuse_unknown(word: str, conf: Path) -> None:
+def _refuse_malformed(word: str) -> None:
     key, _, value = word.partition("=")
     if not key:
         raise SystemExit(f"error: {word} has no key. Options are written key=value, such as seed=1. --help lists them.")
@@ -187,12 +199,12 @@ def _refuse_unknown(word: str, conf: Path) -> None:
         raise SystemExit(f"error: {word} has a zero in front of a whole number. Leave it out.")
     if (value == "null" or value[:1] in ("[", "{")) and key in schema.GROUPS:
         raise SystemExit(f"error: {word} is no choice. A group takes the name of one of its files. --help lists them.")
-    top = re.split("[./@]", key.lstrip("+"))[0]
-    if not top.isidentifier() or top in (*schema.KEYS, "hydra"):
-        return
-    similar, nested = schema.suggest_name(top, schema.KEYS), schema.suggest_nested(top, conf)
-    if nested or "Did you mean" in similar:
-        raise SystemExit(f"error: {word}: there is no key {top} in the config. {nested or similar}")
+
+
+def _refuse_misspelt(word: str, conf: Path) -> None:
+    top = re.split("[./@=]", word.lstrip("+"))[0]
+    if top.isidentifier() and top not in (*schema.KEYS, "hydra") and (remedy := schema.suggest_key(top, conf)):
+        raise SystemExit(f"error: {word}: there is no key {top} in the config. {remedy}")
 
 
 def find_cause(error: BaseException) -> BaseException:
@@ -232,6 +244,8 @@ def format_error(error: BaseException) -> str:
         return (
             "hydra.job.num is the number of a job of a sweep, and this is a single run. Give a number, or sweep with -m"
         )
+    if isinstance(error, OmegaConfBaseException) and error.full_key:  # its further lines name internals
+        return f"{str(error).splitlines()[0]} (config key: {error.full_key})"
     cause: Any = find_cause(error)
     if cause is not error:
         key = str(error).rpartition("full_key: ")[2].strip()
@@ -269,34 +283,64 @@ def explain_hydra_error(error: Exception) -> str:
             f"'task.model.hidden=[64,32]', and two pairs of quotes around text with signs: '{key}=\"{value}\"'"
         )
     if isinstance(cause, ConfigKeyError | ConfigAttributeError) and cause.parent_node is not None:
+        word = str(error).rpartition("To append to your config use +")[2] or cause.full_key
+        if cause.full_key == cause.key and (remedy := schema.suggest_key(str(cause.key), schema.CONF)):
+            return f"{word}: there is no key {cause.key} in the config. {remedy}"
         options = flatten_config(OmegaConf.to_container(cause.parent_node, resolve=False))  # pyrefly: ignore
         names = {path.rpartition(".")[2]: path for path in options if "._" not in f".{path}"}
         similar = difflib.get_close_matches(str(cause.key), names, 1)
         group = str(cause.full_key).removesuffix(str(cause.key))
         remedy = f"Did you mean {group}{names[similar[0]]}?" if similar else f"Choose from {', '.join(names.values())}."
-        word = str(error).rpartition("To append to your config use +")[2] or cause.full_key
         if not names:
             remedy = (
                 f"The file of this {group.rstrip('.')} names no options. If its class has this field, write ++{word}."
             )
         return f"{word}: there is no such option. {remedy}"
-    if isinstance(cause, ValidationError) and cause.full_key in schema.KEYS:
-        kinds: dict[Any, str] = {
-            int: "a whole number",
-            int | None: "a whole number or null",
-            float: "a number",
-            float | None: "a number or null",
-            bool: "true or false",
-            bool | int: "true, false or a whole number",
-            bool | str: "true, false or auto",
-        }
-        kind = kinds.get(schema.TYPES.get(cause.full_key), "text")
-        return f"{cause.full_key}={cause.value} is of the wrong kind. {cause.full_key} is {kind}."
+    if reason := schema.explain_wrong_type(cause):
+        return reason
     if group := re.match(r"Could not override '(.*?)'\. No match", str(error)):
+        word = str(error).partition("To append to your default list use ")[2].strip()
+        if word and re.split("[/@]", group[1])[0] not in schema.GROUPS:
+            return (
+                f"{group[1]} is a group of your own, which the defaults list does not name. Add it with a plus: {word}"
+            )
         return f"{group[1]}=… has no effect on what is chosen here, which has no such group. Leave it out."
     if several := re.match("Ambiguous value for argument '(.*?)=(.*)'\n", str(error)):
         return f"{several[1]}={several[2]} gives several values. A single run takes one. Add -m for a sweep over them."
     return " ".join(str(error).split())
+
+
+def use_own_loader() -> contextlib.AbstractContextManager[None]:
+    """`loading.use_in_next_hydra`, or a warning if Hydra lacks the internals for that."""
+    try:
+        from experiments.config.loading import use_in_next_hydra
+    except (ImportError, AttributeError, TypeError):
+        warnings.warn(
+            "With this version of Hydra, helper keys are refused, and a study needs the line '# @package _global_'.",
+            stacklevel=2,
+        )
+        return contextlib.nullcontext()
+    return use_in_next_hydra()
+
+
+def make_config_path_absolute(arguments: Sequence[str]) -> list[str]:
+    """Take the folder of `--config-path` from the working directory, if it is there. Hydra would look beside our code."""
+    words = list(arguments)
+    for index, word in enumerate(arguments):
+        flag, equals, folder = word.partition("=")
+        if equals and flag in ("--config-path", "-cp") and os.path.isdir(folder):
+            words[index] = f"--config-path={os.path.abspath(folder)}"
+        elif index and arguments[index - 1] in ("--config-path", "-cp") and os.path.isdir(word):
+            words[index] = os.path.abspath(word)
+    return words
+
+
+def name_recipe_file(arguments: Sequence[str]) -> list[str]:
+    """The option by which a run records its single `recipe=FILE.yaml`, which `translate_arguments` replaces."""
+    files = [word.removeprefix("recipe=").strip("'\"") for word in arguments if word.startswith("recipe=")]
+    if files and is_recipe_file(files[-1]) and os.path.isfile(files[-1]):
+        return [settings.format_override(f"++hydra.runtime.choices.{RECIPE_FILE}", files[-1])]
+    return []
 
 
 def prepare_console() -> None:

@@ -4,16 +4,22 @@ import copy
 import pickle
 import warnings
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, ClassVar
 
 from hydra._internal.config_loader_impl import ConfigLoaderImpl, get_overrides_dirname
 from hydra._internal.config_repository import CachingConfigRepository
+from hydra._internal.core_plugins.basic_sweeper import BasicSweeper
 from hydra.core.override_parser.overrides_parser import OverridesParser
 from hydra.core.override_parser.types import Override
+from hydra.core.plugins import Plugins
+from hydra.errors import HydraException
+from hydra.types import RunMode
 from omegaconf import DictConfig, OmegaConf, flag_override
 
 from experiments.config import command_line, epochs
-from experiments.config.schema import CONF
+from experiments.config.helper_keys import find_references
+from experiments.config.loading import Loader
+from experiments.config.schema import CONF, KEYS
 
 
 class Snapshot(CachingConfigRepository):
@@ -29,7 +35,7 @@ class Snapshot(CachingConfigRepository):
         return copy.deepcopy(super().load_config(config_path))
 
 
-class Composer(ConfigLoaderImpl):
+class Composer(Loader):
     """A faster loader of configs for a sweep: Hydra's own takes 90 ms, twice per job, where a round may take one.
 
     Only the choices of files (`algorithm=choco`) are composed. Values (`seed=3`) are written into a copy.
@@ -37,18 +43,22 @@ class Composer(ConfigLoaderImpl):
 
     def __init__(self, loader: ConfigLoaderImpl) -> None:
         super().__init__(loader.config_search_path)
-        self.repository: Any = Snapshot(loader.repository)
+        self.repository: Any = Snapshot(self.repository)
         # choices → config; pickled, as copying takes five times as long
         self._composed: dict[tuple[str, ...], bytes] = {}
         self._recipes: dict[str, list[str]] = {}  # file → its options
+        self._searched: list[str] | None = None  # the options that chose the folders in which the repository looks
 
     def load_sweep_config(self, master_config: DictConfig, sweep_overrides: Sequence[str]) -> DictConfig:
         """The config of a job, the same as from Hydra's own loader but without the texts of --help."""
         parser = OverridesParser.create()
         given = parser.parse_overrides(list(sweep_overrides))
         words = [option for word in given for option in self._expanded(word, parser)]
+        self._search_folders_of(master_config, [str(word.input_line) for word in words if word.is_hydra_override()])
         values = [word for word in words if self._is_value(word)]
-        choices = tuple(str(word.input_line) for word in words if not self._is_value(word))
+        if any(map(_concerns_helper_key, values)):  # the loader checks these keys while it composes
+            values = []
+        choices = tuple(str(word.input_line) for word in words if word not in values)
         choices += tuple(command_line.keep_recipe_optimizer(choices, CONF))
         if choices not in self._composed:
             composed = super().load_sweep_config(master_config, list(choices))
@@ -61,6 +71,7 @@ class Composer(ConfigLoaderImpl):
                 )
             with flag_override(composed.hydra, ["struct", "readonly"], False):
                 del composed.hydra["help"], composed.hydra["hydra_help"]  # every job would copy and save these texts
+            composed.hydra.sweep = master_config.hydra.sweep  # a swept study may name a folder of its own
             self._composed[choices] = pickle.dumps(composed)
         config = pickle.loads(self._composed[choices])
         self._apply_overrides_to_config(values, config)
@@ -77,18 +88,78 @@ class Composer(ConfigLoaderImpl):
         OmegaConf.copy_cache(from_config=master_config, to_config=config)
         return config
 
+    def read_recipe(self, file: str) -> list[str]:
+        """The options in the file of `recipe=FILE.yaml`, as they were when it was first read."""
+        if file not in self._recipes:
+            self._recipes[file] = command_line.translate_arguments([f"recipe={file}"], CONF, check_keys=False)
+        return self._recipes[file]
+
+    def read_grid(self, master_config: DictConfig, choice: str) -> dict[str, Any]:
+        """The `hydra.sweeper.params` that a sweep would have with a choice such as `study=demo`; empty for any other option."""
+        key, _, name = choice.partition("=")
+        group = key.lstrip("+")
+        self._search_folders_of(master_config, [])
+        has_no_grid = group != "study" and (CONF / group / f"{name}.yaml").exists()
+        if has_no_grid or command_line.is_recipe_file(name) or not self.repository.config_exists(f"{group}/{name}"):
+            return {}
+        given: Any = OmegaConf.to_container(master_config.hydra.overrides)
+        words = [*given["hydra"], *(word for word in given["task"] if word.partition("=")[0] != key), choice]
+        try:
+            config = self.load_configuration(master_config.hydra.job.config_name, words, RunMode.MULTIRUN)
+        except HydraException:  # it is reported when the jobs are composed
+            return {}
+        sweeper: Any = OmegaConf.to_container(config.hydra.sweeper)
+        return sweeper.get("params") or {}
+
+    def _search_folders_of(self, master_config: DictConfig, words: list[str]) -> None:
+        """Let the repository see the folders of `hydra.searchpath`, which may hold groups. `words` are from a recipe file."""
+        if words != self._searched:
+            given: Any = OmegaConf.to_container(master_config.hydra.overrides.hydra)
+            self._parse_overrides_and_create_caching_repo(master_config.hydra.job.config_name, [*given, *words])
+            self._searched = words
+
     def _expanded(self, word: Override, parser: OverridesParser) -> list[Override]:
         """The options in the file of `recipe=FILE.yaml`, or else the word itself."""
-        if not (file := _recipe_file(word)):
-            return [word]
-        if file not in self._recipes:
-            self._recipes[file] = command_line.translate_arguments([f"recipe={file}"], CONF)
-        return parser.parse_overrides(self._recipes[file])
+        if file := _recipe_file(word):
+            return parser.parse_overrides(self.read_recipe(file))
+        normal = command_line.normalize_option(str(word.input_line), CONF)  # a word of a grid is not translated yet
+        return [word if normal == word.input_line else parser.parse_override(normal)]
 
     def _is_value(self, word: Override) -> bool:
         if word.is_hydra_override():
             return False
         return isinstance(word.value(), dict) or not self.repository.group_exists(word.key_or_group)
+
+
+class ListSweeper(BasicSweeper):
+    """Hydra's basic sweeper for a list of jobs that is no product of overrides."""
+
+    _NAME: ClassVar[str] = f"{BasicSweeper.__module__}.{BasicSweeper.__name__}"
+    _next_jobs: ClassVar[Sequence[Sequence[str]]] = ()
+
+    @classmethod
+    def run_next(cls, jobs: Sequence[Sequence[str]]) -> None:
+        """Take the place of the next basic sweeper that Hydra makes, and run these jobs."""
+        cls._next_jobs = jobs
+        Plugins.instance().class_name_to_class[cls._NAME] = cls
+
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        Plugins.instance().class_name_to_class[self._NAME] = BasicSweeper
+        super().__init__(*args, **kwargs)
+
+    @staticmethod
+    def split_arguments(overrides: list[Override], max_batch_size: int | None) -> list[list[list[str]]]:
+        """The batches of jobs."""
+        jobs = [list(job) for job in ListSweeper._next_jobs]
+        return list(BasicSweeper.split_overrides_to_chunks(jobs, max_batch_size))
+
+
+def _concerns_helper_key(word: Override) -> bool:
+    """Whether an option adds a top-level key that is not ours, or refers to one."""
+    names = find_references(word.input_line)
+    if word.is_add() or word.is_force_add():
+        names.add(word.key_or_group.partition(".")[0])
+    return not names <= set(KEYS)
 
 
 def _recipe_file(word: Override) -> str:

@@ -4,6 +4,7 @@ import contextlib
 import itertools
 import os
 import random
+import re
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from functools import cache
@@ -46,7 +47,37 @@ def identify_jobs(overrides: Sequence[str], loader: Any = None) -> list[frozense
 
 @fixed_shuffle()
 def overrides_of_jobs(overrides: Sequence[str], loader: Any = None) -> list[tuple[str, ...]]:
-    """The overrides that the sweeper gives each job."""
+    """The overrides that the sweeper gives each job. The grid of a swept choice multiplies only the jobs of that choice.
+
+    >>> overrides_of_jobs(["study=a,b", "study=a -> seed=0,1"])
+    [('seed=0', 'study=a'), ('seed=1', 'study=a'), ('study=b',)]
+    """
+    plain, grids = split_grids(overrides)
+    jobs = _multiply(plain, loader)
+    for choice, grid in grids.items():
+        keys = set(map(_get_key, grid))
+        points = _multiply(grid, loader)
+        expanded: list[tuple[str, ...]] = []
+        for job in jobs:
+            rest = [word for word in job if _get_key(word) not in keys]
+            expanded += [(*point, *rest) for point in points] if choice in job else [job]
+        jobs = list(dict.fromkeys(expanded))
+    return jobs
+
+
+def split_grids(overrides: Sequence[str]) -> tuple[list[str], dict[str, list[str]]]:
+    """The overrides of all jobs, and for each choice those that only its jobs have. These are written CHOICE -> OVERRIDE."""
+    plain: list[str] = []
+    grids: dict[str, list[str]] = {}
+    for word in overrides:
+        if match := re.fullmatch(r"([^\s'\"]+) -> (.+)", word, re.DOTALL):
+            grids.setdefault(match[1], []).append(match[2])
+        else:
+            plain.append(word)
+    return plain, grids
+
+
+def _multiply(overrides: Sequence[str], loader: Any) -> list[tuple[str, ...]]:
     alternatives: dict[str, list[str]] = {}
     try:
         for word in OverridesParser.create(loader).parse_overrides(list(overrides)):

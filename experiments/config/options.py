@@ -25,6 +25,9 @@ from experiments.record.files import printable
 from experiments.run_config import RunConfig
 from experiments.runners.outcome import WorkerError
 
+_SHORT_FLAGS = {"-cd": "--config-dir", "-cp": "--config-path", "-cn": "--config-name"}
+_CONFIG_FLAGS = _SHORT_FLAGS | {flag: flag for flag in _SHORT_FLAGS.values()}
+
 
 @contextlib.contextmanager
 def raise_as_value_error() -> Iterator[None]:
@@ -50,7 +53,7 @@ def _compose(words: Sequence[str], hydra: bool) -> DictConfig:
         theirs = GlobalHydra.instance().hydra
         GlobalHydra.instance().clear()
         try:
-            with initialize_config_dir(str(CONF), version_base="1.3"):
+            with command_line.use_own_loader(), initialize_config_dir(str(CONF), version_base="1.3"):
                 return compose("train", list(words), return_hydra_config=hydra)
         finally:
             GlobalHydra.instance().hydra = theirs  # another instance
@@ -117,26 +120,39 @@ def split_options(words: Sequence[str], defaults: Mapping[str, str]) -> tuple[di
 
 
 def replace_config_dir(words: Sequence[str]) -> list[str]:
-    """Replace Hydra's flag `--config-dir FOLDER` by the option `hydra.searchpath`, which has the same effect.
+    """Replace Hydra's flags `--config-dir`, `--config-path` and `--config-name` by options that have the same effect.
 
     Only `train` is a Hydra application. The other commands compose their configs from options, and store these for later runs.
+
+    >>> replace_config_dir(["-cn", "mine", "n=4"])
+    ['hydra.job.config_name=mine', 'n=4']
     """
-    folder, rest, remaining = None, [], iter(words)
+    folders: dict[str, str] = {}
+    rest: list[str] = []
+    remaining = iter(words)
     for word in remaining:
         flag, equals, value = word.partition("=")
-        if flag in ("--config-dir", "-cd"):
-            folder = value if equals else next(remaining, "")
-        else:
+        if flag not in _CONFIG_FLAGS:
             rest.append(word)
-    if folder is None:
+            continue
+        flag = _CONFIG_FLAGS[flag]
+        if not equals:
+            value = next(remaining, "")
+        if flag != "--config-name":
+            folders[flag] = value
+        elif value:
+            rest.append(settings.format_override(schema.CONFIG_NAME, value))
+        else:
+            raise ValueError("--config-name needs the name of a config, such as --config-name config for config.yaml.")
+    if not folders:
         return rest
-    if not folder or not Path(folder).is_dir():
-        raise ValueError(
-            f"--config-dir {folder} names no folder. It adds your own configs. Write --config-dir conf, say."
-        )
+    for flag, folder in folders.items():
+        if not folder or not Path(folder).is_dir():
+            raise ValueError(f"{flag} {folder} names no folder. It adds your own configs. Write {flag} conf, say.")
     given = [word for word in rest if word.startswith("hydra.searchpath=")]
     others = OverridesParser.create().parse_override(given[-1]).value() if given else []
-    paths = [f"file://{Path(folder).resolve()}", *(others if isinstance(others, list) else [others])]
+    paths = [f"file://{Path(folder).resolve()}" for folder in folders.values()]
+    paths += others if isinstance(others, list) else [others]
     return [settings.format_override("hydra.searchpath", paths), *(word for word in rest if word not in given)]
 
 

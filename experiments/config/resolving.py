@@ -9,7 +9,8 @@ from typing import Any, cast
 from omegaconf import DictConfig, OmegaConf, flag_override
 
 from experiments.config import epochs, former_defaults, optional_compressor, own_code
-from experiments.config.schema import KEYS, check_config
+from experiments.config.helper_keys import resolve_without_helpers
+from experiments.config.schema import CONF, KEYS, check_config, remove_replaced_options
 from experiments.config.secret import mask_config
 from experiments.run_config import RunConfig
 
@@ -43,7 +44,7 @@ def resolve_config(
     with flag_override(config, "readonly", False):
         config.update(overruled | epochs.convert_lengths(plain, task, objects))
     if plain["budget"] is None:
-        converted = cast("RunConfig", OmegaConf.to_container(config, resolve=True))
+        converted = resolve_without_helpers(config)
     else:
         from experiments.config.budget import fit_to_budget
 
@@ -66,6 +67,10 @@ def _list_effective(config: DictConfig, given: Sequence[str]) -> list[str]:
 def _resolve_as_given(config: DictConfig, given: Sequence[str]) -> tuple[RunConfig, dict[str, None]]:
     """The config as plain data, and the lengths in it that a later option has overruled."""
     mask_config(config)
+    for key, word in remove_replaced_options(config, given, CONF).items():
+        warnings.warn(
+            f"{key} is set in a config file, but is not used, because {word} has no such option.", stacklevel=1
+        )
     if (n := _count_file_workers(config, given)) is not None:
         with flag_override(config, "readonly", False):
             config.n = n
@@ -74,8 +79,7 @@ def _resolve_as_given(config: DictConfig, given: Sequence[str]) -> tuple[RunConf
 
         former_defaults.keep_idle_counts(config, lambda: [resuming.read_resumed_config(config.resume)], given)
     overruled = dict.fromkeys(name for name in epochs.find_overruled(given) if name in config)
-    plain = cast("dict[str, Any]", OmegaConf.to_container(config, resolve=True))
-    return cast("RunConfig", plain | overruled), overruled
+    return cast("RunConfig", {**resolve_without_helpers(config), **overruled}), overruled
 
 
 def _complete_config(config: RunConfig, objects: Mapping[str, Any] | None) -> RunConfig:

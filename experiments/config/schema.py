@@ -11,15 +11,18 @@ from dataclasses import make_dataclass
 from pathlib import Path
 from typing import Any
 
+import yaml
 from hydra.core.config_store import ConfigStore
 from omegaconf import MISSING, DictConfig, OmegaConf, flag_override
+from omegaconf.errors import ValidationError
 
-from experiments.config import epochs, own_files
+from experiments.config import epochs, own_files, undeclared
 from experiments.config.resolvers import register_resolvers
 from experiments.record import keys
 from experiments.run_config import GROUPS, RunConfig
 
 CONF = Path(__file__).parent.parent / "conf"
+CONFIG_NAME = "hydra.job.config_name"  # the option that stands for the flag --config-name
 
 
 TYPES = RunConfig.__annotations__
@@ -34,6 +37,7 @@ if "schema.yaml" not in ConfigStore.instance().repo:  # its name in configs of r
 register_resolvers()
 
 REQUIRED_GROUPS = ("algorithm", "schedule", "task", "launch")
+NESTED_GROUPS = ("task/model", "cost/work")
 OPTIONAL_GROUPS = ("attack", "faults", "cost")  # their choice `none` is an empty node
 CHECKED_FIRST = (
     "topology",
@@ -111,9 +115,30 @@ def check_config(config: Mapping[str, Any]) -> None:
                 f"algorithm.{name} is missing, so {name}=… would have no effect. An algorithm with this option needs the line "
                 f"{name}: ${{{name}}} in its config file. Add it, or leave out ~algorithm.{name}."
             )
+    if "optimizer" not in config["algorithm"]:
+        undeclared.check_optimizer(
+            config, yaml.safe_load((CONF / "optimizer" / "sgd.yaml").read_text(encoding="utf-8"))
+        )
     _refuse_none(config, "")
     for name in (*CHECKED_FIRST, *config):
         _refuse_options(config[name], name)
+
+
+def explain_wrong_type(error: BaseException | None) -> str:
+    """The message for a top-level key whose value has the wrong type; an empty string for any other error."""
+    if not isinstance(error, ValidationError) or error.full_key not in KEYS:
+        return ""
+    kinds: dict[Any, str] = {
+        int: "a whole number",
+        int | None: "a whole number or null",
+        float: "a number",
+        float | None: "a number or null",
+        bool: "true or false",
+        bool | int: "true, false or a whole number",
+        bool | str: "true, false or auto",
+    }
+    kind = kinds.get(TYPES.get(error.full_key), "text")
+    return f"{error.full_key}={error.value} is of the wrong kind. {error.full_key} is {kind}."
 
 
 def suggest_name(name: str, known: Iterable[str]) -> str:
@@ -127,6 +152,12 @@ def suggest_name(name: str, known: Iterable[str]) -> str:
     names = {each.lower(): each for each in known}
     similar = difflib.get_close_matches(name.lower(), names, 1)
     return f"Did you mean {names[similar[0]]}?" if similar else f"Choose from {', '.join(names.values())}."
+
+
+def suggest_key(name: str, conf: Path) -> str:
+    """A remedy for an unknown top-level key that resembles a known key or an option of a group; else an empty string."""
+    similar = suggest_name(name, KEYS)
+    return suggest_nested(name, conf) or (similar if "Did you mean" in similar else "")
 
 
 def suggest_nested(key: str, conf: Path) -> str:
@@ -149,21 +180,45 @@ def remove_foreign_options(config: DictConfig, conf: Path) -> list[str]:
         removed += [f"weights.{name}" for name in sorted(added)]
         with flag_override(config, "readonly", False):
             config.weights = "${topology}"
-    for group in GROUPS:
-        node = config.get(group)
-        if not isinstance(node, DictConfig):
-            continue
-        is_none = group in OPTIONAL_GROUPS and "_target_" not in node  # it has no options
-        if (options := {} if is_none else _read_signature(own_files.target_of(node))[0]) is None:
-            continue
-        if not (unknown := [n for n in map(str, node) if n not in options and not n.startswith("_")]):
-            continue
-        choices = "".join(file.read_text(encoding="utf-8") for file in (conf / group).glob("*.yaml"))
-        for name in [n for n in unknown if f"\n{n}:" in choices or n in own_files.list_options(group)]:
-            with flag_override(node, ["struct", "readonly"], [False, False]):
-                del node[name]
-            removed.append(f"{group}.{name}")
+    for group in (*GROUPS, *NESTED_GROUPS):
+        removed += _remove_from_group(config, group, conf)
     return removed
+
+
+def remove_replaced_options(config: DictConfig, given: Sequence[str], conf: Path) -> dict[str, str]:
+    """Remove the options that a file has set for a choice which the overrides `given` replace.
+
+    An example is a study's `task.model.hidden` with `task/model=cnn`. Returns each removed key with the override that replaced
+    its choice. An option that `given` sets itself stays, so that it is refused.
+    """
+    words = {word.lstrip("+").partition("=")[0]: word for word in given}
+    removed = {}
+    for group in (*GROUPS, *NESTED_GROUPS):
+        word = words.get(group) or words.get(group.partition("/")[0])
+        if word and "={" not in word:
+            removed |= dict.fromkeys(_remove_from_group(config, group, conf, keep=words), word)
+    return removed
+
+
+def _remove_from_group(config: DictConfig, group: str, conf: Path, keep: Iterable[str] = ()) -> list[str]:
+    """Remove the options that the group's choice lacks and another of its choices has, except the keys in `keep`."""
+    path = group.replace("/", ".")
+    node = OmegaConf.select(config, path, throw_on_resolution_failure=False)
+    if not isinstance(node, DictConfig):
+        return []
+    is_none = group in OPTIONAL_GROUPS and "_target_" not in node  # it has no options
+    if (options := {} if is_none else _read_signature(own_files.target_of(node))[0]) is None:
+        return []
+    unknown = [name for name in map(str, node) if name not in options and not name.startswith("_")]
+    unknown = [name for name in unknown if not any(f"{key}.".startswith(f"{path}.{name}.") for key in keep)]
+    if not unknown:
+        return []
+    choices = "".join(file.read_text(encoding="utf-8") for file in (conf / group).glob("*.yaml"))
+    foreign = [name for name in unknown if f"\n{name}:" in choices or name in own_files.list_options(group)]
+    with flag_override(node, ["struct", "readonly"], [False, False]):
+        for name in foreign:
+            del node[name]
+    return [f"{path}.{name}" for name in foreign]
 
 
 def _read_signature(target: Any) -> tuple[Mapping[str, inspect.Parameter] | None, dict[str, Any]]:

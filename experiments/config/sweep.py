@@ -3,6 +3,7 @@
 import contextlib
 import json
 import math
+import os
 import sys
 import warnings
 from collections.abc import Sequence
@@ -16,7 +17,7 @@ from hydra.experimental.callback import Callback
 from omegaconf import DictConfig, OmegaConf, flag_override
 from tqdm import tqdm
 
-from experiments.config import extending, former_defaults, schema, secret
+from experiments.config import command_line, extending, former_defaults, grids, own_files, schema, secret, varied
 from experiments.config.resolving import resolve_config
 from experiments.record import lock, progress, records, writing
 from experiments.record.columns import Columns
@@ -52,6 +53,8 @@ class Sweep(Callback):
             Path(config.hydra.run.dir).mkdir(parents=True, exist_ok=True)
         except OSError as error:
             sys.exit(f"error: {error}")
+        if (grid := grids.describe_unused_grid(config)) and os.environ.get("RANK", "0") == "0":
+            print(f"note: this is a single run. Add -m to run the config's grid, {grid}", flush=True)
 
     def on_multirun_start(self, config: DictConfig, **kwargs: Any) -> None:
         """Lock the sweep's folder, read the config files, write sweep.json, let runs/latest point here and start the bar.
@@ -76,6 +79,7 @@ class Sweep(Callback):
             raise ValueError(
                 f"{intervals[0]} is an interval. There is nothing to count through in it. Use range(…,step=…) or a list."
             )
+        own_files.register_choices(overrides)  # those of the grid
         folder.mkdir(parents=True, exist_ok=True)
         self.lock.enter_context(lock.hold(folder))
         if not (folder / SWEEP).exists():
@@ -83,6 +87,9 @@ class Sweep(Callback):
         begun = read_sweep_definition(folder)
         former = begun.get("overrides") and [secret.mask_option(word) for word in begun["overrides"]]
         order = [f"{k}={v}" for k, v in params.items()] + task  # the order in which the sweeper numbers jobs
+        swept_grids = _find_swept_grids(config, loader, overrides, is_grid, begun)
+        overrides += swept_grids
+        order += swept_grids
         if former is not None:
             _continue_sweep(config, loader, former, order, repeated=former == overrides, is_grid=is_grid)
             _warn_of_corrections(folder)
@@ -95,6 +102,7 @@ class Sweep(Callback):
             "versions": writing.read_versions(),
             "git": writing.read_git_state(),
         }
+        values["recipes"] = _read_recipes(overrides, loader)
         values["former_defaults"] = _find_former_defaults(folder, begun)
         if former is not None and begun.get("git") != values["git"]:
             warnings.warn(
@@ -110,6 +118,10 @@ class Sweep(Callback):
         print(f"sweep: {total or 'some'} jobs, {launcher}", flush=True)
         self.bar = tqdm(total=total, desc="sweep", unit="run", disable=to_unresolved(config).get("progress") is False)
         self.lock.enter_context(extending.fixed_shuffle())
+        if swept_grids:
+            from experiments.config.composing import ListSweeper  # needs the internals of Hydra
+
+            ListSweeper.run_next(extending.overrides_of_jobs(order, loader))
 
     def on_job_end(self, config: DictConfig, job_return: Any, **kwargs: Any) -> None:
         """Advance the bar, and show the failures and the best run so far."""
@@ -143,6 +155,34 @@ class Sweep(Callback):
         ended = [run.status["status"] in records.RESULTS for run in runs]
         if not all(ended) or len(ended) < (read_sweep_definition(folder).get("jobs") or 0):
             sys.exit(1)
+
+
+def _find_swept_grids(
+    config: DictConfig, loader: Any, overrides: list[str], is_grid: bool, begun: dict[str, Any]
+) -> list[str]:
+    """`grids.find_grids`, or a warning if the sweep cannot run them. `begun` is its earlier definition, if it is continued."""
+    found = grids.find_grids(config, overrides, loader) if hasattr(loader, "read_grid") else []
+    if not found:
+        return []
+    if not is_grid:
+        reason = "only Hydra's basic sweeper can give each choice its own"
+    elif begun.get("overrides") == overrides:  # as before 0.7.0
+        reason = "this sweep began without them. To run them, give it a new folder (hydra.sweep.dir)"
+    else:
+        own_files.register_choices([word for grid in extending.split_grids(found)[1].values() for word in grid])
+        return found
+    warnings.warn(f"The grids {'; '.join(found)} are not run, because {reason}.", stacklevel=2)
+    return []
+
+
+def _read_recipes(overrides: list[str], loader: Any) -> dict[str, list[str]]:
+    """The options in each recipe file of a sweep."""
+    shared, swept_grids = extending.split_grids(overrides)
+    words = [word for each in (shared, *swept_grids.values()) for word in each if word.startswith("recipe=")]
+    choices = [choice for word in words for (choice,) in extending.overrides_of_jobs([word], loader)]
+    names = [str(override.value()) for override in OverridesParser.create().parse_overrides(choices)]
+    files = filter(command_line.is_recipe_file, names) if hasattr(loader, "read_recipe") else ()
+    return {file: loader.read_recipe(file) for file in files}
 
 
 def _continue_sweep(
@@ -338,28 +378,20 @@ def summarize_sweep(folder: Path) -> str:
 
 def _find_unused_options(folder: Path, runs: list[records.Run]) -> list[str]:
     """The options that the sweep has added (++) and that no job has."""
-    words = read_sweep_definition(folder).get("overrides", ())
+    words, _ = extending.split_grids(read_sweep_definition(folder).get("overrides", ()))
     added = [word.lstrip("+").partition("=")[0].replace("/", ".") for word in words if word.startswith("+")]
     if not added or not all(run.config for run in runs):
         return []
     have = {f"{key}." for run in runs for key in flatten_config(run.config)}
+    added = [
+        key for key in added if key.partition(".")[0] in schema.KEYS
+    ]  # the loader checks custom groups and helper keys
     return [printable(key) for key in added if not any(name.startswith(f"{key}.") for name in have)]
 
 
 def find_varied_overrides(folder: Path, overrides: list[str]) -> list[str]:
     """Those overrides of a job for which the sweep in `folder` has several values."""
-    parser = OverridesParser.create()
-    last = {word.partition("=")[0].lstrip("+"): word for word in read_sweep_definition(folder).get("overrides", ())}
-    own = {word.partition("=")[0].lstrip("+"): word for word in overrides}
-    swept = {key for key, word in last.items() if key in own and word != own[key]}
-    return [word for key, word in own.items() if key in swept and _is_sweep(parser, last[key])]
-
-
-def _is_sweep(parser: OverridesParser, word: str) -> bool:
-    try:
-        return parser.parse_override(word).is_sweep_override()
-    except HydraException:  # a sweeper with a syntax of its own
-        return True
+    return varied.find_varied(read_sweep_definition(folder), overrides)
 
 
 def _count_jobs(overrides: list[str], loader: Any = None) -> int | None:
@@ -368,6 +400,8 @@ def _count_jobs(overrides: list[str], loader: Any = None) -> int | None:
     >>> _count_jobs(["algorithm=dpsgd,choco", "topology=ring", "seed=range(0,3)", "task.model.hidden=[64,32]"])
     6
     """
+    if extending.split_grids(overrides)[1]:
+        return len(extending.overrides_of_jobs(overrides, loader))
     try:
         parsed = {o.get_key_element(): o for o in OverridesParser.create(loader).parse_overrides(overrides)}
         return math.prod(len(list(o.sweep_string_iterator())) for o in parsed.values() if o.is_sweep_override())

@@ -8,9 +8,12 @@ import re
 from collections.abc import Sequence
 from pathlib import Path
 
+from hydra.core.override_parser.overrides_parser import OverridesParser
+from hydra.errors import HydraException
 from omegaconf import OmegaConf
 
-from experiments.config.options import compose_cached
+from experiments.config.options import compose_cached, replace_config_dir
+from experiments.config.schema import CONFIG_NAME, KEYS
 
 
 def mark_swept_options(words: Sequence[str], conf: Path) -> list[str]:
@@ -18,25 +21,46 @@ def mark_swept_options(words: Sequence[str], conf: Path) -> list[str]:
 
     Raises SystemExit if only some of the jobs have such an option.
     """
-    matches = (re.fullmatch(r"([\w/]+)=([\w/,.:-]+)", word) for word in words)
-    choices = {match[1]: match[2].split(",") for match in matches if match and (conf / match[1]).is_dir()}
-    return [_mark_option(word, choices) if re.match(r"(?!hydra\.)\w+\.[\w.]+=", word) else word for word in words]
+    try:
+        sources = [word for word in replace_config_dir(words) if word.startswith(("hydra.searchpath=", CONFIG_NAME))]
+        folders = [conf, *_list_folders(sources)]
+    except (ValueError, HydraException):  # Hydra reports it
+        return list(words)
+    choices = {}
+    for word in words:
+        match = re.fullmatch(r"(\+?([\w/]+))=([\w/,.:-]+)", word)
+        if match and any((folder / match[2]).is_dir() for folder in folders):
+            choices[match[1]] = match[3].split(",")
+    return [_mark_option(word, choices, sources) if _may_be_missing(word, choices) else word for word in words]
 
 
-def _mark_option(word: str, choices: dict[str, list[str]]) -> str:
+def _list_folders(sources: Sequence[str]) -> list[Path]:
+    """The folders of `hydra.searchpath` among these options."""
+    words = [word for word in sources if word.startswith("hydra.searchpath=")]
+    paths = OverridesParser.create().parse_override(words[-1]).value() if words else []
+    return [Path(str(path).removeprefix("file://")) for path in paths] if isinstance(paths, list) else []
+
+
+def _may_be_missing(word: str, choices: dict[str, list[str]]) -> bool:
+    """Whether a word sets an option of a group, or a helper key."""
+    match = re.match(r"(?!hydra\.)(\w[\w.]*)=", word)
+    return match is not None and match[1] not in KEYS and match[1] not in choices
+
+
+def _mark_option(word: str, choices: dict[str, list[str]], sources: Sequence[str]) -> str:
     key = word.partition("=")[0]
-    fixed = [f"{group}={names[0]}" for group, names in choices.items() if len(names) == 1]
+    fixed = [*sources, *(f"{group}={names[0]}" for group, names in choices.items() if len(names) == 1)]
     swept = [
         [f"{group}={name}" for name in names]
         for group, names in choices.items()
-        if len(names) > 1 and group.partition("/")[0] in (key.partition(".")[0], "recipe", "study")
+        if len(names) > 1 and (group[0] == "+" or group.partition("/")[0] in (key.partition(".")[0], "recipe", "study"))
     ]
     try:
         if not swept or has_option(key, fixed):
             return word
         jobs = list(itertools.product(*swept))
         lacking = [" ".join(job) for job in jobs if not has_option(key, [*fixed, *job])]
-    except ValueError:  # a misspelt choice, or a user's own file: Hydra decides
+    except ValueError:  # a misspelt choice, or a recipe file: Hydra decides
         return word
     if len(lacking) == len(jobs):  # misspelt, or added by another word
         return word
@@ -49,7 +73,7 @@ def _mark_option(word: str, choices: dict[str, list[str]]) -> str:
 
 
 def has_option(key: str, choices: Sequence[str]) -> bool:
-    """Whether the config of these options has a dotted key."""
+    """Whether the config of these options has a key, which may be dotted."""
     parent, _, name = key.rpartition(".")
     node = OmegaConf.select(compose_cached(tuple(choices)), parent)
     return OmegaConf.is_list(node) or (OmegaConf.is_dict(node) and name in list(node))

@@ -1,6 +1,7 @@
 """Notes on options that a run does not use: they would have no effect, and nobody would see it."""
 
 import re
+import warnings
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
@@ -8,7 +9,7 @@ from hydra.errors import InstantiationException
 from hydra.utils import instantiate
 from omegaconf import OmegaConf
 
-from experiments.config import optional_compressor, own_files
+from experiments.config import optional_compressor, own_files, undeclared
 from experiments.config.clipping import describe_clipping
 from experiments.config.schema import CONF
 from experiments.run_config import RunConfig
@@ -32,6 +33,7 @@ def make_notes(config: RunConfig, overrides: Sequence[str]) -> Iterator[str]:
         yield note
     if note := describe_inherited_factor(config, overrides):
         yield note
+    yield from describe_ignored_options(config, overrides)
     if note := describe_clipping(config):
         yield note
     if _asks_for_clipping_without_flag(config["algorithm"]):
@@ -50,6 +52,32 @@ def make_notes(config: RunConfig, overrides: Sequence[str]) -> Iterator[str]:
         node = options[part]
         if name in given and name not in node and options[name] not in _list_values(node):
             yield f"{name}=… has no effect, as {node.get('_target_', part)} takes none"
+
+
+def describe_ignored_options(config: RunConfig, overrides: Sequence[str]) -> list[str]:
+    """Notes on options that do not reach the user's classes. Unlike most notes, a sweep and a search show them too."""
+    keys = [word.lstrip("+").partition("=")[0] for word in overrides]
+    notes = [*undeclared.describe_undeclared(config), undeclared.describe_unused_optimizer(config, keys)]
+    return [note for note in notes if note]
+
+
+def warn_of_removed(
+    removed: Sequence[str], overrides: Sequence[str], varied: Sequence[str], choices: Mapping[str, str]
+) -> None:
+    """Warn of the options from config files that a job has lost, if all jobs of its sweep lose them.
+
+    The sweep's summary reports those that are among the `overrides`.
+    """
+    given = {word.lstrip("+").partition("=")[0] for word in overrides}
+    swept = {word.lstrip("+").partition("=")[0] for word in varied} & choices.keys()
+    if "recipe" in given or swept - {"topology", "weights", "schedule", "partition", "cost", "faults", "attack"}:
+        return  # another job may have another choice
+    for key in removed:
+        group = key.partition(".")[0]
+        if key not in given and group not in swept:
+            warnings.warn(
+                f"{key} is set in a config file, but is not used, because no job has this option.", stacklevel=1
+            )
 
 
 def describe_inherited_factor(config: RunConfig, overrides: Sequence[str]) -> str:

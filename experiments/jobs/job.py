@@ -19,7 +19,7 @@ from hydra.types import RunMode
 from omegaconf import DictConfig
 
 import gossip
-from experiments.config import command_line, restarts, resuming, schema, sweep, unused
+from experiments.config import command_line, helper_keys, restarts, resuming, schema, sweep, unused
 from experiments.config.command_line import format_error
 from experiments.config.resolving import resolve_config
 from experiments.jobs import live_job
@@ -322,6 +322,9 @@ def _run_job(cfg: DictConfig, conf: Path, folder: Path, in_sweep: bool, rank: in
         config = resolve_config(cfg, overrides, objects)
     for group in ("recipe", "study"):  # a user's own file need not repeat its name
         config[group] = config[group] or choices.get(group)
+    if command_line.RECIPE_FILE in choices:
+        choices["recipe"] = choices.pop(command_line.RECIPE_FILE)
+    choices = helper_keys.describe_helpers(cfg) | choices
     if in_sweep and (folder / records.METRICS).exists():
         config = resuming.continue_job(config, folder, overrides)
         if config is None:
@@ -330,8 +333,10 @@ def _run_job(cfg: DictConfig, conf: Path, folder: Path, in_sweep: bool, rank: in
         config = sweep.keep_former_defaults(config, Path(hydra_config.sweep.dir), overrides)
     if rank == 0 and "hydra.output_subdir=null" not in hydra_config.overrides.hydra:
         sweep.write_hydra_files(cfg, hydra_config, folder)
+    varied = sweep.find_varied_overrides(Path(hydra_config.sweep.dir), overrides) if in_sweep else []
     if trimmed:
         log.info("%s: not used in this job, as they belong to other choices of the sweep", ", ".join(trimmed))
+        unused.warn_of_removed(trimmed, overrides, varied, choices)
     output: dict[str, Any] = {"progress": " ".join(overrides)} if in_sweep else {"say": partial(print, flush=True)}
     with contextlib.ExitStack() as stack:
         if in_sweep and config.get("device", "cpu") != "cpu":
@@ -341,7 +346,6 @@ def _run_job(cfg: DictConfig, conf: Path, folder: Path, in_sweep: bool, rank: in
                     config["device"], launch.count_processes(config), Path(hydra_config.sweep.dir), hydra_config.job.num
                 )
             )
-        varied = sweep.find_varied_overrides(Path(hydra_config.sweep.dir), overrides) if in_sweep else []
         run(config, folder, objects=objects, **output, choices=choices, overrides=overrides, varied=varied)
     if rank != 0 or in_sweep or "WANDB_SWEEP_ID" in os.environ:  # an agent of W&B gives up after some exit codes
         return 0
@@ -358,4 +362,6 @@ def _record_failure(folder: Path, cfg: DictConfig, overrides: list[str], error: 
     status = "incompatible" if isinstance(cause, gossip.Incompatible) else "failed"
     with contextlib.suppress(OSError):  # the first error counts
         planned = sweep.to_unresolved(cfg).get("rounds")
+        if not isinstance(planned, int):  # an interpolation, which may be what has failed
+            planned = None
         writing.write_status(folder, {"status": status, "reason": reason, "planned": planned, "overrides": overrides})

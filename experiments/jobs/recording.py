@@ -77,7 +77,8 @@ def run_with_record(
     header["revisions"] = sorted({*resuming.list_revisions(config), *header["revisions"]})
     if sources := own_files.read_sources(config) | own_code.read_sources(config):
         header["sources"] = sources
-    notes = (optional_compressor.describe(config), unused.describe_inherited_factor(config, overrides or ()))
+    notes = [optional_compressor.describe(config), unused.describe_inherited_factor(config, overrides or ())]
+    notes += unused.describe_ignored_options(config, overrides or ())
     if note := ". ".join(filter(None, notes)):  # a sweep prints it from here
         header["note"] = note
     warmup, steps = count_warmup_steps(config, setup.task), count_steps(config)

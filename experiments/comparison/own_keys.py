@@ -1,0 +1,67 @@
+"""Lets a comparison name a custom config group, a helper key or a recipe file as if it were a config key.
+
+A record has these among its `choices`. They are no part of its config, since only the options that they set affect the results.
+"""
+
+import math
+from collections.abc import Sequence
+from dataclasses import replace
+
+from experiments.comparison import labels
+from experiments.comparison.options import Keys, Options, keys_of
+from experiments.comparison.versions import with_key
+from experiments.record.records import Run
+
+
+def accept_hydra_keys(runs: list[Run], options: Options) -> tuple[list[Run], Options]:
+    """The runs with those of their choices as config keys that the options name, and the options with plain keys.
+
+    `+experiment` becomes `experiment`, and `task/model` becomes `task.model`.
+    """
+    groups = {group for run in runs for group in run.header.get("choices", {})}
+
+    def rename(key: str) -> str:
+        name = key.lstrip("+")
+        return name.replace("/", ".") if name in groups else name
+
+    def rename_all(keys: Keys | None) -> list[str] | None:
+        return None if keys is None else [rename(key) for key in keys_of(keys)]
+
+    where = {rename(key): value for key, value in (options.where or {}).items()}
+    options = replace(options, by=rename_all(options.by), columns=rename_all(options.columns), where=where)
+    named = {key for keys in (options.x, options.y, options.by, options.columns) for key in keys_of(keys or [])}
+    named |= where.keys()
+    for group in sorted(groups - {"recipe"}):
+        key = group.replace("/", ".")
+        if key in named and not any(labels.has(run.config, key) for run in runs):
+            runs = [_add_choice(run, group) for run in runs]
+    # Only a sweep over several recipe files has their names in its configs.
+    if "recipe" in named or any(str(run.config.get("recipe")).endswith((".yaml", ".yml")) for run in runs):
+        runs = [_add_choice(run, "recipe") if "recipe" in run.header.get("choices", {}) else run for run in runs]
+    return runs, options
+
+
+def _add_choice(run: Run, group: str) -> Run:
+    path = group.split("/")
+    value = _read_value(run.header.get("choices", {}).get(group))
+    return with_key(run, path[0], _nest(run.header["config"].get(path[0]), path[1:], value))
+
+
+def _nest(node: object, path: Sequence[str], value: object) -> object:
+    """A copy of a node with the value at this path."""
+    if not path:
+        return value
+    inner = node if isinstance(node, dict) else {}
+    return inner | {path[0]: _nest(inner.get(path[0]), path[1:], value)}
+
+
+def _read_value(text: str | None) -> str | float | None:
+    """A number if the text is one, so that a helper key can be an axis."""
+    for kind in (int, float):
+        try:
+            number = kind(text or "")
+        except ValueError:
+            continue
+        if str(number) == text and math.isfinite(number):
+            return number
+    return text

@@ -1,0 +1,152 @@
+"""Reads the user's YAML files as they are meant, where Hydra would ignore them or fail with an obscure error.
+
+- A study, a recipe or an experiment applies at the top level, also without the header `# @package _global_`.
+- `algorithm: choco` chooses a file of the group, and `optimizer.lr: 0.1` sets a nested option, as on the command line.
+- A primary config that only changes options builds on `train.yaml`.
+"""
+
+import filecmp
+import warnings
+from pathlib import Path
+from typing import Any, cast
+
+import yaml
+from hydra._internal.config_repository import ConfigRepository
+from hydra.core.default_element import ConfigDefault, GroupDefault
+from hydra.errors import ConfigCompositionException
+from hydra.plugins.config_source import ConfigResult
+from omegaconf import DictConfig, OmegaConf
+
+from experiments.config import own_files
+from experiments.config.schema import CONF, KEYS, Schema
+from experiments.run_config import GROUPS
+
+GLOBAL = "_global_"
+_GLOBAL_GROUPS = ("study", "recipe", "experiment")
+_LABELS = ("recipe", "study")  # groups whose key in the config holds only the name of the chosen file
+
+
+class Repository(ConfigRepository):
+    """Hydra's access to the config files, which adapts the user's files when it loads them."""
+
+    def load_config(self, config_path: str) -> ConfigResult | None:
+        """The file with its header and its defaults list; None if there is no such file."""
+        name = name_file(config_path)
+        try:
+            result = super().load_config(config_path)
+        except (yaml.YAMLError, UnicodeError) as error:
+            raise ConfigCompositionException(f"{name} cannot be read: {error}") from None
+        if result is None or config_path.startswith("hydra/"):
+            return result
+        if OmegaConf.get_type(result.config) is Schema:
+            OmegaConf.set_struct(result.config, False)  # admits helper keys; the loader refuses all others
+        elif is_built_in(result):
+            self._warn_of_hidden_file(name)
+        else:
+            self._adapt(result, name)
+        return result
+
+    def _warn_of_hidden_file(self, name: str) -> None:
+        for source in self.sources:
+            path = Path(source.path, name)
+            if source.scheme() == "file" and path.is_file() and not filecmp.cmp(path, CONF / name):
+                warnings.warn(
+                    f"{path} is not used, because a built-in config has the same name. Rename your file.", stacklevel=1
+                )
+
+    def _adapt(self, result: ConfigResult, name: str) -> None:
+        group = name.partition("/")[0] if "/" in name else ""
+        if not isinstance(result.config, DictConfig):
+            if group in _GLOBAL_GROUPS:
+                path = Path(result.path.removeprefix("file://"), name)
+                raise ConfigCompositionException(
+                    f"{name} must hold keys and values, but holds a list. To apply a list of options, pass recipe={path}"
+                )
+            return
+        defaults = result.defaults_list or []
+        if result.header["package"] is None and _is_meant_globally(group, defaults):
+            result.header["package"] = GLOBAL
+        is_global = result.header["package"] == GLOBAL or (result.header["package"] is None and not group)
+        if is_global and OmegaConf.get_type(result.config) is dict and not is_complete(result):
+            options = cast("dict[Any, Any]", OmegaConf.to_container(result.config))
+            for key, choice in self._pop_choices(options, group, name).items():
+                defaults.append(GroupDefault(group=f"/{key}", value=choice, override=True))
+            if options.get("track") is False:  # YAML reads `off` as false
+                options["track"] = "off"
+            result.config = _nest_dotted_keys(options)
+            result.defaults_list = defaults
+        for default in defaults:
+            if isinstance(default, GroupDefault) and isinstance(default.value, str) and ".py:" in default.value:
+                own_files.register_choices([f"{str(default.group).lstrip('/')}={default.value}"])
+
+    def _pop_choices(self, options: dict[Any, Any], group: str, name: str) -> dict[str, str]:
+        """Remove the keys that choose a file, such as `algorithm: choco`, from a file of `group`, and return them."""
+        choices = {}
+        for key, value in list(options.items()):
+            path = str(key).replace(".", "/")
+            if path in _LABELS:
+                # Hydra reads the study before the recipe, so a recipe cannot choose one.
+                if group not in (path, "recipe") and self._is_choice(path, value):
+                    choices[path] = options.pop(key)
+            elif path in GROUPS and isinstance(value, dict):
+                for inner in list(value):
+                    if self._is_choice(f"{path}/{inner}", value[inner]):
+                        choices[f"{path}/{inner}"] = value.pop(inner)
+            elif path in GROUPS and isinstance(value, str):
+                if "${" not in value:
+                    choices[path] = options.pop(key)
+            elif path in GROUPS and value is not None and path != "faults":
+                raise ConfigCompositionException(
+                    f"In {name}: {key}={value} is no choice. A group takes the name of one of its files. --help lists them."
+                )
+            elif "/" in path and self._is_choice(path, value):
+                choices[path] = options.pop(key)
+        return choices
+
+    def _is_choice(self, group: str, value: Any) -> bool:
+        return (
+            isinstance(value, str) and value.replace("-", "_").isidentifier() and self.config_exists(f"{group}/{value}")
+        )
+
+
+def name_file(config_path: str) -> str:
+    """The file of one of Hydra's config paths, such as "study/mine.yaml"."""
+    return f"{config_path.removesuffix('.yaml')}.yaml"
+
+
+def is_built_in(result: ConfigResult) -> bool:
+    """Whether a file is one of ours or of Hydra."""
+    return result.provider == "hydra" or Path(result.path.removeprefix("file://")) == CONF
+
+
+def is_complete(result: ConfigResult) -> bool:
+    """Whether a file is a whole composed config, such as `.hydra/config.yaml` of a run."""
+    return isinstance(result.config, DictConfig) and {"algorithm", "task", "launch", "dtype"} <= result.config.keys()
+
+
+def build_on_train(primary: ConfigResult) -> None:
+    """Put `train.yaml` in front of a primary config that includes no other config and is not complete by itself."""
+    defaults = primary.defaults_list or []
+    if is_complete(primary) or not all(default.is_override() or default.is_self() for default in defaults):
+        return
+    overrides = [default for default in defaults if default.is_override()]
+    primary.defaults_list = [ConfigDefault(path="train"), ConfigDefault(path="_self_"), *overrides]
+
+
+def _is_meant_globally(group: str, defaults: list[Any]) -> bool:
+    """Whether a file without a header applies at the top level. In a custom group, only then can it override our groups."""
+    if group in _GLOBAL_GROUPS:
+        return True
+    if not group or group in GROUPS:
+        return False
+    overridden = [default for default in defaults if default.is_override() and default.package is None]
+    return any(default.group.startswith("/") and default.group[1:] in GROUPS for default in overridden)
+
+
+def _nest_dotted_keys(options: dict[Any, Any]) -> DictConfig:
+    """A config in which a key such as `optimizer.lr` has become a nested one."""
+    dotted = [key for key in options if "." in str(key) and str(key).partition(".")[0] in (*KEYS, "hydra")]
+    config = OmegaConf.create({key: value for key, value in options.items() if key not in dotted})
+    for key in dotted:
+        OmegaConf.update(config, key, options[key])
+    return config

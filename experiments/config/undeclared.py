@@ -1,0 +1,59 @@
+"""Finds options that a user's class seems to have, but that its constructor does not take, usually for lack of `@dataclass`."""
+
+import inspect
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+from experiments.config import own_files
+from experiments.record.effective import class_of, contains_part
+from experiments.record.settings import flatten_config
+
+
+def check_optimizer(config: Mapping[str, Any], default: Mapping[str, Any]) -> None:
+    """Raise ValueError if the config's optimizer is not the `default`, and the algorithm would keep one of its own."""
+    cls = own_files.find_algorithm_class(config["algorithm"])
+    if cls is None or config["optimizer"] == default or _gets_optimizer(config):
+        return
+    if callable(getattr(cls, "optimizer", None)):
+        raise ValueError(
+            f"The options of the optimizer would have no effect, because the constructor of {cls.__name__} does not take "
+            "its attribute optimizer. Put @dataclass(frozen=True) above the class, and declare the field as "
+            "'optimizer: gossip.OptimizerFactory = gossip.sgd'."
+        )
+
+
+def describe_undeclared(config: Mapping[str, Any]) -> Iterator[str]:
+    """A note for each of the user's classes that annotates options, but is no dataclass."""
+    for group in ("algorithm", "compressor", "attack"):
+        cls = own_files.find_target(config.get(group) or {})
+        if not inspect.isclass(cls) or "__dataclass_fields__" in vars(cls) or "__init__" in vars(cls):
+            continue
+        if names := [name for name, hint in inspect.get_annotations(cls).items() if _is_option(cls, name, hint)]:
+            yield (
+                f"{cls.__name__} is no dataclass, so its annotations of {', '.join(names)} define no options and change no "
+                "defaults. Put @dataclass(frozen=True) above the class"
+            )
+
+
+def describe_unused_optimizer(config: Mapping[str, Any], keys: list[str]) -> str:
+    """A note if some of the given `keys` belong to the optimizer, and the algorithm gets none of its values."""
+    given = [key for key in keys if key.partition(".")[0] == "optimizer"]
+    if not given or _gets_optimizer(config):
+        return ""
+    return f"{given[0]}=… has no effect, as {class_of(config['algorithm'])} takes no argument named optimizer"
+
+
+def _gets_optimizer(config: Mapping[str, Any]) -> bool:
+    """Whether the algorithm gets the optimizer, or its rate as with `step: ${optimizer.lr}` in a YAML file."""
+    algorithm = config["algorithm"]
+    optimizer = config.get("optimizer") or {}
+    if "optimizer" in algorithm or contains_part(algorithm, optimizer):
+        return True
+    return "_file_" not in algorithm and optimizer.get("lr") in flatten_config(algorithm).values()
+
+
+def _is_option(cls: type, name: str, hint: Any) -> bool:
+    """Whether an annotation is meant as an option, and not as a flag that a base class defines."""
+    if name.startswith("_") or "ClassVar" in str(hint):
+        return False
+    return name in inspect.signature(cls).parameters or not any(hasattr(base, name) for base in cls.__bases__)
