@@ -140,6 +140,8 @@ def _plot_final_values(
     is_cost: bool,
 ) -> list[str]:
     """Draw a line with error bars for each method; returns remarks for the label of the x-axis."""
+    from matplotlib.ticker import LogLocator
+
     values = [y for own in curves.values() for curve in own.values() for y in curve.y if abs(y) < LARGEST]
     floor = drawing.find_y_floor(values, metric, look.yscale)
     if is_cost and axis.is_logarithmic(look.xscale):  # a power law, such as a linear speed-up, is then a straight line
@@ -169,4 +171,11 @@ def _plot_final_values(
             axes.set_xticks([], minor=True)
         axes.update_datalim([(position, 0.0) for position in axis.ticks], updatey=False)  # also those without runs
         axes.margins(x=0.08)
-    return remarks + drawing.finish_y_axis(list(curves), values, floor, target)
+    remarks += drawing.finish_y_axis(list(curves), values, floor, target)
+    if is_cost and floor is not None and max(values) < 100 * floor:  # 30 and 40 read better than 3 × 10¹ and 4 × 10¹
+        y_axis = next(iter(curves)).yaxis
+        y_axis.set_major_formatter("{x:g}")
+        y_axis.set_minor_formatter("{x:g}")
+        if max(values) > 8 * floor:  # a narrower range needs matplotlib's finer ticks
+            y_axis.set_minor_locator(LogLocator(subs=(2.0, 3.0, 5.0)))
+    return remarks
