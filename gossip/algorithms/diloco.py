@@ -16,6 +16,7 @@ from gossip.compress.pieces import split_layers
 from gossip.compress.rounding import MessageDtype, dtype_of
 from gossip.network.collectives import refuse_way
 from gossip.network.network import Network
+from gossip.state.by_shape import needs_whole_rows
 from gossip.state.memory import maybe_offload, on_device_of
 from gossip.state.optimizer import LocalOptimizer, OptimizerFactory, sgd
 from gossip.state.outer_step import add_change, step_outer
@@ -49,6 +50,11 @@ class State(NamedTuple):
         cls, x: Tensor, optimizer: OptimizerFactory, outer: OptimizerFactory, fragments: int, offload: bool = False
     ) -> "State":
         """The state of workers that start at x (m, d)."""
+        if fragments > 1 and needs_whole_rows(outer):
+            raise ValueError(
+                f"fragments={fragments} cannot be used with an outer optimizer that steps whole matrices, such as Muon, because "
+                "a fragment may end inside a matrix. Use fragments=1, or an element-wise outer optimizer such as SGD."
+            )
         phi = maybe_offload(x, offload).clone()
         each = tuple(LocalOptimizer(outer, part) for part in phi.tensor_split(fragments, 1))
         return cls(x, phi, torch.zeros_like(phi), LocalOptimizer(optimizer, x), each)

@@ -305,6 +305,13 @@ def _get_class(factory: Any) -> Any:
     return factory
 
 
+def needs_whole_rows(factory: Any) -> bool:
+    """Return whether the factory, or one inside of it, chooses an optimizer for each parameter of a model."""
+    if isinstance(factory, partial):
+        return any(map(needs_whole_rows, factory.args))
+    return isinstance(factory, ByShape) and factory.layout is not None
+
+
 def bind_layout(factory: Any, layout: Layout | None) -> Any:
     """The factory, with the layout bound to it and to the factories inside of it, see `gossip.scheduled`."""
     if isinstance(factory, partial):

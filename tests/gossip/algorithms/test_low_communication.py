@@ -11,6 +11,7 @@ import graphs
 from gossip import DPSGD, DeMo, DiLoCo, Network, NoLoCo, SparseLoCo, lockstep
 from gossip.algorithms.demo import cosines
 from gossip.clocks.rounds import Rounds
+from gossip.state.by_shape import ByShape
 from tests.support import in_threads
 from tests.support.placed import D, N, Problem, sgd, start
 from tests.support.variants import J
@@ -177,6 +178,16 @@ def test_the_limit_of_a_pull_is_that_after_a_warm_up_from_zero():
     NoLoCo(outer=outer, pull=2.9).check(graphs.as_schedule(graphs.ring(N)))
     with pytest.raises(graphs.Incompatible, match="with a pull below 3 only"):  # 2 / (1 + 1/3) / 0.5
         NoLoCo(outer=outer, pull=3.1).check(graphs.as_schedule(graphs.ring(N)))
+
+
+def test_fragments_with_an_outer_muon_are_refused_by_name():
+    layout = gossip.Layout.of(torch.nn.Linear(3, 2))
+    muon = ByShape(partial(gossip.BatchedMuon, lr=0.1), partial(torch.optim.SGD, lr=0.1), layout=layout)
+    outer = gossip.scheduled(muon, partial(torch.optim.lr_scheduler.ConstantLR))
+    with pytest.raises(
+        ValueError, match="fragments=2 cannot be used with an outer optimizer that steps whole matrices"
+    ):
+        DiLoCo(outer=outer, fragments=2).init(torch.zeros(N, layout.d), Network(COMPLETE))
 
 
 def test_fragments_bound_the_message_and_meet_every_round_of_a_schedule():
