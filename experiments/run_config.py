@@ -65,7 +65,7 @@ class RunConfig(TypedDict):
     validation: float
     worker_tests: float
     evaluate_workers: bool
-    final_average: bool
+    final_average: bool | int | str  # true, false or "timed" once the config is resolved
     backend: str
     batchnorm: str
     warmup_steps: int | None

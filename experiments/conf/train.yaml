@@ -64,7 +64,7 @@ evaluate_every_tokens: null  # sets evaluate_every
 evaluate_workers: true  # false: only the averaged model is tested, except at the end
 validation: 0.0       # share of the training samples that is held out, for the metrics val_…
 worker_tests: 0.0     # share of its samples that is each worker's own test set, for the metrics local_…
-final_average: false  # after the last round every worker takes the averaged model
+final_average: false  # true: after the last round every worker takes the averaged model; timed: and pays for it
 checkpoint_every: 0   # rounds; 0: no checkpoint
 checkpoint_sharded: false     # each process writes its own part
 checkpoint_background: false  # the same, in a thread while training continues
@@ -142,6 +142,7 @@ hydra:
       validation        the fraction of the training samples that is held out for the metrics val_…, which tune then optimises
       worker_tests      the fraction of each worker's samples that is held out as its own test set, for the metrics local_…
       final_average     true: after the last round, every worker's model is replaced by the averaged model
+                        timed: the same, and the cost model times this all-reduce, which a budget then pays for
       checkpoint_every  rounds between checkpoints; with 0, no model is saved. resume=FOLDER continues from the last checkpoint
       resume_average    true: all workers resume from the averaged model, so n may differ from that of the checkpoint
       count_idle        true: random-walk algorithms count the samples, seconds and models of idle workers too. This is set

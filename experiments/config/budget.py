@@ -66,14 +66,15 @@ def fit_to_budget(
     rounds, round_cost = _find_former_fit(lengths, budget, former)
     if rounds is None:
         follows_length = any(_OF_LEARNING_RATE.isdisjoint(key.split(".")) for key in formulas)
-        averages = lengths.nominal["final_average"]
+        average = lengths.nominal["final_average"]
         rounds, round_cost = fit_budget(
             budget,
             lambda rounds: _start_run(lengths.resolve(rounds), {**objects, "task": task}),
             depends_on_length=follows_length or bool(lengths.nominal["faults"]),
             rates_follow_length=formulas.keys() != {"rounds"},
             guess=lengths.nominal["rounds"],
-            final_bits=partial(all_reduce_bits, task.initial()[None]) if averages else lambda workers: 0.0,
+            final_bits=partial(all_reduce_bits, task.initial()[None]) if average is True else lambda workers: 0.0,
+            final_average=task.initial() if average == "timed" else None,
         )
     if round_cost is not None:
         formulas[ROUND_COST] = str(round_cost)

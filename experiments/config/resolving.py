@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, cast
 
-from omegaconf import DictConfig, OmegaConf, flag_override
+from omegaconf import BooleanNode, DictConfig, OmegaConf, ValidationError, flag_override
 
 from experiments.config import epochs, former_defaults, optional_compressor, own_code
 from experiments.config.helper_keys import resolve_without_helpers
@@ -74,12 +74,25 @@ def _resolve_as_given(config: DictConfig, given: Sequence[str]) -> tuple[RunConf
     if (n := _count_file_workers(config, given)) is not None:
         with flag_override(config, "readonly", False):
             config.n = n
+    if not isinstance(config.get("final_average", False), bool):
+        with flag_override(config, "readonly", False):
+            config.final_average = _read_final_average(config.final_average)
     if config.get("resume") is not None:
         from experiments.config import resuming  # here, as it imports torch, which --help does not need
 
         former_defaults.keep_idle_counts(config, lambda: [resuming.read_resumed_config(config.resume)], given)
     overruled = dict.fromkeys(name for name in epochs.find_overruled(given) if name in config)
     return cast("RunConfig", {**resolve_without_helpers(config), **overruled}), overruled
+
+
+def _read_final_average(value: Any) -> bool | str:
+    """Return "timed", or the truth value that a boolean option would have, which also accepts words such as yes and 1."""
+    if value == "timed":
+        return value
+    try:
+        return bool(BooleanNode().validate_and_convert(value))
+    except ValidationError:
+        raise ValueError(f"final_average must be true, false or timed, got {value!r}") from None
 
 
 def _complete_config(config: RunConfig, objects: Mapping[str, Any] | None) -> RunConfig:

@@ -21,6 +21,7 @@ from experiments.runners.starts import make_initial_rows
 from gossip import checkpoint
 from gossip.membership.sigterm import SignalPoll
 from gossip.oracle.buffers import buffers_of
+from gossip.run.final_average import AverageCost, price_final_average
 
 log = logging.getLogger(__name__)
 
@@ -104,6 +105,10 @@ class EventRun:
     def poll(self) -> SignalPoll:
         """Says at which round the processes look for SIGTERM."""
         return SignalPoll()
+
+    def price_final_average(self) -> AverageCost:
+        """Return the cost of an all-reduce of the models."""
+        return price_final_average(self.events, self.setup.task.initial())
 
     def advance(self) -> bool:
         """Run until an evaluation or a checkpoint is due; returns whether it is an evaluation."""

@@ -10,6 +10,7 @@ from experiments.record.workers import Evaluation
 from experiments.run_config import RunConfig
 from experiments.runners.setup import Setup
 from gossip.oracle.gradients import Oracle
+from gossip.run.final_average import AverageCost
 
 
 class EvaluationPoint(NamedTuple):
@@ -23,6 +24,7 @@ class EvaluationPoint(NamedTuple):
         traffic: the messages and the bits in the meters of all workers.
         last: whether the run is over.
         stepped, counted: (m,) who has taken the last step, and whose rows make up the model; None for all.
+        average_cost: of the final average, if that is timed.
     """
 
     x: Tensor
@@ -37,6 +39,7 @@ class EvaluationPoint(NamedTuple):
     last: bool
     stepped: Tensor | None = None
     counted: Tensor | None = None
+    average_cost: AverageCost | None = None
 
 
 def evaluate_models(config: RunConfig, setup: Setup, net: Any, point: EvaluationPoint) -> tuple[Evaluation, Tensor]:
@@ -46,9 +49,12 @@ def evaluate_models(config: RunConfig, setup: Setup, net: Any, point: Evaluation
         oracle.free_gradients()  # the averaged model takes their place
     if point.stepped is not None:  # a process that has not stepped yet does not know the dtype of losses
         point = point._replace(losses=point.losses.cpu().double())
-    merged = point.last and config["final_average"]
+    merged = point.last and bool(config["final_average"])
     if merged:
         x, sent = metrics.final_average(net, x, len(point.workers), point.counted)
+        if point.average_cost is not None and point.simulated is not None:
+            sent = point.average_cost.bits
+            point = point._replace(simulated=point.simulated + point.average_cost.seconds)
         bits += sent
     individually = setup.tests_workers and (point.last or config["evaluate_workers"])
     evaluation = metrics.measure_models(
@@ -66,7 +72,7 @@ def evaluate_models_in_turn(
     config: RunConfig, setup: Setup, load: Callable[[int], tuple[Tensor, Any]], point: EvaluationPoint
 ) -> Evaluation:
     """The metrics of models that are not in memory together, see `metrics.measure_in_turn`. `point.x` is any one model (1, d)."""
-    merged = point.last and config["final_average"]
+    merged = point.last and bool(config["final_average"])
     individually = setup.tests_workers and (point.last or config["evaluate_workers"])
     evaluation = metrics.measure_in_turn(
         setup.task, load, point.losses, point.workers, individually=individually, merged=merged

@@ -26,6 +26,7 @@ from experiments.runners.setup import Setup
 from gossip import checkpoint
 from gossip.membership.sigterm import SignalPoll
 from gossip.run.activity import Activity
+from gossip.run.final_average import AverageCost
 from gossip.simulation import spread_rows
 
 CHECKPOINT = "checkpoint.pt"
@@ -83,6 +84,10 @@ class TrainingRun(Protocol):
     @property
     def simulated(self) -> float | None:
         """Simulated seconds, if there is a cost."""
+        ...
+
+    def price_final_average(self) -> AverageCost:
+        """Return the cost of an all-reduce of the models."""
         ...
 
     @property
@@ -296,6 +301,11 @@ class TrainingLoop:
         """Evaluate the models, emit the metrics, and note if the run has diverged. All processes come to the same verdict."""
         run, net = self.run, self.run.net
         stepped, counted = (None, None) if self._in_rounds is None else self._in_rounds.gather_participation()
+        average_cost = None
+        if self.config["final_average"] == "timed" and (run.finished or run.round == 0):
+            average_cost = (
+                run.price_final_average()
+            )  # also at the start, so that a missing link is found before training
         point = EvaluationPoint(
             x=run.models,
             losses=run.losses,
@@ -309,6 +319,7 @@ class TrainingLoop:
             last=run.finished,
             stepped=stepped,
             counted=counted,
+            average_cost=average_cost,
         )
         evaluation, models = evaluate_models(self.config, run.setup, net, point)
         evaluation |= run.collect_metrics()

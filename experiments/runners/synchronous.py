@@ -19,6 +19,7 @@ from gossip import checkpoint
 from gossip.checkpoint.rows import find_models_leaf
 from gossip.clocks.idle import find_model_rows, refuse_empty_model
 from gossip.membership.sigterm import SignalPoll
+from gossip.run.final_average import AverageCost, price_final_average
 from gossip.run.lockstep import LEFT_OUT, LockstepRun
 from gossip.state.metrics import gather_metrics
 
@@ -61,6 +62,10 @@ class SynchronousRun(LockstepRun):
     def poll(self) -> SignalPoll:
         """Says at which round the processes look for SIGTERM."""
         return SignalPoll()
+
+    def price_final_average(self) -> AverageCost:
+        """Return the cost of an all-reduce of the models."""
+        return price_final_average(self, self.setup.task.initial())
 
     def advance(self) -> bool:
         """Run rounds until an evaluation or a checkpoint is due; returns whether it is an evaluation."""

@@ -14,6 +14,7 @@ import torch
 from torch import Tensor
 
 from gossip.cost.collectives import Collectives
+from gossip.cost.compute import Constant
 from gossip.cost.exchange import TimedExchange, free_cards, get_cards
 from gossip.cost.lines import Bookings
 from gossip.cost.model import Cost, hides_all_steps
@@ -131,6 +132,12 @@ class Timeline:
             self._cut_cost = replace(self.cost, links=self.cost.links.without(cut))
             self._exchanges.clear()
             self.only(self._present.nonzero()[:, 0].tolist())
+
+    def copy_for_messages(self) -> "Timeline":
+        """Return a timeline at time 0 with the present workers and links, on which only messages take time."""
+        timeline = Timeline(replace(self._message_cost, work=Constant(0.0), processing=0.0), self.n)
+        timeline.only(self._present.nonzero()[:, 0].tolist())
+        return timeline
 
     @property
     def _message_cost(self) -> Cost:

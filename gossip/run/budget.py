@@ -3,15 +3,17 @@
 import logging
 import math
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from itertools import count
 from typing import Any, NamedTuple
 
 import torch
+from torch import Tensor
 
 from gossip.clocks.asynchronous.run import AsynchronousRun
 from gossip.network.payload import NotFinite
 from gossip.run.dry_run import dry_run
+from gossip.run.final_average import AverageCost, price_final_average
 from gossip.run.lockstep import LockstepRun
 from gossip.run.rehearsal import ModelWithoutData, extrapolate, has_own_compressor, has_own_exchange, remove_gradients
 from graphs.numbers import NUMBER
@@ -117,6 +119,7 @@ def fit_budget(
     rates_follow_length: bool = True,
     guess: int = 300,
     final_bits: Callable[[int], float] = lambda workers: 0.0,
+    final_average: Tensor | None = None,
 ) -> Fit:
     """The largest number of rounds during which a run stays within a budget.
 
@@ -131,11 +134,12 @@ def fit_budget(
         rates_follow_length: whether the planned length changes the learning rates. If it changes nothing, one trial is enough.
         guess: the first length to try.
         final_bits: what each of so many workers sends after the last round.
+        final_average: a model (d,). If it is given, the budget also pays for an all-reduce of such models after the last round.
 
     Raises:
         ValueError: the run lacks the budget's axis, or the budget buys no round, or more than a million.
     """
-    search, guess = _Search(budget, start_run, final_bits), max(1, guess)
+    search, guess = _Search(budget, start_run, final_bits, final_average), max(1, guess)
     with dry_run():
         if not depends_on_data:
             try:
@@ -155,6 +159,8 @@ class _Search:
     budget: Budget
     start_run: Callable[[int], AnyRun]
     final_bits: Callable[[int], float]
+    final_average: Tensor | None
+    average_costs: dict[object, AverageCost] = field(default_factory=dict)  # by the workers and the cut links
     planned: int = 0  # of the latest trial with gradients
     estimate: int = 0  # of the rounds that the budget pays for, at the mean cost of a round in that trial
     round_cost: float = 0.0  # the most of any round so far
@@ -205,7 +211,8 @@ class _Search:
         """A trial that does not call the task."""
         run = self.start_run(planned)
         if isinstance(run, AsynchronousRun) and self.budget.axis == "simulated":
-            return self._count(_time_events(run), run)
+            final_seconds = self._read_final_cost(run)
+            return self._count((seconds + final_seconds for seconds in _time_events(run)), run)
         is_unknown, has_data = (
             has_own_compressor(run.algorithm),
             not isinstance(getattr(run, "task", None), ModelWithoutData),
@@ -252,7 +259,17 @@ class _Search:
             yield self._read_cost(run)
 
     def _read_cost(self, run: AnyRun) -> float:
-        return read_cost(run, self.budget.axis, self.final_bits)
+        return read_cost(run, self.budget.axis, self.final_bits) + self._read_final_cost(run)
+
+    def _read_final_cost(self, run: AnyRun) -> float:
+        """Return the cost of the final average in the budget's unit, if the run were to end now."""
+        if self.final_average is None:
+            return 0.0
+        network = (run.alive, run.cut) if isinstance(run, LockstepRun) else None
+        if network not in self.average_costs:
+            self.average_costs[network] = price_final_average(run, self.final_average)
+        cost = self.average_costs[network]
+        return cost.seconds if self.budget.axis == "simulated" else cost.bits / 8e6
 
     def _count(self, costs: Iterator[float], run: AnyRun, stop: float = math.inf) -> int:
         """The last round whose cost is within the budget, or `stop`. Refuses a budget that buys no round, or too many."""

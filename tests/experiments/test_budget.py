@@ -38,6 +38,10 @@ def run_to_end(config):
     [
         ("simulated:0.5", "algorithm=allreduce accumulate=2"),
         ("megabytes:0.01", "final_average=true"),
+        ("megabytes:0.01", "final_average=timed cost.average=doubling"),
+        ("simulated:0.9", "final_average=timed"),
+        ("simulated:0.9", "final_average=timed faults=kill"),
+        ("simulated:0.5", "final_average=timed algorithm=adpsgd cost/work=slow"),
         ("simulated:0.9", "faults=rejoin algorithm=choco compressor=topk algorithm.gamma=0.2"),
         ("megabytes:0.006", "faults=kill"),
         ("simulated:0.5", "algorithm=adpsgd cost/work=slow"),
@@ -52,6 +56,38 @@ def test_a_budgeted_run_is_the_longest_that_fits_and_equals_the_run_of_its_lengt
     assert last["round"] == rounds > 3
     assert last == run_to_end(config_of(f"{words} rounds={rounds}"))
     assert last[axis] <= float(amount) < run_to_end(config_of(f"{words} rounds={rounds + 1}"))[axis]
+
+
+@pytest.mark.parametrize("algorithm", ["dpsgd", "adpsgd"])
+def test_a_timed_final_average_costs_a_ring_all_reduce(algorithm):
+    words = (
+        f"task=quadratic algorithm={algorithm} rounds=5 cost.average=ring cost.links.latency=0.01 cost.links.nic=1000"
+    )
+    apart, free, timed = (run_to_end(config_of(f"{words} final_average={value}")) for value in (False, True, "timed"))
+    model_bytes = 10 * 4
+    assert free["simulated"] == apart["simulated"]
+    assert timed["simulated"] - apart["simulated"] == pytest.approx(6 * (0.01 + model_bytes / 4 / 1000))
+    assert timed["bits"] - apart["bits"] == pytest.approx(6 * 8 * model_bytes / 4)
+    assert timed | {"simulated": 0} == free | {"simulated": 0}
+
+
+@pytest.mark.parametrize("way", ["doubling", "direct", "graph", "fastest", "server"])
+def test_a_timed_final_average_costs_what_a_round_of_all_reduce_sends(way):
+    words = f"n=6 cost=routed cost.links.topology=ring cost.links.latency=0.01 cost.average={way} rounds=1"
+    apart, timed = (run_to_end(config_of(f"{words} final_average={value}")) for value in (False, "timed"))
+    one_round = run_to_end(config_of(f"{words} algorithm=allreduce cost.work.seconds=0"))
+    for axis in ("simulated", "bits"):
+        assert timed[axis] - apart[axis] == pytest.approx(one_round[axis])
+
+
+@pytest.mark.parametrize(("text", "value"), [("1", True), ("yes", True), ("off", False), ("0", False)])
+def test_final_average_takes_every_spelling_of_true_and_false(text, value):
+    assert config_of(f"final_average={text}")["final_average"] is value
+
+
+def test_an_unknown_final_average_is_refused():
+    with pytest.raises(ValueError, match="final_average must be true, false or timed, got 'timd'"):
+        config_of("final_average=timd")
 
 
 @pytest.mark.slow
