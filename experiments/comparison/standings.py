@@ -135,8 +135,9 @@ def format_standings(standings: Sequence[Standing], titles: Mapping[str, str] | 
     header += [titles.get(key, key) for key in costs]
     lines = [f"| {' | '.join(map(markdown, header))} |", "|---|" + "---:|" * (len(header) - 1)]
     for standing in standings:
-        cells = [markdown(standing.name), _format_value(standing, digits), _format_difference(standing, digits)]
-        cells += [_format_cost(standing.costs.get(key)) for key in costs]
+        value = format_value(standing.value, digits, bold=standing.leading)
+        cells = [markdown(standing.name), value, _format_difference(standing, digits)]
+        cells += [format_cost(standing.costs.get(key)) for key in costs]
         lines.append(f"| {' | '.join(cells)} |")
     return "\n".join(lines)
 
@@ -150,12 +151,12 @@ def _summarize(by_seed: Mapping[str, float | None], scale: float = 1.0) -> Stat:
     return Stat.over(values, "t", seeds=[str(seed) for seed in by_seed])
 
 
-def _format_value(standing: Standing, digits: int) -> str:
-    stat = standing.value
+def format_value(stat: Stat, digits: int, bold: bool = False) -> str:
+    """Return the mean ± half of its interval as Markdown, and say how many runs diverged."""
     if not stat.n:
         return "diverged"
     text = f"{stat.mean:.{digits}f}"
-    if standing.leading:
+    if bold:
         text = f"**{text}**"
     if stat.n > 1:
         text += f" ± {stat.error:.{digits}f}"
@@ -176,7 +177,8 @@ def _format_difference(standing: Standing, digits: int) -> str:
     return text
 
 
-def _format_cost(stat: Stat | None) -> str:
+def format_cost(stat: Stat | None) -> str:
+    """Return the mean of a cost with three significant digits."""
     if stat is None or not stat.n:
         return "–"
     return f"{stat.mean:,.0f}" if stat.mean >= 999.5 else f"{stat.mean:.3g}"

@@ -22,16 +22,26 @@ def describe_setup(entry):
     """The optimizer and the messages of an entry, with each value that it has in a scenario of the headline."""
     setups = [result.setup for name in HEADLINE for result in load_results(name) if result.name == entry]
     optimizer, compression = (" or ".join(sorted({s[key] for s in setups})) for key in ("optimizer", "compression"))
-    overlap = {"yes": "overlap", "no": "no overlap"}.get(" ".join({s["overlap"] for s in setups}), "overlap as tuned")
+    words = {"yes": "overlap", "no": "no overlap", "asynchronous": "asynchronous"}
+    overlap = words.get(" ".join({s["overlap"] for s in setups}), "overlap as tuned")
     compression = compression.replace(" bits or", " or").replace("none", "no compression")
     return f"{optimizer}; {compression}; {overlap}"
 
 
+def format_cell(name, entry):
+    """The accuracy of the workers' own models, and that of the averaged model if it differs by 0.1 points or more."""
+    own, averaged = (
+        {s.name: s.value for s in rank_results(SCENARIOS[name], load_results(name), averaged=averaged)}[entry]
+        for averaged in (False, True)
+    )
+    assert own.n == own.of, "a run diverged"
+    cell = f"{own.mean:.1f} ± {own.error:.1f}"
+    return cell if abs(averaged.mean - own.mean) < 0.1 else f"{cell} ({averaged.mean:.1f})"
+
+
 def headline(entries):
-    columns = [{s.name: s.value for s in rank_results(SCENARIOS[name], load_results(name))} for name in HEADLINE]
-    assert all(column[entry].n == column[entry].of for column in columns for entry in entries), "a run diverged"
     rows = [
-        [title, describe_setup(entry), *(f"{c[entry].mean:.1f} ± {c[entry].error:.1f}" for c in columns)]
+        [title, describe_setup(entry), *(format_cell(name, entry) for name in HEADLINE)]
         for entry, title in entries.items()
     ]
     return table(" | ".join(["method", "setup", *HEADLINE.values()]), rows)
@@ -43,6 +53,8 @@ TABLES["benchmark_headline"] = partial(
     {
         "DeMuon": "DeMuon (gossip)",
         "CHOCO-SGD": "CHOCO-SGD (gossip)",
+        "D-PSGD": "D-PSGD (gossip)",
+        "AD-PSGD": "AD-PSGD (gossip)",
         "compressed all-reduce": "compressed all-reduce",
         "DiLoCo": "DiLoCo",
         "all-reduce": "all-reduce",

@@ -15,7 +15,7 @@ from tests.support.shown import check_records
 SCRIPTS = [list(commands.invocations(script)) for script in blocks(page(README), "bash")]
 SCRIPTS = [script for script in SCRIPTS if any(module == "experiments.train" for module, _ in script)]
 (SWEEP,) = (script for script in SCRIPTS if any("runs/latest" in words for _, words in script))
-SUMMARY, TABLE = blocks(page(README), "text")
+SUMMARY, TABLE, _ = blocks(page(README), "text")  # test_pages.py checks the last one
 
 
 def run(script, folder, monkeypatch, *more):

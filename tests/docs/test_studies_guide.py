@@ -12,7 +12,7 @@ from experiments import studies
 from tests.support.guides import page
 
 FOLDER = Path(studies.__file__).parent
-TABLE = page("results/published.md").partition("## Studies")[2].partition("\n## ")[0]
+TABLE = page("results/published.md").partition("## The scripts behind this manual")[2].partition("\n## ")[0]
 
 
 def test_every_study_has_its_command_which_is_one():

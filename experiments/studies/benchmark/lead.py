@@ -7,7 +7,7 @@ network to time the all-reduce, so it needs the data sets. The figure is written
 """
 
 import warnings
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -65,10 +65,11 @@ class Point(NamedTuple):
     lead: Lead
 
 
-def find_lead(scenario: Scenario, results: Sequence[Result]) -> Lead:
-    """The lead of gossip in these results. The ceiling is no baseline."""
+def find_lead(scenario: Scenario, results: Sequence[Result], *, averaged: bool = False) -> Lead:
+    """The lead of gossip in these results, by the workers' own models or by the `averaged` model. The ceiling is no baseline."""
     averages_all = {each.name: (each.setup or {})["graph"] == "all" for each in results if each.key != CEILING}
-    ranked = [standing for standing in rank_results(scenario, results) if standing.name in averages_all]
+    standings = rank_results(scenario, results, averaged=averaged)
+    ranked = [standing for standing in standings if standing.name in averages_all]
     gossip = next(standing for standing in ranked if not averages_all[standing.name])
     baseline = next(standing for standing in ranked if averages_all[standing.name])
     difference = subtract(gossip.value, baseline.value)
@@ -94,25 +95,39 @@ def find_point(name: str) -> Point:
     return Point(NETWORKS[name], scenario.metric, time_all_reduce(scenario), find_lead(scenario, load_results(name)))
 
 
-def format_points(points: Sequence[Point]) -> str:
-    """A Markdown table with the numbers of the figure."""
-    lines = ["| network | steps per all-reduce | best gossip method | best baseline | lead of gossip |"]
-    lines.append("|---|---:|---|---|---:|")
+def find_averaged_leads() -> dict[str, Lead]:
+    """Return the lead of the averaged model on each of the `NETWORKS`, by the label of its point."""
+    return {label: find_lead(SCENARIOS[name], load_results(name), averaged=True) for name, label in NETWORKS.items()}
+
+
+def format_points(points: Sequence[Point], averaged: Mapping[str, Lead] = {}) -> str:
+    """A Markdown table with the numbers of the figure. `averaged` has the lead of the averaged model for a point's label."""
+    lines = [
+        "| network | steps per all-reduce | best gossip method | best baseline | lead of gossip | lead of the averaged model |",
+        "|---|---:|---|---|---:|---:|",
+    ]
     for label, metric, steps, lead in points:
-        digits, unit = (2, "points") if metric == "accuracy" else (3, "nats")
-        value = f"{lead.mean:+.{digits}f} ± {lead.error:.{digits}f} {unit}"
-        lines.append(f"| {label} | {steps:.1f} | {lead.gossip} | {lead.baseline} | {value} |")
+        leads = f"{_format_lead(lead, metric)} | {_format_lead(averaged.get(label), metric)}"
+        lines.append(f"| {label} | {steps:.1f} | {lead.gossip} | {lead.baseline} | {leads} |")
     return "\n".join(lines)
 
 
-def draw(points: Sequence[Point]) -> "Figure":
+def _format_lead(lead: Lead | None, metric: str) -> str:
+    if lead is None:
+        return "–"
+    digits, unit = (2, "points") if metric == "accuracy" else (3, "nats")
+    return f"{lead.mean:+.{digits}f} ± {lead.error:.{digits}f} {unit}"
+
+
+def draw(points: Sequence[Point], averaged: Mapping[str, Lead] = {}) -> "Figure":
     """Two panels with the same horizontal axis, as accuracy and loss have different units."""
     from matplotlib.figure import Figure
 
     figure = Figure(figsize=(7.5, 5.2), layout="constrained")
     images, language = figure.subplots(2, sharex=True, height_ratios=(5, 2))
-    _draw_panel(images, [point for point in points if point.metric == "accuracy"], "o", "#0072B2")
-    _draw_panel(language, [point for point in points if point.metric == "loss"], "s", "#D55E00")
+    _draw_panel(images, [point for point in points if point.metric == "accuracy"], averaged, "o", "#0072B2")
+    _draw_panel(language, [point for point in points if point.metric == "loss"], averaged, "s", "#D55E00")
+    images.legend(loc="upper left", frameon=False, fontsize=9)
     images.set_title("MLP on skewed Fashion-MNIST", loc="left", fontsize=10)
     images.set_ylabel("lead, points of accuracy")
     language.set_title("Transformer on Shakespeare", loc="left", fontsize=10)
@@ -125,9 +140,18 @@ def draw(points: Sequence[Point]) -> "Figure":
     return figure
 
 
-def _draw_panel(axes: "Axes", points: Sequence[Point], marker: str, colour: str) -> None:
+def _draw_panel(axes: "Axes", points: Sequence[Point], averaged: Mapping[str, Lead], marker: str, colour: str) -> None:
+    def draw_leads(leads: Sequence[tuple[float, Lead]], label: str, **style: Any) -> None:
+        steps = [position for position, _ in leads]
+        means = [lead.mean for _, lead in leads]
+        errors = [lead.error for _, lead in leads]
+        axes.errorbar(steps, means, errors, fmt=marker, capsize=3, label=label, **style)
+
+    draw_leads([(point.steps, point.lead) for point in points], "the workers' own models", color=colour)
+    beside = [(1.06 * point.steps, averaged[point.label]) for point in points if point.label in averaged]
+    if beside:
+        draw_leads(beside, "the averaged model", color="0.6", markerfacecolor="white")
     for label, _, steps, lead in points:
-        axes.errorbar(steps, lead.mean, lead.error, marker=marker, color=colour, capsize=3)
         side, edge = (1, "bottom") if lead.mean > 0 else (-1, "top")  # away from the line at zero
         text = label.removesuffix(", language").replace(", ", ",\n")  # the panel's title names the model
         end = (steps, lead.mean + side * lead.error)
@@ -147,10 +171,11 @@ def main(words: list[str]) -> None:
     if others:
         raise ValueError(f"{others[0]} has no effect, as the figure shows stored results. The only option is out=FILE.")
     points = [find_point(name) for name in NETWORKS]
-    print(format_points(points))
+    averaged = find_averaged_leads()
+    print(format_points(points, averaged))
     path = Path(given["out"])
     path.parent.mkdir(parents=True, exist_ok=True)
-    draw(points).savefig(path, dpi=150)
+    draw(points, averaged).savefig(path, dpi=150)
     print(f"figure: {path}")
 
 

@@ -23,7 +23,7 @@ class Scenario(NamedTuple):
 
     Attributes:
         options: of `gossip-sgd train`, the same for all entries. The ceiling leaves out the network and the straggler.
-        metric: of the averaged model. It is tuned on the validation set, and reported on the test set.
+        metric: tuned for the averaged model on the validation set, and reported for the workers' own models on the test set.
         trials, tuning_seeds: the full-length trials of each entry, and the runs that each trial averages.
         seeds: how many are reported.
         parent: the scenario at whose tuned options, with their optimizer, the search begins.

@@ -10,7 +10,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import NamedTuple
 
-from experiments.comparison.standings import Standing, format_standings, rank_entries
+from experiments.comparison.standings import Standing, format_cost, format_standings, format_value, rank_entries
 from experiments.comparison.table import markdown
 from experiments.studies.benchmark.entries import CEILING
 from experiments.studies.benchmark.protocol import Scenario
@@ -68,9 +68,13 @@ def load_results(scenario: str, folder: Path = Path(__file__).parent) -> list[Re
     raise ValueError(f"{path} has format {newest}. This release reads formats up to {FORMAT}. Install a newer one.")
 
 
-def rank_results(scenario: Scenario, results: Sequence[Result]) -> list[Standing]:
-    """The entries from the best to the worst, each against the best. The ceiling comes last, and does not compete."""
-    metric = f"eval/average/{scenario.metric}"
+def rank_results(scenario: Scenario, results: Sequence[Result], *, averaged: bool = False) -> list[Standing]:
+    """The entries from the best to the worst, each against the best. The ceiling comes last, and does not compete.
+
+    Args:
+        averaged: rank by the average of the workers' models, which no gossip worker holds, instead of by the workers' own models.
+    """
+    metric = f"eval/{'average' if averaged else 'mean'}/{scenario.metric}"
 
     def rank(some: Sequence[Result], baseline: str | None = None) -> list[Standing]:
         scores = {result.name: {key: result.scores[key] for key in (metric, *COSTS)} for result in some}
@@ -86,16 +90,19 @@ def rank_results(scenario: Scenario, results: Sequence[Result]) -> list[Standing
 
 
 def format_results(scenario: Scenario, results: Sequence[Result], costs: Sequence[str] = tuple(COSTS)) -> str:
-    """The Markdown table of a scenario, with these of the `COSTS`, and each entry's setup."""
-    title, digits = ("accuracy, %", 2) if scenario.metric == "accuracy" else ("loss", 3)
-    standings = [
-        replace(each, costs={key: each.costs[key] for key in costs}) for each in rank_results(scenario, results)
-    ]
-    head, rule, *rows = format_standings(standings, {standings[0].metric: title, **COSTS}, digits).splitlines()
+    """The Markdown table of a scenario: the workers' own models, the averaged model, these `COSTS`, and each entry's setup."""
+    title, digits = ("workers' accuracy, %", 2) if scenario.metric == "accuracy" else ("workers' loss", 3)
+    standings = rank_results(scenario, results)
+    averaged = {standing.name: standing.value for standing in rank_results(scenario, results, averaged=True)}
+    without_costs = [replace(standing, costs={}) for standing in standings]
+    head, rule, *rows = format_standings(without_costs, {standings[0].metric: title}, digits).splitlines()
     setups = {result.name: result.setup or {} for result in results}
-    lines = [f"{head} {' | '.join(COLUMNS)} |", rule + "---|" * len(COLUMNS)]
+    titles = ["averaged model", *(COSTS[key] for key in costs), *COLUMNS]
+    lines = [f"{head} {' | '.join(titles)} |", rule + "---:|" * (1 + len(costs)) + "---|" * len(COLUMNS)]
     for row, standing in zip(rows, standings):
-        cells = (markdown(setups[standing.name].get(column, "–")) for column in COLUMNS)
+        cells = [format_value(averaged[standing.name], digits)]
+        cells += [format_cost(standing.costs[key]) for key in costs]
+        cells += [markdown(setups[standing.name].get(column, "–")) for column in COLUMNS]
         lines.append(f"{row} {' | '.join(cells)} |")
     return "\n".join(lines)
 

@@ -12,7 +12,7 @@ from experiments.studies.benchmark import __main__ as study
 from experiments.studies.benchmark import running
 from experiments.studies.benchmark.entries import uses_muon
 from experiments.studies.benchmark.protocol import SCENARIOS
-from experiments.studies.benchmark.results import load_results
+from experiments.studies.benchmark.results import load_results, rank_results
 from experiments.tuning import halving
 
 DIGITS = "task=digits ~task.standardise task.model.hidden=[4] n=4 budget=simulated:0.3"
@@ -235,3 +235,9 @@ def test_stored_results_have_every_entry_and_seed_within_the_budget(name):
         assert all(
             share * budget < seconds <= budget + 1e-9 for seconds in result.scores["simulated"].values() if seconds
         )
+
+
+def test_entries_are_ranked_by_the_models_that_the_workers_hold():
+    scenario, results = SCENARIOS["ring_32"], load_results("ring_32")
+    assert rank_results(scenario, results)[0].name == "DiLoCo"
+    assert rank_results(scenario, results, averaged=True)[0].name == "DeMuon"
