@@ -14,6 +14,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import IO, Self
 
+from gossip.checkpoint.rotation import append_note, plan_rotation
 from gossip.checkpoint.writer import Writer
 from gossip.network.transports.transport import OutOfStep, PeerError
 
@@ -37,6 +38,7 @@ class Draft:
         self._path, self._writer = path, writer
         with _explain_errors(path):
             path.parent.mkdir(parents=True, exist_ok=True)
+            self._found_drafts = bool(_list_drafts(path))
             remove_abandoned_drafts(path)
             self._name, self._file = _create_draft(path)
 
@@ -54,13 +56,18 @@ class Draft:
         """The open file. After the block it takes the place of `path`, of which `keep` former files are kept."""
         with _explain_errors(self._path):
             yield self._file
+            former: list[Path] = []
+            if keep:
+                is_disturbed = self._found_drafts or len(_list_drafts(self._path)) > 1
+                former, note = plan_rotation(self._path, keep, is_disturbed)
+                append_note(self._file, note)
             self._file.flush()
             os.fsync(self._file.fileno())
             if self._writer is not None:
                 self._writer.check(self._path)
             if not self._name.exists():
                 raise OSError(f"its draft {self._name.name} was removed, perhaps by another run that saves there")
-            _keep_former(self._path, keep)
+            _keep_former(self._path, former)
             if fcntl is None:  # Windows renames no open file; elsewhere it stays locked until it has its name
                 self._file.close()
             self._name.replace(self._path)
@@ -75,9 +82,13 @@ def replace_atomically(path: Path, keep: int = 0, writer: Writer | None = None) 
 
 def remove_abandoned_drafts(path: Path) -> bool:
     """Remove the drafts of killed saves. Returns whether none is left, so that no save that has begun can commit any more."""
-    pattern = re.compile(rf"{re.escape(path.name)}(\.[0-9a-f]{{12}})?\.part")  # without a token before 0.4.0
-    removed = [_remove_unless_locked(each) for each in path.parent.iterdir() if pattern.fullmatch(each.name)]
+    removed = [_remove_unless_locked(each) for each in _list_drafts(path)]
     return all(removed)
+
+
+def _list_drafts(path: Path) -> list[Path]:
+    pattern = re.compile(rf"{re.escape(path.name)}(\.[0-9a-f]{{12}})?\.part")  # without a token before 0.4.0
+    return [each for each in path.parent.iterdir() if pattern.fullmatch(each.name)]
 
 
 def _remove_unless_locked(draft: Path) -> bool:
@@ -100,7 +111,7 @@ def _create_draft(path: Path) -> tuple[Path, IO[bytes]]:
     """A new, locked file. Between its creation and its lock, another save may take it for abandoned; then make another."""
     for _ in range(100):
         name = path.with_name(f"{path.name}.{uuid.uuid4().hex[:12]}.part")
-        file = name.open("xb")
+        file = name.open("x+b")
         if _try_lock(file) and name.exists():
             return name, file
         file.close()
@@ -117,13 +128,13 @@ def _try_lock(file: IO[bytes]) -> bool:
     return True
 
 
-def _keep_former(path: Path, keep: int) -> None:
-    """Give each former file the next number. The newest file always has a name: for a moment it has both."""
-    former = [path, *(path.with_stem(f"{path.stem}.{k}") for k in range(1, keep + 1))]
+def _keep_former(path: Path, names: list[Path]) -> None:
+    """Give each former file the next of these names. The newest file always has a name: for a moment it has both."""
+    former = [path, *names]
     for newer, older in zip(former[-2:0:-1], former[:1:-1]):
         with contextlib.suppress(FileNotFoundError):
             newer.replace(older)
-    if not (keep and path.exists()):
+    if not (names and path.exists()):
         return
     former[1].unlink(missing_ok=True)  # after a crash it may be a link to the newest file
     try:

@@ -1,0 +1,138 @@
+"""Decides which numbered files (`run.1.pt`, `run.2.pt`, …) a save to `run.pt` may replace: only its own former checkpoints.
+
+A checkpoint that is saved with `keep` has a note in the comment of its zip archive, which is read without loading the file.
+The note holds the name under which the file was saved, and two facts about the numbered files that their own notes cannot hold.
+"""
+
+import functools
+import hashlib
+import json
+import logging
+import os
+import struct
+import zipfile
+from pathlib import Path
+from typing import IO, NamedTuple
+
+import torch
+
+log = logging.getLogger("gossip")
+_END_RECORD = 22  # bytes at the end of a zip archive without a comment; the last two are the comment's length
+_TAIL = 1 << 16  # bytes at the end of an archive that identify it, as they hold the checksums of its entries
+_LAST_VERSION_WITHOUT_NOTES = 5
+
+
+class Note(NamedTuple):
+    """What a checkpoint says about the rotation of its path.
+
+    Attributes:
+        name: the file name under which it was saved.
+        saves: the number of earlier saves under this name, so that two saves of one state differ.
+        copies: the numbers of files that the user has made by copying a checkpoint of this name.
+        adopted: the digests of former checkpoints that have no note with this name.
+    """
+
+    name: str
+    saves: int
+    copies: list[int]
+    adopted: list[str]
+
+
+class _File(NamedTuple):
+    status: os.stat_result
+    digest: str
+    note: Note | None
+
+
+def plan_rotation(path: Path, keep: int, is_disturbed: bool) -> tuple[list[Path], Note]:
+    """The names that former checkpoints may take, newest first, and the note for the new checkpoint.
+
+    Args:
+        keep: the highest number.
+        is_disturbed: whether another save was killed or is running. It may have left a copy of `path` under a number.
+    """
+    newest = _inspect(path)
+    former = Note(path.name, -1, [], [])
+    adopted = []
+    if newest is not None and newest.note is not None and newest.note.name == path.name:
+        former = newest.note
+    elif newest is not None:
+        adopted.append(newest.digest)
+
+    names = []
+    copies = []
+    for number in range(1, keep + 1):
+        name = path.with_stem(f"{path.stem}.{number}")
+        file = _inspect(name)
+        if file is None and not name.exists():
+            names.append(name)
+        elif file is None:
+            _warn_of_users_file(name, path)
+        elif number in former.copies or (not is_disturbed and _is_copy(file, newest)):
+            copies.append(number)
+            _warn_of_users_file(name, path)
+        elif file.note is not None and file.note.name == path.name:
+            names.append(name)
+        elif file.digest in (*former.adopted, *adopted) or _was_rotated_without_notes(name, file, newest):
+            names.append(name)
+            adopted.append(file.digest)
+        else:
+            _warn_of_users_file(name, path)
+    return names, Note(path.name, former.saves + 1, copies, adopted)
+
+
+def append_note(file: IO[bytes], note: Note) -> None:
+    """Make the note the comment of a complete zip archive. Other content stays as it is."""
+    size = file.seek(0, os.SEEK_END)
+    file.seek(max(0, size - _END_RECORD))
+    end = file.read()
+    if len(end) == _END_RECORD and end.startswith(b"PK\x05\x06"):
+        comment = json.dumps(note._asdict()).encode()
+        file.seek(size - 2)
+        file.write(struct.pack("<H", len(comment)) + comment)
+
+
+def _inspect(path: Path) -> _File | None:
+    """None if there is no such file, or if it cannot be read."""
+    try:
+        with path.open("rb") as file:
+            status = os.fstat(file.fileno())
+            file.seek(max(0, status.st_size - _TAIL))
+            digest = hashlib.sha256(file.read()).hexdigest()[:16]
+            return _File(status, digest, _read_note(file))
+    except OSError:
+        return None
+
+
+def _read_note(file: IO[bytes]) -> Note | None:
+    try:
+        with zipfile.ZipFile(file) as archive:
+            fields = json.loads(archive.comment)
+        return Note(fields["name"], int(fields["saves"]), list(fields["copies"]), list(fields["adopted"]))
+    except (zipfile.BadZipFile, NotImplementedError, ValueError, LookupError, TypeError):
+        return None
+
+
+def _is_copy(file: _File, newest: _File | None) -> bool:
+    return newest is not None and file.digest == newest.digest and not os.path.samestat(file.status, newest.status)
+
+
+def _was_rotated_without_notes(name: Path, file: _File, newest: _File | None) -> bool:
+    """Whether it is a checkpoint of an earlier release, whose last save has rotated all numbered files."""
+    if newest is None or newest.note is not None or file.status.st_mtime_ns > newest.status.st_mtime_ns:
+        return False
+    try:
+        table = torch.load(name, map_location="meta", weights_only=True)
+        return "n" in table and table["version"] <= _LAST_VERSION_WITHOUT_NOTES
+    except Exception:  # the user's file may hold anything
+        return False
+
+
+@functools.cache  # once for each file
+def _warn_of_users_file(name: Path, path: Path) -> None:
+    log.warning(
+        "%s is not a former checkpoint of %s, so it is not replaced, and one former checkpoint fewer is kept. Rename it, or "
+        "save with keep=0.",
+        name,
+        path.name,
+    )

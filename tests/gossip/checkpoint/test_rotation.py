@@ -1,0 +1,74 @@
+"""Former checkpoints take only those numbered names that the user has not used."""
+
+import os
+import shutil
+
+import pytest
+import torch
+
+import gossip
+import graphs
+from gossip import checkpoint
+
+
+def save(path, number, keep=2, **options):
+    net = gossip.Network(graphs.as_schedule(graphs.ring(3)))
+    state = gossip.DPSGD().init(torch.full((3, 5), float(number)), net)
+    checkpoint.save(path, checkpoint.capture_part(state, net, number), keep=keep, **options)
+
+
+def rounds_in(folder):
+    return {path.name: checkpoint.read(path)["round"] for path in folder.glob("*.pt")}
+
+
+@pytest.mark.parametrize("options", [{}, {"keep": 0}, {"sharded": True}])
+@pytest.mark.parametrize("latest_first", [False, True])
+def test_a_file_per_epoch_beside_the_latest_one_keeps_its_epoch(tmp_path, options, latest_first):
+    for epoch in range(1, 5):
+        if latest_first:
+            save(tmp_path / "ck.pt", epoch)
+        save(tmp_path / f"ck.{epoch}.pt", epoch, **options)
+        if not latest_first:
+            save(tmp_path / "ck.pt", epoch)
+    assert rounds_in(tmp_path).items() >= {"ck.pt": 4, "ck.1.pt": 1, "ck.2.pt": 2, "ck.3.pt": 3, "ck.4.pt": 4}.items()
+
+
+@pytest.mark.parametrize("copy", [shutil.copyfile, shutil.copy2])
+def test_copies_of_the_latest_file_are_not_replaced(tmp_path, copy):
+    for epoch in range(1, 5):
+        save(tmp_path / "ck.pt", epoch)
+        copy(tmp_path / "ck.pt", tmp_path / f"ck.{epoch}.pt")
+    assert rounds_in(tmp_path) == {"ck.pt": 4, "ck.1.pt": 1, "ck.2.pt": 2, "ck.3.pt": 3, "ck.4.pt": 4}
+
+
+@pytest.mark.parametrize("write", [lambda path: torch.save({"epoch": 1}, path), lambda path: path.write_text("notes")])
+def test_a_foreign_file_is_skipped_with_a_warning(tmp_path, caplog, write):
+    write(tmp_path / "ck.1.pt")
+    content = (tmp_path / "ck.1.pt").read_bytes()
+    for epoch in range(5):
+        save(tmp_path / "ck.pt", epoch, keep=3)
+    assert (tmp_path / "ck.1.pt").read_bytes() == content
+    assert caplog.text.count("ck.1.pt is not a former checkpoint") == 1
+    (tmp_path / "ck.1.pt").unlink()
+    assert rounds_in(tmp_path) == {"ck.pt": 4, "ck.2.pt": 3, "ck.3.pt": 2}
+
+
+def test_the_rotation_of_an_earlier_release_continues(tmp_path, caplog):
+    for age, name in enumerate(["ck.pt", "ck.1.pt", "ck.2.pt"]):
+        checkpoint.write(tmp_path / name, {"version": 5, "n": 3, "round": 3 - age})
+        os.utime(tmp_path / name, (1000 - age, 1000 - age))
+    for epoch in range(4, 8):
+        save(tmp_path / "ck.pt", epoch)
+        assert rounds_in(tmp_path) == {"ck.pt": epoch, "ck.1.pt": epoch - 1, "ck.2.pt": epoch - 2}
+    assert not caplog.text
+
+
+def test_equal_states_a_change_of_keep_and_a_copied_folder_rotate_as_usual(tmp_path, caplog):
+    save(tmp_path / "first" / "ck.pt", 1, keep=0)
+    for _ in range(4):
+        save(tmp_path / "first" / "ck.pt", 1)
+    folder = shutil.copytree(tmp_path / "first", tmp_path / "second")
+    for epoch in (2, 3, 4):
+        save(folder / "ck.pt", epoch)
+    assert rounds_in(folder) == {"ck.pt": 4, "ck.1.pt": 3, "ck.2.pt": 2}
+    assert not caplog.text
