@@ -100,8 +100,8 @@ def _refuse_use_as_optimizer(name: str, given: Any) -> None:
         return
     raise TypeError(
         f"{name} got {what}, but it is an algorithm and not a torch optimizer. To train a model, wrap its optimizer: "
-        f"gossip.wrap(torch.optim.SGD(model.parameters(), lr=0.1), {name}(), graph). For gossip.simulate, pass a function that "
-        f"makes one: {name}(functools.partial(torch.optim.SGD, lr=0.1))."
+        f"gossip.wrap(torch.optim.SGD(model.parameters(), lr=0.1), {name}(), graph, model=model). For gossip.simulate, pass a "
+        f"function that makes one: {name}(functools.partial(torch.optim.SGD, lr=0.1))."
     )
 
 

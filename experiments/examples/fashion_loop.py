@@ -37,6 +37,7 @@ def main() -> None:
         optimizer,
         gossip.Choco(compressor=gossip.TopK(options.ratio), gamma=options.gamma),
         graphs.ring(size),
+        model=model,
         transport=transport,
     )
     schedule = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, options.epochs * batches)

@@ -23,7 +23,7 @@ def main() -> None:
 
     model = torch.nn.Sequential(torch.nn.Linear(64, 128), torch.nn.ReLU(), torch.nn.Linear(128, 10))
     sgd = torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9)
-    optimizer = gossip.wrap(sgd, gossip.DPSGD(), graphs.ring(size), transport=transport, clock="live")
+    optimizer = gossip.wrap(sgd, gossip.DPSGD(), graphs.ring(size), model=model, transport=transport, clock="live")
     scheduler = optimizer.follow(torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, STEPS))
 
     for inputs, targets in optimizer.until(STEPS, loader):

@@ -23,7 +23,7 @@ def main() -> None:
     model = torch.nn.Sequential(torch.nn.Linear(64, 128), torch.nn.ReLU(), torch.nn.Linear(128, 10))
     optimizer = torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9)
     optimizer = gossip.wrap(
-        optimizer, gossip.Choco(compressor=gossip.Sign(bucket=256)), graphs.ring(size), transport=transport
+        optimizer, gossip.Choco(compressor=gossip.Sign(bucket=256)), graphs.ring(size), model=model, transport=transport
     )
 
     for _ in range(10):

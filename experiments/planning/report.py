@@ -187,7 +187,8 @@ def code(node: Any) -> str:
 def wrapped(found: Found) -> str:
     """The line that makes an optimizer of one's own loop do the same."""
     config, c = found.candidate.config(), found.candidate
-    options = [f", local_steps={c.local_steps}"] * (c.local_steps > 1) + [", overlap=True"] * c.overlap
+    options = [", model=model"]
+    options += [f", local_steps={c.local_steps}"] * (c.local_steps > 1) + [", overlap=True"] * c.overlap
     options += [', clock="live"'] * c.asynchronous
     return (
         f"optimizer = gossip.wrap(optimizer, {code(config['algorithm'])}, {code(config['schedule'])}{''.join(options)})"

@@ -43,7 +43,8 @@ class Recorder:
     >>> import experiments, gossip, graphs, tempfile
     >>> folder, model = tempfile.mkdtemp(), torch.nn.Linear(2, 1)
     >>> transport = gossip.connect(0, 1, f"file://{folder}/store")
-    >>> optimizer = gossip.wrap(torch.optim.SGD(model.parameters()), gossip.DPSGD(), graphs.complete(1), transport=transport)
+    >>> sgd = torch.optim.SGD(model.parameters())
+    >>> optimizer = gossip.wrap(sgd, gossip.DPSGD(), graphs.complete(1), model=model, transport=transport)
     >>> record = experiments.Recorder(optimizer, f"{folder}/run")
     >>> record.log(lambda: {"accuracy": 0.5})["eval/worst/accuracy"]
     0.5

@@ -231,7 +231,7 @@ def plan(
     >>> transport = gossip.connect(0, 1, f"file://{tempfile.mkdtemp()}/store")
     >>> model = nn.Linear(4, 2)
     >>> planned = gossip.plan(model, torch.ones(8, 4), transport)
-    >>> optimizer = planned.wrap(torch.optim.SGD(model.parameters(), lr=0.1))
+    >>> optimizer = planned.wrap(torch.optim.SGD(model.parameters(), lr=0.1), model=model)
     >>> planned.chosen.name, optimizer.local_steps
     ('one worker', 1)
     >>> gossip.disconnect()

@@ -110,8 +110,8 @@ def wrap(
             same, to the last bit. Buckets apply to the last step of a round, for algorithms whose exchange is x ← W x (DPSGD,
             SGP, gradient tracking). That step may have only one backward pass. Do not change gradients, weights or learning rates
             between that pass and `step`, as clipping and GradScaler do.
-        model: the module of these parameters. `buffers` and `average_model` need it for BatchNorm statistics. The ranks also
-            compare the names of its parameters; an optimizer that was given `named_parameters()` knows them itself.
+        model: the whole module of these parameters. Without it, its buffers (BatchNorm statistics) and the parameters that
+            other code changes are neither saved nor averaged. The ranks also compare the names of its parameters.
         buffers: with "local", each worker keeps its own buffers. With "mix", the floating-point buffers are mixed by W at each
             exchange. Running variances are mixed as second moments, so that the result includes how much the workers' means
             differ. Counters and the vectors of spectral_norm are always local.
@@ -150,7 +150,7 @@ def wrap(
     >>> transport = gossip.connect(0, 1)                # a single worker; under torchrun `connect()` needs no arguments
     >>> model = nn.Linear(2, 1)
     >>> optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-    >>> optimizer = gossip.wrap(optimizer, gossip.DPSGD(), graphs.complete(1), transport=transport)
+    >>> optimizer = gossip.wrap(optimizer, gossip.DPSGD(), graphs.complete(1), model=model, transport=transport)
     >>> for inputs, targets in [(torch.ones(4, 2), torch.zeros(4, 1))] * 50:
     ...     optimizer.zero_grad()
     ...     loss = nn.functional.mse_loss(model(inputs), targets)
