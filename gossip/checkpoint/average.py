@@ -105,6 +105,28 @@ def average_buffers(buffers: Mapping[str, Sequence[Any]], weights: Sequence[floa
     return result
 
 
+def average_values(values: Sequence[Any]) -> Tensor:
+    """The mean of one parameter's values at several workers; the first of them if it is not of a floating-point type."""
+    if values[0].dtype.is_floating_point:
+        return mean(values)
+    return load_tensors(values[0])
+
+
+def average_modules(workers: Sequence[Mapping[str, Mapping[str, Any]]]) -> dict[str, dict[str, Any]]:
+    """The average of each module that all workers have, from their state dicts by name. See `average_buffers` for the rules.
+
+    >>> average_modules([{"ema": {"weight": torch.tensor([x]), "count": torch.tensor(3)}} for x in (1.0, 2.0)])
+    {'ema': {'weight': tensor([1.5000]), 'count': tensor(3)}}
+    """
+    result = {}
+    for name, first in workers[0].items():
+        if all(name in worker for worker in workers):
+            keys = [key for key, value in first.items() if isinstance(value, Tensor | LazyTensor)]
+            tensors = average_buffers({key: [worker[name][key] for worker in workers] for key in keys})
+            result[name] = {key: tensors[key] if key in tensors else load_tensors(first[key]) for key in first}
+    return result
+
+
 def _weigh(tensors: Sequence[Any], weights: Sequence[float]) -> Tensor:
     """The weighted mean, in float64."""
     parts = [load_tensors(tensor).double() * weight for tensor, weight in zip(tensors, weights)]

@@ -11,12 +11,21 @@ import torch
 from torch import Tensor, nn
 
 from gossip.checkpoint import storage
-from gossip.checkpoint.average import average_buffers, average_row, find_model_rows, list_workers, weigh_buffers
+from gossip.checkpoint.average import (
+    average_buffers,
+    average_modules,
+    average_row,
+    average_values,
+    find_model_rows,
+    list_workers,
+    weigh_buffers,
+)
 from gossip.checkpoint.description import describe_model, infer_description, strip_wrappers, view_parameters
 from gossip.checkpoint.draft import replace_atomically
 from gossip.checkpoint.lazy import load_tensors
 from gossip.checkpoint.live_files import find_worker, list_live_files, merge_live_tables, name_live_file
-from gossip.checkpoint.schema import CheckpointError, explain_load_errors, hash_tensor
+from gossip.checkpoint.schema import DIGESTED, CheckpointError, digest_beginning, explain_load_errors, hash_tensor
+from gossip.checkpoint.state import split_optimizers
 from gossip.state.layout import Layout
 
 log = logging.getLogger("gossip")
@@ -28,12 +37,13 @@ def export(
     *,
     model: nn.Module | None = None,
     worker: int | None = None,
+    module: str | int | None = None,
 ) -> dict[str, Tensor]:
     """Return the averaged model of a checkpoint, x̄ = (1/n) Σ_i x_i, as an ordinary `state_dict`.
 
     The sum is over the workers whose average the run evaluates. It leaves out lost workers, attackers, and workers that the
     algorithm does not include in its model. If the command saved the buffers of its evaluation, the export has these. Otherwise
-    the buffers are averaged as in `average_model`.
+    the buffers are averaged as in `average_model`. Parameters that another optimizer or the loop has changed are averaged, too.
 
     It runs in one process, without `connect`, and reads one worker at a time.
     Parameters have the dtype of the model, tied ones appear under all their names, and the shards of FSDP2 are put together.
@@ -42,8 +52,10 @@ def export(
         path: a checkpoint, single or sharded; the folder of a run; or a list with the file of each group of FSDP2 ranks.
         out: a file to which the state dict is also written, by `torch.save`. It is read back and compared.
         model: a module like the one that was trained; it is not changed. It supplies what a checkpoint lacks: frozen
-            parameters, and names if `wrap` did not know them.
+            parameters, and names if `wrap` did not know them. It warns if these may differ from the run's.
         worker: the id of a worker, whose own model and buffers are exported in place of the average.
+        module: the name of a module of `register_state`, such as "ema", which is exported in place of the model. If the saved
+            optimizers have different models, as in a GAN, the position in their list of the one whose model is exported.
 
     Raises:
         CheckpointError: the file is damaged, does not fit `model`, or needs one.
@@ -56,7 +68,7 @@ def export(
     >>> nn.Linear(2, 1).load_state_dict(gossip.export(f"{folder}/run.pt"))
     <All keys matched successfully>
     """
-    weights = build_state_dict(read_tables(find_files(path, out)), model, worker)
+    weights = build_state_dict(read_tables(find_files(path, out)), model, worker, module)
     if out is not None:
         write_state_dict(weights, Path(out))
     return weights
@@ -88,7 +100,10 @@ def read_tables(files: Sequence[Path]) -> list[dict[str, Any]]:
 
 
 def build_state_dict(
-    tables: list[dict[str, Any]], model: nn.Module | None = None, worker: int | None = None
+    tables: list[dict[str, Any]],
+    model: nn.Module | None = None,
+    worker: int | None = None,
+    module: str | int | None = None,
 ) -> dict[str, Tensor]:
     """The model of `export`, from `read_tables`."""
     with explain_load_errors("model"):
@@ -101,10 +116,74 @@ def build_state_dict(
             f"worker={worker!r} has no model in the checkpoint, which has the workers {listed}. Give one of them."
         )
     with explain_load_errors("model"):
-        rows = find_model_rows(tables[0]) if worker is None else [workers.index(worker)]
-        weights = _join_shards(tables, model, rows, is_average=worker is None)
-    _warn_of_rows(tables[0], len(rows), worker)
+        optimizers = [list(shards) for shards in zip(*map(split_optimizers, tables), strict=True)]
+    if isinstance(module, str):
+        table = _find_registered(optimizers, module)
+        with explain_load_errors(module):
+            weights = _build_registered(table, module, model, worker)
+    else:
+        optimizers = _select_model(optimizers, module)
+        table = optimizers[0][0]
+        with explain_load_errors("model"):
+            weights = _build_model(optimizers, model, worker)
+    _warn_of_rows(table, len(_choose_rows(table, worker)), worker)
     return weights
+
+
+def _choose_rows(table: dict[str, Any], worker: int | None) -> list[int]:
+    return find_model_rows(table) if worker is None else [list_workers(table).index(worker)]
+
+
+def _find_registered(optimizers: list[list[dict[str, Any]]], name: str) -> dict[str, Any]:
+    """The table of the optimizer with which a module was registered."""
+    known = []
+    for table, *_ in optimizers:
+        known += table.get("workers", [{}])[0].get("registered_modules") or ()
+        if name in known:
+            return table
+    raise ValueError(
+        f"module={name!r} is not in the checkpoint, whose modules are {known}. Before gossip.save, call "
+        f"optimizer.register_state({name}=…) with an nn.Module."
+    )
+
+
+def _build_registered(table: dict[str, Any], name: str, model: nn.Module | None, worker: int | None) -> dict[str, Any]:
+    """The state dict of a registered module."""
+    saved = [table["workers"][row]["registered_modules"] for row in _choose_rows(table, worker)]
+    weights = average_modules([{name: modules[name]} for modules in saved])[name]
+    if model is None:
+        return weights
+    _warn_of_supplied(model, weights, table)
+    return _complete_state_dict(weights, model)
+
+
+def _select_model(optimizers: list[list[dict[str, Any]]], position: int | None) -> list[list[dict[str, Any]]]:
+    """The optimizers of one model. The first is the one that has saved the model's buffers and changed parameters."""
+    owners = [shards[0].get("model_owner", 0) for shards in optimizers]
+    if position is None and len(set(owners)) > 1:
+        choices = " or ".join(f"module={owner}" for owner in sorted(set(owners)))
+        raise ValueError(
+            f"The checkpoint holds {len(set(owners))} models. Choose one by the position of its optimizer: {choices}."
+        )
+    if position is not None and (type(position) is not int or position not in range(len(owners))):
+        raise ValueError(f"module must be a name, or an integer from 0 to {len(owners) - 1}, got {position!r}.")
+    owner = owners[position or 0]
+    return [optimizers[owner], *(optimizers[i] for i in range(len(owners)) if owners[i] == owner and i != owner)]
+
+
+def _build_model(optimizers: list[list[dict[str, Any]]], model: nn.Module | None, worker: int | None) -> dict[str, Any]:
+    """The state dict of the model that these optimizers train. Each has a table for each shard."""
+    tables, *others = optimizers
+    weights = _join_changed(tables, model, worker) | _join_rows(tables, model, worker)
+    for other in others:
+        weights |= _join_rows(other, model, worker, with_buffers=False)
+    if model is None:
+        _warn_of_lacking(weights, tables[0])
+        return weights
+    complete = _complete_state_dict(weights, model)
+    if "workers" in tables[0]:  # the command saves all that its runs change
+        _warn_of_supplied(model, weights, tables[0])
+    return complete
 
 
 def write_state_dict(weights: dict[str, Any], out: Path) -> None:
@@ -148,10 +227,12 @@ def _warn_of_rows(table: dict[str, Any], count: int, worker: int | None) -> None
         )
 
 
-def _join_shards(
-    tables: list[dict[str, Any]], model: nn.Module | None, rows: list[int], is_average: bool
+def _join_rows(
+    tables: list[dict[str, Any]], model: nn.Module | None, worker: int | None, with_buffers: bool = True
 ) -> dict[str, Tensor]:
-    """The mean of these rows, from the tables of all shards of the model."""
+    """The parameters and buffers of one optimizer, from the tables of all shards of the model."""
+    rows = _choose_rows(tables[0], worker)
+    is_average = worker is None
     shards = [table.get("shard") for table in tables]
     if len({table.get("steps") for table in tables}) != 1 or len(set(map(str, shards))) < len(shards):
         raise CheckpointError(
@@ -165,6 +246,8 @@ def _join_shards(
         layout = _find_description(table, row, model)
         for entry, view in zip(layout["parameters"], view_parameters(row, layout["parameters"])):
             _copy_parameter(weights, blocks, entry, view)
+        if not with_buffers:
+            continue
         shares = weigh_buffers(table) if is_average else [float(row in rows) for row in range(len(list_workers(table)))]
         sources = [row for row, share in enumerate(shares) if share]
         buffers = average_buffers(_collect_buffers(table, list(layout["buffers"]), sources), list(filter(None, shares)))
@@ -177,32 +260,124 @@ def _join_shards(
             f"The checkpoint holds only some shards of {missing[0]}. Each group of ranks saved its own file. Give all of them."
         )
     weights |= load_tensors(tables[0].get("frozen_factors", {}))
-    if model is not None:
-        return _complete_state_dict(weights, model)
-    first = tables[0].get("workers", tables)[0]
-    if first.get("layout"):
-        model_keys = set(first["layout"].get("keys", ()))
-        lacking = model_keys - weights.keys()
-    else:  # earlier versions do not name their buffers
-        lacking = first.get("buffers")
-    if lacking or any(first.get("frozen", ())):
-        log.warning("The export lacks frozen parameters or some buffers. Load it with strict=False, or pass the model.")
     return weights
+
+
+def _join_changed(tables: list[dict[str, Any]], model: nn.Module | None, worker: int | None) -> dict[str, Tensor]:
+    """The parameters outside the optimizers that have changed since `wrap`.
+
+    Where one worker or shard has left such a parameter unchanged, `model` supplies its values. Without it, it is left out.
+    """
+    unchanged = {} if model is None else {strip_wrappers(key): value for key, value in model.state_dict().items()}
+    weights: dict[str, Tensor] = {}
+    sizes: dict[str, dict[tuple[int, ...], int]] = {}  # offset → number of values
+    for table in tables:
+        workers = [table["workers"][row] for row in _choose_rows(table, worker)] if "workers" in table else []
+        entries = {entry["name"]: entry for each in workers for entry in (each.get("layout") or {}).get("changed", ())}
+        for name, entry in entries.items():
+            key = entry["keys"][0]
+            values = [each["changed_parameters"].get(name) for each in workers]
+            if key in unchanged and unchanged[key].shape == entry.get("full", entry["shape"]):
+                if key not in weights:
+                    weights.update(dict.fromkeys(entry["keys"], unchanged[key].to("cpu", entry["dtype"], copy=True)))
+                block = weights[key][_locate_block(entry, entry["shape"])]
+                values = [block if each is None else each for each in values]
+            if all(each is not None for each in values):
+                _copy_parameter(weights, sizes, entry, average_values(values))
+    partial = [weights[key] for key, blocks in sizes.items() if sum(blocks.values()) != weights[key].numel()]
+    if model is not None:
+        return weights
+    return {key: tensor for key, tensor in weights.items() if not any(tensor is other for other in partial)}
+
+
+def _warn_of_lacking(weights: dict[str, Tensor], table: dict[str, Any]) -> None:
+    """Say what an export without a model lacks."""
+    first = table.get("workers", [table])[0]
+    model_keys = set((first.get("layout") or {}).get("keys", ()))
+    lacking = sorted(model_keys - weights.keys())
+    has_unnamed_buffers = not first.get("layout") and first.get("buffers")  # as in earlier versions
+    if "workers" in table and not model_keys and not first.get("buffers"):
+        log.warning(
+            "wrap did not get model=, so the export lacks frozen parameters and buffers, such as BatchNorm statistics, if the "
+            "model has any."
+        )
+    elif lacking or has_unnamed_buffers or (not model_keys and first.get("frozen")):
+        log.warning(
+            "The export lacks frozen parameters or some buffers%s. Load it with strict=False, or pass the model.",
+            f" ({_list_some(lacking)})" if lacking else "",
+        )
+
+
+def _warn_of_supplied(model: nn.Module, weights: dict[str, Any], table: dict[str, Any]) -> None:
+    """Say what the export takes from `model`, except for the parameters that are known to have had these values in the run."""
+    own = {strip_wrappers(key): value for key, value in model.state_dict(keep_vars=True).items()}
+    exported = {id(own[key]) for key in weights if key in own}
+    digests: dict[str, set[str]] = {}
+    for worker in table["workers"]:
+        frozen = worker.get("frozen")
+        for name, digest in frozen.items() if isinstance(frozen, dict) else ():
+            digests.setdefault(strip_wrappers(name), set()).add(digest)
+    parameters = []
+    for name, p in model.named_parameters():
+        name = strip_wrappers(name)
+        saved = digests.get(name, digests.get(f"module.{name}", set())) - {""}  # DDP adds this prefix
+        if id(p) in exported:
+            continue
+        if not saved:
+            is_trusted = not p.requires_grad and name not in digests
+        else:  # the digest of a shard says nothing about the whole
+            is_trusted = table.get("shard") is not None or any(_has_digest(p, digest) for digest in saved)
+        if not is_trusted:
+            parameters.append(name)
+    if parameters:
+        log.warning(
+            "The checkpoint does not hold %s, so the export has the values of the given model, which may not be those of the "
+            "run. If they were trained, pass model= to wrap and all optimizers to gossip.save. If they were frozen, give a "
+            "model with the same frozen weights.",
+            _list_some(parameters),
+        )
+    buffers = [strip_wrappers(name) for name, b in model.named_buffers() if id(b) not in exported]
+    buffers = [name for name in buffers if name in own and own[name].layout == torch.strided]
+    if buffers:
+        log.warning(
+            "The checkpoint does not hold the buffers %s, so the export has those of the given model. To save buffers, pass "
+            "model= to wrap.",
+            _list_some(buffers),
+        )
+
+
+def _has_digest(parameter: Tensor, digest: str) -> bool:
+    """Whether a parameter has the values of a saved digest, in the dtype that the run has used."""
+    dtype = getattr(torch, digest.partition(" ")[0], None)
+    if parameter.is_meta or not isinstance(dtype, torch.dtype):
+        return False
+    return digest_beginning(parameter.detach().reshape(-1)[:DIGESTED].to(dtype)) == digest
+
+
+def _list_some(names: list[str]) -> str:
+    return ", ".join(names[:4]) + (f" and {len(names) - 4} more" if len(names) > 4 else "")
+
+
+def _locate_block(entry: dict[str, Any], shape: Sequence[int]) -> tuple[slice, ...]:
+    """Where a shard of this shape lies in its parameter."""
+    offset = entry.get("offset", [0] * len(shape))
+    if offset is None:
+        raise CheckpointError(
+            f"{entry['keys'][0]} is sharded in strides, as by FSDP2 over tensor parallelism. An export joins blocks only. Load "
+            "the checkpoint, and save the full tensors inside average_model()."
+        )
+    return tuple(slice(start, start + size) for start, size in zip(offset, shape))
 
 
 def _copy_parameter(weights: dict[str, Tensor], blocks: dict[str, dict], entry: dict[str, Any], view: Tensor) -> None:
     """Copy a parameter, or a shard of it, into the state dict."""
-    key, offset = entry["keys"][0], entry.get("offset", [0] * view.ndim)
-    if offset is None:
-        raise CheckpointError(
-            f"{key} is sharded in strides, as by FSDP2 over tensor parallelism. An export joins blocks only. Load the "
-            "checkpoint, and save the full tensors inside average_model()."
-        )
+    key = entry["keys"][0]
+    block = _locate_block(entry, view.shape)
     if key not in weights:
         weights.update(dict.fromkeys(entry["keys"], torch.empty(entry.get("full", view.shape), dtype=entry["dtype"])))
-    weights[key][tuple(slice(start, start + size) for start, size in zip(offset, view.shape))] = view
+    weights[key][block] = view
     if "full" in entry and view.numel():
-        blocks.setdefault(key, {})[tuple(offset)] = view.numel()
+        blocks.setdefault(key, {})[tuple(entry["offset"])] = view.numel()
 
 
 def _find_description(table: dict[str, Any], row: Tensor, model: nn.Module | None) -> dict[str, Any]:

@@ -8,6 +8,10 @@ Version 2 added the checksums and the settings of the run, and version 3 the par
 workers, the traffic on routed lines, and the BatchNorm statistics of the evaluated model. Version 5 added what optimizers
 remember besides their buffers: `plain[name]["python"]`, or `plain[name]["rows"]` if each worker has its own optimizer. It also
 added the optional fields `trainers`, `sample_weights`, `used_links` and `peft`.
+
+Version 6 added, for each wrapped worker, `changed_parameters`, `registered_modules` and `other_optimizers`, which an earlier
+version is read as having none of. It also added objects among the extras (see `extras.py`), the digests of parameters that
+require a gradient but are not in the optimizer, and a note on the file's rotation (see `rotation.py`).
 """
 
 import math
@@ -21,7 +25,7 @@ from torch import Tensor
 from gossip.checkpoint.lazy import compute_contiguous_strides, map_tensors
 from gossip.checkpoint.schema import drop_former_scratch
 
-VERSION = 5
+VERSION = 6
 
 
 def upgrade_table(table: dict[str, Any]) -> dict[str, Any]:

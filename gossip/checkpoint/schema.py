@@ -10,6 +10,8 @@ from torch import Tensor
 
 from gossip.checkpoint.lazy import LazyTensor
 
+DIGESTED = 1 << 16  # the numbers of a tensor that go into a digest, so that a large pretrained model costs no time
+
 
 class CheckpointError(ValueError):
     """A file is not a checkpoint, is damaged, or belongs to another run. The message names the field and both values."""
@@ -60,6 +62,11 @@ def compute_seal(value: Any, name: str = "") -> dict[str, str]:
     return {
         name: text if len(text) < 60 else f"{type(value).__name__} {hashlib.sha256(text.encode()).hexdigest()[:12]}"
     }
+
+
+def digest_beginning(parameter: Tensor) -> str:
+    """The dtype, the size and a hash of a parameter's first values, which takes no time even for a large pretrained model."""
+    return compute_seal(parameter.data.reshape(-1)[:DIGESTED])[""]
 
 
 def hash_tensor(tensor: Tensor | LazyTensor) -> str:

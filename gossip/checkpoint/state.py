@@ -11,13 +11,15 @@ import torch
 from torch import Tensor
 
 from gossip import devices
-from gossip.checkpoint.lazy import LazyTensor, map_tensors
+from gossip.checkpoint.lazy import LazyTensor, load_tensors, map_tensors, merge_parts
 from gossip.checkpoint.migrations import VERSION, upgrade_state_dict
 from gossip.checkpoint.schema import CheckpointError
 
 _KEYS = {"leaves": "gossip", "version": "gossip_version"}  # fields whose key in a state dict is not their name
 # other keys that are not the inner optimizer's
-_OTHER_KEYS = {"live", "shadowed", "random", "extra", "wire_bytes", "is_trainer"}
+_OTHER_KEYS = {"live", "shadowed", "random", "extra", "wire_bytes", "is_trainer", "other_optimizers"}
+# An entry of the first parameter group. Unlike the other keys of a state dict, it survives a load into a plain optimizer.
+WRAPPED_MARK = "gossip_wrapped"
 
 
 @dataclass(frozen=True, eq=False)
@@ -37,13 +39,15 @@ class WorkerState:
         names, shapes: those of the optimizer's parameters, in its order. Unknown names are empty.
         layout: how the row and the buffers make up the model, see `gossip.checkpoint.description`; None in earlier versions.
         buffers: those of the model; None if they were not saved.
-        frozen: digests of the frozen parameters, which are not saved.
+        frozen: digests of the parameters outside the row; empty for those that are saved.
         in_flight: the message that was sent and not applied yet, under `overlap`.
         message_dtype: the algorithm's option of this name, with which that message was made.
         meter: messages and bits by edge; None leaves the meter as it is.
         unmixed, skipped: local steps that no message has carried yet, and those left out because of an overflow.
         last_step: the length of the last step, which bounds a write to the weights; infinite in earlier versions.
         version: the version of the format in which the state was saved.
+        changed_parameters: the model's parameters outside the row that have changed since `wrap`, by name.
+        registered_modules: the state dicts of the modules of `register_state`, by name; None leaves the modules as they are.
 
     >>> state = WorkerState({"x": torch.ones(1, 2)}, {"state": {}, "param_groups": []}, steps=5, worker=1)
     >>> again = WorkerState.from_dict(state.to_dict())
@@ -69,6 +73,8 @@ class WorkerState:
     skipped: int = 0
     version: int = VERSION
     last_step: float = math.inf
+    changed_parameters: dict[str, Tensor] = field(default_factory=dict, kw_only=True)
+    registered_modules: dict[str, dict[str, Any]] | None = field(default_factory=dict, kw_only=True)
 
     def for_newcomer(self) -> "WorkerState":
         """The state for another worker to start from: without this one's id, counts and message in flight."""
@@ -76,12 +82,12 @@ class WorkerState:
 
     def copied(self) -> "WorkerState":
         """The state with copies of the tensors. Those of `inner` stay views, as in the state dict of any torch optimizer."""
-        names = ("leaves", "optimizers", "buffers", "in_flight")
+        names = ("leaves", "optimizers", "buffers", "in_flight", "changed_parameters", "registered_modules")
         return replace(self, **{name: map_tensors(lambda t: t.detach().clone(), getattr(self, name)) for name in names})
 
     def to_dict(self) -> dict[str, Any]:
         """The state dict of the user's optimizer with the other fields added: tensors and plain Python types."""
-        saved = self._flat()
+        saved = add_wrapped_mark(self._flat())
         if self.clock == "live":
             saved["live"] = {name: saved.pop(_KEYS.get(name, name)) for name in ("leaves", "optimizers", "steps")}
         return saved
@@ -118,7 +124,9 @@ class WorkerState:
                 "earlier checkpoint."
             )
         inner = {key: value for key, value in flat.items() if key not in OWN} | flat.get("shadowed", {})
-        return cls(inner=inner, **{name: flat[key] for key, name in _FIELDS.items() if key in flat})
+        return cls(
+            inner=remove_wrapped_mark(inner), **{name: flat[key] for key, name in _FIELDS.items() if key in flat}
+        )
 
     def to_part(self, row: int, wire_bytes: int, **other_fields: Any) -> dict[str, Any]:
         """This worker's entries for a checkpoint, in which it has the given row."""
@@ -137,6 +145,38 @@ class WorkerState:
 
 _FIELDS = {_KEYS.get(each.name, each.name): each.name for each in fields(WorkerState) if each.name != "inner"}
 OWN = {*_FIELDS, *_OTHER_KEYS}
+
+
+def add_wrapped_mark(state_dict: dict[str, Any]) -> dict[str, Any]:
+    """An optimizer's state dict, marked as that of one gossip worker.
+
+    >>> add_wrapped_mark({"param_groups": [{"lr": 0.1}]})
+    {'param_groups': [{'lr': 0.1, 'gossip_wrapped': True}]}
+    """
+    if not state_dict.get("param_groups"):
+        return state_dict
+    first, *others = state_dict["param_groups"]
+    return state_dict | {"param_groups": [first | {WRAPPED_MARK: True}, *others]}
+
+
+def remove_wrapped_mark(state_dict: dict[str, Any]) -> dict[str, Any]:
+    """The inverse of `add_wrapped_mark`."""
+    groups = state_dict.get("param_groups")
+    if not isinstance(groups, list) or not any(WRAPPED_MARK in group for group in groups):
+        return state_dict
+    return state_dict | {"param_groups": [{k: v for k, v in group.items() if k != WRAPPED_MARK} for group in groups]}
+
+
+def split_optimizers(table: dict[str, Any]) -> list[dict[str, Any]]:
+    """A table for each optimizer that `gossip.save` was given, or a part for each if `table` is one rank's part."""
+    workers = table.get("workers")
+    if not isinstance(workers, list) or not workers or "other_optimizers" not in workers[0]:
+        return [table]
+    first = table | {"workers": [{k: v for k, v in worker.items() if k != "other_optimizers"} for worker in workers]}
+    by_optimizer = zip(*(worker["other_optimizers"] for worker in workers), strict=True)
+    if "rows" in table:
+        return [first, *(part | {"meter": load_tensors(part["meter"])} for (part,) in by_optimizer)]
+    return [first, *(merge_parts(list(parts)) for parts in by_optimizer)]
 
 
 def extract_worker(table: Mapping[str, Any], i: int) -> dict[str, Any]:

@@ -7,6 +7,7 @@ from typing import Any
 
 from gossip.checkpoint import archive
 from gossip.checkpoint.draft import remove_abandoned_drafts, replace_atomically
+from gossip.checkpoint.extras import convert_extras, decode_objects, encode_objects
 from gossip.checkpoint.lazy import load_tensors, merge_parts
 from gossip.checkpoint.migrations import VERSION, upgrade_table
 from gossip.checkpoint.schema import CheckpointError, explain_load_errors, refuse_unless_sealed
@@ -20,14 +21,14 @@ def write(path: str | Path, table: dict[str, Any], keep: int = 0, writer: Writer
 
     Args:
         path: the file, for example `run.pt`. Former files are `run.1.pt` (the last one before it), `run.2.pt`, ….
-        keep: number of former files to keep.
+        keep: number of former files to keep. A numbered file that is not a former file of `path` is never replaced.
         writer: if given, the file is only replaced if this writer still has the right to do so when the write is complete.
 
     Raises:
         OSError: the file could not be written, for example because the disk is full.
     """
     with replace_atomically(Path(path), keep, writer) as file:
-        archive.dump(table, file)
+        archive.dump(convert_extras(table, encode_objects), file)
 
 
 def read(path: str | Path, lazy: bool = False) -> dict[str, Any]:
@@ -39,7 +40,8 @@ def read(path: str | Path, lazy: bool = False) -> dict[str, Any]:
     row of the model. The model's buffers are those of the workers `trainers` if that field is there, and count by
     `sample_weights`; both go by worker id. `used_links` says whether a run with faults has used its graph, and other links.
     `peft` describes a model with adapters: its base model, the adapters' configs and the sum of each frozen weight.
-    The file of a sharded checkpoint only lists its `parts`, one per process.
+    If `gossip.save` got several optimizers, the fields are those of the first, and each worker has its parts of the others in
+    `other_optimizers`. The file of a sharded checkpoint only lists its `parts`, one per process.
 
     Args:
         lazy: leave the workers' tensors on disk until they are used, see `LazyTensor`.
@@ -50,13 +52,18 @@ def read(path: str | Path, lazy: bool = False) -> dict[str, Any]:
     """
     table = read_file(path, lazy)
     if "parts" not in table:
-        return table
+        return _decode_extras(table)
     if len(shards := _list_model_shards(table)) > 1:
         raise CheckpointError(
             f"{path} holds a model in {len(shards)} shards. A table has whole models. Open it by gossip.load or gossip.export."
         )
-    table = read_parts(path, table, shards[0])
+    table = _decode_extras(read_parts(path, table, shards[0]))
     return table if lazy else load_tensors(table)
+
+
+def _decode_extras(table: dict[str, Any]) -> dict[str, Any]:
+    with explain_load_errors("extra"):
+        return convert_extras(table, decode_objects)
 
 
 def read_shards(path: str | Path) -> list[dict[str, Any]]:

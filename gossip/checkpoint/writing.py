@@ -11,6 +11,7 @@ from typing import Any
 
 from gossip.checkpoint import archive, storage
 from gossip.checkpoint.draft import Draft
+from gossip.checkpoint.extras import convert_extras, encode_objects, list_items
 from gossip.checkpoint.lazy import LazyTensor, map_tensors, merge_parts
 from gossip.checkpoint.store_group import StoreGroup
 from gossip.checkpoint.transfer import Group, catch_error, raise_together, stream_to_rank_0, to_plain_types
@@ -122,8 +123,7 @@ def save(
         if writer is not None:  # before any rank writes
             refusal = catch_error(lambda: writer.take(path))[1] if group.rank == 0 else None
             raise_together(group, refusal, "save: take the file")
-        steps = None if part.get("clock") == "live" else part.get("steps")  # live workers are at different steps
-        _refuse_other_steps(group.gather(steps, "save: compare steps"))
+        _refuse_other_steps(group.gather(_count_steps(part), "save: compare steps"))
         if sharded:
             _write_sharded(path, prepared, group, keep, writer)
         else:
@@ -150,18 +150,33 @@ def _prepare_part(part: dict[str, Any], rank: int, copy: bool) -> dict[str, Any]
     """The part in the types that a file holds. With `copy` its tensors are in main memory, and training may go on."""
     for worker in part.get("workers", ()):
         for name, value in worker["extra"].items():
-            if catch_error(lambda value=value: to_plain_types(value))[1] is not None:
-                raise TypeError(
-                    f"rank {rank}: {name} is of type {type(value).__name__} or contains other types. A checkpoint contains "
-                    "tensors and plain Python types only. Give its state_dict(), .item() or .tolist()."
-                )
-    part = to_plain_types(part)
+            _check_extra(name, value, rank)
+    part = to_plain_types(convert_extras(part, encode_objects))
     if not copy:
         return part
     return map_tensors(lambda tensor: LazyTensor.of(LazyTensor.of(tensor).load()), part)
 
 
-def _refuse_other_steps(steps: list[int | None]) -> None:
+def _check_extra(name: str, value: Any, rank: int) -> None:
+    """Raise a TypeError that names the innermost value that a checkpoint cannot hold."""
+    if catch_error(lambda: to_plain_types(encode_objects(value)))[1] is None:
+        return
+    for inner_name, item in list_items(name, value):
+        _check_extra(inner_name, item, rank)
+    raise TypeError(
+        f"rank {rank}: {name} is of type {type(value).__name__} or contains other types. A checkpoint contains tensors, plain "
+        "Python types, Namespace, Path and torch.device. Give its state_dict(), .item(), .tolist(), vars() or str()."
+    )
+
+
+def _count_steps(part: dict[str, Any]) -> Any:
+    """The steps that must be equal at all ranks; a tuple for several optimizers. Live workers are at different steps."""
+    others = part["workers"][0].get("other_optimizers", ()) if part.get("workers") else ()
+    steps = tuple(None if each.get("clock") == "live" else each.get("steps") for each in (part, *others))
+    return steps if others else steps[0]
+
+
+def _refuse_other_steps(steps: list[Any]) -> None:
     if len(set(steps)) > 1:
         raise ValueError(
             f"The ranks have taken {steps} steps. A checkpoint is of one step. Call save after the same step at every rank."

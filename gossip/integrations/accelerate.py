@@ -175,8 +175,7 @@ class PreparedOptimizer(AcceleratedOptimizer):
             super().load_state_dict(state_dict)
 
     def save_workers(self, file: Path, **more: Any) -> None:
-        """`gossip.save`, with each worker's own loss scale and derived parameters."""
-        more |= {"derived": own} if (own := self.training.own_derived()) else {}
+        """`gossip.save`, with each worker's own loss scale."""
         save(file, self.training.optimizer, keep=0, scaler=self.scaler and self.scaler.state_dict(), **more)
 
     def load_workers(self, file: Path) -> dict[str, Any]:

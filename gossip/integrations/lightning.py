@@ -14,6 +14,7 @@ from gossip.checkpoint.draft import replace_atomically
 from gossip.checkpoint.schema import CheckpointError
 from gossip.integrations import derived
 from gossip.integrations.training import Graph, Training, extra, metrics_of
+from gossip.wrapping.several import find_model_owners, saving_parameters_once
 from graphs import Incompatible
 
 with extra("lightning"):
@@ -161,9 +162,11 @@ class GossipStrategy(DDPStrategy):
         """The states of all workers, at rank 0."""
         validating = self._validation is not None  # ModelCheckpoint saves before the strategy's on_validation_end
         self.on_validation_end()
+        rows = [training.optimizer.row for training in self._trainings]
+        with saving_parameters_once(rows, find_model_owners(rows)):
+            state = optimizer.state_dict()
         own = {
-            "derived": self._trainings[self.optimizers.index(optimizer)].own_derived(),
-            "optimizer": optimizer.state_dict(),
+            "optimizer": state,
             "random": random_state(),
             "scaler": None if self._scaler is None else self._scaler.state_dict(),
         }

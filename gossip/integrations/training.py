@@ -181,14 +181,8 @@ class Training:
         transport = self.optimizer.transport
         return contextlib.nullcontext() if transport.closed else derived.averaged(transport, self._weights())
 
-    def own_derived(self) -> dict[str, Tensor]:
-        """For a checkpoint: the derived parameters in which the workers differ. Call it before saving the optimizer."""
-        own = derived.differing(self.optimizer.transport, self._derived())
-        self.optimizer.row.saved_elsewhere = set(own.values())
-        return {name: p.detach() for name, p in own.items()}
-
     def load_derived(self, saved: Mapping[str, Tensor]) -> None:
-        """Continue from `own_derived`."""
+        """Load the derived parameters that checkpoints up to 0.6.0 hold beside the optimizer's state."""
         for name, values in saved.items():
             self._model.get_parameter(name).data.copy_(values)
 

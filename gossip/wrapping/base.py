@@ -84,9 +84,14 @@ class WrappedOptimizer(torch.optim.Optimizer):
             super().add_param_group(param_group)
 
     def register_state(self, **objects: Any) -> None:
-        """Hand these objects' state to workers that join an elastic run, as in `register_state(scheduler=scheduler)`.
+        """Make these objects part of the worker's state, as in `register_state(ema=ema, scheduler=scheduler)`.
 
-        Call it between `wrap` and the first step. At a worker that has joined, it loads the donor's state into the objects.
+        Each `nn.Module` among them is saved and loaded with the optimizer, for each worker, and `gossip.export(path,
+        module="ema")` returns its average. Pass the state of other objects to `gossip.save` as extras.
+
+        A worker that joins an elastic run gets the state of all of them from a neighbour.
+
+        Call it between `wrap` and the first step. If a state has been loaded or received before, the objects get it now.
 
         Args:
             objects: with `state_dict()`, of tensors and plain Python types, and `load_state_dict()`.

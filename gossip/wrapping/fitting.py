@@ -15,6 +15,7 @@ from gossip.checkpoint.migrations import upgrade_leaves
 from gossip.checkpoint.schema import CheckpointError
 from gossip.checkpoint.state import WorkerState
 from gossip.wrapping.model_row import ModelRow
+from gossip.wrapping.parameters import local_shard
 from gossip.wrapping.row_state import describe_layout, frozen_digests, parameter_shapes
 
 log = logging.getLogger("gossip")
@@ -69,6 +70,7 @@ def fit_to_row(
     inner = _reorder_optimizer(state.inner, row, order)
     buffers = _match_buffers(state, row, layout["buffers"])
     state = _reorder_columns(state, row, layout["parameters"], order)
+    state = replace(state, changed_parameters=_match_changed(state, row))
     _warn_of_other_frozen(state.frozen, frozen_digests(row))
     return replace(state, inner=inner, layout=layout | {"buffers": dict.fromkeys(buffers)}, buffers=[*buffers.values()])
 
@@ -234,13 +236,35 @@ def _match_buffers_by_name(
     return {name: saved[former] for former, name in pairs.items()}
 
 
+def _match_changed(state: WorkerState, row: ModelRow) -> dict[str, Tensor]:
+    """The saved parameters outside the row by their names here. Those that the model lacks are left out, with a warning."""
+    if not state.changed_parameters:
+        return {}
+    present = row.changes.list_parameters()
+    saved_names = [strip_wrappers(name) for name in (*state.names, *state.frozen) if name]
+    saved_names += state.changed_parameters
+    stems = dict(zip(saved_names, _strip_prefixes(saved_names)))
+    by_stem = dict(zip(_strip_prefixes(list(present)), present))
+    matched = {}
+    for name, values in state.changed_parameters.items():
+        here = name if name in present else by_stem.get(stems[name])
+        if here is None:
+            log.warning("The checkpoint holds %s, which is not loaded, as wrap got no model with this parameter.", name)
+            continue
+        shape = local_shard(present[here]).shape
+        if values.shape != shape:
+            raise StateMismatch(f"parameter {here} has shape {tuple(values.shape)} as saved and {tuple(shape)} here")
+        matched[here] = values
+    return matched
+
+
 def _warn_of_other_frozen(saved: dict[str, str], frozen: dict[str, str]) -> None:
     there = dict(zip(_strip_prefixes(list(saved)), saved.values()))
     for stem, (name, digest) in zip(_strip_prefixes(list(frozen)), frozen.items()):
         if saved.get(name, there.get(stem, digest)) not in (digest, ""):
             log.warning(
-                "The frozen %s had other numbers when the run was saved. A checkpoint does not contain frozen parameters. Load "
-                "them before wrap, or initialise them by the same seed.",
+                "The frozen %s had other numbers when the run was saved. A checkpoint does not contain parameters that have not "
+                "changed since wrap. Load them before wrap, or initialise them by the same seed.",
                 name,
             )
             return

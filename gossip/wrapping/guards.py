@@ -14,10 +14,10 @@ import torch
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
-from gossip.checkpoint.schema import compute_seal
+from gossip.checkpoint.schema import DIGESTED, compute_seal
 from gossip.network.transports.transport import Transport
 from gossip.state.optimizer import refuse_unless_row_wise
-from gossip.wrapping.parameters import DIGESTED, is_sharded, is_torch_optimizer, list_parameters, local_shard
+from gossip.wrapping.parameters import is_sharded, is_torch_optimizer, list_parameters, local_shard
 from gossip.wrapping.writes import distance, sketch
 
 log = logging.getLogger("gossip")

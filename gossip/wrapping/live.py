@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import Any, Unpack, overload
 
 import torch
+from torch import nn
 from torch.optim.lr_scheduler import LRScheduler
 
 from gossip.algorithm import Algorithm
@@ -16,6 +17,7 @@ from gossip.devices import host_as_default
 from gossip.network.transports.connecting import BEFORE_DISCONNECT
 from gossip.network.transports.transport import Transport
 from gossip.wrapping.base import WrappedOptimizer, manager_attribute
+from gossip.wrapping.extra_modules import list_modules
 from gossip.wrapping.live_manager import LiveManager
 from gossip.wrapping.options import LiveKeywords, fill_defaults, show_options
 from gossip.wrapping.progress import Batch, ResumingScheduler, repeat_batches
@@ -67,7 +69,7 @@ class LiveOptimizer(WrappedOptimizer):
     >>> transport = gossip.connect(0, 1, f"file://{tempfile.mkdtemp()}/store")
     >>> model = torch.nn.Linear(2, 1)
     >>> optimizer, mixing = torch.optim.SGD(model.parameters(), lr=0.1), graphs.complete(1)
-    >>> optimizer = gossip.wrap(optimizer, gossip.DPSGD(), mixing, clock="live", transport=transport)
+    >>> optimizer = gossip.wrap(optimizer, gossip.DPSGD(), mixing, clock="live", model=model, transport=transport)
     >>> scheduler = optimizer.follow(torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, 50))
     >>> for _ in optimizer.until(50):                   # the mean of all workers' steps
     ...     optimizer.zero_grad()
@@ -107,6 +109,7 @@ class LiveOptimizer(WrappedOptimizer):
         if self._manager.is_elastic:
             self._manager.become_member(_LiveWorker(self, self._manager))
         share_groups(self, optimizer)  # it may have loaded the state of rank 0
+        self.row.changes.start(skipped=self.row.params)
 
     @property
     def total(self) -> int:
@@ -198,7 +201,13 @@ class LiveOptimizer(WrappedOptimizer):
         return self._manager.finish(rounds)
 
     @contextlib.contextmanager
-    def average_model(self, batches: Iterable[Any] | None = None) -> Iterator[None]:
+    def average_model(
+        self,
+        batches: Iterable[Any] | None = None,
+        *,
+        also: nn.Module | Iterable[nn.Module] = (),
+        forward: Callable[[Any], object] | None = None,
+    ) -> Iterator[None]:
         """A context for evaluation after `finish`. The model is already the average, so only BatchNorm statistics change.
 
         Before `finish` there is no common average, as no worker waits for the others.
@@ -206,15 +215,18 @@ class LiveOptimizer(WrappedOptimizer):
         Args:
             batches: a loader from which the BatchNorm statistics of `model` are estimated again. They apply inside the context
                 only.
+            also: modules that this optimizer does not train, such as a moving average. They are averaged over the workers inside
+                the context, which every rank must then enter.
+            forward: calls the model on one of the `batches`.
         """
         if not self._manager.finished:
             raise RuntimeError(
                 "A live optimizer has no average_model before its finish(). Its workers do not wait for each other. "
                 "Evaluate the model as it is, or call finish() on every rank first."
             )
-        with restoring_buffers(self.row):
+        with restoring_buffers(self.row), self._manager.show_averaged_modules(list_modules(also)):
             if batches is not None:
-                self._manager.estimate_batchnorm(batches)
+                self._manager.estimate_batchnorm(batches, forward)
             yield
 
     def report(self) -> dict[str, Any]:

@@ -27,7 +27,7 @@ from gossip.step_size.search import prepare
 from gossip.wrapping.buckets import BucketRounds
 from gossip.wrapping.frozen_parameters import ModelRounds
 from gossip.wrapping.gradient import LoopGradient
-from gossip.wrapping.manager import Manager, RunFacts, has_overflow
+from gossip.wrapping.manager import Forward, Manager, RunFacts, has_overflow
 from gossip.wrapping.model_row import ModelRow
 from gossip.wrapping.options import LockstepKeywords
 from gossip.wrapping.parameters import local_shard
@@ -318,13 +318,13 @@ class LockstepManager(Manager):
             )
 
     @contextlib.contextmanager
-    def show_average(self, batches: Iterable[Any] | None = None) -> Iterator[None]:
+    def show_average(self, batches: Iterable[Any] | None = None, forward: Forward | None = None) -> Iterator[None]:
         self.refuse_inside_join("average_model()")
         self.start_from_written_weights()
         apart = self.run.apart
         self.run.apart = False  # a backward pass inside sends no buckets
         try:
-            with super().show_average(batches):
+            with super().show_average(batches, forward):
                 yield
         finally:
             self.run.apart = apart

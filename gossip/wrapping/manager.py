@@ -5,7 +5,6 @@ never refers to its optimizer, so an optimizer that is dropped frees the run at 
 """
 
 import contextlib
-import copy
 import itertools
 import logging
 from abc import ABC, abstractmethod
@@ -13,7 +12,7 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import Any, ClassVar, NamedTuple, TypeVar, cast
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from gossip.algorithm import Algorithm, State, get_sample_counts
 from gossip.clocks.idle import find_active_rows, find_model_rows, refuse_empty_model
@@ -21,17 +20,18 @@ from gossip.devices import as_double, host_as_default
 from gossip.membership.member import Member
 from gossip.membership.transport import FaultTolerantTransport
 from gossip.network.meter import Meter
-from gossip.network.serialization import encode
 from gossip.network.transports.elastic import ElasticTransport
 from gossip.network.transports.transport import Transport, ranks_of
 from gossip.state import tree
 from gossip.state.batchnorm import estimate_statistics
 from gossip.state.buffers import MixedBuffers, find_mixable
 from gossip.state.optimizer import RowOptimizer
+from gossip.wrapping.extra_modules import averaged_modules
 from gossip.wrapping.gradient import Closure
 from gossip.wrapping.guards import DDP_WARNING, SameGradientGuard, find_ddp_modules
 from gossip.wrapping.model_row import ModelRow
 from gossip.wrapping.preemption import Preemption
+from gossip.wrapping.registered import RegisteredState
 from gossip.wrapping.row_state import restoring_buffers
 from gossip.wrapping.startup import broadcast_worker, describe_worker
 from gossip.wrapping.writes import Write
@@ -39,6 +39,7 @@ from graphs import Schedule
 
 log = logging.getLogger("gossip")
 T = TypeVar("T")
+Forward = Callable[[Any], object]  # calls the model on one batch
 
 
 class RunFacts(NamedTuple):
@@ -65,7 +66,7 @@ class Manager(ABC):
         members: the ids of the workers in the run.
         member: regroups with the others after a change of the members; None if the run does not survive one.
         transport: with a `member`, the one that survives losses.
-        registered: the user's further objects that a newcomer gets.
+        registered: the user's further objects, for newcomers and checkpoints.
     """
 
     clock: ClassVar[str]
@@ -296,7 +297,7 @@ class Manager(ABC):
         return distance
 
     @contextlib.contextmanager
-    def show_average(self, batches: Iterable[Any] | None = None) -> Iterator[None]:
+    def show_average(self, batches: Iterable[Any] | None = None, forward: Forward | None = None) -> Iterator[None]:
         """Inside, the model's weights and buffers are the average of all ranks. Afterwards they are restored.
 
         The algorithm does not follow a write here, so a loop may swap in other weights for an evaluation.
@@ -312,12 +313,21 @@ class Manager(ABC):
                 weights.refresh()
                 self._inside_average = True
                 try:
-                    self._average_buffers(batches)
+                    self._average_buffers(batches, forward)
                     yield
                 finally:
                     self._inside_average = False
 
-    def _average_buffers(self, batches: Iterable[Any] | None) -> None:
+    def show_averaged_modules(self, modules: list[nn.Module]) -> contextlib.AbstractContextManager[None]:
+        """Inside, further modules are the average of all ranks, too. What they share with the model stays as it is."""
+        shown = list(self.row.params)
+        if modules and self.row.model is not None:
+            shown += self.row.model.buffers()
+        return averaged_modules(
+            modules, shown, self.transport, lambda x: self.average_over_model(x, "average_model: average a module")
+        )
+
+    def _average_buffers(self, batches: Iterable[Any] | None, forward: Forward | None) -> None:
         """Give the model the pooled buffers of those that have trained it, or statistics from the batches of all workers."""
         counts, weight = get_sample_counts(self.describe_run().algorithm), self.find_model_weight()
         share = None if counts is None else float(counts[self.worker])
@@ -326,7 +336,7 @@ class Manager(ABC):
                 weight = float(self.worker in trainers)
             self._pool_buffers(weight * (share or 1))
         if batches is not None:
-            self.estimate_batchnorm(batches)
+            self.estimate_batchnorm(batches, forward)
         if batches is not None or weight is None:
             self._pool_buffers(share)
 
@@ -337,7 +347,7 @@ class Manager(ABC):
                 lambda row: self._average_by_weight(row, weight, "average_model: average", self.transport)
             )
 
-    def estimate_batchnorm(self, batches: Iterable[Any]) -> None:
+    def estimate_batchnorm(self, batches: Iterable[Any], forward: Forward | None = None) -> None:
         """Replace the model's BatchNorm statistics by those of the batches."""
         model = self.row.model
         if model is None:
@@ -350,8 +360,15 @@ class Manager(ABC):
             raise ValueError(
                 "average_model(batches) got no batch. An iterator is used up after one pass. Pass a loader."
             )
-        inputs = (batch[0] if isinstance(batch, list | tuple) else batch for batch in itertools.chain([first], stream))
-        estimate_statistics(model, inputs, model)
+
+        def pass_first_item(batch: Any) -> None:
+            try:
+                model(batch[0] if isinstance(batch, list | tuple) else batch)
+            except (TypeError, AttributeError) as error:
+                error.add_note("To say how a batch is passed to the model, use average_model(batches, forward=…).")
+                raise
+
+        estimate_statistics(model, itertools.chain([first], stream), pass_first_item if forward is None else forward)
 
     def refuse_inside_average(self, call: str) -> None:
         """Refuse a call that needs the worker's own model."""
@@ -365,47 +382,3 @@ class Manager(ABC):
 def has_overflow(found_inf: Tensor | None) -> bool:
     """Whether a GradScaler has found a gradient that is not finite. On an accelerator, this waits for the device."""
     return found_inf is not None and float(found_inf) > 0
-
-
-class RegisteredState:
-    """The objects that a user has registered for the hand-over to newcomers, such as an LR scheduler, by name.
-
-    A newcomer builds them after `wrap`, so it keeps its donor's values until they are registered.
-    """
-
-    def __init__(self) -> None:
-        self._objects: dict[str, Any] = {}
-        self._received: dict[str, Any] = {}
-        self._options: list[dict[str, Any]] = []  # of the donor's parameter groups
-
-    def register_objects(self, objects: dict[str, Any], groups: list[dict[str, Any]]) -> None:
-        """Add objects, and load the donor's values into them. `groups` are the optimizer's."""
-        for name, stateful in objects.items():
-            if not all(callable(getattr(stateful, method, None)) for method in ("state_dict", "load_state_dict")):
-                raise TypeError(
-                    f"register_state got a {type(stateful).__name__} for {name}. It takes objects with state_dict() and "
-                    "load_state_dict(). Pass the object itself, such as the scheduler."
-                )
-            try:
-                encode(stateful.state_dict())
-            except TypeError as error:
-                raise TypeError(f"The state_dict() of {name} cannot be handed over. {error}") from None
-        self._objects |= objects
-        for name, stateful in objects.items():
-            if name in self._received:
-                stateful.load_state_dict(self._received.pop(name))
-        for group, options in zip(groups, self._options):  # a new scheduler has set the learning rate of step 0
-            group.update(copy.deepcopy(options))
-
-    def capture_values(self) -> dict[str, Any]:
-        """The values for a newcomer."""
-        return self._received | {name: stateful.state_dict() for name, stateful in self._objects.items()}
-
-    def receive_values(self, values: dict[str, Any], groups: list[dict[str, Any]]) -> None:
-        """Keep a donor's values, and the options that its optimizer has."""
-        self._received = values
-        self._options = [copy.deepcopy({k: v for k, v in group.items() if k != "params"}) for group in groups]
-
-    def begin_step(self) -> None:
-        """From the first step on, the donor's options are out of date."""
-        self._options = []

@@ -12,12 +12,15 @@ import torch
 from torch import Tensor, nn
 
 from gossip.algorithm import State
+from gossip.checkpoint.schema import DIGESTED
+from gossip.checkpoint.state import WRAPPED_MARK, add_wrapped_mark
 from gossip.devices import users_default
 from gossip.network.network import Network
 from gossip.state import tree
 from gossip.state.buffers import get_dense_buffers, get_writable_view
 from gossip.state.layout import Layout
 from gossip.state.optimizer import RowOptimizer, refuse_momentum
+from gossip.wrapping.changes import ChangeTracker
 from gossip.wrapping.guards import (
     WRAPPED,
     ParameterGuard,
@@ -26,7 +29,7 @@ from gossip.wrapping.guards import (
     refuse_unless_element_wise,
     refuse_unsupported_parameters,
 )
-from gossip.wrapping.parameters import DIGESTED, is_sharded, list_parameters, local_shard, parameter_names
+from gossip.wrapping.parameters import is_sharded, list_parameters, local_shard, parameter_names
 from gossip.wrapping.weights import ModelWeights
 
 log = logging.getLogger("gossip")
@@ -51,7 +54,8 @@ class ModelRow(RowOptimizer):
         masters: for each parameter, its view of the row that the optimizer steps.
         stand_ins: parameter → master, where the optimizer gets the master itself, with the parameter's attributes. Torch cannot
             point a DTensor at other memory, and DDP loses its hooks on a parameter whose dtype changes.
-        saved_elsewhere: frozen parameters that a framework's checkpoint holds. Their digests are empty.
+        changes: finds the model's other parameters that a checkpoint must hold.
+        saved_elsewhere: parameters that the state of another optimizer in the same checkpoint holds.
         averages_gradients: whether the optimizer steps along an exact average of gradients.
         used_anywhere: while all workers step along one direction, it returns the indices of the parameters that any has used.
 
@@ -78,9 +82,20 @@ class ModelRow(RowOptimizer):
         self._remembers_model = False  # whether the algorithm's state holds earlier weights
         self._stepping = False
         self._warned: set[str] = set()
+        self.changes = ChangeTracker(model)
+        self._warn_of_wrapped_state()
         self.update_parameters()
         self._build_row([p for p in self.all_params if p.requires_grad], {})
         self.storage_guard = StaleStorageGuard(optimizer, self.params)
+
+    def _warn_of_wrapped_state(self) -> None:
+        marks = [group.pop(WRAPPED_MARK, False) for group in self.optimizer.param_groups]
+        if any(marks):
+            log.warning(
+                "The state dict of a wrapped optimizer was loaded before wrap. The workers lose their progress: all start from "
+                "rank 0's model and moments (unless broadcast=False), and the algorithm's state and step count start anew. To "
+                "resume, call gossip.save on every rank, and gossip.load after wrap."
+            )
 
     # -- the parameters and their columns ----------------------------------------------------------------------------
 
@@ -95,6 +110,10 @@ class ModelRow(RowOptimizer):
     def holds(self, p: Tensor) -> bool:
         """Whether a parameter is in the row."""
         return p in self._master_of
+
+    def shows(self, p: Tensor) -> bool:
+        """Whether a parameter is in the row, and still in the memory that this row has given it."""
+        return self.holds(p) and not any(p is moved for moved, _ in self.weights.guard.find_moved())
 
     def find_thawed(self) -> list[Tensor]:
         """The trainable parameters of the optimizer that are not in the row."""
@@ -214,6 +233,7 @@ class ModelRow(RowOptimizer):
             WRAPPED.add(self.optimizer)
             self.optimizer.register_step_pre_hook(partial(self._refuse_direct_call, "step()"))
             self.optimizer.register_load_state_dict_pre_hook(partial(self._refuse_direct_call, "load_state_dict()"))
+            self.optimizer.register_state_dict_post_hook(self._mark_state_dict)
         for p in self.params:
             if p in self.optimizer.state:  # it has stepped before, so its moments need the row's dtype
                 moments = dict(self.optimizer.state[p])
@@ -222,6 +242,10 @@ class ModelRow(RowOptimizer):
                         moments[name] = local_shard(value).to(self.x.dtype)
                 self.optimizer.state[p] = moments
         self.weights.bind(z, self._remembers_model)
+
+    def _mark_state_dict(self, _: object, state_dict: dict[str, Any]) -> dict[str, Any]:
+        """A script may also save the optimizer that it has passed to `wrap`."""
+        return state_dict if self._stepping else add_wrapped_mark(state_dict)
 
     def _refuse_direct_call(self, what: str, *_: object) -> None:
         if not self._stepping:

@@ -8,8 +8,6 @@ from torch import Tensor, nn
 
 from gossip.state.by_role import Combined
 
-DIGESTED = 1 << 16  # the numbers of a tensor that go into a digest, so that a large pretrained model costs no time
-
 
 def is_sharded(p: Tensor) -> bool:
     """Whether a parameter is a shard of a larger one (DTensor)."""

@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import Any, Unpack, cast
 
 import torch
+from torch import nn
 
 from gossip.algorithm import Algorithm
 from gossip.devices import host_as_default
@@ -15,6 +16,7 @@ from gossip.network.skipping import SkippingNetwork
 from gossip.network.transports.transport import Transport
 from gossip.state.metrics import average_metrics, read_metrics
 from gossip.wrapping.base import WrappedOptimizer, get_manager, manager_attribute
+from gossip.wrapping.extra_modules import list_modules
 from gossip.wrapping.frozen_parameters import ModelRounds
 from gossip.wrapping.lockstep_manager import LockstepManager
 from gossip.wrapping.options import LockstepKeywords, fill_defaults, show_options
@@ -61,6 +63,7 @@ class GossipOptimizer(WrappedOptimizer):
         if options["on_loss"] == "continue":
             self._manager.become_member(WrappedWorker(self))
         share_groups(self, optimizer)  # it may have loaded the state of rank 0
+        self.row.changes.start(skipped=self.row.params)
 
     @property
     def net(self) -> Network:
@@ -129,7 +132,13 @@ class GossipOptimizer(WrappedOptimizer):
             yield
 
     @contextlib.contextmanager
-    def average_model(self, batches: Iterable[Any] | None = None) -> Iterator[None]:
+    def average_model(
+        self,
+        batches: Iterable[Any] | None = None,
+        *,
+        also: nn.Module | Iterable[nn.Module] = (),
+        forward: Callable[[Any], object] | None = None,
+    ) -> Iterator[None]:
         """A context in which every worker has the exact average of all workers' parameters. Every rank must enter it.
 
         Afterwards, each worker has its own parameters again.
@@ -144,8 +153,12 @@ class GossipOptimizer(WrappedOptimizer):
             batches: this worker's inputs, or tuples that begin with them. If given, the BatchNorm statistics of the average model
                 are estimated from these batches, because the workers' own statistics may fit that model badly. Frozen layers keep
                 their statistics.
+            also: modules that this optimizer does not train, such as a moving average or a teacher. Their floating-point
+                parameters and buffers are averaged and restored, too.
+            forward: calls the model on one of the `batches`, as in `lambda batch: model(batch.x, batch.edge_index)`.
         """
-        with self._manager.show_average(batches):
+        modules = list_modules(also)
+        with self._manager.show_average(batches, forward), self._manager.show_averaged_modules(modules):
             yield
 
     @host_as_default()
@@ -254,8 +267,9 @@ def is_active(optimizer: WrappedOptimizer) -> bool:
 
     >>> import gossip, graphs, tempfile, torch                                   # a single worker
     >>> transport = gossip.connect(0, 1, f"file://{tempfile.mkdtemp()}/store")
-    >>> sgd = torch.optim.SGD(torch.nn.Linear(2, 1).parameters())
-    >>> is_active(gossip.wrap(sgd, gossip.FedAvg(count=1), graphs.complete(1), transport=transport))
+    >>> model = torch.nn.Linear(2, 1)
+    >>> sgd = torch.optim.SGD(model.parameters())
+    >>> is_active(gossip.wrap(sgd, gossip.FedAvg(count=1), graphs.complete(1), model=model, transport=transport))
     True
     >>> gossip.disconnect()
     """

@@ -1,18 +1,22 @@
-"""The user's side of a `WorkerState`: the inner optimizer, the model's buffers, and the description of its parameters."""
+"""The user's side of a `WorkerState`: the inner optimizer, the rest of the model, and the description of its parameters."""
 
 import contextlib
-from collections.abc import Iterator
+import weakref
+from collections.abc import Iterable, Iterator
 from typing import Any
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from gossip.checkpoint.description import describe_model
-from gossip.checkpoint.schema import compute_seal
+from gossip.checkpoint.schema import digest_beginning
 from gossip.checkpoint.state import WorkerState
 from gossip.state.buffers import get_dense_buffers, get_writable_view
+from gossip.wrapping.changes import has_plain_values
 from gossip.wrapping.model_row import ModelRow
-from gossip.wrapping.parameters import DIGESTED, local_shard
+from gossip.wrapping.parameters import local_shard
+
+_RESTORED: "weakref.WeakSet[ModelRow]" = weakref.WeakSet()  # the rows that have loaded a state
 
 
 def capture_row(row: ModelRow) -> dict[str, Any]:
@@ -24,19 +28,25 @@ def capture_row(row: ModelRow) -> dict[str, Any]:
         else:
             inner = optimizer.state_dict()
     watcher = row.weights.watcher
+    changed = row.changes.find_changed(skipped=[*row.params, *row.saved_elsewhere])
+    layout = describe_layout(row)
+    if changed:
+        strides = [local_shard(p).stride() for p in changed.values()]
+        layout["changed"] = describe_model(changed.items(), strides, row.model, ())["parameters"]
     return {
         "inner": inner,
         "names": list(row.names),
         "shapes": parameter_shapes(row),
-        "layout": describe_layout(row),
+        "layout": layout,
         "buffers": row.buffers,
-        "frozen": frozen_digests(row),
+        "changed_parameters": {name: local_shard(p).data for name, p in changed.items()},
+        "frozen": frozen_digests(row, saved=[*changed.values(), *row.saved_elsewhere]),
         "last_step": 0.0 if watcher is None else float(watcher.last_step),
     }
 
 
 def restore_row(row: ModelRow, state: WorkerState) -> None:
-    """Load the user's optimizer and the buffers from a state that `fit_to_row` has returned."""
+    """Load the user's optimizer, the buffers and the changed parameters from a state that `fit_to_row` has returned."""
     optimizer: Any = row.optimizer
     with row.in_place():
         if _is_partitioned(optimizer) and "partition" in state.inner:
@@ -51,13 +61,32 @@ def restore_row(row: ModelRow, state: WorkerState) -> None:
         row.weights.watcher.load_last_step(state.last_step if state.steps else 0.0)
     if state.layout is not None:
         _load_buffers(row, dict(zip(state.layout["buffers"], state.buffers or ())))
+    _load_changed_parameters(row, state.changed_parameters)
+    _RESTORED.add(row)
 
 
-def describe_layout(row: ModelRow) -> dict[str, Any]:
-    """The description of a row's model, see `gossip.checkpoint.description`."""
+def _load_changed_parameters(row: ModelRow, saved: dict[str, Tensor]) -> None:
+    """Overwrite the parameters, except those that another optimizer has loaded from its own, perhaps newer, checkpoint."""
+    present = row.changes.list_parameters()
+    others = list(_RESTORED)
+    for name, values in saved.items():
+        if present[name].requires_grad and any(other.shows(present[name]) for other in others):
+            continue
+        memory = local_shard(present[name]).data
+        if 0 in memory.stride() and memory.numel() > 1:  # it is expanded, and cannot be written
+            present[name].data = values.to(memory, copy=True)
+        else:
+            memory.copy_(values)
+    row.changes.mark_loaded(saved)
+
+
+def describe_layout(row: ModelRow, model: nn.Module | None = None) -> dict[str, Any]:
+    """The description of a row's model, or of a larger `model` that contains it; see `gossip.checkpoint.description`."""
+    if model is None:
+        model = row.model
     trained = [(name, p) for name, p in zip(row.names, row.all_params) if row.holds(p)]
-    buffers = () if row.model is None else get_dense_buffers(row.model)
-    return describe_model(trained, row.layout.strides, row.model, buffers)
+    buffers = () if model is None else get_dense_buffers(model)
+    return describe_model(trained, row.layout.strides, model, buffers)
 
 
 def parameter_shapes(row: ModelRow) -> list[tuple[int, ...]]:
@@ -65,13 +94,13 @@ def parameter_shapes(row: ModelRow) -> list[tuple[int, ...]]:
     return [tuple(local_shard(p).shape) for p in row.all_params]
 
 
-def frozen_digests(row: ModelRow) -> dict[str, str]:
-    """A digest of the beginning of each frozen parameter that is not in the row, by name."""
+def frozen_digests(row: ModelRow, saved: Iterable[Tensor] = ()) -> dict[str, str]:
+    """A digest of the beginning of each parameter that is not in the row, by name. It is empty for the `saved` ones."""
     named = [(name or f"parameter {i}", p) for i, (name, p) in enumerate(zip(row.names, row.all_params))]
     if row.model is not None:
-        named += [(name, p) for name, p in row.model.named_parameters() if not p.requires_grad]
-    digests = compute_seal({name: local_shard(p).data.reshape(-1)[:DIGESTED] for name, p in named if not row.holds(p)})
-    return digests | {name: "" for name, p in named if name in digests and p in row.saved_elsewhere}
+        named += [(name, p) for name, p in row.model.named_parameters() if has_plain_values(p)]
+    saved = set(saved)
+    return {name: "" if p in saved else digest_beginning(local_shard(p)) for name, p in named if not row.holds(p)}
 
 
 def untrained_parameters(row: ModelRow) -> list[Tensor]:

@@ -1,32 +1,47 @@
 """`save` and `load`: after a crash, a run in your own training loop continues exactly where it was saved."""
 
 import re
+import weakref
 from collections import OrderedDict
+from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+from torch import Tensor
+
 from gossip import checkpoint
 from gossip.algorithm import get_sample_counts
 from gossip.checkpoint import BackgroundSave, WorkerState, storage
-from gossip.checkpoint.average import average_buffers, average_nested, average_row, weigh_buffers
+from gossip.checkpoint.average import (
+    average_buffers,
+    average_modules,
+    average_nested,
+    average_row,
+    average_values,
+    find_model_rows,
+    weigh_buffers,
+)
+from gossip.checkpoint.extras import decode_objects
 from gossip.checkpoint.lazy import load_tensors
 from gossip.checkpoint.rows import average_meter, find_models_leaf, warn_of_average
 from gossip.checkpoint.schema import CheckpointError, explain_load_errors, refuse_malformed
-from gossip.checkpoint.state import extract_worker
+from gossip.checkpoint.state import extract_worker, split_optimizers
 from gossip.checkpoint.store_group import StoreGroup
-from gossip.checkpoint.transfer import catch_error, raise_together, send_nested
+from gossip.checkpoint.transfer import Group, catch_error, raise_together, send_nested
 from gossip.clocks.idle import has_idle_workers
 from gossip.devices import host_as_default
 from gossip.network.transports.transport import Transport
 from gossip.state import tree
 from gossip.wrapping.base import WrappedOptimizer, get_manager, get_state_manager
 from gossip.wrapping.manager import Manager
-from gossip.wrapping.parameters import mesh_coordinates
+from gossip.wrapping.parameters import local_shard, mesh_coordinates
 from gossip.wrapping.row_state import describe_layout
+from gossip.wrapping.several import find_model_owners, order_like_rows, saving_parameters_once
 from graphs.numbers import whole
 
 FLAGS = ("sharded", "background")
+_LAST_SAVED: "weakref.WeakValueDictionary[Path, Manager]" = weakref.WeakValueDictionary()  # by path
 
 
 class _NotGiven:
@@ -62,7 +77,7 @@ class _Extras(dict[str, Any]):
 @host_as_default()
 def save(
     path: str | Path,
-    optimizer: WrappedOptimizer,
+    optimizer: WrappedOptimizer | Sequence[WrappedOptimizer],
     *,
     keep: int = 2,
     sharded: bool = _NOT_GIVEN,
@@ -75,17 +90,23 @@ def save(
     0 streams it into one file, 8 MB at a time. If a process is killed at any moment, either the previous checkpoint or the new
     one remains. If the checkpoint cannot be written, every rank raises the same error.
 
+    Of the `model` that `wrap` got, it holds the buffers and every parameter that is trained or has changed since `wrap`. It also
+    holds the modules of `register_state`.
+
     If two jobs save to one path, the last save to end wins; without file locks, the other may get an `OSError`.
 
     Args:
         path: a file at rank 0; the other ranks need no access to it. With `process_group`, each group needs its own file,
             unless the ranks hold shards of one model (FSDP2) and `sharded` is set.
+        optimizer: the result of `wrap`, or a list of several.
         keep: the number of former checkpoints to keep; for `run.pt` these are `run.1.pt`, the newest of them, and `run.2.pt`.
+            A file that you have saved under such a name is not replaced.
         sharded: each rank writes its own part into the folder `<path>.shards`, and `path` lists the parts.
         background: with `sharded`, copy the state to main memory and return while a thread writes it. The next `save`, `load`
             or `disconnect` waits for the thread, and raises its error.
-        extra: tensors and plain Python types, for example `epoch=3, scheduler=scheduler.state_dict()`. `load` also
-            gives back `sharded` and `background` if they were passed, as `**vars(args)` may do.
+        extra: tensors, plain Python types, `Namespace`, `Path` and `torch.device`, for example `epoch=3, args=args,
+            scheduler=scheduler.state_dict()`. `load` also gives back `sharded` and `background` if they were passed, as
+            `**vars(args)` may do.
 
     Returns:
         With `background`, an object whose `result()` waits until the checkpoint is complete.
@@ -99,14 +120,16 @@ def save(
     >>> import gossip, graphs, tempfile, torch                                   # a single worker
     >>> folder, model = tempfile.mkdtemp(), torch.nn.Linear(2, 1)
     >>> transport = gossip.connect(0, 1, f"file://{folder}/store")
-    >>> sgd = torch.optim.SGD(model.named_parameters(), lr=0.1)
-    >>> optimizer = gossip.wrap(sgd, gossip.DPSGD(), graphs.complete(1), transport=transport)
+    >>> sgd = torch.optim.SGD(model.parameters(), lr=0.1)
+    >>> optimizer = gossip.wrap(sgd, gossip.DPSGD(), graphs.complete(1), model=model, transport=transport)
     >>> gossip.save(f"{folder}/run.pt", optimizer, epoch=3)
     >>> gossip.load(f"{folder}/run.pt", optimizer)
     {'epoch': 3}
     >>> gossip.disconnect()
     """
-    manager = _check_optimizer(optimizer, "gossip.save")
+    optimizers = _list_optimizers(optimizer, "gossip.save")
+    managers = [get_manager(each) for each in optimizers]
+    manager = managers[0]
     keep = whole("keep", keep, 0)
     extra |= {name: flag for name, flag in zip(FLAGS, (sharded, background)) if flag is not _NOT_GIVEN}
     # Values other than True are only extras, such as a background colour.
@@ -118,7 +141,9 @@ def save(
             "gossip.save got background=True without sharded=True, so it stores that as an extra and returns when the file is "
             "complete. To save in the background, pass both."
         )
-    manager.start_from_written_weights()
+    for each in managers:
+        each.start_from_written_weights()
+    _warn_of_replaced_optimizer(Path(path), managers)
     member = manager.member
 
     def write(transport: Transport) -> BackgroundSave | None:
@@ -127,17 +152,7 @@ def save(
         if ranks is None and transport.group is not None:
             _, error = catch_error(lambda: _claim_file(path, transport))
             raise_together(transport, error, "save: claim the file")
-        part = _capture_part(optimizer, transport, extra)
-        weight = manager.find_model_weight()
-        if weight is None and has_idle_workers(manager.describe_run().algorithm):
-            weight = 1.0
-        if weight is not None:
-            part["model_weights"] = transport.gather(weight, "save: name the rows of the model")
-        if (trainers := manager.find_trainers(transport)) is not None:
-            part["trainers"] = trainers
-            part["workers"][0]["is_trainer"] = manager.worker in trainers  # a rank loads only its own entry
-        if (counts := get_sample_counts(manager.describe_run().algorithm)) is not None:
-            part["sample_weights"] = [float(count) for count in counts]
+        part = _capture_optimizers(optimizers, transport, extra)
         options: dict[str, Any] = {"keep": keep, "sharded": sharded, "background": background}
         if member is not None:
             options |= member.saving_options(background)
@@ -147,7 +162,8 @@ def save(
         return pending
 
     if member is None or not member.transport.alone:
-        manager.preemption.before_save(manager)
+        for each in managers:
+            each.preemption.before_save(each)
     pending = manager.run_collective(write)
     if background and pending is None:  # a newcomer has taken no part
         return BackgroundSave(None)
@@ -156,7 +172,11 @@ def save(
 
 @host_as_default()
 def load(
-    path: str | Path, optimizer: WrappedOptimizer, *, optional: bool = False, average: bool = False
+    path: str | Path,
+    optimizer: WrappedOptimizer | Sequence[WrappedOptimizer],
+    *,
+    optional: bool = False,
+    average: bool = False,
 ) -> dict[str, Any] | None:
     """Continue from a checkpoint of `save`; returns this worker's `extra`. Every rank must call it.
 
@@ -167,7 +187,7 @@ def load(
 
     Args:
         path: the file at rank 0.
-        optimizer: freshly wrapped, with the same model, optimizer and algorithm.
+        optimizer: freshly wrapped, with the same model, optimizer and algorithm; a list if `save` got one.
         optional: if there is no file yet, return None at every rank instead of raising an error.
         average: start every worker from the average model, with the average of the optimizers' buffers. This also works with a
             different number of workers. The algorithm's memory and the random state are reset, and `extra` is that of rank 0.
@@ -177,63 +197,94 @@ def load(
         CheckpointError: the file is not a checkpoint of such a run; the message lists the ranks that it does not fit. Or it was
             saved on another graph, and the algorithm's memory depends on the graph. Other algorithms only warn in that case.
     """
-    manager = _check_optimizer(optimizer, "gossip.load")
-    state_manager = get_state_manager(optimizer)
+    optimizers = _list_optimizers(optimizer, "gossip.load")
+    managers = [get_manager(each) for each in optimizers]
     checkpoint.wait()
 
-    def read(transport: Transport) -> tuple[dict[str, Any], WorkerState, list[int]] | None:
-        """This rank's saved part, its fitted state, and the steps of all ranks. The ranks share errors before any loads."""
-        ranks = _gather_shard_ranks(manager, transport)
+    def read(transport: Transport) -> list[tuple[dict[str, Any], WorkerState, list[int]]] | None:
+        """By optimizer: this rank's part, its fitted state, and all ranks' steps. The ranks share errors before any loads."""
+        ranks = _gather_shard_ranks(managers[0], transport)
         everyone: Any = transport if ranks is None else StoreGroup(transport, ranks)
-        own, error = catch_error(lambda: _receive_own_part(Path(path), manager, transport, optional, average))
+        parts, error = catch_error(lambda: _receive_own_parts(Path(path), managers, transport, optional, average))
         raise_together(everyone, error, "load: report errors")
-        state, error = None, None
-        if own is not None:
-            state, error = catch_error(lambda: _fit_part(own, optimizer, average))
-        own_steps = None if state is None else state.steps
-        own_reason = None if error is None else getattr(error, "reason", str(error))
-        steps, reasons = zip(*everyone.gather((own_steps, own_reason), "load: report whether it fits"))
-        if wrong := "; ".join(f"rank {rank}: {reason}" for rank, reason in enumerate(reasons) if reason):
-            raise CheckpointError(
-                f"{path} does not fit ({wrong}). Load it into the same model, optimizer and algorithm."
-            )
-        if manager.clock == "lockstep" and len(set(steps)) > 1:
-            raise CheckpointError(
-                f"The shards of the model were saved at the steps {list(steps)}. The run ended between the saves of two groups. "
-                "Load the former file of those that are ahead. With sharded=True, all groups save at once."
-            )
-        steps_by_rank = transport.gather(own_steps, "load: share the steps")
-        if own is None or state is None:
-            return None
-        return own, state, steps_by_rank
+        found = []
+        for i, each in enumerate(optimizers):
+            part = None if parts is None else parts[i]
+            state = _fit_together(path, part, each, everyone, average)
+            steps = transport.gather(None if state is None else state.steps, "load: share the steps")
+            if part is not None and state is not None:
+                found.append((part, state, steps))
+        return found
 
-    found = manager.run_collective(read)
-    if found is None:
+    found = managers[0].run_collective(read)
+    if not found:
         return None
-    own, state, steps = found
     with explain_load_errors("state"):
-        state_manager.load_state(state, restart=average)
-        manager.preemption.poll.next = 0
-        if "is_trainer" in own:
-            manager.note_last_step(bool(own["is_trainer"]))
-        state_manager.load_counts(steps, own["wire_bytes"])
+        for each, manager, (part, state, steps) in zip(optimizers, managers, found):
+            state_manager = get_state_manager(each)
+            state_manager.load_state(state, restart=average)
+            manager.preemption.poll.next = 0
+            if "is_trainer" in part:
+                manager.note_last_step(bool(part["is_trainer"]))
+            state_manager.load_counts(steps, part["wire_bytes"])
+        own, state, _ = next(each for each in found if "extra" in each[0])
         if own["random"] is not None:
             checkpoint.set_random_state(own["random"])
-        flagged = own["extra"].get("sharded") is True and state.version >= 3  # before, it was an extra like any other
-        return _Extras(own["extra"]) if flagged else own["extra"]
+        extra = decode_objects(own["extra"])
+        flagged = extra.get("sharded") is True and state.version >= 3  # before, it was an extra like any other
+        return _Extras(extra) if flagged else extra
 
 
-def _check_optimizer(optimizer: object, call: str) -> Manager:
-    """The manager of an optimizer that can be saved or loaded now."""
-    if not isinstance(optimizer, WrappedOptimizer):
-        raise TypeError(
-            f"{call} got a {type(optimizer).__name__}. It takes what gossip.wrap returned. Of a plain optimizer, save the "
-            "state_dict()."
+def _fit_together(
+    path: str | Path, part: dict[str, Any] | None, optimizer: WrappedOptimizer, everyone: Group, average: bool
+) -> WorkerState | None:
+    """This rank's fitted state; None without a part. If any rank's does not fit, all raise an error. Collective."""
+    state, error = None, None
+    if part is not None:
+        state, error = catch_error(lambda: _fit_part(part, optimizer, average))
+    own_steps = None if state is None else state.steps
+    own_reason = None if error is None else getattr(error, "reason", str(error))
+    steps, reasons = zip(*everyone.gather((own_steps, own_reason), "load: report whether it fits"))
+    if wrong := "; ".join(f"rank {rank}: {reason}" for rank, reason in enumerate(reasons) if reason):
+        raise CheckpointError(f"{path} does not fit ({wrong}). Load it into the same model, optimizer and algorithm.")
+    if optimizer.clock == "lockstep" and len(set(steps)) > 1:
+        raise CheckpointError(
+            f"The shards of the model were saved at the steps {list(steps)}. The run ended between the saves of two groups. "
+            "Load the former file of those that are ahead. With sharded=True, all groups save at once."
         )
-    manager = get_manager(optimizer)
-    manager.refuse_inside_join(call)
-    manager.refuse_inside_average(call)
-    return manager
+    return state
+
+
+def _list_optimizers(given: object, call: str) -> list[WrappedOptimizer]:
+    """The optimizers in the argument of `save` or `load`, if they can be saved or loaded now."""
+    optimizers = list(given) if isinstance(given, list | tuple) else [given]
+    for optimizer in optimizers:
+        if not isinstance(optimizer, WrappedOptimizer):
+            raise TypeError(
+                f"{call} got a {type(optimizer).__name__}. It takes what gossip.wrap returned, or a list of such optimizers. "
+                "Of a plain optimizer, save the state_dict()."
+            )
+        get_manager(optimizer).refuse_inside_join(call)
+        get_manager(optimizer).refuse_inside_average(call)
+    if not optimizers or len(set(optimizers)) < len(optimizers):
+        raise ValueError(f"{call} needs at least one optimizer, and each only once, got a list of {len(optimizers)}.")
+    if len(optimizers) > 1 and len({tuple(each.transport.ranks) for each in optimizers}) > 1:
+        raise ValueError(f"{call} got optimizers of different groups of ranks. Give each group its own file.")
+    return optimizers
+
+
+def _warn_of_replaced_optimizer(path: Path, managers: list[Manager]) -> None:
+    """Warn if a script saves the optimizers of one model to one path in turn."""
+    former = _LAST_SAVED.get(path.absolute())
+    row = managers[0].row
+    _LAST_SAVED[path.absolute()] = managers[0]
+    if former is None or row.model is None or former.row.model is not row.model:
+        return
+    if not any(manager.row.holds(p) for manager in managers for p in former.row.params):
+        row.warn_once(
+            f"{path} held another optimizer of this model, and this save replaces it. To keep both in one file, call "
+            "gossip.save(path, [first, second])."
+        )
 
 
 def _gather_shard_ranks(manager: Manager, transport: Transport) -> list[int] | None:
@@ -253,8 +304,34 @@ def _claim_file(path: str | Path, transport: Transport) -> None:
         )
 
 
-def _capture_part(optimizer: WrappedOptimizer, transport: Transport, extra: dict[str, Any]) -> dict[str, Any]:
-    """This worker's part of the checkpoint, as views."""
+def _capture_optimizers(
+    optimizers: list[WrappedOptimizer], transport: Transport, extra: dict[str, Any]
+) -> dict[str, Any]:
+    """This worker's part of the checkpoint, as views: that of the first optimizer, with those of the others in it. Collective."""
+    rows = [optimizer.row for optimizer in optimizers]
+    owners = find_model_owners(rows)
+    with saving_parameters_once(rows, owners):
+        parts = [_capture_part(optimizer, transport) for optimizer in optimizers]
+    for row, owner, part in zip(rows, owners, parts):
+        model = rows[owner].model
+        if model is None:
+            row.warn_once(
+                "wrap did not get model=, so the checkpoint holds only the parameters that the optimizer trains. Buffers, such "
+                "as BatchNorm statistics, are not saved. Pass model= to wrap."
+            )
+        if len(parts) > 1:
+            part["model_owner"] = owner
+        if model is not row.model:
+            part["workers"][0]["layout"]["parameters"] = describe_layout(row, model)["parameters"]
+    first, *others = parts
+    first["workers"][0] |= {"random": checkpoint.random_state(), "extra": extra}
+    if others:
+        first["workers"][0]["other_optimizers"] = others
+    return first
+
+
+def _capture_part(optimizer: WrappedOptimizer, transport: Transport) -> dict[str, Any]:
+    """The part of one optimizer. Collective."""
     manager, row = get_manager(optimizer), optimizer.row
     state = WorkerState.from_dict(get_state_manager(optimizer).capture_state_dict(copy=False))
     run = manager.describe_run()
@@ -263,7 +340,7 @@ def _capture_part(optimizer: WrappedOptimizer, transport: Transport, extra: dict
             models = find_models_leaf(run.algorithm, run.state)
     else:
         models = find_models_leaf(run.algorithm, run.state)
-    return {
+    part = {
         "run": _describe_identity(manager),
         "n": transport.size,
         "round": state.steps // run.local_steps,
@@ -274,7 +351,18 @@ def _capture_part(optimizer: WrappedOptimizer, transport: Transport, extra: dict
         "models": models,
         "personalized": run.algorithm.personalizes,
         "shard": mesh_coordinates(manager.row.params),
-    } | state.to_part(transport.rank, run.meter.wire_bytes, random=checkpoint.random_state(), extra=extra)
+    } | state.to_part(transport.rank, run.meter.wire_bytes)
+    weight = manager.find_model_weight()
+    if weight is None and has_idle_workers(run.algorithm):
+        weight = 1.0
+    if weight is not None:
+        part["model_weights"] = transport.gather(weight, "save: name the rows of the model")
+    if (trainers := manager.find_trainers(transport)) is not None:
+        part["trainers"] = trainers
+        part["workers"][0]["is_trainer"] = manager.worker in trainers  # a rank loads only its own entry
+    if (counts := get_sample_counts(run.algorithm)) is not None:
+        part["sample_weights"] = [float(count) for count in counts]
+    return part
 
 
 def _describe_identity(manager: Manager) -> dict[str, str]:
@@ -289,24 +377,24 @@ def _describe_identity(manager: Manager) -> dict[str, str]:
     }
 
 
-def _receive_own_part(
-    path: Path, manager: Manager, transport: Transport, optional: bool, average: bool
-) -> dict[str, Any] | None:
-    """What was saved for this rank; None if there is no checkpoint. Collective."""
+def _receive_own_parts(
+    path: Path, managers: list[Manager], transport: Transport, optional: bool, average: bool
+) -> list[dict[str, Any]] | None:
+    """What was saved for this rank, by optimizer; None if there is no checkpoint. Collective."""
     sources: Any = [None] * transport.size
     error = None
     if transport.rank == 0 and not (optional and not path.exists()):
-        sources, error = catch_error(lambda: _read_sources(path, manager, transport.size, average))
+        sources, error = catch_error(lambda: _read_sources(path, managers, transport.size, average))
     raise_together(transport, error, "load: read the file")
     # Each rank is told the name of its file, or True if rank 0 will send its part, or None if there is no checkpoint.
-    announced = [True if isinstance(each, dict) else each for each in sources]
+    announced = [True if isinstance(each, list) else each for each in sources]
     source = transport.deal(announced, "load: name each rank's part")
     if source is None:
         return None
     if isinstance(source, str):
         part = storage.read_part(path, source)
-        _refuse_other_run(part, manager, transport.size, average=False, graphs=transport.rank == 0)
-        return load_tensors(extract_worker(part, 0))
+        parts = _split_and_check(part, managers, transport.size, average=False, graphs=transport.rank == 0)
+        return [load_tensors(extract_worker(each, 0)) for each in parts]
     own = None
     for rank in range(transport.size):
         own = send_nested(transport, sources[rank], 0, rank, "load: send a rank its part", relayed=True) or own
@@ -314,10 +402,10 @@ def _receive_own_part(
     return own
 
 
-def _read_sources(path: Path, manager: Manager, n: int, average: bool) -> list[Any]:
-    """For each rank the name of its part, or its lazy state dict."""
+def _read_sources(path: Path, managers: list[Manager], n: int, average: bool) -> list[Any]:
+    """For each rank the name of its part, or its lazy state dict of each optimizer."""
     table = storage.read_file(path, lazy=True)
-    shard = mesh_coordinates(manager.row.params)
+    shard = mesh_coordinates(managers[0].row.params)
     with explain_load_errors("state"):
         if "parts" in table:
             files = {tuple(entry["rows"]): entry["file"] for entry in table["parts"] if entry["shard"] == shard}
@@ -326,10 +414,21 @@ def _read_sources(path: Path, manager: Manager, n: int, average: bool) -> list[A
             if not average and len(files) == n == table["n"]:
                 return [files[rank,] for rank in range(n)]
             table = storage.read_parts(path, table, shard)
-        _refuse_other_run(table, manager, n, average, graphs=not average)
+        tables = _split_and_check(table, managers, n, average, graphs=not average)
         if average:
-            return _average_workers(table, manager, n)
-        return [extract_worker(table, rank) for rank in range(n)]
+            by_optimizer = [_average_workers(each, manager, n) for each, manager in zip(tables, managers)]
+            return [list(states) for states in zip(*by_optimizer)]
+        return [[extract_worker(each, rank) for each in tables] for rank in range(n)]
+
+
+def _split_and_check(
+    table: dict[str, Any], managers: list[Manager], n: int, average: bool, graphs: bool
+) -> list[dict[str, Any]]:
+    """The table of each optimizer. Raises `CheckpointError` if one is of another run."""
+    tables = order_like_rows(split_optimizers(table), [manager.row for manager in managers])
+    for each, manager in zip(tables, managers):
+        _refuse_other_run(each, manager, n, average, graphs)
+    return tables
 
 
 def _refuse_other_run(table: dict[str, Any], manager: Manager, n: int, average: bool, graphs: bool) -> None:
@@ -374,20 +473,35 @@ def _average_workers(table: dict[str, Any], manager: Manager, n: int) -> list[di
     states = [WorkerState.from_dict(extract_worker(table, i)) for i in range(table["n"])]
     names = (states[0].layout or describe_layout(manager.row))["buffers"]
     buffers = average_buffers(dict(zip(names, zip(*(state.buffers or () for state in states)))), weigh_buffers(table))
+    rows = find_model_rows(table)
     common = replace(
         states[0].for_newcomer(),
         inner=average_nested([state.inner for state in states]),
         optimizers=average_nested([state.optimizers for state in states]),
         buffers=list(buffers.values()),
+        changed_parameters=_average_changed([states[row] for row in rows], manager),
+        registered_modules=average_modules([states[row].registered_modules or {} for row in rows]),
         meter=average_meter(table, n),
         steps=sum(state.steps for state in states) // len(states),
     )
-    further_fields = {key: table["workers"][0][key] for key in ("extra", "wire_bytes")} | {"random": None}
+    first = table["workers"][0]
+    further_fields = {key: first[key] for key in ("extra", "wire_bytes") if key in first} | {"random": None}
     x = average_row(table)[None]
     warn_of_average(table, n, manager.describe_run().algorithm, manager.leaves)
     return [
         replace(common, leaves=states[i % len(states)].leaves | {"x": x}).to_dict() | further_fields for i in range(n)
     ]
+
+
+def _average_changed(states: list[WorkerState], manager: Manager) -> dict[str, Tensor]:
+    """The average of the changed parameters. A worker that has not changed one counts with the value that it has here."""
+    present = manager.row.changes.list_parameters()
+    result = {}
+    for name in dict.fromkeys(name for state in states for name in state.changed_parameters):
+        unchanged = local_shard(present[name]).data.cpu() if name in present else None
+        values = [state.changed_parameters.get(name, unchanged) for state in states]
+        result[name] = average_values([each for each in values if each is not None])
+    return result
 
 
 def _fit_part(part: dict[str, Any], optimizer: WrappedOptimizer, average: bool) -> WorkerState:

@@ -97,6 +97,7 @@ class StateManager(ABC, Generic[ClockManager]):
             clock=self._manager.clock,
             worker=self._manager.worker,
             message_dtype=self._message_dtype,
+            registered_modules=self._manager.registered.capture_modules(),
             **self._capture_clock(),
             **capture_row(self._row),
         )
@@ -166,6 +167,7 @@ class StateManager(ABC, Generic[ClockManager]):
             )
         if state.worker not in (None, manager.worker):
             self._check_foreign_state(f"of worker {state.worker}, and this is worker {manager.worker}")
+        manager.registered.check_modules(state.registered_modules or {})
         kinds = {name: optimizer.plain["kind"] for name, optimizer in manager.outer_optimizers.items()}
         return fit_to_row(state, self._row, manager.leaves, kinds, manager.describe_run().local_steps)
 
@@ -206,9 +208,11 @@ class StateManager(ABC, Generic[ClockManager]):
         """Call `_load_tensors` at a moment when no exchange touches them, and load the clock's fields."""
 
     def _load_tensors(self, state: WorkerState) -> None:
-        """Load the optimizers, the buffers and the leaves. The user's optimizer comes first, as it may refuse."""
+        """Load the optimizers, the modules and the leaves. The user's optimizer comes first, as it may refuse."""
         restore_row(self._row, state)
         share_groups(self._optimizer, self._row.optimizer)
+        if state.registered_modules is not None:
+            self._manager.registered.load_modules(state.registered_modules)
         for name, leaf in self._manager.leaves.items():
             leaf.copy_(state.leaves[name])
         load_optimizers(self._manager.outer_optimizers, state)

@@ -28,7 +28,8 @@ class WrappedWorker:
             "compared": manager.gradient_guard.compared,
             "preemption": [manager.preemption.poll.next, manager.preemption.saves],
         }
-        return Handover(self._optimizer.worker_state().for_newcomer(), extra)
+        state = self._optimizer.worker_state().for_newcomer()
+        return Handover(dataclasses.replace(state, registered_modules=None), extra)  # they are in `extra`
 
     def load(self, handover: Handover) -> None:
         manager = self._manager

@@ -192,7 +192,7 @@ def test_a_missing_file_is_named(tmp_path):
 @pytest.mark.parametrize(
     ("content", "says"),
     [
-        ({"version": 0}, r"d\.pt is a checkpoint of version 0.*reads versions 1 to 5"),
+        ({"version": 0}, r"d\.pt is a checkpoint of version 0.*reads versions 1 to 6"),
         ({"weights": torch.zeros(1)}, r"d\.pt is a file of torch.save, but no checkpoint"),
         ([1, 2], "no checkpoint"),
     ],

@@ -1,0 +1,68 @@
+"""Averages modules that no wrapped optimizer trains, such as a moving average of the weights, for the length of a block."""
+
+import contextlib
+from collections.abc import Callable, Iterable, Iterator
+
+import torch
+from torch import Tensor, nn
+
+from gossip.network.transports.transport import Transport
+from gossip.state.buffers import MixedBuffers, find_mixable, get_writable_view
+from gossip.wrapping.changes import compute_checksum, has_plain_values
+from gossip.wrapping.parameters import local_shard
+
+
+def list_modules(also: nn.Module | Iterable[nn.Module]) -> list[nn.Module]:
+    """The modules in the argument `also` of `average_model`."""
+    modules = list(also) if isinstance(also, Iterable) and not isinstance(also, nn.Module | str) else [also]
+    for module in modules:
+        if not isinstance(module, nn.Module):
+            raise TypeError(f"also must hold nn.Module objects, got {type(module).__name__}.")
+    return modules  # pyrefly: ignore[bad-return]
+
+
+@contextlib.contextmanager
+def averaged_modules(
+    modules: list[nn.Module], skipped: Iterable[Tensor], transport: Transport, average: Callable[[Tensor], Tensor]
+) -> Iterator[None]:
+    """Inside, the floating-point parameters and buffers of the modules are their average. Every rank must enter it.
+
+    Parameters that are equal at all workers, such as a frozen base model, are neither sent nor copied.
+
+    Args:
+        skipped: tensors that are their average already.
+        average: overwrites a tensor with its mean over the workers, and returns it.
+    """
+    if not modules:
+        yield
+        return
+    together = nn.ModuleList(modules)  # which lists shared tensors once
+    skipped = set(skipped)
+    parameters = {
+        name: local_shard(p).data
+        for name, p in together.named_parameters()
+        if p not in skipped and p.is_floating_point() and has_plain_values(p)
+    }
+    buffer_names = [name for name in find_mixable(together) if together.get_buffer(name) not in skipped]
+    checksums = {name: compute_checksum(values) for name, values in parameters.items()}
+    first, *others = transport.gather(checksums, "average_model: compare the modules")
+    if any(other.keys() != first.keys() for other in others):
+        raise ValueError("average_model(also=…) must get the same modules at every rank, but their parameters differ.")
+    differing = [name for name in first if any(other[name] != first[name] for other in others)]
+
+    own_parameters = {name: parameters[name].clone() for name in differing}
+    own_buffers = {name: get_writable_view(together.get_buffer(name)).clone() for name in find_mixable(together)}
+    try:
+        with torch.no_grad():
+            for name in differing:
+                values = parameters[name]
+                values.copy_(average(values.to(torch.promote_types(values.dtype, torch.float32), copy=True)))
+            if buffer_names:
+                MixedBuffers(together, buffer_names).mix(average)
+        yield
+    finally:
+        with torch.no_grad():
+            for name, values in own_parameters.items():
+                local_shard(together.get_parameter(name)).data.copy_(values)
+            for name, values in own_buffers.items():
+                get_writable_view(together.get_buffer(name)).copy_(values)

@@ -1,0 +1,113 @@
+"""The objects of `register_state`. A worker that joins gets the state of all of them, and a checkpoint holds the modules."""
+
+import copy
+import logging
+from typing import Any
+
+from torch import nn
+
+from gossip.checkpoint.description import strip_wrappers
+from gossip.network.serialization import encode
+from gossip.wrapping.fitting import StateMismatch
+
+log = logging.getLogger("gossip")
+
+
+class RegisteredState:
+    """The objects that a user has registered, such as an LR scheduler or a moving average, by name.
+
+    A script may build them after their state has arrived, from a donor or a checkpoint. That state is kept until then.
+    """
+
+    def __init__(self) -> None:
+        self._objects: dict[str, Any] = {}
+        self._received: dict[str, Any] = {}  # from a donor
+        self._loaded: dict[str, dict[str, Any]] = {}  # from a checkpoint
+        self._has_new_modules = False  # whether no step has followed their load
+        self._options: list[dict[str, Any]] = []  # of the donor's parameter groups
+
+    def register_objects(self, objects: dict[str, Any], groups: list[dict[str, Any]]) -> None:
+        """Add objects, and load the state that has arrived for them. `groups` are the optimizer's."""
+        for name, stateful in objects.items():
+            if not all(callable(getattr(stateful, method, None)) for method in ("state_dict", "load_state_dict")):
+                raise TypeError(
+                    f"register_state got a {type(stateful).__name__} for {name}. It takes objects with state_dict() and "
+                    "load_state_dict(). Pass the object itself, such as the scheduler."
+                )
+            try:
+                encode(stateful.state_dict())
+            except TypeError as error:
+                raise TypeError(f"The state_dict() of {name} cannot be handed over. {error}") from None
+        for name, stateful in objects.items():
+            if name in self._received:
+                stateful.load_state_dict(self._received.pop(name))
+            elif name in self._loaded and isinstance(stateful, nn.Module):
+                stateful.load_state_dict(_fit_module(name, stateful, self._loaded[name]))
+            self._loaded.pop(name, None)
+        self._objects |= objects
+        for group, options in zip(groups, self._options):  # a new scheduler has set the learning rate of step 0
+            group.update(copy.deepcopy(options))
+
+    def begin_step(self) -> None:
+        """From the first step on, the donor's options are out of date, and every loaded module should have been registered."""
+        self._options = []
+        if self._has_new_modules and self._loaded:
+            log.warning(
+                "The checkpoint holds the modules %s, which are not registered. Pass them to register_state to load them.",
+                list(self._loaded),
+            )
+        self._has_new_modules = False
+
+    # -- newcomers ---------------------------------------------------------------------------------------------------
+
+    def capture_values(self) -> dict[str, Any]:
+        """The values for a newcomer."""
+        return self._received | {name: stateful.state_dict() for name, stateful in self._objects.items()}
+
+    def receive_values(self, values: dict[str, Any], groups: list[dict[str, Any]]) -> None:
+        """Keep a donor's values, and the options that its optimizer has."""
+        self._received = values
+        self._options = [copy.deepcopy({k: v for k, v in group.items() if k != "params"}) for group in groups]
+
+    # -- checkpoints -------------------------------------------------------------------------------------------------
+
+    @property
+    def _modules(self) -> dict[str, nn.Module]:
+        return {name: each for name, each in self._objects.items() if isinstance(each, nn.Module)}
+
+    def capture_modules(self) -> dict[str, dict[str, Any]]:
+        """The state dict of each module, as views."""
+        states = dict(self._loaded)
+        for name, module in self._modules.items():
+            states[name] = {strip_wrappers(key): value for key, value in module.state_dict().items()}
+        return states
+
+    def check_modules(self, saved: dict[str, dict[str, Any]]) -> None:
+        """Raise `StateMismatch` if a saved module does not fit the registered one."""
+        for name, module in self._modules.items():
+            if name in saved:
+                _fit_module(name, module, saved[name])
+
+    def load_modules(self, saved: dict[str, dict[str, Any]]) -> None:
+        """Load the result of `capture_modules`."""
+        for name, module in self._modules.items():
+            if name in saved:
+                module.load_state_dict(_fit_module(name, module, saved[name]))
+            else:
+                log.warning("The checkpoint does not hold the registered module %s, so it keeps its values.", name)
+        self._loaded = {name: state for name, state in saved.items() if name not in self._objects}
+        self._has_new_modules = True
+
+
+def _fit_module(name: str, module: nn.Module, saved: dict[str, Any]) -> dict[str, Any]:
+    """A saved state dict with the keys that the module has here."""
+    own = module.state_dict(keep_vars=True)
+    keys = {strip_wrappers(key): key for key in own}
+    if differing := sorted(keys.keys() ^ saved.keys()):
+        raise StateMismatch(f"the module {name} has {differing[0]} only as saved or only here")
+    for short, key in keys.items():
+        if isinstance(own[key], nn.Parameter) and own[key].shape != saved[short].shape:
+            raise StateMismatch(
+                f"{name}.{short} has shape {tuple(saved[short].shape)} as saved and {tuple(own[key].shape)} here"
+            )
+    return {key: saved[short] for short, key in keys.items()}
