@@ -24,6 +24,7 @@ It then reads the export back. If the run was evaluated at the checkpoint's roun
 CHECKPOINT    The folder of a run with checkpoint_every, or a file of gossip.save. Under FSDP2, give the file of each group.
 out=model.pt  The file to write.
 worker=3      Writes this worker's own model instead of the average, for example after personalized training.
+module=ema    Writes a module of register_state instead of the model. module=1 writes the model of the second saved optimizer.
 format=transformers
               Writes a folder (default: out=model) for transformers.pipeline, with class names and tokenizer or image processor.
               This works for task.model=gpt, llama and transformers. If the folder holds files of another model that no export
@@ -34,7 +35,7 @@ tokenizer=... The tokenizer to save with format=transformers (default: the one t
 task.path=... Task options override those stored in the checkpoint. The task supplies the frozen parameters, and the data for
               BatchNorm's statistics. Code that is not built in runs only if you name it in an option.
 """
-DEFAULTS = {"out": "", "format": "torch", "tokenizer": "", "worker": "", "merge": "false"}
+DEFAULTS = {"out": "", "format": "torch", "tokenizer": "", "worker": "", "merge": "false", "module": ""}
 
 
 def main(arguments: Sequence[str]) -> int:
@@ -59,6 +60,8 @@ def main(arguments: Sequence[str]) -> int:
         if own["merge"].lower() not in ("true", "false"):
             raise ValueError(f"merge={own['merge']} is neither true nor false. Give true for a whole model.")
         merge = own["merge"].lower() == "true"
+        if own["module"] and own["format"] == "transformers":
+            raise ValueError("module=… is exported as a state dict, so it cannot be combined with format=transformers.")
         if own["format"] == "transformers":
             _export_folder(paths, own["out"] or "model", own["tokenizer"], options, worker, merge)
         elif merge:
@@ -70,19 +73,23 @@ def main(arguments: Sequence[str]) -> int:
                 "tokenizer=… without format=transformers. A state dict holds no tokenizer. Add the format."
             )
         else:
-            _export(paths, own["out"] or "model.pt", options, worker)
+            _export(paths, own["out"] or "model.pt", options, worker, own["module"])
 
     return command_line.run_reporting_errors(act)
 
 
-def _export(paths: list[str], out: str, options: Sequence[str], worker: int | None) -> None:
+def _export(paths: list[str], out: str, options: Sequence[str], worker: int | None, module: str) -> None:
     from experiments.data.protocols import model_of  # here, as --help does not need torch
     from experiments.jobs.exported import ExportedRun
-    from gossip.checkpoint.exporting import find_files, write_state_dict
+    from gossip.checkpoint.exporting import build_state_dict, find_files, write_state_dict
 
     run = ExportedRun(find_files(paths, out), options)
-    weights = run.build_weights(None if run.task is None else model_of(run.task), worker)
-    verdict = run.compare_loss(weights) if worker is None else ""
+    model = None if run.task is None else model_of(run.task)
+    if module:
+        weights = build_state_dict(run.tables, model, worker, int(module) if module.isdecimal() else module)
+    else:
+        weights = run.build_weights(model, worker)
+    verdict = run.compare_loss(weights) if worker is None and not module else ""
     write_state_dict(weights, Path(out))
     _report(f"{out}: {_name_model(worker)}, {len(weights)} tensors", verdict, run.notes)
 

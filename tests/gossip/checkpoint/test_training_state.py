@@ -14,6 +14,7 @@ from torch.optim.swa_utils import AveragedModel, get_ema_multi_avg_fn
 
 import gossip
 import graphs
+from experiments import export as export_command
 from gossip.wrapping.changes import compute_checksum
 from tests.support import launch, values
 from tests.support.wrapped_threads import wrapped_in_threads
@@ -275,7 +276,8 @@ def test_a_registered_module_is_saved_but_a_scheduler_stays_as_it_is(wrap, path,
         gossip.load(path, optimizer)
     assert_equal(weights_of(resumed), weights_of(ema))
     assert scheduler.last_epoch == 0
-    assert_equal(gossip.export(path, module="ema"), weights_of(ema))
+    assert export_command.main([str(path), "module=ema", f"out={path.with_name('ema.pt')}"]) == 0
+    assert_equal(torch.load(path.with_name("ema.pt")), weights_of(ema))
     with pytest.raises(ValueError, match=r"whose modules are \['ema'\]"):
         gossip.export(path, module="scheduler")
 
