@@ -14,6 +14,7 @@ import contextlib
 import ctypes
 import gc
 import io
+import logging
 import multiprocessing
 import os
 import pickle
@@ -89,7 +90,9 @@ def serve(
             os.environ.update(variables)
             reported.clear()
             result = function(*arguments)
-            _flush_files()  # now, as this process may be killed during a later job
+            sys.stdout.flush()
+            if _may_have_buffered_output():  # this process may be killed during a later job
+                _flush_files()
             send("result", result)
     except BaseException as error:
         with contextlib.suppress(OSError, KeyboardInterrupt):  # the pool has ended, or is ending this process
@@ -111,6 +114,18 @@ def _end_like_interpreter() -> None:
             with contextlib.suppress(OSError, ValueError):
                 file.close()
     _flush_files()
+
+
+def _may_have_buffered_output() -> bool:
+    """Whether a file other than the log is open for writing. This is much quicker than a search for the file objects."""
+    import psutil
+
+    logs = {getattr(handler, "baseFilename", None) for handler in logging.root.handlers}
+    try:
+        files = psutil.Process().open_files()
+    except psutil.Error:
+        return True
+    return any(file.fd not in (1, 2) and getattr(file, "mode", "") != "r" and file.path not in logs for file in files)
 
 
 def _list_written_files() -> list[io.IOBase]:

@@ -119,6 +119,13 @@ def test_a_job_of_a_map_starts_processes_and_ends_like_an_interpreter(tmp_path_f
     assert [path.read_text() for path in folder.iterdir()] == ["job exit"] * 3
 
 
+def test_the_output_of_a_job_is_on_disk_when_its_result_comes(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("output")
+    with pool.Pool(leave_output, 1) as workers:
+        list(workers.run([(folder, 0)]))
+        assert (folder / "job0").read_text() == "job"
+
+
 def test_a_map_runs_in_this_process_if_no_other_can_start(tmp_path, monkeypatch, capsys):
     def refuse(self):
         raise BlockingIOError("too many processes")
