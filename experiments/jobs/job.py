@@ -25,6 +25,7 @@ from experiments.config.resolving import resolve_config
 from experiments.jobs import live_job
 from experiments.jobs.recording import run_with_record
 from experiments.record import lock, records, writing
+from experiments.record.data_files import watch_data_folders
 from experiments.record.keys import higher_is_better, tuning_metric
 from experiments.record.latest import link_latest
 from experiments.run_config import RunConfig
@@ -78,7 +79,8 @@ def run(
     if setup.clock == "live":
         devices = None if launch.under_torchrun() else devices_of(config["device"], processes)
         _announce_backend(backend_for(config, setup, devices), config, say)
-        live_job.run(config, setup, folder, threads, prepare)
+        with watch_data_folders(config):
+            live_job.run(config, setup, folder, threads, prepare)
         return None
     config, _, write = prepare()
     if launch.under_torchrun():

@@ -104,7 +104,8 @@ def task_of(config: RunConfig, task: Task | None = None, saved: Mapping[str, Any
     node = None
     if task is None:
         node = config["task"]
-        task = _instantiate_task(node)
+        with watch_data_folders(config):
+            task = _instantiate_task(node)
     if is_peft_model(model_of(task)):
         task = fit_to_checkpoint(task, saved or _read_resumed(config.get("resume")), node, _instantiate_task)
     if task.n != config["n"]:

@@ -120,10 +120,11 @@ def test_the_watch_of_a_killed_run_ends_with_the_next_digest():
     assert digest_files(CONFIG) != before
 
 
-def test_a_sweep_that_caches_for_each_seed_has_one_identity_and_is_extended(here):
+@pytest.mark.parametrize("length", ["rounds=2", "epochs=0.1"])  # for epochs, the task is loaded before the run is built
+def test_a_sweep_that_caches_for_each_seed_has_one_identity_and_is_extended(here, length):
     Path("data").mkdir(exist_ok=True)
     Path("caching.py").write_text(CACHING)
-    words = ["-m", "partition=caching.py:split", "n=4", "rounds=2", "track=off", "hydra.sweep.dir=s"]
+    words = ["-m", "partition=caching.py:split", "n=4", length, "track=off", "hydra.sweep.dir=s"]
     here(*words, "seed=0,1")
     here(*words, "seed=0,1,2")
     runs = sweep.read_jobs(Path("s"))
