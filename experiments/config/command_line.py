@@ -267,7 +267,10 @@ def exit_on_hydra_error() -> Iterator[None]:
             raise
         raise SystemExit(f"error: {explain_hydra_error(error)}") from None
     finally:
-        os.environ["HYDRA_FULL_ERROR"] = setting or "0"
+        if setting is None:
+            os.environ.pop("HYDRA_FULL_ERROR", None)
+        else:
+            os.environ["HYDRA_FULL_ERROR"] = setting
 
 
 def explain_hydra_error(error: Exception) -> str:

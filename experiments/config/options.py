@@ -10,11 +10,13 @@ from pathlib import Path
 from threading import Lock
 from typing import Any
 
-from hydra import compose, initialize_config_dir
+from hydra import compose, initialize_config_dir, version
 from hydra.core.global_hydra import GlobalHydra
 from hydra.core.override_parser.overrides_parser import OverridesParser
+from hydra.core.utils import JobRuntime
 from hydra.errors import HydraException
 from omegaconf import DictConfig
+from omegaconf.basecontainer import BaseContainer
 from omegaconf.errors import OmegaConfBaseException
 
 from experiments.config import command_line, own_files, reusing, schema
@@ -49,14 +51,30 @@ def compose_config(options: Sequence[str], hydra: bool = False) -> DictConfig:
 
 
 def _compose(words: Sequence[str], hydra: bool) -> DictConfig:
-    with _LOCK:
-        theirs = GlobalHydra.instance().hydra
-        GlobalHydra.instance().clear()
-        try:
-            with command_line.use_own_loader(), initialize_config_dir(str(CONF), version_base="1.3"):
-                return compose("train", list(words), return_hydra_config=hydra)
-        finally:
-            GlobalHydra.instance().hydra = theirs  # another instance
+    with (
+        _LOCK,
+        _user_hydra_set_aside(),
+        command_line.use_own_loader(),
+        initialize_config_dir(str(CONF), version_base="1.3"),
+    ):
+        return compose("train", list(words), return_hydra_config=hydra)
+
+
+@contextlib.contextmanager
+def _user_hydra_set_aside() -> Iterator[None]:
+    """Let Hydra be initialized inside, and then restore what that replaces: application, job name, version base and resolvers."""
+    application = GlobalHydra.instance().hydra
+    job_name = JobRuntime().get("name")
+    version_base = version.getbase()
+    resolvers = dict(BaseContainer._resolvers)  # OmegaConf has no public way to read them
+    GlobalHydra.instance().clear()
+    try:
+        yield
+    finally:
+        GlobalHydra.instance().hydra = application  # another instance
+        JobRuntime().set("name", job_name)
+        version.VersionBase.instance().version_base = version_base
+        BaseContainer._resolvers.update(resolvers)
 
 
 _LOCK = Lock()  # Hydra has one state for all threads
