@@ -2,6 +2,7 @@
 
 import dataclasses
 import math
+import os
 from collections.abc import Callable, Mapping
 from functools import cache, partial
 from typing import Any, Literal, cast
@@ -89,10 +90,18 @@ def build(config: RunConfig, objects: Mapping[str, Any] | None = None) -> Setup:
     select_device(config)
     with delimited.reports() as read, watch_data_folders(config):
         setup = _build_with_task(config, objects)
-    if (config["task"] or {}).get("path") and supports(setup.task, HasAbout):
-        read += setup.task.about.splitlines()
+    if _has_user_data(config["task"] or {}) and supports(setup.task, HasAbout):
+        about = setup.task.about
+        read = [line for line in read if line not in about] + about.splitlines()
     read += advise_on_standardising(config["task"] or {}, model_of(setup.task))
     return setup._replace(read=tuple(dict.fromkeys(read)))
+
+
+def _has_user_data(task: Mapping[str, Any]) -> bool:
+    """Whether a task reads a file of the user, or got its samples through `experiments.run`."""
+    if task.get("path") or task.get("kind") == "experiments.data.tasks.own.of":
+        return True
+    return isinstance(task.get("data"), str) and os.path.isfile(os.path.expanduser(task["data"]))
 
 
 def task_of(config: RunConfig, task: Task | None = None, saved: Mapping[str, Any] | None = None) -> Task:
