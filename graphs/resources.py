@@ -45,7 +45,7 @@ def find_free_memory() -> float:
     """The bytes that this process and its children may still take. Cached files count as free."""
     import psutil
 
-    amounts = [psutil.virtual_memory().available]
+    amounts: list[float] = [psutil.virtual_memory().available]
     for folder in _list_groups("memory"):
         for limit, use, caches in _MEMORY_FILES:
             if (most := _read_limit(folder / limit)) == math.inf:
