@@ -11,7 +11,8 @@ added the optional fields `trainers`, `sample_weights`, `used_links` and `peft`.
 
 Version 6 added, for each wrapped worker, `changed_parameters`, `registered_modules` and `other_optimizers`, which an earlier
 version is read as having none of. It also added objects among the extras (see `extras.py`), the digests of parameters that
-require a gradient but are not in the optimizer, and a note on the file's rotation (see `rotation.py`).
+require a gradient but are not in the optimizer, and a note on the file's rotation (see `rotation.py`). The command's
+checkpoints gained the optional fields `inputs` and `frozen_factors`.
 """
 
 import math

@@ -40,6 +40,8 @@ def read(path: str | Path, lazy: bool = False) -> dict[str, Any]:
     row of the model. The model's buffers are those of the workers `trainers` if that field is there, and count by
     `sample_weights`; both go by worker id. `used_links` says whether a run with faults has used its graph, and other links.
     `peft` describes a model with adapters: its base model, the adapters' configs and the sum of each frozen weight.
+    `frozen_factors` has the A matrices of LoRA if they are not trained. `inputs` has the class names and the preprocessing of a
+    model of transformers.
     If `gossip.save` got several optimizers, the fields are those of the first, and each worker has its parts of the others in
     `other_optimizers`. The file of a sharded checkpoint only lists its `parts`, one per process.
 
