@@ -32,10 +32,10 @@ def find_order(names: Sequence[str], wanted: Sequence[str]) -> list[int] | None:
     >>> find_order(["NEGATIVE", "POSITIVE"], ["positive", "negative"]), find_order(["a", "b"], ["a", "c"])
     ([1, 0], None)
     """
-    positions = {str(name).casefold(): k for k, name in enumerate(names)}
-    if len(positions) != len(names) or sorted(positions) != sorted(str(name).casefold() for name in wanted):
+    positions = {name.casefold(): k for k, name in enumerate(names)}
+    if len(positions) != len(names) or sorted(positions) != sorted(name.casefold() for name in wanted):
         return None
-    return [positions[str(name).casefold()] for name in wanted]
+    return [positions[name.casefold()] for name in wanted]
 
 
 def list_classes(config: Any) -> list[str]:
@@ -67,11 +67,11 @@ def with_class_order(
     """A function that makes the model. If its pretrained head knows these classes, the outputs are put in their order."""
     if isinstance(model, nn.Module) or not class_names:
         return model
-    return partial(_make_in_order, model, tuple(class_names))
+    return partial(_make_in_order, model, [str(name) for name in class_names])
 
 
 def _make_in_order(make: Callable[[], nn.Module], class_names: Sequence[str]) -> nn.Module:
-    model = make()
+    model: Any = make()
     order = find_order(getattr(model, "pretrained_classes", ()), class_names)  # see `libraries.transformers`
     if order is not None:
         reorder_outputs(model, order)
