@@ -17,6 +17,7 @@ TARGETS = torch.randn(N, D, dtype=torch.float64, generator=torch.Generator().man
 COST = gossip.Cost(gossip.work.Constant([1.0] * (N - 1) + [10.0]))
 # The last quick variant of each class, which has a lossy compressor if it takes one.
 EXAMPLES = {type(algorithm): algorithm for algorithm in VARIANTS.values() if early(algorithm)}
+EXAMPLES[gossip.ADPSGD] = gossip.ADPSGD()
 
 
 def list_methods(cls):
@@ -60,12 +61,12 @@ def simulate(algorithm, schedule, **options):
 assert_same = functools.partial(torch.testing.assert_close, rtol=0, atol=1e-12)
 
 
-@pytest.mark.parametrize("cls", ALGORITHMS, ids=lambda cls: cls.__name__)
+@pytest.mark.parametrize("cls", [*ALGORITHMS, gossip.ADPSGD], ids=lambda cls: cls.__name__)
 def test_subclass_of_an_algorithm_gives_the_results_of_its_parent(cls):
     parent = EXAMPLES[cls]
     compute = ["compute", "select_active_rows"] if issubclass(cls, Walk) else ["compute"]
     subclasses = [forwarding(parent, methods) for methods in ([], compute, ["send", "receive"], list_methods(cls))]
-    schedule = schedule_for(parent, "ring")
+    schedule = graphs.ring(N) if cls is gossip.ADPSGD else schedule_for(parent, "ring")
     assert simulate(parent, schedule) is not None
     for options in ({}, {"overlap": True}, {"clock": gossip.Asynchronous()}):
         expected = simulate(parent, schedule, **options)
