@@ -15,7 +15,6 @@ import os
 import signal
 import threading
 import time
-from collections.abc import Iterator
 from typing import Any
 
 # Seconds in which a loader's process waits for its parent to notice the signal too. The parent may be in a long call of C code.
@@ -47,24 +46,21 @@ def _shared_state(process: int) -> mmap.mmap:
     return mmap.mmap(-1, 1)
 
 
-@contextlib.contextmanager
-def shield_loaders() -> Iterator[None]:
-    """Shield the loaders that are forked inside this block. It does nothing in another such block, or if torch lacks the hook."""
+def shield_loaders(undo: contextlib.ExitStack) -> None:
+    """Shield the loaders that are forked until `undo` is closed, unless they are shielded already or torch lacks the hook."""
     _shared_state(os.getpid())  # created now, so that the loaders inherit it
     try:
         module = importlib.import_module(_TORCH_MODULE)
         original = getattr(module, _TORCH_FUNCTION)
     except (ImportError, AttributeError):
-        yield
         return
     if getattr(original, "func", None) is _start_loader or not hasattr(os, "fork"):
-        yield
         return
     shielded = functools.partial(_start_loader, original)
     setattr(module, _TORCH_FUNCTION, shielded)
-    try:
-        yield
-    finally:
+
+    @undo.callback
+    def restore() -> None:
         if getattr(module, _TORCH_FUNCTION) is shielded:
             setattr(module, _TORCH_FUNCTION, original)
 

@@ -49,7 +49,7 @@ class Preemption:
         self._all_signalled = False
         self._requested_save = 0  # live: the number of the save that a worker has asked for
         self._polled_at = 0.0  # live: when that was read
-        AFTER_DISCONNECT.enter_context(shield_loaders())  # now, as the loop starts its loader before it first asks
+        shield_loaders(AFTER_DISCONNECT)  # now, as the loop starts its loader before it first asks
 
     def should_save(self, manager: Preemptible) -> bool:
         """See `WrappedOptimizer.preempted`."""

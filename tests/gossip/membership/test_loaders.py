@@ -1,5 +1,6 @@
 """The processes of a DataLoader defer SIGTERM while their parent does, and their own subprocesses do not."""
 
+import contextlib
 import os
 import signal
 import subprocess
@@ -98,5 +99,6 @@ def test_shield_does_nothing_if_torch_lacks_the_hook(missing, monkeypatch):
     else:
         monkeypatch.delattr(signal_handling, "_set_worker_signal_handlers")
     before = dict(vars(signal_handling))
-    with shield_loaders():
+    with contextlib.ExitStack() as undo:
+        shield_loaders(undo)
         assert vars(signal_handling) == before
