@@ -4,7 +4,7 @@ import importlib
 import math
 import traceback
 import warnings
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 from typing import Any
@@ -61,12 +61,13 @@ def torchvision(
     A vision transformer is built for the size of the task's images.
     """
     library = imported("torchvision").models
+    make = partial(library.get_model, name, num_classes=classes, **options)
     if norm != "batch":
-        options["norm_layer"] = partial(norm_layer, groups=2, norm=norm)
-    model = library.get_model(name, num_classes=classes, **options)
+        make = partial(_with_norm, make, name, norm)
+    model = make()
     if "image_size" not in options and getattr(model, "image_size", side := as_image_shape(shape)[-1]) != side:
         with _suggesting(name, shape, "image_size"):
-            model = library.get_model(name, num_classes=classes, image_size=side, **options)
+            model = make(image_size=side)
         if pretrained:
             warnings.warn(
                 f"{name} was trained on images of another size, so its position embedding is random.", stacklevel=2
@@ -75,6 +76,24 @@ def torchvision(
         own, weights = model.state_dict(), library.get_model(name, weights="DEFAULT").state_dict()
         model.load_state_dict(own | {k: v for k, v in weights.items() if k in own and v.shape == own[k].shape})
     return _for_images(model, shape, 3)
+
+
+def _with_norm(make: Callable[..., nn.Module], name: str, norm: str, **options: Any) -> nn.Module:
+    """A model of torchvision with another normalisation in place of BatchNorm."""
+    layer = partial(norm_layer, groups=2, norm=norm)
+    if not name.lower().startswith(("vit_", "swin_")):  # these apply `norm_layer` to tokens, whose channels come last
+        try:
+            return make(norm_layer=layer, **options)
+        except TypeError as error:  # DenseNet has no such option, and EfficientNetV2 sets it itself
+            if "norm_layer" not in str(error):
+                raise
+    model = make(**options)
+    batch_norms = {path: module for path, module in model.named_modules() if isinstance(module, nn.BatchNorm2d)}
+    if not batch_norms:
+        raise ValueError(f"norm={norm} replaces BatchNorm, but {name} has no BatchNorm. Leave out task.model.norm.")
+    for path, module in batch_norms.items():
+        model.set_submodule(path, layer(module.num_features))
+    return model
 
 
 def timm(name: str, shape: Sequence[int], classes: int, pretrained: bool = False, **options: Any) -> nn.Module:
