@@ -1,13 +1,9 @@
 """What every integration does with a wrapped optimizer: start it, evaluate the average, measure, and finish."""
 
-import atexit
 import contextlib
 import logging
 import os
-import shutil
-import tempfile
 from collections.abc import Callable, Iterator, Mapping
-from pathlib import Path
 from typing import Any
 
 import torch
@@ -15,7 +11,7 @@ from torch import Tensor, nn
 
 from gossip.algorithm import Algorithm
 from gossip.integrations import derived
-from gossip.network.transports.connecting import connect
+from gossip.network.transports.connecting import connect, make_private_store
 from gossip.state.buffers import find_mixable, get_writable_view
 from gossip.state.metrics import PREFIX, average_metrics
 from gossip.state.optimizer import count_scheduler_steps
@@ -237,6 +233,4 @@ def _connect_alone() -> None:
             f"The launcher has started {started} processes, but the framework runs as one. It would not split the data. Without "
             "GPUs, use Accelerator(cpu=True) or TrainingArguments(use_cpu=True)."
         )
-    folder = tempfile.mkdtemp(prefix="gossip-")
-    atexit.register(shutil.rmtree, folder, ignore_errors=True)
-    connect(0, 1, Path(folder, "store").as_uri())
+    connect(0, 1, make_private_store())

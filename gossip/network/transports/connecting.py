@@ -138,7 +138,7 @@ def connect(
                     "No launcher has started this process, so it trains alone, as worker 0 of 1. For several workers, run "
                     "`torchrun --nproc-per-node N script.py`, or call connect(rank, size) in each process of mp.spawn."
                 )
-            return connect(0, 1, _make_private_store(), backend, timeout, group, device=device)
+            return connect(0, 1, make_private_store(), backend, timeout, group, device=device)
         set_variables(rank, size)
     refuse_few_files(size or int(os.environ.get("WORLD_SIZE") or 1), not elastic and _will_host_store(store, rank))
     if not dist.is_initialized():
@@ -185,7 +185,7 @@ def connect(
     return transport
 
 
-def _make_private_store() -> str:
+def make_private_store() -> str:
     """The path of a file store for a single worker. Its folder is removed when the process exits."""
     folder = tempfile.mkdtemp(prefix="gossip-")
     atexit.register(shutil.rmtree, folder, ignore_errors=True)
