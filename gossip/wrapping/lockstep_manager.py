@@ -30,7 +30,7 @@ from gossip.wrapping.gradient import LoopGradient
 from gossip.wrapping.manager import Forward, Manager, RunFacts, has_overflow
 from gossip.wrapping.model_row import ModelRow
 from gossip.wrapping.options import LockstepKeywords
-from gossip.wrapping.parameters import local_shard
+from gossip.wrapping.parameters import local_shard, numeric_options
 from gossip.wrapping.startup import broadcast_differing
 from gossip.wrapping.writes import Write, apply_write
 from graphs import Incompatible, Schedule, static
@@ -115,6 +115,19 @@ class LockstepManager(Manager):
         own = self.worker, int(weight), int(run.stepped is not None and bool(run.stepped))
         workers, counted, stepped = torch.tensor(transport.gather(own, "name the model's trainers"), device="cpu").T
         return workers[stepped > 0].tolist() if is_handed_on(counted > 0, stepped > 0) else None
+
+    def compare_workers(self) -> None:
+        super().compare_workers()
+        algorithm = self.run.algorithm
+        if not algorithm.averages_all or algorithm.steps_locally:  # only replicas that never mix depend on equal steps
+            return
+        own_rates = [value for name, value in numeric_options(self.row.optimizer).items() if name.startswith("lr ")]
+        first, *others = self.transport.gather(own_rates, "compare the learning rates")
+        if self.transport.rank == 0 and any(rates != first for rates in others):
+            self.row.warn_once(
+                f"The ranks have different learning rates, so their models drift apart under {type(algorithm).__name__}. "
+                "Step the scheduler equally at all ranks, also when the GradScaler of one rank has found an overflow."
+            )
 
     def describe_run(self) -> RunFacts:
         run, net = self.run, self.run.net

@@ -288,12 +288,16 @@ class Manager(ABC):
         refuse_empty_model(self.describe_run().algorithm, count)
         return x.copy_(row[:-1].view_as(x)).div_(count)
 
+    def compare_workers(self) -> None:
+        """Warn of mistakes in the loop that only a comparison of the workers shows. Every rank must call it."""
+        self.gradient_guard.compare_gradients(self.transport)
+
     def measure_distance(self, x: Tensor) -> float:
         """(1/n) Σ_i ‖x_i − x̄‖² over the model's rows, in float64: in float32, the mean of equal rows may differ from them."""
         x = as_double(x)
         mean = self.average_over_model(x.clone(), "consensus_distance: average")
         distance = float(self.average_over_model((x - mean).square().sum(), "consensus_distance: sum"))
-        self.gradient_guard.compare_gradients(self.transport)
+        self.compare_workers()
         return distance
 
     @contextlib.contextmanager
@@ -306,7 +310,7 @@ class Manager(ABC):
         weights = self.row.weights
         with restoring_buffers(self.row):
             mean = self.average_over_model(weights.read_weights().clone(), "average_model: average")
-            self.gradient_guard.compare_gradients(self.transport)
+            self.compare_workers()
             with weights.borrow_row():  # only now: a loss during the sum restarts the algorithm, which may move the row
                 weights.shown.copy_(mean)
                 del mean
