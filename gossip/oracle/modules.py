@@ -40,6 +40,29 @@ def keep_padding(model: nn.Module) -> None:
             module.padding_idx = None
 
 
+def pool_by_mean(model: nn.Module) -> None:
+    """Compute global average pooling as a plain mean. Torch also restrides a channels-last result, which vmap cannot do."""
+    for module in model.modules():
+        is_plain = type(module) is nn.AdaptiveAvgPool2d and "forward" not in vars(module)
+        if is_plain and module.output_size in (1, (1, 1), [1, 1]):
+            module.forward = _average_pixels
+
+
+def skip_padding_advice(model: nn.Module) -> None:
+    """Keep models of transformers, such as GPT-2, from searching their inputs for padding. They do so only to log advice."""
+    for module in model.modules():
+        if hasattr(type(module), "warn_if_padding_and_no_attention_mask"):
+            vars(module)["warn_if_padding_and_no_attention_mask"] = _do_nothing
+
+
+def _do_nothing(*args: object, **kwargs: object) -> None:
+    pass
+
+
+def _average_pixels(input: Tensor) -> Tensor:
+    return input.mean((-1, -2), keepdim=True)
+
+
 def _constant(
     padding: int, _: nn.Module, args: tuple[Tensor, ...], kwargs: dict[str, Tensor], vectors: Tensor
 ) -> Tensor:

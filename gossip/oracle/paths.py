@@ -24,7 +24,7 @@ VMAP = GradientPath("vmap", "vmap accepts the model")
 ONE_WORKER = GradientPath("loop", "there is only one worker to compute")
 UNEQUAL_BATCHES = GradientPath(
     "loop",
-    "the workers' batches cannot be stacked. They must consist of tensors of equal shapes, so pad them to one length",
+    "the workers' batches cannot be stacked. They must consist of tensors of equal shapes, so pad them to one length if you can",
 )
 OUT_OF_MEMORY = GradientPath("loop", "not even one worker fits the device's memory under vmap")
 

@@ -35,6 +35,8 @@ class Vectorised:
         self.layout, self._evaluating = layout, Replica(model, training=False)
         model = copied(model, [*model.parameters(), *model.buffers()])
         modules.keep_padding(model)
+        modules.pool_by_mean(model)
+        modules.skip_padding_advice(model)
         self._training = Replica(model)
         self._masks = Masks(layout.device)
         self._tried: set[Replica] = set()

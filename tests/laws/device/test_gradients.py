@@ -17,9 +17,10 @@ from torch.utils.checkpoint import checkpoint
 import gossip
 from gossip import rng
 from gossip.oracle.dense import Dense
+from gossip.oracle.halving import Halving
 from gossip.oracle.paths import GradientPath
 from gossip.oracle.precision import Casts
-from tests.support import values
+from tests.support import launch, values
 from tests.support.accelerator import failure, launch_on_accelerator
 
 M, B = 5, 12
@@ -245,3 +246,36 @@ def test_the_casts_follow_the_lists_of_another_device(name):
 def test_a_call_that_the_trial_pass_did_not_make_is_refused():
     with Casts(torch.device("cpu"), torch.bfloat16).applied(), pytest.raises(RuntimeError, match="trial pass"):
         torch.ones(2, 2) @ torch.ones(2, 2)
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "CUDNN_STATUS_INTERNAL_ERROR_DEVICE_ALLOCATION_FAILED",
+        "GET was unable to find an engine to execute this computation",
+    ],
+)
+def test_cudnn_errors_about_memory_halve_the_pass(text):
+    def compute(block):
+        if block.stop - block.start > 4:
+            raise RuntimeError(text)
+        return block.stop - block.start
+
+    assert Halving("Gradients").run(compute, 16) == [4, 4, 4, 4]
+
+
+class SummedLoss(nn.Linear):
+    def forward(self, x):
+        return {"loss": super().forward(x).square().sum()}
+
+
+def compare_accumulated_without_tf32(rank, size, store):
+    torch.backends.fp32_precision = "ieee"
+    x = torch.randn(2, 8)
+    inputs = torch.randn(2, 8, 3)
+    assert_close(gossip.Oracle(SummedLoss(3, 2), accumulate=2)(x, inputs), gossip.Oracle(SummedLoss(3, 2))(x, inputs))
+
+
+@pytest.mark.integration
+def test_accumulation_works_after_tf32_is_switched_off(tmp_path):
+    values(launch(compare_accumulated_without_tf32, 1, tmp_path))  # in a process of its own, as the setting stays

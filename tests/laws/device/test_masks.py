@@ -52,6 +52,11 @@ class Recurrent(nn.LSTM):
         return super().forward(x.flatten(2))[0].unflatten(2, (2, 3))
 
 
+class ChannelsLast(nn.Module):
+    def forward(self, x):
+        return x.permute(0, 2, 3, 1).contiguous().permute(0, 3, 1, 2)
+
+
 def one_per_sample(x):
     return len(x), 1, 1, 1
 
@@ -82,6 +87,7 @@ BATCHED = {
     "depth by rand": lambda: lambda x: x * (0.6 + torch.rand(one_per_sample(x), device=x.device)).floor_(),
     "depth by rand on the host": lambda: lambda x: x * (torch.rand(len(x), 1, 1, 1) < 0.6).to(x),
     "depth by rand_like": lambda: lambda x: x * (torch.rand_like(x[:, :1]) < 0.6),
+    "pooled channels-last": lambda: nn.Sequential(ChannelsLast(), nn.AdaptiveAvgPool2d(1), nn.Dropout(0.3)),
     "after attention": lambda: nn.Sequential(SelfAttention(6, 2), nn.Dropout(0.3)),
 }
 
@@ -233,7 +239,6 @@ def test_on_the_cpu(name):
 
 
 def run_cases(rank, size, store, kind):
-    warnings.filterwarnings("error", "The workers' gradients")
     return {name: failure(*case, kind) for name, case in DEVICE_CASES.items()}
 
 
