@@ -21,6 +21,7 @@ from experiments.data.supervised.task import Supervised
 from experiments.data.tasks.images import pixels_of
 from experiments.data.tasks.text import entropy
 from experiments.data.tasks.wikitext import next_token
+from experiments.data.text_classification import TextClassification, choose_padding
 from graphs.delimited import fold
 from graphs.numbers import whole
 
@@ -487,7 +488,9 @@ def _texts(
     tokenizer = _tokenizer(tokenizer_name, model)
     train, test = (part.select_columns(inputs).add_column("labels", y.numpy()) for part, y in zip(parts, ys))
     make = maker(model, (context,), outputs, vocabulary=len(tokenizer), padding=tokenizer.pad_token_id)
-    task = Supervised(make, train, test, collate_fn=partial(_encoded, tokenizer, inputs, context), **run)
+    task = TextClassification(make, train, test, collate_fn=partial(_encoded, tokenizer, inputs, context), **run)
+    if task.device.type != "cpu":  # a CPU would lose more to the padding than it gains from one pass
+        task.padding = choose_padding(task.oracle.model, tokenizer, train, inputs, context)
     task.tokenizer = tokenizer
     return task
 
