@@ -1,15 +1,22 @@
 """Kernels, host waits and copied bytes on the emulated accelerator: of a wrapped step, and of a simulated round."""
 
+import importlib.util
+import json
+import os
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
 import numpy as np
 import torch
+from torch import nn
 
 import gossip
 import graphs
 from experiments import train
+from experiments.data.partition import iid
+from experiments.data.supervised.task import Supervised
+from experiments.runners.building import build
 from tests.support import emulator, values
 from tests.support.accelerator import launch_on_accelerator
 from tests.support.configs import config
@@ -66,6 +73,48 @@ def count_round(rank: int, size: int, store: str, kind: str, folder: Path, optio
             train.run(config(*words), folder / str(rounds), 1)
         totals.append(counts)
     return {key: totals[2][key] - totals[1][key] for key in ("kernels", "waits")}
+
+
+def make_conv_net(dropout: float) -> nn.Module:
+    """Four convolutions with BatchNorm, and a classifier with two layers of dropout, as in VGG."""
+    layers: list[nn.Module] = []
+    for before, after in ((3, 4), (4, 4), (4, 8), (8, 8)):
+        layers += [nn.Conv2d(before, after, 3, padding=1), nn.BatchNorm2d(after), nn.ReLU(), nn.MaxPool2d(2)]
+    classifier = [nn.Dropout(dropout), nn.Linear(8, 16), nn.ReLU(), nn.Dropout(dropout), nn.Linear(16, 10)]
+    return nn.Sequential(*layers, nn.Flatten(), *classifier)
+
+
+def make_image_task(dropout: float, kind: str, folder: Path) -> Supervised:
+    samples = torch.randn(64, 3, 16, 16), torch.arange(64) % 10
+    return Supervised(make_conv_net(dropout), samples, samples, iid, n=16, batch=2, device=kind)
+
+
+def make_instruction_task(dropout: float, kind: str, folder: Path) -> Supervised:
+    """Instructions of unequal lengths for a Llama of two layers, with the default adapters."""
+    examples = [{"prompt": f"{i} times a: ", "completion": "a" * (i % 7 + 1)} for i in range(64)]
+    (folder / "rows.jsonl").write_text("".join(json.dumps(example) + "\n" for example in examples))
+    options = (
+        f"task=hf task.path=json task.data_files={folder / 'rows.jsonl'} task.kind=completion task/model=llama "
+        f"task.model.layers=2 task.model.width=16 task.lora={{r:2,lora_dropout:{dropout}}} partition=iid n=16 batch=2"
+    )
+    return build(config(*options.split(), f"device={kind}")).task
+
+
+DROPOUT_TASKS = {"conv net with dropout": make_image_task, "instruction tuning, LoRA dropout": make_instruction_task}
+
+
+def count_dropout(rank: int, size: int, store: str, kind: str, folder: Path, name: str) -> list[int]:
+    """The kernels of the gradients of 16 workers, without and with dropout."""
+    os.environ["HF_DATASETS_CACHE"] = str(folder / "cache")
+    kernels = []
+    for dropout in (0.0, 0.1):
+        task = DROPOUT_TASKS[name](dropout, kind, folder)
+        x = task.initial().repeat(16, 1)
+        task.gradient(x, torch.arange(16), 0)
+        with emulator.counting() as counts:
+            task.gradient(x, torch.arange(16), 1)
+        kernels.append(counts["kernels"])
+    return kernels
 
 
 def count_waits(rank: int, size: int, store: str, kind: str) -> dict[str, int]:
@@ -138,6 +187,12 @@ def rows() -> Iterator[Row]:
             counts = values(launch_on_accelerator(count_round, 1, Path(folder), Path(folder), options))[0]
         yield at_most(f"ResNet-20, {name}: kernels", "a round", counts["kernels"], kernels)
         yield at_most(f"ResNet-20, {name}: host waits", "a round", counts["waits"], waits)
+    for name, make_task in DROPOUT_TASKS.items():
+        if make_task is make_instruction_task and not all(map(importlib.util.find_spec, ("datasets", "peft"))):
+            continue
+        with tempfile.TemporaryDirectory() as folder:
+            plain, dropped = values(launch_on_accelerator(count_dropout, 1, Path(folder), Path(folder), name))[0]
+        yield at_most(f"{name}, 16 workers: kernels", "no dropout", dropped / plain, 1.5, f"{dropped} against {plain}")
     for name, counts in counted("nccl").items():
         yield at_most(f"{name}, 11 M parameters, NCCL: kernels", "a step", counts["kernels"], 150)
         detail = f"{counts['transfers']} of them for the arrival of messages"
