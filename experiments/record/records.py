@@ -12,6 +12,7 @@ type. `experiments.record.writing` writes records.
 Format 2 added the digest, and format 3 added `gamma`, `spectral_gap` and `user_git` to the header. Format 4 added
 `personalized` and `own_mixing`, and format 5 `files` and `revisions`, see `experiments.record.identity`.
 Format 6 added these fields:
+- `gradient_path` in `run.json`: how the gradients were computed, and why.
 
 Readers accept up to 256 MiB for `metrics.jsonl` and 4 MiB for `run.json`.
 """

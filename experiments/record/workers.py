@@ -21,11 +21,13 @@ MAX_BYTES = 2**27  # bytes
 class Evaluation(dict[str, float]):
     """Metrics, with those of each worker: `each` maps a metric to a list of numbers, and "workers" to their ids.
 
-    `steps` are the local steps of a worker so far, from which the learning rate follows.
+    `steps` are the local steps of a worker so far, from which the learning rate follows. `gradient_path` has the `name` and the
+    `reason` of `gossip.Oracle.gradient_path`.
     """
 
     each: Mapping[str, Sequence[float]]
     steps: float = 0.0
+    gradient_path: dict[str, str] | None = None
 
 
 def write(folder: Path, metrics: Mapping[str, float]) -> None:

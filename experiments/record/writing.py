@@ -122,6 +122,10 @@ class Writer:
         workers.write(self.folder, evaluation)
         self._write(evaluation)
         self.last = decode(encode(evaluation))
+        path = getattr(evaluation, "gradient_path", None)
+        if path is not None and path != self._status.get("gradient_path"):
+            self._status["gradient_path"] = path
+            write_status(self.folder, self._status)
 
     def finish(self, status: str = "done", reason: str | None = None) -> None:
         """Write the final run.json, once; `reason` is a sentence or a traceback."""

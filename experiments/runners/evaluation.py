@@ -65,6 +65,7 @@ def evaluate_models(config: RunConfig, setup: Setup, net: Any, point: Evaluation
         if (honest := getattr(net, "honest", None)) is not None:
             losses, stepped = losses[honest], stepped[honest]
         evaluation["train/loss"] = float(losses[stepped].mean())
+    evaluation.gradient_path = describe_gradient_path(task)
     return _add_axes(evaluation, setup, point, bits), x
 
 
@@ -79,6 +80,14 @@ def evaluate_models_in_turn(
     )
     sent = metrics.all_reduce_bits(point.x, len(point.workers)) if merged else 0
     return _add_axes(evaluation, setup, point, point.bits + sent)
+
+
+def describe_gradient_path(task: object) -> dict[str, str] | None:
+    """How this process has computed its latest gradients, and why; None if no oracle has computed any."""
+    oracle = getattr(task, "oracle", None)
+    if not isinstance(oracle, Oracle) or oracle.gradient_path is None:
+        return None
+    return oracle.gradient_path._asdict()
 
 
 def _add_axes(evaluation: Evaluation, setup: Setup, point: EvaluationPoint, bits: float) -> Evaluation:

@@ -15,6 +15,7 @@ from experiments.record.settings import refuse_another_run
 from experiments.run_config import RunConfig, get_resume_folder
 from experiments.runners import preemption
 from experiments.runners.checkpointing import capture_average_buffers, describe_run, restore_buffers
+from experiments.runners.evaluation import describe_gradient_path
 from experiments.runners.setup import Setup
 from experiments.runners.snapshots import WorkerStats
 from experiments.runners.starts import is_independent, make_initial_rows
@@ -287,7 +288,8 @@ class WorkerLoop:
         with self.clock.hold() as x:
             model, bits, messages = x.to("cpu", copy=True), self.clock.bits, int(self.clock.meter.messages.sum())
             logged = average_metrics(read_metrics(self.clock.algorithm, self.clock.state))
-        stats = WorkerStats(self.loss, bits, messages, time.perf_counter() - self.start_time, report, logged)
+        path = describe_gradient_path(self.setup.task)
+        stats = WorkerStats(self.loss, bits, messages, time.perf_counter() - self.start_time, report, logged, path)
         self.uplink.send_snapshot(rounds, model, portable(self.buffers[self.worker]), stats)
 
     def _send_checkpoint(self, last: bool = False, final: bool = False) -> None:

@@ -28,6 +28,7 @@ class WorkerStats(NamedTuple):
     seconds: float
     report: dict[str, Any] | None
     state_metrics: dict[str, float] | None = None
+    gradient_path: dict[str, str] | None = None
 
 
 class Snapshot(NamedTuple):
@@ -153,6 +154,7 @@ def evaluate_snapshots(config: RunConfig, setup: Setup, round: int, snapshots: l
         last=round >= config["rounds"],
     )
     evaluation = evaluate_models_in_turn(config, setup, load, point)
+    evaluation.gradient_path = next((each.gradient_path for each in stats if each.gradient_path), None)
     evaluation["workers"] = count
     evaluation |= average_metrics(each.state_metrics or {} for each in stats)
     if reports := [each.report for each in stats if each.report is not None]:

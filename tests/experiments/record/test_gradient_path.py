@@ -1,0 +1,25 @@
+"""A run records how its gradients were computed, and why."""
+
+import pytest
+
+from experiments import train
+from experiments.record import records
+from tests.support.configs import config
+
+CASES = [
+    ("task/model=mlp", "closed form", "linear layers"),
+    ("task/model=cnn", "loop", "convolutions"),
+    ("task/model=mlp label_smoothing=0.1 algorithm=adpsgd", "vmap", "accepts"),
+    ("task/model=cnn launch=workers", "loop", "convolutions"),
+    ("task/model=cnn launch=workers algorithm=adpsgd clock=live", "loop", "convolutions"),
+]
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize(("options", "name", "reason"), CASES)
+def test_the_record_has_the_path_and_the_reason(tmp_path, options, name, reason):
+    common = "task=digits partition=iid topology=complete n=2 rounds=2 track=off progress=false"
+    train.run(config(*common.split(), *options.split()), tmp_path, 1)
+    path = records.read(tmp_path).status["gradient_path"]
+    assert path["name"] == name
+    assert reason in path["reason"]
