@@ -1,6 +1,7 @@
 """Composes the configs of a sweep's jobs from the files as they were at its start, and each choice of files only once."""
 
 import copy
+import os
 import pickle
 import warnings
 from collections.abc import Sequence
@@ -99,7 +100,7 @@ class Composer(Loader):
         key, _, name = choice.partition("=")
         group = key.lstrip("+")
         self._search_folders_of(master_config, [])
-        has_no_grid = group != "study" and (CONF / group / f"{name}.yaml").exists()
+        has_no_grid = group != "study" and os.path.exists(CONF / group / f"{name}.yaml")
         if has_no_grid or command_line.is_recipe_file(name) or not self.repository.config_exists(f"{group}/{name}"):
             return {}
         given: Any = OmegaConf.to_container(master_config.hydra.overrides)

@@ -5,6 +5,7 @@
 - A primary config that only changes options builds on `train.yaml`.
 """
 
+import copy
 import filecmp
 import warnings
 from pathlib import Path
@@ -28,6 +29,10 @@ _LABELS = ("recipe", "study")  # groups whose key in the config holds only the n
 
 class Repository(ConfigRepository):
     """Hydra's access to the config files, which adapts the user's files when it loads them."""
+
+    def __deepcopy__(self, memo: dict[int, Any]) -> "Repository":
+        """Hydra copies the repository for each composition. A copy of its store would miss later choices FILE.py:NAME."""
+        return copy.copy(self)
 
     def load_config(self, config_path: str) -> ConfigResult | None:
         """The file with its header and its defaults list; None if there is no such file."""

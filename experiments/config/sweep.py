@@ -15,6 +15,7 @@ from hydra.core.override_parser.overrides_parser import OverridesParser
 from hydra.errors import HydraException
 from hydra.experimental.callback import Callback
 from omegaconf import DictConfig, OmegaConf, flag_override
+from omegaconf.errors import OmegaConfBaseException
 from tqdm import tqdm
 
 from experiments.config import command_line, extending, former_defaults, grids, own_files, schema, secret, varied
@@ -90,6 +91,8 @@ class Sweep(Callback):
         swept_grids = _find_swept_grids(config, loader, overrides, is_grid, begun)
         overrides += swept_grids
         order += swept_grids
+        if is_grid:
+            _check_first_job(config, loader, order)
         if former is not None:
             _continue_sweep(config, loader, former, order, repeated=former == overrides, is_grid=is_grid)
             _warn_of_corrections(folder)
@@ -173,6 +176,15 @@ def _find_swept_grids(
         return found
     warnings.warn(f"The grids {'; '.join(found)} are not run, because {reason}.", stacklevel=2)
     return []
+
+
+def _check_first_job(config: DictConfig, loader: Any, overrides: list[str]) -> None:
+    """Raise ValueError for a misspelt key before sweep.json is written, so that the corrected command can use the same folder."""
+    for job in extending.overrides_of_jobs(overrides, loader)[:1]:
+        try:
+            loader.load_sweep_config(config, list(job))
+        except (HydraException, OmegaConfBaseException) as error:
+            raise ValueError(command_line.explain_hydra_error(error)) from error
 
 
 def _read_recipes(overrides: list[str], loader: Any) -> dict[str, list[str]]:

@@ -14,7 +14,10 @@ def check_optimizer(config: Mapping[str, Any], default: Mapping[str, Any]) -> No
     cls = own_files.find_algorithm_class(config["algorithm"])
     if cls is None or config["optimizer"] == default or _gets_optimizer(config):
         return
-    if callable(getattr(cls, "optimizer", None)):
+    # A constructor that the user wrote, or a field that is kept out of it, fixes the optimizer on purpose.
+    owner = next(base for base in cls.__mro__ if "__init__" in vars(base))
+    fields = vars(owner).get("__dataclass_fields__")
+    if fields is not None and "optimizer" not in fields and callable(getattr(cls, "optimizer", None)):
         raise ValueError(
             f"The options of the optimizer would have no effect, because the constructor of {cls.__name__} does not take "
             "its attribute optimizer. Put @dataclass(frozen=True) above the class, and declare the field as "

@@ -168,7 +168,6 @@ def test_other_hydra_applications_keep_their_loader():
 
 CLASSES = """
 import gossip
-from dataclasses import dataclass
 
 class Plain(gossip.Algorithm):
     optimizer: gossip.OptimizerFactory = gossip.sgd
@@ -176,9 +175,31 @@ class Plain(gossip.Algorithm):
 class Child(gossip.Choco):
     gamma: float = 0.2
 
+class Fixed(gossip.DPSGD):
+    def __init__(self):
+        super().__init__(optimizer=gossip.sgd)
+
 def make():
     return gossip.DPSGD()
 """
+
+
+@pytest.mark.parametrize("text", ["algorithm: {}", "defaults:\n- override /algorithm: {}"])
+def test_a_file_may_choose_a_python_file(text):
+    name = f"in_yaml_{len(text)}.py"  # which no other test has made known to Hydra
+    Path(name).write_text(CLASSES)
+    write("study/s", text.format(f"{name}:make"))
+    assert config("study=s")["algorithm"]["_file_"] == f"{name}:make"
+
+
+@pytest.mark.integration
+def test_a_grid_may_choose_a_python_file_and_a_misspelt_key_leaves_the_folder_free(run_sweep):
+    Path("in_grid.py").write_text(CLASSES)
+    write("study/s", "n: 4\nhydra: {sweeper: {params: {algorithm: 'in_grid.py:make'}}}")
+    with pytest.raises(SystemExit, match="Did you mean optimizer.lr"):
+        run_sweep("study=s", "lr=0.1,0.2", *SMALL)
+    (run,) = run_sweep("study=s", *SMALL)
+    assert run.config["algorithm"]["_file_"] == "in_grid.py:make"
 
 
 def test_a_class_that_would_ignore_the_optimizer_is_refused():
@@ -186,6 +207,7 @@ def test_a_class_that_would_ignore_the_optimizer_is_refused():
     for word in ("optimizer.lr=0.8", "optimizer=adam"):
         with pytest.raises(ValueError, match="would have no effect.*@dataclass"):
             make_config(["algorithm=mine.py:Plain", word])
+        assert "no effect" in unused.describe_ignored_options(make_config(["algorithm=mine.py:Fixed", word]), [word])[0]
 
 
 @pytest.mark.parametrize(
