@@ -13,7 +13,7 @@ from omegaconf import DictConfig, OmegaConf
 from experiments.run_config import RunConfig
 
 HELPERS = "_helpers_"  # the key under which a composed config lists its helper keys, if it has any
-_REFERENCE = re.compile(r"[{:,\s](\.*)([A-Za-z_][\w-]*)(?=[.}\[,\s])")
+_REFERENCE = re.compile(r"[{:,\s](\.*)([A-Za-z_][\w-]*)(?=[.}\[,\s])(?![\w.]*:)")  # not a resolver's name
 
 
 def find_references(node: Any, depth: int = 0) -> set[str]:

@@ -16,7 +16,7 @@ def check_optimizer(config: Mapping[str, Any], default: Mapping[str, Any]) -> No
         return
     # A constructor that the user wrote, or a field that is kept out of it, fixes the optimizer on purpose.
     owner = next(base for base in cls.__mro__ if "__init__" in vars(base))
-    fields = vars(owner).get("__dataclass_fields__")
+    fields = {} if owner is object else vars(owner).get("__dataclass_fields__")
     if fields is not None and "optimizer" not in fields and callable(getattr(cls, "optimizer", None)):
         raise ValueError(
             f"The options of the optimizer would have no effect, because the constructor of {cls.__name__} does not take "

@@ -41,6 +41,8 @@ def config(*words):
 
 @pytest.fixture
 def run_train(monkeypatch):
+    monkeypatch.setattr(sweep.Sweep, "folder", None)
+
     def run(*words):
         monkeypatch.setattr(sys, "argv", ["train", *words])
         train.cli()
