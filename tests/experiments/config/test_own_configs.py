@@ -1,7 +1,6 @@
 """A setting in the user's YAML files takes effect, or the user is told."""
 
 import json
-import sys
 from pathlib import Path
 
 import pytest
@@ -12,6 +11,7 @@ from experiments.config import sweep, swept_options, unused
 from experiments.config.options import make_config, replace_config_dir
 from experiments.record import records
 from experiments.record.names import run_name
+from tests.support.command import here  # noqa: F401
 
 HEADER = "# @package _global_\n"
 SMALL = ["task=quadratic", "rounds=2", "track=off", "progress=false"]
@@ -40,20 +40,9 @@ def config(*words):
 
 
 @pytest.fixture
-def run_train(monkeypatch):
-    monkeypatch.setattr(sweep.Sweep, "folder", None)
-
-    def run(*words):
-        monkeypatch.setattr(sys, "argv", ["train", *words])
-        train.cli()
-
-    return run
-
-
-@pytest.fixture
-def run_sweep(run_train):
+def run_sweep(here):  # noqa: F811
     def run(*words, folder="s"):
-        run_train("-m", "--config-dir", "conf", *words, f"hydra.sweep.dir={folder}")
+        here("-m", "--config-dir", "conf", *words, f"hydra.sweep.dir={folder}")
         return sweep.read_jobs(Path(folder))
 
     return run
@@ -245,10 +234,10 @@ def test_each_swept_study_runs_its_own_grid_in_the_folder_of_the_sweep(run_sweep
 
 
 @pytest.mark.integration
-def test_a_swept_study_does_not_move_its_jobs(run_train):
+def test_a_swept_study_does_not_move_its_jobs(here):  # noqa: F811
     for name in "ab":
         write(f"study/{name}", f"n: 4\nhydra: {{sweep: {{dir: {name}}}}}")
-    run_train("-m", "--config-dir", "conf", "study=a,b", *SMALL)
+    here("-m", "--config-dir", "conf", "study=a,b", *SMALL)
     assert len(records.find(Path("runs"))) == 2
 
 
@@ -305,15 +294,15 @@ def test_a_sweep_warns_of_an_option_in_a_file_that_no_job_has(run_sweep):
 
 
 @pytest.mark.integration
-def test_tuned_recipes_keep_the_primary_config_and_custom_groups(run_train):
+def test_tuned_recipes_keep_the_primary_config_and_custom_groups(here):  # noqa: F811
     write("mine", "defaults: [train, _self_]\nworkers: 4\nn: ${workers}")
     write("experiment/a", "topology: star")
     write("experiment/b", "topology: complete")
     words = ["-m", "--config-dir", "conf", "--config-name", "mine", "+experiment=a,b", "over={workers: [3]}", *SMALL]
     assert tune.main([*words, "jobs=1", "out=t"]) == 0
     files = sorted(map(str, Path("t").glob("*.yaml")))
-    run_train("-m", f"recipe={','.join(files)}", "track=off", "hydra.sweep.dir=s")
-    run_train(f"recipe={files[0]}", "track=off", "hydra.run.dir=s/2")
-    run_train("--config-path", "conf", "--config-name", "mine", *SMALL, "hydra.run.dir=s/3")
+    here("-m", f"recipe={','.join(files)}", "track=off", "hydra.sweep.dir=s")
+    here(f"recipe={files[0]}", "track=off", "hydra.run.dir=s/2")
+    here("--config-path", "conf", "--config-name", "mine", *SMALL, "hydra.run.dir=s/3")
     ran = [(run.config["topology"]["_target_"], run.config["n"]) for run in sweep.read_jobs(Path("s"))]
     assert ran == [("graphs.star", 3), ("graphs.complete", 3), ("graphs.star", 3), ("graphs.ring", 4)]
