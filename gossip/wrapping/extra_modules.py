@@ -2,6 +2,7 @@
 
 import contextlib
 from collections.abc import Callable, Iterable, Iterator
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -12,13 +13,15 @@ from gossip.wrapping.changes import compute_checksum, has_plain_values
 from gossip.wrapping.parameters import local_shard
 
 
-def list_modules(also: nn.Module | Iterable[nn.Module]) -> list[nn.Module]:
+def list_modules(also: object) -> list[nn.Module]:
     """The modules in the argument `also` of `average_model`."""
-    modules = list(also) if isinstance(also, Iterable) and not isinstance(also, nn.Module | str) else [also]
+    modules: list[Any] = [also]
+    if isinstance(also, Iterable) and not isinstance(also, nn.Module | str):
+        modules = list(also)
     for module in modules:
         if not isinstance(module, nn.Module):
             raise TypeError(f"also must hold nn.Module objects, got {type(module).__name__}.")
-    return modules  # pyrefly: ignore[bad-return]
+    return modules
 
 
 @contextlib.contextmanager

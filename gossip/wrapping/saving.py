@@ -340,7 +340,7 @@ def _capture_part(optimizer: WrappedOptimizer, transport: Transport) -> dict[str
             models = find_models_leaf(run.algorithm, run.state)
     else:
         models = find_models_leaf(run.algorithm, run.state)
-    part = {
+    part: dict[str, Any] = {
         "run": _describe_identity(manager),
         "n": transport.size,
         "round": state.steps // run.local_steps,
