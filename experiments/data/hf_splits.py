@@ -154,7 +154,9 @@ def drop_unlabelled(parts: Parts, target: str, marker: Any) -> tuple[Parts, str]
     """
     import pandas
 
-    columns = [pandas.Series(get_values(part, target)) for part in (parts.train, parts.test)]
+    columns: list[Any] = [
+        part.select_columns(target).with_format("pandas")[:][target] for part in (parts.train, parts.test)
+    ]
     is_class_label = hasattr(parts.train.features[target], "names")
     if marker == "auto":
         marker = -1 if not is_class_label and _marks_by_minus_one(pandas.concat(columns)) else None

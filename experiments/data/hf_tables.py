@@ -76,7 +76,7 @@ def _read_sheet(
         named and set(named) <= set(sheet.names)
     )
     if options.get("header") is None and not has_named_columns and _is_sample(sheet):
-        return delimited.read(file, table=True, prefix="task.", **{**options, "header": False})
+        return _read_sheet(file, {**options, "header": False}, named, usual)
     return sheet
 
 

@@ -83,7 +83,7 @@ def hf(
         raise ValueError(f"task.test_rows must be spread or last, got {test_rows!r}.")
     given = [str(column) for column in ([input] if isinstance(input, str | int) else input or []) if column != ""]
     target = None if target is None else str(target)  # without a header, columns are called 0, 1, …
-    named = given if target in (None, "auto") else [*given, str(target)]
+    named = given if target is None or target == "auto" else [*given, target]
     local = hf_splits.find_files(path, name, data_files)
     table_options = {"separator": separator, "header": header, "encoding": encoding}
     splits, sizes = _load(path, name, data_files, local, table_options, named)
@@ -110,9 +110,9 @@ def hf(
 
     note = _suggest(training, inputs, target, pair)
     if target is None:
-        about = f"{source}: language model, {inputs[0]} → the next token\n{_describe_rows(parts)}"
+        about = f"{source}: language model, {inputs[0]} → the next token"
         task = _language(parts, inputs, tokenizer, model or models.lstm, context=context, about=about, **run)
-        task.about += note
+        task.about += f"\n{_describe_rows(parts)}{note}"
         return task
     if kind == "regression" and unlabelled == "auto":
         unlabelled = None
@@ -166,6 +166,8 @@ def _infer(data: Any, given: Sequence[str], asked: str | None, kind: str) -> Inf
         return Inferred("completion", [*pair.prompt, pair.response], None, pair)
     if asked == "auto" and target is None and not makes_task:
         target = _find_alike_target(data, given)
+        if target is not None and not given:
+            given = [name for name in data.features if fold(name) == "text" and name != "text"][:1]
     form, inputs = _inputs(data, given, target)
     if target is None and form != "text":
         raise ValueError(f"The data set has no column of labels. Give task.target, one of {', '.join(data.features)}.")
@@ -206,7 +208,7 @@ def _find_completions(data: Any, given: Sequence[str], target: str | None, kind:
     is_asked = kind == "completion"
     if not is_asked and (kind != "auto" or target is None):
         return None
-    response = None if target in ("auto", None) else _known(data, "target", str(target))
+    response = None if target is None or target == "auto" else _known(data, "target", target)
     found = completions.find_format(data.features, response)
     prompt = tuple(_known(data, "input", name) for name in given)
     if not all(_is_text(data, name) or _is_list(data, name) for name in prompt):

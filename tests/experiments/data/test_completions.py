@@ -170,6 +170,7 @@ def test_training_equals_a_plain_loop_with_masks_and_the_models_own_loss(tmp_pat
     model = type(task.oracle.model)(task.oracle.model.config).double()
     model.load_state_dict(task.oracle.model.state_dict())
     trainer.train(config, setup, rows.append)
+    assert task.oracle.gradient_path.name == "vmap"
 
     def compute_loss(numbers):
         """The loss as transformers computes it, for rows that are tokenized here and padded on the left."""

@@ -241,6 +241,8 @@ def test_doubtful_decisions_name_the_option_that_changes_them(datasets, tmp_path
     about = hf.hf("json", 2, data_files=capital, context=4).about
     assert "language model" in about
     assert "task.target=Label" in about
+    capitals = write_rows(tmp_path / "c.jsonl", [{"Text": x, "Label": y, "Client": "a"} for x, y in REVIEWS])
+    assert "classification, Text → Label" in hf.hf("json", 2, model=BERT, data_files=capitals).about
 
 
 def test_texts_sorted_by_client_are_tested_on_all_clients(datasets, tmp_path):
