@@ -1,5 +1,7 @@
 """Ordinary models and Datasets give on an accelerator what they give on the CPU."""
 
+import contextlib
+
 import pytest
 import torch
 from torch import nn
@@ -17,9 +19,10 @@ def _compare(rank, size, store, kind):
     model = nn.Sequential(nn.Linear(4, 5), nn.BatchNorm1d(5), nn.Linear(5, 2))
     common = {"n": 3, "rounds": 2, "folder": None, "progress": False}
     for data, options in (((x, y), {"buffers": "mix"}), (records, {"batch": None, "data": weighted})):
-        here, there = (
-            experiments.run(model, data, data, device=device, **options, **common) for device in ("cpu", kind)
-        )
+        here = experiments.run(model, data, data, device="cpu", **options, **common)
+        has_unequal_batches = "batch" in options
+        with pytest.warns(UserWarning, match="cannot be stacked") if has_unequal_batches else contextlib.nullcontext():
+            there = experiments.run(model, data, data, device=kind, **options, **common)
         assert there["eval/mean/loss"] == pytest.approx(here["eval/mean/loss"], rel=1e-4)
         torch.testing.assert_close(there.model.cpu().state_dict(), here.model.state_dict(), rtol=1e-4, atol=1e-5)
 
