@@ -369,7 +369,7 @@ def _describe_identity(manager: Manager) -> dict[str, str]:
     """The options that must be the same when a run is resumed."""
     run = manager.describe_run()
     return {
-        "algorithm": type(run.algorithm).__name__,
+        "algorithm": run.algorithm._name_in_checkpoints(),
         "compressor": re.sub(r" at 0x\w+|device\(.*?\)", "", repr(run.algorithm.get_compressor())),
         "seed": str(run.seed),
         "dtype": str(manager.row.x.dtype),

@@ -12,6 +12,7 @@ import graphs
 from experiments.config.options import make_config
 from experiments.runners.building import build
 from gossip.testing import check_algorithm
+from tests.support import launch, values
 
 SGD = partial(torch.optim.SGD, lr=0.05, momentum=0.5)
 COST = gossip.Cost(gossip.work.Slow(gossip.work.Constant(0.01), factor=5.0, workers=[0]))
@@ -73,3 +74,28 @@ def test_a_notebook_gives_the_run_of_the_command():
     by_name = experiments.run("logreg", data, data, algorithm="adpsgd", **options)
     by_object = experiments.run("logreg", data, data, algorithm=gossip.ADPSGD(), **options)
     torch.testing.assert_close(by_object.model.state_dict(), by_name.model.state_dict(), rtol=0, atol=0)
+
+
+def continue_a_run_of_dpsgd(rank, size, store, path):
+    transport = gossip.connect(rank, size, store)
+    steps = []
+    for algorithm, options in [(gossip.DPSGD(), {"clock": "live"}), (gossip.ADPSGD(), {})]:
+        model = torch.nn.Linear(2, 1)
+        graph = graphs.complete(size)
+        optimizer = gossip.wrap(SGD(model.parameters()), algorithm, graph, model=model, transport=transport, **options)
+        assert isinstance(optimizer, gossip.LiveOptimizer)
+        gossip.load(path, optimizer, optional=True)
+        for _ in range(5):
+            optimizer.zero_grad()
+            model(OPTIMA[rank]).square().sum().backward()
+            optimizer.step()
+        gossip.save(path, optimizer)
+        optimizer.finish()
+        steps.append(optimizer.steps)
+    gossip.disconnect()
+    return steps
+
+
+@pytest.mark.integration
+def test_wrap_selects_the_live_clock_and_resumes_a_checkpoint_of_dpsgd(tmp_path):
+    assert values(launch(continue_a_run_of_dpsgd, 2, tmp_path, tmp_path / "run.pt")) == [[5, 10], [5, 10]]
