@@ -28,13 +28,16 @@ UNEQUAL_BATCHES = GradientPath(
 )
 OUT_OF_MEMORY = GradientPath("loop", "not even one worker fits the device's memory under vmap")
 
+_ESCAPED = "the model uses activation checkpointing, or keeps a tensor beyond its forward pass"
+
 # parts of torch's error messages, and what they mean for the user
 _EXPLANATIONS = {
     "data-dependent control flow": "the model branches on the values of a tensor",
     ".item()": "the model reads the value of a tensor",
     "dynamic shape": "the shape of a tensor in the model depends on the data",
     "randomness": "the model uses random numbers other than for dropout or stochastic depth",
-    "may have escaped": "the model uses activation checkpointing, or keeps a tensor beyond its forward pass",
+    "may have escaped": _ESCAPED,
+    "maybe_level.has_value()": _ESCAPED,
     "setup_context": "the model uses activation checkpointing, or an autograd.Function without setup_context",
 }
 
