@@ -107,7 +107,7 @@ def run(
         algorithm = chosen["algorithm"] if algorithm is None else algorithm
         graph = chosen["topology"] if graph is None else graph
     _refuse_kinds(algorithm, optimizer, partition)
-    if not isinstance(algorithm, str) and algorithm.needs_asynchronous_clock:
+    if not isinstance(algorithm, str) and algorithm.needs_asynchronous_clock is True:
         options = {"clock": "asynchronous", **options}
     own_data = {
         name: value for name, value in {"train": train, "test": test, "data": data}.items() if value is not None

@@ -331,7 +331,7 @@ class _Simulation:
             raise TypeError(
                 f"simulate got {algorithm!r} for an algorithm. It takes an instance. Pass gossip.DPSGD(), say."
             )
-        if self.clock is None and algorithm.needs_asynchronous_clock:
+        if self.clock is None and algorithm.needs_asynchronous_clock is True:
             self.options.check_support("simulate", {"asynchronous": type(algorithm).__name__})
             return dataclasses.replace(self, clock=Asynchronous()).start(algorithm, rounds)
         options, cost = self.options, self.options.cost

@@ -55,7 +55,7 @@ def check_run(
         real: whether the faults hit real processes.
         has_cost: whether the run will have a cost model, although `options` has none yet.
     """
-    if clock is None and algorithm.needs_asynchronous_clock:
+    if clock is None and algorithm.needs_asynchronous_clock is True:
         raise Incompatible(
             f"{type(algorithm).__name__} has no synchronous rounds. Set clock=asynchronous, or clock=live with launch=workers."
         )

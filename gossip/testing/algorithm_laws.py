@@ -444,7 +444,7 @@ def live(case: Case) -> None:
 @LAWS.add(lambda cases: cases[:2][-1:], "the class has no field `optimizer`, or keeps data in a global variable.")
 def wrap(case: Case) -> None:
     """Under wrap, with a process for each worker, models and metered bytes are those of the simulation."""
-    if case.algorithm.needs_asynchronous_clock:
+    if case.algorithm.needs_asynchronous_clock is True:
         raise NotApplicable("it has no synchronous rounds")
     run = Run(case.with_sgd(0.05))
     trajectories, bits = zip(*wrapped(run.case, run.net.seed))

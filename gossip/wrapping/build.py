@@ -161,7 +161,7 @@ def wrap(
     >>> gossip.disconnect()
     """
     _check_types(optimizer, algorithm, keywords.get("model"))
-    if algorithm.needs_asynchronous_clock and keywords.setdefault("clock", "live") == "lockstep":
+    if algorithm.needs_asynchronous_clock is True and keywords.setdefault("clock", "live") == "lockstep":
         raise Incompatible(
             f'{type(algorithm).__name__} has no synchronous rounds. Leave out clock="lockstep", or use DPSGD.'
         )
