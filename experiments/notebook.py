@@ -28,7 +28,7 @@ from experiments.data.supervised import intake
 from experiments.data.supervised.sources import Collate, Tensors
 from experiments.data.tasks import own
 from experiments.jobs.job import run as recorded
-from experiments.record import records
+from experiments.record import records, tracking
 from experiments.record.described import describe_object, hash_tensors
 from experiments.record.settings import format_override
 from experiments.result import Result
@@ -239,7 +239,8 @@ def _recorded(config: RunConfig, given: dict[str, Any], folder: Any, choices: di
 
     threads = torch.get_num_threads()
     try:
-        models = recorded(config, place, keep=1, say=say, setup=setup, choices=choices)
+        with tracking.forget_failures():
+            models = recorded(config, place, keep=1, say=say, setup=setup, choices=choices)
     except BaseException:
         if folder is None:
             shutil.rmtree(place, ignore_errors=True)

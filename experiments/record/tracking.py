@@ -6,6 +6,7 @@ WANDB_RUN_GROUP, …) work as usual. WANDB_FINISH_TIMEOUT limits the last upload
 run is resumed in its own folder, `wandb sync` joins the parts into one run.
 """
 
+import contextlib
 import io
 import json
 import logging
@@ -18,7 +19,7 @@ import threading
 import time
 import urllib.error
 import urllib.request
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import cache
 from pathlib import Path
 from typing import Any
@@ -243,6 +244,17 @@ def choose_mode(track: str) -> str:
     if track not in ("offline", "online") or mode in ("off", "disabled"):
         return ""
     return "offline" if mode == "online" and OFFLINE in os.environ else mode
+
+
+@contextlib.contextmanager
+def forget_failures() -> Iterator[None]:
+    """A failure of W&B inside this block leaves no variable behind, so later runs try the server again."""
+    was_offline = OFFLINE in os.environ
+    try:
+        yield
+    finally:
+        if not was_offline:
+            os.environ.pop(OFFLINE, None)
 
 
 def prepare_processes(track: str, timeout: float = 12.0) -> None:

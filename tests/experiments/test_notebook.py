@@ -1,6 +1,7 @@
 """A run in a notebook: what goes in as objects is trained as the command would, and the result says how it went."""
 
 import logging
+import os
 from functools import partial
 
 import numpy as np
@@ -15,7 +16,7 @@ import graphs
 from experiments.comparison.comparison import compare
 from experiments.data.partition import iid
 from experiments.data.tasks.quadratic import quadratic
-from experiments.record import records
+from experiments.record import records, tracking
 
 X = torch.randn(90, 4, generator=torch.Generator().manual_seed(0))
 DATA = (X[:60], X[:60, 0] > 0), (X[60:], X[60:, 0] > 0)
@@ -225,3 +226,21 @@ def test_what_does_not_fit_is_a_value_error(options, words):
 def test_other_names_are_refused_as_ever():
     with pytest.raises(AttributeError, match="no attribute 'runn'"):
         _ = experiments.runn
+
+
+def test_a_failure_of_wandb_leaves_no_variable_and_the_next_run_tries_again(monkeypatch):
+    tried = []
+
+    def start_service(mode, timeout):
+        tried.append(mode)
+        if mode == "online":
+            raise ConnectionError("no network")
+        return False
+
+    monkeypatch.setattr(tracking, "_start_service", start_service)
+    monkeypatch.setenv("WANDB_MODE", "online")
+    monkeypatch.delenv(tracking.OFFLINE, raising=False)
+    for _ in range(2):
+        experiments.run(quadratic(4), rounds=1, track="online", **QUIET)
+        assert tracking.OFFLINE not in os.environ
+    assert tried == ["online", "offline"] * 2
