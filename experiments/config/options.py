@@ -66,7 +66,8 @@ def _user_hydra_set_aside() -> Iterator[None]:
     application = GlobalHydra.instance().hydra
     job_name = JobRuntime().get("name")
     version_base = version.getbase()
-    resolvers = dict(BaseContainer._resolvers)  # OmegaConf has no public way to read them
+    registry = getattr(BaseContainer, "_resolvers", {})  # OmegaConf has no public way to read it
+    resolvers = dict(registry)
     GlobalHydra.instance().clear()
     try:
         yield
@@ -74,7 +75,7 @@ def _user_hydra_set_aside() -> Iterator[None]:
         GlobalHydra.instance().hydra = application  # another instance
         JobRuntime().set("name", job_name)
         version.VersionBase.instance().version_base = version_base
-        BaseContainer._resolvers.update(resolvers)
+        registry.update(resolvers)
 
 
 _LOCK = Lock()  # Hydra has one state for all threads

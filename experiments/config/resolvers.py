@@ -46,10 +46,13 @@ def _accept_unprefixed_names() -> None:
     """Fall back to `gossip.NAME` where OmegaConf would report that there is no resolver `NAME`.
 
     The plain names cannot be registered, because a user's later `register_new_resolver` would then raise. OmegaConf has no public
-    hook for unknown names.
+    hook for unknown names. If its private method is missing, they are registered after all, so that former configs still work.
     """
     evaluate = getattr(Container, "_evaluate_custom_resolver", None)
     if evaluate is None:
+        for name, resolver in _RESOLVERS.items():
+            if not OmegaConf.has_resolver(name):
+                OmegaConf.register_new_resolver(name, resolver)
         return
 
     @functools.wraps(evaluate)

@@ -6,6 +6,7 @@ from hydra.core.config_store import ConfigStore
 from omegaconf import OmegaConf
 from omegaconf.errors import UnsupportedInterpolationType
 
+from experiments.config import options, resolvers
 from experiments.config.options import make_config
 from experiments.config.resolvers import register_resolvers
 
@@ -53,6 +54,17 @@ def test_user_resolvers_win_in_either_order_and_do_not_reach_built_in_configs(cl
     register_resolvers()
     assert [evaluate(name, "1,2") for name in FORMER] == ["mine"] * len(FORMER)
     assert make_config(USES_ALL) == expected
+
+
+def test_former_names_and_built_in_configs_work_without_the_private_names_of_omegaconf(clean_registry, monkeypatch):
+    expected = make_config(USES_ALL)
+    monkeypatch.setattr(resolvers, "Container", object)
+    monkeypatch.setattr(options, "BaseContainer", object)
+    OmegaConf.register_new_resolver("mul", lambda *_: "mine")
+    register_resolvers()
+    assert all(map(OmegaConf.has_resolver, FORMER))
+    assert (evaluate("mul", "1,2"), evaluate("steps", "")) == ("mine", 12)
+    assert options.compose_config(USES_ALL).scheduler.T_max == expected["scheduler"]["T_max"]
 
 
 def test_schema_keeps_its_former_name_until_the_user_stores_one(monkeypatch):
