@@ -2,7 +2,7 @@
 
 A run with user code *watches* its data folders. It stores the names of their data files in a file that it keeps locked. Any other
 file that is seen there before the watch ends was added. This also holds for other processes, whose jobs run at the same time. The
-watch of a killed run ends when the folder is next read.
+run keeps touching that file, so that after a kill its time tells the run's files from those that the user has added since.
 
 An added file is remembered by a stamp of its name, inode, size and time of modification. So it stays an added file if the
 folder is renamed, and it becomes data if it is edited between runs. Nothing is written into the user's folder.
@@ -14,6 +14,7 @@ import json
 import logging
 import os
 import sys
+import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextvars import ContextVar
 from pathlib import Path
@@ -29,6 +30,7 @@ except ImportError:
 
 File = tuple[str, str]  # the name relative to the data folder, and the path
 STAMPS = "stamps"  # a file with a line for each added file
+HEARTBEAT_SECONDS = 1.0  # between two touches of a watch's file
 log = logging.getLogger(__name__)
 _watched: ContextVar[frozenset[str]] = ContextVar("watched", default=frozenset())
 _announced: set[str] = set()
@@ -63,10 +65,14 @@ def leave_out(root: str, files: Sequence[File]) -> list[File]:
         with contextlib.suppress(OSError, ValueError), path.open("rb") as handle:  # the watch may just have ended
             data = set(json.load(handle))
             new = [file for file in files if file[0] not in data]
+            if _is_locked(handle):
+                added.update(new)
+                continue
+            ended = os.fstat(handle.fileno()).st_mtime + 2 * HEARTBEAT_SECONDS
+            new = [file for file in new if _has_changed_before(file, ended)]
             added.update(new)
-            if not _is_locked(handle):
-                _remember(root, new)
-                path.unlink()
+            _remember(root, new)
+            path.unlink()
     stamps = _read_stamps()  # after the watches, each of which stores its stamps before it ends
     if names := {stamp.partition(":")[0] for stamp in stamps}:  # these spare a look at each file of a large folder
         added.update(file for file in files if _hash(file[0]) in names and _make_stamp(file) in stamps)
@@ -86,10 +92,37 @@ def _publish_watch(root: str, data: set[str]) -> Iterator[None]:
                     )  # before the list is written, without which nobody tries the lock
             json.dump(sorted(data), handle)
             handle.flush()
-            yield
+            with _keep_touching(path):
+                yield
     finally:
         with contextlib.suppress(OSError):
             path.unlink()
+
+
+@contextlib.contextmanager
+def _keep_touching(path: Path) -> Iterator[None]:
+    stopped = threading.Event()
+
+    def touch() -> None:
+        while not stopped.wait(HEARTBEAT_SECONDS):
+            with contextlib.suppress(OSError):
+                os.utime(path)
+
+    thread = threading.Thread(target=touch, name="gossip data watch", daemon=True)
+    thread.start()
+    try:
+        yield
+    finally:
+        stopped.set()
+        thread.join(HEARTBEAT_SECONDS)
+
+
+def _has_changed_before(file: File, moment: float) -> bool:
+    """Whether a file was last written or moved before this time. Copying can keep the time of modification, but not this one."""
+    try:
+        return os.stat(file[1]).st_ctime <= moment
+    except OSError:
+        return False
 
 
 def _is_locked(handle: IO[bytes]) -> bool:

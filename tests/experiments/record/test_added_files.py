@@ -4,15 +4,18 @@ import contextvars
 import os
 import subprocess
 import sys
+import time
 from pathlib import Path
 
 import pytest
 
 from experiments.config import command_line, sweep
 from experiments.config.schema import CONF
+from experiments.record import added_files
 from experiments.record.data_files import digest_files, watch_data_folders
 from experiments.record.identity import Origin, compute_identity, find_changes, find_origin, read_origin
 from experiments.tuning.halving import identify_trial, measured
+from tests.support import until
 
 CONFIG = {"algorithm": {}, "partition": {"_target_": "mine.split", "data_dir": "data"}}
 CACHING = """
@@ -118,6 +121,29 @@ def test_the_watch_of_a_killed_run_ends_with_the_next_digest():
     assert digest_files(CONFIG) == before
     Path("data/new").touch()
     assert digest_files(CONFIG) != before
+
+
+@pytest.mark.parametrize(("seconds_after_kill", "counts"), [(-60, False), (60, True)])
+def test_a_file_that_appears_after_a_run_was_killed_counts(seconds_after_kill, counts):
+    before = digest_files(CONFIG)
+    with watch_data_folders(CONFIG):
+        (watch,) = Path(".cache").rglob("*.json")
+        names = watch.read_text()
+    watch.write_text(names)  # without a lock, as a killed run leaves it
+    killed = time.time() - seconds_after_kill
+    os.utime(watch, (killed, killed))
+    Path("data/new").touch()
+    os.utime("data/new", (0, 0))  # as `cp -p` would
+    assert (digest_files(CONFIG) != before) == counts
+    assert (digest_files(CONFIG) != before) == counts  # now that the watch is gone
+
+
+def test_a_run_keeps_the_time_of_its_watch_current(monkeypatch):
+    monkeypatch.setattr(added_files, "HEARTBEAT_SECONDS", 0.01)
+    with watch_data_folders(CONFIG):
+        (watch,) = Path(".cache").rglob("*.json")
+        os.utime(watch, (0, 0))
+        until(lambda: watch.stat().st_mtime > 0)
 
 
 @pytest.mark.parametrize("length", ["rounds=2", "epochs=0.1"])  # for epochs, the task is loaded before the run is built
