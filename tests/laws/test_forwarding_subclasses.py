@@ -10,8 +10,10 @@ import torch
 import gossip
 import graphs
 from gossip.algorithms.random_walk import Walk
+from tests.laws import test_resting
 from tests.support.placed import D, N
 from tests.support.variants import ALGORITHMS, COMPRESSORS, VARIANTS, coarse, early, schedule_for
+from tests.support.wrapped_threads import wrapped_in_threads
 
 TARGETS = torch.randn(N, D, dtype=torch.float64, generator=torch.Generator().manual_seed(0))
 COST = gossip.Cost(gossip.work.Constant([1.0] * (N - 1) + [10.0]))
@@ -72,6 +74,18 @@ def test_subclass_of_an_algorithm_gives_the_results_of_its_parent(cls):
         expected = simulate(parent, schedule, **options)
         for subclass in subclasses:
             assert_same(simulate(subclass, schedule, **options), expected)
+
+
+@pytest.mark.parametrize("cls", ALGORITHMS, ids=lambda cls: cls.__name__)
+def test_wrapped_subclass_gives_the_weights_of_its_parent(cls, monkeypatch):
+    variants = test_resting.VARIANTS
+    parent = variants.get(f"{cls.__name__}(compressor)", variants[cls.__name__])
+
+    def train(algorithm):
+        monkeypatch.setitem(variants, "tried", algorithm)
+        return wrapped_in_threads(2, lambda transport: test_resting.Loop("tried", transport).train(3))
+
+    assert_same(train(forwarding(parent, list_methods(cls))), train(parent))
 
 
 @pytest.mark.parametrize("cls", COMPRESSORS, ids=lambda cls: cls.__name__)
