@@ -20,6 +20,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 INTERVALS = ("se", "t", "bootstrap", "median", "std")
+_ROUNDING = 2.0**-23  # the relative spacing of float32, in which a user's loop may compute its metrics
 
 
 class Sample(NamedTuple):
@@ -189,8 +190,10 @@ def estimate_difference(
     if is_paired(ours, theirs):
         differences = [ours[seed] - theirs[seed] for seed in ours if seed in theirs]
         mean, error = _mean_and_error(differences)
-        if len(differences) == 2 and error == 0 and mean != 0 and not is_cost:
-            return mean, math.nan, 2
+        if len(differences) == 2 and mean != 0 and not is_cost:
+            largest = max(abs(value) for value in (*ours.values(), *theirs.values()))
+            if error <= _ROUNDING * largest:
+                return mean, math.nan, 2
         return mean, error * _t(len(differences) - 1) if error > 0 else error, len(differences)
     our_mean, our_error = _mean_and_error(list(ours.values()))
     their_mean, their_error = _mean_and_error(list(theirs.values()))

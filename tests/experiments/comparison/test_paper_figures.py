@@ -3,10 +3,12 @@
 import math
 import statistics
 
+import numpy as np
 import pytest
 
 from experiments import compare as command
 from experiments.compare import compare
+from experiments.comparison.statistics import estimate_difference
 from experiments.record import writing
 from tests.experiments.comparison.test_columns import ACCURACY, read_cells, setting
 from tests.experiments.comparison.test_compare import write
@@ -148,6 +150,19 @@ def test_equal_differences_on_two_seeds_are_not_significant(tmp_path, seeds, is_
     result = compare(tmp_path, by="algorithm", baseline="allreduce", figure=False)
     assert (result.table("latex").count(r"\mathbf{0.9") == 1) == is_significant
     assert any("is significantly better" in note for note in result.notes) == is_significant
+
+
+@pytest.mark.parametrize("rounded", [float, np.float32])
+@pytest.mark.parametrize("samples", [360, 10_000, 50_000])
+def test_rounding_does_not_make_equal_differences_significant(samples, rounded):
+    def accuracies(*correct):
+        return {seed: float(rounded(count / samples)) for seed, count in enumerate(correct)}
+
+    first = int(0.8 * samples)
+    for second in range(first + 1, first + 30):
+        theirs = accuracies(first, second)
+        assert math.isnan(estimate_difference(accuracies(first + 1, second + 1), theirs)[1])
+        assert estimate_difference(accuracies(first + 1, second + 2), theirs)[1] > 0
 
 
 def test_methods_differ_in_marker(tmp_path):
