@@ -35,10 +35,26 @@ def accept_hydra_keys(runs: list[Run], options: Options) -> tuple[list[Run], Opt
         key = group.replace("/", ".")
         if key in named and not any(labels.has(run.config, key) for run in runs):
             runs = [_add_choice(run, group) for run in runs]
-    # Only a sweep over several recipe files has their names in its configs.
-    if "recipe" in named or any(str(run.config.get("recipe")).endswith((".yaml", ".yml")) for run in runs):
-        runs = [_add_choice(run, "recipe") if "recipe" in run.header.get("choices", {}) else run for run in runs]
-    return runs, options
+    return _name_recipe_files(runs, is_asked="recipe" in named), options
+
+
+def _name_recipe_files(runs: list[Run], is_asked: bool) -> list[Run]:
+    """Return the runs with the name of a single recipe file as their `recipe`, as the jobs of a sweep over several files have.
+
+    Unless such jobs are among the runs, a run keeps the recipe that its config names.
+    """
+    has_swept_files = any(_is_file(run.config.get("recipe")) for run in runs)
+    renamed = []
+    for run in runs:
+        needs_name = has_swept_files or (is_asked and run.config.get("recipe") is None)
+        if needs_name and _is_file(run.header.get("choices", {}).get("recipe")):
+            run = _add_choice(run, "recipe")
+        renamed.append(run)
+    return renamed
+
+
+def _is_file(recipe: object) -> bool:
+    return str(recipe).endswith((".yaml", ".yml"))
 
 
 def _add_choice(run: Run, group: str) -> Run:

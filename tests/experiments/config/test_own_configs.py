@@ -280,6 +280,16 @@ def test_recipe_files_name_rows_and_their_settings_name_runs(run_sweep):
 
 
 @pytest.mark.integration
+def test_a_recipe_that_names_itself_keeps_that_name_in_compare(run_sweep):
+    write("recipe/mine", f"{HEADER}recipe: Ours")
+    Path("tuned.yaml").write_text(json.dumps(["recipe=dpsgd", "optimizer.lr=0.02"]))
+    run_sweep("recipe=mine", "n=4", *SMALL, folder="r/1")
+    run_sweep("recipe=tuned.yaml", "n=4", *SMALL, folder="r/2")
+    assert set(compare("r", by="recipe", figure=False).members) == {"Ours", "dpsgd"}
+    assert len(compare("r", where={"recipe": "dpsgd"}, figure=False).members) == 1
+
+
+@pytest.mark.integration
 def test_a_failed_interpolation_is_the_reason_of_its_job(run_sweep, capsys):
     with pytest.raises(SystemExit):
         run_sweep(*SMALL, "n=4", 'rounds="${eval:256//${n}}"')
