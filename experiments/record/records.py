@@ -13,6 +13,9 @@ Format 2 added the digest, and format 3 added `gamma`, `spectral_gap` and `user_
 `personalized` and `own_mixing`, and format 5 `files` and `revisions`, see `experiments.record.identity`.
 Format 6 added these fields:
 - `gradient_path` in `run.json`: how the gradients were computed, and why.
+- In the header's `choices`: the value of each helper key as text, and under `recipe` the name of a single recipe file.
+- `recipes` in a sweep's `sweep.json`: the options in each of its recipe files.
+- In `overrides` of `sweep.json`: words `CHOICE -> OVERRIDE`, the grid that only the jobs of that choice run.
 
 Readers accept up to 256 MiB for `metrics.jsonl` and 4 MiB for `run.json`.
 """
