@@ -13,6 +13,7 @@ from experiments.config import optional_compressor, own_files, undeclared
 from experiments.config.clipping import describe_clipping
 from experiments.config.schema import CONF
 from experiments.run_config import RunConfig
+from gossip.compress import Identity
 from gossip.network.transports.launchers import launcher_variables
 
 # an option, and the part that uses it: the part has a copy of its value, or a key of its name
@@ -137,9 +138,24 @@ def _note_compressor(config: RunConfig) -> str:
             note += ". To compress its gradients, give algorithm=compressed_allreduce"
         return note
     if (config["algorithm"]["compressor"] or {}).get("_target_") == "gossip.Identity":
+        if note := _note_replaced_default(config["algorithm"]):
+            return note
         advice = "block_sign" if _accepts_compressor(config, _SIGNS) else "stochastic"  # which is unbiased
         return f"{name} can compress its messages, but has no compressor here, so it sends whole models. Try compressor={advice}"
     return ""
+
+
+def _note_replaced_default(algorithm: Mapping[str, Any]) -> str:
+    """A class from a user's file gets compressor=identity even if it has, or inherits, another default."""
+    if "_file_" not in algorithm:
+        return ""
+    default = getattr(own_files.find_algorithm_class(algorithm), "compressor", None)
+    if not callable(default) or isinstance(default, Identity):
+        return ""
+    return (
+        f"{algorithm['_file_']} gets compressor=identity in place of its default {default!r}, so it sends whole models. "
+        "Choose one with compressor=…, such as paper/demo for DeMo or paper/sparseloco for SparseLoCo"
+    )
 
 
 def _accepts_compressor(config: RunConfig, compressor: Mapping[str, Any]) -> bool:

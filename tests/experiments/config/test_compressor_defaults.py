@@ -4,6 +4,7 @@ import pytest
 from hydra.utils import instantiate
 
 import gossip
+from experiments.config.options import make_config
 from experiments.config.unused import make_notes
 from experiments.train import CONF
 from tests.support.configs import config
@@ -31,3 +32,16 @@ def test_options_and_recipes_replace_the_default():
     assert compressor("algorithm=demo", "compressor=identity") == gossip.Identity()
     assert compressor("algorithm=demo", "compressor.ratio=0.1") == gossip.TopK(0.1, chunk=4096)
     assert compressor("recipe=one_bit_sgd") == gossip.OneBit()
+
+
+@pytest.mark.parametrize(("parent", "name"), [("DeMo", "demo"), ("SparseLoCo", "sparseloco")])
+def test_a_subclass_in_a_file_is_told_that_it_lacks_the_default_of_its_parent(parent, name, tmp_path):
+    (tmp_path / "mine.py").write_text(f"import gossip\nclass Mine(gossip.{parent}): pass\n")
+    choice = f"algorithm={tmp_path}/mine.py:Mine"
+    default = getattr(gossip, parent).compressor
+    (note,) = make_notes(make_config([choice]), [])
+    assert f"in place of its default {default!r}" in note
+    assert f"paper/{name} for {parent}" in note
+    advised = make_config([choice, f"compressor=paper/{name}"])
+    assert instantiate(advised["algorithm"]).compressor == default
+    assert not list(make_notes(advised, []))
