@@ -10,6 +10,7 @@ from experiments.record.workers import Evaluation
 from experiments.run_config import RunConfig
 from experiments.runners.setup import Setup
 from gossip.oracle.gradients import Oracle
+from gossip.oracle.paths import GradientPath
 from gossip.run.final_average import AverageCost
 
 
@@ -83,11 +84,9 @@ def evaluate_models_in_turn(
 
 
 def describe_gradient_path(task: object) -> dict[str, str] | None:
-    """How this process has computed its latest gradients, and why; None if no oracle has computed any."""
-    oracle = getattr(task, "oracle", None)
-    if not isinstance(oracle, Oracle) or oracle.gradient_path is None:
-        return None
-    return oracle.gradient_path._asdict()
+    """How this process has computed its latest gradients, and why; None if neither the task nor its oracle says so."""
+    path = getattr(getattr(task, "oracle", task), "gradient_path", None)
+    return path._asdict() if isinstance(path, GradientPath) else None
 
 
 def _add_axes(evaluation: Evaluation, setup: Setup, point: EvaluationPoint, bits: float) -> Evaluation:

@@ -497,10 +497,7 @@ class Oracle:
             return
         self._has_warned = True
         if path != paths.OUT_OF_MEMORY:  # `Halving` has reported that
-            warnings.warn(
-                f"The workers' gradients are computed one after the other instead of in one batched pass, because {path.reason}.",
-                stacklevel=4,
-            )
+            paths.warn_about_loop(path, stacklevel=4)
 
     def _is_plain(self, batch: Batch) -> bool:
         """Whether inputs and targets are one tensor each, and the precision is full."""

@@ -1,5 +1,6 @@
 """The ways in which an `Oracle` computes gradients, and the reasons that it gives for its choice."""
 
+import warnings
 from collections.abc import Mapping
 from typing import Literal, NamedTuple
 
@@ -40,6 +41,14 @@ _EXPLANATIONS = {
     "maybe_level.has_value()": _ESCAPED,
     "setup_context": "the model uses activation checkpointing, or an autograd.Function without setup_context",
 }
+
+
+def warn_about_loop(path: GradientPath, stacklevel: int) -> None:
+    """Warn that the workers run in a loop, with the reason. `stacklevel` counts from the caller, as in `warnings.warn`."""
+    warnings.warn(
+        f"The workers' gradients are computed one after the other instead of in one batched pass, because {path.reason}.",
+        stacklevel=stacklevel + 1,
+    )
 
 
 def explain_vmap_error(error: Exception, model: nn.Module, batch: Batch) -> GradientPath:

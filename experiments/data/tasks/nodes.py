@@ -22,6 +22,7 @@ from experiments.data.starts import ModelFactory, draw_row
 from gossip.devices import fork_rng, widen
 from gossip.oracle.average_model import buffers_for_rows
 from gossip.oracle.buffers import WorkerBuffers
+from gossip.oracle.paths import GradientPath, warn_about_loop
 from gossip.oracle.replica import Buffers, Replica
 
 
@@ -57,6 +58,8 @@ class Nodes:
     """
 
     _factory: ModelFactory | None = None  # None in a task that was pickled before 0.6.0
+    _has_warned = False
+    gradient_path = GradientPath("loop", "each worker has its own graph, and graphs cannot be stacked")
 
     def __init__(
         self,
@@ -133,6 +136,9 @@ class Nodes:
         return draw_row(self.model, self.layout, self._factory, seed)
 
     def gradient(self, x: Tensor, workers: Tensor, step: int | Tensor) -> tuple[Tensor, Tensor]:
+        if self.device.type != "cpu" and len(x) > 1 and not self._has_warned:
+            self._has_warned = True
+            warn_about_loop(self.gradient_path, stacklevel=2)
         g, losses = torch.empty_like(x), x.new_empty(len(x))
         keys = gossip.rng.key(self._seed, "dropout", workers, step).tolist()
         with fork_rng(self.device), torch.enable_grad():

@@ -23,3 +23,12 @@ def test_the_record_has_the_path_and_the_reason(tmp_path, options, name, reason)
     path = records.read(tmp_path).status["gradient_path"]
     assert path["name"] == name
     assert reason in path["reason"]
+
+
+@pytest.mark.integration
+def test_a_graph_network_records_its_loop(tmp_path):
+    pytest.importorskip("torch_geometric")
+    train.run(config("task=karate", "n=4", "rounds=1", "track=off", "progress=false"), tmp_path, 1)
+    path = records.read(tmp_path).status["gradient_path"]
+    assert path["name"] == "loop"
+    assert "own graph" in path["reason"]

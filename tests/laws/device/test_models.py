@@ -7,6 +7,8 @@ import torch
 from torch import nn
 
 import experiments
+from experiments.data.tasks.named_graphs import load
+from experiments.data.tasks.nodes import Nodes
 from tests.support import values
 from tests.support.accelerator import launch_on_accelerator
 
@@ -30,3 +32,19 @@ def _compare(rank, size, store, kind):
 @pytest.mark.integration
 def test_buffers_datasets_and_class_weights_follow_the_device(tmp_path):
     values(launch_on_accelerator(_compare, 1, tmp_path))
+
+
+def _compute_node_gradients(rank, size, store, kind):
+    task = Nodes(load("KarateClub"), n=4, device=kind)
+    x = task.initial().repeat(4, 1)
+    workers = torch.arange(4)
+    task.gradient(x[:1], workers[:1], 0)  # a single worker loses nothing, and gets no warning
+    with pytest.warns(UserWarning, match="one after the other.*own graph"):
+        task.gradient(x, workers, 0)
+    task.gradient(x, workers, 1)  # a second warning would be an error
+
+
+@pytest.mark.integration
+def test_a_graph_network_warns_once_about_its_loop(tmp_path):
+    pytest.importorskip("torch_geometric")
+    values(launch_on_accelerator(_compute_node_gradients, 1, tmp_path))
