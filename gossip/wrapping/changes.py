@@ -1,6 +1,7 @@
 """Finds the parameters outside a worker's row that have changed since `wrap`, such as a momentum teacher."""
 
 import functools
+import sys
 from collections.abc import Iterable
 
 import torch
@@ -45,6 +46,14 @@ def has_plain_values(p: Tensor) -> bool:
     return type(values) is Tensor and values.layout == torch.strided and not (values.is_meta or values.is_quantized)
 
 
+def _reshard(model: nn.Module) -> None:
+    """Make the FSDP2 modules of a model show their shards. After a forward pass, the root module shows whole parameters."""
+    fsdp = sys.modules.get("torch.distributed.fsdp")  # without this import, the model cannot be sharded
+    for module in model.modules():
+        if fsdp is not None and isinstance(module, fsdp.FSDPModule):
+            module.reshard()
+
+
 class ChangeTracker:
     """Compares a model's parameters with checksums from the start of the run, so it needs no copy of them.
 
@@ -75,6 +84,7 @@ class ChangeTracker:
         """Take the present values as the unchanged ones. The `skipped` parameters are those of the row."""
         self._has_started = True
         if self._model is not None:
+            _reshard(self._model)
             self._sharded = {strip_wrappers(name): p for name, p in self._model.named_parameters() if is_sharded(p)}
         for name, p in self.list_parameters(skipped).items():
             self._by_name[name] = compute_checksum(local_shard(p).data)

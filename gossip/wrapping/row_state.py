@@ -8,11 +8,10 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from gossip.checkpoint.description import describe_model
+from gossip.checkpoint.description import describe_model, strip_wrappers
 from gossip.checkpoint.schema import digest_beginning
 from gossip.checkpoint.state import WorkerState
 from gossip.state.buffers import get_dense_buffers, get_writable_view
-from gossip.wrapping.changes import has_plain_values
 from gossip.wrapping.model_row import ModelRow
 from gossip.wrapping.parameters import local_shard
 
@@ -98,7 +97,9 @@ def frozen_digests(row: ModelRow, saved: Iterable[Tensor] = ()) -> dict[str, str
     """A digest of the beginning of each parameter that is not in the row, by name. It is empty for the `saved` ones."""
     named = [(name or f"parameter {i}", p) for i, (name, p) in enumerate(zip(row.names, row.all_params))]
     if row.model is not None:
-        named += [(name, p) for name, p in row.model.named_parameters() if has_plain_values(p)]
+        tracked = row.changes.list_parameters()  # it has the shards, also while FSDP2 shows whole parameters
+        names = [name for name, _ in row.model.named_parameters() if strip_wrappers(name) in tracked]
+        named += [(name, tracked[strip_wrappers(name)]) for name in names]
     saved = set(saved)
     return {name: "" if p in saved else digest_beginning(local_shard(p)) for name, p in named if not row.holds(p)}
 

@@ -176,6 +176,53 @@ def test_fsdp2_workers_share_one_checkpoint(tmp_path):
     values(launch(_at_each_rank, 4, tmp_path, _two_workers_of_two_shards, tmp_path))
 
 
+def _evaluated_shards_with_two_optimizers_and_a_teacher(transport, folder):
+    from torch.distributed.device_mesh import init_device_mesh
+    from torch.distributed.fsdp import fully_shard
+
+    mesh = init_device_mesh("cpu", (1, 2), mesh_dim_names=("outer", "inner"))
+    outer = gossip.connect(group=mesh["outer"].get_group())
+
+    def build():
+        torch.manual_seed(0)
+        model = nn.Sequential(*(nn.Linear(3, 3) for _ in range(4)))
+        model[2:].requires_grad_(False)  # a teacher, and a frozen layer
+        return model
+
+    def run(steps, path, evaluates_first=False):
+        model = fully_shard(build(), mesh=mesh["inner"])
+        plain = [
+            torch.optim.Adam(layer.named_parameters(prefix=str(i))) for i, layer in enumerate([model[0], model[1]])
+        ]
+        teacher = model[2].weight
+        if evaluates_first:
+            with torch.no_grad():
+                model(torch.ones(2, 3))
+        optimizers = [gossip.wrap(each, CHOCO, graphs.complete(1), model=model, transport=outer) for each in plain]
+        gossip.load(path, optimizers, optional=True)
+        for _ in range(steps):
+            model.zero_grad()
+            model(torch.ones(2, 3)).sum().backward()
+            for optimizer in optimizers:
+                optimizer.step()
+            teacher.data.mul_(0.5)
+        with torch.no_grad():
+            model(torch.ones(2, 3))  # the model now shows whole parameters in place of the shards
+        gossip.save(path, optimizers, sharded=True)
+        model.reshard()
+        return {key: value.full_tensor() for key, value in model.state_dict().items()}
+
+    expected = run(2, folder / "unbroken.pt")
+    run(1, folder / "run.pt", evaluates_first=True)
+    torch.testing.assert_close(run(1, folder / "run.pt"), expected, rtol=0, atol=0)
+    torch.testing.assert_close(dict(gossip.export(folder / "run.pt", model=build())), expected, rtol=0, atol=0)
+
+
+@pytest.mark.integration
+def test_fsdp2_resumes_from_a_save_that_follows_an_evaluation(tmp_path):
+    values(launch(_at_each_rank, 2, tmp_path, _evaluated_shards_with_two_optimizers_and_a_teacher, tmp_path))
+
+
 @pytest.mark.parametrize("way", WAYS)
 def test_a_kill_at_any_moment_leaves_a_whole_checkpoint(way, tmp_path):
     """The folder is copied before each operation on a file: each copy is what a kill then would have left."""
