@@ -68,7 +68,7 @@ def _find_divisive(runs: list[Run]) -> list[Correction]:
     states: dict[Correction, set[tuple[bool, bool]]] = defaultdict(set)
     for run, each in zip(runs, revisions):
         for correction in find_corrections(run.config):
-            states[correction].add((correction.revision <= min(each), correction.revision <= max(each)))
+            states[correction].add((correction.revision <= min(each), correction.is_in(each)))
     return [correction for correction, found in states.items() if len(found) > 1]
 
 
@@ -79,9 +79,10 @@ def _mark_releases(runs: list[Run]) -> list[Run]:
     marked = []
     for run in runs:
         revisions, text = read_origin(run.header).revisions, ""
-        lacking = [each.revision for each in find_corrections(run.config, min(revisions)) if each in divisive]
+        lacking = [each for each in find_corrections(run.config, min(revisions)) if each in divisive]
         if lacking:
-            text = f"{'begun ' if min(lacking) <= max(revisions) else ''}before {RELEASES[min(lacking)]}"
+            is_mixed = any(each.is_in(revisions) for each in lacking)
+            text = f"{'begun ' if is_mixed else ''}before {RELEASES[min(each.revision for each in lacking)]}"
         marked.append(with_key(run, "release", text))
     return marked
 

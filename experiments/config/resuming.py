@@ -169,8 +169,8 @@ def _refuse_other_options(record: records.Run, config: RunConfig, say: Callable[
         warnings.append(f"the run is resumed with other settings than it had: {', '.join(changed.values())}")
     if changes.edited:
         warnings.append(printable(f"the content of {', '.join(changes.edited)} has changed since the run began"))
-    if changes.corrections:
-        warnings.append(f"{describe_corrections(changes.corrections)} since the run began, so it mixes two methods")
+    if mixed := [correction for correction in changes.corrections if not correction.only_at_start]:
+        warnings.append(f"{describe_corrections(mixed)} since the run began, so it mixes two methods")
     for warning in warnings:
         log.warning("warning: %s", warning)
         say(f"warning: {warning}")

@@ -70,8 +70,8 @@ def with_class_order(
     return partial(_make_in_order, model, [str(name) for name in class_names])
 
 
-def _make_in_order(make: Callable[[], nn.Module], class_names: Sequence[str]) -> nn.Module:
-    model: Any = make()
+def _make_in_order(make: Callable[..., nn.Module], class_names: Sequence[str], **options: Any) -> nn.Module:
+    model: Any = make(**options)
     order = find_order(getattr(model, "pretrained_classes", ()), class_names)  # see `libraries.transformers`
     if order is not None:
         reorder_outputs(model, order)

@@ -21,7 +21,6 @@ Lora = int | Mapping[str, Any] | None  # a rank, or fields of `peft.LoraConfig`
 # With these fields peft imports any module that they name, and a stored config must not run code.
 IMPORTING = ("megatron_config", "megatron_core")
 FREEZE_A = "freeze_a"  # the one field that peft does not have
-FORMER_HEAD = "_former_head"  # set for checkpoints of 0.6.0, which trained only the heads of transformers by default
 # The factor that begins at random. For an embedding, peft swaps the two.
 RANDOM_FACTORS = (".lora_A.", ".lora_embedding_B.")
 
@@ -36,17 +35,13 @@ def with_lora(model: nn.Module | Callable[[], nn.Module], lora: Lora) -> nn.Modu
     A weight W (k, m) is frozen and acts as W + (α / r) B A, with trainable A (r, m) and B (k, r). B begins at zero.
     With the field `freeze_a`, A keeps its random values (FFA-LoRA: Sun et al. 2024, arXiv 2403.12313). The average of the
     workers' B then gives the average of their updates B A. A head that was built for the task is trained in full.
+    If the function is called with `trains_head=False`, that holds only for the heads of transformers, as in 0.6.0.
     """
     if lora is None:
         return model
     if isinstance(model, nn.Module):
         model = partial(copied, model)  # peft changes the model that it is given
     return partial(_adapt, model, _read_fields(lora))
-
-
-def with_former_head(lora: Lora) -> dict[str, Any]:
-    """The value of `task.lora` that trains the same parameters as `lora` did in 0.6.0."""
-    return {**_read_fields(lora), FORMER_HEAD: True}
 
 
 def find_frozen_factors(model: nn.Module) -> dict[str, Tensor]:
@@ -84,7 +79,7 @@ def _read_fields(lora: Any) -> dict[str, Any]:
         raise ValueError(f"task.lora.freeze_a must be true or false, got {fields[FREEZE_A]!r}.")
     known.append(FREEZE_A)
     for name in fields:
-        if name not in known and name != FORMER_HEAD:
+        if name not in known:
             similar = {"rank": ["r"]}.get(name) or difflib.get_close_matches(str(name), known, 1)
             raise ValueError(
                 f"task.lora has no field {name}. It takes freeze_a and those of peft.LoraConfig, except Megatron's. "
@@ -93,12 +88,11 @@ def _read_fields(lora: Any) -> dict[str, Any]:
     return fields
 
 
-def _adapt(make: Callable[[], nn.Module], fields: Mapping[str, Any]) -> nn.Module:
+def _adapt(make: Callable[[], nn.Module], fields: Mapping[str, Any], trains_head: bool = True) -> nn.Module:
     peft, model = import_peft(), make()
     if hasattr(model, "peft_config"):
         raise ValueError("task.lora with a model that has adapters already. One set is trained. Leave task.lora out.")
     names_layers = bool({"target_modules", "target_parameters"} & fields.keys())
-    trains_head = not fields.get(FORMER_HEAD, False)
     if isinstance(model, libraries.import_transformers().PreTrainedModel):
         defaults = _describe_head(model)
         head = _complete_head(model, defaults.get("modules_to_save")) if trains_head else []
@@ -114,7 +108,6 @@ def _adapt(make: Callable[[], nn.Module], fields: Mapping[str, Any]) -> nn.Modul
         )
     options = {**defaults, **fields}
     freezes_a = options.pop(FREEZE_A, False)
-    options.pop(FORMER_HEAD, None)
     try:
         trained_in_place = _request_head(model, head, options)
         with warnings.catch_warnings():

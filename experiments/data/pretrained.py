@@ -51,7 +51,7 @@ def rebuild_model(table: Mapping[str, Any], stored: Mapping[str, Any]) -> nn.Mod
     if make is None:
         return None
     if stored["_target_"].endswith(".hf") or not matrices or not saved >= set(layout["keys"]):
-        return model_of(fit_to_checkpoint(rebuild_task(stored), table, stored, rebuild_task))
+        return model_of(fit_to_checkpoint(rebuild_task(stored), table))
     vocabulary, context = matrices[0]["shape"][0], stored["context"]  # the embedding comes first
     return maker(make, (context,), vocabulary, context=context, vocabulary=vocabulary)().to(matrices[0]["dtype"])
 

@@ -1,6 +1,7 @@
 """Draws the initial parameters of a task's model again from another seed, for `init=independent`."""
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import cloudpickle
@@ -27,12 +28,19 @@ class ModelFactory:
 
     def draw(self, seed: int) -> nn.Module:
         """A new model, initialized by this seed."""
+        return seeded(seed, self._load())
+
+    def with_options(self, **options: Any) -> "ModelFactory":
+        """A factory that passes these keywords to the function."""
+        return ModelFactory(partial(self._load(), **options))
+
+    def _load(self) -> Callable[..., nn.Module]:
         if self._make is None and self._pickled is None:
             raise ValueError(
                 "init=independent with a copy of a task whose model comes from a function that cannot be pickled. Each "
                 "worker's model is made by that function. Define it at the top level of a file."
             )
-        return seeded(seed, self._make or cloudpickle.loads(self._pickled or b""))
+        return self._make or cloudpickle.loads(self._pickled or b"")
 
 
 def draw_row(model: nn.Module, layout: Layout, factory: ModelFactory | None, seed: int) -> Tensor:

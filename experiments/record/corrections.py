@@ -27,11 +27,17 @@ class Correction(NamedTuple):
         revision: the first one that has it.
         subject: what was corrected, for notes.
         concerns: whether it may change the results of a config.
+        only_at_start: a resumed run goes on as it began, without this correction.
     """
 
     revision: int
     subject: str
     concerns: Callable[[Config], bool]
+    only_at_start: bool = False
+
+    def is_in(self, revisions: list[int]) -> bool:
+        """Whether any rounds of a run with these revisions have the correction."""
+        return self.revision <= (min(revisions) if self.only_at_start else max(revisions))
 
 
 def _list_parts(node: Any) -> Iterator[Config]:
@@ -124,6 +130,8 @@ def _may_train_head_anew(config: Config) -> bool:
     model = task.get("model")
     if class_of(task) in ("Tokens", "text", "shakespeare", "wikitext2"):  # a language model gets no new head
         return False
+    if class_of(task) == "hf" and (task.get("target", "auto") is None or task.get("kind") == "completion"):
+        return False
     is_pretrained = str(model).startswith("transformers:")
     if class_of(model) == "transformers":
         is_pretrained = _get_part(task, "model").get("pretrained", True)
@@ -138,9 +146,9 @@ def _may_partition_by_mixed_labels(config: Config) -> bool:
 
 
 def _may_have_joined_rows(config: Config) -> bool:
-    """Whether task=csv reads a TSV file, whose quotes may have joined cells."""
+    """Whether a task names a TSV file, whose quotes may have joined cells or rows."""
     task = _get_part(config, "task")
-    return class_of(task) == "csv" and ".tsv" in str(task.get("path")).lower()
+    return class_of(task) in ("csv", "hf") and ".tsv" in str([task.get("path"), task.get("data_files")]).lower()
 
 
 CORRECTIONS = (
@@ -152,7 +160,7 @@ CORRECTIONS = (
     Correction(1, "optimizers that overwrite a tracked gradient", _tracks_with_own_optimizer),
     Correction(1, "the latencies and rates of maps", _routes_over_map),
     Correction(1, "the bytes under cost.average", _leaves_average_to_cost),
-    Correction(2, "the heads of fine-tuned classifiers", _may_train_head_anew),
+    Correction(2, "the heads of fine-tuned classifiers", _may_train_head_anew, only_at_start=True),
     Correction(2, "partitions under a collate_fn that mixes labels", _may_partition_by_mixed_labels),
     Correction(2, "stray quotes in TSV files", _may_have_joined_rows),
 )

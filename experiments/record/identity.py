@@ -104,7 +104,7 @@ def compute_identity(config: Config, origin: Origin | None = None, seeds: bool =
     if isinstance(clock, dict) and "_target_" in clock and clock.get("reweight") is False:
         del clock["reweight"]  # a newer key, too, except under the live clock
     for correction in find_corrections(config):
-        if correction.revision <= max(origin.revisions):
+        if correction.is_in(origin.revisions):
             counted[correction.subject] = "corrected" if correction.revision <= min(origin.revisions) else "in part"
     return hashlib.blake2b(dump(counted).encode(), digest_size=size).hexdigest()
 

@@ -110,23 +110,17 @@ def task_of(config: RunConfig, task: Task | None = None, saved: Mapping[str, Any
     If the config resumes a run, the task's batches go on where those of that run have ended. Its adapters fit the
     checkpoint `saved`, which is by default the resumed one.
     """
-    node = None
     if task is None:
-        node = config["task"]
         with watch_data_folders(config):
-            task = _instantiate_task(node)
+            task = instantiate(OmegaConf.create({"task": config["task"]}).task)  # errors name the key
     if is_peft_model(model_of(task)):
-        task = fit_to_checkpoint(task, saved or _read_resumed(config.get("resume")), node, _instantiate_task)
+        task = fit_to_checkpoint(task, saved or _read_resumed(config.get("resume")))
     if task.n != config["n"]:
         raise ValueError(
             f"n={config['n']} and the task has {task.n} workers. Both must be the same. Leave task.n=${{n}} as it is."
         )
     hold_out(task, config["validation"], config["worker_tests"], config["seed"])
     return with_progress(with_accumulation(task, config.get("accumulate", 1)), config)
-
-
-def _instantiate_task(node: Any) -> Task:
-    return instantiate(OmegaConf.create({"task": node}).task)  # errors name the key
 
 
 def _read_resumed(resume: str | None) -> Mapping[str, Any]:

@@ -11,6 +11,7 @@ from experiments.config.options import make_config
 from experiments.jobs.job import run
 from experiments.record import records
 from experiments.record.corrections import REVISION, find_corrections
+from experiments.record.identity import Origin, compute_identity
 from experiments.record.names import make_group_name
 from experiments.studies import find_place, remembered
 from experiments.tuning.halving import Tuner
@@ -167,6 +168,12 @@ def test_seeds_that_are_added_to_a_sweep_of_0_4_0_repeat_its_stretched_warm_up(h
 
 
 @pytest.mark.integration
+def test_a_run_that_is_resumed_with_its_frozen_head_repeats_an_unbroken_one():
+    config = make_config(["task.lora={target_modules:[fc]}"])
+    former, resumed, new = (compute_identity(config, Origin({}, revisions)) for revisions in ([1], [1, 2], [2]))
+    assert former == resumed != new
+
+
 def test_a_study_finds_its_points_and_runs_until_their_data_change():
     config = make_config([*CSV, "task.path=d.csv"])
     run(config, Path("runs/own-0123abcd/0"))
@@ -197,6 +204,9 @@ def test_a_study_finds_its_points_and_runs_until_their_data_change():
         ("task.lora={target_modules:[fc]}", 1),
         ("task.model=transformers:folder", 1),
         ("task=shakespeare task.model=transformers:folder task.lora=2", 0),
+        ("task=hf task.path=json task.kind=completion task.model=transformers:folder task.lora=2", 0),
+        ("task=hf task.path=json task.target=null task.model=transformers:folder", 0),
+        ("task=hf task.path=folder task.data_files=a.tsv", 1),
         ("cost=routed", 0),
         ("cost=routed cost.links.path=map.gml", 1),
         ("cost=routed algorithm=allreduce", 1),

@@ -94,6 +94,7 @@ class Supervised:
     inputs, targets = _part("train", "inputs"), _part("train", "targets")
     test_inputs, test_targets = _part("test", "inputs"), _part("test", "targets")
     _factory: ModelFactory | None = None  # None if the model was given as an object
+    _has_lora = False  # whether the task itself has added the adapters
     _attackers: frozenset[int] = frozenset()  # the workers whose labels were flipped
 
     def __init__(
@@ -132,6 +133,7 @@ class Supervised:
         model = with_class_order(with_lora(model, lora), self.class_names)
         module = (copied(model) if isinstance(model, nn.Module) else seeded(seed, model)).to(self.device, self.dtype)
         self._factory = None if isinstance(model, nn.Module) else ModelFactory(model)
+        self._has_lora = lora is not None
         self._initial = gossip.Layout.of(module).flatten(module).detach().clone()
         self.feeder = Feeder(module, train.first(1)[0], scale, self.dtype, self.device)
         self.scale, self.train, self.test = self.feeder.scale, self.feeder.stored(train), self.feeder.stored(test)
@@ -294,6 +296,18 @@ class Supervised:
         task = self._copy()
         task.oracle.smooth_labels(smoothing)
         vars(task).pop("_pads", None)
+        return task
+
+    def with_former_head(self) -> "Supervised":
+        """The same task with the parameters that `lora` trained in 0.6.0, which left some new heads frozen."""
+        if not self._has_lora or self._factory is None:
+            return self
+        task = copy.copy(self)
+        task._factory = self._factory.with_options(trains_head=False)
+        module = task._factory.draw(self._seed).to(self.device, self.dtype)
+        task._initial = gossip.Layout.of(module).flatten(module).detach().clone()
+        task.oracle = gossip.Oracle(module, self.loss)
+        task.layout = task.oracle.layout
         return task
 
     def _copy(self) -> "Supervised":

@@ -6,11 +6,13 @@ import pytest
 import torch
 from torch import nn
 
+import experiments
 import gossip
 from experiments import export, train
 from experiments.config.options import make_config
 from experiments.data import libraries, lora
 from experiments.data.own_model import maker
+from experiments.record import identity, records
 from experiments.runners.building import task_of
 
 transformers = pytest.importorskip("transformers")
@@ -86,6 +88,26 @@ def test_checkpoint_with_a_frozen_head_resumes_and_exports(tmp_path, monkeypatch
     torch.testing.assert_close(resumed, unbroken)
     assert export.main(["half", "task.model=own.py:model"]) == 0
     assert "it has the record's test loss" in capsys.readouterr().out
+
+
+def test_task_from_python_resumes_with_a_frozen_head(tmp_path, monkeypatch, caplog):
+    inputs = torch.randn(24, 4, generator=torch.Generator().manual_seed(0))
+    samples = (inputs, (inputs[:, 0] > 0).long())
+
+    def run(rounds, **options):
+        options |= {"n": 2, "batch": 4, "checkpoint_every": 2, "progress": False}
+        data = {"lora": {"r": 2, "target_modules": ["body"]}}
+        return experiments.run("own.py:model", samples, samples, data=data, rounds=rounds, **options)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(lora, "find_output_layers", lambda *_: [])  # as in 0.6.0
+        patch.setattr(identity, "REVISION", 1)
+        unbroken = run(4)
+        half = run(2)
+    assert records.read(half.folder).header["revisions"] == [1]
+    resumed = run(4, resume=str(half.folder))
+    torch.testing.assert_close(resumed.model.state_dict(), unbroken.model.state_dict())
+    assert "mixes two methods" not in caplog.text
 
 
 @pytest.mark.parametrize("freezes", [False, True])
