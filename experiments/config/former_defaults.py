@@ -24,6 +24,7 @@ from experiments.run_config import RunConfig
 
 StoredConfig = Mapping[str, Any]
 DEFAULT_ROUNDS = 300  # of train.yaml
+HF_DEFAULTS = {"test_rows": "spread", "unlabelled": "auto"}  # of the function `hf`
 STRETCHED = "stretched_schedule"  # a budget stretched the warm-up and the stages, even if no length was given
 
 
@@ -122,6 +123,14 @@ FORMER_DEFAULTS = {
     "test_on_last_rows": _make_hf_default("test_rows"),  # before 0.7.0
     "minus_one_is_a_class": _make_hf_default("unlabelled"),  # before 0.7.0
 }
+
+
+def add_hf_defaults(config: RunConfig) -> RunConfig:
+    """Add the options that a user's own file for task=hf may lack, as its record would pass for one of an earlier release."""
+    if not is_hf_task(config):
+        return config
+    missing = {key: value for key, value in HF_DEFAULTS.items() if key not in config["task"]}
+    return {**config, "task": config["task"] | missing}
 
 
 def may_have_differed(config: StoredConfig) -> bool:

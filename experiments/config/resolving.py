@@ -82,7 +82,8 @@ def _resolve_as_given(config: DictConfig, given: Sequence[str]) -> tuple[RunConf
 
         former_defaults.keep_idle_counts(config, lambda: [resuming.read_resumed_config(config.resume)], given)
     overruled = dict.fromkeys(name for name in epochs.find_overruled(given) if name in config)
-    return cast("RunConfig", {**resolve_without_helpers(config), **overruled}), overruled
+    plain = cast("RunConfig", {**resolve_without_helpers(config), **overruled})
+    return former_defaults.add_hf_defaults(plain), overruled
 
 
 def _read_final_average(value: Any) -> bool | str:

@@ -14,10 +14,15 @@ from graphs.delimited.notation import is_number
 from graphs.delimited.records import QUOTE_AS_TEXT
 
 LARGE = 2**26  # bytes above which a file with commas and a plain header is not searched for stray quotes
+READ_AS_MISSING = {"None", "NA", "N/A", "n/a", "NULL", "null"}  # by `datasets`, also where they name a class
 
 
 def read_tables(
-    local: LocalFiles, options: Mapping[str, Any], named: Collection[str], usual: Collection[str]
+    local: LocalFiles,
+    options: Mapping[str, Any],
+    named: Collection[str],
+    usual: Collection[str],
+    targets: Collection[str],
 ) -> dict[str, list[Any]] | None:
     """Return a data set for each file of each split, or None if `datasets` reads these files correctly by itself.
 
@@ -28,12 +33,13 @@ def read_tables(
         options: `separator`, `header` and `encoding` of `graphs.delimited.read`.
         named: the columns that the user has named.
         usual: names that show a header.
+        targets: the columns that may hold the classes.
     """
     files = [Path(file) for names in local.splits.values() for file in names]
     has_options = any(value is not None for value in options.values())
     headers = {file: _read_first_row(file, local.separator) for file in files}
     may_be_plain = not has_options and len(set(headers.values())) == 1
-    if may_be_plain and all(_is_plain(file, headers[file], local.separator, named, usual) for file in files):
+    if may_be_plain and all(_is_plain(file, headers[file], local.separator, named, usual, targets) for file in files):
         return None
     sheets = {str(file): _read_sheet(file, options, named, usual) for file in files}
     for sheet in {tuple(sheet.notes): sheet for sheet in sheets.values()}.values():
@@ -47,7 +53,12 @@ def _read_first_row(file: Path, separator: str) -> tuple[str, ...]:
 
 
 def _is_plain(
-    file: Path, header: Sequence[str], separator: str, named: Collection[str], usual: Collection[str]
+    file: Path,
+    header: Sequence[str],
+    separator: str,
+    named: Collection[str],
+    usual: Collection[str],
+    targets: Collection[str],
 ) -> bool:
     if file.suffix.lower() in (".zip", ".zst", ".lz4"):  # only `datasets` unpacks these
         return True
@@ -60,9 +71,17 @@ def _is_plain(
         return len(header) > 1 or is_one_column
     if not sheet.notes[0].startswith("UTF-8"):
         return False
+    if any(_would_lose_class(sheet.column(k)) for k, name in enumerate(sheet.names) if name in targets):
+        return False
     if is_one_column and (sheet.separator == " " or header[0] in (*named, *usual)):
         return True
     return tuple(sheet.names) == header and not any(note.startswith(QUOTE_AS_TEXT) for note in sheet.notes)
+
+
+def _would_lose_class(cells: Sequence[str]) -> bool:
+    """Whether a column of words, such as None, Mild and Severe, has one that `datasets` takes for an empty cell."""
+    labels = set(cells) - {""}
+    return bool(labels & READ_AS_MISSING) and not all(map(is_number, labels - READ_AS_MISSING))
 
 
 def _read_sheet(

@@ -86,7 +86,7 @@ def hf(
     named = given if target is None or target == "auto" else [*given, target]
     local = hf_splits.find_files(path, name, data_files)
     table_options = {"separator": separator, "header": header, "encoding": encoding}
-    splits, sizes = _load(path, name, data_files, local, table_options, named)
+    splits, sizes = _load(path, name, data_files, local, table_options, named, target)
     training = hf_splits.select_split(splits, train)
     form, inputs, target, pair = _infer(training, given, target, kind)
     if form != "image" and (standardise or augment):
@@ -145,10 +145,12 @@ def _load(
     local: hf_splits.LocalFiles,
     table_options: dict[str, Any],
     named: Sequence[str],
+    target: str | None,
 ) -> tuple[dict[str, Any], dict[str, list[int]]]:
     """Return the splits, and the number of rows in each of their files if that is known."""
     if local.format == "csv":
-        if tables := read_tables(local, table_options, named, usual=("text", *TARGETS)):
+        targets = TARGETS if target == "auto" else [target] if target else []
+        if tables := read_tables(local, table_options, named, usual=("text", *TARGETS), targets=targets):
             concatenate = libraries.imported("datasets", EXTRA).concatenate_datasets
             splits = {key: concatenate(parts) for key, parts in tables.items()}
             return splits, {key: [len(part) for part in parts] for key, parts in tables.items()}

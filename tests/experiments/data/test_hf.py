@@ -193,6 +193,14 @@ def test_plain_tables_keep_their_texts_exactly(datasets, tmp_path):
     assert "36 training rows" in hf.hf("csv", 2, data_files=str(tmp_path / "b.csv"), context=4).about
 
 
+@pytest.mark.parametrize(
+    ("labels", "classes"), [(("None", "Mild", "Severe"), ("Mild", "None", "Severe")), (("0", "1", "NA"), ("0", "1"))]
+)
+def test_a_class_may_be_called_none_among_words(datasets, tmp_path, labels, classes):
+    (tmp_path / "a.csv").write_text("x,label\n" + "".join(f"{k},{labels[k % 3]}\n" for k in range(30)))
+    assert hf.hf("csv", 2, data_files=str(tmp_path / "a.csv")).class_names == classes
+
+
 def test_stray_quotes_lose_no_rows_and_splits_may_differ_in_columns(datasets, tmp_path):
     rows = list(REVIEWS)
     rows[5], rows[20], rows[21] = ('"It began', "no"), ('a "fine" end', "yes"), ('"Go," he said', "no")
@@ -264,6 +272,12 @@ def test_stored_runs_keep_their_test_rows_and_classes():
     assert [resumed["task"][key] for key in new_keys] == ["last", None]
     assert upgrade_config(stored)["task"] == resumed["task"]
     assert former_defaults.restore_defaults(today, former_defaults.find_for_run(today), [])["task"] == today["task"]
+
+
+def test_own_config_without_the_newer_options_is_recorded_with_them():
+    config = make_config(["task=hf", "task.path=json", "~task.test_rows", "~task.unlabelled"])
+    for key in ("test_rows", "unlabelled"):
+        assert upgrade_config(config)["task"][key] == hf.hf.__kwdefaults__[key]
 
 
 def test_bytes_are_encoded_to_the_ids_of_the_tokenizer():
