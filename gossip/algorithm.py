@@ -16,17 +16,17 @@ from gossip.compress.rounding import MessageDtype, rounded
 from gossip.former_signatures import adapt_former_algorithm, net_optional
 from gossip.network.collectives import WAYS
 from gossip.network.network import Network
-from gossip.run.message_sizes import measure_message_bytes
 from gossip.state import tree
 from gossip.state.layout import Layout
 from gossip.state.optimizer import OptimizerFactory
+from gossip.traffic.message_sizes import measure_message_bytes
 from graphs import Incompatible, Schedule, slem
 from graphs.numbers import WHOLE
 from graphs.subclasses import InitSignature, adapt_subclass, shadowable
 
 T = TypeVar("T")
-Gradient = Callable[[Tensor], Tensor]  # rows (m, d) → their stochastic gradients (m, d), borrowed until the next call
-State = Any  # a NamedTuple of tensors (m, …), None, or a LocalOptimizer; the algorithm's own, updated in place
+Gradient = Callable[[Tensor], Tensor]  # maps models (m, d) to stochastic gradients (m, d), valid until the next call
+State = Any  # each algorithm's NamedTuple of tensors (m, …), None values and LocalOptimizers; it is updated in place
 
 REMEDIES = {
     "doubly_stochastic": "Use graphs.metropolis(topology) weights, or an algorithm made for other weights (SGP)",
@@ -43,11 +43,11 @@ class GradientWithLoss(Protocol):
     """The type of `grad` for an algorithm that sets `reevaluates`. All calls in one `compute` use the same batch and seed."""
 
     def __call__(self, x: Tensor, /) -> Tensor:
-        """The gradients (m, d) at rows x (m, d), valid until the next call of either method."""
+        """Return the gradients (m, d) at the models x (m, d). They are valid until the next call of either method."""
         ...
 
     def loss(self, x: Tensor, /) -> Tensor:
-        """The losses (m,) at rows x (m, d), such as the models of neighbours."""
+        """Return the losses (m,) of the models x (m, d), which may be those of neighbours."""
         ...
 
 
@@ -57,8 +57,8 @@ class Privacy(NamedTuple):
     Attributes:
         clip: the norm to which gradients are clipped.
         sigma: the standard deviation of each worker's own noise, in units of `clip`.
-        batch: if it is above 1, the task clips the gradient of each of so many examples.
-        secret: whether the noise comes from the operating system, and not from the seed.
+        batch: the number of examples in a batch. If it is above 1, the task clips the gradient of each example.
+        secret: whether the noise comes from the operating system instead of the seed.
     """
 
     clip: float | None
@@ -79,9 +79,10 @@ class _ConditionalFlag(Generic[T]):
 
 
 def conditional_flag(declared: T) -> Callable[[Callable[[Any, T], T]], T]:
-    """Decorate a method `(self, declared)` that gives the value of a flag for the options of an instance.
+    """Decorate a method `(self, declared)` that computes a flag from the options of an instance.
 
-    Unlike a property, the flag is `declared` on the class. A subclass that sets the flag replaces `declared`, and keeps the rule.
+    Unlike a property, the flag can also be read on the class, where its value is `declared`. A subclass that assigns the flag
+    changes `declared`, but the method is still applied to it.
 
     >>> import gossip
     >>> gossip.DiLoCo.exact, gossip.DiLoCo(compressor=gossip.Sign()).exact
@@ -90,11 +91,11 @@ def conditional_flag(declared: T) -> Callable[[Callable[[Any, T], T]], T]:
     return lambda rule: cast("T", _ConditionalFlag(declared, rule))
 
 
-def _refuse_use_as_optimizer(name: str, given: Any) -> None:
-    """Refuse parameters, a model or an optimizer in the place of the function that makes the local optimizer."""
-    if isinstance(given, torch.optim.Optimizer | torch.nn.Module):
-        what = f"an instance of {type(given).__name__}"
-    elif isinstance(given, Iterable) and not callable(given) and not isinstance(given, str):
+def _check_not_used_as_optimizer(name: str, argument: object) -> None:
+    """Raise `TypeError` if an algorithm got parameters, a model or an optimizer instead of an optimizer factory."""
+    if isinstance(argument, torch.optim.Optimizer | torch.nn.Module):
+        what = f"an instance of {type(argument).__name__}"
+    elif isinstance(argument, Iterable) and not callable(argument) and not isinstance(argument, str):
         what = "parameters"
     else:
         return
@@ -110,7 +111,7 @@ class Algorithm(ABC):
 
     A round calls `compute`, `send` and `receive`, in this order. With `overlap` the order is `send`, `compute`, `receive`, so
     that the messages travel while the gradients are computed. `init` allocates the tensors of the state, and the other methods
-    update them in place. Each tensor has one row (first axis) for each hosted worker, which is a worker that runs in this
+    update them in place. Each tensor has one row (first axis) for each local worker, which is a worker that runs in this
     process. An algorithm must not write to the gradients that it is given.
 
     If the exchange of an algorithm is x ← W x for some fields of the state, it names them in `mixes` and defines neither `send`
@@ -136,10 +137,10 @@ class Algorithm(ABC):
         concurrent_exchanges: whether several overlapped exchanges may be in flight at once, as they are under the live clock.
         steps_locally: whether several local steps between exchanges are defined. False if the class sets `one_step`.
         one_step: why the algorithm allows only one local step per round. The text names what it does in every step.
-        needs_progress: whether an exchange is only correct after a local step. The asynchronous clock then refuses groups.
+        needs_progress: whether an exchange is only correct after a local step. The asynchronous clock then rejects groups.
         needs_asynchronous_clock: whether it has no synchronous rounds. `simulate` then selects the asynchronous clock, and
             `wrap` the live clock.
-        restarts: whether a run can continue after the loss of a worker or a link. The library then calls `restart`.
+        restarts: whether a run can continue after a worker or a link has failed. The library then calls `restart`.
         may_be_left_out: whether an exchange can leave out a worker whose model has NaN or an infinity (`nonfinite="skip"`). That
             worker then continues from its neighbours' average. This is impossible if other workers remember its messages.
         mixes: fields of the state whose exchange is only x ← W x; they are sent as one message.
@@ -151,7 +152,7 @@ class Algorithm(ABC):
         personalizes: whether it keeps some parameters out of its messages, with the field `private` of `PrivateHeads`.
         adapts_gamma: whether it scales `gamma` during the run, so that there is no stability limit to probe.
         compression_is_optional: whether the published method has no compressor, and `compressor` is an extension. If the
-            algorithm or the clock refuses the run's compressor, the command then runs without compression.
+            algorithm or the clock rejects the run's compressor, the command then runs without compression.
         reads_gradient: whether `compute` reads the gradient itself. If only its optimizer does, `wrap` copies no gradients.
         reevaluates: whether `compute` calls `grad` at other points than the current models, or calls `grad.loss`. This needs the
             lockstep clock (synchronous rounds). Under `wrap`, `step` also needs a closure.
@@ -174,7 +175,7 @@ class Algorithm(ABC):
             False if momentum comes from past exchanges: workers apply it at different times, which moves the mean.
     """
 
-    # The runs that it accepts
+    # Which runs the algorithm supports
     requires: ClassVar[frozenset[str]] = frozenset({"doubly_stochastic", "contractive"})
     overlaps: ClassVar[bool] = False
     concurrent_exchanges: ClassVar[bool] = True
@@ -185,7 +186,7 @@ class Algorithm(ABC):
     restarts: ClassVar[bool] = True
     may_be_left_out: ClassVar[bool] = False
 
-    # Its exchange
+    # How it communicates
     mixes: ClassVar[tuple[str, ...]] = ()
     lends: ClassVar[bool] = False
     averages_all: ClassVar[bool] = False
@@ -194,7 +195,7 @@ class Algorithm(ABC):
     adapts_gamma: ClassVar[bool] = False
     compression_is_optional: ClassVar[bool] = False
 
-    # Its local step
+    # What its local step needs
     reads_gradient: ClassVar[bool] = True
     reevaluates: ClassVar[bool] = False
     adds_noise: ClassVar[bool] = False
@@ -205,7 +206,7 @@ class Algorithm(ABC):
     momenta: ClassVar[tuple[str, ...] | None] = None
     accepts_writes: ClassVar[bool] = False
 
-    # Its claims, which `gossip.testing.check_algorithm` tests
+    # Properties that `gossip.testing.check_algorithm` tests
     exact: ClassVar[bool] = False
     errors_vanish: ClassVar[bool] = True
     unites: ClassVar[bool] = True
@@ -223,25 +224,27 @@ class Algorithm(ABC):
         __signature__ = InitSignature()
 
         def __new__(cls, *args: Any, **options: Any) -> Self:
-            # Before __init__, which would refuse the `lr` of DPSGD(model.parameters(), lr=0.1) without saying why.
+            # Checked here because __init__ would reject the `lr` of DPSGD(model.parameters(), lr=0.1) with an unhelpful error.
             if getattr(cls, "__match_args__", ())[:1] == ("optimizer",):
-                _refuse_use_as_optimizer(
-                    cls.__name__, args[0] if args else options.get("optimizer", options.get("params"))
-                )
+                if args:
+                    first_argument = args[0]
+                else:
+                    first_argument = options.get("optimizer", options.get("params"))
+                _check_not_used_as_optimizer(cls.__name__, first_argument)
             return super().__new__(cls)
 
     @shadowable
     def follows_rounds(self) -> bool:
-        """Whether an exchange depends on the number of its round. The asynchronous clock, which has no rounds, refuses that."""
+        """Whether an exchange depends on the round number. If so, the algorithm cannot use the asynchronous clock."""
         return False
 
     @shadowable
     def traffic_period(self) -> int | None:
-        """The period, in rounds, of the message sizes, or None if they may never repeat. A budget's dry run takes two periods."""
+        """The number of rounds after which message sizes repeat, or None if they may not. A budget dry-runs two periods."""
         return None if self.follows_rounds else 1
 
     def _name_in_checkpoints(self) -> str:
-        """The name that `gossip.save` stores and `gossip.load` compares."""
+        """Return the name that `gossip.save` stores and `gossip.load` compares."""
         return type(self).__name__
 
     # -- a round -----------------------------------------------------------------------------------------------------
@@ -249,19 +252,19 @@ class Algorithm(ABC):
     @abstractmethod
     @net_optional
     def init(self, x: Tensor, net: Network) -> State:
-        """Return the initial state of the hosted workers, whose models are x (m, d). The state takes ownership of x."""
+        """Return the initial state of the local workers, whose models are x (m, d). The state takes ownership of x."""
 
     @abstractmethod
     def compute(self, state: State, grad: Gradient) -> State:
         """Take one local step. `grad(x)` returns the stochastic gradients (m, d) at the models x."""
 
     def skip(self, state: State) -> State:
-        """Called in place of `compute` when a step is left out (overflow, no data left). By default it does nothing."""
+        """Handle a skipped step, as after an overflow or at the end of the data. It replaces `compute`, and may do nothing."""
         return state
 
     @net_optional
     def restart(self, state: State, x: Tensor, rows: Tensor, net: Network) -> State:
-        """The state of workers that continue from models x (m', d) after a worker or a link was lost or has returned.
+        """Return the state with which workers continue from the models x (m', d) after a worker or link has failed or returned.
 
         Everything that remembers past mixing (x̂, s, y, w) is initialised again, and public copies start at the averaged model.
         The optimizers keep the buffers of the given rows (m',) of the old state. A compressor that counts its messages continues
@@ -270,11 +273,11 @@ class Algorithm(ABC):
         net.goes_on = True
         optimizers = {name: optimizer.take(rows) for name, optimizer in tree.optimizers(state).items()}
         if self.averages_all:
-            x = net.common(x)  # a common model must be equal again
-        new = tree.replace_optimizers(self.init(x, net), optimizers)
-        for old_count, new_count in zip(tree.counters(state), tree.counters(new)):
+            x = net.common(x)  # all workers must hold the same model again
+        new_state = tree.replace_optimizers(self.init(x, net), optimizers)
+        for old_count, new_count in zip(tree.counters(state), tree.counters(new_state)):
             new_count.messages.fill_(net.gather(old_count.messages[rows]).max())
-        return new
+        return new_state
 
     def send(self, state: State, net: Network) -> None:
         """Give the message of this round to the network."""
@@ -307,35 +310,37 @@ class Algorithm(ABC):
     def _mixed(self, state: State) -> tuple[Tensor, ...]:
         if not self.mixes:
             raise TypeError(
-                f"{type(self).__name__} defines no exchange. An algorithm names the leaves that are mixed, "
-                'mixes = ("x",), or defines send and receive. Add one of the two.'
+                f"{type(self).__name__} defines no exchange. Either name the fields of the state that are mixed, as in "
+                'mixes = ("x",), or define send and receive.'
             )
         return tuple(self._get_field(state, name) for name in self.mixes)
 
     def _get_field(self, state: State, name: str) -> Tensor:
         if not hasattr(state, name):
             raise TypeError(
-                f"The state of {type(self).__name__} is a {type(state).__name__} without {name!r}. A state is a NamedTuple with "
-                "the models as x. Return one from init, such as gossip.ModelState(x, gossip.LocalOptimizer(self.optimizer, x))."
+                f"The state of {type(self).__name__} is a {type(state).__name__} without {name!r}. init must return a NamedTuple "
+                "with the models in its field x, such as gossip.ModelState(x, gossip.LocalOptimizer(self.optimizer, x))."
             )
         return getattr(state, name)
 
     # -- its state and its theory ------------------------------------------------------------------------------------
 
     def invariant(self, state: State) -> tuple[Tensor, ...]:
-        """Rows (m, …) whose sums over all workers stay constant if gradients are zero; by default the fields in `mixes`."""
-        return self._mixed(state) if self.mixes else ()
+        """Return the tensors (m, …) whose sums over workers stay constant if gradients are zero: by default, those in `mixes`."""
+        if not self.mixes:
+            return ()
+        return self._mixed(state)
 
     def params(self, state: State) -> Tensor:
-        """The rows (m, d) at which gradients are taken and the model is evaluated; the same tensor at every call."""
+        """Return the models (m, d) that are differentiated and evaluated. Every call must return the same tensor."""
         return self._get_field(state, "x")
 
     def unsent(self, state: State) -> Tensor | None:
-        """The part (m, d) of the models that the compressor has not sent yet, or None if unknown. `gossip.probe` watches it."""
+        """Return the part (m, d) of the models that the compressor has not sent yet, or None. `gossip.probe` monitors it."""
         return None
 
     def rate(self, W: Tensor) -> float | None:
-        """The factor by which disagreement shrinks per round when gradients are zero; None without a closed form.
+        """Return the factor by which disagreement shrinks per round if gradients are zero, or None without a closed form.
 
         The default is the second largest eigenvalue modulus (SLEM) of W. A rate of 0 for W = 11ᵀ/n means that the algorithm is
         mini-batch SGD for this W. With a `message_dtype` the result is None, because disagreement then shrinks only to the level
@@ -346,7 +351,7 @@ class Algorithm(ABC):
         return slem(W)
 
     def list_outer_optimizers(self, state: State) -> list[str]:
-        """The names, as in `tree.optimizers`, of the optimizers that step once a round and not with every gradient.
+        """Return the names, as in `tree.optimizers`, of the optimizers that step once per round and not once per gradient.
 
         By default these are the optimizers in the state's field `outer`, and those made by an option other than `optimizer`.
         """
@@ -369,60 +374,63 @@ class Algorithm(ABC):
     # The base class has no attributes with the options' names, because dataclasses would take them for defaults.
 
     def get_optimizer(self) -> OptimizerFactory | None:
-        """The factory of the local optimizer, if it has one."""
+        """Return the factory of the local optimizer, or None."""
         return getattr(self, "optimizer", None)
 
     def get_outer_optimizer(self) -> OptimizerFactory | None:
-        """The factory of the optimizer that steps once a round, if it has one."""
+        """Return the factory of the optimizer that steps once per round, or None."""
         return getattr(self, "outer", None)
 
     def get_compressor(self) -> Compressor | None:
-        """Its compressor, which may be the identity; None if it takes none."""
+        """Return the compressor, which may be the identity, or None if the algorithm has no such option."""
         return getattr(self, "compressor", None)
 
     def has_lossy_compressor(self) -> bool:
-        """Whether it has a compressor that changes messages."""
+        """Return whether the algorithm has a compressor that changes messages."""
         compressor = self.get_compressor()
         return compressor is not None and not lossless(compressor)
 
     @classmethod
     def compresses_by_default(cls) -> bool:
-        """Whether the default of its option `compressor` changes messages."""
+        """Return whether the default of the option `compressor` is lossy."""
         compressor = getattr(cls, "compressor", None)
         return compressor is not None and not lossless(compressor)
 
     def get_gamma(self) -> float | str | None:
-        """The option for the consensus step size γ, which `gossip.prepare` resolves to a number; None without one."""
+        """Return the consensus step size γ as it was given, or None. `gossip.prepare` resolves it to a number."""
         return getattr(self, "gamma", None)
 
     def get_copy_step_size(self) -> float | None:
-        """The step size α of the public copies, if it has one. A warning about instability may suggest lowering it."""
+        """Return the step size α of the public copies, or None. A warning about instability may suggest lowering it."""
         return getattr(self, "alpha", None)
 
     def needs_lag_watch(self) -> bool:
-        """Whether `gossip.prepare` should set the attribute `lag_watch`."""
+        """Return whether `gossip.prepare` should set the attribute `lag_watch`."""
         return hasattr(self, "lag_watch") and not lossless(self.get_compressor())
 
     def get_message_dtype(self) -> MessageDtype:
-        """The dtype, or its name, to which messages are rounded; None if they are not."""
+        """Return the dtype to which messages are rounded, or its name. None means that they are not rounded."""
         return getattr(self, "message_dtype", None)
 
     def get_gossip_steps(self) -> int:
-        """The number of exchanges in a round."""
+        """Return the number of exchanges in a round."""
         return getattr(self, "gossip_steps", 1)
 
     def get_collective(self) -> str | None:
-        """How it reaches all workers, such as "ring" or "direct"; None if it only sends to neighbours."""
+        """Return the all-reduce algorithm in use, such as "ring" or "direct", or None if workers only send to neighbours."""
         if not (self.averages_all or self.averages_gradients):
             return None
         by = getattr(self, "by", None)
-        return by if by in (*WAYS, "server", "neighbours") else "ring"
+        if by in (*WAYS, "server", "neighbours"):
+            return by
+        return "ring"
 
     def get_privacy(self) -> Privacy | None:
-        """Its clipping and noise; None unless it sets `adds_noise`."""
+        """Return the clipping and noise settings, or None unless the algorithm sets `adds_noise`."""
         if not self.adds_noise:
             return None
-        clip, sigma = getattr(self, "clip", None), getattr(self, "sigma", None)
+        clip = getattr(self, "clip", None)
+        sigma = getattr(self, "sigma", None)
         return Privacy(clip, sigma, getattr(self, "batch", 1), bool(getattr(self, "secret", False)))
 
     def estimate_message_bytes(
@@ -436,7 +444,7 @@ class Algorithm(ABC):
 
         Args:
             n: the number of workers.
-            model_bytes, itemsize: the bytes of the model, and of one of its numbers.
+            model_bytes, itemsize: the size in bytes of the model, and of one of its elements.
             shapes: the shapes of the parameters. None stands for one square matrix.
 
         >>> import gossip
@@ -449,12 +457,12 @@ class Algorithm(ABC):
     # `bind` and `safe_gamma` defer to a mixin that follows `Algorithm` among the bases of a class.
 
     def bind(self, layout: Layout) -> "Algorithm":
-        """The algorithm specialized to the names and shapes of the parameters; by default itself."""
+        """Return the algorithm specialized to the names and shapes of the parameters. By default, return it unchanged."""
         bind = getattr(super(), "bind", None)
         return self if bind is None else bind(layout)
 
     def safe_gamma(self, schedule: Schedule) -> float:
-        """An upper limit for the default of `gamma` on this schedule; by default ∞."""
+        """Return an upper limit for the default of `gamma` on this schedule. By default there is none, and it is ∞."""
         safe_gamma = getattr(super(), "safe_gamma", None)
         return math.inf if safe_gamma is None else safe_gamma(schedule)
 
@@ -468,7 +476,7 @@ class Algorithm(ABC):
 
 
 def _inherit_conditional_flags(cls: type[Algorithm]) -> None:
-    """Where a class sets a plain value for a conditional flag of a base class, make that value the declared one of the rule."""
+    """Keep the rule of an inherited `conditional_flag` that the subclass assigns, with the assigned value as `declared`."""
     for base in cls.__mro__[1:]:
         for name, flag in vars(base).items():
             if isinstance(flag, _ConditionalFlag):
@@ -478,17 +486,17 @@ def _inherit_conditional_flags(cls: type[Algorithm]) -> None:
 
 
 def has_method(algorithm: object, name: str) -> bool:
-    """Whether it has an optional method of a protocol. Unlike `isinstance`, this is fast enough for every step."""
+    """Return whether the algorithm has an optional method. Unlike `isinstance` with a protocol, this is fast."""
     return callable(getattr(algorithm, name, None))
 
 
 def require(algorithm: Algorithm, schedule: Schedule, *properties: str) -> None:
-    """Raise `Incompatible` unless the schedule has these properties, which the algorithm needs."""
+    """Raise `Incompatible`, in the algorithm's name, unless the schedule has all these properties."""
     for name in properties:
-        offence = schedule.offence(name)
-        if offence is not None:
+        violation = schedule.offence(name)
+        if violation is not None:
             raise Incompatible(
-                f"{type(algorithm).__name__} requires a schedule that is {name.replace('_', ' ')}, and {offence}. "
+                f"{type(algorithm).__name__} requires a schedule that is {name.replace('_', ' ')}, and {violation}. "
                 f"{REMEDIES[name]}."
             )
 
@@ -496,7 +504,9 @@ def require(algorithm: Algorithm, schedule: Schedule, *properties: str) -> None:
 def check(
     algorithm: Algorithm, schedule: Schedule, *, overlap: bool | int = False, local_steps: int = 1, force: bool = False
 ) -> None:
-    """Raise `Incompatible` if the algorithm refuses the schedule, the overlap or local steps; with `force`, warn instead.
+    """Raise `Incompatible` if the algorithm does not support the schedule, the overlap or the number of local steps.
+
+    With `force`, an unsupported schedule only gives a warning.
 
     >>> import gossip, graphs
     >>> ring = graphs.as_schedule(graphs.ring(4))
@@ -508,22 +518,20 @@ def check(
     name = type(algorithm).__name__
     if callable(local_steps):
         raise ValueError(
-            "local_steps is a function. It reads the models of all workers, which `gossip.simulate` alone has. Give a number; "
-            "under wrap, take further steps inside `optimizer.no_sync()`, or give an interval."
+            "local_steps is a function, which only gossip.simulate supports, because it reads the models of all workers. Pass "
+            "an integer. Under wrap, take further steps inside `optimizer.no_sync()`, or set an interval."
         )
     refuse_local_steps(algorithm, local_steps)
     if overlap is not True and not 0 <= overlap <= local_steps:
         raise ValueError(
-            f"overlap={overlap!r} with local_steps={local_steps}. It is True, False, or during how many of the local steps a "
-            "message is in flight. Give no more than there are."
+            f"overlap must be True, False or a number of steps from 0 to local_steps={local_steps}, got overlap={overlap!r}"
         )
     if overlap and not algorithm.overlaps:
         if type(algorithm).overlaps:
             name += " with these options"
-        instead = "EXTRA or DIGing, which are exact too" if algorithm.exact else "DPSGD, Choco or SGP"
+        alternatives = "EXTRA or DIGing, which are exact too" if algorithm.exact else "DPSGD, Choco or SGP"
         raise Incompatible(
-            f"overlap={overlap}, but {name} has no overlapped form. Only an algorithm that states one can overlap. Set "
-            f"overlap=False, or use {instead}."
+            f"overlap={overlap}, but {name} has no overlapped form. Set overlap=False, or use {alternatives}."
         )
     try:
         algorithm.check(schedule)
@@ -534,30 +542,25 @@ def check(
 
 
 def refuse_local_steps(algorithm: Algorithm, local_steps: int) -> None:
-    """Raise `ValueError` unless the algorithm can make so many local steps between exchanges."""
+    """Raise `ValueError` unless the algorithm supports `local_steps` steps between exchanges."""
     if not isinstance(local_steps, WHOLE) or local_steps < 1:
-        raise ValueError(
-            f"local_steps={local_steps!r} is not a whole number of at least 1. It counts the local steps of a round. "
-            "Give 1 or more."
-        )
+        raise ValueError(f"local_steps must be an integer >= 1, got {local_steps!r}")
     if local_steps > 1 and not algorithm.steps_locally:
-        instead = "KGT, which is exact too" if algorithm.exact else "DPSGD; on a complete graph that is local SGD"
+        alternative = "KGT, which is exact too" if algorithm.exact else "DPSGD; on a complete graph that is local SGD"
         raise Incompatible(
-            f"local_steps={local_steps}, but {type(algorithm).__name__} {algorithm.one_step}. It has no local steps. Set "
-            f"local_steps=1, or use {instead}."
+            f"local_steps={local_steps}, but {type(algorithm).__name__} {algorithm.one_step}, so it has no local steps. Set "
+            f"local_steps=1, or use {alternative}."
         )
 
 
 def refuse_to_skip(nonfinite: str, algorithm: Algorithm) -> None:
-    """Refuse `nonfinite="skip"` if no worker can be left out of an exchange."""
+    """Check the option `nonfinite`. "skip" needs an algorithm that can leave a worker out of an exchange."""
     if nonfinite not in ("stop", "skip"):
-        raise ValueError(
-            f'nonfinite={nonfinite!r} is not "stop" or "skip". It says what NaN in a model does. Give one of these.'
-        )
+        raise ValueError(f'nonfinite must be "stop" or "skip", got {nonfinite!r}')
     if nonfinite == "skip" and not algorithm.may_be_left_out:
         raise Incompatible(
-            f'nonfinite="skip" with {type(algorithm).__name__}. A worker can only be left out of an exchange of whole models '
-            'that nobody remembers. Use "stop", or DPSGD or SGP.'
+            f'nonfinite="skip" with {type(algorithm).__name__} is not supported. A worker can only be left out if whole models '
+            'are exchanged and no neighbour remembers them. Use "stop", or DPSGD or SGP.'
         )
 
 
@@ -569,15 +572,17 @@ class ModelState(NamedTuple):
 
 
 def get_sample_counts(algorithm: Any) -> Sequence[float] | None:
-    """The numbers (n,) by which an algorithm weighs its workers, by their ids; None if it weighs them equally.
+    """Return the sample counts (n,) by which an algorithm weights its workers, by worker id, or None for equal weights.
 
-    They are its attribute `samples`, if it has the method `with_sample_counts`.
+    The counts are the algorithm's attribute `samples`, which is only read if it has the method `with_sample_counts`.
 
     >>> import gossip
     >>> [get_sample_counts(each) for each in (gossip.FedAvg(samples=(1, 3)), gossip.FedAvg(samples=(2, 2)), gossip.DPSGD())]
     [(1, 3), None, None]
     """
-    counts = getattr(algorithm, "samples", None) if hasattr(algorithm, "with_sample_counts") else None
+    if not hasattr(algorithm, "with_sample_counts"):
+        return None
+    counts = getattr(algorithm, "samples", None)
     if counts is None or min(counts) == max(counts):
         return None
     return counts

@@ -50,7 +50,7 @@ class Task(Protocol):
     n: int
 
     def initial(self) -> Tensor:
-        """The row (d,) from which all workers start."""
+        """Return the flat parameter vector (d,) from which all workers start."""
         ...
 
     def gradient(self, x: Tensor, workers: Tensor, step: int) -> tuple[Tensor, Tensor]:
@@ -80,7 +80,9 @@ class Record(NamedTuple):
     def model(self) -> Tensor:
         """The average model (d,), over the workers that are present or over those that the algorithm selects."""
         rows = getattr(self, "_model_rows", None)
-        return self.x[~self.x.isnan().all(1) if rows is None else rows].mean(0)
+        if rows is None:
+            rows = ~self.x.isnan().all(1)
+        return self.x[rows].mean(0)
 
     @shadowable
     def metrics(self) -> dict[str, float]:
@@ -89,7 +91,7 @@ class Record(NamedTuple):
 
 
 class _ExtendedRecord(Record):
-    """A record with what the algorithm says of itself. It has the same fields, as records may be unpacked."""
+    """A record that also holds the algorithm's metrics and model rows. They are not fields, because users unpack records."""
 
     _model_rows: list[int] | None
     _metrics: dict[str, float]
@@ -106,22 +108,25 @@ def _extend_record(record: Record, metrics: dict[str, float], model_rows: list[i
     if not metrics and model_rows is None:
         return record
     extended = _ExtendedRecord(*record)
-    extended._metrics, extended._model_rows = metrics, model_rows
+    extended._metrics = metrics
+    extended._model_rows = model_rows
     return extended
 
 
 def consensus_distance(x: Tensor) -> float:
-    """The consensus distance (1/n) Σ_i ‖x_i − x̄‖² of models (n, d).
+    """Return the consensus distance (1/n) Σ_i ‖x_i − x̄‖² of the models x (n, d).
 
     It is computed in float64, because in float32 the mean of equal models can differ from them.
 
     >>> consensus_distance(torch.tensor([[0.0, 1.0], [2.0, 1.0]]))
     1.0
     """
-    x = x if widest(x.device) == torch.float64 else x.cpu()
-    parts = x.split(max(1, 2**18 // max(1, x.shape[1:].numel())))  # a few rows at a time: less memory in float64
-    center = sum(part.sum(0, dtype=torch.float64) for part in parts) / len(x)
-    return sum(float((part.double() - center).square().sum()) for part in parts) / len(x)
+    if widest(x.device) != torch.float64:
+        x = x.cpu()
+    rows_per_chunk = max(1, 2**18 // max(1, x.shape[1:].numel()))  # chunks bound the memory of the float64 copies
+    chunks = x.split(rows_per_chunk)
+    center = sum(chunk.sum(0, dtype=torch.float64) for chunk in chunks) / len(x)
+    return sum(float((chunk.double() - center).square().sum()) for chunk in chunks) / len(x)
 
 
 def _without_gradients(generator: Callable[P, Iterator[Record]]) -> Callable[P, Iterator[Record]]:
@@ -177,7 +182,7 @@ def simulate(
             number. See `gossip.local_steps`.
         overlap: use the algorithm's overlapped form, in which messages travel while the workers compute. True overlaps all local
             steps of a round, and a number k overlaps the last k.
-        force: run with a warning if the algorithm refuses the schedule.
+        force: run with a warning if the algorithm does not support the schedule.
         cost: a model of how long steps and messages take. It gives the records their simulated `seconds`.
         clock: None for synchronous rounds. With `gossip.Asynchronous(…)`, every worker runs at its own speed, and a round is n ·
             local_steps gradients of any workers. The task's `gradient` then gets a tensor (m,) of step numbers. For `ADPSGD`,
@@ -208,9 +213,7 @@ def simulate(
     """
     every = whole("every", every, 1)
     if (rounds is None) == (budget is None):
-        raise TypeError(
-            f"simulate got rounds={rounds} and budget={budget}. Each sets the length of the run. Give one of the two."
-        )
+        raise TypeError(f"simulate needs exactly one of rounds and budget, got rounds={rounds} and budget={budget}")
     options = RunOptions(
         local_steps=local_steps,
         interval=interval,
@@ -236,9 +239,11 @@ def simulate(
     else:
         records = _record_asynchronous(run, worker_buffers, recorded_rounds)
     for record in records:
-        is_due = record.round == rounds  # before the last record, after which a caller may ask for no more
-        if budget is not None and is_due and (miss := budget.describe_miss(read_cost(run, budget.axis), round_cost)):
-            warnings.warn(f"Unlike its trials, {miss}. Do not compare it as a run of that cost.", stacklevel=3)
+        # Warn before the last record is yielded, because the caller may never resume the generator after it.
+        if budget is not None and record.round == rounds:
+            miss = budget.describe_miss(read_cost(run, budget.axis), round_cost)
+            if miss:
+                warnings.warn(f"Unlike its trials, {miss}. Do not compare it as a run of that cost.", stacklevel=3)
         yield record
 
 
@@ -249,7 +254,7 @@ def fit_rounds(
     mixing: Schedule | Tensor | Topology,
     **options: Any,
 ) -> int:
-    """The largest number of rounds that fit into a budget. Use it to size a learning-rate schedule or a training loop.
+    """Return the largest number of rounds that fit into a budget. Use it to size a learning-rate schedule or a training loop.
 
     The function makes a dry run that sends the messages and computes no gradients, with all workers in this process. If the size
     or the number of the messages may depend on the data, it runs the real training at several lengths instead. That is the case
@@ -275,27 +280,28 @@ def fit_rounds(
     schedule = as_schedule(mixing)
     if isinstance(task, nn.Module) and not hasattr(task, "gradient") and options.get("x0") is None:
         task = ModelWithoutData(task, schedule.n)
-    own_names = options.keys() & {"x0", "force", "clock", "accumulate", "label_smoothing"}
-    own = {name: options.pop(name) for name in own_names}
+    simulation_keys = options.keys() & {"x0", "force", "clock", "accumulate", "label_smoothing"}
+    simulation_options = {name: options.pop(name) for name in simulation_keys}
     mix_buffers = should_mix(options.pop("buffers", "local"))
     options.pop("every", None)
-    if unknown := sorted(options.keys() - {field.name for field in dataclasses.fields(RunOptions)}):
+    unknown = sorted(options.keys() - {field.name for field in dataclasses.fields(RunOptions)})
+    if unknown:
         raise TypeError(
-            f"fit_rounds got the option {unknown[0]}. It takes the options of simulate, except for rounds. Leave it out."
+            f"fit_rounds got the option {unknown[0]}, but it only takes the options of simulate, except for rounds"
         )
-    simulation = _Simulation(task, schedule, RunOptions(mix_buffers=mix_buffers, **options), **own)
+    simulation = _Simulation(task, schedule, RunOptions(mix_buffers=mix_buffers, **options), **simulation_options)
     return simulation.fit(Budget.parse(budget), algorithm).rounds
 
 
 def _make_algorithm(algorithm: Any, rounds: int) -> Any:
-    """The algorithm that a function makes for a run of so many rounds. Anything else is refused when the run starts."""
+    """Call `algorithm(rounds)` if it is a factory. Return anything else unchanged, to be checked when the run starts."""
     is_function = callable(algorithm) and not isinstance(algorithm, type | Algorithm)
     return algorithm(rounds) if is_function else algorithm
 
 
 @dataclasses.dataclass(frozen=True)
 class _Simulation:
-    """The arguments of `simulate` that do not depend on its length. schedule: without the messages that the faults drop."""
+    """The arguments of `simulate` that do not depend on the number of rounds. Faults are not yet applied to `schedule`."""
 
     task: Any
     schedule: Schedule
@@ -309,13 +315,13 @@ class _Simulation:
     def __post_init__(self) -> None:
         if not isinstance(self.clock, Asynchronous | None):
             raise TypeError(
-                f"clock={self.clock!r} is no gossip.Asynchronous(…). Pass one, or None for rounds in lockstep."
+                f"clock must be a gossip.Asynchronous(…), or None for synchronous rounds, got clock={self.clock!r}"
             )
         clock = None if self.clock is None else "clock=gossip.Asynchronous(…)"
         self.options.check_support("simulate", {"asynchronous": clock})
 
     def fit(self, budget: Budget, algorithm: Any) -> Fit:
-        """The length that a budget pays for."""
+        """Return the number of rounds that fit into the budget, with the highest cost of one round."""
         return fit_budget(
             budget,
             lambda rounds: self.start(_make_algorithm(algorithm, rounds), math.inf)[0],
@@ -325,16 +331,15 @@ class _Simulation:
         )
 
     def start(self, algorithm: Any, rounds: float) -> tuple[AnyRun, WorkerBuffers]:
-        """The run before its first round, and the buffers of its task. A fault after so many rounds is refused."""
+        """Build the run, and return it with its task's buffers. A fault that is scheduled after `rounds` raises an error."""
         keep_freed_memory()
         if not isinstance(algorithm, Algorithm):
-            raise TypeError(
-                f"simulate got {algorithm!r} for an algorithm. It takes an instance. Pass gossip.DPSGD(), say."
-            )
+            raise TypeError(f"algorithm must be an instance such as gossip.DPSGD(), got {algorithm!r}")
         if self.clock is None and algorithm.needs_asynchronous_clock is True:
             self.options.check_support("simulate", {"asynchronous": type(algorithm).__name__})
             return dataclasses.replace(self, clock=Asynchronous()).start(algorithm, rounds)
-        options, cost = self.options, self.options.cost
+        options = self.options
+        cost = self.options.cost
         schedule = check_run(algorithm, self.schedule, options, self.clock, rounds=rounds, force=self.force)
         x = _make_start_rows(self.task, self.x0, schedule.n)
         task = with_accumulation(self.task, self.accumulate)
@@ -346,7 +351,7 @@ class _Simulation:
         buffers = buffers_of(task)
         if options.mix_buffers and not (buffers or hasattr(task, "oracle")):
             raise ValueError(
-                'buffers="mix" for a task without an `oracle`. The buffers of its gossip.Oracle are mixed after each round. Use '
+                'buffers="mix" needs a task with an `oracle`, because it mixes the buffers of that gossip.Oracle. Use '
                 'buffers="local".'
             )
         if self.clock is None:
@@ -360,7 +365,8 @@ class _Simulation:
 
 
 def _record_lockstep(run: LockstepRun, recorded_rounds: Iterable[int]) -> Iterator[Record]:
-    gradient, own_buffers = run.gradient, run.buffers.held
+    gradient = run.gradient
+    worker_buffers = run.buffers.held
 
     def with_autograd(x: Tensor, workers: Tensor, step: int | Tensor) -> Any:
         with torch.enable_grad():
@@ -371,8 +377,11 @@ def _record_lockstep(run: LockstepRun, recorded_rounds: Iterable[int]) -> Iterat
         run.advance_to(round)
         with naming(run.workers):
             run.net.settle()
-        x, meter, seconds = run.models, run.net.meter, run.simulated
-        bits, messages = int(meter.bits.sum()), int(meter.messages.sum())
+        x = run.models
+        meter = run.net.meter
+        seconds = run.simulated
+        bits = int(meter.bits.sum())
+        messages = int(meter.messages.sum())
         if run.options.faults is not None:
             bits += int(run.retired[:, BITS].sum())
             messages += int(run.retired[:, MESSAGES].sum())
@@ -394,13 +403,13 @@ def _record_lockstep(run: LockstepRun, recorded_rounds: Iterable[int]) -> Iterat
         model_rows = None if counted is None else run.workers[counted].tolist()
         weigh_samples_once(run.task, run.algorithm)  # another simulation may have given the buffers its weights
         yield _extend_record(record, gather_metrics(run.algorithm, run.engine.state, run.net), model_rows)
-        run.buffers.held = own_buffers  # another simulation may have used the task meanwhile
+        run.buffers.held = worker_buffers  # another simulation may have used the task meanwhile
 
 
 def _record_asynchronous(
     run: AsynchronousRun, buffers: WorkerBuffers, recorded_rounds: Iterable[int]
 ) -> Iterator[Record]:
-    own_buffers = buffers.held
+    worker_buffers = buffers.held
     for round in recorded_rounds:
         run.advance(updates=round * run.graph.n * run.queue.local_steps)
         if buffers:
@@ -415,11 +424,11 @@ def _record_asynchronous(
             seconds=run.queue.time,
         )
         yield _extend_record(record, run.gather_metrics())
-        buffers.held = own_buffers  # another simulation may have used the task meanwhile
+        buffers.held = worker_buffers  # another simulation may have used the task meanwhile
 
 
 def spread_rows(x: Tensor, workers: Sequence[int], n: int) -> Tensor:
-    """(n, d), a copy of the rows x of these workers, and NaN for all others.
+    """Return a new tensor (n, d) with the rows of x at the indices `workers`, and NaN in all other rows.
 
     >>> spread_rows(torch.ones(2, 1), (0, 2), 3).tolist()
     [[1.0], [nan], [1.0]]
@@ -432,34 +441,28 @@ def spread_rows(x: Tensor, workers: Sequence[int], n: int) -> Tensor:
 
 
 def check_rows(n: int, row: Tensor, copies: int = 2) -> None:
-    """Refuse n rows that cannot fit the main memory so many times: by default as models and as gradients."""
+    """Raise an error if `copies` tensors of n such rows do not fit into CPU memory. The default counts models and gradients."""
     if row.is_cpu:
         what = f"n={n} workers with d={row.numel():,} parameters each"
         check_memory(what, copies * n * row.nbytes, "Use fewer workers or a smaller model")
 
 
 def _make_start_rows(task: Any, x0: Tensor | None, n: int) -> Tensor:
-    """A new tensor (n, d), the rows at which a run starts."""
+    """Return a new tensor (n, d) with the initial model of each worker."""
     if x0 is None:
         initial = getattr(task, "initial", None)
         if initial is None:
-            raise ValueError(
-                "x0=None, and the task is a function, which names no start. Pass x0 of shape (d,) or (n, d)."
-            )
+            raise ValueError("x0 is required if the task is a function. Pass x0 of shape (d,) or (n, d).")
         x0 = initial()
-    x0, workers = torch.as_tensor(x0), getattr(task, "n", n)
+    x0 = torch.as_tensor(x0)
+    workers = getattr(task, "n", n)
     if workers != n:
-        raise ValueError(
-            f"The task has {workers} workers and the mixing {n}. Both must have the same n. Change one of them."
-        )
+        raise ValueError(f"The task has {workers} workers and the mixing {n}, but both must have the same number")
     if x0.ndim < 2:
         check_rows(n, x0)
         x0 = x0.reshape(-1).expand(n, -1)
     if x0.ndim > 2 or len(x0) != n:
-        raise ValueError(
-            f"x0 has shape {tuple(x0.shape)} and the mixing {n} workers. Every worker starts at a row of its own or all "
-            f"at the same. Pass ({n}, d) or (d,)."
-        )
+        raise ValueError(f"x0 must have the shape ({n}, d) or (d,) for a mixing of {n} workers, got {tuple(x0.shape)}")
     return _widen_half(x0).clone(memory_format=torch.contiguous_format)
 
 
@@ -533,27 +536,32 @@ def consensus(
     >>> round(float(x[0]), 9), round(float(distance[-1]), 9)
     (6.787041271, 4.680283131)
     """
-    schedule, x, rounds = as_schedule(mixing), torch.as_tensor(x), whole("rounds", rounds, 0)
+    schedule = as_schedule(mixing)
+    x = torch.as_tensor(x)
+    rounds = whole("rounds", rounds, 0)
     if x.shape[:1] != (schedule.n,):
         raise ValueError(
-            f"x has {len(x) if x.ndim else 1} rows and the mixing {schedule.n} workers. Every worker has a row. Pass one "
-            "row per worker."
+            f"x must have one row for each of the {schedule.n} workers, got {len(x) if x.ndim else 1} rows"
         )
     if compressor is None and gamma not in (None, 1):
         raise ValueError(
-            f"gamma={gamma!r} without a compressor. γ is the step size of CHOCO-Gossip, which compresses. Pass "
+            f"gamma={gamma!r} without a compressor has no effect, because γ is the step size of CHOCO-Gossip. Pass "
             "compressor=gossip.Identity() to use it."
         )
     if accelerated and compressor is not None:
-        raise ValueError("accelerated=True with a compressor. Momentum needs exact messages. Leave out one of the two.")
+        raise ValueError("accelerated=True cannot be used with a compressor, because momentum needs exact messages")
     if accelerated and (problem := schedule.offence("static")):
         raise Incompatible(f"{problem}. Accelerated gossip needs one fixed W. Pass a matrix or a topology.")
-    algorithm: Algorithm = DPSGD() if compressor is None else Choco(compressor=compressor, gamma=gamma)
+    algorithm: Algorithm
+    if compressor is None:
+        algorithm = DPSGD()
+    else:
+        algorithm = Choco(compressor=compressor, gamma=gamma)
     check(algorithm, schedule, force=force)
     net = Network(schedule, seed=seed)
     rows = _widen_half(x.detach()).reshape(len(x), -1).clone(memory_format=torch.contiguous_format)
     prepared: Any = prepare(algorithm, schedule, rows.shape[1])
-    algorithm = dataclasses.replace(prepared)  # drops the watch of training runs
+    algorithm = dataclasses.replace(prepared)  # the copy has no `lag_watch`, whose warnings concern training
     state = algorithm.init(rows, net)
     momentum = Momentum([rows], schedule(0)) if accelerated else None
     distances = []
@@ -566,17 +574,19 @@ def consensus(
             distances.append(consensus_distance(rows))
     if compressor is not None:
         distance = consensus_distance(rows)
-        size = float(torch.linalg.vector_norm(_widen_half(x.detach()).flatten())) ** 2 / len(x)
-        if distance > 10 * size:
+        initial_size = float(torch.linalg.vector_norm(_widen_half(x.detach()).flatten())) ** 2 / len(x)
+        if distance > 10 * initial_size:
             warnings.warn(
                 f"The rows drift apart: after {rounds} rounds (1/n) Σ ‖x_i − x̄‖² is {distance:.3g}, where (1/n) Σ ‖x_i‖² was "
-                f'{size:.3g}. γ is too large for this compressor and graph. Lower gamma, or pass "auto".',
+                f'{initial_size:.3g}. γ is too large for this compressor and graph. Lower gamma, or pass "auto".',
                 stacklevel=2,
             )
-    out = rows.view_as(x).to(x.dtype)
-    return (out, torch.tensor(distances, dtype=torch.float64)) if history else out
+    averaged = rows.view_as(x).to(x.dtype)
+    if history:
+        return averaged, torch.tensor(distances, dtype=torch.float64)
+    return averaged
 
 
 def _widen_half(x: Tensor) -> Tensor:
-    """Rows of half precision as float32: averages that are rounded to bfloat16 drift away from the mean and never agree."""
+    """Convert half precision to float32, because averages that are rounded to bfloat16 drift from the mean and never agree."""
     return x.float() if x.dtype in (torch.float16, torch.bfloat16) else x

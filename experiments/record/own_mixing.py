@@ -14,8 +14,8 @@ import torch
 from gossip.clocks.gradient import BatchGradient
 from gossip.clocks.rounds import Rounds
 from gossip.network.network import Network
-from gossip.run.dry_run import dry_run
 from gossip.state.optimizer import sgd
+from gossip.traffic.dry_run import dry_run
 from graphs import Schedule
 
 ROUNDS = 128  # of the trial

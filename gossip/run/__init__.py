@@ -1,1 +1,1 @@
-"""A run: its options, its preparation, its rounds in lockstep, what they send, and how many of them a budget pays for."""
+"""The parts of a run that the entry points share: its options, its checks, its synchronous training loop and its budget."""

@@ -1,4 +1,4 @@
-"""The steps that the workers of a run have taken if some are idle, and the gradients of the active ones alone."""
+"""Support for algorithms with idle workers: per-worker step counts, and gradients of the active workers only."""
 
 from collections.abc import Callable
 from typing import Any
@@ -10,7 +10,7 @@ from gossip.clocks.gradient import embed_rows
 from gossip.clocks.rounds import checked_gradient
 from gossip.network.network import Network
 
-TaskGradient = Callable[[Tensor, Tensor, Any], Any]  # rows, their workers and the step → gradients, perhaps with losses
+TaskGradient = Callable[[Tensor, Tensor, Any], Any]  # (models, worker ids, step) → gradients, or gradients and losses
 
 
 class Activity:
@@ -18,7 +18,7 @@ class Activity:
 
     Attributes:
         taken: (n,) float64. The counts of other processes' workers are those of the last `gather`.
-        of_round: for each step of the present round, (m,) which hosted workers have taken it.
+        of_round: for each step of the current round, a mask (m,) of the local workers that took it.
     """
 
     def __init__(self, n: int) -> None:
@@ -26,25 +26,28 @@ class Activity:
         self.of_round: list[Tensor] = []
 
     def count(self, workers: Tensor, active: Tensor, steps: int | Tensor = 1) -> None:
-        """Note that the `active` (m,) ones of the hosted workers (m,) have taken so many steps."""
+        """Add `steps` to the counts of those local `workers` (m,) for which the mask `active` (m,) is true."""
         self.taken[workers] += active * steps
         self.of_round.append(active)
 
     def gather(self, net: Network, workers: Tensor) -> None:
-        """Learn the counts of all workers of a network, of which these are hosted here. Every process must call it."""
+        """Update the counts of the other processes' workers. `workers` are the local ones. Every process must call this."""
         self.taken[list(net.meter.ids)] = net.gather(self.taken[workers])
 
     def load(self, taken: list[float]) -> None:
-        """Continue from saved counts. If the number of workers has changed, each has their mean."""
+        """Restore saved counts. If the number of workers has changed, every worker gets the mean count."""
         saved = torch.tensor(taken, dtype=torch.float64)
-        self.taken[:] = saved if len(saved) == len(self.taken) else saved.mean()
+        if len(saved) == len(self.taken):
+            self.taken[:] = saved
+        else:
+            self.taken[:] = saved.mean()
 
 
 class ActiveRowsGradient:
-    """Asks a task for the gradients of some of the hosted rows.
+    """Asks a task for the gradients of a subset of the local workers.
 
-    In a simulation, a function such as `lambda x, workers, step: x - b` takes for granted that it gets all rows. The first call
-    with fewer shows this: the function does not read `workers`, or fails. From then on it gets all rows.
+    A gradient function such as `lambda x, workers, step: x - b` assumes that it gets the models of all workers. The first call
+    with a subset reveals this, because the function fails or never reads `workers`. From then on it gets all models.
     """
 
     def __init__(self) -> None:
@@ -53,7 +56,13 @@ class ActiveRowsGradient:
     def evaluate(
         self, gradient: TaskGradient, x: Tensor, rows: Tensor, step: int | Tensor, models: Tensor, workers: Tensor
     ) -> Any:
-        """The gradients (k, d), perhaps with losses (k,), of `rows` (k,) at x (k, d), among the `models` of `workers` (m,)."""
+        """Return the gradients (k, d) of the active workers, with their losses (k,) if the task returns losses.
+
+        Args:
+            x: the points (k, d) at which the gradients are taken.
+            rows: the positions (k,) of the active workers among the local ones.
+            models, workers: the models (m, d) and ids (m,) of all local workers.
+        """
         if len(rows) == len(workers) or self._needs_all_rows is False:
             return checked_gradient(gradient, x, workers[rows], step)
         if self._needs_all_rows is None:
@@ -61,7 +70,7 @@ class ActiveRowsGradient:
             try:
                 result = checked_gradient(gradient, x, watched, step)
             except (RuntimeError, ValueError, IndexError, AssertionError):
-                result = None  # a failure that has another cause recurs with all rows
+                result = None  # an error with another cause is raised again by the call with all rows
             self._needs_all_rows = result is None or not watched.was_read
             if not self._needs_all_rows:
                 return result
@@ -71,11 +80,13 @@ class ActiveRowsGradient:
         if not isinstance(result, tuple):
             return result[rows]
         losses = torch.as_tensor(result[1])
-        return result[0][rows], losses[rows] if losses.ndim else losses
+        if losses.ndim:
+            losses = losses[rows]
+        return result[0][rows], losses
 
 
 class _WatchedWorkers(Tensor):
-    """The ids of workers, which note whether anything but their number was used."""
+    """A tensor of worker ids that records whether its values were read, as opposed to only its shape."""
 
     was_read = False
     _OF_SHAPE = (Tensor.__len__, Tensor.size, Tensor.numel, Tensor.dim, Tensor.shape.__get__)  # pyrefly: ignore

@@ -12,17 +12,17 @@ from torch import Tensor
 
 from gossip.clocks.asynchronous.run import AsynchronousRun
 from gossip.network.payload import NotFinite
-from gossip.run.dry_run import dry_run
 from gossip.run.final_average import AverageCost, price_final_average
 from gossip.run.lockstep import LockstepRun
 from gossip.run.rehearsal import ModelWithoutData, extrapolate, has_own_compressor, has_own_exchange, remove_gradients
+from gossip.traffic.dry_run import dry_run
 from graphs.numbers import NUMBER
 
 log = logging.getLogger("gossip")
 AXES = ("simulated", "megabytes")
-MOST_ROUNDS = 1_000_000  # that a budget may buy
-MOST_FREE_ROUNDS = 5_000  # in a row that cost nothing, before a budget counts as never spent
-ROUNDING = 1e-9  # relative: three steps of 0.1 s are within 0.3 s, although their sum is not
+MOST_ROUNDS = 1_000_000  # the longest run that a budget may give
+MOST_FREE_ROUNDS = 5_000  # after this many consecutive rounds without cost, the budget is taken to be never spent
+ROUNDING = 1e-9  # relative tolerance, because the float sum of three steps of 0.1 s exceeds 0.3 s
 
 AnyRun = LockstepRun | AsynchronousRun
 
@@ -48,18 +48,14 @@ class Budget:
     def __post_init__(self) -> None:
         if self.axis not in AXES:
             raise ValueError(
-                f"budget={self.axis}:{self.amount} counts {self.axis!r}. A budget counts simulated seconds, or megabytes sent "
-                "per worker. Write simulated:7.5 or megabytes:10."
+                f"budget must count simulated or megabytes, as in simulated:7.5 or megabytes:10, got {self.axis}:{self.amount}"
             )
         if isinstance(self.amount, bool) or not isinstance(self.amount, NUMBER) or not 0 < self.amount < math.inf:
-            raise ValueError(
-                f"budget={self.axis}:{self.amount} has no finite amount above 0. It is what the run may cost. Write "
-                f"{self.axis}:10, say."
-            )
+            raise ValueError(f"budget must have a finite amount above 0, got {self.axis}:{self.amount}")
 
     @classmethod
     def parse(cls, text: "str | Budget") -> "Budget":
-        """The budget that is written as "simulated:7.5" or "megabytes:10"."""
+        """Parse a text such as "simulated:7.5" or "megabytes:10". A `Budget` is returned unchanged."""
         if isinstance(text, Budget):
             return text
         axis, _, amount = str(text).partition(":")
@@ -67,21 +63,20 @@ class Budget:
             number = float(amount)
         except ValueError:
             raise ValueError(
-                f"budget={text} is not of the form AXIS:NUMBER. A budget counts simulated seconds, or megabytes sent per worker. "
-                "Write simulated:7.5 or megabytes:10."
+                f"budget must have the form AXIS:NUMBER, as in simulated:7.5 or megabytes:10, got {text}"
             ) from None
         return cls(axis.strip(), number)
 
     def scaled(self, factor: float) -> "Budget":
-        """This budget multiplied by a factor."""
+        """Return this budget multiplied by a factor."""
         return replace(self, amount=factor * self.amount)
 
     def covers(self, cost: float) -> bool:
-        """Whether a cost in this budget's unit is within the budget, up to rounding errors."""
+        """Return whether a cost in this budget's unit is within the budget, up to rounding errors."""
         return cost <= self.amount * (1 + ROUNDING)
 
     def describe_miss(self, spent: float, round_cost: float) -> str:
-        """A message if the run overspent the budget, or left enough for another round. Otherwise an empty string."""
+        """Return a message if the run overspent the budget or left enough for another round, and an empty string otherwise."""
         if not self.covers(spent):
             where = "above"
         elif self.amount - spent > round_cost + self.amount * ROUNDING:
@@ -95,18 +90,18 @@ class Budget:
 
 
 class Fit(NamedTuple):
-    """The rounds that a budget pays for, and the most that one round has cost in the trials."""
+    """The number of rounds that fit into a budget, and the highest cost of a single round in the trial runs."""
 
     rounds: int
     round_cost: float
 
 
 class _NeedsGradients(Exception):
-    """The size of a message depends on the numbers in it."""
+    """Raised by a dry run when the size of a message depends on its values, so that real gradients are needed."""
 
 
 def find_rounds(budget: Budget, start_run: Callable[[int], AnyRun], **options: Any) -> int:
-    """The rounds of `fit_budget`."""
+    """Call `fit_budget`, and return only the number of rounds."""
     return fit_budget(budget, start_run, **options).rounds
 
 
@@ -121,25 +116,27 @@ def fit_budget(
     final_bits: Callable[[int], float] = lambda workers: 0.0,
     final_average: Tensor | None = None,
 ) -> Fit:
-    """The largest number of rounds during which a run stays within a budget.
+    """Find the largest number of rounds for which a run stays within a budget.
 
-    A rehearsal without gradients finds it. If the messages depend on the data, the run itself is tried at several lengths,
-    each with its own learning-rate schedule. The result then is a length that fits, while one round more does not. No such
+    A dry run without gradients usually finds it. If the messages depend on the data, the real run is tried at several lengths,
+    each with its own learning-rate schedule. The result is then a length that fits, while one round more does not. No such
     trial goes past its planned end.
 
     Args:
-        start_run: makes a run that is planned for so many rounds, with all its workers in this process. It may be resumed.
+        start_run: builds a run with the given planned number of rounds and all its workers in this process. The run may start
+            from a checkpoint.
         depends_on_length: whether the planned length changes the cost of a round, as a fault in the middle of the run does.
-        depends_on_data: whether the gradients change it. Messages of variable length are noticed without this.
+        depends_on_data: whether the gradients change that cost. Messages of variable length are detected without this flag.
         rates_follow_length: whether the planned length changes the learning rates. If it changes nothing, one trial is enough.
         guess: the first length to try.
-        final_bits: what each of so many workers sends after the last round.
+        final_bits: maps the number of workers to the bits that each of them sends after the last round.
         final_average: a model (d,). If it is given, the budget also pays for an all-reduce of such models after the last round.
 
     Raises:
-        ValueError: the run lacks the budget's axis, or the budget buys no round, or more than a million.
+        ValueError: the run does not measure the budget's quantity, or fewer than one or more than a million rounds fit.
     """
-    search, guess = _Search(budget, start_run, final_bits, final_average), max(1, guess)
+    search = _Search(budget, start_run, final_bits, final_average)
+    guess = max(1, guess)
     with dry_run():
         if not depends_on_data:
             try:
@@ -154,46 +151,54 @@ def fit_budget(
 
 @dataclass
 class _Search:
-    """The trials of `fit_budget`. Each counts the rounds that the budget pays for in a run of some planned length."""
+    """The trial runs of `fit_budget`. Each has a planned length, and counts how many of its rounds fit into the budget."""
 
     budget: Budget
     start_run: Callable[[int], AnyRun]
     final_bits: Callable[[int], float]
     final_average: Tensor | None
-    average_costs: dict[object, AverageCost] = field(default_factory=dict)  # by the workers and the cut links
-    planned: int = 0  # of the latest trial with gradients
-    estimate: int = 0  # of the rounds that the budget pays for, at the mean cost of a round in that trial
-    round_cost: float = 0.0  # the most of any round so far
+    average_costs: dict[object, AverageCost] = field(default_factory=dict)  # cached by remaining workers and cut links
+    planned: int = 0  # the planned length of the latest trial with gradients
+    estimate: int = 0  # how many rounds would fit at that trial's mean cost per round
+    round_cost: float = 0.0  # the highest cost of a round so far
 
     def rehearse(self, depends_on_length: bool, guess: int) -> int:
-        """The length by trials without gradients."""
+        """Find the number of rounds by dry runs without gradients."""
         if not depends_on_length:
             return self.count_without_gradients(guess)
         guess = self.count_without_gradients(MOST_ROUNDS)
         return self.bracket(self.count_without_gradients, guess)
 
     def try_once(self, planned: int) -> int:
-        """The length of a run that is the same whatever its planned length. One that diverges within its budget does so again."""
+        """Find the number of rounds by one trial with gradients, for a run that does not depend on its planned length.
+
+        If the trial diverges within the budget, the estimate is returned, and the real run will diverge in the same way.
+        """
         try:
             return self.count_with_gradients(planned, has_end=False)
         except NotFinite:
             return self.estimate
 
     def try_lengths(self, guess: int) -> int:
-        """The length by trials with gradients. If one diverges within the budget, the run gets its length and does so too."""
+        """Find the number of rounds by trials with gradients at several planned lengths.
+
+        If a trial diverges within the budget, its length is returned, and the real run will diverge in the same way.
+        """
         try:
             return self.bracket(self.count_with_gradients, guess)
         except NotFinite:
             if self.planned != guess or self.estimate == guess:
                 return self.planned
-        try:  # the guess says nothing about a run of the right length, which has other learning rates
+        # The first guess diverged, but a run of the right length has other learning rates and may not.
+        try:
             return self.bracket(self.count_with_gradients, self.estimate)
         except NotFinite:
             return self.planned
 
     def bracket(self, count_rounds: Callable[[int], int], planned: int) -> int:
-        """Try lengths until one fits and the next does not. What a trial could pay for is the next length to try."""
-        fits, too_long = 0, MOST_ROUNDS + 1
+        """Return a length that fits while one round more does not. Each trial's affordable length is the next one to try."""
+        fits = 0
+        too_long = MOST_ROUNDS + 1
         for trial in count():
             paid = count_rounds(planned)
             if paid >= planned:
@@ -202,51 +207,59 @@ class _Search:
                 too_long = planned
             if too_long == fits + 1:
                 break
-            # If that converges slowly, the least step grows until this is a bisection.
+            # If the trials converge slowly, the minimum step grows until the search is a bisection.
             step = min(2 ** max(0, trial - 3), (too_long - fits) // 2)
             planned = min(max(paid, fits + step), too_long - step)
         return fits
 
     def count_without_gradients(self, planned: int) -> int:
-        """A trial that does not call the task."""
+        """Return how many rounds fit in a dry run of this planned length, which never calls the task."""
         run = self.start_run(planned)
         if isinstance(run, AsynchronousRun) and self.budget.axis == "simulated":
             final_seconds = self._read_final_cost(run)
             return self._count((seconds + final_seconds for seconds in _time_events(run)), run)
-        is_unknown, has_data = (
-            has_own_compressor(run.algorithm),
-            not isinstance(getattr(run, "task", None), ModelWithoutData),
-        )
-        if has_own_exchange(run.algorithm) or (is_unknown and has_data):
+        custom_compressor = has_own_compressor(run.algorithm)
+        has_data = not isinstance(getattr(run, "task", None), ModelWithoutData)
+        if has_own_exchange(run.algorithm) or (custom_compressor and has_data):
             raise _NeedsGradients
-        remove_gradients(run, noisy=is_unknown)
+        remove_gradients(run, noisy=custom_compressor)
         costs = self._run_rounds(run, needs_fixed_sizes=True)
         if isinstance(run, LockstepRun):
             costs = extrapolate(costs, run, timed=self.budget.axis == "simulated")
         return self._count(costs, run)
 
     def count_with_gradients(self, planned: int, has_end: bool = True) -> int:
-        """A trial of the run itself. It stops at its planned end, and estimates how many rounds the rest would pay for."""
-        run, self.planned = self.start_run(planned), planned
+        """Return how many rounds fit in a real run of this planned length.
+
+        With `has_end`, the trial stops at its planned end. If budget is left there, the result is an estimate.
+        """
+        run = self.start_run(planned)
+        self.planned = planned
         if isinstance(run, LockstepRun):
             run.gradient = torch.enable_grad()(run.gradient)
-        done, before = _rounds_done(run), self._read_cost(run)
-        self.estimate = 2 * max(planned, done)  # until a round has cost something
+        done = _rounds_done(run)
+        initial_cost = self._read_cost(run)
+        self.estimate = 2 * max(planned, done)  # a placeholder until a round has cost something
 
-        def estimating(costs: Iterator[float]) -> Iterator[float]:
+        def update_estimate(costs: Iterator[float]) -> Iterator[float]:
             for rounds, spent in enumerate(costs, 1):
-                affordable = rounds * (self.budget.amount - before) / (spent - before) if spent > before else 2 * rounds
+                if spent > initial_cost:
+                    affordable = rounds * (self.budget.amount - initial_cost) / (spent - initial_cost)
+                else:
+                    affordable = 2 * rounds
                 self.estimate = done + max(rounds + 1, int(min(affordable, MOST_ROUNDS)))
                 yield spent
 
-        paid = self._count(estimating(self._run_rounds(run)), run, stop=planned if has_end else math.inf)
-        return self.estimate if has_end and paid >= planned else paid
+        paid = self._count(update_estimate(self._run_rounds(run)), run, stop=planned if has_end else math.inf)
+        if has_end and paid >= planned:
+            return self.estimate
+        return paid
 
     def _run_rounds(self, run: AnyRun, needs_fixed_sizes: bool = False) -> Iterator[float]:
-        """Advance a run round by round, and yield its cost so far, as its record would have it at the end."""
+        """Advance the run, and yield after each round the total cost that it would report if it ended there."""
         if isinstance(run, LockstepRun) and self.budget.axis == "simulated" and run.simulated is None:
             raise ValueError(
-                f"budget={self.budget} without a cost. Rounds in lockstep take simulated seconds only by a cost model. Give one "
+                f"budget={self.budget} without a cost model: synchronous rounds have no simulated time. Pass a cost "
                 "(cost=wan in the command, cost=gossip.Cost(…) in Python), or a budget such as megabytes:10."
             )
         for round in count(_rounds_done(run) + 1):
@@ -272,44 +285,51 @@ class _Search:
         return cost.seconds if self.budget.axis == "simulated" else cost.bits / 8e6
 
     def _count(self, costs: Iterator[float], run: AnyRun, stop: float = math.inf) -> int:
-        """The last round whose cost is within the budget, or `stop`. Refuses a budget that buys no round, or too many."""
-        budget, first = self.budget, _rounds_done(run) + 1
-        round, spent, last_paid = first - 1, 0.0, first - 1
+        """Return the last round whose cost is within the budget, at most `stop`. Raise if no round fits, or too many do."""
+        budget = self.budget
+        first = _rounds_done(run) + 1
+        round = first - 1
+        spent = 0.0
+        last_paid = first - 1
         before = self._read_cost(run)
         while round < stop:
             cost = next(costs)
-            self.round_cost, before = max(self.round_cost, cost - before), cost
+            self.round_cost = max(self.round_cost, cost - before)
+            before = cost
             if not budget.covers(cost):
                 break
             round += 1
             if cost > spent:
-                spent, last_paid = cost, round
+                spent = cost
+                last_paid = round
             if round - last_paid >= MOST_FREE_ROUNDS:
                 what = "take no simulated time" if budget.axis == "simulated" else "send nothing"
                 raise ValueError(
-                    f"budget={budget}, but {MOST_FREE_ROUNDS:,} rounds in a row {what}. The run would never end. Give its length "
-                    "in rounds, or a budget on the other axis."
+                    f"budget={budget}, but {MOST_FREE_ROUNDS:,} rounds in a row {what}. The run would never end. Set rounds "
+                    "instead, or a budget on the other axis."
                 )
-            # The first rounds say too little about the others.
+            # Extrapolate only after 256 rounds, because the first rounds may not be typical.
             if round >= first + 256 and round == last_paid and round * budget.amount / spent > MOST_ROUNDS:
                 raise ValueError(
-                    f"budget={budget} buys about {round * budget.amount / spent:.2g} rounds. It may buy {MOST_ROUNDS:,}, as each "
-                    "is rehearsed first. Give a smaller budget, or the length in rounds."
+                    f"budget={budget} buys about {round * budget.amount / spent:.2g} rounds, but the limit is {MOST_ROUNDS:,}, "
+                    "because each round needs a dry run. Set a smaller budget, or set rounds instead."
                 )
         else:
             return round
         if round < first:
             raise ValueError(
-                f"budget={budget} is spent before round {first} ends, at {budget.axis}:{cost:.6g}. A run makes whole rounds. "
-                "Give a larger budget, or make a round cheaper."
+                f"budget={budget} is spent before round {first} ends, at {budget.axis}:{cost:.6g}. Set a larger budget, or "
+                "make a round cheaper."
             )
         return round
 
 
 def read_cost(run: AnyRun, axis: str, final_bits: Callable[[int], float] = lambda workers: 0.0) -> float:
-    """What a run with all its workers in this process has spent so far; `final_bits`: see `fit_budget`."""
+    """Return what a run with all its workers in this process has spent so far. For `final_bits`, see `fit_budget`."""
     if axis == "simulated":
-        return run.queue.time if isinstance(run, AsynchronousRun) else run.simulated or 0.0
+        if isinstance(run, AsynchronousRun):
+            return run.queue.time
+        return run.simulated or 0.0
     bits = run.bits if isinstance(run, LockstepRun) else run.net.meter.bits
     return (float(bits.double().mean()) + final_bits(len(bits))) / 8e6
 
@@ -319,12 +339,15 @@ def _updates_per_round(run: AsynchronousRun) -> int:
 
 
 def _rounds_done(run: AnyRun) -> int:
-    return run.round if isinstance(run, LockstepRun) else run.queue.updates // _updates_per_round(run)
+    if isinstance(run, LockstepRun):
+        return run.round
+    return run.queue.updates // _updates_per_round(run)
 
 
 def _time_events(run: AsynchronousRun) -> Iterator[float]:
-    """The virtual time at the end of each round. The event queue knows it alone, so no event is carried out."""
-    queue, updates = run.queue, _updates_per_round(run)
+    """Yield the simulated time at the end of each round. Only the event queue is advanced, since it determines the times."""
+    queue = run.queue
+    updates = _updates_per_round(run)
     for round in count(_rounds_done(run) + 1):
         while queue.updates < round * updates:
             queue.advance()

@@ -1,4 +1,4 @@
-"""What a cut link does to a run: the graph loses the edge, routed traffic goes round it, and other traffic gets a notice."""
+"""Handles simulated link failures: the graph loses the edge, routed traffic takes a detour, and other traffic gets a warning."""
 
 import logging
 import math
@@ -21,87 +21,96 @@ from graphs.routed_links import RoutedLinks
 
 log = logging.getLogger("gossip")
 Pair = tuple[int, int]
-_REMEDY = "To make the cut slow it down, give a routed cost in which traffic can bypass this link (cost=routed, gossip.routed)."
+_REMEDY = "To make the cut slow it down, use a routed cost in which traffic can bypass this link (cost=routed, gossip.routed)."
 
 
 class Cuts:
-    """The cut links of a run in lockstep. The network tells which links the algorithm uses, and its meter which are crossed.
+    """Tracks the cut links of a synchronous run, and checks them against the links that the algorithm really uses.
 
     Attributes:
         present: the links (i, j), i < j, that are cut now.
-        on_graph: whether cuts are taken out of the schedule. They stay in it if all messages are averages over all workers.
+        on_graph: whether cut links are removed from the schedule. They are not if the algorithm only sends all-reduces.
     """
 
     def __init__(self, faults: Faults, algorithm: Algorithm, schedule: Schedule, cost: Cost | None) -> None:
-        self._faults, self._algorithm, self._schedule, self._lines = faults, algorithm, schedule, get_lines(cost)
+        self._faults = faults
+        self._algorithm = algorithm
+        self._schedule = schedule
+        self._lines = get_lines(cost)
         self._name = type(algorithm).__name__
         self._planned = [(min(each.link), max(each.link)) for each in faults.events if isinstance(each, Cut)]
         self.present: CutLinks = frozenset()
         self._averages_directly = algorithm.averages_all and algorithm.get_collective() not in ("graph", "neighbours")
         self.on_graph = not self._averages_directly
-        self._has_own_links = False  # whether `init` has said that the algorithm sends along its own links alone
+        self._has_own_links = False  # whether `init` announced that the algorithm only uses links outside the schedule
         self._has_warned = False
-        self._checked: Edges | None = None  # the last messages, which a fixed graph repeats
+        self._checked: Edges | None = None  # the edges checked last, which a static graph repeats in every round
         self._parts: dict[CutLinks, np.ndarray] = {}
 
     def note_start(self, net: Network) -> None:
-        """Learn which links the algorithm has used or announced in its `init` on this network."""
+        """Record which links the algorithm used or announced in its `init` on this network."""
         self.on_graph |= net.used_graph
         self._has_own_links = net.used_own_links and not net.used_graph and not self._algorithm.requires
 
     def check(self) -> None:
-        """Refuse cuts that leave a message without a path on routed links, and warn of those that averages do not feel."""
+        """Raise if a planned cut leaves a routed message without a path, and warn if it has no effect on an all-reduce."""
         lines = self._lines
-        unfelt = [pair for pair in self._planned if lines is None or not lines.joins(*pair)]
-        if unfelt and not self.on_graph:
+        unrouted = [pair for pair in self._planned if lines is None or not lines.joins(*pair)]
+        if unrouted and not self.on_graph:
             self._warn(
-                f"{self._name} does not feel the cut of link {unfelt[0]}: it averages over all workers, as if every pair had "
-                "a direct link."
+                f"{self._name} is not affected by the cut of link {unrouted[0]}: it averages over all workers, as if every pair "
+                "had a direct link."
             )
         if lines is None or not self._planned:
             return
         source, target = self._links
         for round in (0, *self._faults.changes(math.inf)):
-            if not (cut := self._faults.cut(round)):
+            cut = self._faults.cut(round)
+            if not cut:
                 continue
-            part = self._find_parts(cut)
+            component = self._find_components(cut)
             if self._algorithm.averages_all or self._has_own_links:
-                is_split = len(set(part[list(self._faults.alive(self._schedule.n, round))])) > 1
+                alive = list(self._faults.alive(self._schedule.n, round))
+                is_split = len(set(component[alive])) > 1
             else:
-                is_split = ((part[source] != part[target]) & ~_find_pairs(cut, source, target)).any()
+                is_split = ((component[source] != component[target]) & ~_find_pairs(cut, source, target)).any()
             if is_split:
                 raise Incompatible(
                     f"The cut of {', '.join(map(str, sorted(cut)))} at round {round} leaves the routed network in "
-                    f"{part.max() + 1} pieces, and {self._name} sends from one to another. Cut a line that traffic can go "
-                    "round, or gossip along the lines."
+                    f"{component.max() + 1} pieces, and {self._name} sends from one to another. Cut a link that traffic can "
+                    "bypass, or gossip along the physical links."
                 )
 
     def select_edges(self, cut: CutLinks, workers: Sequence[int]) -> CutLinks:
-        """Those of the cut links that the schedule of these workers loses."""
+        """Return the cut links that must be removed from the schedule of these workers."""
         if not self.on_graph or not cut:
             return frozenset()
-        schedule, pairs = self._schedule, [pair for pair in cut if set(pair) <= set(workers)]
+        schedule = self._schedule
+        pairs = [pair for pair in cut if set(pair) <= set(workers)]
         if len(workers) < schedule.n and not (schedule.static and schedule.symmetric):
-            return frozenset(pairs)  # messages for absent workers go on along other links
+            return frozenset(pairs)  # messages for absent workers are forwarded, so any link may be in use
         return frozenset(pairs) & self._planned_edges
 
     def needs_restart(self, engine: Rounds) -> bool:
-        """Whether the algorithm's state may depend on the graph. It does not if only other links were used."""
-        if self._averages_directly and not self._algorithm.requires:  # it may gossip too, but on any W in any round
+        """Return whether a change of the graph needs a restart, because the algorithm's state may depend on the graph."""
+        if (
+            self._averages_directly and not self._algorithm.requires
+        ):  # if it also gossips, it accepts any W in any round
             return False
         return engine.used_graph or not (engine.used_own_links or self._has_own_links)
 
     def set_present(self, cut: CutLinks) -> None:
-        """Note the links that are cut from now on."""
-        self.present, self._checked = cut, None
+        """Set the links that are cut from now on."""
+        self.present = cut
+        self._checked = None
 
     def watch(self, net: Network, workers: Sequence[int]) -> None:
-        """Warn when a message of this network, whose rows are these workers, crosses a cut for the first time."""
+        """Observe the network's messages, to warn at the first that crosses a cut. `workers` are the ids of its rows."""
         if self._planned:
             net.meter.observer = partial(self._check_messages, np.array(workers))
 
     def check_restart(self, net: Network) -> None:
-        """Warn if a restart on this network has joined the parts of a graph that cuts have split."""
+        """Warn if the restart on this network sent messages between components that the cuts have separated."""
         if not self.present or self._has_warned or self._has_own_links:
             return
         if net.used_own_links and not net.schedule.contractive:
@@ -110,27 +119,30 @@ class Cuts:
     def _check_messages(self, workers: np.ndarray, edges: Edges) -> None:
         if self._has_warned or not self.present or edges is self._checked:
             return
-        self._checked, lines = edges, self._lines
-        source, target = workers[edges.src.numpy()], workers[edges.dst.numpy()]
+        self._checked = edges
+        lines = self._lines
+        source = workers[edges.src.numpy()]
+        target = workers[edges.dst.numpy()]
         for pair in sorted(self.present):
             if (lines is None or not lines.joins(*pair)) and _find_pairs([pair], source, target).any():
                 self._warn_of_crossing(pair)
                 return
         if lines is None and self._schedule.period is None:  # a later round may join any two workers
             return
-        part, former = self._find_parts(self.present), self._find_parts(frozenset())
-        if ((part[source] != part[target]) & (former[source] == former[target])).any():
-            self._warn_of_crossing(min(pair for pair in self.present if part[pair[0]] != part[pair[1]]))
+        component = self._find_components(self.present)
+        uncut = self._find_components(frozenset())
+        if ((component[source] != component[target]) & (uncut[source] == uncut[target])).any():
+            self._warn_of_crossing(min(pair for pair in self.present if component[pair[0]] != component[pair[1]]))
 
-    def _find_parts(self, cut: CutLinks) -> np.ndarray:
-        """For each worker, the number of its piece of the routed network, or without one of the graph."""
+    def _find_components(self, cut: CutLinks) -> np.ndarray:
+        """Return each worker's connected component after the cut: in the routed network if there is one, else in the graph."""
         if cut not in self._parts:
             if self._lines is not None:
-                left = self._lines.without(cut).topology
+                remaining = self._lines.without(cut).topology
             else:
                 kept = torch.from_numpy(self._links[:, ~_find_pairs(cut, *self._links)])
-                left = Topology(self._schedule.n, torch.cat((kept, kept.flip(0)), 1).unique(dim=1))
-            self._parts[cut] = left.component_of.numpy()
+                remaining = Topology(self._schedule.n, torch.cat((kept, kept.flip(0)), 1).unique(dim=1))
+            self._parts[cut] = remaining.component_of.numpy()
         return self._parts[cut]
 
     def _warn_of_crossing(self, pair: Pair) -> None:
@@ -145,7 +157,7 @@ class Cuts:
 
     @cached_property
     def _links(self) -> np.ndarray:
-        """(2, E) the edges of any round of the schedule."""
+        """The edges (2, E) that occur in any round of the schedule."""
         return links_of(self._schedule, self._faults).edge_index.numpy()
 
     @cached_property
@@ -154,12 +166,13 @@ class Cuts:
 
 
 def _find_pairs(pairs: Collection[Pair], source: np.ndarray, target: np.ndarray) -> np.ndarray:
-    """(E,) bool: which of the edges join one of the pairs (i, j), i < j, in either direction."""
-    return np.isin(np.minimum(source, target) << 32 | np.maximum(source, target), [i << 32 | j for i, j in pairs])
+    """Return a mask (E,) of the edges that join one of the pairs (i, j), i < j, in either direction."""
+    edge_keys = np.minimum(source, target) << 32 | np.maximum(source, target)
+    return np.isin(edge_keys, [i << 32 | j for i, j in pairs])
 
 
 def find_detours(cut: Collection[Pair], lines: Lines) -> list[Pair]:
-    """The cut lines that traffic can go round. The others carry only messages of which `Cuts` warns."""
+    """Return the cut physical links that traffic can bypass. Messages still cross the others, and `Cuts` warns of them."""
     found: list[Pair] = []
     for pair in sorted(cut):
         if lines.without([*found, pair]).topology.connected:
@@ -168,7 +181,7 @@ def find_detours(cut: Collection[Pair], lines: Lines) -> list[Pair]:
 
 
 def get_lines(cost: Cost | None) -> Lines | None:
-    """The physical lines of a cost, if it has routed links."""
+    """Return the physical links of a routed cost model, or None for any other."""
     if cost is not None and isinstance(cost.links, RoutedLinks):
         return cost.links.lines
     return None

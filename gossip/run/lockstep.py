@@ -1,4 +1,4 @@
-"""The driver of rounds in lockstep, with their faults, attacks and simulated time. `simulate` and the command iterate over it."""
+"""The synchronous training loop of `simulate` and the command, with its faults, attacks and simulated time."""
 
 import contextlib
 import logging
@@ -44,28 +44,28 @@ BITS, MESSAGES, LEFT_OUT = range(3)  # the columns of `LockstepRun.counts`
 
 
 class LockstepRun:
-    """Rounds of an algorithm on a task, for all workers or for those that this process hosts.
+    """Runs synchronous rounds of an algorithm on a task, for all workers or for those of this process.
 
-    A planned fault takes place at the beginning of its round. The algorithm then restarts on the network that is left,
-    unless only links that it does not use have changed.
+    A planned fault takes place at the beginning of its round. The algorithm then restarts on the remaining network, unless only
+    links that it does not use have changed.
 
     Args:
         task: a `gossip.Task` or its gradient function, which may return the gradients without losses.
-        algorithm: prepared, see `gossip.prepare`.
-        schedule: of all n workers, without faults.
-        x: (m, d), the rows at which the hosted workers start; owned from now on.
+        algorithm: the result of `gossip.prepare`.
+        schedule: the mixing schedule of all n workers, without faults.
+        x: the initial models (m, d) of the local workers. The run takes ownership of this tensor.
         options: everything else that defines the run.
-        placement, transport: which rows are here, and the other processes; None if all rows are here.
+        placement, transport: which workers are local, and the connection to the other processes. None if all are local.
 
     Attributes:
-        engine: the algorithm's state and the order of its round.
-        net: the network of the workers that are left.
-        alive: their ids, in the order of its rows.
-        workers: (m,) the ids of those that are hosted here.
-        losses: (m,) of their last batches.
-        activity: the steps that each worker has taken, if the algorithm has idle workers; else None.
-        intervals: with an `interval`, the steps of each worker in each round; else None.
-        retired: (n, 3) the `counts` of each worker from before its last death, which are in no meter.
+        engine: holds the algorithm's state, and calls its methods in the order of a round.
+        net: the network of the remaining workers.
+        alive: their ids, in the order of the network's rows.
+        workers: the ids (m,) of the local workers.
+        losses: the losses (m,) of their last batches.
+        activity: the steps that each worker has taken, if the algorithm has idle workers. Otherwise None.
+        intervals: the steps of each worker in each round, if the run has an `interval`. Otherwise None.
+        retired: the `counts` (n, 3) of each worker from before its last failure, which the current meter does not include.
 
     >>> import gossip, graphs
     >>> ring, options = graphs.as_schedule(graphs.ring(4)), RunOptions(faults=Faults(Kill(2, round=1)))
@@ -85,8 +85,12 @@ class LockstepRun:
         placement: Placement | None = None,
         transport: Transport | None = None,
     ) -> None:
-        self.task, self.algorithm, self.schedule, self.options = task, algorithm, schedule, options
-        self.transport, self.faults = transport, options.faults or Faults()
+        self.task = task
+        self.algorithm = algorithm
+        self.schedule = schedule
+        self.options = options
+        self.transport = transport
+        self.faults = options.faults or Faults()
         self.gradient: Callable[[Tensor, Tensor, Any], Any] = getattr(task, "gradient", task)
         self.buffers = buffers_of(task)
         self.buffers.reset()
@@ -97,8 +101,9 @@ class LockstepRun:
         self._active_gradient = ActiveRowsGradient()
         self.intervals: Intervals | None = None
         self.timeline = None
-        if (cost := options.cost) is not None:
-            if options.interval:  # all steps of a round count as one, for the timeline as for the engine
+        cost = options.cost
+        if cost is not None:
+            if options.interval:  # both the timeline and the engine then treat all steps of a round as one
                 cost.check(schedule.n)
                 self.intervals = Intervals(cost.work, schedule.n, options.interval)
                 cost = replace(cost, work=self.intervals)
@@ -107,8 +112,8 @@ class LockstepRun:
         self.alive = tuple(range(schedule.n))
         self.retired = torch.zeros(schedule.n, 3, dtype=torch.int64)
         self.cuts = Cuts(self.faults, algorithm, schedule, options.cost)
-        self.returned: set[Kill] = set()  # deaths whose return has taken place
-        self._rounds_with_faults = set(self.faults.changes(math.inf))  # those that have not begun yet
+        self.returned: set[Kill] = set()  # the kills whose worker has already rejoined
+        self._rounds_with_faults = set(self.faults.changes(math.inf))  # a round is removed when it begins
         self.start(x, placement)
 
     def start(self, x: Tensor, placement: Placement | None) -> None:
@@ -121,9 +126,10 @@ class LockstepRun:
         self.apply_changes()
 
     def make_engine(self, x: Tensor, net: Network) -> Rounds:
-        """The rounds of workers that start at x. Cuts that the algorithm cannot run with are refused."""
+        """Build the engine for workers that start at x. Raise if the algorithm cannot run with the planned cuts."""
         layout = getattr(self.task, "layout", None)
-        net.used_graph = net.used_own_links = False
+        net.used_graph = False
+        net.used_own_links = False
         state = self.make_state(x, net)
         self.cuts.note_start(net)
         self.cuts.check()
@@ -137,25 +143,32 @@ class LockstepRun:
         )
 
     def make_state(self, x: Tensor, net: Network) -> State:
-        """The algorithm's state for workers that start at x."""
+        """Return the algorithm's initial state for workers that start at x."""
         state = self.algorithm.init(x, net)
-        return state if self.intervals is None else with_row_optimizers(self.algorithm, state)
+        if self.intervals is None:
+            return state
+        return with_row_optimizers(self.algorithm, state)
 
     def connect(self, workers: tuple[int, ...], schedule: Schedule, placement: Placement | None = None) -> Network:
-        """Replace the network by one of these workers. With a transport and no placement, each has a process."""
-        options, transport = self.options, self.transport
+        """Replace the network by a new one for these workers. A transport without a placement means one worker per process."""
+        options = self.options
+        transport = self.transport
         if self.watch is not None:
-            _ = self.watch.timeline  # reads the old network's meter before that is gone
+            _ = (
+                self.watch.timeline
+            )  # the property times the old network's messages, which must happen before it is replaced
         if placement is None and transport is not None:
             placement = Placement.even(len(workers), len(workers), transport.rank)
         if options.attack is None:
-            net = choose_network(options.nonfinite, self.algorithm)(schedule, placement, transport, options.seed)
+            network_class = choose_network(options.nonfinite, self.algorithm)
+            net = network_class(schedule, placement, transport, options.seed)
         else:
             net = AttackedNetwork(schedule, options.attack, options.seed)
         net.background = bool(options.overlap) and transport is not None
         net.meter.ids = workers
         self.cuts.watch(net, workers)
-        self.net, self.alive = net, workers
+        self.net = net
+        self.alive = workers
         self.workers = torch.tensor(workers)[net.workers]
         self.losses: Any = torch.full((len(net.workers),), math.nan)
         self.watch = None if self.timeline is None else Watch(self.timeline, net, workers)
@@ -165,12 +178,12 @@ class LockstepRun:
 
     @property
     def round(self) -> int:
-        """Rounds done."""
+        """The number of completed rounds."""
         return self.engine.rounds
 
     @property
     def steps(self) -> int:
-        """Local steps of a worker. With an `interval`, all those of a round count as one, as under `gossip.wrap`."""
+        """The number of local steps per worker. With an `interval`, all steps of a round count as one, as under `gossip.wrap`."""
         return self.engine.steps + self._uncounted_steps
 
     @property
@@ -182,42 +195,43 @@ class LockstepRun:
 
     @property
     def step_counts(self) -> list[int]:
-        """Local steps of each of the n workers. Those that an absent or idle worker has missed count too."""
+        """The number of local steps of each of the n workers, including those that it missed while absent or idle."""
         if self.intervals is not None:
             return self.intervals.count_steps(self.round).tolist()
         return [self.steps] * self.schedule.n
 
     @property
     def stepped(self) -> Tensor | None:
-        """(m,) bool, whose `losses` are of the last local step; None unless the algorithm has idle workers."""
+        """A mask (m,) of the workers that took the last local step, or None if the algorithm has no idle workers."""
         return self.engine.stepped
 
     @property
     def models(self) -> Tensor:
-        """(m, d) the models here."""
+        """The models (m, d) of the local workers."""
         return self.engine.models
 
     @property
     def counts(self) -> Tensor:
-        """(m, 3) of each worker here since it last joined: bits and messages sent, and exchanges that left it out."""
-        net, meter = self.net, self.net.meter
+        """Three counters (m, 3) per local worker since it last joined: bits sent, messages sent, and exchanges missed."""
+        net = self.net
+        meter = self.net.meter
         left_out = net.left_out if isinstance(net, SkippingNetwork) else torch.zeros_like(net.workers)
         return torch.stack((meter.bits[net.workers], meter.messages[net.workers], left_out), 1)
 
     @property
     def bits(self) -> Tensor:
-        """(m,) bits that each worker here has sent, on all networks."""
+        """The bits (m,) that each local worker has sent during the whole run."""
         return self.retired[self.workers, BITS] + self.net.meter.bits[self.net.workers]
 
     @property
     def simulated(self) -> float | None:
-        """Simulated seconds; every process must ask in the same round."""
+        """The simulated seconds so far, or None without a cost model. All processes must read it in the same round."""
         return None if self.watch is None else self.watch.timeline.seconds
 
     # -- rounds ----------------------------------------------------------------------------------------------------
 
     def advance_to(self, stop: int) -> None:
-        """Run rounds until `stop` are done."""
+        """Run rounds until `stop` of them are complete."""
         while (round := self.engine.rounds) < stop:
             if round in self._rounds_with_faults:
                 self._rounds_with_faults.remove(round)
@@ -226,8 +240,9 @@ class LockstepRun:
             self.run_round()
 
     def run_round(self) -> None:
-        """The local steps of one round, and its exchange."""
-        round, first_step = self.engine.rounds, self.steps
+        """Take the local steps of one round, then exchange the models."""
+        round = self.engine.rounds
+        first_step = self.steps
         count = self.options.local_steps
         if callable(count):
             count = whole("local_steps", count(round, self.models), 1)
@@ -241,7 +256,7 @@ class LockstepRun:
             self.watch.round(round, range(first_step, first_step + count), active)
 
     def compute(self, counts: bool = True) -> None:
-        """One local step; with an `interval`, all local steps of a round."""
+        """Take one local step, or with an `interval` all local steps of a round. The engine counts it if `counts` is true."""
         if self.intervals is not None:
             steps = self.intervals.count_steps(self.round + 1) - self.intervals.count_steps(self.round)
             compute_interval(self.engine, self.intervals, self.workers, self._make_gradient)
@@ -262,27 +277,27 @@ class LockstepRun:
             self.activity.count(self.workers, self.stepped, steps)
 
     def exchange(self) -> None:
-        """The exchange of the models, and then of the buffers."""
+        """Exchange the models, and then the model buffers."""
         self.engine.exchange()
         if self.buffers:
             self.buffers.exchange(self.net, self.workers, self.options.mix_buffers)
-            if (
-                self.transport is None
-            ):  # processes would have to wait for each other, so they ask only when they evaluate
+            # This is a collective call, so real processes postpone it until they evaluate.
+            if self.transport is None:
                 self.note_trainers()
 
     def note_trainers(self) -> None:
-        """Tell the buffers whose rows make up the model, and who has trained it. Every process must call it."""
+        """Tell the buffers which workers make up the averaged model, and which trained it last. Every process must call this."""
         counted = None
         if self.activity is not None and self.buffers and not self.options.mix_buffers:
             counted = find_model_rows(self.algorithm, self.engine.state)
         if counted is None:
-            self.buffers.trainers = self.buffers.model_workers = None
+            self.buffers.trainers = None
+            self.buffers.model_workers = None
             return
         stepped = torch.zeros_like(counted) if self.stepped is None else self.stepped
         counted, stepped = self.net.gather(torch.stack((counted, stepped), 1)).T
         self.buffers.model_workers = frozenset(compress(self.alive, counted.tolist()))
-        if stepped.any():  # else the former trainers stay, as after a restart
+        if stepped.any():  # if nobody has stepped, as after a restart, the previous trainers remain
             trainers = frozenset(compress(self.alive, stepped.tolist()))
             self.buffers.trainers = trainers if is_handed_on(counted, stepped) else None
 
@@ -293,7 +308,7 @@ class LockstepRun:
         return result
 
     def _make_gradient(self, rows: slice | Tensor, steps: int | Tensor) -> BatchGradient:
-        """The `grad` of some of the hosted rows, at one local step or each at its own."""
+        """Return the `grad` function for a subset of the local workers. `steps` is one step number, or one per worker."""
 
         def evaluate(x: Tensor) -> Any:
             if isinstance(rows, slice):
@@ -310,7 +325,7 @@ class LockstepRun:
 
     @contextlib.contextmanager
     def _without_side_effects(self) -> Iterator[None]:
-        """Evaluations inside change neither the buffers nor the recorded loss."""
+        """Restore the model buffers and the recorded losses on exit."""
         losses = self.losses.clone() if isinstance(self.losses, Tensor) else self.losses
         with self.buffers.unchanged():
             yield
@@ -324,31 +339,31 @@ class LockstepRun:
         return self.cuts.present
 
     def restrict(self, workers: tuple[int, ...], round: int) -> Subgraph:
-        """The workers that go on and their schedule, with the links that work in a round."""
+        """Return the workers that can continue and their schedule, without the links that are cut in this round."""
         self._set_cut(self.faults.cut(round))
         cut = self.cuts.select_edges(self.cut, workers)
         return restrict(self.schedule, workers, self.algorithm, cut=cut, loss=self.faults.loss, seed=self.options.seed)
 
     def _set_cut(self, cut: frozenset[tuple[int, int]]) -> None:
-        """Note the links that are cut from now on, and send routed traffic round them."""
+        """Set the links that are cut from now on, and reroute simulated traffic around them."""
         lines = get_lines(self.options.cost)
         if cut != self.cut and lines is not None and self.timeline is not None:
             if self.watch is not None:
-                _ = self.watch.timeline  # times the rounds so far on the former lines
+                _ = self.watch.timeline  # the property times the past rounds, which still used the old links
             self.timeline.cut_lines(find_detours(cut, lines))
         self.cuts.set_present(cut)
 
     def check_plan_again(self) -> None:
-        """Compare the workers and links with the plan before the next round, as after a resume."""
+        """Make the next round compare the workers and links with the planned faults, as is needed after a resume."""
         self._rounds_with_faults.add(self.round)
 
     def apply_changes(self) -> bool:
-        """Apply the deaths, returns and cuts that are due; False if the rounds cannot go on here."""
-        round, alive = self.round, set(self.alive)
+        """Apply the kills, returns and cuts that are due. Return False if this process cannot continue."""
+        round = self.round
+        alive = set(self.alive)
         planned = set(self.faults.alive(self.schedule.n, round))
-        due_returns = {
-            kill for kill in self.faults.kills if kill.back is not None and kill.back <= round
-        } - self.returned
+        past_returns = {kill for kill in self.faults.kills if kill.back is not None and kill.back <= round}
+        due_returns = past_returns - self.returned
         dying = sorted(alive - planned)
         returning = sorted({kill.worker for kill in due_returns} & (planned - alive))
         if dying or returning:
@@ -361,14 +376,14 @@ class LockstepRun:
         return True
 
     def change_graph(self, remaining: Subgraph) -> None:
-        """Go on with the same workers on another schedule."""
+        """Continue with the same workers on another schedule."""
         if self.cuts.needs_restart(self.engine) or remaining.workers != self.alive:
             self.restart(remaining)
         else:  # a restart would drop the algorithm's memory, although its messages stay the same
             self.net.schedule = remaining.schedule
 
     def change_members(self, dying: list[int], returning: list[int]) -> bool:
-        """Go on without some workers and with others; returns as `apply_changes`."""
+        """Remove the dying workers and add the returning ones. Return False if this process cannot continue."""
         remaining = self.restrict(tuple(sorted({*self.alive, *returning} - {*dying})), self.round)
         if dying:
             self.report_loss(dying, remaining, self.round)
@@ -379,29 +394,29 @@ class LockstepRun:
         return True
 
     def retire(self, workers: Collection[int]) -> None:
-        """Keep the counts of workers that are about to leave. Every process must call it."""
+        """Save the counters of workers that are about to leave. Every process must call this."""
         if self.activity is not None:
             self.activity.gather(self.net, self.workers)
         leaving = [row for row, worker in enumerate(self.alive) if worker in workers]
         self.retired[torch.tensor(self.alive)[leaving]] += self.net.gather(self.counts)[leaving]
 
     def restart(self, remaining: Subgraph) -> None:
-        """Restart the algorithm on the workers that are left: each from its own model, a returning one from a neighbour's."""
+        """Restart the algorithm on the remaining workers. Each keeps its model, and a returning worker copies a neighbour's."""
         row_of = {worker: row for row, worker in enumerate(self.alive)}
         statuses = {w: Status(self.engine.steps, phase="paused") for w in remaining.workers if w in row_of}
-        newcomers = tuple(w for w in remaining.workers if w not in row_of)
-        view = View(0, remaining.workers, remaining.schedule, self.transport, statuses, newcomers)
-        donors = choose_donors(view, statuses or row_of)
+        joining = tuple(w for w in remaining.workers if w not in row_of)
+        view = View(0, remaining.workers, remaining.schedule, self.transport, statuses, joining)
+        sources = choose_donors(view, statuses or row_of)
         if self.transport is None:
-            rows = torch.tensor([row_of[donors.get(w, w)] for w in remaining.workers])
-        else:  # a process hosts one worker
+            rows = torch.tensor([row_of[sources.get(w, w)] for w in remaining.workers])
+        else:  # each process has one worker
             rows = torch.tensor([0])
-        self.buffers.update(donors, self.buffers.of(donors.values()))
+        self.buffers.update(sources, self.buffers.of(sources.values()))
         recover(self.engine, view, self.connect(remaining.workers, remaining.schedule), self.models[rows], rows)
         self.cuts.check_restart(self.net)
 
     def report_loss(self, lost: list[int], remaining: Subgraph, round: int) -> None:
-        """Announce deaths, and the workers that they have cut off."""
+        """Announce failed workers, and those that their failure has disconnected."""
         text = f"{describe_workers(lost)} lost at round {round}; {len(remaining.workers)} of {self.schedule.n} go on"
         if len(remaining.parts) > 1:
             isolated = sorted({w for part in remaining.parts for w in part} - set(remaining.workers))
@@ -409,11 +424,11 @@ class LockstepRun:
         self.announce(text, lost)
 
     def report_return(self, workers: list[int], round: int) -> None:
-        """Announce returns, and note that they have taken place."""
+        """Announce returning workers, and record that they have rejoined."""
         kills = (kill for kill in self.faults.kills if kill.worker in workers)
         self.returned |= {kill for kill in kills if kill.back is not None and kill.back <= round}
         self.announce(f"{describe_workers(workers, verb=True)} back at round {round}", [])
 
     def announce(self, event: str, lost: list[int]) -> None:
-        """Receives a sentence on each change of the members, with the workers whose loss it reports."""
+        """Log a change of membership. `lost` lists the workers whose failure it reports, for subclasses that record them."""
         log.info("%s", event)

@@ -20,10 +20,10 @@ from graphs.numbers import WHOLE
 
 @dataclass(frozen=True, kw_only=True)
 class RunOptions:
-    """The options of a run, which `gossip.simulate` documents. Every entry point makes one, so all take the same values.
+    """The options of a run, which `gossip.simulate` documents. All entry points use this class, so they accept the same values.
 
-    Each value is checked, and stored in one form: no interval as None, no overlap as False, any faults as `Faults`, and NumPy's
-    integers as Python's.
+    Each value is checked and normalized: a missing interval becomes None, a missing overlap False, any faults a `Faults`, and a
+    NumPy integer a Python one.
 
     >>> RunOptions(interval=0, overlap=None) == RunOptions()
     True
@@ -53,18 +53,18 @@ class RunOptions:
             store("faults", Faults(self.faults))
         if not isinstance(self.attack, Attack | None):
             raise TypeError(
-                f"attack={self.attack!r} is no attack. Pass one of gossip.attacks, such as gossip.attacks.SignFlip((0,))."
+                f"attack must be one of gossip.attacks, such as gossip.attacks.SignFlip((0,)), got attack={self.attack!r}"
             )
         if not isinstance(self.cost, Cost | None):
             raise TypeError(
-                f"cost={self.cost!r} is no gossip.Cost(…). Pass one, for example gossip.Cost(gossip.work.Constant(0.01))."
+                f"cost must be a gossip.Cost, such as gossip.Cost(gossip.work.Constant(0.01)), got cost={self.cost!r}"
             )
 
     def check_support(self, entry_point: EntryPoint, further: Mapping[str, str | None] | None = None) -> None:
-        """Refuse two features that cannot be used together.
+        """Raise an error if two of the features in use cannot be combined.
 
         Args:
-            entry_point: in whose terms the error is written.
+            entry_point: determines how the error spells the options.
             further: the features that only this entry point has, as for `gossip.run.support.check_support`.
         """
         write = partial(format_setting, entry_point)
@@ -88,17 +88,17 @@ class RunOptions:
         check_support(entry_point, settings | dict(further or {}))
 
     def check_algorithm(self, algorithm: Algorithm) -> None:
-        """Refuse an interval or `nonfinite` that the algorithm cannot have under any clock."""
+        """Raise an error if the algorithm does not support the `interval` or `nonfinite` under any clock."""
         if self.interval and not algorithm.steps_locally:
             raise Incompatible(
-                f"interval={self.interval}, but {type(algorithm).__name__} {algorithm.one_step}. It has no local steps. Leave "
+                f"interval={self.interval}, but {type(algorithm).__name__} {algorithm.one_step}, so it has no local steps. Leave "
                 "out interval, or use DPSGD."
             )
         refuse_to_skip(self.nonfinite, algorithm)
 
 
 def parse_interval(interval: Any) -> float | None:
-    """The seconds between two exchanges; None for no interval, which may be given as None or 0.
+    """Check the seconds between two exchanges and return them. Both None and 0 mean no interval, and give None.
 
     >>> parse_interval(None), parse_interval(0), parse_interval(np.float32(0.5))
     (None, None, 0.5)
@@ -110,7 +110,7 @@ def parse_interval(interval: Any) -> float | None:
     except TypeError:
         is_positive = False
     if not is_positive:
-        raise ValueError(f"interval={interval!r} is no positive number of seconds. Give one, or leave it out.")
+        raise ValueError(f"interval must be a positive number of seconds, got interval={interval!r}")
     if interval is True:
         warn("interval=True", "interval=1.0")
     return interval if type(interval) is int else float(interval)

@@ -1,6 +1,6 @@
-"""Checks and prepares a run of simulated or hosted workers. `simulate` and the command both call `check_run`, then `prepare_run`.
+"""Checks and prepares a run. `simulate` and the command both call `check_run`, and then `prepare_run`.
 
-The two are apart because the command loads its data in between: what can be refused without a task is refused first.
+They are separate because the command loads its data in between, and errors that need no data should come first.
 """
 
 import copy
@@ -28,7 +28,7 @@ from graphs import Incompatible, Schedule, Topology
 class WeighsBySamples(Protocol):
     """An algorithm that is told how many samples each worker has, if the task has a partition.
 
-    It keeps the counts as its attribute `samples`, and weighs its workers by them. The task then does not weigh them again.
+    It keeps the counts as its attribute `samples`, and weights its workers by them. The task then does not weight them again.
     """
 
     def with_sample_counts(self, counts: Sequence[int]) -> Algorithm: ...
@@ -46,12 +46,14 @@ def check_run(
     real: bool = False,
     has_cost: bool = False,
 ) -> Schedule:
-    """Refuse an algorithm, a schedule, options and a clock that do not go together; returns the schedule with its lost messages.
+    """Check that the algorithm, the schedule, the options and the clock are compatible.
+
+    Returns the schedule from which the messages that the faults drop have been removed.
 
     Args:
-        rounds: a fault must come before so many are done; infinite while a budget is fitted.
-        force: warn instead if the algorithm refuses the schedule.
-        topology: has further links that a fault may cut.
+        rounds: the length of the run, before whose end every fault must occur. It is infinite while a budget is fitted.
+        force: only warn if the algorithm does not support the schedule.
+        topology: a graph with further links that a fault may cut.
         real: whether the faults hit real processes.
         has_cost: whether the run will have a cost model, although `options` has none yet.
     """
@@ -59,7 +61,8 @@ def check_run(
         raise Incompatible(
             f"{type(algorithm).__name__} has no synchronous rounds. Set clock=asynchronous, or clock=live with launch=workers."
         )
-    faults, lossless = options.faults, schedule
+    faults = options.faults
+    lossless = schedule
     if faults is not None:
         faults.check(links_of(lossless, faults, topology), algorithm, real, rounds)
         if faults.loss and has_idle_workers(algorithm) and not algorithm.requires:
@@ -67,7 +70,7 @@ def check_run(
                 f"{type(algorithm).__name__} cannot lose messages. They are dropped from the graph, which it does not use. "
                 "Leave out Drop, or use DPSGD with graphs.participation."
             )
-        if clock != "live":  # which loses messages itself
+        if clock != "live":  # the live clock drops messages itself
             schedule = drop_messages(lossless, algorithm, faults.loss, options.seed)
     if isinstance(clock, Asynchronous):
         clock.parted(schedule.n)
@@ -80,30 +83,30 @@ def check_run(
     if options.interval and clock != "live":
         _check_simulated_interval(options.interval, has_cost or options.cost is not None)
     if options.attack is not None:
-        AttackedNetwork(schedule, options.attack)  # checks the attackers' numbers
+        AttackedNetwork(schedule, options.attack)  # its constructor checks the attackers' ids
     return schedule
 
 
 def _check_simulated_interval(interval: float, has_cost: bool) -> None:
     if not has_cost:
         raise ValueError(
-            f"interval={interval} without a cost. It is in simulated seconds, which the cost model gives to each local step. "
-            "Add one, such as cost=stragglers of the command, or cost=gossip.Cost(gossip.work.Constant(0.01)) of simulate."
+            f"interval={interval} without a cost model: local steps have no simulated time. Pass a cost, such as "
+            "cost=stragglers in the command, or cost=gossip.Cost(gossip.work.Constant(0.01)) in simulate."
         )
     if math.isinf(interval):
         raise ValueError(
-            "interval=inf in simulated seconds. The first round would never end. Give a finite interval, or leave it out."
+            "interval must be finite in simulated time, got interval=inf. The first round would never end."
         )
 
 
 def prepare_run(
     task: Any, algorithm: Algorithm, schedule: Schedule, d: int, *, attack: Attack | None, label_smoothing: float
 ) -> tuple[Any, Algorithm]:
-    """The task with the labels and the clipping of this run, and the algorithm for its models of d numbers.
+    """Return the task with this run's label changes and clipping, and the algorithm prepared for models of d parameters.
 
     Args:
-        task: with its accumulation of gradients. It is not changed.
-        schedule: from `check_run`.
+        task: a task to which gradient accumulation has already been applied. It is not modified.
+        schedule: the result of `check_run`.
     """
     if isinstance(attack, LabelFlip):
         task = _flip_labels(task, attack.workers)
@@ -121,13 +124,17 @@ def prepare_run(
 
 
 def weigh_samples_once(task: Any, algorithm: Algorithm) -> Any:
-    """The task, without weights of its own if the algorithm weighs the workers. Its buffers get the weights that remain."""
+    """Return the task without its worker weights if the algorithm weights the workers too, so that no sample counts twice.
+
+    The task's model buffers get whichever weights apply.
+    """
     weights = get_sample_counts(algorithm)
     if inspect.ismethod(task) and has_method(task.__self__, "get_worker_weights"):  # such as `task.gradient`
         return getattr(weigh_samples_once(task.__self__, algorithm), task.__name__, task)
-    own = task.get_worker_weights() if has_method(task, "get_worker_weights") else None
-    if weights is not None and own is not None:
-        if hasattr(type(task), "with_equal_workers"):  # not that of an inner task, which would come back bare
+    task_weights = task.get_worker_weights() if has_method(task, "get_worker_weights") else None
+    if weights is not None and task_weights is not None:
+        # Look at the class: a wrapper would forward the call to its inner task, and be missing from the result.
+        if hasattr(type(task), "with_equal_workers"):
             task = task.with_equal_workers()
         else:
             warnings.warn(
@@ -135,13 +142,15 @@ def weigh_samples_once(task: Any, algorithm: Algorithm) -> Any:
                 "their samples. Leave out weigh_by_samples(), or give the task a method with_equal_workers().",
                 stacklevel=2,
             )
-    buffers_of(task).sample_weights = weights if weights is not None else own
+    buffers_of(task).sample_weights = weights if weights is not None else task_weights
     return task
 
 
 def _flip_labels(task: Any, workers: Sequence[int]) -> Any:
-    """A task in which these workers have wrong labels."""
-    if hasattr(type(task), "with_flipped_labels"):  # not that of an inner task, which would come back bare
+    """Return a task in which these workers have wrong labels."""
+    if hasattr(
+        type(task), "with_flipped_labels"
+    ):  # the class is checked for the same reason as in `weigh_samples_once`
         return task.with_flipped_labels(workers)
     if not hasattr(task, "flip_labels"):
         warnings.warn(
@@ -151,6 +160,8 @@ def _flip_labels(task: Any, workers: Sequence[int]) -> Any:
         )
         return task
     oracle = getattr(task, "oracle", None)
-    task = copy.deepcopy(task, {id(oracle): oracle})  # the caller reads the run's buffers from its oracle
+    task = copy.deepcopy(
+        task, {id(oracle): oracle}
+    )  # the oracle is shared, as the caller reads the run's buffers from it
     task.flip_labels(workers)
     return task

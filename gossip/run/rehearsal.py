@@ -1,4 +1,4 @@
-"""Turns a run into a rehearsal: it has the messages, faults and simulated times of the run, but computes no gradient."""
+"""Turns a run into a dry run, which has the same messages, faults and simulated times but computes no gradients."""
 
 import math
 from collections.abc import Iterator
@@ -19,14 +19,16 @@ from gossip.cost.model import Cost
 from gossip.network.network import Network
 from gossip.oracle import Oracle
 from gossip.run.lockstep import LockstepRun
-from gossip.run.traffic import Noise, Recording, Traffic, stop_schedulers
+from gossip.traffic.recording import Noise, Recording, Traffic, stop_schedulers
 
 
 class ModelWithoutData:
-    """A task that can only be rehearsed: it has a model's parameters and buffers, but no gradients."""
+    """A task for dry runs only. It has a model's parameters and buffers, but cannot compute gradients."""
 
     def __init__(self, model: nn.Module, n: int) -> None:
-        self.n, self._model, self.oracle = n, model, Oracle(model)
+        self.n = n
+        self._model = model
+        self.oracle = Oracle(model)
         self.layout = self.oracle.layout
 
     def initial(self) -> Tensor:
@@ -40,44 +42,47 @@ class ModelWithoutData:
 
 
 def remove_gradients(run: LockstepRun | AsynchronousRun, noisy: bool = False) -> None:
-    """Let a run go on without its task and its schedulers. Its models mean nothing from now on.
+    """Modify a run so that it no longer calls its task or its schedulers. Its models are meaningless from then on.
 
     Args:
-        noisy: step along noise, so that sizes which follow the data differ from round to round.
+        noisy: use noise as gradients, so that message sizes that depend on the data vary and can be detected.
     """
     if isinstance(run, AsynchronousRun):
         run.gradient = lambda x, workers, steps: torch.zeros_like(x)
         run._scheduled_optimizers = []
-    elif has_idle_workers(run.algorithm):  # its steps and exchanges decide who takes time in the next round
+    elif has_idle_workers(run.algorithm):  # it must really run, as its state decides who is active in the next round
         run.gradient = lambda x, workers, steps: (torch.zeros_like(x), workers.to(x) * 0)
         stop_schedulers(run.engine.state)
     else:
-        run.intervals = None  # its timeline has the seconds of a round, whose steps need not be counted
+        run.intervals = None  # the timeline still knows how long a round takes, so its steps need not be counted
         replay = _Replay(run.engine.algorithm, drifts=run.options.faults is not None, noisy=noisy)
         run.engine.algorithm = cast("Algorithm", replay)
 
 
 def extrapolate(costs: Iterator[float], run: LockstepRun, timed: bool) -> Iterator[float]:
-    """The costs after each round of a rehearsal. Once its rounds repeat, they are computed without advancing it.
+    """Yield the total cost after each round of a dry run. Once the rounds repeat, extrapolate instead of advancing the run.
 
-    The recursion of a `Timeline` does not depend on when it begins. So if one period of the messages has moved all clocks by the
-    same seconds, every later one does.
+    The recursion of a `Timeline` does not depend on its starting time. So if one period of the messages has advanced all workers'
+    times by the same amount, every later period does too.
 
     Args:
-        costs: advances the run.
-        timed: whether they are simulated seconds, and not megabytes.
+        costs: an iterator that advances the run by one round and yields its total cost.
+        timed: whether the costs are simulated seconds instead of megabytes.
     """
-    replay, schedule = run.engine.algorithm, run.schedule
+    replay = run.engine.algorithm
+    schedule = run.schedule
     is_regular = run.options.faults is None and (not timed or _is_steady(run.options.cost))
     if not (is_regular and isinstance(replay, _Replay) and schedule.period and _is_built_in(schedule)):
         yield from costs
         return
-    seen, before = [], None
+    seen = []
+    previous_clocks = None
     while True:
         if replay.traffic.period is None:
             yield from costs
             return
-        period, is_known = math.lcm(replay.traffic.period, schedule.period), replay.traffic.is_complete
+        period = math.lcm(replay.traffic.period, schedule.period)
+        is_known = replay.traffic.is_complete
         for _ in range(period):
             seen.append(next(costs))
             yield seen[-1]
@@ -85,17 +90,17 @@ def extrapolate(costs: Iterator[float], run: LockstepRun, timed: bool) -> Iterat
         if timed and run.timeline is not None:
             state = run.timeline.state_dict()
             clocks = torch.cat((state["clock"], state["busy"]))
-        if is_known and before is not None:
+        if is_known and previous_clocks is not None:
             growth = seen[-1] - seen[-1 - period]
-            if torch.allclose(clocks, before + growth, rtol=1e-13, atol=0):
+            if torch.allclose(clocks, previous_clocks + growth, rtol=1e-13, atol=0):
                 break
-        before = clocks
+        previous_clocks = clocks
     for periods in count(1):
         yield from (cost + periods * growth for cost in seen[-period:])
 
 
 def _is_steady(cost: Cost | None) -> bool:
-    """Whether all steps of a worker take the same time, and rounding errors cannot change which messages share a card."""
+    """Return whether each worker's steps take equal time, and rounding cannot change which messages share a network card."""
     # A subclass may do anything, and routed links remember earlier rounds.
     if cost is None or type(cost) is not Cost or type(cost.links) is not Links:
         return False
@@ -112,17 +117,17 @@ def _is_built_in(part: object) -> bool:
 
 
 def has_own_compressor(algorithm: Algorithm) -> bool:
-    """Whether a user has written its compressor, or a part of it. Then the size of a message may depend on the data."""
+    """Return whether the compressor, or a part of it, is user-defined. Message sizes may then depend on the data."""
 
-    def is_own(compressor: Any) -> bool:
-        return not _is_built_in(compressor) or any(map(is_own, made_of(compressor)))
+    def is_custom(compressor: Any) -> bool:
+        return not _is_built_in(compressor) or any(map(is_custom, made_of(compressor)))
 
     compressor = algorithm.get_compressor()
-    return compressor is not None and is_own(compressor)
+    return compressor is not None and is_custom(compressor)
 
 
 def has_own_exchange(algorithm: Algorithm) -> bool:
-    """Whether a user has written the exchange of an algorithm. Then whether it sends at all may depend on the data."""
+    """Return whether the algorithm's exchange is user-defined. Whether it sends at all may then depend on the data."""
     methods = [algorithm.send, algorithm.receive, algorithm.communicate]
     if has_idle_workers(algorithm):
         methods.append(cast("Any", algorithm).select_active_rows)
@@ -130,7 +135,7 @@ def has_own_exchange(algorithm: Algorithm) -> bool:
 
 
 class _Replay:
-    """An algorithm whose local steps are left out, and whose exchanges are only metered once they are known.
+    """Wraps an algorithm for a dry run. It skips local steps, and only meters an exchange whose messages are already known.
 
     Args:
         drifts: let the models drift apart by noise. After a fault, some algorithms average them only if they differ.
@@ -138,8 +143,10 @@ class _Replay:
     """
 
     def __init__(self, algorithm: Algorithm, drifts: bool, noisy: bool) -> None:
-        self._algorithm, self._drifts = algorithm, drifts
-        self._generator, self._noise = torch.Generator().manual_seed(0), Noise() if noisy else None
+        self._algorithm = algorithm
+        self._drifts = drifts
+        self._generator = torch.Generator().manual_seed(0)
+        self._noise = Noise() if noisy else None
         has_stages = counting(algorithm.get_compressor()) is not None
         self.traffic = Traffic(None if has_stages else algorithm.traffic_period, keeps_routes=algorithm.averages_all)
         self._recording: Recording | None = None
@@ -171,7 +178,7 @@ class _Replay:
             self._algorithm.send(state, net)
 
     def start_relay(self, state: State, net: Network) -> None:
-        """Nothing: within one process, `receive` runs the relay."""
+        """Do nothing, because `receive` runs the relay when all workers are in one process."""
 
     def receive(self, state: State, net: Network) -> State:
         if self._recording is None:
@@ -181,7 +188,7 @@ class _Replay:
         return state
 
     def _step(self, state: State) -> State:
-        """One local step for each real exchange, which may send the buffers that a step makes."""
+        """Take one local step before a real exchange, because the exchange may send buffers that a step creates."""
         stop_schedulers(state)
         return self._algorithm.compute(state, BatchGradient(self._make_gradient))
 
@@ -192,7 +199,7 @@ class _Replay:
         return gradient, x.new_zeros(len(x))
 
     def _replay(self, net: Network) -> bool:
-        """Meter the messages of this round if they are known; returns whether they are."""
+        """Meter the messages of this round if they are known, and return whether they were."""
         exchange = self.traffic.get(net.round)
         if exchange is not None:
             exchange.replay(net)

@@ -1,6 +1,6 @@
-"""Which options can be used together. `simulate`, `wrap` and the command ask this table, and the manual is made from it.
+"""The table of options that cannot be combined. `simulate`, `wrap` and the command check it, and the manual shows it.
 
-What an algorithm or a graph cannot do is not listed here, because that follows from their own flags and properties.
+The limits of an algorithm or a graph are not listed here, because they follow from its own flags and properties.
 """
 
 from collections.abc import Mapping
@@ -12,7 +12,7 @@ EntryPoint = Literal["simulate", "wrap", "command"]
 
 
 class Feature(NamedTuple):
-    """Something that a run may ask for, and the setting that turns it off at each entry point; None where it does not exist."""
+    """A feature of a run, with the setting that turns it off at each entry point, or None if that entry point lacks it."""
 
     title: str
     simulate: str | None = None
@@ -57,7 +57,7 @@ FEATURES = {
     "torchrun": Feature("the command under torchrun", None, None, "launch=workers"),
 }
 _WITHOUT_TORCHRUN = "Start the run without torchrun, by launch=workers."
-_WITHOUT_REAL_TIME = "Give rounds or epochs, or use clock=asynchronous."
+_WITHOUT_REAL_TIME = "Set rounds or epochs, or use clock=asynchronous."
 _SIMULATE_ATTACKS = "Use launch=here, without torchrun."
 _OMNISCIENT = "attackers know all messages of a round, which only a simulation has"
 CONFLICTS = (
@@ -71,21 +71,21 @@ CONFLICTS = (
     Conflict(
         "asynchronous",
         "step_function",
-        "the function gives the length of a round, and this clock has none",
-        "Give a number, or gossip.Asynchronous(interval=…).",
+        "the function gives the length of a round, and this clock has no rounds",
+        "Pass an integer, or gossip.Asynchronous(interval=…).",
         ValueError,
     ),
     Conflict(
         "asynchronous",
         "interval",
-        "it gives the length of a round, and this clock has none",
-        "Leave it out, and give the clock its own option interval.",
+        "it gives the length of a round, and this clock has no rounds",
+        "Leave it out, and set the clock's own option interval.",
     ),
     Conflict("asynchronous", "buffers", "gradients are computed ahead of their events, and with them the buffers"),
     Conflict("asynchronous", "nonfinite", "a gradient that was computed ahead would spoil the repaired model again"),
-    Conflict("asynchronous", "faults", "a fault changes the graph between two rounds, and this clock has none"),
+    Conflict("asynchronous", "faults", "a fault changes the graph between two rounds, and this clock has no rounds"),
     Conflict("asynchronous", "timed_death", "its seconds are virtual"),
-    Conflict("asynchronous", "attack", "attackers know all messages of a round, and this clock has none"),
+    Conflict("asynchronous", "attack", "attackers know all messages of a round, and this clock has no rounds"),
     Conflict(
         "asynchronous", "resume_average", "the saved gradients in flight belong to the saved workers", "", ValueError
     ),
@@ -97,7 +97,7 @@ CONFLICTS = (
         "live", "buckets", "a neighbour may ask for the whole model at any time, and no step waits for an exchange"
     ),
     Conflict("live", "buffers", "threads mix at any time, also while a forward pass writes the buffers"),
-    Conflict("live", "attack", "attackers know all messages of a round, and this clock has none"),
+    Conflict("live", "attack", "attackers know all messages of a round, and this clock has no rounds"),
     Conflict("live", "cost", "its seconds are real"),
     Conflict("live", "budget", "workers go at their real pace, so no cost is known in advance", _WITHOUT_REAL_TIME),
     Conflict("live", "resume_average", "each worker continues from a checkpoint of its own", "", ValueError),
@@ -124,12 +124,12 @@ CONFLICTS = (
         "simulated seconds need the bytes that each worker sent, and a dead one cannot report them",
     ),
     Conflict(
-        "timed_death", "budget", "the cost depends on the round in which the worker dies", "Give the fault a round."
+        "timed_death", "budget", "the cost depends on the round in which the worker dies", "Schedule it by round."
     ),
     Conflict("attack", "torchrun", _OMNISCIENT, _SIMULATE_ATTACKS),
     Conflict("attack", "blocks", _OMNISCIENT, _SIMULATE_ATTACKS),
     Conflict("attack", "workers", _OMNISCIENT, _SIMULATE_ATTACKS),
-    Conflict("attack", "faults", "an attack names attackers and victim by their rows in W, which a loss renumbers"),
+    Conflict("attack", "faults", "an attack names attackers and victim by their rows in W, which a failure renumbers"),
     Conflict(
         "attack", "nonfinite", "attacks are computed from the honest messages, so one NaN would reach all their targets"
     ),
@@ -137,22 +137,24 @@ CONFLICTS = (
 
 
 def format_setting(entry_point: EntryPoint, name: str, value: object) -> str:
-    """An option with its value, as it is written at an entry point.
+    """Return an option with its value, spelled as the user of this entry point would write it.
 
     >>> format_setting("wrap", "buffers", "mix"), format_setting("command", "overlap", True)
     ('buffers="mix"', 'overlap=true')
     """
     if entry_point == "command":
         return f"{name}={value}".lower()
-    return f'{name}="{value}"' if isinstance(value, str) else f"{name}={value}"
+    if isinstance(value, str):
+        return f'{name}="{value}"'
+    return f"{name}={value}"
 
 
 def check_support(entry_point: EntryPoint, settings: Mapping[str, str | None]) -> None:
-    """Refuse the first pair of features in use that is one of the `CONFLICTS`.
+    """Raise an error for the first of the `CONFLICTS` whose two features are both in use.
 
     Args:
-        entry_point: in whose terms the remedy is given.
-        settings: feature → the setting that asks for it, as the user writes it; None if it is not in use.
+        entry_point: determines how the remedy spells the options.
+        settings: maps each feature to the setting that enables it, as the user writes it, or to None if it is not in use.
 
     >>> check_support("wrap", {"live": 'clock="live"', "local_steps": "local_steps=4", "overlap": None})
     >>> check_support("command", {"live": "clock=live", "overlap": "overlap=true"})

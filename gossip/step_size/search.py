@@ -18,12 +18,12 @@ from gossip.compress.compressor import unbiased
 from gossip.compress.surrogate import surrogate_of
 from gossip.network.network import Network
 from gossip.network.payload import NotFinite
-from gossip.run.dry_run import keep_generators
 from gossip.state.by_shape import bind_layout
 from gossip.state.layout import Layout
 from gossip.state.optimizer import sgd, skip_unused
 from gossip.step_size.lag import attach_watch
 from gossip.step_size.limits import step_size
+from gossip.traffic.dry_run import keep_generators
 from graphs import Schedule, Topology, as_schedule
 
 log = logging.getLogger(__name__)

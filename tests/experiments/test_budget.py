@@ -131,12 +131,12 @@ def test_the_last_length_on_the_command_line_counts():
 @pytest.mark.parametrize(
     ("words", "message"),
     [
-        ("budget=10", "budget=10 is not of the form AXIS:NUMBER"),
-        ("budget=seconds:10", "counts 'seconds'. .* Write simulated:7.5"),
+        ("budget=10", "must have the form AXIS:NUMBER.* got 10"),
+        ("budget=seconds:10", "as in simulated:7.5.* got seconds:10"),
         ("budget=simulated:0.001", r"is spent before round 1 ends, at simulated:0.02"),
-        ("budget=simulated:1 cost=none", "without a cost. .*cost=wan"),
+        ("budget=simulated:1 cost=none", "without a cost model.*cost=wan"),
         ("budget=megabytes:1 clock=live launch=workers", "clock=live cannot be used with budget.*clock=asynchronous"),
-        ("budget=megabytes:1 faults=kill faults.seconds=2 launch=workers", "Give the fault a round"),
+        ("budget=megabytes:1 faults=kill faults.seconds=2 launch=workers", "Schedule it by round"),
     ],
 )
 def test_a_budget_that_cannot_be_kept_is_refused(words, message):

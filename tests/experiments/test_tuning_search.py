@@ -151,8 +151,8 @@ def test_the_command_searches_both_momenta_steps_bits_accumulation_and_the_graph
 def test_a_refused_point_is_left_out_and_named(tmp_path):
     printed, trials = run_tune(tmp_path, "over={overlap: [3, 1]}", "local_steps=2", "rounds=4", *QUADRATIC)
     assert [options[-1] for options, *_ in trials] == ["overlap=1"]
-    assert "overlap=3 with local_steps=2" in printed
-    with pytest.raises(ValueError, match="overlap=4 with local_steps=1"):
+    assert "local_steps=2, got overlap=3" in printed
+    with pytest.raises(ValueError, match="local_steps=1, got overlap=4"):
         search(Tuner(tmp_path / "more.jsonl", DISTANCE), QUADRATIC, {"overlap": [3, 4]}, 2)
 
 

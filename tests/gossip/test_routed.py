@@ -146,7 +146,7 @@ def test_traffic_goes_round_a_cut_and_pays_while_it_lasts():
 def test_a_method_that_does_not_feel_a_cut_says_so(caplog):
     ring = graphs.ring(8)
     cut = run(diloco(), ring, None, faults=Cut((0, 1), 2, 4))
-    assert "DiLoCo does not feel the cut of link (0, 1)" in caplog.text
+    assert "DiLoCo is not affected by the cut of link (0, 1)" in caplog.text
     assert torch.equal(cut.x, run(diloco(), ring, None).x)
 
 

@@ -166,7 +166,7 @@ def test_no_rounds_one_worker_and_parameters_that_require_gradients():
 
 def test_consensus_refuses_what_it_cannot_mean():
     x = torch.zeros(16)
-    with pytest.raises(ValueError, match="x has 5 rows and the mixing 16 workers.*Pass one row per worker"):
+    with pytest.raises(ValueError, match="one row for each of the 16 workers, got 5 rows"):
         consensus(torch.zeros(5), RING, 1)
     with pytest.raises(ValueError, match=r"gamma=0\.5 without a compressor.*compressor=gossip\.Identity\(\)"):
         consensus(x, RING, 1, gamma=0.5)
@@ -339,16 +339,16 @@ def test_simulate_refuses_what_cannot_run():
         return next(simulate(*args, **options))
 
     function = lambda x, *_: x  # noqa: E731
-    with pytest.raises(ValueError, match=r"x0=None, and the task is a function.*Pass x0"):
+    with pytest.raises(ValueError, match=r"x0 is required if the task is a function.*Pass x0"):
         start(function, gossip.DPSGD(), graphs.ring(6), 1)
-    with pytest.raises(ValueError, match=r"x0 has shape \(4, 3\) and the mixing 6 workers"):
+    with pytest.raises(ValueError, match=r"x0 must have .* of 6 workers, got \(4, 3\)"):
         start(function, gossip.DPSGD(), graphs.ring(6), 1, x0=torch.zeros(4, 3))
     for options, told in [
         ({"rounds": -1}, "rounds is -1"),
         ({"rounds": 1.5}, "rounds is 1.5"),
         ({"every": 1.5}, "every is 1.5"),
         ({"every": 0}, "every is 0. It must be an integer of at least 1"),
-        ({"x0": torch.zeros(6, 2, 2)}, r"x0 has shape \(6, 2, 2\)"),
+        ({"x0": torch.zeros(6, 2, 2)}, r"x0 must have .* got \(6, 2, 2\)"),
     ]:
         with pytest.raises(ValueError, match=told):
             start(function, gossip.DPSGD(), graphs.ring(6), **{"rounds": 1, "x0": torch.zeros(3)} | options)
@@ -363,11 +363,11 @@ def test_simulate_refuses_what_cannot_run():
     ]:
         with pytest.raises(ValueError, match=told):
             start(gradient, gossip.DPSGD(), graphs.ring(6), 1, x0=torch.zeros(3))
-    with pytest.raises(TypeError, match="The state of Bare is a Tensor without 'x'.*Return one from init"):
+    with pytest.raises(TypeError, match="The state of Bare is a Tensor without 'x'.*init must return a NamedTuple"):
         start(function, Bare(), graphs.ring(6), 1, x0=torch.zeros(3))
-    with pytest.raises(TypeError, match="It takes an instance"):
+    with pytest.raises(TypeError, match="must be an instance"):
         start(function, gossip.DPSGD, graphs.ring(6), 1, x0=torch.zeros(3))
-    with pytest.raises(TypeError, match="attack='sign_flip' is no attack"):
+    with pytest.raises(TypeError, match="must be one of gossip.attacks.* got attack='sign_flip'"):
         start(function, gossip.DPSGD(), graphs.ring(6), 1, x0=torch.zeros(3), attack="sign_flip")
     with pytest.raises(ValueError, match=r"seed is 1\.0"):  # which drew other numbers than 1
         start(function, gossip.Choco(compressor=gossip.RandK(0.5)), graphs.ring(6), 1, x0=torch.zeros(3), seed=1.0)
@@ -418,7 +418,7 @@ def test_whoever_diverges_is_named_under_any_clock(clock):
         list(simulate(gradient, algorithm, graphs.ring(8), 10, x0=torch.zeros(4), clock=clock))
 
 
-@pytest.mark.parametrize(("steps", "says"), [(3, "AllReduce averages every gradient"), (0, "not a whole number")])
+@pytest.mark.parametrize(("steps", "says"), [(3, "AllReduce averages every gradient"), (0, "must be an integer")])
 def test_local_steps_that_a_clock_would_pass_over_are_refused(steps, says):
     run = simulate(
         lambda x, *_: x,
@@ -447,7 +447,7 @@ def test_a_consensus_step_outside_zero_to_two_is_refused(gamma):
 
 
 def test_a_cost_that_is_none_is_refused_by_name():
-    with pytest.raises(TypeError, match=r"cost='lan' is no gossip.Cost"):
+    with pytest.raises(TypeError, match=r"must be a gossip.Cost.* got cost='lan'"):
         next(simulate(lambda x, workers, step: x, gossip.DPSGD(), graphs.ring(4), 3, x0=torch.zeros(2), cost="lan"))
 
 

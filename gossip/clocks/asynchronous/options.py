@@ -22,7 +22,7 @@ from gossip.network.placement import Placement
 from gossip.network.routing import in_degree
 from gossip.network.subset import SubsetNetwork
 from gossip.network.transports.transport import Transport
-from gossip.run.traffic import record_exchanges
+from gossip.traffic.recording import record_exchanges
 from graphs import Incompatible, Schedule
 from graphs.numbers import WHOLE
 

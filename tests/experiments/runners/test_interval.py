@@ -118,13 +118,13 @@ def test_under_the_live_clock_the_seconds_are_real(tmp_path):
 @pytest.mark.parametrize(
     ("options", "message"),
     [
-        ("interval=-1 epochs=1", "no positive number of seconds"),
+        ("interval=-1 epochs=1", "must be a positive number of seconds"),
         ("interval=inf", "would never end"),
         ("cost=none", "without a cost"),
         ("local_steps=2", "Set local_steps=1"),
         ("local_epochs=1", "both define when to exchange"),
-        ("algorithm=adpsgd", "its own option interval"),
-        ("algorithm=allreduce", "It has no local steps"),
+        ("algorithm=adpsgd", "the clock's own option interval"),
+        ("algorithm=allreduce", "so it has no local steps"),
         ("cost.work.seconds=0", "take only 0 s"),
     ],
 )

@@ -235,15 +235,15 @@ def test_rounding_of_the_step_times_adds_no_step():
 @pytest.mark.parametrize(
     ("options", "message"),
     [
-        *[({"interval": bad}, "no positive number of seconds") for bad in (-1.0, math.nan, "1")],
+        *[({"interval": bad}, "must be a positive number of seconds") for bad in (-1.0, math.nan, "1")],
         ({"interval": math.inf}, "would never end"),
         ({"cost": None}, "without a cost"),
         ({"cost": gossip.Cost(gossip.work.Constant(0.0))}, "100,000 local steps of worker 0 take only 0 s"),
         ({"local_steps": 2}, "both define when to exchange"),
         ({"local_steps": lambda round, x: 2}, "both define when to exchange"),
-        ({"clock": gossip.Asynchronous()}, "its own option interval"),
+        ({"clock": gossip.Asynchronous()}, "the clock's own option interval"),
         ({"overlap": 2}, "overlap=2"),
-        ({"algorithm": gossip.AllReduce()}, "It has no local steps"),
+        ({"algorithm": gossip.AllReduce()}, "so it has no local steps"),
     ],
 )
 def test_refusals(options, message):

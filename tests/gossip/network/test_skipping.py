@@ -170,6 +170,6 @@ def test_it_is_refused_where_others_remember(tmp_path):
     for clock in ("lockstep", "live"):
         with pytest.raises(gossip.Incompatible, match='nonfinite="skip" with Choco'):
             wrap(SGD([torch.nn.Parameter(torch.zeros(1))]), gossip.Choco(), nonfinite="skip", clock=clock)
-    with pytest.raises(ValueError, match="nonfinite=\"ignore\" is not|nonfinite='ignore' is not"):
+    with pytest.raises(ValueError, match="nonfinite must be .* got 'ignore'"):
         wrap(SGD([torch.nn.Parameter(torch.zeros(1))]), gossip.DPSGD(), nonfinite="ignore")
     gossip.disconnect()

@@ -159,10 +159,10 @@ def test_rounding_errors_cost_no_round():
 @pytest.mark.parametrize(
     ("budget", "n", "message"),
     [
-        ("simulated", 4, "not of the form AXIS:NUMBER"),
-        ("simulated:7.5s", 4, "not of the form AXIS:NUMBER"),
-        ("mb:3", 4, "counts 'mb'"),
-        *[(f"megabytes:{amount}", 4, "no finite amount above 0") for amount in ("0", "-1", "nan", "inf")],
+        ("simulated", 4, "must have the form AXIS:NUMBER"),
+        ("simulated:7.5s", 4, "must have the form AXIS:NUMBER"),
+        ("mb:3", 4, "must count .* got mb:3"),
+        *[(f"megabytes:{amount}", 4, "must have a finite amount above 0") for amount in ("0", "-1", "nan", "inf")],
         ("megabytes:1e-6", 4, "spent before round 1 ends, at megabytes:0.000368"),
         ("megabytes:1e12", 4, r"buys about 2.7e\+15 rounds"),
         ("megabytes:1", 1, "rounds in a row send nothing"),
@@ -176,7 +176,7 @@ def test_a_budget_without_a_length_is_refused(budget, n, message):
 
 def test_a_run_has_one_length_and_a_model_alone_cannot_be_tried():
     for length in ({}, {"rounds": 3, "budget": "megabytes:1"}):
-        with pytest.raises(TypeError, match="Give one of the two"):
+        with pytest.raises(TypeError, match="exactly one of rounds and budget"):
             next(gossip.simulate(make_task(), gossip.DPSGD(), RING, **length))
     with pytest.raises(ValueError, match="Linear without data"):
         gossip.fit_rounds("megabytes:1", nn.Linear(9, 9), gossip.Choco(SGD, gossip.Threshold(0.2), gamma=0.3), RING)

@@ -66,11 +66,11 @@ def test_a_value_means_the_same_everywhere(options, steps, rounds):
 @pytest.mark.parametrize(
     ("options", "message"),
     [
-        *[({"interval": bad}, "no positive number of seconds") for bad in (-1, math.nan, "1")],
+        *[({"interval": bad}, "must be a positive number of seconds") for bad in (-1, math.nan, "1")],
         ({"interval": 1, "local_steps": 2}, "interval=1 cannot be used with local_steps=2"),
-        ({"local_steps": 0}, "not a whole number of at least 1"),
-        ({"overlap": 2}, "overlap=2 with local_steps=1"),
-        ({"nonfinite": "ignore"}, "nonfinite='ignore' is not"),
+        ({"local_steps": 0}, "local_steps must be an integer >= 1"),
+        ({"overlap": 2}, "local_steps=1, got overlap=2"),
+        ({"nonfinite": "ignore"}, "nonfinite must be .* got 'ignore'"),
     ],
     ids=str,
 )

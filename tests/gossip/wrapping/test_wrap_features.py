@@ -1099,7 +1099,7 @@ def test_buckets_refuse_what_would_come_too_late(alone):
         ({"overlap": True}, r"buckets=2 cannot be used with overlap=True"),
         ({"buckets": 0}, r"buckets=0 is no whole number of at least 1"),
         ({"buckets": "2"}, r"buckets='2' is no whole number of at least 1"),
-        ({"local_steps": 2.5}, r"local_steps=2.5 is not a whole number"),
+        ({"local_steps": 2.5}, r"local_steps must be an integer >= 1, got 2.5"),
         ({"clock": "live"}, r"cannot be used with buckets=2"),
     ],
 )

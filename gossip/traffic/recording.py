@@ -1,6 +1,6 @@
-"""What a round sends, recorded from the meter of real exchanges. Budgets, planners and the asynchronous clock read it.
+"""Records the messages of real exchanges from the network's meter, for budgets, planners and the asynchronous clock.
 
-`Algorithm` imports this module, so an algorithm has no type here.
+Algorithms are typed as `Any` here, because `gossip.algorithm` imports this module.
 """
 
 import math
@@ -26,25 +26,25 @@ class Message(NamedTuple):
     follows_schedule: bool
 
     def describe(self) -> tuple[object, ...]:
-        """Values that are equal for equal messages."""
+        """Return a tuple by which two messages can be compared."""
         if self.follows_schedule:
             return self.bits, self.hops
         return self.bits, self.hops, self.edges.src.tolist(), self.edges.dst.tolist(), self.edges.size.tolist()
 
     @property
     def bytes(self) -> float:
-        """What all workers send together."""
+        """The total number of bytes that all workers send."""
         return self.bits * int(self.edges.size.sum()) / 8
 
 
 class Exchange(NamedTuple):
-    """The messages of a round, in order. route: the W that the algorithm has chosen for it, if it has."""
+    """The messages of a round in order, and as `route` the mixing matrix that the algorithm chose itself, if it did."""
 
     messages: tuple[Message, ...]
     route: Tensor | None
 
     def replay(self, net: Network) -> None:
-        """Meter it in the network's present round, without sending anything."""
+        """Add these messages to the meter in the network's current round, without sending anything."""
         for edges, bits, hops, follows_schedule in self.messages:
             net.meter.record(net.plan.edges if follows_schedule else edges, bits, hops)
         if self.route is not None:
@@ -52,38 +52,41 @@ class Exchange(NamedTuple):
 
 
 class Recording:
-    """An exchange under way, from its beginning."""
+    """Records the messages that a network sends from now until `finish` is called."""
 
     def __init__(self, net: Network) -> None:
-        self._net, self._former_log = net, net.meter.log
+        self._net = net
+        self._former_log = net.meter.log
         self._plan: RoutingPlan = net.plan
         self._log: list[tuple[Edges, int, int]] = []
         net.meter.log = self._log
 
     def finish(self) -> Exchange:
-        """What has been sent since."""
-        net, plan = self._net, self._plan
+        """Stop recording, and return the messages."""
+        net = self._net
+        plan = self._plan
         net.meter.log = self._former_log
-        if self._former_log is not None:  # a timeline reads it
+        if self._former_log is not None:  # a timeline is observing the network too
             self._former_log.extend(self._log)
         messages = tuple(Message(edges, bits, hops, edges is plan.edges) for edges, bits, hops in self._log)
         return Exchange(messages, None if net.plan is plan else net.plan.W)
 
 
 class Traffic:
-    """The exchanges of one period. One is known once it has had the same messages twice at its place in the period.
+    """Learns the periodic messages of an algorithm. An exchange is known once it has repeated at its position in the period.
 
     Args:
-        period: after how many rounds the algorithm's messages repeat; None if they may never.
-        keeps_routes: whether an algorithm that chooses its own W always chooses the same, as for an average of all workers.
+        period: the number of rounds after which the algorithm's messages repeat, or None if they may never repeat.
+        keeps_routes: whether an algorithm that chooses its own W always chooses the same one, as an all-reduce does.
 
     Attributes:
-        period: that of the record. It includes the schedule's, unless all messages simply follow the schedule.
+        period: the period of the recording. It is a multiple of the schedule's, unless all messages simply follow the schedule.
     """
 
     def __init__(self, period: int | None, keeps_routes: bool = False) -> None:
-        self.period, self._keeps_routes = period, keeps_routes
-        self._seen: dict[int, list[tuple[object, ...]]] = {}  # by the place in the period
+        self.period = period
+        self._keeps_routes = keeps_routes
+        self._seen: dict[int, list[tuple[object, ...]]] = {}  # keyed by the position in the period
         self._known: dict[int, Exchange] = {}
 
     @property
@@ -92,11 +95,13 @@ class Traffic:
         return len(self._known) == self.period
 
     def get(self, round: int) -> Exchange | None:
-        """The exchange of a round, if it is known."""
-        return None if self.period is None else self._known.get(round % self.period)
+        """Return the exchange of a round, or None if it is not known yet."""
+        if self.period is None:
+            return None
+        return self._known.get(round % self.period)
 
     def add(self, exchange: Exchange, net: Network) -> None:
-        """Note the exchange of the network's present round."""
+        """Record the exchange of the network's current round."""
         routes = [message.edges.W for message in exchange.messages if message.edges.W is not net.plan.W]
         if any(W is not None for W in (exchange.route, *routes)) and not self._keeps_routes:  # as in a random walk
             self.period = None
@@ -104,13 +109,14 @@ class Traffic:
             self._include_period(net.schedule.period)
         if self.period is None:
             return
-        place, description = net.round % self.period, [message.describe() for message in exchange.messages]
-        if self._seen.get(place) == description:
-            self._known[place] = exchange
-        self._seen[place] = description
+        position = net.round % self.period
+        description = [message.describe() for message in exchange.messages]
+        if self._seen.get(position) == description:
+            self._known[position] = exchange
+        self._seen[position] = description
 
     def forget(self) -> None:
-        """Begin again, as on another network."""
+        """Discard everything that was recorded, as is needed when the network changes."""
         self._seen.clear()
         self._known.clear()
 
@@ -122,10 +128,11 @@ class Traffic:
 
 
 class Noise:
-    """Gradients without a task. Their tails differ from call to call, and with them any size that follows the data."""
+    """Random stand-ins for gradients. Their distribution changes with each call, so data-dependent message sizes change too."""
 
     def __init__(self) -> None:
-        self._generator, self._calls = torch.Generator().manual_seed(0), 0
+        self._generator = torch.Generator().manual_seed(0)
+        self._calls = 0
 
     def __call__(self, x: Tensor) -> Tensor:
         self._calls += 1
@@ -134,12 +141,12 @@ class Noise:
         return noise.div_(noise.abs().max()).to(x)
 
     def loss(self, x: Tensor) -> Tensor:
-        """Zeros (m,)."""
+        """Return a loss of zero for each of the m models."""
         return x.new_zeros(len(x))
 
 
 def stop_schedulers(state: Any) -> None:
-    """Keep the learning rates of a state where they are. A schedule may fail, or turn negative, after its planned end."""
+    """Freeze the learning rates of a state, because a schedule may fail or turn negative after its planned end."""
     for optimizer in tree.optimizers(state).values():
         if isinstance(optimizer, LocalOptimizer):
             optimizer.last_tick = 0
@@ -148,7 +155,7 @@ def stop_schedulers(state: Any) -> None:
 def record_exchanges(
     algorithm: Any, x: Tensor, n: int, gradient: Callable[[Tensor], Tensor] | None = None
 ) -> Iterator[tuple[Exchange, Network]]:
-    """The exchanges of n workers who all hear each other and start at x (d,), without end. No gradient: they skip their steps.
+    """Yield the exchanges of n fully connected workers that start at x (d,), forever. Without `gradient`, they skip their steps.
 
     >>> import gossip
     >>> exchange, _ = next(record_exchanges(gossip.DPSGD(), torch.zeros(10), 3))

@@ -1,4 +1,4 @@
-"""The context of a trial that only finds something out about a run, such as its length or the sizes of its messages."""
+"""Context managers for trial runs that only measure something, such as the length of a run or the sizes of its messages."""
 
 import contextlib
 import random
@@ -11,15 +11,16 @@ import torch
 
 @contextlib.contextmanager
 def dry_run() -> Iterator[None]:
-    """No autograd and no warnings, which the real run gives. That finds the global generators as they were."""
+    """Disable autograd, hide warnings (the real run repeats them), and restore the global random generators afterwards."""
     with keep_generators(), torch.no_grad(), warnings.catch_warnings(action="ignore"):
         yield
 
 
 @contextlib.contextmanager
 def keep_generators() -> Iterator[None]:
-    """Afterwards, the global generators of Python, NumPy and torch's CPU are as they were."""
-    python_state, numpy_state = random.getstate(), np.random.get_state()  # noqa: NPY002
+    """Restore the global random generators of Python, NumPy and torch (CPU) on exit."""
+    python_state = random.getstate()
+    numpy_state = np.random.get_state()  # noqa: NPY002
     try:
         with torch.random.fork_rng(devices=[]):
             yield

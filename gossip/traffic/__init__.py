@@ -1,0 +1,1 @@
+"""Measures what an algorithm sends, by dry runs on synthetic models."""
