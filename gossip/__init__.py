@@ -80,14 +80,16 @@ if TYPE_CHECKING:
 else:
 
     def __getattr__(name: str) -> object:
-        """`testing`, or an algorithm or a compressor that has a file in its folder, but no import above."""
+        """Import `testing` lazily, or find an algorithm or compressor whose file is in its folder but is not imported above."""
         if name == "testing":
             return import_module("gossip.testing")
         for folder in (algorithms, compress):
             for module in iter_modules(folder.__path__, f"{folder.__name__}."):
                 value = None if module.ispkg else vars(import_module(module.name)).get(name)
-                fits = isinstance(value, type) and (issubclass(value, Algorithm) or hasattr(value, "delta"))
-                if fits and value.__module__ == module.name:
+                is_algorithm_or_compressor = isinstance(value, type) and (
+                    issubclass(value, Algorithm) or hasattr(value, "delta")
+                )
+                if is_algorithm_or_compressor and value.__module__ == module.name:
                     return value
         raise AttributeError(f"module 'gossip' has no attribute {name!r}")
 

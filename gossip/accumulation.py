@@ -15,10 +15,10 @@ A = TypeVar("A", bound=Algorithm)
 
 
 def with_accumulation(task: Any, accumulate: int) -> Any:
-    """The task whose step takes K = `accumulate` batches, one after the other.
+    """Return a task whose step processes K = `accumulate` batches, one after the other.
 
-    A task with a method of this name does it itself, and then has the gradients of K times its batch size. Of any other, step t
-    has the mean of the gradients of the steps K t, …, K t + K − 1.
+    If the task has a method `with_accumulation`, that is used, and gives the gradients of K times its batch size. For any other
+    task, step t returns the mean of the original gradients at the steps K t, …, K t + K − 1.
 
     >>> import torch
     >>> task = with_accumulation(lambda x, workers, step: x + step, 4)
@@ -27,25 +27,28 @@ def with_accumulation(task: Any, accumulate: int) -> Any:
     """
     if whole("accumulate", accumulate, 1) == 1:
         return task
-    return task.with_accumulation(accumulate) if hasattr(task, "with_accumulation") else Accumulated(task, accumulate)
+    if hasattr(task, "with_accumulation"):
+        return task.with_accumulation(accumulate)
+    return Accumulated(task, accumulate)
 
 
 def batches_per_step(task: Any) -> int:
-    """How many times as many samples a step has by accumulation. A full batch is only divided, so for it this is 1."""
+    """Return the factor by which accumulation multiplies the samples of a step. It is 1 for a full batch, which is only split."""
     return getattr(task, "batches_per_step", 1)
 
 
 def scale_private_batch(algorithm: A, task: Any) -> A:
-    """The algorithm whose noise is for all clipped examples of a step, if its `batch` counts those of one part."""
-    batch, parts = clipped_batch(algorithm), batches_per_step(task)
-    # only a task that draws the whole batch itself can see that no example is in it twice
-    if batch == 1 or parts == 1 or isinstance(task, Accumulated) or batch * parts != task.batch_size:
+    """Return a private algorithm with its `batch` scaled to the whole step, if it was given as the size of one micro-batch."""
+    batch = clipped_batch(algorithm)
+    micro_batches = batches_per_step(task)
+    # `Accumulated` is excluded, because only a task that draws the whole batch at once knows that no example is in it twice.
+    if batch == 1 or micro_batches == 1 or isinstance(task, Accumulated) or batch * micro_batches != task.batch_size:
         return algorithm
-    return dataclasses.replace(algorithm, batch=batch * parts)  # type: ignore[bad-specialization]
+    return dataclasses.replace(algorithm, batch=batch * micro_batches)  # type: ignore[bad-specialization]
 
 
 def with_label_smoothing(task: Any, smoothing: float) -> Any:
-    """The task whose gradients are those of smoothed labels, see `gossip.oracle.objective.Smoothing`. Tests stay as they are."""
+    """Return a task that trains on smoothed labels (see `gossip.oracle.objective.Smoothing`). Its evaluation is unchanged."""
     if not checked_smoothing(smoothing):
         return task
     if hasattr(task, "with_label_smoothing"):
@@ -59,13 +62,13 @@ def with_label_smoothing(task: Any, smoothing: float) -> Any:
 
 
 class _Around:
-    """A task with the members of another, but gradients of its own."""
+    """The base of task wrappers that compute their own gradients, and forward all other attributes to the wrapped task."""
 
     def __init__(self, task: Any) -> None:
         self.task = task
 
     def __getattr__(self, name: str) -> Any:
-        if name == "task" or name.startswith("__"):  # as while it is copied
+        if name == "task" or name.startswith("__"):  # `copy` and `pickle` ask for these before `task` is set
             raise AttributeError(name)
         return getattr(self.task, name)
 
@@ -74,49 +77,51 @@ class _Around:
 
 
 class Accumulated(_Around):
-    """Step t has the mean of another task's gradients and losses at the steps K t, …, K t + K − 1."""
+    """A task whose step t returns the mean of the wrapped task's gradients and losses at the steps K t, …, K t + K − 1."""
 
     def __init__(self, task: Any, accumulate: int) -> None:
         super().__init__(task)
         self.batches_per_step = accumulate
-        self.batches = None  # the other task's are those of other steps
+        self.batches = None  # hides the wrapped task's attribute, which uses other step numbers
         if getattr(task, "batch_size", None) is not None:
             self.batch_size = task.batch_size * accumulate
         if hasattr(task, "with_clipped_examples"):
             self.with_clipped_examples = self._with_clipped_examples
 
     def with_accumulation(self, accumulate: int) -> "Accumulated":
-        """The same with another number of batches."""
+        """Return the wrapped task with another number of accumulated batches."""
         return Accumulated(self.task, accumulate)
 
     def with_label_smoothing(self, smoothing: float) -> "Accumulated":
-        """The same with smoothed labels."""
+        """Return this task with smoothed labels."""
         return Accumulated(with_label_smoothing(self.task, smoothing), self.batches_per_step)
 
     def _with_clipped_examples(self, clip: float, batch: int) -> "Accumulated":
         return Accumulated(self.task.with_clipped_examples(clip, batch), self.batches_per_step)
 
     def gradient(self, x: Tensor, workers: Tensor, step: int | Tensor) -> Any:
-        """Gradients (m, d), with the losses (m,) if the other task gives them."""
-        count, means = self.batches_per_step, []
+        """Return the mean gradients (m, d), with the mean losses (m,) if the wrapped task returns losses."""
+        count = self.batches_per_step
+        means = []
         for k in range(count):
             result = self._inner(x, workers, count * step + k)
             parts = result if isinstance(result, tuple) else (result,)
-            means = [
-                mean + part / count for mean, part in zip(means or (0, 0), parts)
-            ]  # new tensors, as parts are borrowed
-        return tuple(means) if len(means) > 1 else means[0]
+            # The sums are new tensors, because the wrapped task may reuse the ones that it returns.
+            means = [mean + part / count for mean, part in zip(means or (0, 0), parts)]
+        if len(means) > 1:
+            return tuple(means)
+        return means[0]
 
 
 class Smoothed(_Around):
-    """Another task, whose cross-entropies have smoothed labels while it computes gradients."""
+    """A task wrapper that smooths the labels of every cross-entropy that is computed during `gradient`."""
 
     def __init__(self, task: Any, smoothing: float) -> None:
         super().__init__(task)
         self.smoothing = smoothing
 
     def gradient(self, x: Tensor, workers: Tensor, step: int | Tensor) -> Any:
-        """That of the other task; ValueError if it computes no cross-entropy."""
+        """Return the wrapped task's gradients for smoothed labels. Raise `ValueError` if it computes no cross-entropy."""
         with Smoothing(self.smoothing) as seen:
             result = self._inner(x, workers, step)
         if len(x):

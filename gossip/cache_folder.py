@@ -1,4 +1,4 @@
-"""Files that can be made again: gossip-sgd in $XDG_CACHE_HOME, which is ~/.cache by default."""
+"""The library's cache of files that can be rebuilt: the folder gossip-sgd in $XDG_CACHE_HOME, which is ~/.cache by default."""
 
 import contextlib
 import logging
@@ -12,7 +12,7 @@ log = logging.getLogger(__name__)
 
 
 def cache_folder() -> Path:
-    """The folder. A user without a home has it among the temporary files."""
+    """Return the cache folder. For a user without a home directory, it is in the temporary directory."""
     try:
         home = Path.home() / ".cache"
     except RuntimeError:
@@ -21,15 +21,18 @@ def cache_folder() -> Path:
 
 
 def keep(file: Path, write: Callable[[Path], object]) -> None:
-    """Make a file there by `write(path)`, if the folder can be written. Other processes see all of it or nothing."""
-    part = file.with_name(f"{uuid4().hex}.{file.name}")  # containers with a common home have the same process ids
+    """Create a cache file atomically by calling `write(path)`. If the folder cannot be written, only log that."""
+    # The name is random, because containers that share a home directory can have equal process ids.
+    temporary = file.with_name(f"{uuid4().hex}.{file.name}")
     try:
         file.parent.mkdir(parents=True, exist_ok=True)
-        write(part)
-        with part.open("rb+") as written:
-            os.fsync(written.fileno())  # or a crash of the host could leave the name with only some of the bytes
-        part.replace(file)
+        write(temporary)
+        with temporary.open("rb+") as written:
+            os.fsync(
+                written.fileno()
+            )  # otherwise a crash of the host could leave an incomplete file under the final name
+        temporary.replace(file)
     except OSError as error:
         with contextlib.suppress(OSError):
-            part.unlink()
+            temporary.unlink()
         log.info("%s is made again in the next process: %s", file, error)

@@ -15,7 +15,7 @@ _IMMUTABLE = (NoneType, bool, int, float, str, bytes, torch.dtype, torch.device,
 
 
 class _MayChange(Exception):
-    """An object may behave differently at the next call, and nothing would show it."""
+    """Raised for an argument that could change between calls without its cache key changing."""
 
 
 @dataclasses.dataclass(frozen=True)
@@ -25,10 +25,10 @@ class _Call:
 
 
 def cache_by_value(size: int) -> Callable[[Callable[..., T]], Callable[..., T]]:
-    """As `functools.lru_cache`, but by the present contents of the arguments.
+    """Return a decorator like `functools.lru_cache` whose keys are the current contents of the arguments.
 
-    Only calls with plain values, containers and frozen dataclasses of such are cached. With any other object, such as an
-    instance of an ordinary class, the function is called every time.
+    A call is cached only if its arguments are plain values, or containers or frozen dataclasses of them. With any other argument,
+    such as an instance of an ordinary class, the function is called every time.
 
     >>> total, numbers = cache_by_value(8)(sum), [1, 2]
     >>> total(numbers), numbers.append(4), total(numbers)
@@ -45,7 +45,9 @@ def cache_by_value(size: int) -> Callable[[Callable[..., T]], Callable[..., T]]:
                 key = _make_key((arguments, options))
             except _MayChange:
                 key = None
-            return run() if key is None else look_up(_Call(key, run))
+            if key is None:
+                return run()
+            return look_up(_Call(key, run))
 
         return cached
 
@@ -71,7 +73,7 @@ def _make_key(value: Any) -> Hashable:
 
 
 def _is_library_code(value: Any) -> bool:
-    """Whether it is a class or a function of this library or torch. A user's function may read variables outside of it."""
+    """Return whether the value is a class or function of this library or of torch. A user's function may read mutable globals."""
     if not isinstance(value, type | FunctionType | BuiltinFunctionType) or getattr(value, "__closure__", None):
         return False
     return (value.__module__ or "").partition(".")[0] in ("gossip", "graphs", "torch")

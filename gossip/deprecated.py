@@ -180,7 +180,7 @@ ATTRIBUTES: dict[type, dict[str, str]] = {
 
 
 def install() -> None:
-    """Serve the former names."""
+    """Make the former module paths and names work, and let pickles of earlier releases open."""
     Aliases(MOVED, RENAMED, QUIET).install()
     OwnFolders("gossip", MOVED).install()  # after the aliases, which it has to precede
     for cls, names in ATTRIBUTES.items():
@@ -205,10 +205,13 @@ def _extend(cls: type, **members: Any) -> None:
 
 
 class _Attribute:
-    """A former attribute, computed from the present one. An instance may still have one of its own under that name."""
+    """A descriptor for a renamed attribute, which warns and reads the new one. An instance attribute can still shadow it."""
 
     def __init__(self, former: str, present: str, get: Callable[[Any], Any], of_class: bool = False) -> None:
-        self.former, self.present, self.get, self.of_class = former, present, get, of_class
+        self.former = former
+        self.present = present
+        self.get = get
+        self.of_class = of_class
 
     def __get__(self, instance: Any, owner: type) -> Any:
         if instance is None:  # without a warning, as tools that inspect a class read all its attributes
@@ -233,7 +236,8 @@ def _resend(self: Algorithm, state: State, net: Network, parts: tuple[Tensor, ..
 def _exchange(self: Network, messages: Tensor) -> Tensor:
     """Deprecated: a message for every edge, from (E_out, …) along `plan.out_edges` to (E_in, …) along `plan.in_edges`."""
     warn("Network.exchange", "Network.send_each and Network.receive_each")
-    plan, meter = self.plan, self.meter
+    plan = self.plan
+    meter = self.meter
     arrived = messages.clone()  # if all workers are here, both lists have the same edges
     if not self.placement.alone:
         # `send_each` needs the reverse of every edge. Reverses that W lacks carry zeros, which the meter must not count.
@@ -249,18 +253,19 @@ def _exchange(self: Network, messages: Tensor) -> Tensor:
             arrived = self.receive_each()[0][_slots(self, *plan.in_edges.flip(0))]
             meter.wire_bytes += self.meter.wire_bytes
         finally:
-            self.plan, self.meter = plan, meter
+            self.plan = plan
+            self.meter = meter
     meter.record(plan.edges, row_bits(spec((messages,))))
     return arrived
 
 
 def _room(self: Network, like: Tensor) -> Tensor:
-    """The former name of `scratch`. Users' algorithms call it, so it gives no warning."""
+    """Call `scratch` under its former name. It gives no warning, because users' algorithms call it."""
     return deprecated_subclasses.call_renamed(self, "scratch", like)
 
 
 def _slots(net: Network, hosted: Tensor, neighbour: Tensor) -> tuple[Tensor, Tensor]:
-    """The row and the slot of each pair of a hosted worker and its neighbour."""
+    """Return the row and the neighbour slot for each pair of a local worker and one of its neighbours."""
     row = (hosted[:, None] == net.placement.rows).nonzero()[:, 1]
     return row, (net.neighbours[row] == neighbour[:, None]).nonzero()[:, 1]
 
@@ -269,7 +274,7 @@ def _slots(net: Network, hosted: Tensor, neighbour: Tensor) -> tuple[Tensor, Ten
 
 
 def _open_former_pickles() -> None:
-    """Complete the instances that earlier releases pickled. A new field of a dataclass needs nothing but its default."""
+    """Supply the attributes that instances pickled by earlier releases lack. A new dataclass field only needs its default."""
     _extend(LocalOptimizer, momentum=True, progress=None, last_tick=math.inf)
     _extend(Oracle, accumulate=1, _smoothing=0.0, __setstate__=_restore_oracle)
     add_attributes(Oracle, _scratch=attrgetter("_room"))
@@ -287,7 +292,8 @@ def _restore_oracle(self: Oracle, state: dict[str, Any]) -> None:
         if vars(self).pop("_vectorised", None) is not None:  # before 0.7.0; the next call chooses its path again
             vars(self).pop("_vmapped", None)
         return
-    Oracle.__init__(self, state["model"], state["loss"], state.get("clip"))  # of 0.1.0, whose other parts were caches
+    # The pickle is from 0.1.0. Its other attributes were only caches.
+    Oracle.__init__(self, state["model"], state["loss"], state.get("clip"))
     self.compile(state.get("_wanted", False), state.get("_steps"))
 
 
@@ -299,9 +305,8 @@ def _restore_network(self: Network, state: dict[str, Any]) -> None:
             _rename_attributes(self._exchange, late="deferred_checks", tolerant="allows_nonfinite")
             _rename_attributes(self._slot_buffers, _held="_buffers", _room="_scratch")
         return
-    Network.__init__(
-        self, state["schedule"], state["placement"], state["transport"], state["seed"]
-    )  # the first release
+    # The pickle is from the first release.
+    Network.__init__(self, state["schedule"], state["placement"], state["transport"], state["seed"])
     vars(self.meter).update(vars(state["meter"]))
     self.begin(state["round"])
 
@@ -319,4 +324,6 @@ def _restore_timeline(self: Timeline, state: dict[str, Any]) -> None:
     Timeline.__init__(self, state["cost"], state["n"], state["local_steps"], state["overlap"])
     if "_present" in state:
         self.only(state["_present"].nonzero()[:, 0].tolist())
-    self.clock, self.idle, self._busy = state["clock"], state["idle"], state["_busy"]
+    self.clock = state["clock"]
+    self.idle = state["idle"]
+    self._busy = state["_busy"]

@@ -1,6 +1,6 @@
-"""What the subclasses of earlier releases need from the classes of `gossip`. `tests/releases/test_subclasses.py` finds omissions.
+"""Keeps users' subclasses working that were written for earlier releases. `tests/releases/test_subclasses.py` finds omissions.
 
-Where a subclass could have been written for either of two releases, the newer meaning stands, and a warning names the clash.
+If a subclass could have been written for either of two releases, the newer meaning applies, and a warning names the collision.
 """
 
 import dataclasses
@@ -43,20 +43,20 @@ FIELD_COUNTS: dict[type, tuple[int, ...]] = {
     TopK: (2,),
     Trace: (1,),
 }
-# {field that was added to a class of an earlier release: that class, and whether the library takes a value as that field}
+# Fields that were added to a released class: name → (class, a test of whether the library accepts a value for that field).
 LATER_FIELDS: dict[str, tuple[type, Callable[[Any], bool]]] = {
     "message_dtype": (algorithms.AllReduce, lambda value: value is None or str(value).removeprefix("torch.") in HALVES),
     "relay": (Cost, lambda value: isinstance(value, bool)),
     "kernels": (ByShape, lambda value: isinstance(value, bool)),
 }
-# {former method: its class and its present name}. The library calls the latter, which reaches an override of the former.
+# Renamed methods: old name → (class, new name). The library calls the new name, which forwards to an override of the old one.
 RENAMED_METHODS: dict[str, tuple[type, str]] = {"heal": (RowOptimizer, "reset_nonfinite"), "room": (Network, "scratch")}
-# {method that the library called in 0.1.0: its class and what to override instead}
+# Methods that the library called in 0.1.0 and no longer calls: name → (class, what to override instead).
 UNCALLED_METHODS: dict[str, tuple[type, str]] = {
     "misfit": (WrappedOptimizer, "load_worker_state"),
     "receive_from_all": (Network, "decoded_from_all"),
 }
-# The members and the optional methods of `Algorithm` in 0.3.0. A subclass may use any other name for something of its own.
+# The members and optional methods of `Algorithm` in 0.3.0. A subclass may use any other name for its own purposes.
 MEMBERS_OF_0_3_0 = frozenset(
     """
     accepts_writes adapts_gamma adds_noise anchors averages_all averages_gradients bind check columnwise communicate
@@ -68,16 +68,16 @@ MEMBERS_OF_0_3_0 = frozenset(
 
 
 def install() -> None:
-    """Adapt the subclasses that are defined from now on."""
+    """Register the hooks that adapt every subclass defined from now on."""
     for cls, counts in FIELD_COUNTS.items():
         warn_of_shifted_fields(cls, *counts)
     for name, (cls, is_taken) in LATER_FIELDS.items():
-        on_subclass(cls, partial(_warn_of_namesake_field, base=cls, name=name, is_taken=is_taken))
+        on_subclass(cls, partial(_warn_of_field_collision, base=cls, name=name, is_taken=is_taken))
     for former, (cls, present) in RENAMED_METHODS.items():
         on_subclass(cls, partial(_forward_to_override, base=cls, former=former, present=present))
     for name, (cls, successor) in UNCALLED_METHODS.items():
         on_subclass(cls, partial(_warn_of_uncalled, base=cls, name=name, successor=successor))
-    on_subclass(Algorithm, _separate_namesakes)
+    on_subclass(Algorithm, _resolve_name_collisions)
 
 
 # -- renamed methods -------------------------------------------------------------------------------------------------
@@ -96,7 +96,7 @@ def _forward_to_override(cls: type, base: type, former: str, present: str) -> No
 
 
 def call_renamed(instance: Any, present: str, *args: Any) -> Any:
-    """Call the present method in place of a former one, but not by way of the override that has asked for it by `super()`."""
+    """Call a renamed method by its new name, skipping forwarders so that an override's `super()` call does not recurse."""
     methods = (vars(cls)[present] for cls in type(instance).__mro__ if present in vars(cls))
     return next(method for method in methods if not hasattr(method, "forwards"))(instance, *args)
 
@@ -109,10 +109,10 @@ def _warn_of_uncalled(cls: type, base: type, name: str, successor: str) -> None:
 # -- a subclass's own field with the name of a newer one -------------------------------------------------------------
 
 
-def _warn_of_namesake_field(cls: type, base: type, name: str, is_taken: Callable[[Any], bool]) -> None:
+def _warn_of_field_collision(cls: type, base: type, name: str, is_taken: Callable[[Any], bool]) -> None:
     member = find_new_member(cls, base, name)
     if isinstance(member, dataclasses.Field) and member.kw_only is True and is_taken(member.default):
-        return  # it only changes the default
+        return  # the subclass only changes the default
     inherits = any(issubclass(each, base) and is_redefined(each, name) for each in cls.__bases__)
     if name in vars(cls) or (is_redefined(cls, name) and not inherits):
         warn_user(
@@ -125,7 +125,7 @@ def _warn_of_namesake_field(cls: type, base: type, name: str, is_taken: Callable
 # -- an algorithm's own members with the names of newer ones ---------------------------------------------------------
 
 
-def _separate_namesakes(cls: Any) -> None:
+def _resolve_name_collisions(cls: Any) -> None:
     options = [name for name, kind in inspect.get_annotations(cls).items() if "ClassVar" not in str(kind)]
     for name, inherited in vars(Algorithm).items():
         if name.startswith("_") or name in MEMBERS_OF_0_3_0:
@@ -136,7 +136,7 @@ def _separate_namesakes(cls: Any) -> None:
                 _separate_method(cls, name, member, inherited)
             continue
         if name in options and name not in vars(cls):
-            member = dataclasses.field()  # or `dataclass` would take the flag for the default
+            member = dataclasses.field()  # otherwise `dataclass` would use the inherited flag as the option's default
             setattr(cls, name, member)
         if _is_other_than_flag(member, inherited, name in options):
             warn_user(
@@ -146,7 +146,7 @@ def _separate_namesakes(cls: Any) -> None:
 
 
 def _is_other_than_flag(member: Any, flag: Any, is_option: bool) -> bool:
-    """Whether a value cannot be meant for a flag. Of `momenta`, the library ignores such values."""
+    """Return whether a subclass's member cannot be meant as the flag of that name. `momenta` ignores such values by itself."""
     if isinstance(flag, property):
         return is_option
     value = member.default if isinstance(member, dataclasses.Field) else member
@@ -155,7 +155,10 @@ def _is_other_than_flag(member: Any, flag: Any, is_option: bool) -> bool:
 
 
 def _separate_method(cls: Any, name: str, method: Callable[..., Any], inherited: Callable[..., Any]) -> None:
-    """A method that cannot take the library's arguments keeps its own calls. A getter that can is an override."""
+    """Handle a subclass's method that is named like a newer method of `Algorithm`.
+
+    If it accepts the library's arguments, it is an override. If not, each call goes to whichever of the two methods fits it.
+    """
     signature = inspect.signature(method)
     if _accepts(signature, *inspect.signature(inherited).parameters):
         if name.startswith("get_") and _may_be_unaware(cls, name, method, inherited):
@@ -181,11 +184,11 @@ def _separate_method(cls: Any, name: str, method: Callable[..., Any], inherited:
 
 
 def _may_be_unaware(cls: type, name: str, method: Callable[..., Any], inherited: Callable[..., Any]) -> bool:
-    """Whether a getter may predate the library's: its class calls it, or has the attribute that was read in its place."""
+    """Return whether a getter may predate the library's, because its class calls it or has the attribute that it replaced."""
     if getattr(method, "__override__", False) or "super" in method.__code__.co_names:
         return False
-    own = [member for base in cls.__mro__ if not is_built_in(base) for member in vars(base).values()]
-    if any(name in member.__code__.co_names for member in own if inspect.isfunction(member)):
+    user_members = [member for base in cls.__mro__ if not is_built_in(base) for member in vars(base).values()]
+    if any(name in member.__code__.co_names for member in user_members if inspect.isfunction(member)):
         return True
     attributes = {*dir(cls), *(option for base in cls.__mro__ for option in inspect.get_annotations(base))}
     return not attributes.isdisjoint(inherited.__code__.co_consts)

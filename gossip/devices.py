@@ -1,8 +1,8 @@
-"""What lives in main memory, how it reaches an accelerator, and which accelerator a process uses.
+"""Chooses the accelerator of a process, and copies tensors between it and CPU memory.
 
-Rows, the state of algorithms and payloads live on the device of the model. Everything that steers a round lives in main
-memory: worker ids, neighbours, W, random keys, meters and message headers. The host therefore never waits for the device to
-learn what to do next. A kernel that needs such a tensor gets it through `upload`.
+Models, algorithm states and payloads are on the model's device. Everything that controls a round is in CPU memory: worker ids,
+neighbours, W, random keys, meters and message headers. The host therefore never waits for the device to learn what to do next. A
+kernel that needs such a tensor gets it through `upload`.
 """
 
 import logging
@@ -17,7 +17,7 @@ import torch
 from torch import Tensor
 
 CPU = torch.device("cpu")
-# The number of a process on its host under torchrun, Open MPI, MPICH, MVAPICH and srun. The others may run inside srun.
+# The variables with the local rank under torchrun, Open MPI, MPICH, MVAPICH and srun. srun is last, as it may run the others.
 LOCAL_RANKS = (
     "LOCAL_RANK",
     "OMPI_COMM_WORLD_LOCAL_RANK",
@@ -26,16 +26,16 @@ LOCAL_RANKS = (
     "SLURM_LOCALID",
 )
 TAKE_OWN_GPU = (
-    "A process keeps the GPU that it has used, and a question such as torch.cuda.is_bf16_supported() uses GPU 0. Call "
+    "A process keeps the first GPU that it uses, and even a query such as torch.cuda.is_bf16_supported() uses GPU 0. Call "
     "gossip.connect() or gossip.local_device() first, or name the GPU by connect(device=…)."
 )
-_chosen: set[str] = set()  # the kinds of accelerators for which `local_device` has chosen
-_thread = threading.local()  # `default`: the user's default device, inside `host_as_default`
+_chosen: set[str] = set()  # the device types for which `local_device` has already chosen an index
+_thread = threading.local()  # inside `host_as_default`, its attribute `default` holds the user's default device
 
 
 @cache
 def widest(device: torch.device | str) -> torch.dtype:
-    """The dtype for accurate sums on a device: float64, or float32 where there is none (Apple's MPS).
+    """Return the dtype for accurate sums on a device: float64, or float32 if the device lacks it (Apple's MPS).
 
     >>> widest("cpu")
     torch.float64
@@ -48,18 +48,20 @@ def widest(device: torch.device | str) -> torch.dtype:
 
 
 def widen(x: Tensor) -> Tensor:
-    """`x.double()`, or `x.float()` on a device without float64."""
+    """Return x in float64, or in float32 on a device without float64."""
     return x.to(widest(x.device))
 
 
 def as_double(x: Tensor) -> Tensor:
-    """`x.double()`, in main memory if its device has no float64. For results that float32 would spoil."""
-    return (x if widest(x.device) == torch.float64 else x.cpu()).double()
+    """Return x in float64, moved to the CPU if its device lacks that dtype. Use it where float32 is not accurate enough."""
+    if widest(x.device) != torch.float64:
+        x = x.cpu()
+    return x.double()
 
 
 @cache
 def pins(device: torch.device) -> bool:
-    """Whether copies to and from a device can use pinned memory, which lets the host go on meanwhile."""
+    """Return whether copies to and from a device can use pinned memory, so that they do not block the host."""
     if device.type in ("cpu", "meta", "mps"):  # MPS shares the host's memory
         return False
     try:
@@ -69,25 +71,27 @@ def pins(device: torch.device) -> bool:
 
 
 def upload(x: Tensor, device: torch.device, dtype: torch.dtype | None = None) -> Tensor:
-    """`x.to(device, dtype)` without making the host wait for the device. `x` may change at once.
+    """Return `x.to(device, dtype)` without making the host wait for the device. The caller may modify x immediately.
 
     >>> upload(torch.tensor([0.5], dtype=torch.float64), torch.device("cpu"), torch.float32)
     tensor([0.5000])
     """
     if x.is_cpu and pins(device):  # torch keeps the pinned copy until the device has read it
         return torch.empty_like(x, dtype=dtype, pin_memory=True).copy_(x).to(device, non_blocking=True)
-    return (x if dtype is None else x.to(dtype)).to(device)
+    if dtype is not None:
+        x = x.to(dtype)
+    return x.to(device)
 
 
 def download(x: Tensor) -> Tensor:
-    """`x.cpu()`, contiguous, through pinned memory where there is some."""
+    """Return x as a contiguous CPU tensor. The copy uses pinned memory if that is available."""
     if pins(x.device):
         return torch.empty(x.shape, dtype=x.dtype, pin_memory=True).copy_(x)
     return x.cpu().contiguous()
 
 
 def download_all(tensors: Sequence[Tensor]) -> list[Tensor]:
-    """Copies in main memory of tensors of one device, for which the host waits only once if there is pinned memory."""
+    """Copy tensors of one device to the CPU. With pinned memory, the host waits for the device only once."""
     device = tensors[0].device
     if not pins(device):
         return [x.to(CPU, copy=True) for x in tensors]
@@ -99,7 +103,7 @@ def download_all(tensors: Sequence[Tensor]) -> list[Tensor]:
 
 
 def fork_rng(device: torch.device, enabled: bool = True) -> AbstractContextManager[None]:
-    """A block after which torch's generators of the CPU and of this device are as they were."""
+    """Return a context manager that restores torch's random generators of the CPU and of this device on exit."""
     if device.type == "cpu":
         return torch.random.fork_rng([], enabled)
     return torch.random.fork_rng([device], enabled, device_type=device.type)
@@ -107,7 +111,7 @@ def fork_rng(device: torch.device, enabled: bool = True) -> AbstractContextManag
 
 @contextmanager
 def host_as_default() -> Iterator[None]:
-    """A block, or a decorator, in which new tensors are in main memory despite `torch.set_default_device`.
+    """Create new tensors on the CPU despite `torch.set_default_device`. Use it as a context manager or as a decorator.
 
     >>> import torch
     >>> from gossip.devices import host_as_default, users_default
@@ -122,7 +126,8 @@ def host_as_default() -> Iterator[None]:
     if default.type == "cpu":
         yield
         return
-    outer, _thread.default = getattr(_thread, "default", None), default
+    outer = getattr(_thread, "default", None)
+    _thread.default = default
     try:
         with CPU:
             yield
@@ -131,22 +136,27 @@ def host_as_default() -> Iterator[None]:
 
 
 def users_default() -> AbstractContextManager[object]:
-    """Inside `host_as_default`, a block for the user's code, such as a closure. It has the user's default device again."""
+    """Return a context manager that restores the user's default device inside `host_as_default`, for example for a closure."""
     return getattr(_thread, "default", None) or nullcontext()
 
 
 def accelerator() -> torch.device | None:
-    """The kind of accelerator that this process can use, if any. Asking does not initialise it."""
-    return torch.accelerator.current_accelerator() if torch.accelerator.is_available() else None
+    """Return the type of accelerator that this process can use, or None. The query does not initialise the accelerator."""
+    if not torch.accelerator.is_available():
+        return None
+    return torch.accelerator.current_accelerator()
 
 
 def local_rank(default: int = 0) -> int:
-    """The number of this process on its host, as its launcher reports it."""
-    return next((int(os.environ[name]) for name in LOCAL_RANKS if os.environ.get(name, "").isdecimal()), default)
+    """Return the rank of this process on its host as its launcher reports it, or `default` without a launcher."""
+    for name in LOCAL_RANKS:
+        if os.environ.get(name, "").isdecimal():
+            return int(os.environ[name])
+    return default
 
 
 def checked_device(device: torch.device | str) -> torch.device:
-    """The device of this name, where "auto" is the accelerator if there is one, else the CPU.
+    """Return the device of this name. "auto" means the accelerator if there is one, and otherwise the CPU.
 
     Raises:
         ValueError: this process has no such device.
@@ -161,14 +171,14 @@ def checked_device(device: torch.device | str) -> torch.device:
         names += [kind.type, *(f"{kind.type}:{i}" for i in range(torch.accelerator.device_count()))]
     if str(device) not in (*names, "cpu:0"):
         raise ValueError(
-            f"device={str(device)!r} cannot be used here. Torch {torch.__version__} finds {', '.join(names)}. Give device=cpu, "
+            f"device={str(device)!r} cannot be used here. Torch {torch.__version__} finds {', '.join(names)}. Set device=cpu, "
             "which always works, or install torch for your GPU."
         )
     return torch.device(device)
 
 
 def local_device(device: torch.device | str = "auto", rank: int | None = None) -> torch.device:
-    """The device of this process. It becomes the current one, so that `model.to("cuda")` and NCCL use it.
+    """Choose the device of this process and make it the current one, so that `model.to("cuda")` and NCCL use it.
 
     Process r of a host takes GPU r modulo the number of visible GPUs. A process that has already set its device or used a GPU
     keeps the current one. The function warns if that leaves the process on GPU 0 instead of its own, because even a query such as
@@ -176,7 +186,7 @@ def local_device(device: torch.device | str = "auto", rank: int | None = None) -
 
     `torch.set_default_device` works with `wrap` under the lockstep clock, but not with `simulate`. `torch.compile` needs
     parameters whose addresses are multiples of 16 bytes. So `wrap` keeps a second copy in GPU memory of the parameters that
-    follow one whose size is no such multiple. To avoid that, put such a parameter last in the optimizer.
+    follow one whose size is not such a multiple. To avoid that, put such a parameter last in the optimizer.
 
     Args:
         device: "auto" for the accelerator if there is one, a kind such as "cuda" or "cpu", or one device such as "cuda:3".
@@ -191,24 +201,27 @@ def local_device(device: torch.device | str = "auto", rank: int | None = None) -
     device = checked_device(device)
     if device.type == "cpu":
         return CPU
-    count, index = torch.accelerator.device_count(), device.index
+    count = torch.accelerator.device_count()
+    index = device.index
     if count == 1:
         return torch.device(device.type, 0)
-    own = (local_rank() if rank is None else rank) % count
+    if rank is None:
+        rank = local_rank()
+    assigned = rank % count
     if index is None and torch.get_device_module(device).is_initialized():
         index = torch.accelerator.current_device_index()
-        if index == 0 and own != 0 and device.type not in _chosen:
+        if index == 0 and assigned != 0 and device.type not in _chosen:
             text = "This process stays on %s:0 and leaves its own %s:%d idle. %s"
-            logging.getLogger("gossip").warning(text, device.type, device.type, own, TAKE_OWN_GPU)
+            logging.getLogger("gossip").warning(text, device.type, device.type, assigned, TAKE_OWN_GPU)
     elif index is None:
-        index = own
+        index = assigned
     _chosen.add(device.type)
     torch.accelerator.set_device_index(index)
     return torch.device(device.type, index)
 
 
 def identity(device: torch.device) -> str:
-    """A name that two processes have in common only if they use the same device, whichever devices each of them sees."""
+    """Return a name of the physical device. Two processes get the same name only if they share it, whichever devices they see."""
     module = torch.get_device_module(device)
     properties = module.get_device_properties(device) if hasattr(module, "get_device_properties") else None
     return f"{socket.gethostname()} {getattr(properties, 'uuid', device)}"

@@ -32,7 +32,7 @@ class Kill:
 
 @dataclass(frozen=True)
 class Pause:
-    """A worker stops for `lasting` seconds (SIGSTOP, SIGCONT). With rounds the others wait; with the live clock they go on."""
+    """A worker is suspended for `lasting` seconds (SIGSTOP, SIGCONT). Synchronous workers wait for it, and live ones continue."""
 
     worker: int = 1
     lasting: float = 5.0
@@ -49,7 +49,7 @@ class Cut:
     until: int = 1
 
     def joins_two_of(self, n: int) -> bool:
-        """Whether the link names two of n workers."""
+        """Return whether `link` is a pair of worker ids below n."""
         ends = self.link if isinstance(self.link, Sequence) else ()
         return len(ends) == 2 and all(type(end) is int and 0 <= end < n for end in ends)
 
@@ -65,7 +65,13 @@ Fault = Kill | Pause | Cut | Drop
 
 
 class Subgraph(NamedTuple):
-    """The workers that go on, in order; their mixing schedule, whose row r is for the r-th of them; the parts of the graph."""
+    """What remains of a graph after failures.
+
+    Attributes:
+        workers: the ids of the workers that continue, in order.
+        schedule: their mixing schedule, whose row r belongs to `workers[r]`.
+        parts: the connected components of the surviving workers.
+    """
 
     workers: tuple[int, ...]
     schedule: Schedule
@@ -107,18 +113,16 @@ class Faults:
         object.__setattr__(self, "events", events)
         for event in events:
             if not isinstance(event, Kill | Pause | Cut | Drop):
-                raise ValueError(
-                    f"{event!r} is no fault. The faults are gossip.faults.Kill, Pause, Cut and Drop. Give one of these."
-                )
+                raise ValueError(f"A fault must be a gossip.faults.Kill, Pause, Cut or Drop, got {event!r}")
 
     @property
     def kills(self) -> tuple[Kill, ...]:
-        """The deaths."""
+        """The `Kill` events."""
         return tuple(e for e in self.events if isinstance(e, Kill))
 
     @property
     def pauses(self) -> tuple[Pause, ...]:
-        """The pauses."""
+        """The `Pause` events."""
         return tuple(e for e in self.events if isinstance(e, Pause))
 
     @property
@@ -127,27 +131,28 @@ class Faults:
         return 1 - math.prod(1 - e.p for e in self.events if isinstance(e, Drop))
 
     def alive(self, n: int, round: float) -> tuple[int, ...]:
-        """The workers that are alive in a round. Deaths at `seconds` are not counted."""
+        """Return the ids of the workers that are alive in a round. Kills that are scheduled in `seconds` are ignored."""
         dead = {k.worker for k in self.kills if k.round is not None and k.round <= round < (k.back or math.inf)}
         return tuple(i for i in range(n) if i not in dead)
 
     def cut(self, round: float) -> frozenset[tuple[int, int]]:
-        """The links (i, j), i < j, that are cut in a round."""
+        """Return the links (i, j), i < j, that are cut in a round."""
         cuts = [e for e in self.events if isinstance(e, Cut)]
         return frozenset((min(c.link), max(c.link)) for c in cuts if c.round <= round < c.until)
 
     def changes(self, rounds: float) -> tuple[int, ...]:
-        """The rounds below `rounds` in which the workers or links differ from those of the round before."""
+        """Return the rounds below `rounds` in which the workers or links differ from those of the previous round."""
         changes = {r for k in self.kills for r in (k.round, k.back)}
         changes |= {r for e in self.events if isinstance(e, Cut) for r in (e.round, e.until)}
         return tuple(sorted(r for r in changes if r is not None and 0 < r < rounds))
 
     def check(self, topology: Topology, algorithm: Algorithm, real: bool, rounds: float = math.inf) -> None:
-        """Refuse impossible faults: unknown workers or links, a missing time, an algorithm that cannot continue after a loss."""
+        """Raise an error for impossible faults: unknown workers or links, a missing time, or an algorithm that cannot recover."""
         n = topology.n
         for event in self.events:
             _check_numbers(event, rounds)
-        name, interrupts = type(algorithm).__name__, any(isinstance(event, Kill | Cut) for event in self.events)
+        name = type(algorithm).__name__
+        interrupts = any(isinstance(event, Kill | Cut) for event in self.events)
         cuts = any(isinstance(event, Cut) for event in self.events)
         if topology.directed and cuts and algorithm.requires & {"doubly_stochastic", "symmetric"}:
             raise Incompatible(
@@ -161,7 +166,7 @@ class Faults:
             )
         links = {(min(link), max(link)) for link in topology.edge_index.T.tolist()}
         for event in self.events:
-            _check_place(event, n, links, real)
+            _check_targets_and_times(event, n, links, real)
         for kill in self.kills:
             others = [k for k in self.kills if k is not kill and k.worker == kill.worker]
             if any(real or None in (k.round, kill.round) or _overlap(k, kill) for k in others):
@@ -175,7 +180,7 @@ class Faults:
             self._refuse_splits(topology, rounds)
         if not algorithm.restarts and interrupts:
             raise Incompatible(
-                f"{name} cannot go on after the loss of a worker or a link. Its memory of past exchanges cannot be reset. "
+                f"{name} cannot continue after the loss of a worker or a link. Its memory of past exchanges cannot be reset. "
                 "Use an algorithm that can restart, for example DPSGD."
             )
 
@@ -185,63 +190,60 @@ class Faults:
             if paths_of(remaining.schedule).unreached is not None:
                 raise Incompatible(
                     f"by='graph', but in round {round} the cut links split the graph. An average over all workers travels along "
-                    "its edges. Cut other links, or use gossip, whose parts go on separately."
+                    "its edges. Cut other links, or use gossip, in which the components continue separately."
                 )
 
 
-def _check_place(event: Fault, n: int, links: set[tuple[int, int]], real: bool) -> None:
-    """Refuse unknown workers and links, and times that contradict each other."""
+def _check_targets_and_times(event: Fault, n: int, links: set[tuple[int, int]], real: bool) -> None:
+    """Raise `ValueError` if a fault names an unknown worker or link, or has contradictory times."""
     if isinstance(event, Kill | Pause):
         if not 0 <= event.worker < n:
             raise ValueError(f"{event} names worker {event.worker}, and the workers are 0…{n - 1}. Name one of them.")
         if (event.round is None) == (event.seconds is None):
-            raise ValueError(f"{event} needs one time. Give either round or seconds.")
+            raise ValueError(f"{event} needs exactly one of round and seconds")
         if event.seconds is not None and not real:
             raise ValueError(
-                f"{event} happens at seconds of real time, and all workers are simulated here. Give round, or "
+                f"{event} is scheduled in seconds of real time, which needs real processes. Schedule it with round=…, or use "
                 "launch=workers."
             )
     if isinstance(event, Kill) and event.back is not None and (event.round is None or event.round >= event.back):
-        raise ValueError(
-            f"{event} returns at round {event.back}. A worker dies before it returns. Give the round of its "
-            "death, before that."
-        )
+        raise ValueError(f"{event} returns at round {event.back}, so it needs an earlier round in which it dies")
     if isinstance(event, Pause) and not event.lasting > 0:
-        raise ValueError(f"{event} lasts {event.lasting!r} s. A pause lasts longer than 0 s. Give a positive number.")
+        raise ValueError(f"{event}: lasting must be a positive number of seconds, got {event.lasting!r}")
     if isinstance(event, Cut):
         if (min(event.link), max(event.link)) not in links:
             raise ValueError(
                 f"{event} cuts the link {tuple(event.link)}, which the topology does not have. Name one of its edges."
             )
         if not 0 <= event.round < event.until:
-            raise ValueError(f"{event} begins before round 0, or not before its end. Give 0 ≤ round < until.")
+            raise ValueError(f"{event} must have 0 ≤ round < until")
     if isinstance(event, Drop) and not 0 <= event.p < 1:
-        raise ValueError(f"{event} has p={event.p!r}. A probability of loss lies in [0, 1). Give 0.1, say.")
+        raise ValueError(f"{event}: p must be a probability in [0, 1), got {event.p!r}")
 
 
 def _check_numbers(event: Fault, rounds: float) -> None:
-    """Refuse numbers of a wrong type, and times after the end of the run, because such a fault would never happen."""
+    """Raise `ValueError` for values of a wrong type, and for times after the end of the run, which would never be reached."""
     for name in ("worker", "round", "back", "until"):
         value = getattr(event, name, None)
         if value is not None and (type(value) is not int or value < 0 and name != "worker"):
-            raise ValueError(f"{event} has {name}={value!r}. Give a whole number, at least 0.")
+            raise ValueError(f"{event}: {name} must be an integer >= 0, got {value!r}")
         if value is not None and name in ("round", "back") and value >= rounds:
             raise ValueError(
-                f"{event} has {name}={value}, and the run ends after {rounds} rounds. The fault would never happen. Give an "
+                f"{event} has {name}={value}, and the run ends after {rounds} rounds. The fault would never happen. Set an "
                 "earlier round, or more rounds."
             )
     for name in ("seconds", "lasting", "p"):
         value = getattr(event, name, None)
         if value is not None and (isinstance(value, bool | str) or not 0 <= value < math.inf):
-            raise ValueError(f"{event} has {name}={value!r}. Give a number, at least 0.")
+            raise ValueError(f"{event}: {name} must be a finite number >= 0, got {value!r}")
     if isinstance(event, Cut):
         link = event.link
         if isinstance(link, str) or not isinstance(link, Sequence) or [type(i) for i in link] != [int, int]:
-            raise ValueError(f"{event} has link={link!r}. Give the two workers that it connects, for example [0, 1].")
+            raise ValueError(f"{event}: link must be a pair of workers such as [0, 1], got {link!r}")
 
 
 def _overlap(one: Kill, other: Kill) -> bool:
-    """Whether the worker has not returned from the earlier death before the round of the later one."""
+    """Return whether the worker is still dead from the earlier kill in the round of the later one."""
     first, second = sorted((one, other), key=lambda k: k.round or 0)
     return first.back is None or first.back >= (second.round or 0)
 
@@ -253,18 +255,25 @@ def remaining_subgraph(
     p: float = 0.0,
     seed: int = 0,
 ) -> Subgraph:
-    """The workers that go on after deaths and cuts, and their W: doubly stochastic, or column stochastic on a directed graph."""
+    """Return the workers that continue after kills and cuts, with their mixing schedule.
+
+    Its W is doubly stochastic, or column stochastic on a directed graph. `p` is the probability that a message is lost.
+    """
     parts = _induced(topology, alive, frozenset()).components
     largest = max(parts, key=lambda part: (len(part), -part[0]))
     workers = tuple(alive[i] for i in largest)
-    W = (push if topology.directed else metropolis)(_induced(topology, workers, cut))
-    schedule = with_losses(p, W, seed, sender=topology.directed) if p else as_schedule(W)
+    make_weights = push if topology.directed else metropolis
+    W = make_weights(_induced(topology, workers, cut))
+    if p:
+        schedule = with_losses(p, W, seed, sender=topology.directed)
+    else:
+        schedule = as_schedule(W)
     return Subgraph(workers, schedule, tuple(tuple(alive[i] for i in part) for part in parts))
 
 
 def _induced(topology: Topology, workers: tuple[int, ...], cut: frozenset[tuple[int, int]]) -> Topology:
-    """The graph on these workers, numbered in order, without the links that are cut."""
-    number = {w: i for i, w in enumerate(workers)}
-    links = [(i, j) for i, j in topology.edge_index.T.tolist() if i in number and j in number]
-    edges = [(number[i], number[j]) for i, j in links if (min(i, j), max(i, j)) not in cut]
+    """Return the subgraph of these workers, renumbered from 0, without the links that are cut."""
+    position = {w: i for i, w in enumerate(workers)}
+    links = [(i, j) for i, j in topology.edge_index.T.tolist() if i in position and j in position]
+    edges = [(position[i], position[j]) for i, j in links if (min(i, j), max(i, j)) not in cut]
     return Topology(len(workers), torch.tensor(edges, dtype=torch.int64).reshape(-1, 2).T)

@@ -18,12 +18,12 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 # The methods of an algorithm that had no `net`, with their other parameters.
 WITHOUT_NET = {"init": ("x",), "restart": ("state", "x", "rows")}
-# The network that the engine gave to a method without `net`, for that method's calls of `super()`.
+# The network that the engine passed to a method without `net`. That method's calls of `super()` get it from here.
 _network: ContextVar[Any] = ContextVar("network", default=None)
 
 
 def declare(wrapper: Any, optional: tuple[str, ...] = (), keywords: tuple[str, ...] = ()) -> Any:
-    """Show in a wrapper's signature that some parameters are optional, and that it takes further keywords."""
+    """Set a wrapper's signature to show that some parameters are optional, and that it takes further keywords."""
     signature = inspect.signature(wrapper)
     parameters = [p.replace(default=None) if p.name in optional else p for p in signature.parameters.values()]
     parameters += [inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY, default=None) for name in keywords]
@@ -32,7 +32,7 @@ def declare(wrapper: Any, optional: tuple[str, ...] = (), keywords: tuple[str, .
 
 
 def net_optional(method: F) -> F:
-    """Let callers leave out the `net` of this `init` or `restart`. Only the algorithms of the first release need this."""
+    """Decorate `init` or `restart` so that callers may omit `net`. Only the algorithms of the first release need this."""
     name = method.__name__
 
     @wraps(method)
@@ -54,7 +54,7 @@ def adapt_former_algorithm(cls: Any) -> None:
             continue
         parameters = inspect.signature(method).parameters.values()
         if len(parameters) == 1 + len(former) and all(p.kind <= p.POSITIONAL_OR_KEYWORD for p in parameters):
-            _warn_of_net(cls, name, 4)  # past __init_subclass__ and ABCMeta.__new__
+            _warn_of_net(cls, name, 4)  # the stack level skips __init_subclass__ and ABCMeta.__new__
             setattr(cls, name, _net_ignored(method, name))
     if vars(cls).get("columnwise") and not cls.mixes:
         warn(f"{cls.__name__}.columnwise", 'mixes = ("x",)', 4)
@@ -62,12 +62,16 @@ def adapt_former_algorithm(cls: Any) -> None:
 
 
 def _net_ignored(method: Callable[..., Any], name: str) -> Callable[..., Any]:
-    """A user's method without `net`, for the engine, which gives one."""
+    """Wrap a user's method that has no parameter `net`, so that the engine can call it with one."""
     count = len(WITHOUT_NET[name])
 
     @wraps(method)
     def wrapper(self: Any, *args: Any, net: Any = None, **kwargs: Any) -> Any:
-        token = _network.set(args[count] if len(args) > count else net or _network.get())
+        if len(args) > count:
+            net = args[count]
+        else:
+            net = net or _network.get()
+        token = _network.set(net)
         try:
             return method(self, *args[:count], **kwargs)
         finally:
@@ -82,7 +86,7 @@ def _warn_of_net(cls: type, name: str, stacklevel: int) -> None:
 
 
 class _NoNetwork:
-    """Stands in where no network was given. Nothing is known of the other workers, so public copies start at 0."""
+    """A placeholder for a network that was not passed. It knows nothing of other workers, so public copies start at 0."""
 
     def __init__(self, algorithm: Any) -> None:
         self.algorithm = algorithm

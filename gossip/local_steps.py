@@ -11,13 +11,13 @@ LocalSteps = int | Callable[[int, Tensor], int]  # constant, or a function of th
 
 
 def keep_distance(distance: float, most: int = 100) -> Callable[[int, Tensor], int]:
-    """Adapts the number of local steps, so that the consensus distance Ξ after each exchange stays near a target.
+    """Return a function for `local_steps` that adapts their number, to keep the consensus distance Ξ near a target.
 
     .. math:: H ← H \\sqrt{Ξ^* / Ξ}, \\quad Ξ = \\frac1n Σ_i ‖x_i − \\bar x‖^2
 
     H starts at 1, stays between 1 and `most`, and at most doubles from round to round. Models drift apart in proportion to H, so
-    Ξ grows like H². Runs that take turns need a function each. For rounds of equal time see `interval` of `gossip.simulate` and
-    `gossip.wrap`.
+    Ξ grows like H². The function has state, so each of several interleaved runs needs its own. For rounds of equal time, see
+    `interval` of `gossip.simulate` and `gossip.wrap`.
 
     Args:
         distance: Ξ* > 0.
@@ -32,8 +32,8 @@ def keep_distance(distance: float, most: int = 100) -> Callable[[int, Tensor], i
     """
     if not distance > 0 or not most >= 1:
         raise ValueError(
-            f"distance={distance!r}, most={most!r}. Both are positive. Start with the consensus distance of a run with some "
-            "local steps."
+            f"distance must be positive and most at least 1, got distance={distance!r}, most={most!r}. A good distance is the "
+            "consensus distance of a run with a few local steps."
         )
     steps = 1.0
 
@@ -43,7 +43,8 @@ def keep_distance(distance: float, most: int = 100) -> Callable[[int, Tensor], i
             steps = 1.0
         else:
             current = float(widen(x - x.mean(0)).square().sum(1).mean())
-            steps = min(most, max(1.0, steps * min(2.0, math.sqrt(distance / max(current, 1e-300)))))
+            growth = min(2.0, math.sqrt(distance / max(current, 1e-300)))
+            steps = min(most, max(1.0, steps * growth))
         return int(steps + 0.5)
 
     return local_steps

@@ -19,14 +19,16 @@ def _compute_momentum(W: Tensor, versions: tuple[int, ...]) -> float:
 
 
 class Momentum:
-    """Turns exchanges z ← W z of some rows into z_{k+1} = (1 + θ) W z_k − θ z_{k−1}. It holds two copies of the rows."""
+    """Accelerates the gossip z ← W z of some tensors to z_{k+1} = (1 + θ) W z_k − θ z_{k−1}. It keeps two copies of them."""
 
     def __init__(self, rows: Sequence[Tensor], W: Tensor) -> None:
-        self.rows, self.theta = rows, _compute_momentum(W, tensor_versions((W,)))
-        self._previous, self._current = ([z.clone() for z in rows] for _ in range(2))
+        self.rows = rows
+        self.theta = _compute_momentum(W, tensor_versions((W,)))
+        self._previous = [z.clone() for z in rows]
+        self._current = [z.clone() for z in rows]
 
     def extrapolate(self) -> None:
-        """Call this after each exchange."""
+        """Apply the momentum term to the tensors in place. Call this after each exchange."""
         for z, previous in zip(self.rows, self._previous):
             previous.copy_(z.lerp_(previous, -self.theta))
         self._previous, self._current = self._current, self._previous
@@ -58,12 +60,14 @@ class MultiGossip(Algorithm):
         whole("gossip_steps", self.gossip_steps, 1)
 
     def _require_single_exchange(self, declared: bool) -> bool:
-        """Only a single exchange can be in flight during the local steps, or leave out a worker."""
+        """Turn a flag off if a round has several exchanges. Overlap and skipping a worker both need a single one."""
         return declared and self._single
 
     def _add_requirements(self, declared: frozenset[str]) -> frozenset[str]:
-        """The momentum of `accelerated` is computed from one symmetric W."""
-        return declared | {"static", "symmetric"} if self.accelerated else declared
+        """Add the requirements of `accelerated`, whose momentum is computed from one symmetric W."""
+        if self.accelerated:
+            return declared | {"static", "symmetric"}
+        return declared
 
     overlaps = conditional_flag(Algorithm.overlaps)(_require_single_exchange)
     may_be_left_out = conditional_flag(Algorithm.may_be_left_out)(_require_single_exchange)
@@ -78,7 +82,10 @@ class MultiGossip(Algorithm):
         return self._single and type(self).send is Algorithm.send and type(self).receive is MultiGossip.receive
 
     def _check_options(self, schedule: Schedule) -> None:
-        if self.accelerated and (factor := accelerated_contraction(schedule(0), self.gossip_steps)) >= 1:
+        if not self.accelerated:
+            return
+        factor = accelerated_contraction(schedule(0), self.gossip_steps)
+        if factor >= 1:
             raise Incompatible(
                 f"accelerated=True with gossip_steps={self.gossip_steps} multiplies disagreement by {factor:.3g} on this graph. "
                 f"Momentum overshoots in the first exchanges. Set gossip_steps="
@@ -88,7 +95,9 @@ class MultiGossip(Algorithm):
     def rate(self, W: Tensor) -> float | None:
         if self.get_message_dtype() is not None:
             return None
-        return accelerated_contraction(W, self.gossip_steps) if self.accelerated else slem(W) ** self.gossip_steps
+        if self.accelerated:
+            return accelerated_contraction(W, self.gossip_steps)
+        return slem(W) ** self.gossip_steps
 
     def receive(self, state: State, net: Network) -> State:
         momentum = Momentum(self._mixed(state), net.schedule(0)) if self.accelerated else None

@@ -1,10 +1,10 @@
-"""The package's C++ files as shared libraries: compiled at their first use, and kept in ~/.cache/gossip-sgd/compiled.
+"""Compiles the package's C++ files into shared libraries on first use, and caches them in ~/.cache/gossip-sgd/compiled.
 
 Loading a damaged library kills the process. So a new one is first loaded by another process, and its name in the cache holds a
-digest of its bytes: KEY.DIGEST.so, where the key stands for the source and the options.
+digest of its bytes: KEY.DIGEST.so, where the key is a hash of the source and the options.
 
-If a build fails or takes 90 s, torch code runs in its place with one warning, and that compiler is not tried again for an hour.
-The kernels and that code decode a message to the same bits, and encode alike up to rounding.
+If a build fails or takes 90 s, a fallback in torch runs instead with one warning, and that compiler is not tried again for an
+hour. The kernels and the fallback decode a message to the same bits, and encode it equally up to rounding.
 """
 
 import contextlib
@@ -32,21 +32,25 @@ from gossip.cache_folder import cache_folder, keep
 log = logging.getLogger(__name__)
 
 OPTIONS = "-O3", "-std=c++17", "-shared", "-fPIC", "-Wno-psabi"
-EXACT = "-ffp-contract=off", "-fno-math-errno", "-fno-trapping-math"  # each operation is rounded as it is written
+EXACT = (
+    "-ffp-contract=off",
+    "-fno-math-errno",
+    "-fno-trapping-math",
+)  # no fused operations, so that rounding follows the source
 LOCK_SECONDS = 30.0  # the longest wait for another process that compiles the same library
-BUILD_SECONDS = 90.0  # the longest that a library may take, with that wait
-RETRY_SECONDS = 3600.0  # for so long, a failed build is not repeated with the same compiler
-# An error is left to the caller, which may have libraries that this program lacks, such as torch's OpenMP.
+BUILD_SECONDS = 90.0  # the time limit of a build, including that wait
+RETRY_SECONDS = 3600.0  # a failed build is not repeated with the same compiler within this time
+# This program only detects crashes. It ignores OSError, because the caller may have loaded a missing dependency such as OpenMP.
 _TRIAL = "import ctypes, sys\ntry: ctypes.CDLL(sys.argv[1])\nexcept OSError: pass"
 
 
 def compiler() -> str | None:
-    """The C++ compiler that torch would use."""
+    """Return the path of the C++ compiler that torch would use, or None if there is none."""
     return next(filter(None, map(shutil.which, (os.environ.get("CXX", "g++"), "g++", "clang++"))), None)
 
 
 def load_library(source: Path, options: Sequence[str] = (), functions: Collection[str] = ()) -> ctypes.CDLL:
-    """The library of a C++ file with these compiler options and these functions, from the cache or from the compiler.
+    """Load the library of a C++ file from the cache, or compile it with `options`. It must export all `functions`.
 
     Raises:
         RuntimeError: there is no compiler, or it makes no usable library in time, now or at a recent attempt.
@@ -61,10 +65,12 @@ def load_library(source: Path, options: Sequence[str] = (), functions: Collectio
     program = compiler()
     if program is None:
         raise RuntimeError("There is no C++ compiler. Install g++ or clang++")
-    deadline, identity = time.monotonic() + BUILD_SECONDS, _identify(program)
-    failed, hung = stem.with_name(f"{key}.{identity}.failed"), stem.with_name(f"{identity}.failed")
+    deadline = time.monotonic() + BUILD_SECONDS
+    identity = _identify(program)
+    failed = stem.with_name(f"{key}.{identity}.failed")
+    hung = stem.with_name(f"{identity}.failed")
     # The workers of a host start together. The first compiles, and the others then find its library or its failure.
-    with _first_or_after(stem.with_suffix(".lock")):
+    with _wait_for_first_process(stem.with_suffix(".lock")):
         if library := _load_cached(stem, functions):
             return library
         for note in (failed, hung):
@@ -72,31 +78,36 @@ def load_library(source: Path, options: Sequence[str] = (), functions: Collectio
         try:
             return _build(program, source, options, functions, stem, deadline)
         except subprocess.TimeoutExpired:
-            note, reason = hung, f"{program} made no library within {BUILD_SECONDS:g} s"
+            note = hung
+            reason = f"{program} made no library within {BUILD_SECONDS:g} s"
         except (OSError, RuntimeError) as error:
-            note, reason = failed, str(error)
+            note = failed
+            reason = str(error)
         keep(note, lambda part: part.write_bytes(reason.encode(errors="replace")))
         raise RuntimeError(reason)
 
 
 class OptionalLibrary:
-    """A C++ file whose work torch code can do too, with the ctypes of the arguments of each of its functions."""
+    """A C++ file that has a fallback in torch. Each keyword argument gives the ctypes of the arguments of one function."""
 
-    _has_warned = False  # for all libraries of a process
+    _has_warned = False  # shared by all libraries, so that a process warns once
 
     def __init__(self, source: Path, **functions: Sequence[type]) -> None:
-        self.source, self._functions = source, functions
+        self.source = source
+        self._functions = functions
 
     def load(self) -> ctypes.CDLL | None:
-        """The library. None if it cannot be compiled, or with GOSSIP_KERNELS=0 in the environment."""
-        return None if os.environ.get("GOSSIP_KERNELS") == "0" else self._library
+        """Return the library, or None if it cannot be compiled or the environment has GOSSIP_KERNELS=0."""
+        if os.environ.get("GOSSIP_KERNELS") == "0":
+            return None
+        return self._library
 
     @cached_property
     def _library(self) -> ctypes.CDLL | None:
         try:
             library = load_library(self.source, EXACT, self._functions)
         except (OSError, RuntimeError) as reason:
-            log.log(  # not by `warnings`, whose filters could end the run
+            log.log(  # logged, because a warning filter could turn a warning into an error that ends the run
                 logging.INFO if OptionalLibrary._has_warned else logging.WARNING,
                 "%s is not compiled, so slower torch code runs. %s. GOSSIP_KERNELS=0 chooses that code without this warning.",
                 self.source.name,
@@ -110,18 +121,20 @@ class OptionalLibrary:
 
 
 class Rows(ctypes.Structure):
-    """Rows as the C++ files take them: the address of the first, and the numbers from one to the next."""
+    """A matrix as the C++ kernels take it: the address of its first row, and its row stride in elements."""
 
     _fields_ = ("data", ctypes.c_void_p), ("stride", ctypes.c_int64)
 
     @classmethod
     def of(cls, rows: Tensor | None) -> "Rows":
-        """The place of rows for which `is_addressable` holds; a null pointer for None."""
-        return cls() if rows is None else cls(rows.data_ptr(), rows.stride(0))
+        """Describe a tensor for which `is_addressable` is true. None gives a null pointer."""
+        if rows is None:
+            return cls()
+        return cls(rows.data_ptr(), rows.stride(0))
 
 
 def is_addressable(rows: Tensor, dtype: torch.dtype = torch.float32) -> bool:
-    """Whether C++ can use these rows (m, d) by an address and a stride: in main memory, without gaps within a row."""
+    """Return whether a kernel can use this tensor (m, d) by its address and stride: it is on the CPU, with contiguous rows."""
     if type(rows) is not Tensor or not rows.is_cpu or rows.dtype != dtype or rows.layout != torch.strided:
         return False
     if rows.ndim != 2 or rows.requires_grad or not rows.numel():
@@ -131,7 +144,7 @@ def is_addressable(rows: Tensor, dtype: torch.dtype = torch.float32) -> bool:
 
 
 def _read_with_headers(source: Path) -> bytes:
-    """The text of a C++ file, followed by that of the package's headers which it includes."""
+    """Return the text of a C++ file, followed by that of the package's headers which it includes."""
     text = source.read_bytes()
     headers = re.findall(rb'^#include "(.+)"', text, re.MULTILINE)
     return text + b"".join(_read_with_headers(source.parent / name.decode()) for name in headers)
@@ -142,7 +155,7 @@ def _digest(data: bytes) -> str:
 
 
 def _identify(program: str) -> str:
-    """A digest that changes with the compiler's file, and with the host and the paths that decide what it finds."""
+    """Return a digest of the compiler's file, the host name and the search paths, which together decide if a build succeeds."""
     version = None
     with contextlib.suppress(OSError):
         version = os.stat(program).st_mtime_ns, os.stat(program).st_size
@@ -150,8 +163,8 @@ def _identify(program: str) -> str:
     return _digest(ascii((program, version, platform.node(), paths)).encode())
 
 
-def _read_own(file: Path) -> bytes | None:
-    """The bytes of a regular file of this user; None for anything else."""
+def _read_if_owned(file: Path) -> bytes | None:
+    """Return the bytes of a regular file that belongs to the current user, and None for any other path."""
     with contextlib.suppress(OSError, AttributeError):  # Windows has no user ids
         if file.is_file() and file.stat().st_uid == os.getuid():
             return file.read_bytes()
@@ -159,7 +172,7 @@ def _read_own(file: Path) -> bytes | None:
 
 
 def _is_intact(file: Path) -> bool:
-    data = _read_own(file)
+    data = _read_if_owned(file)
     return data is not None and file.name.endswith(f".{_digest(data)}.so")
 
 
@@ -172,7 +185,7 @@ def _load(file: Path, functions: Collection[str]) -> ctypes.CDLL:
 
 
 def _load_cached(stem: Path, functions: Collection[str]) -> ctypes.CDLL | None:
-    """The first library of a key that is intact and loads here. Hosts with one home may each need their own."""
+    """Load the first cached library of this key that is intact and works here. Hosts that share a home may each need one."""
     with contextlib.suppress(OSError):
         for file in filter(_is_intact, sorted(stem.parent.glob(f"{stem.name}.*.so"))):
             with contextlib.suppress(OSError, RuntimeError, UnicodeError):
@@ -182,7 +195,7 @@ def _load_cached(stem: Path, functions: Collection[str]) -> ctypes.CDLL | None:
 
 def _raise_recent_failure(note: Path) -> None:
     with contextlib.suppress(OSError):
-        reason = _read_own(note)
+        reason = _read_if_owned(note)
         if reason and abs(time.time() - note.stat().st_mtime) < RETRY_SECONDS:
             raise RuntimeError(f"{reason.decode(errors='replace'):.500}. To try again at once, delete {note}")
 
@@ -197,11 +210,13 @@ def _build(
         file = stem.with_name(f"{stem.name}.{_digest(made.read_bytes())}.so")
         try:
             library = _load_after_trial(made, functions, deadline)
-        except OSError:  # clusters often forbid programs among the temporary files
+        except OSError:  # clusters often mount the temporary directory without permission to execute
             stem.parent.mkdir(parents=True, exist_ok=True)
             with tempfile.TemporaryDirectory(dir=stem.parent, ignore_cleanup_errors=True) as beside:
                 library = _load_after_trial(Path(shutil.copy(made, beside)), functions, deadline)
-        if not _is_intact(file):  # on a network's disk, replacing it would take it from the processes that use it
+        if not _is_intact(
+            file
+        ):  # on a network file system, replacing an intact file would break the processes that use it
             keep(file, lambda part: shutil.copyfile(made, part))
     log.info("compiled %s in %.1f s", source.name, time.perf_counter() - began)
     return library
@@ -210,13 +225,14 @@ def _build(
 def _compile(program: str, source: Path, options: Sequence[str], library: Path, deadline: float) -> None:
     # Without OpenMP, which clang may lack, one thread is used. On macOS, a second libomp beside torch's would abort the process.
     attempts = ["-Wno-unknown-pragmas"] if sys.platform == "darwin" else ["-fopenmp", "-Wno-unknown-pragmas"]
-    code, output = 0, ""
+    code = 0
+    output = ""
     for threads in attempts:
         code, output = _run([program, threads, *options, str(source), "-o", str(library)], deadline)
         if code == 0:
             return
-    said = next((line for line in output.splitlines() if "error" in line), output.strip())
-    raise RuntimeError(f"{program} ended with exit code {code}: {said or 'it says nothing':.300}")
+    first_error = next((line for line in output.splitlines() if "error" in line), output.strip())
+    raise RuntimeError(f"{program} ended with exit code {code}: {first_error or 'it says nothing':.300}")
 
 
 def _load_after_trial(file: Path, functions: Collection[str], deadline: float) -> ctypes.CDLL:
@@ -231,8 +247,8 @@ def _load_after_trial(file: Path, functions: Collection[str], deadline: float) -
 
 
 def _run(command: Sequence[str], deadline: float) -> tuple[int, str]:
-    """The exit code and the output of a program. At the deadline it ends, with the programs that it has started."""
-    with tempfile.TemporaryFile() as output:  # a pipe would stay open in the server that a compiler's cache starts
+    """Run a program, and return its exit code and output. At the deadline, kill it together with its child processes."""
+    with tempfile.TemporaryFile() as output:  # a pipe would be kept open by the server that a compiler cache starts
         process = subprocess.Popen(
             command, stdin=subprocess.DEVNULL, stdout=output, stderr=output, start_new_session=True
         )
@@ -249,10 +265,10 @@ def _run(command: Sequence[str], deadline: float) -> tuple[int, str]:
 
 
 @contextlib.contextmanager
-def _first_or_after(lock: Path) -> Generator[None]:
-    """The first process runs the block alone. The others wait for it, at most `LOCK_SECONDS`, and then run theirs together.
+def _wait_for_first_process(lock: Path) -> Generator[None]:
+    """Let the first process run the block alone. The others wait for it, at most `LOCK_SECONDS`, and then run it concurrently.
 
-    The lock only saves work, so the block runs in any case.
+    The lock only avoids duplicate work, so the block also runs if locking fails.
     """
     with contextlib.ExitStack() as stack:
         with contextlib.suppress(OSError, ImportError):  # a folder that cannot be made, or a system without locks
@@ -261,7 +277,8 @@ def _first_or_after(lock: Path) -> Generator[None]:
             lock.parent.mkdir(parents=True, exist_ok=True)
             descriptor = os.open(lock, os.O_RDWR | os.O_CREAT | os.O_NONBLOCK, 0o666)
             stack.callback(os.close, descriptor)
-            mode, deadline = fcntl.LOCK_EX, time.monotonic() + LOCK_SECONDS
+            mode = fcntl.LOCK_EX
+            deadline = time.monotonic() + LOCK_SECONDS
             while time.monotonic() < deadline:
                 try:
                     fcntl.flock(descriptor, mode | fcntl.LOCK_NB)

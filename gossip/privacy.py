@@ -15,7 +15,7 @@ from graphs.numbers import NUMBER
 
 
 def epsilon(sigma: float, steps: int, delta: float = 1e-5, *, sensitivity: float = 1.0) -> float:
-    """The ε of (ε, δ)-differential privacy after `steps` gradients with noise of `sigma` times the clipping norm.
+    """Return the ε of (ε, δ)-differential privacy after `steps` gradients with noise of `sigma` times the clipping norm.
 
     .. math::
         δ = Φ(μ/2 − ε/μ) − e^ε Φ(−μ/2 − ε/μ), \\quad μ = Δ \\sqrt{T} / σ
@@ -28,37 +28,43 @@ def epsilon(sigma: float, steps: int, delta: float = 1e-5, *, sensitivity: float
         steps: T.
         delta: δ in (0, 1), far below 1 / (number of examples).
         sensitivity: Δ, in clipping norms. 1 holds only if each example is clipped, and neighbouring data sets differ by one
-            example whose gradient is replaced by zero. Give 2 if it is replaced by any other example, or if batches are clipped.
+            example whose gradient is replaced by zero. Pass 2 if it is replaced by any other example, or if batches are clipped.
 
     >>> round(epsilon(10.0, 100), 3), round(epsilon_renyi(10.0, 100), 3)
     (4.377, 5.299)
     >>> round(epsilon(20.0, 300), 2), round(epsilon(20.0, 300, sensitivity=2), 2)
     (3.71, 8.39)
     """
-    _refuse_invalid(sigma, steps, delta)
+    _check_arguments(sigma, steps, delta)
     if not 0 < sensitivity < math.inf:
-        raise ValueError(f"sensitivity={sensitivity!r} is not a positive number. Give 2 for one replaced example.")
+        raise ValueError(
+            f"sensitivity must be a positive number, such as 2 for one replaced example, got {sensitivity!r}"
+        )
     sigma = sigma / sensitivity
     mu = math.sqrt(steps) / sigma
-    low, high = 0.0, epsilon_renyi(sigma, steps, delta)
+    low = 0.0
+    high = epsilon_renyi(sigma, steps, delta)
     for _ in range(100):
         middle = (low + high) / 2
-        low, high = (middle, high) if _delta(middle, mu) > delta else (low, middle)
+        if _delta(middle, mu) > delta:
+            low = middle
+        else:
+            high = middle
     return high
 
 
 def epsilon_renyi(sigma: float, steps: int, delta: float = 1e-5) -> float:
-    """The bound on ε that most papers state, from Rényi divergences: T / (2 σ²) + √(2 T ln(1/δ)) / σ.
+    """Return the bound on ε that most papers state, from Rényi divergences: T / (2 σ²) + √(2 T ln(1/δ)) / σ.
 
     >>> round(epsilon_renyi(4.0, 10), 9)
     4.106067823
     """
-    _refuse_invalid(sigma, steps, delta)
+    _check_arguments(sigma, steps, delta)
     return steps / (2 * sigma**2) + math.sqrt(2 * steps * math.log(1 / delta)) / sigma
 
 
 def pairwise_loss(mixing: Schedule | Tensor | Topology, rounds: int, sigma: float = 1.0, order: float = 2.0) -> Tensor:
-    """The pairwise Rényi privacy losses of Muffliato, shape (n, n). Entry (u, v) is what worker v learns about worker u.
+    """Return the pairwise Rényi privacy losses (n, n) of Muffliato. Entry (u, v) is what worker v learns about worker u.
 
     .. math::
         \\frac{α}{2 σ^2} (P_v)_{uu}
@@ -66,7 +72,7 @@ def pairwise_loss(mixing: Schedule | Tensor | Topology, rounds: int, sigma: floa
     All values have sensitivity 1. They get noise N(0, σ²) once, and are then mixed T times (Cyffers et al. 2022, arXiv
     2206.05091). P_v projects on the span of all that v sees: its own value, and the rows (W^t)_w of its neighbours w for t < T.
     The loss is exact, and α / (2 σ²) means that v can solve for the noisy value of u. A sum of the losses of single messages is
-    no upper bound, because messages share their noise. On a ring, v can solve for every value within T hops.
+    not an upper bound, because messages share their noise. On a ring, v can solve for every value within T hops.
 
     Args:
         mixing: a topology, a mixing matrix or a schedule.
@@ -83,10 +89,10 @@ def pairwise_loss(mixing: Schedule | Tensor | Topology, rounds: int, sigma: floa
     loss = torch.zeros_like(eye)
     for v in range(schedule.n):
         basis = eye[:0]
-        for t in reversed(
-            range(rounds)
-        ):  # an orthonormal basis in each round keeps the directions that W^t would shrink
-            W, known = schedule(t).to_dense().to(eye), len(basis)
+        # Orthonormalizing the basis in each round preserves the directions that W^t would shrink.
+        for t in reversed(range(rounds)):
+            W = schedule(t).to_dense().to(eye)
+            known = len(basis)
             seen = torch.cat([eye[(W[v] != 0) | (eye[v] != 0)], basis @ W])
             _, values, directions = torch.linalg.svd(seen, full_matrices=False)
             basis = directions[values > 1e-11]
@@ -97,7 +103,7 @@ def pairwise_loss(mixing: Schedule | Tensor | Topology, rounds: int, sigma: floa
 
 
 def noisy(g: Tensor, clip: float, sigma: float, key: Tensor | None, out: Tensor) -> Tensor:
-    """Rows g (m, d) of norm at most `clip`, with noise of standard deviation sigma · clip, in `out`.
+    """Clip each row of g (m, d) to the norm `clip`, add noise of standard deviation sigma · clip, and write the result to `out`.
 
     The noise is drawn from the keys (m,), or from the operating system if they are None.
 
@@ -109,19 +115,22 @@ def noisy(g: Tensor, clip: float, sigma: float, key: Tensor | None, out: Tensor)
     torch.mul(g, (clip / g.norm(dim=1, keepdim=True)).clamp(max=1), out=out)
     if not sigma:
         return out
-    noise = _secret_normal(g) if key is None else rng.normal(key, g.shape[1], g.dtype)
+    if key is None:
+        noise = _secret_normal(g)
+    else:
+        noise = rng.normal(key, g.shape[1], g.dtype)
     return out.add_(noise, alpha=clip * sigma)
 
 
 def _secret_normal(like: Tensor) -> Tensor:
-    """Standard normal numbers from the operating system's cryptographic generator, which has no state to save or repeat."""
+    """Draw standard normal noise from the operating system's cryptographic generator, which cannot be saved or replayed."""
     words = torch.frombuffer(bytearray(os.urandom(8 * like.numel() + 8)), dtype=torch.int64)[1:]
     uniform = words.bitwise_and_(2**52 - 1).double().add_(0.5).mul_(2.0**-52)
     return devices.upload(torch.special.ndtri(uniform).view(like.shape), like.device, like.dtype)
 
 
 def clipped_batch(algorithm: Algorithm) -> int:
-    """The number of examples in a step that a private algorithm needs clipped one by one; 1 for any other algorithm."""
+    """Return the batch size of a private algorithm whose examples must be clipped one by one, and 1 for any other algorithm."""
     privacy = algorithm.get_privacy()
     return 1 if privacy is None else privacy.batch
 
@@ -133,7 +142,10 @@ class _HasBatchAndClip(Protocol):
 
 
 def has_undeclared_clipping(algorithm: Algorithm) -> bool:
-    """Whether it has a `clip` and a `batch` above 1, which asked for clipped examples in 0.3.0, and is silent on `adds_noise`."""
+    """Return whether an algorithm looks private but does not set `adds_noise`.
+
+    In 0.3.0, the options `clip` and `batch` > 1 were enough to ask for per-example clipping.
+    """
     if not isinstance(algorithm, _HasBatchAndClip) or algorithm.get_privacy() is not None:
         return False
     if any("adds_noise" in vars(cls) for cls in type(algorithm).__mro__ if cls is not Algorithm):
@@ -143,7 +155,7 @@ def has_undeclared_clipping(algorithm: Algorithm) -> bool:
 
 
 def warn_if_unclipped(algorithm: Any, task: Any) -> None:
-    """Warn if an algorithm may be private without saying so, and the task, or None for a user's loop, clips no examples."""
+    """Warn if an algorithm looks private without declaring it, and the task clips no examples. The task is None under `wrap`."""
     if has_undeclared_clipping(algorithm) and getattr(getattr(task, "oracle", None), "clip", None) is None:
         warnings.warn(
             f"{type(algorithm).__name__} has batch={algorithm.batch} and clip={algorithm.clip:g}, but nothing here clips the "
@@ -154,9 +166,9 @@ def warn_if_unclipped(algorithm: Any, task: Any) -> None:
 
 
 def with_clipped_examples(task: Any, clip: float, batch: int) -> Any:
-    """The task for noise that is scaled to the mean of `batch` examples, each clipped to `clip`. The given one is not changed.
+    """Return a task that averages the gradients of `batch` examples, each clipped to `clip`. The given task is not modified.
 
-    Raises `ValueError` if the task does not clip so, and warns if that cannot be seen.
+    Raises `ValueError` if the task cannot clip in this way, and warns if that cannot be checked.
     """
     if hasattr(task, "with_clipped_examples"):
         return task.with_clipped_examples(clip, batch)
@@ -170,30 +182,29 @@ def with_clipped_examples(task: Any, clip: float, batch: int) -> Any:
 
 
 def refuse_noise(clip: float | None, sigma: float | None, name: str = "sigma") -> None:
-    """Raise `ValueError` unless clip and sigma are a clipping norm and a noise multiplier. They have no defaults."""
+    """Raise `ValueError` unless `clip` is a valid clipping norm and `sigma` a valid noise multiplier. Neither has a default."""
     if not isinstance(clip, NUMBER) or not clip > 0:
         raise ValueError(
-            f"clip={clip!r} is no positive number. It is the largest norm of a gradient, and noise is in proportion to it. Start "
-            "near the median norm of your gradients."
+            f"clip must be a positive number, got clip={clip!r}. It is the largest norm of a gradient, and the noise is "
+            "proportional to it. Start near the median norm of your gradients."
         )
     if not isinstance(sigma, NUMBER) or not 0 <= sigma < math.inf:
         raise ValueError(
-            f"{name}={sigma!r} is no number of at least 0. It is the noise in units of clip. Choose it by "
+            f"{name} must be a finite number >= 0, got {name}={sigma!r}. It is the noise in units of clip. Choose it by "
             "gossip.privacy.epsilon(sigma, steps, delta)."
         )
     if sigma and clip == math.inf:
-        raise ValueError(f"{name}={sigma} with clip={clip}. Noise is in proportion to clip. Give a finite one.")
+        raise ValueError(f"{name}={sigma} with clip={clip} would give infinite noise. Set a finite clip.")
 
 
 def _delta(epsilon: float, mu: float) -> float:
-    """δ for this ε. The logarithm of Φ prevents an overflow of e^ε."""
+    """Return the δ of the Gaussian mechanism for this ε. Working with the logarithm of Φ prevents an overflow of e^ε."""
     a, b = torch.tensor([mu / 2 - epsilon / mu, -mu / 2 - epsilon / mu], dtype=torch.float64)
     return float(torch.special.ndtr(a) - (epsilon + torch.special.log_ndtr(b)).exp())
 
 
-def _refuse_invalid(sigma: float, steps: int, delta: float) -> None:
+def _check_arguments(sigma: float, steps: int, delta: float) -> None:
     if not (sigma > 0 and steps > 0 and 0 < delta < 1):
         raise ValueError(
-            f"sigma={sigma!r}, steps={steps!r}, delta={delta!r}. Privacy needs noise above 0, at least one step and a δ "
-            "between 0 and 1. Without noise there is none."
+            f"Privacy needs sigma > 0, steps > 0 and 0 < delta < 1, got sigma={sigma!r}, steps={steps!r}, delta={delta!r}"
         )

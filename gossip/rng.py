@@ -20,13 +20,15 @@ from graphs.numbers import whole
 
 _GOLDEN = -7046029254386353131  # 2**64 / golden ratio, as int64
 _ODD = 0x0001000100010001
-_MANY = 1 << 16
+_RADIX_SORT_SIZE = 1 << 16
 _SHIFT = np.uint64(33)
-_M1, _M2 = -49064778989728563, -4265267296055464877  # MurmurHash3's fmix64 multipliers, as int64
+# The multipliers of MurmurHash3's fmix64, as int64.
+_M1 = -49064778989728563
+_M2 = -4265267296055464877
 
 
 def key(seed: int, stream: str, *counters: int | Tensor) -> Tensor:
-    """One int64 key per counter value, for the named stream of a seed.
+    """Return one int64 key per counter value, for the named stream of a seed.
 
     Args:
         seed: the seed of the run.
@@ -38,12 +40,14 @@ def key(seed: int, stream: str, *counters: int | Tensor) -> Tensor:
     >>> bool(key(0, "data", 1) == key(1, "data", 0))
     False
     """
-    word, hashed = _word(str(whole("seed", seed)), stream), 0
+    word = _word(str(whole("seed", seed)), stream)
+    hashed = 0
     for c in counters:
         if not isinstance(c, int):
             break
-        # Python integers take a tenth of the time of tensors
-        word, hashed = _finish_word(word + c * _GOLDEN), hashed + 1
+        # Leading integer counters are hashed in Python, which takes a tenth of the time of tensor operations.
+        word = _finish_word(word + c * _GOLDEN)
+        hashed += 1
     if hashed == len(counters):
         return torch.tensor(_signed(word))
     z: Any = _signed(word)
@@ -53,9 +57,9 @@ def key(seed: int, stream: str, *counters: int | Tensor) -> Tensor:
 
 
 def seed_torch(key: int, device: torch.device) -> None:
-    """Seed torch's own random numbers on a device, for layers such as dropout.
+    """Seed torch's global generator for a device, for layers such as dropout.
 
-    On a processor, `torch.manual_seed` takes a millisecond, as it also notes the seed for accelerators that are not there.
+    The CPU's generator is seeded directly, because `torch.manual_seed` takes a millisecond to queue the seed for accelerators.
     """
     if device.type == "cpu":
         torch.default_generator.manual_seed(key)
@@ -64,7 +68,7 @@ def seed_torch(key: int, device: torch.device) -> None:
 
 
 def get_torch_state(device: torch.device) -> list[Tensor]:
-    """The states of torch's generators: that of the CPU, and that of the device if it is an accelerator."""
+    """Return the state of torch's CPU generator, and that of the device's generator if it is an accelerator."""
     states = [torch.get_rng_state()]
     if device.type not in ("cpu", "meta"):
         states.append(torch.get_device_module(device).get_rng_state(device))
@@ -79,13 +83,13 @@ def set_torch_state(states: list[Tensor], device: torch.device) -> None:
 
 
 def host_generators() -> tuple[Any, ...]:
-    """The states of the global generators of Python and NumPy, to see whether some code draws from them."""
+    """Return the states of the global generators of Python and NumPy, to detect whether some code draws from them."""
     numpy: Any = np.random.get_state()  # noqa: NPY002
     return random.getstate(), numpy[1].tobytes(), numpy[2:]
 
 
 def successive(seed: int, stream: str, first: Tensor, count: int) -> Tensor:
-    """(m, count): the keys of the counters `first` (m,), first + 1, first + 2, …, in half the time of `key`.
+    """Return the keys (m, count) of the counters `first` (m,), first + 1, first + 2, …. It takes half the time of `key`.
 
     >>> first = torch.tensor([5, 9])
     >>> torch.equal(successive(0, "doc", first, 3), key(0, "doc", first[:, None] + torch.arange(3)))
@@ -96,7 +100,7 @@ def successive(seed: int, stream: str, first: Tensor, count: int) -> Tensor:
 
 
 def _signed(word: int) -> int:
-    """The int64 with the same 64 bits."""
+    """Return the signed int64 that has the same 64 bits as this integer."""
     return (word + 2**63) % 2**64 - 2**63
 
 
@@ -106,7 +110,7 @@ def _word(seed: str, stream: str) -> int:
 
 
 def uniform(key: Tensor, d: int, dtype: torch.dtype = torch.float64) -> Tensor:
-    """(m,) keys to (m, d) numbers in [0, 1), with as many random bits as `dtype` can hold.
+    """Return uniform numbers (m, d) in [0, 1) for the keys (m,), with as many random bits as `dtype` can hold.
 
     >>> u = uniform(key(0, "doc", torch.arange(2)), 100_000)
     >>> bool(((u.mean(1) - 0.5).abs() < 5e-3).all()), bool(u.min() >= 0), bool(u.max() < 1)
@@ -117,7 +121,7 @@ def uniform(key: Tensor, d: int, dtype: torch.dtype = torch.float64) -> Tensor:
 
 
 class Bits:
-    """Random odd 16-bit integers for dithering, uniform and symmetric about 0, in tiles.
+    """Generates random odd 16-bit integers for dithering, one tile at a time. They are uniform and symmetric about 0.
 
     Each 64-bit word of `uniform` gives four numbers, so they take a tenth of its time. They are the same on every device.
 
@@ -125,7 +129,7 @@ class Bits:
         key: (m,) int64.
         columns: the largest number of columns per call.
         rows: the largest number of rows per call; all if None.
-        device: of the numbers; that of the keys if None.
+        device: where the numbers are generated. None means the device of the keys.
 
     >>> w = Bits(key(0, "doc", torch.arange(2)), 50_000)(slice(0, 2), 0, 50_000)
     >>> w.dtype, bool(w.double().mean(1).abs().max() < 300), int(w.min()) < -32760, int(w.max()) > 32760
@@ -141,13 +145,15 @@ class Bits:
             self._arrays = [part.numpy().view(np.uint64) for part in (*self._buffers, _ramp(words, CPU), self._base)]
 
     def __call__(self, rows: slice, start: int, count: int) -> Tensor:
-        """(r, count) int16: for these rows the numbers from `start` (a multiple of 4) on. The next call overwrites them."""
-        r, words = rows.stop - rows.start, -(-count // 4)
+        """Return `count` int16 numbers for each of these rows, from column `start` (a multiple of 4). The buffer is reused."""
+        r = rows.stop - rows.start
+        words = -(-count // 4)
         offset = start // 4 * _GOLDEN % 2**64
         if self._base.is_cpu:
             z = self._buffers[0][: r * words].view(r, words)
             u, v, ramp, base = self._arrays
-            u, v = u[: r * words].reshape(r, words), v[: r * words].reshape(r, words)
+            u = u[: r * words].reshape(r, words)
+            v = v[: r * words].reshape(r, words)
             _dither(u, v, ramp[:words], base[rows] + np.uint64(offset))
         else:
             ramp = torch.arange(1, words + 1, device=self._base.device).mul_(_GOLDEN)
@@ -166,7 +172,7 @@ def _dither(z: np.ndarray, t: np.ndarray, ramp: np.ndarray, base: np.ndarray) ->
 
 
 def integers(key: Tensor, d: int, high: int | Tensor) -> Tensor:
-    """(m,) keys to (m, d) int64 numbers in [0, high), `high` below 2**53, an int or one per row.
+    """Return uniform int64 numbers (m, d) in [0, high) for the keys (m,). `high` is below 2**53, and may differ by row.
 
     >>> integers(key(0, "doc", torch.arange(4)), 1000, 7).unique().tolist()
     [0, 1, 2, 3, 4, 5, 6]
@@ -177,7 +183,7 @@ def integers(key: Tensor, d: int, high: int | Tensor) -> Tensor:
 
 
 def normal(key: Tensor, d: int, dtype: torch.dtype = torch.float64) -> Tensor:
-    """(m,) keys to (m, d) standard normal numbers, by Box and Muller.
+    """Return standard normal numbers (m, d) for the keys (m,), by the Box–Muller transform.
 
     >>> z = normal(key(0, "doc", torch.arange(1)), 100_000)
     >>> bool(abs(z.mean()) < 0.02), bool(abs(z.var() - 1) < 0.03)
@@ -189,12 +195,12 @@ def normal(key: Tensor, d: int, dtype: torch.dtype = torch.float64) -> Tensor:
 
 
 def _with_float64(key: Tensor) -> Tensor:
-    """The keys, in main memory if their device has no float64, so that it gets the same numbers as the others."""
+    """Move the keys to the CPU if their device lacks float64, so that every device gets the same random numbers."""
     return key if widest(key.device) == torch.float64 else key.cpu()
 
 
 def sample(key: Tensor, d: int, k: int) -> Tensor:
-    """(m,) keys to (m, k) distinct int64 indices below d. Every set of k indices has the same probability.
+    """Return k distinct int64 indices below d for each key (m,), as (m, k). Every set of k indices has the same probability.
 
     For d above 4,096, a permutation would take much longer than k draws. Then the indices are the first k different numbers of
     NumPy's Philox generator, which is the same in every version, in ascending order.
@@ -210,7 +216,7 @@ def sample(key: Tensor, d: int, k: int) -> Tensor:
 
 
 def _distinct(key: int, d: int, k: int) -> np.ndarray:
-    """The first k different numbers of a random stream below d, ascending. For k > d/2, the complement of d − k indices."""
+    """Return the first k distinct indices below d of a random stream, sorted. For k > d/2, draw the d − k indices to omit."""
     if 2 * k > d:
         keep = np.ones(d, bool)
         keep[_distinct(key, d, d - k)] = False
@@ -235,8 +241,8 @@ def _distinct(key: int, d: int, k: int) -> np.ndarray:
 
 
 def _unique(drawn: np.ndarray) -> np.ndarray:
-    """The sorted different numbers, in a third of the time of np.unique."""
-    if len(drawn) >= _MANY and drawn.dtype == np.int32:  # torch uses a radix sort, which takes half the time
+    """Return the distinct values in sorted order. It takes a third of the time of np.unique."""
+    if len(drawn) >= _RADIX_SORT_SIZE and drawn.dtype == np.int32:  # torch uses a radix sort, which takes half the time
         drawn = torch.from_numpy(drawn).sort().values.numpy()
     else:
         drawn.sort()
@@ -251,12 +257,12 @@ def _stream(key: Tensor, d: int) -> Tensor:
 
 
 def _shift(z: Tensor, k: int) -> Tensor:
-    """Logical right shift: torch's `>>` copies the sign bit."""
+    """Shift right by k bits and fill with zeros. Torch's `>>` would copy the sign bit."""
     return (z >> k).bitwise_and_((1 << (64 - k)) - 1)
 
 
 def _finish(z: Tensor) -> Tensor:
-    """MurmurHash3's finaliser, in place."""
+    """Apply MurmurHash3's finaliser to a tensor in place."""
     if z.device.type == "cpu":
         words = z.numpy().view(np.uint64)
         _finish_words(words, np.empty_like(words))
@@ -265,7 +271,7 @@ def _finish(z: Tensor) -> Tensor:
 
 
 def _finish_words(z: np.ndarray, t: np.ndarray) -> None:
-    """The finaliser in NumPy, whose unsigned shifts need no mask. This takes a quarter to a ninth of the time of torch."""
+    """Apply the finaliser in NumPy, with t as scratch. Unsigned shifts need no mask, so it is 4 to 9 times as fast as torch."""
     for factor in (_M1, _M2, None):
         np.bitwise_xor(z, np.right_shift(z, _SHIFT, out=t), out=z)
         if factor is not None:
@@ -273,7 +279,7 @@ def _finish_words(z: np.ndarray, t: np.ndarray) -> None:
 
 
 def _finish_word(z: int) -> int:
-    """The finaliser for one Python integer."""
+    """Apply the finaliser to one Python integer."""
     z %= 2**64
     for factor in (_M1, _M2):
         z = (z ^ z >> 33) * factor % 2**64
@@ -281,7 +287,7 @@ def _finish_word(z: int) -> int:
 
 
 def _finish_anywhere(z: Tensor) -> Tensor:
-    """The finaliser in operations that every device has."""
+    """Apply the finaliser in place, with torch operations that every device supports."""
     for factor in (_M1, _M2, None):
         z.bitwise_xor_(_shift(z, 33))
         if factor is not None:

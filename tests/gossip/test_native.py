@@ -169,11 +169,11 @@ def test_ranks_that_find_nothing_after_the_first_do_not_queue(tmp_path, monkeypa
     monkeypatch.setattr(native, "time", clock)
 
     def rank(_):
-        with native._first_or_after(tmp_path / "lock"):
+        with native._wait_for_first_process(tmp_path / "lock"):
             return together.wait()
 
     with ThreadPoolExecutor(3) as ranks:
-        with native._first_or_after(tmp_path / "lock"):
+        with native._wait_for_first_process(tmp_path / "lock"):
             results = ranks.map(rank, range(3))
             until(lambda: len(waiting) == 3)
         assert sorted(results) == [0, 1, 2]

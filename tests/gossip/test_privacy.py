@@ -163,7 +163,7 @@ def test_what_has_no_value_for_all_must_be_given(cls):
     ]:
         with pytest.raises(ValueError, match=said):
             cls(**options)
-    with pytest.raises(ValueError, match="Without noise there is none"):
+    with pytest.raises(ValueError, match="Privacy needs sigma > 0"):
         epsilon(0.0, 10)
 
 

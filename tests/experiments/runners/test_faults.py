@@ -85,24 +85,24 @@ def test_of_several_parts_the_largest_goes_on_and_of_equals_that_of_the_lowest()
     ("fault", "error", "told"),
     [
         (Kill(9, round=1), ValueError, r"names worker 9, and the workers are 0…5"),
-        (Kill(1), ValueError, "needs one time. Give either round or seconds"),
-        (Kill(1, round=1, seconds=1.0), ValueError, "needs one time"),
-        (Kill(1, seconds=1.0), ValueError, "Give round, or launch=workers"),
-        (Kill(1, round=5, back=5), ValueError, "before that"),
+        (Kill(1), ValueError, "needs exactly one of round and seconds"),
+        (Kill(1, round=1, seconds=1.0), ValueError, "needs exactly one of round and seconds"),
+        (Kill(1, seconds=1.0), ValueError, "Schedule it with round=…, or use launch=workers"),
+        (Kill(1, round=5, back=5), ValueError, "needs an earlier round"),
         (Pause(1, 0.0, round=1), ValueError, "positive"),
         (Cut((0, 3), 1, 2), ValueError, r"the link \(0, 3\), which the topology does not have"),
-        (Cut((0, 1), 2, 2), ValueError, "or not before its end"),
-        (Drop(1.0), ValueError, r"lies in \[0, 1\)"),
+        (Cut((0, 1), 2, 2), ValueError, "must have 0 ≤ round < until"),
+        (Drop(1.0), ValueError, r"probability in \[0, 1\)"),
         (tuple(Kill(w, round=1) for w in range(6)), ValueError, "kill all 6 workers"),
-        (Kill(1.5, round=1), ValueError, "worker=1.5. Give a whole number"),
-        (Kill(1, round=1.5), ValueError, "round=1.5. Give a whole number"),
-        (Kill(1, round=True), ValueError, "round=True. Give a whole number"),
-        (Kill(1, round=-1), ValueError, "round=-1. Give a whole number"),
-        (Kill(1, seconds=-1.0), ValueError, "seconds=-1.0. Give a number, at least 0"),
-        (Pause(1, "long", round=1), ValueError, "lasting='long'. Give a number"),
+        (Kill(1.5, round=1), ValueError, "worker must be an integer >= 0, got 1.5"),
+        (Kill(1, round=1.5), ValueError, "round must be an integer >= 0, got 1.5"),
+        (Kill(1, round=True), ValueError, "round must be an integer >= 0, got True"),
+        (Kill(1, round=-1), ValueError, "round must be an integer >= 0, got -1"),
+        (Kill(1, seconds=-1.0), ValueError, "seconds must be a finite number >= 0, got -1.0"),
+        (Pause(1, "long", round=1), ValueError, "lasting must be a finite number >= 0, got 'long'"),
         (Drop(float("nan")), ValueError, "p=nan"),
-        (Cut(5, 1, 2), ValueError, r"link=5. Give the two workers"),
-        (Cut((0,), 1, 2), ValueError, r"link=\(0,\). Give the two workers"),
+        (Cut(5, 1, 2), ValueError, r"link must be a pair of workers.* got 5"),
+        (Cut((0,), 1, 2), ValueError, r"link must be a pair of workers.* got \(0,\)"),
         (Kill(1, round=20), ValueError, "ends after 20 rounds. The fault would never happen"),
         (Kill(1, round=2, back=20), ValueError, "back=20, and the run ends after 20"),
         ((Kill(1, round=1), Kill(1, round=2)), ValueError, "kill one worker twice"),
@@ -132,12 +132,12 @@ def test_directed_graphs_algorithms_that_cannot_restart_and_things_that_are_no_f
         Faults(Cut()).check(graphs.exponential(6), gossip.DPSGD(), real=False)
     Faults(Cut()).check(graphs.exponential(6), gossip.SGP(), real=False)
     Faults(Kill(1, round=1)).check(graphs.exponential(6), gossip.DPSGD(), real=False)
-    with pytest.raises(gossip.Incompatible, match="Stubborn cannot go on after the loss"):
+    with pytest.raises(gossip.Incompatible, match="Stubborn cannot continue after the loss"):
         Faults(Kill(1, round=1)).check(graphs.ring(6), Stubborn(), real=False)
     Faults(Drop(0.1)).check(graphs.ring(6), Stubborn(), real=False)
-    with pytest.raises(ValueError, match="'storm' is no fault"):
+    with pytest.raises(ValueError, match="A fault must be .* got 'storm'"):
         Faults(("storm",))
-    with pytest.raises(ValueError, match="None is no fault"):
+    with pytest.raises(ValueError, match="A fault must be .* got None"):
         Faults(None)
 
 

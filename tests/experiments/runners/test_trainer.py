@@ -284,7 +284,7 @@ def refused(overrides, tmp_path, monkeypatch):
         (["batch=0"], r"batch=0 is below 1.*null for all"),
         (["track=yes"], r"track='yes' is not one of off, offline, online"),
         (["dtype=float16"], r"dtype='float16' is not one of float32, float64"),
-        (["device=nowhere"], r"device='nowhere' cannot be used here.*Give device=cpu"),
+        (["device=nowhere"], r"device='nowhere' cannot be used here.*Set device=cpu"),
         (["task.n=5"], r"n=4 and the task has 5 workers.*task.n=\$\{n\}"),
         (["topology.n=5"], r"n=4, but the schedule connects 5 workers"),
         (["task=digits", "n=1500"], r"1437 samples for n = 1500 workers.*at most 1437"),

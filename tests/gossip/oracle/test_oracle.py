@@ -479,5 +479,5 @@ def test_a_loss_that_is_no_scalar_is_refused():
 
 
 def test_a_clipping_norm_that_is_none_is_refused():  # a negative one would turn every gradient round
-    with pytest.raises(ValueError, match="clip=-1.0 is no positive number"):
+    with pytest.raises(ValueError, match="clip must be a positive number, got clip=-1.0"):
         Oracle(nn.Linear(2, 1), F.mse_loss, clip=-1.0)
