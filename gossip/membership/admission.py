@@ -20,9 +20,11 @@ from gossip.membership.rendezvous import read_json, read_words
 from gossip.network.transports.transport import PeerError
 
 log = logging.getLogger("gossip")
-ADMISSION_TIMEOUTS = 3  # that an applicant waits: the members may need one to notice a loss, and one to agree on it
+ADMISSION_TIMEOUTS = (
+    3  # an applicant waits this many timeouts, as the members may need one to notice a failure and one to agree
+)
 ANNOUNCE_SECONDS = 3.0  # seconds that living members get to announce themselves in a store that was restarted
-PROOF_OF_LIFE = 3  # further heartbeats, after which a process with the same worker id is known to be alive
+PROOF_OF_LIFE = 3  # after this many new heartbeats, another process with the same worker id is known to be alive
 
 
 class RunFinished(RuntimeError):
@@ -30,16 +32,17 @@ class RunFinished(RuntimeError):
 
 
 class Application:
-    """One process's wait for a place in the run.
+    """The procedure by which one process joins an elastic run, or starts it together with others.
 
     Args:
-        presence: of this process.
-        facts: what must be equal at all workers, by name.
+        presence: this process's registration in the store.
+        facts: the settings that must be equal at all workers, by name.
     """
 
     def __init__(self, presence: Presence, facts: dict[str, Any]) -> None:
         self.presence = presence
-        self.connection = connection = presence.connection
+        connection = presence.connection
+        self.connection = connection
         self.store = connection.store("attempts")
         all_facts = {"run": connection.run, "size": connection.size} | facts
         self.facts = {name: str(value) for name, value in all_facts.items()}
@@ -48,10 +51,10 @@ class Application:
         self._first_beats: dict[int, int] = {}  # ticket → its heartbeats when it was first seen with this worker id
 
     def await_admission(self) -> tuple[Membership, bool]:
-        """The membership that expects this process in its next `regroup`, and whether the process is a founder.
+        """Wait until this process is admitted. Return the membership to `regroup` with, and whether the process is a founder.
 
         Raises:
-            ValueError: the run differs in a fact, or a living process has this worker id.
+            ValueError: the run has other settings, or a living process has this worker id.
             RunFinished: the run has finished.
             PeerError: too few workers came, the members took no step in time, or this process and the other hosts cannot
                 reach each other.
@@ -86,7 +89,7 @@ class Application:
             state_was_lost = not ended
 
     def _find_or_start_attempt(self, former: Attempt | None) -> Attempt:
-        """The attempt that follows the former one. If there is none, start it with those who have the most common facts."""
+        """Return the attempt that follows `former`. If there is none, start it with the arrivals whose settings prevail."""
         current = attempts.read_current(self.store)
         if current is not None and current != former:
             return current
@@ -97,20 +100,22 @@ class Application:
             earliest_start += ANNOUNCE_SECONDS
         predecessor = former or Attempt(uuid.uuid4().hex, time.time(), 0, "", [])
         self.store.append(arrivals_key, f"{self.presence.ticket}:{self.digest} ")
-        most_founders, last_arrival = 0, time.monotonic()
+        most_founders = 0
+        last_arrival = time.monotonic()
         while True:
             current = attempts.read_current(self.store)
             if current is not None and current != former:
                 return current
             digest, founders = self._choose_founders(arrivals_key)
             if len(founders) > most_founders:
-                most_founders, last_arrival = len(founders), time.monotonic()
+                most_founders = len(founders)
+                last_arrival = time.monotonic()
             waited = time.monotonic() - last_arrival
             is_early = waited < connection.start_after or time.monotonic() < earliest_start
             needed = connection.size if is_early else connection.min_workers
             deaths_are_listed = waited > 2 * self.presence.interval  # each arrival has probed the next one by now
             if digest == self.digest and len(founders) >= needed and deaths_are_listed:
-                # Every founder may propose one. The first wins, and all read it in the next pass.
+                # Every founder may propose an attempt. The first proposal wins, and all read it in the next pass.
                 tickets = sorted(founders.values())
                 proposal = predecessor._replace(number=predecessor.number + 1, digest=digest, founders=tickets)
                 attempts.compare_and_set(self.store, current, proposal)
@@ -124,7 +129,7 @@ class Application:
                 time.sleep(self.presence.interval)
 
     def _choose_founders(self, arrivals_key: str) -> tuple[str, dict[int, int]]:
-        """The most common digest of the living arrivals, and for each worker id the first ticket that has it."""
+        """Return the most common settings digest among the living arrivals, and for each worker id its first ticket with it."""
         digests = {}
         for word in read_words(self.store, arrivals_key):
             ticket, digest = word.split(":")
@@ -134,8 +139,9 @@ class Application:
         return most_common, {worker_of(ticket): ticket for ticket in reversed(alive) if digests[ticket] == most_common}
 
     def _request_invitation(self, membership: Membership, attempt: Attempt, facts: dict[str, str]) -> bool:
-        """Ask the members of each generation for an invitation; False if they have finished or are all gone."""
-        presence, rendezvous = self.presence, membership.rendezvous
+        """Ask the members of each generation for an invitation. Return False if they have finished or are all gone."""
+        presence = self.presence
+        rendezvous = membership.rendezvous
         limit = ADMISSION_TIMEOUTS * self.connection.timeout
         asked = None  # the generation whose members have this process's request
         deadline = time.monotonic() + limit
@@ -151,7 +157,7 @@ class Application:
                 return False
             self._check_facts(facts)
             if not self._is_id_taken(alive) and asked != generation:
-                if asked is None:  # before the members stop their training for this process
+                if asked is None:  # check this before the members interrupt their training for this process
                     check_reachability(presence, alive)
                     deadline = time.monotonic() + limit
                 asked = generation
@@ -166,7 +172,8 @@ class Application:
 
     def _check_facts(self, facts: dict[str, str]) -> None:
         for name in facts | self.facts:
-            there, here = facts.get(name, "nothing"), self.facts.get(name, "nothing")
+            there = facts.get(name, "nothing")
+            here = self.facts.get(name, "nothing")
             if there != here:
                 raise ValueError(
                     f"Worker {self.connection.rank} cannot join, as it differs in {name}: {here} here, {there} in the run. All "
@@ -174,7 +181,7 @@ class Application:
                 )
 
     def _is_id_taken(self, alive: list[int]) -> bool:
-        """Whether a member that seems alive has this worker id. Raises once it is sure that this member stays."""
+        """Return whether a member that seems alive has this worker id. Raise once it is certain that this member is staying."""
         holder = next((t for t in alive if worker_of(t) == self.connection.rank and t != self.presence.ticket), None)
         if holder is None:
             return False

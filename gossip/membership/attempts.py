@@ -1,4 +1,4 @@
-"""The one attempt of an elastic run that its store names. An attempt lasts until the last worker with a state is gone."""
+"""Records the current attempt of an elastic run in its store. An attempt lasts until the last worker with a state is gone."""
 
 import json
 from typing import TYPE_CHECKING, NamedTuple
@@ -9,11 +9,19 @@ from gossip.network.transports.reconnecting_store import VOLATILE
 if TYPE_CHECKING:
     from torch.distributed import Store
 
-KEY = f"attempt, {VOLATILE}"  # members announce it last, when all else is in a restarted store again
+KEY = f"attempt, {VOLATILE}"  # after a restart of the store, members write this key last, once all else is restored
 
 
 class Attempt(NamedTuple):
-    """Attempts of one `run` follow each other by `number`. `began` is the time of the first; `digest` is of its facts."""
+    """One start of an elastic run. A new attempt begins if all workers are lost.
+
+    Attributes:
+        run: an id that all attempts of the run share.
+        began: the time of the run's first attempt.
+        number: counts the attempts of the run.
+        digest: a hash of the settings that all workers must share.
+        founders: the tickets of the processes that started this attempt.
+    """
 
     run: str
     began: float
@@ -27,27 +35,30 @@ class Attempt(NamedTuple):
 
     @property
     def precedence(self) -> tuple[float, str, int]:
-        """A later attempt replaces a former one. But a run that began in a restarted store yields to the older run."""
+        """A sort key. A later attempt wins, but a run that began in a restarted store yields to the older run."""
         return -self.began, self.run, self.number
 
 
 def read_current(store: "Store") -> Attempt | None:
-    """The attempt that a store names."""
+    """Return the current attempt according to the store, or None."""
     fields = read_json(store, KEY)
-    return None if fields is None else Attempt(*fields)
+    if fields is None:
+        return None
+    return Attempt(*fields)
 
 
 def compare_and_set(store: "Store", former: Attempt | None, attempt: Attempt) -> None:
-    """Name an attempt, unless the store has come to name another than `former`."""
-    store.compare_set(KEY, "" if former is None else json.dumps(former), json.dumps(attempt))
+    """Make `attempt` the store's current attempt, unless that is no longer `former`."""
+    expected = "" if former is None else json.dumps(former)
+    store.compare_set(KEY, expected, json.dumps(attempt))
 
 
 def announce(store: "Store", own: Attempt) -> bool:
-    """Make sure that the store names a member's attempt; False if that was replaced."""
-    named = read_current(store)
-    if named is not None and named.run != own.run and named.digest != own.digest:
+    """Make sure that a member's attempt is the store's current one. Return False if another attempt has replaced it."""
+    current = read_current(store)
+    if current is not None and current.run != own.run and current.digest != own.digest:
         return True  # another job has the store now, and the keys of the two do not collide
-    if named is None or named.precedence < own.precedence:
-        compare_and_set(store, named, own)
+    if current is None or current.precedence < own.precedence:
+        compare_and_set(store, current, own)
         return True
-    return named == own
+    return current == own

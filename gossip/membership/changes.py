@@ -18,19 +18,24 @@ from gossip.network.waits import pause
 
 
 class Change(NamedTuple):
-    """The step before which the members regroup (None: at once, as some do so already), and the tickets that they invite."""
+    """A planned change of the members.
+
+    Attributes:
+        step: the step before which the members regroup. None means at once, because some are already regrouping.
+        newcomers: the tickets of the processes that they invite.
+    """
 
     step: int | None
     newcomers: list[int]
 
 
 class PlannedChanges:
-    """One member's part in planned changes. Until `close`, SIGTERM requests one, in which this worker leaves.
+    """Negotiates planned changes for one member. Until `close`, SIGTERM requests a change in which this worker leaves.
 
     Attributes:
-        is_needed: polled by the thread, which requests a change when it returns True.
-        awaits_save: whether the loop is still to be told to save, before this worker may leave.
-        waits_for_handler: whether a handler of the user gets time to act, before this worker leaves.
+        is_needed: polled by the heartbeat thread, which requests a change when it returns True.
+        awaits_save: whether the training loop must still be told to save before this worker may leave.
+        waits_for_handler: whether a user's signal handler gets time to act before this worker leaves.
     """
 
     def __init__(self, presence: Presence, membership: Membership, view: View) -> None:
@@ -47,7 +52,7 @@ class PlannedChanges:
         self._lock = threading.Lock()
         self._unsent_answer: tuple[str, str] | None = None  # an answer that has not reached the store
         self.follow_view(view)
-        presence.on_poll = self._poll  # last, as the thread may call it at once
+        presence.on_poll = self._poll  # set last, because the heartbeat thread may call it at once
 
     @property
     def all_leaving(self) -> bool:
@@ -58,8 +63,8 @@ class PlannedChanges:
     def leaving(self) -> bool:
         """Whether this worker leaves at the next change.
 
-        A handler of the user has probably set a flag, so the loop gets a whole step to see it. If nobody else would keep the
-        state, it gets half the grace to save.
+        A user's signal handler has probably set a flag, so the training loop gets a whole step to see it. If no other worker
+        would keep the state, the loop gets half of `GRACE` to save.
         """
         sigterm = self.sigterm
         if sigterm.received is None:
@@ -80,11 +85,13 @@ class PlannedChanges:
             self.sigterm.postpone()
 
     def follow_view(self, view: View) -> None:
-        """Watch for requests to a new view."""
+        """Reset the state of requests, and watch for those that are made in this new view."""
         self.presence.heartbeats.watch(self.membership.members)
         with self._lock:
-            self._generation, self._next_step = view.generation, view.step + 1
-            self._answered = self._requested = False
+            self._generation = view.generation
+            self._next_step = view.step + 1
+            self._answered = False
+            self._requested = False
             self._change: Change | None = None
 
     def request(self) -> None:
@@ -96,12 +103,12 @@ class PlannedChanges:
             generation = self._generation
         try:
             self.store.append(f"requests {generation}", f"{self.presence.ticket} ")
-        except RuntimeError:  # it is repeated when the store is back
+        except RuntimeError:  # the request is repeated when the store is back
             self._requested = False
             raise
 
     def due_change(self, step: int) -> Change | None:
-        """Under the lockstep clock: the change that takes place now, after `step` local steps. Call it before every step."""
+        """Return the change that is due after `step` local steps, or None. Synchronous members call it before each step."""
         # If the thread has not answered yet, its answer will be a later step, so this one may begin. If it has, the change may
         # be before this very step, so the worker must wait for the decision.
         with self._lock:
@@ -118,7 +125,7 @@ class PlannedChanges:
         return change
 
     def decided_change(self) -> Change | None:
-        """The next change, once all living members have answered its request. It does not wait."""
+        """Return the next change once all living members have answered its request, and None until then. It does not wait."""
         if not self._answered or self._change is not None:
             return self._change
         key = f"change {self._generation}"
@@ -127,7 +134,9 @@ class PlannedChanges:
         if self.store.check(answers):
             requests = [int(word) for word in read_words(self.store, f"requests {self._generation}")]
             taken = set(map(worker_of, alive))
-            waiting = self.presence.filter_alive(requests, probe=False)  # else all members would connect to each
+            waiting = self.presence.filter_alive(
+                requests, probe=False
+            )  # probing would connect every member to every applicant
             newcomers = {worker_of(ticket): ticket for ticket in waiting if worker_of(ticket) not in taken}
             step = max(map(int, self.store.multi_get(answers)))
             # Members may see different requests. The first proposal wins, and all read it below.
@@ -142,11 +151,11 @@ class PlannedChanges:
         return self._change
 
     def close(self) -> None:
-        """Give SIGTERM back to its former handler."""
+        """Restore the previous handler of SIGTERM."""
         self.sigterm.close()
 
     def _poll(self) -> None:
-        """In the heartbeat thread: request a change if this worker needs one, and answer the request of any process."""
+        """Request a change if this worker needs one, and answer any process's request. It runs in the heartbeat thread."""
         if self.sigterm.received is not None and not self._departure_announced:
             self.presence.announce_departure()
             self._departure_announced = True

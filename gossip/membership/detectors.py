@@ -21,12 +21,12 @@ IDLE_SECONDS = 2.0  # seconds after which a connection to a port is dropped if n
 MISSED_BEATS = 10  # samples without a new heartbeat, after which a process is silent
 BEAT_INTERVAL = 1.0  # seconds between two heartbeats, at most
 QUIET_SECONDS = 3 * BEAT_INTERVAL  # seconds without a heartbeat, after which a process whose port is closed has ended
-REACHED = "reached"  # the answer to `Liveness.ask_to_call_back`, if it worked
-_CALLER = struct.Struct("!q")  # the process that asks to be called back
+REACHED = "reached"  # the answer to `Liveness.ask_to_call_back` if the call back succeeded
+_CALLER = struct.Struct("!q")  # the wire format of the id of the process that asks to be called back
 
 
 class Endpoint(NamedTuple):
-    """Where a process listens, and its `host_identity`."""
+    """The address and port at which a process listens, and the `host_identity` of its host."""
 
     address: str
     port: int
@@ -35,7 +35,7 @@ class Endpoint(NamedTuple):
 
 @dataclass
 class _Suspect:
-    """A process whose port could not be reached, with its heartbeats, and the time at which they were first seen."""
+    """A process whose port could not be reached, with its heartbeat count and the time at which that count was first seen."""
 
     beats: int
     since: float
@@ -43,8 +43,9 @@ class _Suspect:
 
 
 class Liveness:
-    """The open ports of all processes. The operating system accepts connections also for a process that computes or is stopped,
-    and closes them when it ends.
+    """Detects ended processes by a port that each process keeps open.
+
+    The operating system accepts connections even for a process that is busy or stopped, and closes them when it ends.
 
     The processes form a ring. Each is connected only to the port of the next living one, and adds those that have ended to one
     list in the store. So neither its connections nor its requests grow with the number of processes.
@@ -54,8 +55,8 @@ class Liveness:
 
     Args:
         store: the key-value store in which the processes publish their ports.
-        rank: this process.
-        address: of this host, for the other processes.
+        rank: the id of this process.
+        address: the address at which the other processes reach this host.
         size: the number of processes.
         patient: a host that does not answer counts as alive, as its link may be slow. Use it together with `Heartbeats`.
 
@@ -84,7 +85,7 @@ class Liveness:
         self._last_used: dict[int, float] = {}  # process → when its connection was last used
         self._accepted: list[socket.socket] = []
         self._verdicts = {rank: False}  # process → whether it has ended, for those that are not probed again
-        self._listed: set[int] = set()  # as ended, in the store
+        self._listed: set[int] = set()  # the processes that the store lists as ended
         self._watched: list[int] = []
         self._lock = threading.RLock()  # the thread and the callers of `find_ended` both probe
         self._closed = threading.Event()
@@ -97,11 +98,11 @@ class Liveness:
         atexit.register(self.close)
 
     def watch(self, processes: Collection[int]) -> None:
-        """From now on, probe the next living one of these processes, also while this one computes or waits."""
+        """Keep probing the next living one of these processes in the background, also while this process computes or waits."""
         self._watched = sorted(processes)
 
     def start_heartbeats(self) -> None:
-        """Send heartbeats until `close`, in a thread that no connection can hold up."""
+        """Send heartbeats until `close`, from a separate thread that no slow probe can block."""
         heartbeats = Heartbeats(self.store, self.rank)
 
         def beat() -> None:
@@ -112,7 +113,7 @@ class Liveness:
         threading.Thread(target=beat, name="gossip heartbeat", daemon=True).start()
 
     def endpoint(self, rank: int) -> Endpoint | None:
-        """What a process has published, if it has."""
+        """Return the endpoint that a process has published, or None if it has not done so yet."""
         if rank not in self._endpoints:
             for entry in self.store.get("ports").decode().split(";")[:-1]:
                 process, address, port, host = entry.split()
@@ -120,10 +121,10 @@ class Liveness:
         return self._endpoints.get(rank)
 
     def ask_to_call_back(self, endpoint: Endpoint) -> str:
-        """Let another process connect to this one's port. Returns `REACHED`, its error, or "" if it does not answer.
+        """Ask another process to connect to this one's port. Return `REACHED`, its error text, or "" if it does not answer.
 
         Raises:
-            OSError: its own port cannot be reached.
+            OSError: the other process's port cannot be reached.
         """
         with socket.create_connection(endpoint[:2], PROBE_TIMEOUT) as connection:
             connection.settimeout(PROBE_TIMEOUT + 2 * BEAT_INTERVAL)
@@ -133,7 +134,7 @@ class Liveness:
         return ""
 
     def _call_back(self, connection: socket.socket, caller: int) -> None:
-        """The other side of `ask_to_call_back`. The address comes from the store, so a stranger cannot choose it."""
+        """Serve a request of `ask_to_call_back`. The address comes from the store, so a stranger cannot choose it."""
         with connection, contextlib.suppress(OSError, RuntimeError):
             if (endpoint := self.endpoint(caller)) is None:
                 return
@@ -145,11 +146,11 @@ class Liveness:
             connection.sendall(answer.encode())
 
     def find_dead(self) -> list[int]:
-        """The processes that have ended, of all from 0 to `size` − 1."""
+        """Return the sorted ids of all processes below `size` that have ended."""
         return sorted(self.find_ended(range(self.size)))
 
     def find_ended(self, processes: Collection[int], probe: bool = True) -> set[int]:
-        """Those that have ended, as far as the list says, and as this process finds if it may `probe`.
+        """Return those of the processes that have ended, according to the store's list and, with `probe`, to a new probe.
 
         The answer is complete if all have ended, or once the living ones among them have asked too, or `watch` them.
         """
@@ -160,7 +161,7 @@ class Liveness:
             return {p for p in processes if p != self.rank and (p in self._listed or self._verdicts.get(p))}
 
     def has_ended(self, rank: int) -> bool:
-        """Whether a process has ended, by a connection to its port."""
+        """Return whether a process has ended, judged by a connection to its port."""
         with self._lock:
             if rank in self._connections:
                 self._check_connection(rank)
@@ -172,7 +173,10 @@ class Liveness:
             return self._verdicts.get(rank, False)
 
     def _probe_ring(self, ring: list[int]) -> None:
-        """Find the next living process. One that is not in the ring lists nobody: a firewall may keep it from all ports."""
+        """Probe the ring up to the next living process, and list the ended ones in the store.
+
+        A process outside the ring lists nobody, because a firewall may keep it from all ports.
+        """
         place = bisect.bisect(ring, self.rank)
         found = []
         for process in ring[place:] + ring[:place]:
@@ -181,13 +185,13 @@ class Liveness:
             if self.has_ended(process):
                 found.append(process)
             elif process not in self._suspects or not self._suspects[process].refused:
-                break  # but go on after a refusal, so that the waits for the heartbeats of a whole host overlap
+                break  # after a refusal, probing continues, so that the waits for the heartbeats of a whole host overlap
         if found and ring[place - 1] == self.rank:  # this process is in the ring
             self.store.append("ended", "".join(f"{p} " for p in found))
             self._listed.update(found)
 
     def _connect(self, rank: int) -> None:
-        """Connect to a process's port; or decide whether it has ended; or let it be a suspect."""
+        """Connect to a process's port. If that fails, decide whether the process has ended, or mark it as a suspect."""
         if (endpoint := self.endpoint(rank)) is None:
             return
         suspect = self._suspects.pop(rank, None)
@@ -214,7 +218,7 @@ class Liveness:
         try:
             if self._connections[rank].recv(1):
                 return
-            self._verdicts[rank] = True  # only the other end closes a connection in order
+            self._verdicts[rank] = True  # an orderly close can only come from the other end
         except BlockingIOError:
             return
         except OSError:  # a reset, which a firewall may have sent; a new connection will tell
@@ -222,9 +226,11 @@ class Liveness:
         self._connections.pop(rank).close()
 
     def _check_heartbeats(self, rank: int) -> None:
-        suspect, beats = self._suspects[rank], count_beats(self.store, rank)
+        suspect = self._suspects[rank]
+        beats = count_beats(self.store, rank)
         if beats != suspect.beats:
-            suspect.beats, suspect.since = beats, time.monotonic()
+            suspect.beats = beats
+            suspect.since = time.monotonic()
         elif time.monotonic() > suspect.since + QUIET_SECONDS:
             self._connect(rank)  # once more: the network may have recovered while the process is stopped
 
@@ -244,7 +250,7 @@ class Liveness:
                     self._connections.pop(rank).close()
 
     def _accept_connections(self) -> None:
-        """Empty the port's queue, which would fill up. Drop the connections of ended processes, and call back those that ask."""
+        """Accept pending connections so that the backlog cannot fill up, drop closed ones, and serve requests to call back."""
         with contextlib.suppress(OSError):  # the queue is empty
             while True:
                 self._accepted.append(self._server.accept()[0])
@@ -264,7 +270,7 @@ class Liveness:
                 connection.close()
 
     def abandon(self) -> None:
-        """`close`, for the garbage collector, which may interrupt a thread of this object. So those only set a flag."""
+        """Close the port from a finalizer. Other threads than the main one only set a flag, as they may be this object's."""
         if threading.current_thread() is threading.main_thread():
             self.close()
         else:
@@ -286,12 +292,12 @@ class Liveness:
 
 
 def count_beats(store: Any, process: int) -> int:
-    """The heartbeats of a process so far."""
+    """Return the number of heartbeats that a process has sent."""
     return store.add(f"beats of {process}", 0)
 
 
 class Heartbeats:
-    """A counter for each process in the store. Silence is counted in samples, so the hosts' clocks need not agree.
+    """Keeps a heartbeat counter for each process in the store. Silence is counted in samples, so hosts' clocks need not agree.
 
     >>> import torch.distributed as dist
     >>> store = dist.HashStore()
@@ -305,17 +311,18 @@ class Heartbeats:
     """
 
     def __init__(self, store: Any, process: int) -> None:
-        self.store, self.process = store, process
+        self.store = store
+        self.process = process
         self._watched: tuple[int, ...] = ()
         self._seen: dict[int, tuple[bytes, int]] = {}  # process → its counter, and the samples since that changed
         self.beat()
 
     def beat(self) -> None:
-        """Show that this process runs."""
+        """Increment this process's counter, to show that it is running."""
         self.store.add(f"beats of {self.process}", 1)
 
     def count(self, process: int) -> int:
-        """The heartbeats of a process so far."""
+        """Return the number of heartbeats that a process has sent."""
         return count_beats(self.store, process)
 
     def watch(self, processes: Collection[int]) -> None:
@@ -323,7 +330,7 @@ class Heartbeats:
         self._watched = tuple(processes)
 
     def sample(self) -> None:
-        """Read the counters, by two requests."""
+        """Read the counters of the watched processes, which takes two requests to the store."""
         watched = self._watched  # read once, as another thread may replace it
         keys = [f"beats of {process}" for process in watched]
         if not keys:
@@ -333,12 +340,15 @@ class Heartbeats:
             self._create_counters(keys)
         seen = {}
         for process, count in zip(watched, self.store.multi_get(keys)):
-            former, missed = self._seen.get(process, (None, 0))
-            seen[process] = count, missed + 1 if count == former else 0
+            previous, missed = self._seen.get(process, (None, 0))
+            if count == previous:
+                seen[process] = count, missed + 1
+            else:
+                seen[process] = count, 0
         self._seen = seen  # in one assignment, as `is_silent` reads it without a lock
 
     def _create_counters(self, keys: list[str]) -> None:
-        """Create those of the counters that are missing, which are found by bisection."""
+        """Find the missing counters by bisection, and create them."""
         if len(keys) == 1:
             self.store.add(keys[0], 0)
             return
@@ -347,6 +357,6 @@ class Heartbeats:
                 self._create_counters(half)
 
     def is_silent(self, process: int) -> bool:
-        """Whether a watched process has had no heartbeat for `MISSED_BEATS` samples."""
+        """Return whether a watched process has had no heartbeat for `MISSED_BEATS` samples."""
         _, missed = self._seen.get(process, (None, 0))
         return missed >= MISSED_BEATS

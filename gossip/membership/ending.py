@@ -1,4 +1,4 @@
-"""What `disconnect` does for a member, also for one whose optimizer has finished and is gone."""
+"""Shuts a member down at `disconnect`, even if its optimizer has finished and has been garbage-collected."""
 
 import contextlib
 import weakref
@@ -12,20 +12,20 @@ _RELEASED: "weakref.WeakSet[Ending]" = weakref.WeakSet()
 
 
 class Ends(Protocol):
-    """What an `Ending` needs of its member."""
+    """The methods of a member that an `Ending` calls."""
 
     def end(self) -> None: ...
     def close(self) -> None: ...
 
 
 class Ending:
-    """Keeps a member until `disconnect`, and ends it there.
+    """Keeps a member alive until `disconnect`, and shuts it down there.
 
     After `release`, the member lives only as long as somebody uses it. Ranks collect garbage at different times, so they must
     take part in the same collectives at `disconnect`, whether or not they still have their member.
 
     Attributes:
-        transport: of the member's present view; None once a later member's barrier serves for this one too.
+        transport: that of the member's current view. It is None once a later member's barrier covers this member too.
     """
 
     def __init__(self, member: Ends, transport: Transport) -> None:
@@ -33,26 +33,28 @@ class Ending:
         self._kept: Ends | None = member
         self._member = weakref.ref(member)
         self._rendezvous: PortRendezvous | None = None
-        if transport.group is None:  # all ranks, so its barrier does all that those of former members would
+        if transport.group is None:  # it spans all ranks, so its barrier replaces those of earlier members
             for former in list(_RELEASED):
                 former._give_way()
         BEFORE_DISCONNECT[id(self)] = self._end
 
     def release(self, rendezvous: PortRendezvous) -> None:
-        """From now on, close the member's port as soon as the member is garbage. Every rank must call it."""
+        """Stop keeping the member alive, and close its port when it is garbage-collected. Every rank must call this."""
         if self._kept is not None:
             weakref.finalize(self._kept, rendezvous.ports.abandon).atexit = False
-            self._kept, self._rendezvous = None, rendezvous
+            self._kept = None
+            self._rendezvous = rendezvous
             _RELEASED.add(self)
 
     def cancel(self) -> None:
-        """The member has ended already."""
+        """Do nothing at `disconnect`, because the member has already ended."""
         BEFORE_DISCONNECT.pop(id(self), None)
         _RELEASED.discard(self)
 
     def _give_way(self) -> None:
         _RELEASED.discard(self)
-        self.transport = self._rendezvous = None
+        self.transport = None
+        self._rendezvous = None
         if self._member() is None:
             self.cancel()
 
@@ -65,7 +67,7 @@ class Ending:
         elif member is not None:
             member.end()
         elif self._rendezvous is not None:
-            # The two barriers of a `FaultTolerantTransport`. After a loss there is nothing to regroup for.
+            # These are the two barriers that a live member would run. If a worker has failed, regrouping is pointless now.
             with contextlib.suppress(PeerError):
                 self.transport.barrier("end together")
                 self.transport.barrier("confirm the last collective")

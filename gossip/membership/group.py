@@ -1,4 +1,4 @@
-"""The members of a run, and the one loop that changes them: agree, connect, restore, and repeat after a further loss."""
+"""The members of a run, and the loop that changes them: agree, connect, restore, and repeat if another worker fails."""
 
 import logging
 from collections.abc import Callable, Collection
@@ -12,7 +12,7 @@ from gossip.network.transports.transport import PeerError, Transport
 from graphs import Schedule
 
 log = logging.getLogger("gossip")
-MAX_TRIES = 5  # attempts of the same workers to connect
+MAX_TRIES = 5  # how often the same workers try to connect
 MAX_NEWCOMER_TRIES = 2  # fewer, so that a newcomer whom the others cannot reach gives up before they do
 
 
@@ -20,8 +20,8 @@ class Status(NamedTuple):
     """What a worker that has a model tells the others when they regroup.
 
     Attributes:
-        step: local steps done.
-        collectives: collectives of a `FaultTolerantTransport` whose result it has.
+        step: the number of local steps that it has taken.
+        collectives: the number of collectives of a `FaultTolerantTransport` whose result it has.
         phase: "starting" before the first view; "paused" at the beginning of a step, with nothing in flight; "finished" after
             its last step; "interrupted" anywhere else.
     """
@@ -39,12 +39,12 @@ class View:
     """The workers that train together until the next change. A worker id is stable; a rank is a position in `workers`.
 
     Attributes:
-        generation: grows with every agreement.
-        workers: their ids, ascending.
-        schedule: their mixing, by rank.
-        transport: connects them; None in a simulation.
-        statuses: of the workers that came with a state.
-        newcomers: the workers that came without one.
+        generation: a counter that grows with every agreement on the members.
+        workers: the ids of the members, ascending.
+        schedule: their mixing schedule, indexed by rank.
+        transport: connects them. It is None in a simulation.
+        statuses: the status of each worker that arrived with a training state.
+        newcomers: the workers that arrived without one.
     """
 
     generation: int
@@ -60,16 +60,16 @@ class View:
         return max((status.step for status in self.statuses.values()), default=0)
 
     def all_in(self, phase: str) -> bool:
-        """Whether all workers that came with a state were in this phase."""
+        """Return whether all workers that arrived with a training state were in this phase."""
         return all(status.phase == phase for status in self.statuses.values())
 
 
 class Membership:
-    """One process's part in the changes of a run's members.
+    """Runs the protocol for changing a run's members on behalf of one process.
 
     Args:
         rendezvous: where the processes agree and connect.
-        members: the processes of the present view, as the rendezvous numbers them.
+        members: the processes of the current view, as the rendezvous numbers them.
     """
 
     def __init__(self, rendezvous: Rendezvous, members: Collection[int] = ()) -> None:
@@ -85,7 +85,7 @@ class Membership:
         self.rendezvous.invite(newcomers, self.members)
 
     def await_invitation(self, give_up: Callable[[], bool]) -> bool:
-        """Wait until the members have invited this process to `regroup`; False if the run has ended, or on `give_up()`."""
+        """Wait until the members invite this process to `regroup`. Return False if the run has ended or `give_up()` is true."""
         members = self.rendezvous.await_invitation(give_up)
         self.members = tuple(members or ())
         return members is not None
@@ -99,7 +99,7 @@ class Membership:
         """Close all connections, and continue with the members that are left and the invited newcomers.
 
         Args:
-            get_status: returns that of this worker now; None while it has no state.
+            get_status: returns this worker's current status, or None while it has no state.
             select: chooses the workers that continue and their schedule. It gets the same statuses in every process.
             restore: prepares this worker for a view. It may communicate, and is called again if a worker is lost meanwhile.
 
@@ -124,7 +124,7 @@ class Membership:
             members = tuple(process for process in agreed if rendezvous.worker_of(process) in workers)
             if rendezvous.process not in members:
                 return None
-            if members != self.members:  # a failure that a loss explains does not count
+            if members != self.members:  # a failed connection does not count if a lost worker explains it
                 tries = 0
             tries += 1
             self.members = members
@@ -148,7 +148,7 @@ class Membership:
 
 
 def describe_workers(workers: list[int], verb: bool = False) -> str:
-    """The subject of a sentence about these workers, and its verb.
+    """Return "worker 3" or "workers 0, 4" for a message, followed by "is" or "are" if `verb` is true.
 
     >>> describe_workers([3]), describe_workers([0, 4], verb=True)
     ('worker 3', 'workers 0, 4 are')

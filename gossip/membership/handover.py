@@ -1,4 +1,4 @@
-"""Each newcomer gets the state of one donor, a neighbour that has a state."""
+"""Sends each joining worker (a newcomer) the training state of one of its neighbours (its donor)."""
 
 import time
 from collections import Counter
@@ -16,7 +16,9 @@ LARGEST_SLICE = 1 << 28  # bytes
 
 
 def choose_donors(view: View, candidates: Collection[int]) -> dict[int, int]:
-    """Newcomer → donor: of the candidates that are its neighbours (else of all), the lowest one that serves fewest others.
+    """Map each newcomer to its donor: the candidate with the fewest newcomers so far, and then the lowest id.
+
+    Candidates that are neighbours of the newcomer are preferred.
 
     >>> import graphs
     >>> choose_donors(View(1, (0, 1, 2, 3), graphs.as_schedule(graphs.ring(4)), newcomers=(0, 2)), (1, 3))
@@ -43,22 +45,23 @@ def hand_over(view: View, donors: dict[int, int], capture: Callable[[], Any]) ->
     """Send what `capture()` returns from the donors to their newcomers, all at once. Every member must call it.
 
     The bytes travel in slices, and all members synchronise after each. Slices grow only while they take a small part of the
-    timeout. So a transfer over a slow link may last longer than the timeout, and nobody takes it for a loss.
+    timeout. So a transfer over a slow link may last longer than the timeout without being mistaken for a failure.
 
     Returns:
-        At a newcomer the whole state of its donor, in main memory; None elsewhere.
+        At a newcomer, the whole state of its donor in CPU memory. At all other workers, None.
     """
     if not donors:
         return None
     transport = cast("Transport", view.transport)
-    own = view.workers[transport.rank]
-    targets = [view.workers.index(newcomer) for newcomer, donor in donors.items() if donor == own]
-    source = view.workers.index(donors[own]) if own in donors else None
+    worker = view.workers[transport.rank]
+    targets = [view.workers.index(newcomer) for newcomer, donor in donors.items() if donor == worker]
+    source = view.workers.index(donors[worker]) if worker in donors else None
     data = encode(capture()) if targets else bytearray()
     lengths = transport.gather(len(data), "announce the state for newcomers")
     if source is not None:
         data = bytearray(lengths[source])
-    start, size = 0, HEAD_BYTES
+    start = 0
+    size = HEAD_BYTES
     while start < max(lengths):
         began = time.monotonic()
         if start < len(data):
@@ -73,4 +76,6 @@ def hand_over(view: View, donors: dict[int, int], capture: Callable[[], Any]) ->
             size = min(2 * size, LARGEST_SLICE)
         else:
             size = max(size // 2, HEAD_BYTES)
-    return None if source is None else decode(data)
+    if source is None:
+        return None
+    return decode(data)

@@ -1,4 +1,4 @@
-"""An elastic run under the live clock: workers meet only when the members change, each at its own next step."""
+"""An elastic run under the live clock. Workers synchronize only when the members change, each at its own next step."""
 
 import time
 from typing import Any, Protocol, cast
@@ -20,34 +20,35 @@ from graphs import Schedule
 
 
 class LiveWorker(Worker, Protocol):
-    """A worker whose clock the member replaces."""
+    """A `Worker` under the live clock, which gets a new `Live` for every view."""
 
     def use_clock(self, live: Live) -> None:
-        """Step and exchange by this clock from now on."""
+        """Use this clock for all further steps and exchanges."""
         ...
 
     def abandon(self) -> None:
-        """The run has ended here, and is not to be finished any more."""
+        """Record that the run has ended for this worker, so that it does not try to finish it later."""
         ...
 
 
 class LiveMember(Member):
-    """A member that exchanges in pairs. Each view has its own `Live`, whose exchanges all complete before the next begins.
+    """A member under the live clock. Each view has its own `Live`, whose exchanges all complete before the next view begins.
 
     Attributes:
-        live: the clock of the present view.
+        live: the clock of the current view.
     """
 
     def __init__(self, worker: LiveWorker, live: Live, schedule: Schedule, transport: Transport) -> None:
         super().__init__(worker, transport.rank, live.algorithm, schedule, transport)
         self.live = live
         self._owner = worker
-        # Added to the members' steps, it gives the total: lost workers count, and inherited steps do not.
+        # The members' steps plus this offset give the run's total, which includes lost workers and excludes inherited steps.
         self._step_offset = 0
         self._seed = live.seed
         self._step_counts: list[tuple[int, int]] = []  # each member's own steps, and the total that it knows
         self._average_model: Tensor | None = None
-        self._entered = self._finished = False
+        self._entered = False
+        self._finished = False
 
     @property
     def total(self) -> int:
@@ -66,7 +67,8 @@ class LiveMember(Member):
 
     def _check_not_isolated(self) -> None:
         """Raise if this worker has lost all its neighbours and the store. Nothing else would stop it from training alone."""
-        presence, live = cast("PlannedChanges", self.changes).presence, self.live
+        presence = cast("PlannedChanges", self.changes).presence
+        live = self.live
         silence = time.monotonic() - presence.last_answer
         is_alone = bool(live.edges) and len(live.lost) == len(live.edges)
         if is_alone and silence > presence.connection.timeout and not presence.connected:
@@ -77,9 +79,9 @@ class LiveMember(Member):
             )
 
     def finish(self, average: bool) -> None:
-        """Answer the others and take part in changes until all have finished; then average the models exactly."""
+        """Keep serving exchanges and changes until all workers have finished. With `average`, then average the models exactly."""
         self.transport.begin_step()
-        self.await_background_save()  # which the regrouping would cut off
+        self.await_background_save()  # regrouping would interrupt it
         changes = cast("PlannedChanges", self.changes)
         while not self._finished:
             self.live.finish(rounds=0)
@@ -92,8 +94,9 @@ class LiveMember(Member):
             self.transport.sum_(self.model, "average").div_(self.transport.size)
 
     def report(self) -> dict[str, Any]:
-        """The entries of the live report that name workers, by worker id."""
-        live, workers = self.live, self.live.meter.ids
+        """Return the entries of the live clock's report that refer to workers, with worker ids instead of ranks."""
+        live = self.live
+        workers = self.live.meter.ids
         share = dict(zip(workers, live.share))
         absent = dict.fromkeys(sorted(set(range(self.schedule.n)) - set(self.view.workers)), "it is not in the run")
         return {
@@ -129,17 +132,19 @@ class LiveMember(Member):
     def restore(self, view: View) -> None:
         transport = cast("Transport", view.transport)
         self._step_counts = transport.gather((self.worker.steps, self.total), "count the steps")
-        if self.algorithm.memory and not view.all_in("finished"):  # the public copies of all edges start there
+        if self.algorithm.memory and not view.all_in("finished"):  # the public copies of all edges start at the average
             self._average_model = transport.sum_(self.model.clone(), "average the models").div_(transport.size)
 
     def resume(self, former: View) -> None:
-        old, view, rendezvous = self.live, self.view, self.membership.rendezvous
+        old = self.live
+        view = self.view
+        rendezvous = self.membership.rendezvous
         for edge in old.edges.values():
             edge.release()
         if view.all_in("finished"):
             self._finished = True
             return
-        self.live = live = Live(
+        live = Live(
             self.algorithm,
             self.model if self._average_model is None else self._average_model,
             edges_of(view.schedule),
@@ -154,6 +159,7 @@ class LiveMember(Member):
             nonfinite=old.nonfinite,
             integrity=old.integrity,
         )
+        self.live = live
         live.continue_from(old, view.workers, [steps for steps, _ in self._step_counts])
         self._step_offset = max(total for _, total in self._step_counts) - live.total
         self._average_model = None
@@ -162,7 +168,7 @@ class LiveMember(Member):
         self._owner.use_clock(live)
 
     def _restart_state(self, net: PairNetwork) -> State:
-        """The state with a new memory of the edges. A worker that has just entered keeps only its model and optimizers."""
+        """Return the state with its per-edge memory reset. A worker that has just entered keeps only its model and optimizers."""
         state = self.live.state
         fresh = tree.nodes(self.algorithm.init(self.model.clone(), net))
         for name, leaf in tree.nodes(state).items():
@@ -172,8 +178,9 @@ class LiveMember(Member):
         return state
 
     def _find_incidents(self) -> Incidents:
-        """The ranks that will not connect: the dead, or all if a member has given up this view."""
-        rendezvous, members = self.membership.rendezvous, self.membership.members
+        """Return the ranks that will not connect, as `Incidents`: the dead ones, or all if a member has abandoned this view."""
+        rendezvous = self.membership.rendezvous
+        members = self.membership.members
         if rendezvous.is_superseded(self.view.generation):
             return list(range(len(members))), []
         dead = rendezvous.find_dead(members)

@@ -40,14 +40,14 @@ def tell_loaders(state: ParentState) -> None:
 
 @functools.cache
 def _shared_state(process: int) -> mmap.mmap:
-    """The `ParentState` of a process, in a byte that it shares with the children that it forks later."""
+    """Return the byte in which a process shares its `ParentState` with the children that it forks later."""
     # At exit, multiprocessing runs this callback, then terminates the loaders and waits for them.
     multiprocessing.util.Finalize(None, tell_loaders, (ParentState.NOT_DEFERRING,), exitpriority=0)
     return mmap.mmap(-1, 1)
 
 
 def shield_loaders(undo: contextlib.ExitStack) -> None:
-    """Shield the loaders that are forked until `undo` is closed, unless they are shielded already or torch lacks the hook."""
+    """Make loaders that are forked before `undo` is closed defer SIGTERM. Without the hook in torch, do nothing."""
     _shared_state(os.getpid())  # created now, so that the loaders inherit it
     try:
         module = importlib.import_module(_TORCH_MODULE)
@@ -66,7 +66,7 @@ def shield_loaders(undo: contextlib.ExitStack) -> None:
 
 
 def _start_loader(set_torch_handlers: Any, *args: Any) -> None:
-    """In a loader's process: replace torch's handler of SIGTERM.
+    """Replace torch's handler of SIGTERM. This runs in a loader's process.
 
     A thread acts on the signal, because Python runs no handler while the data set is in C code.
     """

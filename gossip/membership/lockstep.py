@@ -22,15 +22,15 @@ T = TypeVar("T")
 
 
 class LockstepMember(Member):
-    """A member that exchanges in rounds.
+    """A member under the lockstep clock, which exchanges in synchronous rounds.
 
-    After a loss, the exchange that failed is dropped, and each worker continues from its own model. Workers may be at different
-    steps then: those behind take only local steps until `run.resumes_at`. A planned change drops nothing.
+    After a worker fails, the failed exchange is dropped, and each worker continues from its own model. Workers may then be at
+    different steps, and those behind take only local steps until `run.resumes_at`. A planned change drops nothing.
 
     Args:
         worker, id, schedule, transport: see `Member`.
-        run: the rounds of this worker's row.
-        connect: makes the network of a view.
+        run: the engine that runs this worker's rounds.
+        connect: builds the network for a view.
     """
 
     def __init__(
@@ -64,13 +64,13 @@ class LockstepMember(Member):
                 if run.in_flight:
                     self.exchange_with_backup(run.receive)
                 phase = "paused"
-                # Nobody aborts its connections before all have received their message. The barrier itself may fail, as the
-                # first to pass it do just that; so the phase is set before it.
+                # The barrier keeps connections open until all have received their message. It may itself fail, because the
+                # first worker to pass it aborts its connections, so the phase is set before it.
                 self.transport.current.barrier("change the members")
         self.apply_change(change, phase)
 
     def try_exchange(self, exchange: Callable[[], object]) -> bool:
-        """Exchange with the neighbours. False if that was left out, because a worker was lost or others are ahead."""
+        """Exchange with the neighbours. Return False if the exchange was skipped, because a worker failed or others are ahead."""
         run = self.run
         if run.steps <= run.resumes_at and not run.in_flight:
             return False
@@ -84,7 +84,7 @@ class LockstepMember(Member):
     def send(self, after_step: bool) -> None:
         """Send the overlapped message if it is due.
 
-        The first one of a view leaves before the next step, because some workers have passed the end of this one already.
+        The first message of a view is sent before the next step, because some workers have already finished the current one.
         """
         run = self.run
         while run.departs and run.steps >= run.resumes_at + after_step:
@@ -96,14 +96,14 @@ class LockstepMember(Member):
             self.regroup(reason)
 
     def exchange_with_backup(self, exchange: Callable[[], T]) -> T:
-        """Exchange. If that fails, the next view begins from the model as it was before."""
+        """Back up the model and exchange. If the exchange fails, the next view starts from the backup."""
         self._backup.copy_(self.run.models)
         try:
             return exchange()
         except PeerError:
             self._damaged = True
             raise
-        except DamagedMessage as error:  # all regroup as after a loss, and none is missing
+        except DamagedMessage as error:  # all workers regroup as after a failure, although none is missing
             log.warning("The exchange of step %d is dropped. %s", self.run.steps, error)
             self._damaged = True
             raise PeerError(str(error)) from None
@@ -125,11 +125,14 @@ class LockstepMember(Member):
 
     def resume(self, former: View) -> None:
         self.run.resumes_at = self.view.step
-        old, new = former.transport, self.transport.current
+        old = former.transport
+        new = self.transport.current
         if not isinstance(old, Transport):
             return
-        # The statistics of `report` go on in the new transport, under the workers' new ranks.
-        new.rounds, new.waited, new.exchanging = old.rounds, old.waited, old.exchanging
+        # Carry the statistics for `report` over to the new transport, under the workers' new ranks.
+        new.rounds = old.rounds
+        new.waited = old.waited
+        new.exchanging = old.exchanging
         ranks = {worker: rank for rank, worker in enumerate(self.view.workers)}
         waits = {former.workers[rank]: seconds for rank, seconds in old.waited_for.items()}
         new.waited_for = {ranks[worker]: seconds for worker, seconds in waits.items() if worker in ranks}

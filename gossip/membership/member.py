@@ -1,4 +1,4 @@
-"""A process as a member of a run whose workers change: what `wrap` and the command, and both clocks, have in common."""
+"""The base class for a process in a run whose workers can change. `wrap` and the command use it under both clocks."""
 
 import contextlib
 import logging
@@ -33,21 +33,21 @@ from gossip.network.transports.transport import PeerError, Transport
 from graphs import Schedule
 
 log = logging.getLogger("gossip")
-MAX_APPLICATIONS = 20  # of a newcomer; one fails if a member is lost at the same moment
-# Gives all founders the row, and whatever else is to be equal, of rank 0.
+MAX_APPLICATIONS = 20  # how often a newcomer applies; an application fails if a member is lost at the same moment
+# Gives all founders rank 0's model, and whatever else must be equal at the start.
 Broadcast = Callable[[Transport, Tensor], None]
 
 
 class Worker(Protocol):
-    """What a member needs of the training that it takes part for: a wrapped optimizer, or a process of the command."""
+    """The training side of a `Member`: a wrapped optimizer, or a process of the command."""
 
     @property
     def steps(self) -> int:
-        """Local steps done."""
+        """The number of local steps taken."""
         ...
 
     def capture(self) -> Handover:
-        """The state for a newcomer. The member puts its own `model` into it."""
+        """Return the state to send to a newcomer. The member adds its own `model` to it."""
         ...
 
     def load(self, handover: Handover) -> None:
@@ -55,26 +55,26 @@ class Worker(Protocol):
         ...
 
     def adopt(self, view: View) -> None:
-        """Training goes on in this view."""
+        """Continue training in this view."""
         ...
 
 
 class Member(ABC):
-    """Regroups with the other workers after a loss, and when workers join and leave.
+    """Regroups with the other workers after a failure, and when workers join and leave.
 
     Every change takes the same steps: abort the connections, `suspend`, agree on the members, connect, hand the state to
-    newcomers, `restore`, and `resume`. A further loss before `resume` starts them again at the agreement.
+    newcomers, `restore`, and `resume`. Another failure before `resume` starts them again at the agreement.
 
     Args:
-        worker: one that has not stepped yet.
+        worker: the training side, which must not have stepped yet.
         id: its worker id.
-        algorithm, schedule: of the run, for all n workers.
-        transport: as `connect` returned it; None if `enter` makes the first connections.
+        algorithm, schedule: those of the run, for all n workers.
+        transport: the result of `connect`, or None if `enter` makes the first connections.
 
     Attributes:
-        view: the present members.
-        transport: their collectives, which survive losses.
-        joined: whether this worker came into a running run, and began with the state of a neighbour.
+        view: the current members.
+        transport: their collectives, which survive the failure of workers.
+        joined: whether this worker joined a run in progress, and began with the state of a neighbour.
     """
 
     membership: Membership
@@ -92,7 +92,9 @@ class Member(ABC):
         self.joined = False
         self._connection = transport if isinstance(transport, ElasticTransport) else None
         self._presence: Presence | Liveness | None = None
-        self._phase: str | None = None  # of the present regrouping, see `Status`; None without a state
+        self._phase: str | None = (
+            None  # the `Status.phase` for the current regrouping, or None without a training state
+        )
         self._broadcast: Broadcast | None = None
         self._ending: Ending | None = None
         self._run_name = ""  # names a run that is not elastic
@@ -102,7 +104,7 @@ class Member(ABC):
     @property
     @abstractmethod
     def model(self) -> Tensor:
-        """(1, d), the model from which this worker continues after `suspend`."""
+        """The model (1, d) from which this worker continues after `suspend`."""
 
     @abstractmethod
     def suspend(self) -> None:
@@ -110,15 +112,15 @@ class Member(ABC):
 
     @abstractmethod
     def admits_newcomers(self, statuses: list[Status]) -> bool:
-        """Whether newcomers can join members that have these statuses."""
+        """Return whether newcomers can join members that have these statuses."""
 
     @abstractmethod
     def restore(self, view: View) -> None:
-        """Prepare the algorithm for a view, together with its other members. It is repeated after a further loss."""
+        """Prepare the algorithm for a view, together with its other members. It is called again after another failure."""
 
     @abstractmethod
     def resume(self, former: View) -> None:
-        """Exchange again, in the view that has replaced the former one."""
+        """Start exchanging again in `self.view`, which has replaced the view `former`."""
 
     # -- start and end ---------------------------------------------------------------------------------------------
 
@@ -126,8 +128,8 @@ class Member(ABC):
         """Take part in the run of the transport. In an elastic one, this waits until the worker has founded or joined it.
 
         Args:
-            facts: what must be equal at all workers of an elastic run, by name.
-            broadcast: called at its founders.
+            facts: the settings that must be equal at all workers of an elastic run, by name.
+            broadcast: called at the founders of an elastic run, to make their models equal.
         """
         if self._connection is None:
             self._start_watching_ports(self.transport.current)
@@ -141,7 +143,7 @@ class Member(ABC):
         self._ending = Ending(self, self.transport.current)
 
     def enter(self, membership: Membership, founds: bool) -> View | None:
-        """Connect to the members who expect this process, as a founder or as a newcomer; None if it is not admitted."""
+        """Connect as a founder or newcomer to the members that expect this process. Return the view, or None if not admitted."""
         self.membership = membership
         self.joined = not founds
         self._phase = "starting" if founds else None
@@ -156,8 +158,9 @@ class Member(ABC):
     def _start_watching_ports(self, transport: Transport) -> None:
         names, hosts = zip(*transport.gather((os.urandom(8).hex(), host_identity())))
         self._run_name = names[0]
-        store = transport.store(f"survivors {self._run_name}")  # of this optimizer alone
-        self._presence = ports = Liveness(store, self.id, address(), transport.size)
+        store = transport.store(f"survivors {self._run_name}")  # each wrapped optimizer has its own keys
+        ports = Liveness(store, self.id, address(), transport.size)
+        self._presence = ports
         if len(set(hosts)) > 1:  # on one host, a closed port is proof enough
             ports.start_heartbeats()
         self.membership = Membership(PortRendezvous(ports, transport.timeout), self.view.workers)
@@ -166,7 +169,8 @@ class Member(ABC):
 
     def _join_elastic_run(self, connection: ElasticTransport, facts: dict[str, Any]) -> None:
         for _ in range(MAX_APPLICATIONS):
-            self._presence = presence = Presence(connection)
+            presence = Presence(connection)
+            self._presence = presence
             membership, founds = Application(presence, facts).await_admission()
             presence.heartbeats.watch(membership.members)
             if self.enter(membership, founds) is not None:
@@ -181,7 +185,7 @@ class Member(ABC):
         )
 
     def release(self) -> None:
-        """Training is over: free the thread and the sockets once nobody uses this member. Every rank must call it.
+        """Free the thread and the sockets once this member is garbage-collected. Every rank must call this after training.
 
         An elastic run belongs to its connection, and lasts until `disconnect`.
         """
@@ -190,7 +194,7 @@ class Member(ABC):
             self._ending.release(rendezvous)
 
     def end(self) -> None:
-        """End together, so that later losses no longer matter."""
+        """Finish the run together with the other members, so that later failures no longer matter."""
         self.await_background_save()
         if not self.transport.alone:
             self.transport.settle()
@@ -206,7 +210,7 @@ class Member(ABC):
         self.close()
 
     def close(self) -> None:
-        """To the others, this worker has ended now."""
+        """Release this member's resources, after which the other workers see it as ended."""
         if self._ending is not None:
             self._ending.cancel()
         release_locks()
@@ -216,7 +220,7 @@ class Member(ABC):
             self._presence.close()
 
     def leave_together(self) -> NoReturn:
-        """All members leave before the same step. This needs no store, which may have got the signal, too."""
+        """Leave with all other members before the same step. It needs no store, which may have received SIGTERM too."""
         self.await_background_save()
         with contextlib.suppress(PeerError):  # the first to pass abort their connections
             self.transport.current.barrier("leave together")
@@ -236,14 +240,14 @@ class Member(ABC):
         raise SystemExit(0)
 
     def begin_step(self) -> None:
-        """What every clock does before a step."""
+        """Do the bookkeeping that every clock needs before a step."""
         self.transport.begin_step()
         self._check_not_given_up()
         if self.changes is not None:
             self.changes.begin_step()
 
     def _check_not_given_up(self, ask: bool = False) -> None:
-        """Raise if the run has started again without these workers. `ask` the store now, as the heartbeats may lag."""
+        """Raise if the run has restarted without this worker. With `ask`, query the store now, as heartbeats may lag."""
         presence = self._presence
         if not isinstance(presence, Presence):
             return
@@ -256,11 +260,13 @@ class Member(ABC):
             )
 
     def saving_options(self, background: bool) -> dict[str, Any]:
-        """Options of `checkpoint.save` for the present view. Collective."""
-        view, presence = self.view, self._presence
+        """Return the options of `checkpoint.save` for the current view. Every member must call this."""
+        view = self.view
+        presence = self._presence
         if not isinstance(presence, Presence):
             return {"writer": Writer(self._run_name, [view.generation]), "background": background}
-        attempt, connection = cast("Attempt", presence.attempt), presence.connection
+        attempt = cast("Attempt", presence.attempt)
+        connection = presence.connection
         if background:  # the threads agree through the store, so all must have the same one
             servers = set(self.transport.current.gather(connection.server_id(), "save: compare the stores"))
             background = len(servers) == 1 and None not in servers
@@ -282,11 +288,11 @@ class Member(ABC):
         self.regroup("", phase)
 
     def regroup(self, reason: str, phase: str = "interrupted") -> View | None:
-        """Continue with the workers that are left; returns their view, or None if they have finished.
+        """Continue with the remaining workers. Return their view, or None if they have finished.
 
         Args:
-            reason: the failure, if there was one.
-            phase: of this worker, see `Status`.
+            reason: the text of the failure, or "" for a planned change.
+            phase: this worker's `Status.phase`.
 
         Raises:
             PeerError: the others have continued without this worker, or no edges connect it to them any more.
@@ -301,7 +307,7 @@ class Member(ABC):
         return view
 
     def try_regroup(self, reason: str, phase: str = "interrupted") -> View | None:
-        """As `regroup`, but a worker that is left out gets None too."""
+        """Regroup like `regroup`, but return None instead of raising if this worker is left out."""
         if reason:
             log.info("%s", reason)
         self._phase = phase
@@ -322,7 +328,7 @@ class Member(ABC):
         return self.membership.regroup(self._get_status, self._select_workers, self._restore_state)
 
     def await_background_save(self) -> None:
-        """A checkpoint belongs to one view, so it ends before the next one begins."""
+        """Wait for a background checkpoint, which belongs to one view and must end before the next view begins."""
         try:
             checkpoint.wait()
         except GivenUp:
@@ -332,7 +338,8 @@ class Member(ABC):
 
     @torch.no_grad()
     def _adopt_view(self, view: View) -> None:
-        former, self.view = self.view, view
+        former = self.view
+        self.view = view
         self.transport.current = cast("Transport", view.transport)
         if self._ending is not None and self._ending.transport is not None:
             self._ending.transport = view.transport
@@ -352,7 +359,7 @@ class Member(ABC):
         return self.restrict(tuple(admitted), statuses)
 
     def restrict(self, workers: tuple[int, ...], statuses: Statuses) -> Subgraph:
-        """Those of the admitted workers that continue, and their schedule; the same in every process."""
+        """Return the admitted workers that continue, and their schedule. Every process must get the same result."""
         return restrict(self.schedule, workers, self.algorithm, bridge=self._connection is not None)
 
     def _restore_state(self, view: View) -> None:
@@ -360,7 +367,9 @@ class Member(ABC):
             self._broadcast(cast("Transport", view.transport), self.model)
         donors = choose_donors(view, [worker for worker, status in view.statuses.items() if status.phase == "paused"])
         received = hand_over(view, donors, self._capture_state)
-        if received is not None:  # at a newcomer, which counts as having a state if a loss interrupts what follows
+        if (
+            received is not None
+        ):  # this is a newcomer, which from now on counts as having a state if another worker fails
             handover = Handover.from_dict(received)
             self.worker.load(handover)
             self.model.copy_(handover.model)
@@ -374,7 +383,8 @@ class Member(ABC):
 
     def _log_change(self, before: tuple[int, ...], view: View, reason: str) -> None:
         worker_of = self.membership.rendezvous.worker_of
-        former, present = set(before), set(self.membership.members)
+        former = set(before)
+        present = set(self.membership.members)
         gone = former - present
         left = set()
         if isinstance(self._presence, Presence):

@@ -1,4 +1,4 @@
-"""One process's presence in the store of an elastic run: its ticket, its signs of life, and those of the others."""
+"""Registers a process in the store of an elastic run, sends its heartbeats, and tracks which other processes are alive."""
 
 import atexit
 import json
@@ -18,12 +18,12 @@ from gossip.network.transports.reconnecting_store import VOLATILE
 
 log = logging.getLogger("gossip")
 TICKETS_PER_WORKER = 10**9
-POLLS_PER_SECOND = 5000  # of all workers together, at most
+POLLS_PER_SECOND = 5000  # the limit for all workers together
 REFUSAL_KEY = f"refusal, {VOLATILE}"  # the key of the latest `report_refusal`
 
 
 def worker_of(ticket: int) -> int:
-    """The worker id of a process."""
+    """Return the worker id of the process with this ticket."""
     return ticket // TICKETS_PER_WORKER
 
 
@@ -31,12 +31,12 @@ class Presence:
     """Registers this process, and keeps a thread that sends its heartbeats.
 
     Attributes:
-        ticket: names this process. A restarted worker has a new one, so it is never mistaken for its dead predecessor.
-        interval: seconds between two polls of the store.
+        ticket: identifies this process. A restarted worker has a new one, so it is never mistaken for its dead predecessor.
+        interval: the seconds between two polls of the store.
         on_poll: called by the thread at this interval.
-        attempt: of which this process is a member. The thread announces it again after a restart of the store.
-        given_up: whether another attempt has replaced that.
-        last_answer: the `time.monotonic()` at which the store last took a heartbeat.
+        attempt: the attempt of which this process is a member. The thread announces it again after a restart of the store.
+        given_up: whether another attempt has replaced that one.
+        last_answer: the `time.monotonic()` at which the store last accepted a heartbeat.
     """
 
     def __init__(self, connection: ElasticTransport) -> None:
@@ -63,12 +63,12 @@ class Presence:
         return self._thread.is_alive() and self.connection.server_id() is not None
 
     def announce_attempt(self) -> None:
-        """Let the store name this member's attempt, or learn that it was given up."""
+        """Write this member's attempt to the store, or set `given_up` if another attempt has replaced it."""
         if self.attempt is not None and not announce(self.connection.store("attempts"), self.attempt):
             self.given_up = True
 
     def filter_alive(self, tickets: Collection[int], probe: bool = True) -> list[int]:
-        """Those of the processes that have neither ended nor been silent for the timeout; see `Liveness.find_ended`."""
+        """Return the processes that have neither ended nor been silent for the timeout. See `Liveness.find_ended` for `probe`."""
         heard = [ticket for ticket in tickets if not self.heartbeats.is_silent(ticket)]
         ended = self.ports.find_ended(heard, probe)
         return [ticket for ticket in heard if ticket not in ended]
@@ -78,11 +78,11 @@ class Presence:
         self.store.set(f"departure of {self.ticket}", "")
 
     def are_leaving(self, *tickets: int) -> bool:
-        """Whether all these processes have announced that they leave."""
+        """Return whether all these processes have announced that they are leaving."""
         return self.store.check([f"departure of {ticket}" for ticket in tickets])
 
     def report_refusal(self, reason: str) -> None:
-        """Tell the other processes why this one cannot enter, as they may go on without it."""
+        """Tell the other processes why this one cannot enter, because they may otherwise continue without noticing."""
         self.store.set(REFUSAL_KEY, json.dumps([self.ticket, reason]))
 
     def _warn_of_refusal(self) -> None:
@@ -94,7 +94,7 @@ class Presence:
                 log.warning("Worker %d could not enter the run. %s", worker_of(ticket), reason)
 
     def close(self) -> None:
-        """To the others, this process has ended now."""
+        """Stop the heartbeats and close the port, after which the other processes see this one as ended."""
         atexit.unregister(self.close)
         self._closed.set()
         self._thread.join(self.connection.timeout)
@@ -102,7 +102,8 @@ class Presence:
 
     def _send_heartbeats(self) -> None:
         sample_interval = self.connection.timeout / MISSED_BEATS
-        last_beat = last_sample = time.monotonic()
+        last_beat = time.monotonic()
+        last_sample = last_beat
         store_answers = True
         while not self._closed.wait(self.interval):
             try:

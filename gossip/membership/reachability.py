@@ -8,14 +8,14 @@ from gossip.membership.presence import Presence, worker_of
 from gossip.network.transports.addresses import is_loopback, unreachable_advice
 from gossip.network.transports.errors import PeerError
 
-MAX_TRIED_HOSTS = 3  # if one of them works, the fault lies with the others
+MAX_TRIED_HOSTS = 3  # if the connections with one host work, any failure is the other hosts' fault
 
 
 def check_reachability(presence: Presence, tickets: Collection[int]) -> None:
-    """Try the connections with a few of these processes that are on other hosts. Those that have ended do not count.
+    """Test the connections to and from a few of these processes on other hosts. Processes that have ended are ignored.
 
     Raises:
-        PeerError: they have failed with some living process, and worked with none.
+        PeerError: the test failed with some living process, and succeeded with none.
     """
     failures = []
     for ticket, endpoint in _peers_to_try(presence, tickets):
@@ -32,7 +32,7 @@ def check_reachability(presence: Presence, tickets: Collection[int]) -> None:
 
 
 def _peers_to_try(presence: Presence, tickets: Collection[int]) -> list[tuple[int, Endpoint]]:
-    """One process on each of the next hosts in the ring of tickets, so that not all ask the same one."""
+    """Return one process on each of the next hosts in the ring of tickets, so that not all processes test the same peer."""
     by_host: dict[str, tuple[int, Endpoint]] = {}
     for ticket in sorted(tickets, key=lambda ticket: (ticket < presence.ticket, ticket)):
         endpoint = presence.ports.endpoint(ticket)
@@ -43,8 +43,10 @@ def _peers_to_try(presence: Presence, tickets: Collection[int]) -> list[tuple[in
 
 
 def _try_peer(presence: Presence, ticket: int, endpoint: Endpoint) -> str:
-    """`REACHED`, or what has failed; "" if the peer has ended or is stopped."""
-    worker, peer, own = worker_of(presence.ticket), worker_of(ticket), presence.ports.own
+    """Test both directions with one peer. Return `REACHED`, a description of the failure, or "" if the peer is not running."""
+    worker = worker_of(presence.ticket)
+    peer = worker_of(ticket)
+    own = presence.ports.own
     try:
         answer = presence.ports.ask_to_call_back(endpoint)
     except OSError as error:
@@ -57,12 +59,14 @@ def _try_peer(presence: Presence, ticket: int, endpoint: Endpoint) -> str:
 
 
 def _keeps_beating(presence: Presence, ticket: int) -> bool:
-    """Whether two more heartbeats come. One may have been under way when the process ended."""
-    first = seen = presence.heartbeats.count(ticket)
+    """Return whether a process sends two more heartbeats. One is not enough, as it may have been in flight when it ended."""
+    first = presence.heartbeats.count(ticket)
+    seen = first
     deadline = time.monotonic() + QUIET_SECONDS
     while seen < first + 2 and time.monotonic() < deadline:
         time.sleep(BEAT_INTERVAL / 10)
-        before, seen = seen, presence.heartbeats.count(ticket)
+        before = seen
+        seen = presence.heartbeats.count(ticket)
         if seen > before:
             deadline = time.monotonic() + QUIET_SECONDS
     return seen >= first + 2

@@ -1,4 +1,4 @@
-"""Continues rounds after the members have changed: the same for `wrap`, the command's processes and simulated faults."""
+"""Continues synchronous rounds after the members have changed. `wrap`, the command's processes and simulated faults share it."""
 
 from typing import Any, cast
 
@@ -22,16 +22,16 @@ def recover(run: Rounds, view: View, net: Network, x: Tensor, rows: Tensor | Non
     learning rates and, if the algorithm keeps all models equal, their optimizers' buffers.
 
     Args:
-        run: changed in place. In a process, its tensors keep their memory, of which a model's parameters may be views.
+        run: the engine, which is changed in place. In a real process its tensors are reused, as parameters may be views of them.
         view: the new members.
         net: a new network with the view's schedule and transport.
-        x: (m, d), the models from which the hosted workers continue; not changed.
-        rows: (m,), in a simulation the former row whose optimizer buffers each worker gets.
+        x: the models (m, d) from which the local workers continue. They are not modified.
+        rows: in a simulation, for each worker (m,) the previous row whose optimizer buffers it gets.
     """
     net.meter.continue_from(run.net.meter, view.workers)
     if isinstance(net, SkippingNetwork) and isinstance(run.net, SkippingNetwork):
-        counts = dict(zip(_hosted_ids(run.net), run.net.left_out.tolist()))
-        net.left_out = torch.tensor([counts.get(worker, 0) for worker in _hosted_ids(net)])
+        counts = dict(zip(_local_worker_ids(run.net), run.net.left_out.tolist()))
+        net.left_out = torch.tensor([counts.get(worker, 0) for worker in _local_worker_ids(net)])
     former_state = run.state
     run.net = net
     if run.algorithm.get_collective() == "graph":
@@ -46,27 +46,29 @@ def recover(run: Rounds, view: View, net: Network, x: Tensor, rows: Tensor | Non
             _equalise_buffers(optimizer, net)
 
 
-def _hosted_ids(net: Network) -> list[int]:
+def _local_worker_ids(net: Network) -> list[int]:
     return [net.meter.ids[row] for row in net.workers.tolist()]
 
 
 def _reuse_memory(name: str, old: Tensor | RowOptimizer, new: Any) -> Any:
-    """A leaf of the new state, in the old memory if it has the same shape. Optimizers keep their buffers."""
+    """Return a leaf of the new state, copied into the old tensor if the shapes match. An old optimizer is kept as it is."""
     if isinstance(old, RowOptimizer):
         return old
-    return old.copy_(new) if old.shape == new.shape else new
+    if old.shape == new.shape:
+        return old.copy_(new)
+    return new
 
 
 def _align_schedulers(run: Rounds, transport: Transport) -> None:
     """Advance the LR schedulers in an algorithm's state to the furthest of all workers.
 
-    One that advances with every local step is left alone, because workers that are behind are about to take those steps.
+    A scheduler that advances with every local step is left alone, because workers that are behind are about to take those steps.
     """
     optimizers = [each for each in tree.optimizers(run.state).values() if isinstance(each, LocalOptimizer)]
     if not optimizers:
         return
-    own = [run.steps, *(optimizer.ticks for optimizer in optimizers)]
-    steps, *all_ticks = zip(*transport.gather(own, "agree on the learning rate"))
+    local_counts = [run.steps, *(optimizer.ticks for optimizer in optimizers)]
+    steps, *all_ticks = zip(*transport.gather(local_counts, "agree on the learning rate"))
     for optimizer, ticks in zip(optimizers, all_ticks):
         lags = {step - tick for step, tick in zip(steps, ticks)}
         if len(lags) > 1:

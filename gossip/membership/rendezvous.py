@@ -21,7 +21,7 @@ from gossip.network.waits import pause
 
 
 class Rendezvous:
-    """The processes of a run that may die at any time, also while the others connect.
+    """Lets processes agree on their group and connect, although any of them may die at any time.
 
     The groups of connected processes are numbered. A process that loses a neighbour closes its connections, so all
     others soon notice the loss. Each writes its status to the store (`agree`). When one sees that all others have done so or have
@@ -34,7 +34,7 @@ class Rendezvous:
         timeout: the longest wait in seconds. Processes that come later are left out.
 
     Attributes:
-        generation: the number of the present group.
+        generation: the number of the current group.
         restarts: how often each member was restarted before it joined.
 
     >>> import torch.distributed as dist                       # two threads in place of processes, and a third that is dead
@@ -56,7 +56,7 @@ class Rendezvous:
         self.restarts = Counter[int]()
 
     def worker_of(self, process: int) -> int:
-        """The worker id of a process."""
+        """Return the worker id of a process."""
         return process
 
     @property
@@ -65,26 +65,26 @@ class Rendezvous:
         return self.store.check(["finished"])
 
     def finished_with(self, generation: int) -> bool:
-        """Whether the members of this generation have ended the run."""
+        """Return whether the members of this generation have finished the run."""
         return self._read("finished") == generation
 
     def is_superseded(self, generation: int) -> bool:
-        """Whether some process has begun to agree on the generation after this one."""
+        """Return whether some process has begun to agree on the generation after this one."""
         return self.store.check([f"world {generation + 1}/arrived"])
 
     def generation_store(self, name: str) -> Any:
-        """A part of the store for the present generation."""
+        """Return a view of the store whose keys belong to this name and the current generation."""
         return dist.PrefixStore(f"world {self.generation} {name}", self.store)
 
     def read_latest_group(self) -> list[Any] | None:
-        """The generation and the processes of the latest group that began to connect, if there was one."""
+        """Return the generation and the processes of the latest group that began to connect, or None."""
         return self._read("latest")
 
     def watch(self, members: Collection[int]) -> None:
-        """These processes are about to connect. Nothing is to do here, as `incidents` knows of all deaths."""
+        """Start monitoring the processes that are about to connect. The base class need not, as it has `incidents`."""
 
     def find_dead(self, members: Collection[int], newcomers: Collection[int] = ()) -> set[int]:
-        """The workers that have died since they joined, or before they could join. Updates the newcomers' `restarts`."""
+        """Return the workers that have died since they joined, or before they could. Also update the newcomers' `restarts`."""
         died, restarted = map(Counter, self.incidents())
         self.restarts.update({w: restarted[w] - self.restarts[w] for w in newcomers})
         return {w for w in {*members, *newcomers} if died[w] > self.restarts[w]}
@@ -93,7 +93,7 @@ class Rendezvous:
         """Agree on the members that are left; the result is the same in every process.
 
         Args:
-            status: of this process, of plain types.
+            status: this process's status, made of types that JSON can store.
             members: the workers to wait for, besides the invited ones.
 
         Returns:
@@ -127,7 +127,7 @@ class Rendezvous:
         return dict(zip(agreed, map(json.loads, statuses)))
 
     def connect(self, workers: tuple[int, ...]) -> Transport:
-        """Connect to the agreed members, whose ranks have this order.
+        """Connect to the agreed members. Their positions in `workers` become their ranks.
 
         Raises:
             PeerError: one of them died meanwhile, or did not come.
@@ -137,15 +137,18 @@ class Rendezvous:
             if self.is_superseded(self.generation):
                 return "another worker has given up this meeting"
             dead = sorted(map(self.worker_of, self.find_dead(workers)))
-            return f"worker {', '.join(map(str, dead))} died meanwhile" if dead else ""
+            if dead:
+                return f"worker {', '.join(map(str, dead))} died meanwhile"
+            return ""
 
         self.watch(workers)
         if not self.is_superseded(self.generation):
             self.store.set("latest", json.dumps([self.generation, workers]))
-        # torch keeps no reference to the Python object, which its methods need
-        self._connecting_store = store = WatchedStore(self.generation_store("meets"), find_failure, self.timeout)
+        store = WatchedStore(self.generation_store("meets"), find_failure, self.timeout)
+        self._connecting_store = store  # torch keeps no reference to the Python object, which its methods need
         connect_timeout = min(self.timeout, CONNECT_TIMEOUT)
-        rank, size = workers.index(self.process), len(workers)
+        rank = workers.index(self.process)
+        size = len(workers)
         limit = datetime.timedelta(seconds=connect_timeout)
         excepthook = sys.excepthook  # torch would wrap it once more for every group
         try:
@@ -162,7 +165,7 @@ class Rendezvous:
             sys.excepthook = excepthook
 
     def finish(self) -> None:
-        """Record that all processes have finished, so that losses no longer matter."""
+        """Record that all processes have finished, so that later failures no longer matter."""
         with contextlib.suppress(RuntimeError):  # a store that has ended admits nobody anyway
             self.store.set("finished", str(self.generation))
 
@@ -207,17 +210,21 @@ class PortRendezvous(Rendezvous):
 
 
 def _reset_group_names() -> None:
-    """torch names groups by a counter, which must be equal in all processes. Only destroying a group resets it."""
+    """Reset the counter by which torch names groups, which must be equal in all processes. Only destroying a group does that."""
     with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as folder:  # torch has no HashStore on Windows
         dist.init_process_group("gloo", store=dist.FileStore(f"{folder}/store", 1), rank=0, world_size=1)
         dist.destroy_process_group()
 
 
 def read_json(store: Any, key: str) -> Any:
-    """The value of a key, without waiting; None if it is not set."""
-    return json.loads(store.get(key)) if store.check([key]) else None
+    """Return the JSON value of a key without waiting, or None if the key is not set."""
+    if not store.check([key]):
+        return None
+    return json.loads(store.get(key))
 
 
 def read_words(store: Any, key: str) -> list[str]:
-    """The words that processes have appended to a key."""
-    return store.get(key).decode().split() if store.check([key]) else []
+    """Return the space-separated entries that processes have appended to a key."""
+    if not store.check([key]):
+        return []
+    return store.get(key).decode().split()

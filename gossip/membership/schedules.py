@@ -1,4 +1,4 @@
-"""The mixing schedule of the workers that are present."""
+"""Restricts a mixing schedule to the workers and links that are still available."""
 
 from functools import partial
 from itertools import pairwise
@@ -12,7 +12,7 @@ from gossip.faults import Cut, Faults, Subgraph, remaining_subgraph
 from graphs import Incompatible, Schedule, Topology
 from graphs.properties import entries, matrix
 
-NEGLIGIBLE = 1e-12  # a weight
+NEGLIGIBLE = 1e-12  # a smaller weight counts as zero
 CutLinks = frozenset[tuple[int, int]]
 
 
@@ -26,10 +26,10 @@ def restrict(
     loss: float = 0.0,
     seed: int = 0,
 ) -> Subgraph:
-    """The schedule for some of the workers and links, with the properties that the algorithm requires.
+    """Return the schedule for a subset of the workers and links, with the properties that the algorithm requires.
 
     A fixed graph gets new weights on its remaining edges, see `gossip.Faults`. In a time-varying schedule, and on a directed
-    graph that must stay doubly stochastic, messages for the absent workers D go on to their receivers. This is the
+    graph that must stay doubly stochastic, messages for the absent workers D are forwarded to their receivers. This is the
     stochastic complement:
 
     .. math:: W' = W_{AA} + W_{AD} (I − W_{DD})^{-1} W_{DA}
@@ -39,9 +39,9 @@ def restrict(
     stochastic where it must be, the receiver is absent from that round.
 
     Args:
-        schedule: of all n workers, without lost messages.
-        workers: the present ones A, ascending.
-        algorithm: that will run on it.
+        schedule: the schedule of all n workers, without lost messages.
+        workers: the ids A of the present workers, ascending.
+        algorithm: the algorithm that will run on the result.
         bridge: if a fixed graph falls apart, join its parts by new edges. Otherwise only the largest part continues.
         cut: the links (i, j), i < j, that carry nothing.
         loss, seed: the probability that a message is lost, and the seed of these losses.
@@ -63,16 +63,19 @@ def restrict(
 
 
 def drop_messages(schedule: Schedule, algorithm: Algorithm, loss: float, seed: int) -> Schedule:
-    """The schedule in which each message is lost with probability `loss`. Under push-sum, the sender keeps what is lost."""
-    return graphs.drop(loss, schedule, seed, sender=_uses_push_sum(algorithm)) if loss else schedule
+    """Return a schedule whose messages are each lost with probability `loss`. Under push-sum, the sender keeps what is lost."""
+    if not loss:
+        return schedule
+    return graphs.drop(loss, schedule, seed, sender=_uses_push_sum(algorithm))
 
 
 def links_of(schedule: Schedule, faults: Faults, topology: Topology | None = None) -> Topology:
-    """The graph against which faults are checked: the links of any round, and those of a topology.
+    """Return the graph against which faults are checked. It has the links of every round, and those of `topology`.
 
     It is directed only for a fixed W.
     """
-    n, static = schedule.n, schedule.static
+    n = schedule.n
+    static = schedule.static
     pairs = []
     for round in [0] if static else schedule.rounds:
         targets, sources, _ = entries(schedule(round))
@@ -89,17 +92,17 @@ def links_of(schedule: Schedule, faults: Faults, topology: Topology | None = Non
 
 
 def _can_be_reweighted(topology: Topology, algorithm: Algorithm) -> bool:
-    """Whether every part of this graph has weights that suit the algorithm."""
+    """Return whether every subgraph of this graph has mixing weights that suit the algorithm."""
     return not topology.directed or _uses_push_sum(algorithm)
 
 
 def _uses_push_sum(algorithm: Algorithm) -> bool:
-    """Whether it is enough for the algorithm that the columns of W sum to one, as for push-sum."""
+    """Return whether the algorithm only needs the columns of W to sum to one, as push-sum does."""
     return "column_stochastic" in algorithm.requires
 
 
 def _bridge_parts(topology: Topology, parts: tuple[tuple[int, ...], ...]) -> Topology:
-    """The graph with a two-way link from each part to the next."""
+    """Return the graph with a two-way link added from each connected component to the next."""
     links = torch.tensor([(one[-1], other[0]) for one, other in pairwise(sorted(parts))]).T
     return Topology(topology.n, torch.cat((topology.edge_index, links, links.flip(0)), 1).unique(dim=1))
 
@@ -115,39 +118,44 @@ def _remove_absent(schedule: Schedule, workers: tuple[int, ...]) -> Schedule:
 
 
 def _stochastic_complement(schedule: Schedule, workers: tuple[int, ...], round: int) -> Tensor:
-    """W of a round among the present workers."""
-    W, present = schedule(round), torch.zeros(schedule.n, dtype=torch.bool)
+    """Return the mixing matrix of a round, restricted to the present workers by the formula in `restrict`."""
+    W = schedule(round)
+    present = torch.zeros(schedule.n, dtype=torch.bool)
     present[list(workers)] = True
     rows, columns, values = entries(_bypass_workers(W, ~present))
-    ranks, kept = present.cumsum(0) - 1, present[rows]
+    ranks = present.cumsum(0) - 1
+    kept = present[rows]
     restricted = matrix(ranks[rows[kept]], ranks[columns[kept]], values[kept], len(workers))
     return restricted if W.is_sparse else restricted.to_dense()
 
 
 def _bypass_workers(W: Tensor, absent: Tensor) -> Tensor:
-    """W in which the workers of the mask `absent` (n,) exchange nothing; sparse.
+    """Return a sparse W in which the workers of the mask `absent` (n,) exchange nothing, and their messages are forwarded.
 
     They are eliminated one by one, in a dense block of them and their peers, so that the cost does not grow with n².
     """
     rows, columns, values = entries(W)
     touched = absent[rows] | absent[columns]
     near = absent.clone()  # the absent workers and their peers
-    near[rows[touched]] = near[columns[touched]] = True
+    near[rows[touched]] = True
+    near[columns[touched]] = True
     inside = near[rows] & near[columns]  # the entries of the block
-    workers = near.nonzero()[:, 0]  # by their place in the block
-    places = near.cumsum(0) - 1  # by worker
+    workers = near.nonzero()[:, 0]  # maps a position in the block to its worker
+    places = near.cumsum(0) - 1  # maps a worker to its position in the block
     block = values.new_zeros(len(workers), len(workers))
     block[places[rows[inside]], places[columns[inside]]] = values[inside]
     gone = places[absent]
     for i in gone.tolist():
         passed_on = 1 - float(block[i, i])
-        received, sent = block[i].clone(), block[:, i].clone()
+        received = block[i].clone()
+        sent = block[:, i].clone()
         if abs(passed_on) > NEGLIGIBLE:
             targets = sent.nonzero()[:, 0]
             block[targets] += torch.outer(sent[targets], received) / passed_on
         else:  # it only receives or only sends in this round, so its peers keep these weights
             block.diagonal().add_(received + sent)
-        block[i] = block[:, i] = 0
+        block[i] = 0
+        block[:, i] = 0
     block[gone, gone] = 1
     # Workers that have lost all their peers pair up.
     outside = ~inside & (rows != columns)
@@ -163,7 +171,7 @@ def _bypass_workers(W: Tensor, absent: Tensor) -> Tensor:
 
 
 def _cut_links(schedule: Schedule, workers: tuple[int, ...], cut: CutLinks, algorithm: Algorithm) -> Schedule:
-    """The schedule of these workers without the cut links between them."""
+    """Return the schedule of these workers without the cut links between them."""
     n = schedule.n
     pairs = [(workers.index(i), workers.index(j)) for i, j in cut if i in workers and j in workers]
     if not pairs:
@@ -176,10 +184,11 @@ def _cut_links(schedule: Schedule, workers: tuple[int, ...], cut: CutLinks, algo
 
 
 def _cut_round(schedule: Schedule, codes: Tensor, bypasses: bool, round: int) -> Tensor:
-    """W of a round without the entries whose row · n + column is in `codes`."""
-    n, W = schedule.n, schedule(round)
+    """Return the mixing matrix of a round without the entries whose row · n + column is in `codes`."""
+    n = schedule.n
+    W = schedule(round)
     rows, columns, values = entries(W)
-    # A message that goes on may meet another cut link. Each pass takes a worker out of the round, so there are at most n.
+    # A forwarded message may meet another cut link. Each pass takes a worker out of the round, so there are at most n.
     cut = torch.isin(rows * n + columns, codes)
     while bypasses and cut.any():
         first_receiver = rows[cut][0]
@@ -207,6 +216,6 @@ def refuse_unless_restarts(algorithm: Algorithm, schedule: Schedule) -> None:
     """Raise `Incompatible` if the algorithm cannot continue with other members."""
     if schedule.n > 1 and not algorithm.restarts:
         raise Incompatible(
-            f"{type(algorithm).__name__} cannot go on after the loss of a worker. Its memory of past exchanges cannot be "
+            f"{type(algorithm).__name__} cannot continue after the loss of a worker. Its memory of past exchanges cannot be "
             "reset. Use an algorithm that can restart, for example DPSGD."
         )

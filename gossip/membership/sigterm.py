@@ -13,19 +13,19 @@ import torch
 from gossip.membership.loaders import ParentState, tell_loaders
 
 log = logging.getLogger("gossip")
-GRACE = 20.0  # seconds from SIGTERM to the end of a process that reaches no step; launchers kill after 30
-CHECK_EVERY = 1.0  # seconds from one agreement to the next, roughly
+GRACE = 20.0  # seconds after SIGTERM at which a process that reaches no step exits; launchers kill it after 30
+CHECK_EVERY = 1.0  # roughly the seconds between two checks for SIGTERM among the ranks
 
 
 class Sigterm:
-    """Notes SIGTERM until `close`. If the process then makes no progress for `GRACE` seconds, it exits with 143.
+    """Records SIGTERM instead of exiting, until `close`. After `GRACE` seconds without progress, the process exits with 143.
 
     Args:
-        chain: call the former handler when the signal comes.
+        chain: also call the previous handler when the signal arrives.
 
     Attributes:
         received: the time of the first signal, or None.
-        saved: the step of the last checkpoint, if one was saved since then.
+        saved: the step of the last checkpoint that was saved after the signal, or None.
     """
 
     def __init__(self, chain: bool = True) -> None:
@@ -40,17 +40,17 @@ class Sigterm:
 
     @property
     def has_user_handler(self) -> bool:
-        """Whether the user has a handler, too."""
+        """Whether the user had installed a handler of their own."""
         return callable(self._former_handler)
 
     def install(self) -> None:
-        """Handle the signal, also if the user has set a handler since."""
+        """Install the handler, or reinstall it if the user has replaced it in the meantime."""
         if _in_main_thread() and signal.getsignal(signal.SIGTERM) != self._handle_signal:
             self._former_handler = signal.signal(signal.SIGTERM, self._handle_signal)
             tell_loaders(ParentState.DEFERRING if self.received is None else ParentState.SIGNALLED)
 
     def postpone(self, seconds: float | None = None) -> None:
-        """After a signal, count the grace from now, or so many seconds."""
+        """If the signal has arrived, restart the countdown to the exit at `seconds`, or by default at `GRACE`."""
         if self._deadline is not None:
             self._deadline.cancel()
         if self.received is not None:
@@ -59,7 +59,7 @@ class Sigterm:
             self._deadline.start()
 
     def close(self) -> None:
-        """Give SIGTERM back to its former handler."""
+        """Restore the previous handler of SIGTERM."""
         if self._deadline is not None:
             self._deadline.cancel()
         if self.received is None:  # otherwise the loaders have the signal too, and the program may still need them
@@ -88,7 +88,7 @@ class Sigterm:
 
 
 def _in_main_thread() -> bool:
-    """Python lets no other thread set a signal handler."""
+    """Return whether this is the main thread, which is the only one that may set a signal handler."""
     return threading.current_thread() is threading.main_thread()
 
 
@@ -98,10 +98,10 @@ def _exit_after_grace() -> None:
 
 
 class SignalPoll:
-    """Counts flags over the ranks in lockstep: about once a second, and at most once a step.
+    """Lets synchronous ranks share flags such as "SIGTERM received", about once per second and at most once per step.
 
     Attributes:
-        next: the step of the next count, the same at all ranks.
+        next: the step of the next poll, which is the same at all ranks.
     """
 
     def __init__(self) -> None:
@@ -110,7 +110,7 @@ class SignalPoll:
         self._last = time.monotonic()
 
     def count(self, transport: Any, step: int, *flags: bool) -> list[int]:
-        """For each flag, the ranks at which it is set. `transport` is None if there is only this process."""
+        """Return for each flag the number of ranks at which it is set. `transport` is None if there is only this process."""
         elapsed = max(time.monotonic() - self._last, 1e-6)
         steps_per_interval = max(1, int(self._stride * CHECK_EVERY / elapsed))
         own_stride = min(2 * self._stride, steps_per_interval)

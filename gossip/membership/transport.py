@@ -13,20 +13,20 @@ T = TypeVar("T")
 
 
 class FaultTolerantTransport:
-    """The collectives of whoever is in the run. Other attributes are those of the present view's `Transport`.
+    """Runs collectives among the current members, and survives failures. Other attributes are forwarded to their `Transport`.
 
-    A collective ends when all processes have its result. If one is lost before, the others regroup and repeat it, unless all of
-    them have the result.
+    A collective ends when all processes have its result. If one fails earlier, the others regroup and repeat it, unless all of
+    them already have the result.
 
     Args:
-        transport: of the first view.
-        on_loss: regroups after a failure, whose text it gets; returns the new view, or None if the others have finished.
+        transport: that of the first view.
+        on_loss: called with the text of a failure to regroup. It returns the new view, or None if the others have finished.
 
     Attributes:
-        current: the transport of the present view.
+        current: the transport of the current view.
         completed: the number of collectives whose result this process has.
-        alone: whether this worker has joined and not stepped yet. The others are inside their next step already, so its
-            collectives cover itself only, and `size` is 1.
+        alone: whether this worker has joined and not stepped yet. The others are already inside their next step, so its
+            collectives include only itself, and `size` is 1.
     """
 
     def __init__(self, transport: Transport, on_loss: Callable[[str], View | None]) -> None:
@@ -47,7 +47,7 @@ class FaultTolerantTransport:
         return self._contributors or self.current.size
 
     def begin_step(self) -> None:
-        """From now on, this worker is at the same place in its program as the others."""
+        """Record that this worker has begun a step, and is therefore at the same point of the program as the others."""
         self.alone = False
         self._contributors = None
 
@@ -77,7 +77,7 @@ class FaultTolerantTransport:
         return self.repeat(lambda transport: transport.collect(item, what))
 
     def deal(self, items: list[Any], what: str = "deal") -> Any:
-        """See `Transport.deal`. After a loss, it works only if all items are the same."""
+        """Scatter items as `Transport.deal` does. If a worker fails meanwhile, all items must be the same object."""
         size = self.size
         first = items[0] if items else None
 
@@ -86,9 +86,13 @@ class FaultTolerantTransport:
                 raise RuntimeError(
                     f"A worker was lost while rank 0 was about to {what}. The others go on without it. Do it again."
                 )
-            return transport.deal(items if transport.size == size else [first] * transport.size, what)
+            if transport.size == size:
+                return transport.deal(items, what)
+            return transport.deal([first] * transport.size, what)
 
-        return first if self.alone else self.repeat(deal)
+        if self.alone:
+            return first
+        return self.repeat(deal)
 
     def barrier(self, what: str = "barrier") -> None:
         """See `Transport.barrier`."""
@@ -96,7 +100,7 @@ class FaultTolerantTransport:
             self.repeat(lambda transport: transport.barrier(what))
 
     def repeat(self, act: Callable[[Transport], T]) -> T:
-        """Call `act` with the present transport until all members have completed it. It may hold several collectives."""
+        """Call `act` with the current transport until all members have completed it. It may contain several collectives."""
         before = self.completed
         result: Any = None
         while True:
@@ -105,7 +109,7 @@ class FaultTolerantTransport:
             size = self.current.size
             try:
                 result = act(self.current)
-                # Count before the barrier. A member that passes it goes on and cannot repeat `act`. But then all have
+                # Count before the barrier. A member that passes it moves on and cannot repeat `act`. But then all have
                 # counted, so those at which the barrier fails see that in the statuses below, and keep their result.
                 self.completed += 1
                 self.current.barrier("confirm the last collective")

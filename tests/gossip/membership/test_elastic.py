@@ -204,5 +204,5 @@ def test_the_store_refuses_what_it_cannot_listen_on():
     with pytest.raises(SystemExit, match="Cannot listen on 127.0.0.1"):
         store.main([f"127.0.0.1:{server.port}"])
     for address in ("29400", ":29400", "127.0.0.1:http"):
-        with pytest.raises(SystemExit, match="It needs a host and a port"):
+        with pytest.raises(SystemExit, match="must be a host and a port"):
             store.main([address])
