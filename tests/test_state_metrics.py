@@ -81,8 +81,8 @@ def test_wrap_reports_the_workers_own_number_and_records_the_mean(tmp_path):
 @pytest.mark.parametrize(
     ("returned", "words"),
     [
-        (1.0, "Metrics need names"),
-        ({"a\nb": 1}, "A name is one line"),
+        (1.0, "must return a dict"),
+        ({"a\nb": 1}, "printable characters"),
         ({"a": "text"}, r"\['a'\] is 'text'"),
         ({"a": torch.ones(3, 2)}, r"has shape \(3, 2\)"),
         ({"a": torch.ones(2)}, "each of the 3 workers"),

@@ -1,1 +1,1 @@
-"""The state of an algorithm: rows, their layout, and the local optimizers."""
+"""The state of an algorithm: each worker's flat parameter vector (its row), the layout of that row, and the local optimizers."""

@@ -1,4 +1,4 @@
-"""Estimates BatchNorm's running statistics anew, for a model that no worker has trained, such as the average."""
+"""Re-estimates BatchNorm's running statistics for a model that no worker has trained, such as the averaged model."""
 
 from collections.abc import Callable, Iterable
 from typing import Any
@@ -8,7 +8,7 @@ from torch import nn
 
 
 def training_norms(model: nn.Module) -> dict[str, nn.Module]:
-    """The BatchNorm layers, by name, whose running statistics a forward pass would update in the model's present mode."""
+    """Return the BatchNorm layers, by name, whose running statistics a forward pass would update in the model's current mode."""
     return {
         name: module
         for name, module in model.named_modules()
@@ -38,9 +38,10 @@ def estimate_statistics(model: nn.Module, batches: Iterable[Any], forward: Calla
     try:
         for norm in momenta:
             norm.reset_running_stats()
-            norm.momentum = None  # a plain mean
-        for batch in batches if momenta else ():
-            forward(batch)
+            norm.momentum = None  # BatchNorm then keeps a cumulative mean
+        if momenta:
+            for batch in batches:
+                forward(batch)
     finally:
         for norm, momentum in momenta.items():
             norm.momentum = momentum

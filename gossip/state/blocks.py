@@ -1,4 +1,4 @@
-"""Steps large rows block by block. An optimizer's temporary tensors then have the size of a block, and not that of all models."""
+"""Applies an optimizer to large rows one block at a time, so that its temporary tensors are the size of a block."""
 
 import math
 from abc import ABC, abstractmethod
@@ -8,9 +8,9 @@ from typing import Any
 import torch
 from torch import Tensor, optim
 
-BLOCK = 1 << 18  # numbers for each thread of a CPU, which then fit its cache
-DEVICE_BLOCK = 1 << 26  # numbers on an accelerator, where every block launches kernels of its own
-# Each number is stepped alone, and every buffer has the shape of the parameter or no axes. A subclass need not be so.
+BLOCK = 1 << 18  # elements per CPU thread, chosen to fit into its cache
+DEVICE_BLOCK = 1 << 26  # elements per block on an accelerator, where every block costs extra kernel launches
+# These optimizers update each element alone, with buffers that are scalars or shaped like the parameter. A subclass may not.
 ELEMENT_WISE = (
     optim.Adadelta,
     optim.Adagrad,
@@ -31,22 +31,22 @@ class BlockHook(ABC):
     """A hook before an optimizer's step that can also act on one block at a time.
 
     Attributes:
-        reads_rows: whether `prepare` reads the gradient. No other hook may then come before this one.
+        reads_rows: whether `prepare` reads the whole gradient. If so, this must be the first hook.
     """
 
     reads_rows = False
 
     @abstractmethod
     def prepare(self, g: Tensor) -> Edit:
-        """What to do to each block in a step along the gradients g (m, d)."""
+        """Return the function to apply to each block during a step with the gradients g (m, d)."""
 
     @abstractmethod
     def __call__(self, optimizer: optim.Optimizer, args: Any, kwargs: Any) -> None:
-        """The same for all rows at once, as torch calls it."""
+        """Apply the hook to all rows at once. Torch calls this if the step is not split into blocks."""
 
 
 def can_step_in_blocks(optimizer: optim.Optimizer, hooks: Sequence[Any]) -> bool:
-    """Whether the optimizer's one parameter is larger than a block, and `step_in_blocks` would give the numbers of its `step`."""
+    """Return whether the optimizer's one parameter is larger than a block, and `step_in_blocks` would equal its `step`."""
     if type(optimizer) not in ELEMENT_WISE:
         return False
     group = optimizer.param_groups[0]
@@ -60,11 +60,14 @@ def can_step_in_blocks(optimizer: optim.Optimizer, hooks: Sequence[Any]) -> bool
 
 @torch.no_grad()
 def step_in_blocks(optimizer: optim.Optimizer, hooks: Sequence[BlockHook], step: Callable[[Any], Any]) -> None:
-    """One step of the optimizer's parameter x (m, d). `step(optimizer)` is called for each block, and must call no hooks."""
+    """Update the optimizer's one parameter x (m, d) block by block. `step(optimizer)` runs per block, and must call no hooks."""
     (group,) = optimizer.param_groups
     (param,) = group["params"]
-    x, g, state = param.data, param.grad, optimizer.state[param]
-    before, edits = dict(state), [hook.prepare(g) for hook in hooks]
+    x = param.data
+    g = param.grad
+    state = optimizer.state[param]
+    before = dict(state)
+    edits = [hook.prepare(g) for hook in hooks]
     after = dict(state)
     try:
         for index in _split(x):
@@ -72,25 +75,27 @@ def step_in_blocks(optimizer: optim.Optimizer, hooks: Sequence[BlockHook], step:
             param.data = x[index]
             param.grad = g[index]
             given = {name: _select(value, index) for name, value in before.items()}
-            optimizer.state[param] = stepped = dict(given)
+            stepped = dict(given)
+            optimizer.state[param] = stepped
             for edit in edits:
                 edit(group, index)
             step(optimizer)
             for name, value in stepped.items():
                 if not (isinstance(value, Tensor) and value.ndim):
                     after[name] = value
-                elif value is not given.get(name):  # the first step makes the buffers
+                elif value is not given.get(name):  # the first step creates the buffers
                     if after.get(name) is None:
                         after[name] = value.new_empty(x.shape)
                     after[name][index] = value
         state.update(after)
     finally:
         param.grad = None
-        param.data, optimizer.state[param] = x, state
+        param.data = x
+        optimizer.state[param] = state
 
 
 def _select(value: Any, index: Index) -> Any:
-    """A view of a buffer's block. A step count is copied, as every block advances it."""
+    """Return a view of one block of a buffer. A step count is copied instead, because every block increments it."""
     if not isinstance(value, Tensor):
         return value
     return value[index] if value.ndim else value.clone()
@@ -101,8 +106,9 @@ def _get_block_size(x: Tensor) -> int:
 
 
 def _split(x: Tensor) -> Iterator[Index]:
-    """Blocks of whole rows, or of parts of one row if that is larger than a block."""
-    (m, d), size = x.shape, _get_block_size(x)
+    """Yield the indices of blocks of whole rows, or of parts of one row if a row is larger than a block."""
+    m, d = x.shape
+    size = _get_block_size(x)
     height = math.ceil(size / d)
     for row in range(0, m, height):
         for column in range(0, d, size):

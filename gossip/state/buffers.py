@@ -1,4 +1,4 @@
-"""A module's floating buffers, such as BatchNorm's statistics, as one row that is mixed."""
+"""Mixes and averages a module's floating-point buffers, such as BatchNorm's statistics, by packing them into one flat row."""
 
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -10,29 +10,31 @@ from gossip import devices
 from gossip.devices import copy_all
 from gossip.state.layout import Layout
 
-# the unit vectors of torch's two spectral_norms: their mean is no unit vector, so the norm would be too small
+# The unit vectors of torch's two spectral_norms are not mixed: their mean is shorter than 1, so the norm would be too small.
 SINGULAR = {"_u", "_v", "weight_u", "weight_v"}
 
 
 def should_mix(buffers: str) -> bool:
-    """Whether the option `buffers` is "mix"; ValueError unless it is that or "local"."""
+    """Check the option `buffers`, and return whether it is "mix" instead of "local"."""
     if buffers not in ("local", "mix"):
         raise ValueError(
-            f'buffers={buffers!r} is not "local" (each worker keeps its own) or "mix" (mixed by W). Give one of the two.'
+            f'buffers must be "local" (each worker keeps its own) or "mix" (mixed by W), got buffers={buffers!r}'
         )
     return buffers == "mix"
 
 
 def get_dense_buffers(model: nn.Module) -> dict[str, Tensor]:
-    """The buffers of a module by name. Sparse ones, such as the matrix of a graph, and quantized ones stay as they are, and are
-    not saved."""
+    """Return a module's buffers by name, without sparse ones (such as a graph's matrix) and quantized ones.
+
+    The library neither changes nor saves those.
+    """
     return {name: b for name, b in model.named_buffers() if b.layout == torch.strided and not b.is_quantized}
 
 
 def find_mixable(model: nn.Module) -> list[str]:
-    """The names of the buffers that are mixed: floating ones of two bytes or more.
+    """Return the names of the buffers that can be mixed, which are the floating-point ones of two bytes or more.
 
-    One with an infinity is a mask, unless it is a running statistic.
+    A buffer that contains an infinity is taken to be a mask and is left out, unless it is a running statistic.
 
     >>> find_mixable(nn.utils.parametrizations.spectral_norm(nn.Linear(2, 2))), find_mixable(nn.BatchNorm1d(2))
     ([], ['running_mean', 'running_var'])
@@ -42,8 +44,10 @@ def find_mixable(model: nn.Module) -> list[str]:
         return not name.startswith("running_") and bool(b.isinf().any())
 
     floating = {name: b for name, b in get_dense_buffers(model).items() if b.is_floating_point() and b.itemsize > 1}
-    last = {name: name.rpartition(".")[2] for name in floating}
-    return [name for name, b in floating.items() if last[name] not in SINGULAR and not is_mask(last[name], b)]
+    short_names = {name: name.rpartition(".")[2] for name in floating}
+    return [
+        name for name, b in floating.items() if short_names[name] not in SINGULAR and not is_mask(short_names[name], b)
+    ]
 
 
 def average_worker_buffers(
@@ -52,9 +56,9 @@ def average_worker_buffers(
     names: list[str] | None = None,
     weights: Sequence[float] | None = None,
 ) -> list[Tensor]:
-    """The average of the workers' buffers, with the first worker's for those that cannot be mixed.
+    """Return the average of the workers' buffers. For a buffer that cannot be mixed, return the first worker's.
 
-    Each worker has a list of the buffers of these `names`, by default of all dense ones. The `weights` are equal by default.
+    Each worker has a list of the buffers with these `names`, by default of all dense ones. The `weights` are equal by default.
 
     >>> one, two = ([torch.tensor([mean]), torch.tensor([1.0]), torch.tensor(7)] for mean in (-2.0, 2.0))
     >>> average_worker_buffers(nn.BatchNorm1d(1), [one, two])
@@ -63,20 +67,23 @@ def average_worker_buffers(
     result = [b.clone() for b in workers[0]]
     if model is None:
         return result
-    names, able = list(get_dense_buffers(model)) if names is None else names, set(find_mixable(model))
-    if places := [i for i, name in enumerate(names) if name in able]:
-        mixed = MixedBuffers(model, [names[i] for i in places])
-        rows = mixed.rows([[own[i] for i in places] for own in workers])
+    if names is None:
+        names = list(get_dense_buffers(model))
+    mixable = set(find_mixable(model))
+    positions = [i for i, name in enumerate(names) if name in mixable]
+    if positions:
+        mixed = MixedBuffers(model, [names[i] for i in positions])
+        rows = mixed.rows([[buffers[i] for i in positions] for buffers in workers])
         rows = devices.widen(rows)
-        if weights is not None:  # `write` divides by their mean
+        if weights is not None:  # `write` divides by the mean of the weights
             rows = rows * rows.new_tensor(weights)[:, None]
         mixed.row.copy_(rows.mean(0))
-        mixed.write([result[i] for i in places])
+        mixed.write([result[i] for i in positions])
     return result
 
 
 def get_writable_view(b: Tensor) -> Tensor:
-    """The memory of a buffer, which an expanded one repeats, and a conjugate view shows with another sign.
+    """Return a writable view of a buffer's memory, undoing any expansion, conjugation or negation of the view.
 
     >>> get_writable_view(torch.ones(1).expand(3)).shape
     torch.Size([1])
@@ -91,7 +98,7 @@ def get_writable_view(b: Tensor) -> Tensor:
 
 
 def reset_nonfinite_statistics(model: nn.Module) -> None:
-    """Start BatchNorm statistics anew that are not finite: those of a worker whose model was replaced by its neighbours' average.
+    """Reset the BatchNorm statistics that are not finite, for a worker whose model was replaced by its neighbours' average.
 
     >>> norm = nn.BatchNorm1d(1)
     >>> _ = norm(torch.tensor([[0.0], [torch.nan]]))
@@ -106,10 +113,11 @@ def reset_nonfinite_statistics(model: nn.Module) -> None:
 
 
 class MixedBuffers:
-    """The mixable buffers of a module (at least one). Running variances are sent as second moments, E z² = var + mean².
+    """Packs a module's mixable buffers (at least one) into one row. Running variances become second moments, var + mean².
 
-    The row is float64 if there are any, because in float32 var + mean² − mean² may be 0 or far above var. Its last number is the
-    sum of the weights: 1 when it is sent. All others are divided by it afterwards, as the rows of W need not sum to 1 (push-sum).
+    With running variances the row is float64, because in float32 var + mean² − mean² may be 0 or far above var. The row's last
+    element is the sum of the mixing weights, which is 1 when it is sent. All other elements are divided by it after mixing,
+    because the rows of W need not sum to 1 (push-sum).
     """
 
     def __init__(self, model: nn.Module, names: list[str] | None = None) -> None:
@@ -121,9 +129,9 @@ class MixedBuffers:
         dtype = devices.widest(buffers[0].device) if norms else torch.float32
         for b in buffers:
             dtype = torch.promote_types(dtype, b.dtype)
-        place = {b: i for i, b in enumerate(buffers)}
+        position = {b: i for i, b in enumerate(buffers)}
         pairs = [(getattr(m, "running_mean", None), m.running_var) for m in norms]
-        self._pairs = [(place[mean], place[var]) for mean, var in pairs if mean in place and var in place]
+        self._pairs = [(position[mean], position[var]) for mean, var in pairs if mean in position and var in position]
         self._lay_out(buffers, dtype)
 
     def _lay_out(self, buffers: list[Tensor], dtype: torch.dtype) -> None:
@@ -138,14 +146,14 @@ class MixedBuffers:
         return [get_writable_view(getattr(module, name)) for module, name in self._owners]
 
     def mix(self, mix: Callable[[Tensor], Any]) -> None:
-        """Mix them in place by `mix`, which changes a row (1, b) to a weighted sum of the workers' rows."""
+        """Mix the module's buffers in place. `mix` replaces a row (1, b) by a weighted sum of the workers' rows."""
         buffers = self.buffers
         self.read(buffers)
         mix(self.row)
         self.write(buffers)
 
     def mix_each(self, workers: list[list[Tensor]], mix: Callable[[Tensor], Any]) -> None:
-        """The same for the buffers of m workers in this process; `mix` changes their rows (m, b)."""
+        """Mix the buffers of m local workers in place. `mix` changes their rows (m, b)."""
         rows = self.rows(workers)
         mix(rows)
         for row, buffers in zip(rows, workers):
@@ -153,7 +161,7 @@ class MixedBuffers:
             self.write(buffers)
 
     def rows(self, workers: list[list[Tensor]]) -> Tensor:
-        """(m, b) the rows of these workers' buffers."""
+        """Return the packed rows (m, b) of these workers' buffers."""
         rows = []
         for buffers in workers:
             if other := [name for name, a, b in zip(self.names, workers[0], buffers) if a.shape != b.shape]:
@@ -165,8 +173,8 @@ class MixedBuffers:
         return torch.cat(rows)
 
     def read(self, buffers: list[Tensor]) -> None:
-        """Make the row that of these buffers."""
-        if any(view.shape != b.shape for view, b in zip(self.views, buffers)):  # as observers of quantization do
+        """Pack these buffers into `row`."""
+        if any(view.shape != b.shape for view, b in zip(self.views, buffers)):  # quantization observers resize buffers
             self._lay_out(buffers, self.row.dtype)
         copy_all(self.views, buffers)
         self.row[:, -1] = 1
@@ -174,7 +182,7 @@ class MixedBuffers:
             var.addcmul_(mean, mean)
 
     def write(self, buffers: list[Tensor]) -> None:
-        """Write the row into these buffers. It is used up."""
+        """Unpack `row` into these buffers. This overwrites `row`."""
         self.row /= self.row[:, -1:].clone()
         for mean, var in self.moments:
             var.addcmul_(mean, mean, value=-1).clamp_(min=0)

@@ -18,11 +18,11 @@ from gossip.state.layout import Layout
 
 @dataclass(frozen=True)
 class ByRole(ByShape):
-    """Makes a local optimizer with one rule for the hidden matrices, and another for embeddings, output layer and the rest.
+    """An optimizer factory that uses one optimizer for the hidden matrices, and another for all other parameters.
 
     This is the split that `torch.optim.Muon` asks for, and that of MuLoCo (Thérien et al. 2025, arXiv 2505.23725).
     `gossip.hidden_matrices` says how the layers are told apart. Convolutions go to `others`, unless `kernels` is set. If
-    `matrices` gets no parameter, a warning says so. Give this object to an algorithm for `simulate`, and `for_model(model)` to
+    `matrices` gets no parameter, a warning says so. Pass this object to an algorithm for `simulate`, and `for_model(model)` to
     `wrap`.
 
     Args:
@@ -47,9 +47,10 @@ class ByRole(ByShape):
     hidden: Sequence[str] | None = None
 
     def select_matrices(self, layout: Layout) -> list[bool]:
-        """For each parameter, whether it is a hidden matrix."""
+        """Return for each parameter whether it is a hidden matrix."""
         if self.hidden is None:
-            if (hidden := layout.get_hidden(self.kernels is True)) is None:
+            hidden = layout.get_hidden(self.kernels is True)
+            if hidden is None:
                 raise ValueError(
                     "The layout was not made from a module, so it does not know the embeddings and the output layer. Pass "
                     "layout=gossip.Layout.of(model), or name the hidden matrices: hidden=['blocks.*']."
@@ -57,17 +58,19 @@ class ByRole(ByShape):
             return [name in hidden for name in layout.names]
         matrices = [name for name, is_matrix in zip(layout.names, super().select_matrices(layout)) if is_matrix]
         chosen: set[str] = set()
-        for pattern in [self.hidden] if isinstance(self.hidden, str) else self.hidden:
-            if not (matches := [name for name in matrices if fnmatchcase(name, pattern)]):
+        patterns = [self.hidden] if isinstance(self.hidden, str) else self.hidden
+        for pattern in patterns:
+            matches = [name for name in matrices if fnmatchcase(name, pattern)]
+            if not matches:
                 raise ValueError(
                     f"hidden has the pattern {pattern!r}, which matches no trainable parameter with two axes. Their names "
-                    f"begin with {matrices[:4]}. Give a pattern of these, such as 'blocks.*'. Convolutions need kernels=True."
+                    f"begin with {matrices[:4]}. Pass a pattern such as 'blocks.*'. Convolutions need kernels=True."
                 )
             chosen.update(matches)
         return [name in chosen for name in layout.names]
 
     def for_model(self, model: nn.Module) -> Optimizer:
-        """One torch optimizer over the trainable parameters of a model, for `gossip.wrap` or any training loop."""
+        """Return one torch optimizer for the trainable parameters of a model, for `gossip.wrap` or any training loop."""
         named = [(name, p) for name, p in model.named_parameters() if p.requires_grad]
         # On the meta device and in one dtype, since a model under `wrap` may mix dtypes and be sharded.
         shapes = Layout.of([(name, torch.empty(p.shape, device="meta")) for name, p in named])
@@ -78,17 +81,19 @@ class ByRole(ByShape):
             warn_of_no_matrices(self, shapes)
         kernels = [p for _, p in matrices if self.kernels is True and p.ndim > 2]
         parts: list[tuple[Any, list[Any]]] = [(self.matrices, matrices), (self.others, others)]
-        with flattened(kernels, state := {}):
-            made = [make(params) for make, params in parts if params]
-            state.update(made[0].state)
-        optimizer = (WithFlatKernels if kernels else Combined)(made)
+        state: dict[Any, Any] = {}
+        with flattened(kernels, state):
+            optimizers = [make(params) for make, params in parts if params]
+            state.update(optimizers[0].state)
+        optimizer_class = WithFlatKernels if kernels else Combined
+        optimizer = optimizer_class(optimizers)
         for group in optimizer.param_groups:
             group["lr"] = group["lr"] * self.lr
         return optimizer
 
 
 class Combined(Optimizer):
-    """Several optimizers as one. It owns their groups and their state, so schedulers and `state_dict` work as usual.
+    """Combines several optimizers into one. It owns their groups and their state, so schedulers and `state_dict` work as usual.
 
     The option "optimizer" of a group is the index of the one that steps it. A group that is added later goes to the last one,
     unless it has this option.
@@ -110,7 +115,7 @@ class Combined(Optimizer):
         super().add_param_group(self.optimizers[index].defaults | param_group | {"optimizer": index})
 
     def step(self, closure: Callable[[], float] | None = None) -> float | None:  # type: ignore[override]
-        """One step of each optimizer."""
+        """Take one step with each optimizer."""
         with torch.enable_grad():
             loss = None if closure is None else closure()
         for i, part in enumerate(self.optimizers):  # `load_state_dict` replaces both the groups and the state
@@ -124,7 +129,7 @@ class Combined(Optimizer):
 
 
 class WithFlatKernels(Combined):
-    """Several optimizers as one, of which the first sees convolution kernels as matrices. Buffers have the kernels' shapes."""
+    """A `Combined` whose first optimizer sees convolution kernels as matrices. Its buffers keep the kernels' shapes."""
 
     def _step_part(self, part: Optimizer) -> None:
         groups = part.param_groups if part is self.optimizers[0] else []

@@ -1,4 +1,4 @@
-"""Optimizers for whole matrices (Muon) on rows, and another optimizer (AdamW) for all other parameters."""
+"""Applies a matrix optimizer (Muon) to the matrices inside flat parameter vectors, and another (AdamW) to the rest."""
 
 from __future__ import annotations
 
@@ -26,12 +26,12 @@ from gossip.state.python_state import (
     is_plain,
 )
 
-_STACKABLE = (torch.optim.AdamW, torch.optim.Adam, torch.optim.SGD, torch.optim.RMSprop)  # as they are element-wise
+_STACKABLE = (torch.optim.AdamW, torch.optim.Adam, torch.optim.SGD, torch.optim.RMSprop)  # they are element-wise
 
 
 @dataclass(frozen=True)
 class ByShape:
-    """Makes a local optimizer that treats each row as the parameters of a model, so it need not be element-wise.
+    """An optimizer factory that views each row as the parameters of a model, so that its optimizers need not be element-wise.
 
     Every parameter with two axes counts as a matrix, also an embedding and the output layer. `gossip.ByRole` leaves those out,
     as Muon's authors advise. `gossip.BatchedMuon` steps all rows at once, and other optimizers one after the other.
@@ -59,32 +59,35 @@ class ByShape:
     layout: Layout | None = None
     kernels: bool = field(default=False, kw_only=True)
 
-    row_wise = True  # by construction, so it is not tested
+    row_wise = True  # true by construction, so `refuse_unless_row_wise` skips its test
 
     def __call__(self, params: Iterable[Tensor]) -> torch.optim.Optimizer:
-        """The optimizer of one stack of rows (m, d)."""
+        """Create the optimizer for one tensor of rows (m, d)."""
         (rows,) = params
         return RowsByShape(rows, self)
 
     def select_matrices(self, layout: Layout) -> list[bool]:
-        """For each parameter, whether `matrices` steps it."""
+        """Return for each parameter whether `matrices` steps it."""
         return [len(shape) == 2 or (self.kernels is True and len(shape) > 2) for shape in layout.shapes]
 
     def bind(self, layout: Layout | None) -> ByShape:
-        """The same factory for the parameters of a model, unless it already has a layout; None removes that."""
-        return self if None not in (self.layout, layout) else replace(self, layout=layout)
+        """Return this factory bound to a model's layout, unless it already has one. Binding None removes the layout."""
+        if self.layout is not None and layout is not None:
+            return self
+        return replace(self, layout=layout)
 
 
 class RowsByShape(torch.optim.Optimizer):
-    """Two optimizers on views of the rows. Their buffers are stored in rows, too. `lr` is a factor for their learning rates."""
+    """Runs two optimizers on views of the rows, and stores their buffers in rows too. `lr` multiplies their learning rates."""
 
     def __init__(self, rows: Tensor, factory: ByShape) -> None:
         super().__init__([rows], {"lr": factory.lr})
-        self._rows, layout = rows, factory.layout
+        self._rows = rows
+        layout = factory.layout
         is_matrix = [False] if layout is None else factory.select_matrices(layout)
-        if not any(is_matrix) and rows.shape[1] > 1:  # rows of one number only serve to look up learning rates
+        if not any(is_matrix) and rows.shape[1] > 1:  # rows of one element only serve to look up learning rates
             warn_of_no_matrices(factory, layout)
-        # Stacks round differently, so runs with torch's Muon step each row alone, and keep their bits.
+        # Batched steps round differently, so runs with torch's Muon step each row separately to keep their exact results.
         stacked = _get_class(factory.matrices) is BatchedMuon
         parts = [
             (factory.matrices, is_matrix, stacked, factory.kernels is True),
@@ -100,11 +103,11 @@ class RowsByShape(torch.optim.Optimizer):
             for make, chosen, stack, flattens in parts
             if any(chosen) and len(rows)
         ]
-        self._shared: Any = None  # the buffers of which both optimizers hold views
+        self._shared: Any = None  # the state dict whose buffers both optimizers hold views of
 
     @torch.no_grad()
     def step(self, closure: Any = None) -> None:  # type: ignore[override]
-        """One step of all rows."""
+        """Take one step with all rows."""
         self._load_buffers()
         for part in self._parts:
             part.step(self._rows.data, cast("Tensor", self._rows.grad), self.param_groups[0]["lr"])
@@ -117,21 +120,21 @@ class RowsByShape(torch.optim.Optimizer):
                 self._shared.update({f"{number}.{key}": buffer for key, buffer in buffers.items()})
 
     def capture_parts(self) -> dict[int, dict[str, Any]]:
-        """What the optimizers that a user has written remember besides their buffers, by their number."""
-        own = {number: part for number, part in enumerate(self._parts) if not is_from_library(part.optimizer)}
-        if own:
+        """Return the Python state of those inner optimizers that are user-defined, by their index."""
+        custom = {number: part for number, part in enumerate(self._parts) if not is_from_library(part.optimizer)}
+        if custom:
             self._forget_if_cleared()
-        return {number: part.capture_numbers() for number, part in own.items()}
+        return {number: part.capture_numbers() for number, part in custom.items()}
 
     def restore_parts(self, saved: Mapping[int, Mapping[str, Any]]) -> None:
-        """Take over the result of `capture_parts`, after the buffers have been loaded."""
+        """Restore the result of `capture_parts`. Call it after the buffers have been loaded."""
         self._forget_if_cleared()
         for number, part in enumerate(self._parts):
             if number in saved:
                 part.restore_numbers(saved[number])
 
     def _forget_if_cleared(self) -> None:
-        """If the state has been cleared, clear that of both optimizers, which also has their Python values."""
+        """If this optimizer's state has been cleared, clear that of both inner optimizers, including their Python values."""
         if not self.state[self._rows] and self.state[self._rows] is not self._shared:
             self._shared = self.state[self._rows]
             for part in self._parts:
@@ -139,7 +142,7 @@ class RowsByShape(torch.optim.Optimizer):
                 part.load_buffers({})
 
     def _load_buffers(self) -> None:
-        """If the state has been replaced, as by a checkpoint, give both optimizers its buffers, named `0.…` and `1.…`."""
+        """If a checkpoint has replaced the state, hand its buffers `0.…` and `1.…` to the two inner optimizers."""
         self._forget_if_cleared()
         if self.state[self._rows] is self._shared:
             return
@@ -150,12 +153,14 @@ class RowsByShape(torch.optim.Optimizer):
 
 
 class _Part:
-    """One optimizer for the chosen parameters of all rows. Its leaves are their stacks (m, …), or each one of each row.
+    """One inner optimizer, for the chosen parameters of all rows.
+
+    Its leaf tensors are the stacked parameters (m, …) if `stacked` is true, and otherwise each parameter of each row.
 
     With `flattens`, the optimizer sees each parameter as a matrix.
     """
 
-    flattens = False  # in pickles from before this attribute
+    flattens = False  # the default for pickles that predate this attribute
 
     def __init__(
         self,
@@ -166,7 +171,10 @@ class _Part:
         stacked: bool,
         flattens: bool,
     ) -> None:
-        self.layout, self.chosen, self.stacked, self.flattens = layout, chosen, stacked, flattens
+        self.layout = layout
+        self.chosen = chosen
+        self.stacked = stacked
+        self.flattens = flattens
         self.leaves = [view.detach() if stacked else torch.nn.Parameter(view) for view in self._views(rows)]
         self.optimizer = make(self.leaves)
         self.rates = [group["lr"] for group in self.optimizer.param_groups]
@@ -178,19 +186,24 @@ class _Part:
     def _stacks(self, rows: Tensor) -> list[Tensor]:
         stacks = [rows] if self.layout is None else self.layout.views(rows).values()
         chosen = itertools.compress(stacks, self.chosen)
-        return list(map(view_as_matrices, chosen) if self.flattens else chosen)
+        if self.flattens:
+            return list(map(view_as_matrices, chosen))
+        return list(chosen)
 
     def _views(self, rows: Tensor) -> list[Tensor]:
-        """The view of the rows for each leaf."""
+        """Return the view of the rows that corresponds to each leaf."""
         stacks = self._stacks(rows)
-        return stacks if self.stacked else [view for views in zip(*stacks) for view in views]
+        if self.stacked:
+            return stacks
+        return [view for views in zip(*stacks) for view in views]
 
     def step(self, x: Tensor, g: Tensor, factor: float) -> None:
-        """One step of the rows x, with the learning rates times the factor."""
+        """Update the rows x with the gradients g. The learning rates are multiplied by `factor`."""
         if not is_from_library(self.optimizer):  # it may compute its step in the gradient, which is borrowed
             g = g.clone()
         for leaf, data, grad in zip(self.leaves, self._views(x), self._views(g)):
-            leaf.data, leaf.grad = data, grad
+            leaf.data = data
+            leaf.grad = grad
         for group, rate in zip(self.optimizer.param_groups, self.rates):
             group["lr"] = rate * factor
         copies = self._find_copies(x, g)
@@ -204,7 +217,7 @@ class _Part:
             leaf.grad = None  # it is borrowed, and its owner may free it
 
     def _find_copies(self, x: Tensor, g: Tensor) -> list[Tensor]:
-        """The stacks that a step changes, if torch's Muon would do the same to all rows, as in an all-reduce; else none."""
+        """Return the stacks that a step changes if torch's Muon would treat all rows equally, as after an all-reduce, else []."""
         if type(self.optimizer) is not torch.optim.Muon or not self.buffers:
             return []
         if not all(map(are_rows_equal, self._stacks(g))):
@@ -213,24 +226,27 @@ class _Part:
         return stacks if all(map(are_rows_equal, stacks)) else []
 
     def load_buffers(self, buffers: dict[str, Tensor]) -> None:
-        """Let the tensors in the optimizer's state be views of these rows."""
+        """Make the tensors in the optimizer's state views of these rows."""
         self.buffers = buffers
         for key, buffer in buffers.items():
-            # every parameter has its own step count, and the first one's is the buffer
-            views = self._views(buffer) if buffer.ndim else [buffer, *(buffer.clone() for _ in self.leaves[1:])]
+            if buffer.ndim:
+                views = self._views(buffer)
+            else:  # every parameter has its own step count, and the buffer is that of the first
+                views = [buffer, *(buffer.clone() for _ in self.leaves[1:])]
             for leaf, view in zip(self.leaves, views):
                 self.optimizer.state[leaf][key] = view
 
     def add_buffers(self, rows: Tensor) -> None:
-        """Make rows for the buffers that the first step has made."""
+        """Allocate rows for the buffers that the first step has created."""
         for leaf, state in self.optimizer.state.items():
             for key, value in state.items():
                 if isinstance(value, Tensor) and key not in self.buffers:
                     self.buffers[key] = torch.zeros_like(rows) if value.shape == leaf.shape else value
 
     def move_buffers_to_rows(self) -> dict[str, Tensor]:
-        """Move the tensors that a step has put into the optimizer's state into their rows, and return these."""
-        states, moves = [self.optimizer.state.get(leaf, {}) for leaf in self.leaves], []
+        """Move the tensors that a step has put into the optimizer's state into their rows, and return the rows by name."""
+        states = [self.optimizer.state.get(leaf, {}) for leaf in self.leaves]
+        moves = []
         for key, buffer in self.buffers.items():
             if not buffer.ndim:
                 self.buffers[key] = states[0].get(key, buffer)
@@ -244,7 +260,7 @@ class _Part:
         return self.buffers
 
     def capture_numbers(self) -> dict[str, Any]:
-        """The Python values of the optimizer, such as step counts. Those of the first row's parameters stand for all rows."""
+        """Return the optimizer's Python values, such as step counts. Those of the first row's parameters stand for all rows."""
         optimizer = self.optimizer
         states = [optimizer.state.get(leaf, {}) for leaf in self.leaves[: sum(self.chosen)]]
         groups = [find_changes(optimizer.defaults, group) for group in optimizer.param_groups]
@@ -255,7 +271,7 @@ class _Part:
         }
 
     def restore_numbers(self, saved: Mapping[str, Any]) -> None:
-        """Give the optimizer copies of the values from `capture_numbers`."""
+        """Restore copies of the values that `capture_numbers` has returned."""
         vars(self.optimizer).update(copy_value(saved["attributes"]))
         for group, numbers in zip(self.optimizer.param_groups, saved["groups"]):
             group.update(copy_value(numbers))
@@ -264,7 +280,7 @@ class _Part:
 
 
 def _copy_numbers(entries: Mapping[str, Any], without: Container[str] = ()) -> dict[str, Any]:
-    """Copies of the entries that a checkpoint can hold for all rows alike."""
+    """Return copies of the entries that a checkpoint can store once for all rows."""
     return {
         name: copy_value(value)
         for name, value in entries.items()
@@ -273,35 +289,38 @@ def _copy_numbers(entries: Mapping[str, Any], without: Container[str] = ()) -> d
 
 
 def warn_of_no_matrices(factory: ByShape, layout: Layout | None) -> None:
-    """Say that `factory.matrices` steps no parameter of this layout, and how to give it some."""
+    """Warn that `factory.matrices` gets no parameter of this layout, and say how to change that."""
     if layout is None:
         remedy = (
             "A row without a layout is one vector. Pass layout=gossip.Layout.of(model), or use a task with a model."
         )
     elif factory.kernels is not True and any(len(shape) > 2 for shape in layout.shapes):
         remedy = (
-            "Convolution kernels count as matrices only with kernels=True. In the command, give optimizer.kernels=true, or "
+            "Convolution kernels count as matrices only with kernels=True. In the command, set optimizer.kernels=true, or "
             "+algorithm.outer.optimizer.kernels=true for an outer optimizer."
         )
     elif any(len(shape) > 1 for shape in layout.shapes):
         remedy = "The model has no hidden matrix. To choose other matrices, name them: hidden=['*'] takes all."
     else:
         remedy = "The model has no trainable matrix. Choose an element-wise optimizer."
-    matrices, others = _get_name(factory.matrices, "matrices"), _get_name(factory.others, "others")
+    matrices = _get_name(factory.matrices, "matrices")
+    others = _get_name(factory.others, "others")
     warnings.warn(f"{matrices} gets no parameter, so {others} steps all of them. {remedy}", stacklevel=1)
 
 
 def _get_name(factory: Any, role: str) -> str:
-    """The name of the optimizer's class, or else of the argument that gave it."""
+    """Return the name of the optimizer's class, or else of the argument that supplied it."""
     while isinstance(factory, partial):
         factory = factory.func
     return factory.__name__ if isinstance(factory, type) else f"the optimizer `{role}`"
 
 
 def _get_class(factory: Any) -> Any:
-    """What makes the optimizer, without its options. None for fused kernels, which take no views with gaps."""
+    """Return the optimizer class behind a factory, or None if it is fused, because fused kernels need contiguous tensors."""
     if isinstance(factory, partial):
-        return None if factory.keywords.get("fused") else _get_class(factory.func)
+        if factory.keywords.get("fused"):
+            return None
+        return _get_class(factory.func)
     return factory
 
 
@@ -313,7 +332,7 @@ def needs_whole_rows(factory: Any) -> bool:
 
 
 def bind_layout(factory: Any, layout: Layout | None) -> Any:
-    """The factory, with the layout bound to it and to the factories inside of it, see `gossip.scheduled`."""
+    """Return the factory with the layout bound to it, and to any factories that it wraps, as in `gossip.scheduled`."""
     if isinstance(factory, partial):
         args = tuple(bind_layout(arg, layout) for arg in factory.args)
         changed = any(new is not old for new, old in zip(args, factory.args))

@@ -1,4 +1,4 @@
-"""Weight decay that leaves out some parameters of a row, as a second parameter group does in a plain training loop."""
+"""Weight decay that exempts some parameters of a row, as a second parameter group does in a plain training loop."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from gossip.state.optimizer import OptimizerFactory, refuse_unless_row_wise
 
 
 def find_exempt_parameters(model: nn.Module, norms: bool = True, biases: bool = True) -> frozenset[str]:
-    """The names of the parameters of normalisation layers, which have "Norm" in a class name, and of all biases.
+    """Return the names of all biases and of the parameters of normalisation layers, whose class names contain "Norm".
 
     >>> sorted(find_exempt_parameters(nn.Sequential(nn.Linear(2, 2), nn.LayerNorm(2))))
     ['0.bias', '1.bias', '1.weight']
@@ -34,14 +34,14 @@ def find_exempt_parameters(model: nn.Module, norms: bool = True, biases: bool = 
 
 @dataclass(frozen=True)
 class WithoutDecay:
-    """Makes a local optimizer whose weight decay λ does not act on the named parameters.
+    """An optimizer factory whose weight decay λ does not act on the named parameters.
 
     With m the mask of all others: g ← g + λ m x, or x ← x − η λ m x if the decay is decoupled, as in AdamW.
 
     Args:
         optimizer: makes an optimizer that has the option `weight_decay`.
-        names: of the parameters without decay, see `find_exempt_parameters`.
-        layout: the parameters of a row, which the trainer fills in. Without a layout, all numbers decay.
+        names: the names of the parameters without decay; see `find_exempt_parameters`.
+        layout: the parameters of a row, which the trainer fills in. Without a layout, all elements decay.
 
     >>> import functools, gossip
     >>> sgd, x = functools.partial(torch.optim.SGD, lr=1.0, weight_decay=0.5), torch.ones(1, 3)
@@ -54,14 +54,14 @@ class WithoutDecay:
     names: Collection[str]
     layout: Layout | None = None
 
-    row_wise = True  # if the inner optimizer is, which each call tests
+    row_wise = True  # each call tests this for the inner optimizer
 
     def bind(self, layout: Layout | None) -> WithoutDecay:
-        """The same factory for the parameters of a model; None removes the layout."""
+        """Return this factory bound to a model's layout. Binding None removes the layout."""
         return replace(self, optimizer=bind_layout(self.optimizer, layout), layout=layout)
 
     def __call__(self, params: Iterable[Tensor]) -> Any:
-        """The optimizer of one stack of rows (m, d)."""
+        """Create the optimizer for one tensor of rows (m, d)."""
         (rows,) = params
         refuse_unless_row_wise(self.optimizer, rows)
         made = self.optimizer([rows])
@@ -70,19 +70,22 @@ class WithoutDecay:
         if "weight_decay" not in group:
             raise ValueError(
                 f"{type(optimizer).__name__} has no option weight_decay, so no parameters can be exempted from it. Leave "
-                "the exemption out; with optimizer=muon give +optimizer.others.weight_decay=0."
+                "the exemption out; with optimizer=muon set +optimizer.others.weight_decay=0."
             )
         if self.layout is None or not group["weight_decay"]:
             return made
-        decay, decoupled = float(group["weight_decay"]), isinstance(optimizer, torch.optim.AdamW)
+        decay = float(group["weight_decay"])
+        decoupled = isinstance(optimizer, torch.optim.AdamW)
         exempt = tuple(name in self.names for name in self.layout.names)
         key = tuple(self.layout.sizes), exempt, decay, decoupled, rows.dtype, rows.device
-        if (hook := _HOOKS.get(key)) is None:
+        hook = _HOOKS.get(key)
+        if hook is None:
             mask = rows.new_ones(self.layout.d, dtype=torch.bool)
             for name, view in self.layout.views(mask).items():
                 if name in self.names:
                     view.zero_()
-            hook = _HOOKS[key] = _Decay(mask, rows.new_full((), decay), decoupled)
+            hook = _Decay(mask, rows.new_full((), decay), decoupled)
+            _HOOKS[key] = hook
         group["weight_decay"] = 0.0
         optimizer.register_step_pre_hook(hook)
         return made
@@ -93,14 +96,16 @@ _HOOKS: WeakValueDictionary[tuple[Any, ...], _Decay] = WeakValueDictionary()
 
 
 class _Decay(BlockHook):
-    """Weight decay of the numbers in a mask (d,). It is decoupled if the optimizer's options or its class say so."""
+    """A hook that applies weight decay to the elements in a mask (d,). It is decoupled if the optimizer's is."""
 
     def __init__(self, mask: Tensor, decay: Tensor, decoupled: bool) -> None:
-        self.mask, self.decay, self.decoupled = mask, decay, decoupled
+        self.mask = mask
+        self.decay = decay
+        self.decoupled = decoupled
 
     @cached_property
     def _factors(self) -> Tensor:
-        """The decay of each number. It is as large as a model, so steps in blocks do without it."""
+        """The decay of each element. It is as large as a model, so steps in blocks avoid computing it."""
         return self.mask * self.decay
 
     def __call__(self, optimizer: torch.optim.Optimizer, args: Any, kwargs: Any) -> None:

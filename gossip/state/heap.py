@@ -2,7 +2,7 @@
 
 import torch
 
-LARGEST_ADAPTED = 1 << 25  # bytes up to which glibc raises its threshold for mapping a block by itself
+LARGEST_ADAPTED = 1 << 25  # glibc raises its mmap threshold automatically up to this many bytes
 
 
 def keep_freed_memory() -> None:

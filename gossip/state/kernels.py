@@ -12,7 +12,7 @@ from torch import Tensor
 
 
 def view_as_matrices(stack: Tensor) -> Tensor:
-    """A stack of kernels (m, r, …) as a stack of matrices (m, r, c) in the same memory.
+    """Return a view of a stack of convolution kernels (m, r, …) as a stack of matrices (m, r, c).
 
     >>> import torch
     >>> view_as_matrices(torch.zeros(5, 8, 4, 3, 3)).shape
@@ -23,7 +23,7 @@ def view_as_matrices(stack: Tensor) -> Tensor:
 
 @contextmanager
 def flattened(params: Iterable[Tensor], state: MutableMapping[Tensor, dict[str, Any]]) -> Generator[None]:
-    """Inside, each parameter with more than two axes is a matrix, and so are its gradient and its buffers in `state`."""
+    """Temporarily reshape each parameter with more than two axes to a matrix, with its gradient and its buffers in `state`."""
     kernels = [(p, p.data, p.grad, _order_axes(p, 1)) for p in params if p.ndim > 2]
     try:
         for p, data, grad, order in kernels:
@@ -44,7 +44,7 @@ def flattened(params: Iterable[Tensor], state: MutableMapping[Tensor, dict[str, 
 
 
 def _order_axes(tensor: Tensor, kept: int) -> tuple[int, ...]:
-    """The first `kept` axes, and then the others from the outermost in memory to the innermost."""
+    """Return the first `kept` axes, followed by the others from the outermost in memory to the innermost."""
     return (*range(kept), *sorted(range(kept, tensor.ndim), key=lambda axis: -tensor.stride(axis)))
 
 

@@ -1,4 +1,4 @@
-"""The flat layout: the parameters of a model as one row, and views of a row as the parameters, without a copy."""
+"""Converts between a model's parameters and one flat vector (a row), and views a row as the parameters without a copy."""
 
 import itertools
 import math
@@ -17,7 +17,7 @@ from graphs.subclasses import shadowable
 
 @dataclass(frozen=True)
 class Layout:
-    """The position of each parameter in the flat vector of d numbers that represents a model.
+    """The position of each parameter in the flat vector of d elements that represents a model.
 
     Tied parameters occur once. Frozen parameters of a module (`requires_grad=False`) are left out. All must have the same dtype
     and device. A parameter with another memory order (channels_last) keeps this order in the row.
@@ -40,17 +40,17 @@ class Layout:
 
     @classmethod
     def of(cls, model: nn.Module | Iterable[tuple[str, Tensor]]) -> "Layout":
-        """The layout of a module's parameters, or of (name, tensor) pairs, in their order."""
+        """Return the layout of a module's trainable parameters, or of (name, tensor) pairs, in their order."""
         named = _list_parameters(model)
-        if lazy := [name for name, p in named if nn.parameter.is_lazy(p)]:
+        lazy = [name for name, p in named if nn.parameter.is_lazy(p)]
+        if lazy:
             raise ValueError(
                 f"Parameter {lazy[0]!r} has no shape yet. A lazy model gets its shapes from its first batch. Call it on one "
                 "batch first."
             )
         if not named:
             raise ValueError(
-                "The model has no parameters to train. A layout needs at least one. Pass a module or an optimizer that has "
-                "some."
+                "The model has no parameters to train. Pass a module or an optimizer that has at least one."
             )
         examples = {(p.dtype, p.device): name for name, p in named}
         if len(examples) > 1:
@@ -67,7 +67,7 @@ class Layout:
         return layout.with_roles_of(model) if isinstance(model, nn.Module) else layout
 
     def with_roles_of(self, model: nn.Module) -> "Layout":
-        """An equal layout that knows the `hidden` matrices of this model."""
+        """Return an equal layout that also knows the `hidden` matrices of this model."""
         return replace(self, _hidden=hidden_matrices(model), _hidden_with_kernels=hidden_matrices(model, kernels=True))
 
     @shadowable
@@ -76,7 +76,7 @@ class Layout:
         return self._hidden
 
     def get_hidden(self, kernels: bool) -> frozenset[str] | None:
-        """The names in `hidden`, and with `kernels` also those of the hidden convolution kernels."""
+        """Return the names in `hidden`, and with `kernels` also those of the hidden convolution kernels."""
         return self._hidden_with_kernels if kernels else self.hidden
 
     @cached_property
@@ -85,7 +85,7 @@ class Layout:
         return sum(self.sizes)
 
     def noting_unused(self) -> "Layout":
-        """A copy of the layout that records which parameters get no gradient; see `gossip.state.optimizer.skip_unused`."""
+        """Return a copy that records which parameters get no gradient; see `gossip.state.optimizer.skip_unused`."""
         return replace(self, _unused=set())
 
     @property
@@ -94,19 +94,21 @@ class Layout:
         return self._unused
 
     def filled(self, grads: Sequence[Tensor | None], params: Iterable[Tensor]) -> list[Tensor]:
-        """The gradients of the parameters, with zeros for those that have none. These are noted in `unused`."""
+        """Return the gradients with zeros in place of None, and record those parameters in `unused`."""
         if self._unused is not None:
             self._unused.update(i for i, grad in enumerate(grads) if grad is None)
         return [torch.zeros_like(p) if grad is None else grad for grad, p in zip(grads, params)]
 
     def not_finite(self, x: Tensor) -> str:
-        """Text for errors: the first parameter of rows (m, d) that holds NaN or an infinity; "" if none does.
+        """Return a phrase for an error message that names the first non-finite parameter of the rows x (m, d), or "".
 
         >>> Layout.of(nn.Linear(3, 2)).not_finite(torch.tensor([[0.0] * 7 + [torch.nan]]))
         ', first in bias of shape (2,)'
         """
-        bad = (name for name, p in self.views(x).items() if not p.isfinite().all())
-        return next((f", first in {name} of shape {tuple(self.shapes[self.names.index(name)])}" for name in bad), "")
+        for name, p in self.views(x).items():
+            if not p.isfinite().all():
+                return f", first in {name} of shape {tuple(self.shapes[self.names.index(name)])}"
+        return ""
 
     @cached_property
     def sizes(self) -> tuple[int, ...]:
@@ -114,42 +116,47 @@ class Layout:
         return tuple(math.prod(s) for s in self.shapes)
 
     def views(self, flat: Tensor) -> dict[str, Tensor]:
-        """Views of a flat (…, d) tensor, by the names of the parameters, of shape (…, *shape)."""
+        """Return views (…, *shape) of a flat tensor (…, d), one for each parameter by name."""
         if flat.shape[-1] != self.d:
             raise ValueError(
-                f"A row of {flat.shape[-1]} numbers does not fit this layout of {self.d}. Both must be of one model. Use "
-                "gossip.Layout.of(model)."
+                f"The flat parameter vector has {flat.shape[-1]} elements, but the layout expects {self.d}. Build both from the "
+                "same model, with gossip.Layout.of(model)."
             )
         return dict(zip(self.names, self.pieces(flat)))
 
     def flatten(self, model: nn.Module | Iterable[tuple[str, Tensor]], out: Tensor | None = None) -> Tensor:
-        """The parameters as one (d,) row, written into `out` if that is given."""
+        """Return the parameters as one flat vector (d,), written into `out` if that is given."""
         tensors = [p for _, p in _list_parameters(model)]
-        if (shapes := tuple(p.shape for p in tensors)) != self.shapes:  # some would be broadcast
+        shapes = tuple(p.shape for p in tensors)
+        if shapes != self.shapes:  # checked here, because the copy would silently broadcast some shapes
             raise ValueError(
-                f"Parameters of the shapes {[*map(tuple, shapes)]} do not fit this layout of {[*map(tuple, self.shapes)]}. Both "
-                "must be of one model. Use gossip.Layout.of(model)."
+                f"Parameters of the shapes {[*map(tuple, shapes)]} do not fit this layout of {[*map(tuple, self.shapes)]}. Build "
+                "both from the same model, with gossip.Layout.of(model)."
             )
-        out = torch.empty(self.d, dtype=self.dtype, device=self.device) if out is None else out
+        if out is None:
+            out = torch.empty(self.d, dtype=self.dtype, device=self.device)
         with torch.no_grad():
             copy_all(self.pieces(out), tensors)
         return out
 
     def pieces(self, flat: Tensor) -> list[Tensor]:
-        """The views of `views`, without names."""
-        kind, start = (flat.shape, flat.stride()), flat.storage_offset()
-        places = self._places.get(kind)
-        if places is None:  # computed once, as small models take as long for this as for a product
-            rows, (*row_strides, stride) = flat.shape[:-1], flat.stride()
-            places = self._places[kind] = [
+        """Return the same views as `views`, in a list without their names."""
+        key = (flat.shape, flat.stride())
+        start = flat.storage_offset()
+        places = self._places.get(key)
+        if places is None:  # cached, because for a small model this takes as long as a matrix product
+            rows = flat.shape[:-1]
+            *row_strides, stride = flat.stride()
+            places = [
                 ((*rows, *shape), (*row_strides, *(stride * s for s in strides)), stride * offset)
                 for shape, strides, offset in zip(self.shapes, self.strides, self._offsets)
             ]
+            self._places[key] = places
         return [flat.as_strided(shape, strides, start + offset) for shape, strides, offset in places]
 
     @cached_property
     def _places(self) -> dict[Any, list[tuple[Any, Any, int]]]:
-        """(shape and strides of flat rows) → shape, strides and offset of each parameter."""
+        """A cache from the shape and strides of a flat tensor to the shape, strides and offset of each parameter in it."""
         return {}
 
     @cached_property
@@ -159,10 +166,11 @@ class Layout:
 
 
 def get_matrix_shapes(layout: Layout | Sequence[Sequence[int]] | None, d: int) -> list[tuple[int, int]]:
-    """A row of d numbers as matrices: (a, b) for each parameter in turn, first axis × all others, and (a, 0) for a vector.
+    """Return a matrix shape for each parameter: (first axis, product of the others), or (length, 0) for a vector.
 
     Args:
-        layout: the layout of a model, or the shapes of its parameters. None folds the row into a square and a rest, a vector.
+        layout: the layout of a model, or the shapes of its parameters. None splits the d elements into a nearly square matrix
+            and a vector of the remainder.
 
     >>> get_matrix_shapes([(3, 2, 2), (3,)], 15), get_matrix_shapes(None, 103)
     ([(3, 4), (3, 0)], [(10, 10), (3, 0)])
@@ -171,10 +179,10 @@ def get_matrix_shapes(layout: Layout | Sequence[Sequence[int]] | None, d: int) -
         a = math.isqrt(d)
         return [(a, d // a), (d % a, 0)] if a else [(0, 0)]
     shapes = layout.shapes if isinstance(layout, Layout) else layout
-    if (size := sum(map(math.prod, shapes))) != d:
+    size = sum(map(math.prod, shapes))
+    if size != d:
         raise ValueError(
-            f"A row of {d} numbers does not fit the layout of {size} numbers. A layout has the shapes of the model's parameters. "
-            "Pass gossip.Layout.of(model)."
+            f"The flat parameter vector has {d} elements, but the layout expects {size}. Pass gossip.Layout.of(model)."
         )
     return [(s[0], math.prod(s[1:])) if len(s) > 1 and math.prod(s) else (math.prod(s), 0) for s in shapes]
 
@@ -186,6 +194,6 @@ def _list_parameters(model: nn.Module | Iterable[tuple[str, Tensor]]) -> list[tu
 
 
 def _get_dense_strides(p: Tensor) -> tuple[int, ...]:
-    """Its own if it fills its storage without gaps, else those of a contiguous tensor."""
+    """Return the tensor's strides if it fills its storage without gaps, and otherwise those of a contiguous tensor."""
     packed = torch.empty_like(p, device="meta")  # keeps the order of dimensions of a dense tensor
     return packed.stride() if packed.stride() == p.stride() else torch.empty(p.shape, device="meta").stride()

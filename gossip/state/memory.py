@@ -1,4 +1,4 @@
-"""Where state lies in memory: in host memory with `offload=True`, and in the processor's cache."""
+"""Helpers for where state is kept: in CPU memory with `offload=True`, and in pieces that fit the processor's cache."""
 
 import contextlib
 from collections.abc import Iterator
@@ -10,13 +10,13 @@ from gossip.network.block import at_a_time
 
 
 def maybe_offload(x: Tensor, offload: bool) -> Tensor:
-    """The rows in host memory if `offload`, else on their own device: the place of state that only exchanges use."""
+    """Return x in CPU memory if `offload` is true, and unchanged otherwise. It is meant for state that only exchanges use."""
     return x.cpu() if offload else x
 
 
 @contextlib.contextmanager
 def on_device_of(x: Tensor, state: Tensor) -> Iterator[Tensor]:
-    """The rows x on the device of `state`. If that takes a copy, it is written back at the end.
+    """Yield x on the device of `state`. If that needs a copy, the copy is written back to x on exit.
 
     >>> import torch
     >>> x = torch.zeros(1, 2)
@@ -31,14 +31,14 @@ def on_device_of(x: Tensor, state: Tensor) -> Iterator[Tensor]:
 
 
 def are_rows_equal(stack: Tensor) -> bool:
-    """Whether a stack on the CPU has several rows, which are all the same. On other devices it is not looked at."""
+    """Return whether a CPU tensor has several rows that are all equal. On other devices, return False without looking."""
     if stack.device.type != "cpu" or len(stack) < 2:
         return False
     return all(torch.equal(stack[0], row) for row in stack[1:])
 
 
 def split_for_cache(*rows: Tensor) -> Iterator[tuple[Tensor, ...]]:
-    """Views of several tensors (m, …) for the same workers: as many workers at a time as fit the cache, see `at_a_time`.
+    """Split tensors (m, …) of the same workers into chunks of as many workers as fit into the cache; see `at_a_time`.
 
     >>> import torch
     >>> x, y = torch.zeros(3, 100_000), torch.zeros(3, 2)

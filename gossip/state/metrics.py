@@ -1,4 +1,4 @@
-"""Numbers that an algorithm derives from its state, for the record of a run."""
+"""Collects the metrics that an algorithm computes from its own state, for the record of a run."""
 
 import inspect
 from collections.abc import Iterable, Mapping
@@ -13,21 +13,21 @@ LONGEST_NAME = 100
 
 @runtime_checkable
 class HasStateMetrics(Protocol):
-    """An algorithm that logs numbers of its own. The mean of each over the workers is recorded as `algorithm/NAME`."""
+    """An algorithm that logs metrics of its own. The mean of each over the workers is recorded as `algorithm/NAME`."""
 
     def state_metrics(self, state: Any) -> Mapping[str, Tensor | float]:
-        """Name → a value (m,) for each hosted worker, or one number for all of them. It must leave the state as it is."""
+        """Return each metric by name, as one value per local worker (m,) or one for all. It must not change the state."""
         ...
 
 
 def has_state_metrics(algorithm: object) -> bool:
-    """Whether an algorithm has the method of `HasStateMetrics`. An option or a list of that name is none."""
+    """Return whether an algorithm has a method `state_metrics`. A plain attribute of that name does not count."""
     return isinstance(algorithm, HasStateMetrics) and inspect.ismethod(algorithm.state_metrics)
 
 
 @torch.no_grad()
 def read_metrics(algorithm: Any, state: Any) -> list[dict[str, float]]:
-    """The numbers of each hosted worker, by their keys; an empty list if the algorithm logs none.
+    """Return the metrics of each local worker by their keys, or an empty list if the algorithm logs none.
 
     >>> import gossip
     >>> class Logging(gossip.DPSGD):
@@ -38,24 +38,23 @@ def read_metrics(algorithm: Any, state: Any) -> list[dict[str, float]]:
     """
     if not has_state_metrics(algorithm):
         return []
-    given, m = algorithm.state_metrics(state), len(algorithm.params(state))
+    given = algorithm.state_metrics(state)
+    m = len(algorithm.params(state))
     method = f"{type(algorithm).__name__}.state_metrics"
     if not isinstance(given, Mapping):
-        raise TypeError(
-            f'{method} returns {given!r:.40}. Metrics need names. Return {{"norm": state.x.norm(dim=1)}}, say.'
-        )
+        raise TypeError(f'{method} must return a dict such as {{"norm": state.x.norm(dim=1)}}, got {given!r:.40}')
     columns = {}
     for name, value in given.items():
         if not (isinstance(name, str) and name.isprintable() and 0 < len(name) <= LONGEST_NAME):
             raise ValueError(
-                f"{method} returns the name {name!r:.40}. A name is one line of up to {LONGEST_NAME} letters. Choose another."
+                f"{method} must return names of 1 to {LONGEST_NAME} printable characters, got {name!r:.40}"
             )
         columns[PREFIX + name] = _for_each_worker(value, m, f"{method}(state)[{name!r}]")
     return [{key: values[row] for key, values in columns.items()} for row in range(m)]
 
 
 def _for_each_worker(value: Any, m: int, what: str) -> list[float]:
-    rule = f"It is one number, or one for each of the {m} workers in this process"
+    rule = f"It must be one number, or one for each of the {m} workers in this process"
     try:
         values = value.cpu().double() if isinstance(value, Tensor) else torch.tensor(value, dtype=torch.float64)
     except (TypeError, ValueError, RuntimeError):
@@ -66,7 +65,7 @@ def _for_each_worker(value: Any, m: int, what: str) -> list[float]:
 
 
 def average_metrics(workers: Iterable[Mapping[str, float]]) -> dict[str, float]:
-    """The mean of each number over the workers that have it.
+    """Return the mean of each metric over the workers that have it.
 
     >>> average_metrics([{"a": 1.0}, {"a": 3.0, "b": 5.0}])
     {'a': 2.0, 'b': 5.0}
@@ -79,7 +78,7 @@ def average_metrics(workers: Iterable[Mapping[str, float]]) -> dict[str, float]:
 
 
 def gather_metrics(algorithm: Any, state: Any, net: Any) -> dict[str, float]:
-    """The means over all workers of a network; under an attack, over the honest ones. Every process must call it."""
+    """Return the mean of each metric over all workers, or over the honest ones under an attack. Every process must call it."""
     if not has_state_metrics(algorithm):
         return {}
     by_worker = dict(zip(net.placement.rows.tolist(), read_metrics(algorithm, state)))
@@ -87,4 +86,5 @@ def gather_metrics(algorithm: Any, state: Any, net: Any) -> dict[str, float]:
         for part in net.transport.gather(by_worker, "gather the algorithm's metrics"):
             by_worker |= part
     honest = getattr(net, "honest", None)
-    return average_metrics(by_worker[worker] for worker in (sorted(by_worker) if honest is None else honest.tolist()))
+    workers = sorted(by_worker) if honest is None else honest.tolist()
+    return average_metrics(by_worker[worker] for worker in workers)

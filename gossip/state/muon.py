@@ -16,7 +16,7 @@ from gossip.state.memory import are_rows_equal
 COEFFICIENTS = (3.4445, -4.7750, 2.0315)
 PRECISIONS = ("auto", "full", "bf16")
 ADJUSTMENTS = (None, "original", "match_rms_adamw")
-# Each iteration on a Gram matrix multiplies its rounding errors by up to 12, so it is computed anew after so many.
+# Each iteration on a Gram matrix multiplies its rounding errors by up to 12, so it is recomputed after this many iterations.
 _GRAM_STEPS = 5
 
 
@@ -102,7 +102,7 @@ class BatchedMuon(torch.optim.Optimizer):
 
     @torch.no_grad()
     def step(self, closure: Callable[[], float] | None = None) -> float | None:  # type: ignore[override]
-        """One step of each parameter that has a gradient."""
+        """Take one step with each parameter that has a gradient."""
         with torch.enable_grad():
             loss = None if closure is None else closure()
         for group in self.param_groups:
@@ -112,12 +112,15 @@ class BatchedMuon(torch.optim.Optimizer):
         return loss
 
     def _step_parameter(self, p: Tensor, grad: Tensor, group: dict[str, Any]) -> None:
-        state, lr, momentum = self.state[p], float(group["lr"]), group["momentum"]
+        state = self.state[p]
+        lr = float(group["lr"])
+        momentum = group["momentum"]
         if "momentum_buffer" not in state:
             state["momentum_buffer"] = torch.zeros_like(grad)
         buffer = state["momentum_buffer"].lerp_(grad, 1 - momentum)
         if p.ndim == 3 and are_rows_equal(grad) and are_rows_equal(buffer):
-            grad, buffer = grad[:1], buffer[:1]
+            grad = grad[:1]
+            buffer = buffer[:1]
         direction = grad.lerp(buffer, momentum) if group["nesterov"] and momentum else buffer
         rows, columns = p.shape[-2:]
         stack = direction.reshape(-1, rows, columns).to(_choose_dtype(p, group["precision"]))
@@ -134,7 +137,7 @@ class BatchedMuon(torch.optim.Optimizer):
 def orthogonalize(
     stack: Tensor, coefficients: tuple[float, float, float] = COEFFICIENTS, steps: int = 5, eps: float = 1e-7
 ) -> Tensor:
-    """The Newton-Schulz iteration on each matrix of a stack (m, r, c), divided by its Frobenius norm, in the stack's dtype.
+    """Normalize each matrix of a stack (m, r, c) by its Frobenius norm, and apply the Newton-Schulz iteration in its dtype.
 
     An iteration is U ← P U, where P is a polynomial of the Gram matrix R = U Uᵀ. So R ← P R P, and several P can be multiplied
     before they meet U. For a long matrix that takes a fraction of the operations. bfloat16 is too coarse for it.
@@ -151,7 +154,8 @@ def orthogonalize(
         return u.mT if tall else u
     u = u / torch.linalg.vector_norm(u, dim=(1, 2), keepdim=True).clamp_(min=eps)
     for done in range(0, steps, at_once):
-        gram, count = u @ u.mT, min(at_once, steps - done)
+        gram = u @ u.mT
+        count = min(at_once, steps - done)
         if count == 1:
             u = torch.baddbmm(u, torch.baddbmm(gram, gram, gram, beta=b, alpha=c), u, beta=a)
         else:
@@ -160,7 +164,7 @@ def orthogonalize(
 
 
 def _multiply_polynomials(gram: Tensor, coefficients: tuple[float, float, float], steps: int) -> Tensor:
-    """The matrix by which so many iterations multiply U, from U's Gram matrix."""
+    """Return the matrix by which `steps` iterations multiply U, computed from the Gram matrix of U."""
     a, b, c = coefficients
 
     def polynomial(gram: Tensor) -> Tensor:
@@ -168,7 +172,8 @@ def _multiply_polynomials(gram: Tensor, coefficients: tuple[float, float, float]
         result.diagonal(dim1=1, dim2=2).add_(a)
         return result
 
-    product = factor = polynomial(gram)
+    factor = polynomial(gram)
+    product = factor
     for _ in range(steps - 1):
         gram = factor @ gram @ factor
         factor = polynomial(gram)
@@ -187,15 +192,13 @@ def _choose_dtype(p: Tensor, precision: str) -> torch.dtype:
 def _check_options(options: dict[str, Any]) -> None:
     for name in ("lr", "weight_decay", "momentum", "eps"):
         if isinstance(options[name], str) or not 0 <= options[name] < math.inf:
-            raise ValueError(f"{name}={options[name]!r} is no finite number of at least 0. Give Muon such a {name}.")
+            raise ValueError(f"{name} must be a finite number >= 0, got {name}={options[name]!r}")
     if not isinstance(options["ns_steps"], int) or not 0 <= options["ns_steps"] < 100:
-        raise ValueError(
-            f"ns_steps={options['ns_steps']!r} is no whole number below 100. It counts iterations. Give 5."
-        )
+        raise ValueError(f"ns_steps must be an integer from 0 to 99, got ns_steps={options['ns_steps']!r}")
     if len(options["ns_coefficients"]) != 3:
         raise ValueError(
-            f"ns_coefficients={options['ns_coefficients']} are not three numbers. Give {COEFFICIENTS}, say."
+            f"ns_coefficients must be three numbers such as {COEFFICIENTS}, got ns_coefficients={options['ns_coefficients']}"
         )
     for name, known in (("adjust_lr_fn", ADJUSTMENTS), ("precision", PRECISIONS)):
         if options[name] not in known:
-            raise ValueError(f"{name}={options[name]!r} is unknown to Muon. Give one of {', '.join(map(str, known))}.")
+            raise ValueError(f"{name} must be one of {', '.join(map(str, known))}, got {name}={options[name]!r}")

@@ -27,8 +27,9 @@ from gossip.state.sums import Sum, try_sums
 OptimizerFactory = Callable[[Iterable[Tensor]], Any]  # parameters → torch optimizer, or (optimizer, LR scheduler)
 
 sgd: OptimizerFactory = partial(torch.optim.SGD, lr=0.1)
-BEGINS_AT = {"sum": "initial_accumulator_value", "step_size": "lr"}  # buffers of Adagrad and Rprop; others begin at 0
-# torch's registries of hooks for all optimizers. If it does not show one, True stands for it, and the public `step` is called.
+# The options that give the initial values of the buffers of Adagrad and Rprop. All other buffers start at 0.
+BEGINS_AT = {"sum": "initial_accumulator_value", "step_size": "lr"}
+# torch's private registries of global optimizer hooks. A missing one becomes True, so that the public `step` is always used.
 _GLOBAL_HOOKS = [
     getattr(inspect.getmodule(torch.optim.Optimizer), f"_global_optimizer_{when}_hooks", True)
     for when in ("pre", "post")
@@ -36,7 +37,7 @@ _GLOBAL_HOOKS = [
 
 
 def scheduled(optimizer: OptimizerFactory, scheduler: Callable[[torch.optim.Optimizer], Any]) -> OptimizerFactory:
-    """An optimizer with a learning-rate scheduler of `torch.optim.lr_scheduler`, which makes one step per local step.
+    """Return an optimizer factory with a scheduler of `torch.optim.lr_scheduler`, which steps once per local step.
 
     >>> factory = scheduled(sgd, partial(torch.optim.lr_scheduler.StepLR, step_size=10, gamma=0.5))
     >>> local = LocalOptimizer(factory, torch.zeros(2, 3))
@@ -54,7 +55,7 @@ def _pair(optimizer: OptimizerFactory, scheduler: Callable, params: Iterable[Ten
 
 
 def get_final_step(scheduler: Any) -> float:
-    """The step at which a scheduler has its final rate, if it would rise again or fail after that; else infinite.
+    """Return the step at which a scheduler reaches its final rate if it would rise again or fail later, and otherwise ∞.
 
     A scheduler of another class may state it as `final_step`.
 
@@ -73,14 +74,14 @@ def get_final_step(scheduler: Any) -> float:
 
 
 def count_scheduler_steps(scheduler: Any) -> int:
-    """The number of steps that a scheduler has made."""
+    """Return the number of steps that a scheduler has made."""
     if isinstance(scheduler, ChainedScheduler):
         return count_scheduler_steps(scheduler._schedulers[0])
     return getattr(scheduler, "last_epoch", 0)
 
 
 def advance_scheduler(scheduler: Any, steps: int) -> None:
-    """Step a scheduler until it has made so many steps."""
+    """Step a scheduler until it has made `steps` steps in total."""
     missing = steps - count_scheduler_steps(scheduler)
     if missing > 0:
         with warnings.catch_warnings():
@@ -90,7 +91,7 @@ def advance_scheduler(scheduler: Any, steps: int) -> None:
 
 
 def clipped(optimizer: OptimizerFactory, norm: float) -> OptimizerFactory:
-    """An optimizer that first scales the gradient of each worker down to a 2-norm of at most `norm`.
+    """Return an optimizer factory that first scales the gradient of each worker down to a 2-norm of at most `norm`.
 
     It acts on the vector that the algorithm gives to the optimizer. In `AllReduce`, `CompressedAllReduce` and `PowerSGD` that is
     the averaged gradient, and in gradient tracking it is the tracked gradient.
@@ -102,18 +103,19 @@ def clipped(optimizer: OptimizerFactory, norm: float) -> OptimizerFactory:
     [[-0.6000000238418579, -0.800000011920929], [-0.5, 0.0]]
     """
     if isinstance(norm, str) or not norm > 0:
-        raise ValueError(f"norm={norm!r} is not above 0. It is the largest 2-norm of a worker's gradient. Start at 1.")
+        raise ValueError(f"norm must be positive, got norm={norm!r}. It is the largest 2-norm of a worker's gradient.")
     return partial(_clip, optimizer, norm)
 
 
 def _clip(optimizer: OptimizerFactory, norm: float, params: Iterable[Tensor]) -> Any:
     made = optimizer(params)
-    (made[0] if isinstance(made, tuple) else made).register_step_pre_hook(_Clipping(norm))
+    inner = made[0] if isinstance(made, tuple) else made
+    inner.register_step_pre_hook(_Clipping(norm))
     return made
 
 
 class _Clipping(BlockHook):
-    """Scales each row of the gradient down to a norm."""
+    """A hook that clips each row of the gradient to a maximum norm."""
 
     reads_rows = True
 
@@ -138,9 +140,9 @@ class _Clipping(BlockHook):
 
 
 def skip_unused(optimizer: OptimizerFactory, layout: Layout) -> OptimizerFactory:
-    """An optimizer that leaves a parameter without a gradient alone, as torch's do: no weight decay and no momentum move it.
+    """Return an optimizer factory that skips parameters without a gradient, as torch does: no decay or momentum moves them.
 
-    A row has no gradient for a parameter if that is in `layout.unused`, and all its numbers in g are zero. Step counts, as in
+    A row has no gradient for a parameter if that is in `layout.unused` and all its elements in g are zero. Step counts, as in
     Adam's bias correction, belong to the whole row.
 
     >>> layout, x = Layout.of(torch.nn.Linear(1, 1)).noting_unused(), torch.ones(1, 2)
@@ -149,19 +151,22 @@ def skip_unused(optimizer: OptimizerFactory, layout: Layout) -> OptimizerFactory
     >>> x.tolist()
     [[0.5, 1.0]]
     """
-    return optimizer if layout.unused is None else partial(_with_layout, optimizer, layout)
+    if layout.unused is None:
+        return optimizer
+    return partial(_with_layout, optimizer, layout)
 
 
 def _with_layout(optimizer: OptimizerFactory, layout: Layout, params: Iterable[Tensor]) -> Any:
     made = optimizer(params)
-    (made[0] if isinstance(made, tuple) else made).row_layout = layout
+    inner = made[0] if isinstance(made, tuple) else made
+    inner.row_layout = layout
     return made
 
 
 class RowOptimizer(ABC):
-    """The interface of optimizers in an algorithm's state: they step rows, and their buffers have names.
+    """The interface of the optimizers in an algorithm's state. They update rows, and expose their buffers by name.
 
-    A simulation has one `LocalOptimizer` for all hosted rows, or one per row if they step at different times. `gossip.wrap` has
+    A simulation has one `LocalOptimizer` for all local rows, or one per row if they step at different times. `gossip.wrap` has
     the user's optimizer. Engines find optimizers in a state by this type, so a state may hold several.
     """
 
@@ -169,20 +174,20 @@ class RowOptimizer(ABC):
     optimizer: torch.optim.Optimizer
 
     def reset_nonfinite(self) -> None:
-        """Let buffers begin again where they are not finite."""
+        """Reset the elements of the buffers that are not finite to their initial values."""
         for buffer, start in self._buffers():
             buffer.nan_to_num_(start, start, start)
 
     def forget(self, rows: list[int] | slice | None = None) -> None:
-        """Let the buffers of these rows begin again. If None, delete all buffers, so that the next step is like the first."""
-        if rows is None and not isinstance(self.optimizer, torch.optim.Adagrad):  # which makes them when it is built
+        """Reset the buffers of these rows. With None, delete all buffers, so that the next step is like the first."""
+        if rows is None and not isinstance(self.optimizer, torch.optim.Adagrad):  # Adagrad creates them in __init__
             self.optimizer.state.clear()
         for buffer, start in self._buffers():
             if buffer.ndim or rows is None:
                 buffer[rows] = start
 
     def make_buffers(self, x: Tensor) -> None:
-        """Make the buffers if there are none, as a step of the rows x would, but leave x and the buffers' numbers alone."""
+        """Create the buffers at their initial values if they do not exist yet. The rows x are left unchanged."""
         if self.tensors:
             return
         before = x.clone()
@@ -191,7 +196,7 @@ class RowOptimizer(ABC):
         self.forget(slice(None))
 
     def _buffers(self) -> Iterator[tuple[Tensor, float]]:
-        """Each buffer, and the number that it begins at."""
+        """Yield each buffer with its initial value."""
         for group in self.optimizer.param_groups:
             for name, buffer in [item for p in group["params"] for item in self.optimizer.state.get(p, {}).items()]:
                 if isinstance(buffer, Tensor):
@@ -199,7 +204,7 @@ class RowOptimizer(ABC):
 
     @abstractmethod
     def step(self, x: Tensor, g: Tensor) -> None:
-        """One step of the rows x along their gradients g, in place."""
+        """Update the rows x in place with their gradients g."""
 
     @property
     @abstractmethod
@@ -209,7 +214,7 @@ class RowOptimizer(ABC):
     @property
     @abstractmethod
     def tensors(self) -> dict[str, Tensor]:
-        """Buffers by name, (m, …); those without axes are shared by all rows."""
+        """The buffers (m, …) by name. Those without axes are shared by all rows."""
 
     @property
     @abstractmethod
@@ -222,18 +227,18 @@ class RowOptimizer(ABC):
 
     @abstractmethod
     def take(self, rows: Tensor) -> "RowOptimizer":
-        """The same optimizer for some of the rows, with copies of their buffers."""
+        """Return an optimizer for a subset of the rows, with copies of their buffers."""
 
 
 class LocalOptimizer(RowOptimizer):
     """A torch optimizer that steps the models of all workers in this process. Its buffers are part of the algorithm's state.
 
-    An optimizer that is not element-wise (Muon, Adafactor, LBFGS) would mix rows. A test on two rows finds and refuses it.
+    An optimizer that is not element-wise (Muon, Adafactor, LBFGS) would mix rows. A test on two rows detects and rejects it.
 
     Args:
         factory: makes the optimizer, for example `functools.partial(torch.optim.SGD, lr=0.1)`.
         like: the rows (m, d) that it will update.
-        momentum: False if the algorithm adds momentum itself. An optimizer with momentum is then refused.
+        momentum: False if the algorithm adds momentum itself. An optimizer with momentum is then rejected.
 
     Attributes:
         progress: if set, the scheduler follows the number of steps that it returns, instead of this optimizer's own.
@@ -245,35 +250,38 @@ class LocalOptimizer(RowOptimizer):
     tensor([-0.1000, -0.2000])
     """
 
-    _saved_rows: list[Any] | None = (
-        None  # of a checkpoint with idle workers, for the `RowOptimizers` that take its place
-    )
+    # The per-row state from a checkpoint with idle workers, kept for the `RowOptimizers` that will replace this optimizer.
+    _saved_rows: list[Any] | None = None
 
     def __init__(self, factory: OptimizerFactory, like: Tensor, probe: bool = True, *, momentum: bool = True) -> None:
         if not like.is_floating_point():
             raise ValueError(
-                f"Rows of dtype {like.dtype} cannot be averaged or stepped. They must be floating. Convert them by "
-                "rows.double()."
+                f"The models must have a floating-point dtype, got {like.dtype}. Convert them with .double()."
             )
         if probe:
             refuse_unless_row_wise(factory, like)
         self.factory = factory
         self._param = torch.nn.Parameter(like.detach())
         made = factory([self._param])
-        self.optimizer, self.scheduler = made if isinstance(made, tuple) else (made, None)
+        if isinstance(made, tuple):
+            self.optimizer, self.scheduler = made
+        else:
+            self.optimizer = made
+            self.scheduler = None
         self.momentum = momentum
         self.progress: Callable[[], int] | None = None
         self.last_tick = math.inf
         if not momentum:
             refuse_momentum(self.optimizer)
         for group in self.optimizer.param_groups:
-            if "foreach" in group:  # no use for one tensor, and in SGD with Nesterov momentum it writes to the gradient
+            if "foreach" in group:  # it gains nothing for one tensor, and Nesterov SGD would write to the gradient
                 group["foreach"] = False
 
     def step(self, x: Tensor, g: Tensor) -> None:
-        """One step of the rows x along their gradients g, in place."""
+        """Update the rows x in place with their gradients g."""
         # The gradient is borrowed, and some optimizers, such as schedule-free AdamW, compute their step in its memory.
-        self._param.data, self._param.grad = x, g if is_from_library(self.optimizer) else g.clone()
+        self._param.data = x
+        self._param.grad = g if is_from_library(self.optimizer) else g.clone()
         if _only_subtracts(self.optimizer):
             x.add_(g, alpha=-self.optimizer.param_groups[0]["lr"])
         elif (layout := getattr(self.optimizer, "row_layout", None)) and layout.unused and x.shape[1] == layout.d:
@@ -292,7 +300,7 @@ class LocalOptimizer(RowOptimizer):
                 self.scheduler.step()
 
     def _get_plain_momentum(self, x: Tensor, g: Tensor) -> Tensor | None:
-        """The buffer v, if a step is v ← β v + g, x ← x − η v and nothing else."""
+        """Return the momentum buffer v if a step is exactly v ← β v + g, x ← x − η v, and otherwise None."""
         if not is_plain_sgd(self.optimizer) or x.requires_grad or g.requires_grad or g.layout != torch.strided:
             return None
         group = self.optimizer.param_groups[0]
@@ -302,7 +310,7 @@ class LocalOptimizer(RowOptimizer):
         return velocity if velocity is not None and velocity.shape == x.shape else None
 
     def _step_used(self, x: Tensor, g: Tensor, layout: Layout) -> None:
-        """Step, and then restore the numbers and buffers of each parameter in the rows that have no gradient for it."""
+        """Step, and then restore the values and buffers of each parameter in the rows that have no gradient for it."""
 
         def get_unused_pieces(rows: Tensor) -> list[Tensor]:
             return [piece for i, piece in enumerate(rows.split(layout.sizes, 1)) if i in (layout.unused or ())]
@@ -328,11 +336,11 @@ class LocalOptimizer(RowOptimizer):
 
     @property
     def ticks(self) -> int:
-        """Steps of the scheduler so far."""
+        """The number of steps that the scheduler has made."""
         return count_scheduler_steps(self.scheduler)
 
     def catch_up(self, ticks: int) -> None:
-        """Step the scheduler until it has made this many steps, like those of other workers."""
+        """Step the scheduler until it has made `ticks` steps, to match the schedulers of other workers."""
         if self.scheduler is not None:
             advance_scheduler(self.scheduler, ticks)
 
@@ -344,9 +352,9 @@ class LocalOptimizer(RowOptimizer):
 
     @property
     def plain(self) -> dict[str, Any]:
-        """Everything else: the names of the classes, the options of the group, and the state of the scheduler.
+        """The state besides the buffers: the class names, the options of the group, and the state of the scheduler.
 
-        Under "python" are the numbers that the optimizer keeps outside its buffers and its group, if there are any.
+        The key "python" holds the values that the optimizer keeps outside its buffers and its group, if there are any.
         """
         (group,) = self.optimizer.param_groups
         plain = {
@@ -372,7 +380,7 @@ class LocalOptimizer(RowOptimizer):
         self._saved_rows = plain.get("rows")
 
     def after_a_step(self, plain: dict[str, Any]) -> dict[str, Tensor]:
-        """The buffers that a step with the options `plain` would make."""
+        """Return the buffers that a fresh optimizer with the options `plain` would have after one step."""
         x = torch.zeros_like(self._param)
         trial = LocalOptimizer(self.factory, x, probe=False)
         trial.load({}, copy.deepcopy({key: plain[key] for key in ("group", "scheduler")}))
@@ -380,7 +388,7 @@ class LocalOptimizer(RowOptimizer):
         return trial.tensors
 
     def take(self, rows: Tensor) -> "LocalOptimizer":
-        """The same optimizer for some of the rows, with copies of their buffers."""
+        """Return an optimizer for a subset of the rows, with copies of their buffers."""
         new = LocalOptimizer(self.factory, self._param.data[rows], probe=False)
         plain = copy.deepcopy(select_plain_rows(self.plain, rows))
         new.load({k: v[rows] if v.ndim else v.clone() for k, v in self.tensors.items()}, plain)
@@ -388,14 +396,14 @@ class LocalOptimizer(RowOptimizer):
 
 
 def select_plain_rows(plain: dict[str, Any], rows: Tensor) -> dict[str, Any]:
-    """The `plain` of an optimizer for some of its rows (k,)."""
+    """Return an optimizer's `plain` state restricted to a subset of its rows (k,)."""
     if "rows" not in plain:
         return plain
     return plain | {"rows": [plain["rows"][row] for row in rows.tolist()]}
 
 
 def _step_rows(optimizer: torch.optim.Optimizer) -> None:
-    """One step of an optimizer whose parameter is a stack of rows; block by block if that is large."""
+    """Step an optimizer whose one parameter is a tensor of rows. A large tensor is stepped block by block."""
     hooks: list[Any] = [*getattr(optimizer, "_optimizer_step_pre_hooks", {0: None}).values()]
     if can_step_in_blocks(optimizer, hooks) and _has_only_pre_hooks(optimizer):
         step_in_blocks(optimizer, hooks, _unwrap_step(type(optimizer).step))
@@ -404,7 +412,7 @@ def _step_rows(optimizer: torch.optim.Optimizer) -> None:
 
 
 def step_without_wrappers(optimizer: torch.optim.Optimizer) -> None:
-    """`optimizer.step()`, but without torch's wrappers if they have nothing to do. They take longer than a small model's step."""
+    """Call `optimizer.step()`, bypassing torch's wrappers if there are no hooks. They take longer than a small model's step."""
     optimizer_class: Any = type(optimizer)
     if not _has_plain_step(optimizer):
         optimizer.step()
@@ -420,19 +428,19 @@ def _unwrap_step(step: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _step_with_momentum(x: Tensor, g: Tensor, v: Tensor, lr: float, momentum: float) -> None:
-    """v ← β v + g, x ← x − η v: torch's operations, while the numbers are in the cache."""
+    """Compute v ← β v + g and x ← x − η v with the same rounding as torch, but in one pass over memory."""
     if not try_sums(Sum(v, momentum, v, 1.0, g), Sum(x, 1.0, x, -lr, v)):
         for rows, gradients, buffer in split_for_cache(x, g, v):
             rows.add_(buffer.mul_(momentum).add_(gradients), alpha=-lr)
 
 
 def _only_subtracts(optimizer: torch.optim.Optimizer) -> bool:
-    """Whether a step is x − η g and nothing else."""
+    """Return whether the optimizer's step is exactly x ← x − η g."""
     return is_plain_sgd(optimizer) and not optimizer.param_groups[0]["momentum"]
 
 
 def is_plain_sgd(optimizer: torch.optim.Optimizer) -> bool:
-    """Whether a step is one of SGD, perhaps with momentum, and nothing else."""
+    """Return whether the optimizer is torch's SGD, possibly with momentum, but without weight decay or hooks."""
     if type(optimizer) is not torch.optim.SGD or not _has_plain_step(optimizer):
         return False
     (group,) = optimizer.param_groups
@@ -440,23 +448,24 @@ def is_plain_sgd(optimizer: torch.optim.Optimizer) -> bool:
 
 
 def _has_plain_step(optimizer: torch.optim.Optimizer) -> bool:
-    """Whether a step calls the method of the class, perhaps through a learning-rate scheduler, and no functions of the user."""
+    """Return whether `step` only calls the class's method, possibly through a scheduler's wrapper, and no hooks."""
     return not getattr(optimizer, "_optimizer_step_pre_hooks", True) and _has_only_pre_hooks(optimizer)
 
 
 def _has_only_pre_hooks(optimizer: torch.optim.Optimizer) -> bool:
-    """Whether a step is plain but for the optimizer's own hooks before it."""
+    """Return whether `step` only calls the class's method and the optimizer's own pre-step hooks."""
     if getattr(optimizer, "_optimizer_step_post_hooks", True) or any(_GLOBAL_HOOKS):
         return False
     class_step = type(optimizer).step
-    own_step = vars(optimizer).get("step", class_step)
-    return class_step in (own_step, getattr(own_step, "__wrapped__", None)) and hasattr(class_step, "hooked")
+    instance_step = vars(optimizer).get("step", class_step)
+    return class_step in (instance_step, getattr(instance_step, "__wrapped__", None)) and hasattr(class_step, "hooked")
 
 
 def refuse_momentum(optimizer: torch.optim.Optimizer) -> None:
     """Raise `ValueError` if the optimizer has momentum, for algorithms that add momentum themselves."""
     for group in optimizer.param_groups:
-        if momentum := group.get("momentum") or group.get("betas", (0,))[0]:
+        momentum = group.get("momentum") or group.get("betas", (0,))[0]
+        if momentum:
             raise ValueError(
                 f"{type(optimizer).__name__} has momentum of its own, {momentum:g}. This algorithm adds momentum itself, and two "
                 "would add up. Use torch.optim.SGD without momentum, and the algorithm's beta. OneCycleLR and CyclicLR need "
@@ -465,11 +474,12 @@ def refuse_momentum(optimizer: torch.optim.Optimizer) -> None:
 
 
 def refuse_unless_row_wise(factory: OptimizerFactory, like: Tensor) -> None:
-    """Raise `ValueError` unless two rows are stepped together as each is alone. A factory may state this by `row_wise`.
+    """Raise `ValueError` unless stepping two rows together equals stepping each alone. A factory may declare `row_wise` instead.
 
     The result for torch's optimizers is cached, by their options.
     """
-    innermost, cache_key = _unwrap_factory(factory), f"{factory} {like.dtype} {like.device}"
+    innermost = _unwrap_factory(factory)
+    cache_key = f"{factory} {like.dtype} {like.device}"
     if getattr(innermost, "row_wise", False) or cache_key in _known_row_wise:
         return
     start = torch.tensor([[1.0, -2.0, 3.0], [30.0, 10.0, -20.0]], dtype=like.dtype, device=like.device)
@@ -485,10 +495,8 @@ def refuse_unless_row_wise(factory: OptimizerFactory, like: Tensor) -> None:
         both = step_twice(start)
         row_wise = all(torch.allclose(both[i : i + 1], step_twice(start[i : i + 1]), equal_nan=True) for i in range(2))
     except (RuntimeError, ValueError, TypeError, AttributeError) as error:
-        if str(error).startswith("Invalid "):  # torch.optim's refusal of an option
-            raise ValueError(
-                f"{_get_factory_name(factory)} refuses an option. {error}. Give it a valid one."
-            ) from error
+        if str(error).startswith("Invalid "):  # torch.optim has rejected an option
+            raise ValueError(f"{_get_factory_name(factory)} rejects an option. {error}.") from error
         raise ValueError(
             f"{_get_factory_name(factory)} could not step a stack of rows: {error}. `optimizer` is a function that makes the "
             "optimizer from parameters. Use an element-wise torch.optim optimizer, such as "

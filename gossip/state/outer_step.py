@@ -15,11 +15,11 @@ LIBRARY = OptionalLibrary(
     add_change=(c_int64, c_int64, *[POINTER(Rows)] * 3, c_float, c_int),
     step_outer=(c_int64, c_int64, *[POINTER(Rows)] * 4, c_float, c_float, c_int, c_int),
 )
-SMALLEST = 1 << 16  # numbers; for fewer, the kernel would not earn back its compilation
+SMALLEST = 1 << 16  # for fewer elements, the kernel would not earn back its compilation time
 
 
 def add_change(e: Tensor, phi: Tensor, x: Tensor, beta: float) -> None:
-    """e ← β e + φ − x for rows (m, d), in place."""
+    """Compute e ← β e + φ − x in place, for rows (m, d)."""
     if _fits_kernel(e, phi, x) and (library := LIBRARY.load()):
         library.add_change(*e.shape, Rows.of(e), Rows.of(phi), Rows.of(x), beta, torch.get_num_threads())
         increment_version(e)
@@ -28,9 +28,9 @@ def add_change(e: Tensor, phi: Tensor, x: Tensor, beta: float) -> None:
 
 
 def step_outer(outer: RowOptimizer, phi: Tensor, gradient: Tensor, x: Tensor | None, keeps: bool = False) -> None:
-    """Step φ (m, d) along a gradient, which is used up and may be x. Then x ← φ, or x ← x + φ if it `keeps` its numbers.
+    """Update φ (m, d) with the outer optimizer. Then set x ← φ, or x ← x + φ if `keeps` is true.
 
-    With None for x, only φ changes.
+    `gradient` is overwritten, and may be the same tensor as x. If x is None, only φ changes.
     """
     if x is not None and _step_compiled(outer, phi, gradient, x, keeps):
         return
@@ -38,9 +38,10 @@ def step_outer(outer: RowOptimizer, phi: Tensor, gradient: Tensor, x: Tensor | N
     group = outer.optimizer.param_groups[0] if is_sgd else {}
     if is_sgd and group["nesterov"] and not group["fused"]:
         # With either option, Nesterov's SGD needs no memory for one more model. A fused step is a single pass, but on a CPU it
-        # rounds the last numbers differently, and the rows of φ must stay equal.
+        # rounds the last elements differently, and the rows of φ must stay equal.
         option = "fused" if _can_fuse(outer, phi, gradient) else "foreach"
-        before, group[option] = group[option], True
+        before = group[option]
+        group[option] = True
         try:
             outer.step(phi, gradient)
         finally:
@@ -55,17 +56,18 @@ def step_outer(outer: RowOptimizer, phi: Tensor, gradient: Tensor, x: Tensor | N
 
 def _can_fuse(outer: RowOptimizer, phi: Tensor, gradient: Tensor) -> bool:
     rows = phi, gradient, *outer.tensors.values()
-    kind = torch.accelerator.current_accelerator()  # torch has a fused step for each of its kinds
+    kind = torch.accelerator.current_accelerator()  # torch has a fused step for every type of accelerator
     return kind is not None and phi.device.type == kind.type and all(part.is_contiguous() for part in rows)
 
 
 def _step_compiled(outer: RowOptimizer, phi: Tensor, gradient: Tensor, x: Tensor, keeps: bool) -> bool:
-    """Do it all in the kernel, if the optimizer is SGD with Nesterov's momentum or none. Returns whether it was done."""
+    """Run `step_outer` in the C++ kernel if the optimizer is SGD with Nesterov momentum or none. Return whether it ran."""
     if type(outer) is not LocalOptimizer or outer.scheduler is not None or hasattr(outer.optimizer, "row_layout"):
         return False
     if not is_plain_sgd(outer.optimizer):
         return False
-    group, velocity = outer.optimizer.param_groups[0], outer.tensors.get("momentum_buffer")
+    group = outer.optimizer.param_groups[0]
+    velocity = outer.tensors.get("momentum_buffer")
     if not group["momentum"]:
         velocity = None
     elif not group["nesterov"] or group["dampening"] or velocity is None:  # the first step makes the buffer

@@ -1,4 +1,4 @@
-"""What a torch-style optimizer remembers besides its buffers: numbers in its state and attributes, and inner optimizers."""
+"""Saves and restores an optimizer's state besides its buffers: Python values in its state or attributes, and inner optimizers."""
 
 import copy
 from collections.abc import Container, Iterator, Mapping
@@ -23,12 +23,12 @@ _OF_TORCH = {  # attributes that torch or this library gives to any optimizer
 
 
 def is_from_library(part: object) -> bool:
-    """Whether torch or this library defines an optimizer or a hook, so that it keeps all its state in buffers."""
+    """Return whether torch or this library defines an optimizer or hook, which therefore keeps all its state in buffers."""
     return (getattr(part, "__module__", None) or "").startswith(("torch.optim.", "gossip.state."))
 
 
 def capture_python_state(optimizer: Any, buffers: Container[str] = (), for_file: bool = True) -> dict[str, Any]:
-    """Copies of what an optimizer of one parameter holds besides these `buffers` and its options. Empty parts are left out.
+    """Return copies of what an optimizer of one parameter holds besides `buffers` and its options. Empty parts are omitted.
 
     The part "state" has other entries of the parameter's state, "attributes" has attributes of plain types, and "inner" has
     the optimizers among the attributes. "parts" has the numbers of the optimizers inside `ByShape`. With `for_file`, entries of
@@ -50,10 +50,9 @@ def capture_python_state(optimizer: Any, buffers: Container[str] = (), for_file:
             for name, value in attributes.items()
             if isinstance(value, Optimizer) and _steps_same_parameter(value, optimizer)
         },
-        "parts": optimizer.capture_parts()
-        if is_from_library(optimizer) and hasattr(optimizer, "capture_parts")
-        else None,
     }
+    if is_from_library(optimizer) and hasattr(optimizer, "capture_parts"):
+        parts["parts"] = optimizer.capture_parts()
     return {name: part for name, part in parts.items() if part}
 
 
@@ -66,7 +65,7 @@ def _capture_inner(inner: Optimizer, outer: Any, for_file: bool) -> dict[str, An
 
 
 def restore_python_state(optimizer: Any, saved: Mapping[str, Any]) -> None:
-    """Give an optimizer copies of the parts from `capture_python_state`, and of the options in the part "group"."""
+    """Restore copies of the parts from `capture_python_state`, and of the options in the part "group"."""
     (p,) = optimizer.param_groups[0]["params"]
     optimizer.param_groups[0].update(copy_value(saved.get("group", {}), p.device))
     if "state" in saved:
@@ -80,12 +79,12 @@ def restore_python_state(optimizer: Any, saved: Mapping[str, Any]) -> None:
 
 
 def get_state(optimizer: Any) -> dict[str, Any]:
-    """The state of an optimizer's only parameter."""
+    """Return the state of an optimizer's only parameter."""
     return optimizer.state.get(optimizer.param_groups[0]["params"][0], {})
 
 
 def get_own_attributes(optimizer: Any) -> dict[str, Any]:
-    """The attributes that a user's class has added to those of every optimizer."""
+    """Return the attributes that a user-defined optimizer has in addition to those of every optimizer."""
     if is_from_library(optimizer):
         return {}
     attributes = vars(optimizer).items()
@@ -93,13 +92,13 @@ def get_own_attributes(optimizer: Any) -> dict[str, Any]:
 
 
 def copy_options(optimizer: Any) -> dict[str, Any]:
-    """The entries of the parameter group, without the parameters. Those of plain types are copies."""
+    """Return the entries of the parameter group without the parameters. Values of plain types are copied."""
     options = optimizer.param_groups[0].items()
     return {key: copy_value(value) if is_plain(value) else value for key, value in options if key != "params"}
 
 
 def find_changes(before: Mapping[str, Any], after: Mapping[str, Any]) -> dict[str, Any]:
-    """The entries of `after` that `before` lacks, or has with another value.
+    """Return the entries of `after` that `before` lacks, or has with another value.
 
     >>> find_changes({"lr": 0.1, "k": 0}, {"lr": 0.1, "k": 1})
     {'k': 1}
@@ -108,17 +107,17 @@ def find_changes(before: Mapping[str, Any], after: Mapping[str, Any]) -> dict[st
 
 
 def is_plain(value: Any) -> bool:
-    """Whether a value consists of numbers, strings and tensors, in lists, tuples and dicts. A parameter is not plain."""
+    """Return whether a value holds only numbers, strings and tensors in lists, tuples and dicts. A Parameter does not count."""
     return all(isinstance(item, _SCALARS) or type(item) is Tensor for item in _flatten(value))
 
 
 def has_tensor_with_axes(value: Any) -> bool:
-    """Whether there is such a tensor in nested lists, tuples and dicts."""
+    """Return whether nested lists, tuples and dicts contain a tensor that is not a scalar."""
     return any(isinstance(item, Tensor) and item.ndim for item in _flatten(value))
 
 
 def copy_value(value: Any, device: torch.device | None = None) -> Any:
-    """A deep copy, whose tensors with axes are on the device, if one is given."""
+    """Return a deep copy. If a device is given, tensors that are not scalars are moved to it."""
     if isinstance(value, _SCALARS):
         return value
     if isinstance(value, Tensor):
@@ -134,7 +133,8 @@ def _flatten(value: Any) -> Iterator[Any]:
     if type(value) not in (dict, list, tuple):
         yield value
         return
-    for item in value.items() if type(value) is dict else value:
+    items = value.items() if type(value) is dict else value
+    for item in items:
         yield from _flatten(item)
 
 

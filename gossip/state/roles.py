@@ -1,4 +1,4 @@
-"""Tells the hidden weight matrices of a model from its embeddings and its output layer."""
+"""Distinguishes the hidden weight matrices of a model from its embeddings and its output layer."""
 
 import re
 
@@ -10,7 +10,7 @@ _CONVOLUTIONS = (nn.Conv1d, nn.Conv2d, nn.Conv3d, nn.ConvTranspose1d, nn.ConvTra
 
 
 def hidden_matrices(model: nn.Module, *, kernels: bool = False) -> frozenset[str]:
-    """The names of the parameters with two axes, except those of the embeddings and of the output layer.
+    """Return the names of the parameters with two axes, except those of the embeddings and of the output layer.
 
     These are the parameters for which `torch.optim.Muon` is meant. Embeddings are the weights of `nn.Embedding` and
     `nn.EmbeddingBag`, and parameters with a word in their name that starts with "emb". The output layer is the first of these
@@ -38,7 +38,7 @@ def hidden_matrices(model: nn.Module, *, kernels: bool = False) -> frozenset[str
 
 
 def _find_inner_kernels(model: nn.Module) -> set[int]:
-    """The ids of the kernels of all convolutions but the one that reads the model's input."""
+    """Return the ids of the kernels of all convolutions, except one that reads the model's input."""
     kinds = (*_CONVOLUTIONS, nn.Linear, nn.Embedding, nn.EmbeddingBag)
     layers = [module for module in model.modules() if isinstance(module, kinds)]
     convolutions = [layer for layer in layers[1:] if isinstance(layer, _CONVOLUTIONS)]
@@ -48,18 +48,21 @@ def _find_inner_kernels(model: nn.Module) -> set[int]:
 
 def _find_output_layers(model: nn.Module, embeddings: list[nn.Embedding | nn.EmbeddingBag]) -> list[nn.Module]:
     get_output_layer = getattr(model, "get_output_embeddings", None)
-    if callable(get_output_layer) and isinstance(stated := get_output_layer(), nn.Module):
-        return [stated]
+    if callable(get_output_layer):
+        declared = get_output_layer()
+        if isinstance(declared, nn.Module):
+            return [declared]
     layers = {name: module for name, module in model.named_modules() if _is_layer(module)}
     tables = {id(p) for embedding in embeddings for p in embedding.parameters()}
-    if tied := [layer for layer in layers.values() if any(id(p) in tables for p in layer.parameters())]:
+    tied = [layer for layer in layers.values() if any(id(p) in tables for p in layer.parameters())]
+    if tied:
         return tied
     named = [layer for name, layer in layers.items() if _HEADS.intersection(name.split("."))]
     return (named or list(layers.values()))[-1:]
 
 
 def _is_layer(module: nn.Module) -> bool:
-    """Whether a module has a matrix or a kernel, and is neither an embedding nor made of other layers."""
+    """Return whether a module has a matrix or a kernel, and is neither an embedding nor a container of other layers."""
     if isinstance(module, nn.Embedding | nn.EmbeddingBag):
         return False
     if isinstance(module, nn.Linear):  # also with a parametrization, which moves the weight to a child

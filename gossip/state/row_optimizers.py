@@ -46,7 +46,7 @@ class ScheduleTable:
         self._options = [copy_options(self._local.optimizer)]
 
     def get_options(self, step: int) -> Options:
-        """The options of the parameter group after so many steps."""
+        """Return the options of the parameter group after `step` steps of the scheduler."""
         step = int(min(step, self._end))
         while len(self._options) <= step:
             advance_scheduler(self._local.scheduler, count_scheduler_steps(self._local.scheduler) + 1)
@@ -58,18 +58,20 @@ class _WorkerOptimizer(LocalOptimizer):
     """The optimizer of one worker that starts at the row `start` (1, d). It gets its options from outside, and has no scheduler.
 
     Attributes:
-        given: the options that it got last. Its parameter group differs from them where it keeps numbers of its own.
+        given: the options that it got last. Its parameter group differs from them where the optimizer has changed an entry.
         views: those of its buffers that were made views of a stack of all rows' buffers, by name.
     """
 
     def __init__(self, factory: OptimizerFactory, start: Tensor, given: Options) -> None:
         super().__init__(factory, start.clone(), probe=False)
-        self.scheduler, self.given, self._start = None, given, start
+        self.scheduler = None
+        self.given = given
+        self._start = start
         self.views: dict[str, Tensor] = {}
         self._param.data = start
 
     def follow(self, options: Options) -> None:
-        """Take over the options that have changed since the last call, and leave the other entries of the group alone."""
+        """Apply the options that have changed since the last call, and leave the other entries of the group alone."""
         if options is not self.given:
             self.optimizer.param_groups[0].update(copy_value(find_changes(self.given, options)))
             self.given = options
@@ -79,14 +81,14 @@ class _WorkerOptimizer(LocalOptimizer):
         self._param.data = self._start  # x may be a view of many gathered rows, which it would keep in memory
 
     def use_buffers(self, buffers: dict[str, Tensor]) -> None:
-        """Make these views the buffers. The state becomes a new dict, as it does in `load_state_dict`."""
+        """Use these views as the buffers. The state becomes a new dict, as it does in `load_state_dict`."""
         if buffers:
             self.optimizer.state[self._param] = get_state(self.optimizer) | buffers
             self.views |= buffers
 
 
 class RowOptimizers(LocalOptimizer):
-    """An optimizer of its own for each row, which is made at the row's first step.
+    """Keeps a separate optimizer for each row, which is created at the row's first step.
 
     The attributes `optimizer` and `scheduler` never step a row. They hold the options that all rows share, and `advance_schedule`
     moves these on. Where workers have no common steps, `set_progress` gives each row its options instead. A row's own steps never
@@ -112,9 +114,11 @@ class RowOptimizers(LocalOptimizer):
     loads_early = False
 
     def __init__(self, factory: OptimizerFactory, like: Tensor) -> None:
-        self.m, self._start = len(like), like[:1].detach().clone()
+        self.m = len(like)
+        self._start = like[:1].detach().clone()
         super().__init__(factory, self._start.clone(), probe=False)
-        self._initial_options = self._shared_options = copy_options(self.optimizer)
+        self._initial_options = copy_options(self.optimizer)
+        self._shared_options = self._initial_options
         self._table: ScheduleTable | None = None
         self._options_by_row: dict[int, Options] = {}  # from `set_progress`
         self._workers: dict[int, _WorkerOptimizer] = {}
@@ -126,18 +130,22 @@ class RowOptimizers(LocalOptimizer):
         self._stateless = trial if is_stateless else None
         # The inner optimizers of `ByShape` keep views of their last rows, so all workers step in one pair of rows.
         self._scratch = self._start.repeat(2, 1) if isinstance(trial.optimizer, RowsByShape) else None
-        # A buffer of one row by name, as a zero that takes no memory.
+        # The shape and dtype of each buffer of one row, as an expanded zero that takes no memory.
         self._blanks = {name: buffer.new_zeros(()).expand(buffer.shape) for name, buffer in trial.tensors.items()}
         if copies_parameter:  # Lookahead keeps the start of its row, which is gone by the row's first step
             self._workers = {row: self._make_worker(like[row : row + 1].detach()) for row in range(self.m)}
 
     @classmethod
     def in_place_of(cls, shared: LocalOptimizer) -> "RowOptimizers":
-        """The optimizers of the same rows, which take over the buffers, the options and the scheduler of a shared one."""
+        """Return per-row optimizers that take over the buffers, the options and the scheduler of one that the rows shared."""
         new = cls(shared.factory, shared._param.detach())
-        tensors, plain = shared.tensors, shared.plain
-        new.optimizer, new.scheduler, new._param = shared.optimizer, shared.scheduler, shared._param
-        new.last_tick, new.loads_early = shared.last_tick, True
+        tensors = shared.tensors
+        plain = shared.plain
+        new.optimizer = shared.optimizer
+        new.scheduler = shared.scheduler
+        new._param = shared._param
+        new.last_tick = shared.last_tick
+        new.loads_early = True
         new._load_rows(tensors, plain)
         shared.optimizer.state.clear()
         return new
@@ -145,12 +153,12 @@ class RowOptimizers(LocalOptimizer):
     # -- options -----------------------------------------------------------------------------------------------------
 
     def advance_schedule(self) -> None:
-        """Call it once after each local step of the run, whoever has taken it. It does nothing once `set_progress` is in use."""
+        """Advance the shared scheduler. Call it once after each local step of the run. After `set_progress` it does nothing."""
         if self._table is None and self.ticks < self.last_tick:
             self.catch_up(self.ticks + 1)
 
     def set_progress(self, rows: Sequence[int], steps: Sequence[int]) -> None:
-        """Give each of these rows the learning rate that the schedule has after so many steps."""
+        """Give each of these rows the learning rate that the schedule has after its number of `steps`."""
         if self.scheduler is None:
             return
         if self._table is None:
@@ -158,75 +166,81 @@ class RowOptimizers(LocalOptimizer):
         self._options_by_row.update(zip(rows, map(self._table.get_options, steps)))
 
     def _get_options(self, rows: Sequence[int]) -> list[Options]:
-        """The options that each of these rows is to follow. An unchanged set of options stays the same object."""
+        """Return the options that each of these rows should use. Options that have not changed stay the same object."""
         group = self.optimizer.param_groups[0]
         if find_changes(self._shared_options, group).keys() != {"params"}:
             self._shared_options = copy_options(self.optimizer)
         return [self._options_by_row.get(row, self._shared_options) for row in rows]
 
     def get_rates(self, rows: Sequence[int]) -> Any:
-        """The learning rates of k rows: a number if all have the same, else (k, 1)."""
+        """Return the learning rates of k rows: a number if all are equal, and otherwise a tensor (k, 1)."""
         rates = []
         for row, options in zip(rows, self._get_options(rows)):
-            if worker := self._workers.get(row):
+            worker = self._workers.get(row)
+            if worker:
                 worker.follow(options)
-            rates.append(worker.lr if worker else float(options["lr"]))
+                rates.append(worker.lr)
+            else:
+                rates.append(float(options["lr"]))
         if len(set(rates)) > 1:
             return torch.tensor(rates)[:, None]
         return rates[0] if rates else float(self.optimizer.param_groups[0]["lr"])
 
     @property
     def lr(self) -> Any:
-        """A number if all rows have the same, else (m, 1)."""
+        """The learning rate: a number if all rows have the same, and otherwise a tensor (m, 1)."""
         return self.get_rates(range(self.m))
 
     # -- steps -------------------------------------------------------------------------------------------------------
 
     def select_rows(self, rows: Tensor) -> "SelectedOptimizers":
-        """The optimizer of these rows (k,), whose `step` takes as many."""
+        """Return an optimizer that steps only these rows (k,)."""
         return SelectedOptimizers(self, rows)
 
     def step(self, x: Tensor, g: Tensor) -> None:
-        """All rows step."""
+        """Step all rows, and advance the schedule."""
         self.step_rows(range(self.m), x, g)
         self.advance_schedule()
 
     def step_rows(self, rows: Sequence[int], x: Tensor, g: Tensor) -> None:
-        """One step of these k rows, which are x (k, d), along g (k, d), in place."""
+        """Update the models x (k, d) of these k rows in place with the gradients g (k, d)."""
         options = self._get_options(rows)
-        if self._stateless is not None and rows and all(own is options[0] for own in options):
+        if self._stateless is not None and rows and all(each is options[0] for each in options):
             self._stateless.follow(options[0])
             self._stateless.step(x, g)
             return
-        for place, row in enumerate(rows):
+        for position, row in enumerate(rows):
             worker = self._stateless or self._prepare_worker(row)
-            worker.follow(options[place])
-            own, gradient = x[place : place + 1], g[place : place + 1]
+            worker.follow(options[position])
+            model = x[position : position + 1]
+            gradient = g[position : position + 1]
             if self._scratch is None:
-                worker.step(own, gradient)
+                worker.step(model, gradient)
             else:
-                worker.step(self._scratch[:1].copy_(own), self._scratch[1:].copy_(gradient))
-                own.copy_(self._scratch[:1])
+                worker.step(self._scratch[:1].copy_(model), self._scratch[1:].copy_(gradient))
+                model.copy_(self._scratch[:1])
 
     def _make_worker(self, start: Tensor) -> _WorkerOptimizer:
         return _WorkerOptimizer(self.factory, start, self._initial_options)
 
     def _prepare_worker(self, row: int) -> _WorkerOptimizer:
-        """The optimizer of a row. If it has no buffers yet, it takes those that were loaded or written into the stacks."""
+        """Return the optimizer of a row. If it has no buffers yet, it gets those that were loaded or written into the stacks."""
         if row not in self._workers:
             self._workers[row] = self._make_worker(self._start)
         worker = self._workers[row]
         if self._stacks and not worker.tensors:
             views = {name: self._view(name, row) for name in self._stacks}
             counts = [view for view in views.values() if not view.ndim]
-            if any(view.any() for view in counts or views.values()):  # most first steps differ from one after zeros
+            if any(
+                view.any() for view in counts or views.values()
+            ):  # a true first step differs from one with zero buffers
                 worker.use_buffers(views)
         return worker
 
     # -- buffers -----------------------------------------------------------------------------------------------------
 
     def _get_buffers(self, row: int) -> dict[str, Tensor]:
-        """The buffers that the optimizer of a row has, as far as they fit into the stacks."""
+        """Return those buffers of a row's optimizer whose shape and dtype fit into the stacks."""
         buffers = self._workers[row].tensors if row in self._workers else {}
         return {
             name: buffers[name]
@@ -238,7 +252,7 @@ class RowOptimizers(LocalOptimizer):
         return self._stacks[name][row].view(self._blanks[name].shape)
 
     def _make_stack(self, name: str, count: int) -> Tensor:
-        """Zeros for this buffer of so many rows."""
+        """Return zeros that hold this buffer for `count` rows."""
         blank = self._blanks[name]
         return blank.new_zeros(count, *(blank.shape[1:] if blank.shape[:1] == (1,) else blank.shape))
 
@@ -250,41 +264,41 @@ class RowOptimizers(LocalOptimizer):
         """
         buffers = {row: self._get_buffers(row) for row in self._workers}
         for name in self._blanks:
-            owners = [row for row, own in buffers.items() if name in own]
+            owners = [row for row, row_buffers in buffers.items() if name in row_buffers]
             outside = [row for row in owners if buffers[row][name] is not self._workers[row].views.get(name)]
             if name not in self._stacks:
                 self._stacks[name] = self._make_stack(name, self.m)
             elif any(name in self._workers[row].views for row in outside):
                 # An optimizer has replaced its view by a new tensor, and may still use the view as a former value.
-                self._stacks[name], outside = self._stacks[name].clone(), owners
+                self._stacks[name] = self._stacks[name].clone()
+                outside = owners
             for row in outside:
                 self._workers[row].use_buffers({name: self._view(name, row).copy_(buffers[row].pop(name))})
         return dict(sorted(self._stacks.items()))
 
     def copy_buffers(self, rows: Sequence[int]) -> dict[str, Tensor]:
-        """Copies (k, …) of the buffers of k rows."""
+        """Return copies (k, …) of the buffers of k rows."""
         copies = {name: self._make_stack(name, len(rows)) for name in self._blanks}
-        for place, row in enumerate(rows):
+        for position, row in enumerate(rows):
             buffers = {name: stack[row] for name, stack in self._stacks.items()} | self._get_buffers(row)
             for name, buffer in buffers.items():
-                copies[name][place] = buffer.reshape(copies[name].shape[1:])
+                copies[name][position] = buffer.reshape(copies[name].shape[1:])
         return copies
 
     def write_buffers(self, rows: Sequence[int], tensors: dict[str, Tensor]) -> None:
         """Copy some or all buffers (k, …) into those of k rows."""
-        for place, row in enumerate(rows):
+        for position, row in enumerate(rows):
             buffers = self._get_buffers(row)
-            if (
-                not self.loads_early and "step" in buffers and not buffers["step"].any()
-            ):  # Adagrad has buffers from the start
+            # Adagrad has buffers from the start, so only its step count shows that it has not stepped.
+            if not self.loads_early and "step" in buffers and not buffers["step"].any():
                 continue
             if tensors and not buffers and self.loads_early:
                 buffers = {name: stack[row] for name, stack in (self._stacks or self.tensors).items()}
             for name in tensors.keys() & buffers.keys():
-                buffers[name].copy_(tensors[name][place].reshape(buffers[name].shape))
+                buffers[name].copy_(tensors[name][position].reshape(buffers[name].shape))
 
     def make_buffers(self, x: Tensor) -> None:
-        """Nothing is to be made, as `tensors` has zeros for the rows that have not stepped."""
+        """Do nothing, because `tensors` has zeros for the rows that have not stepped."""
 
     def reset_nonfinite(self) -> None:
         for worker in self._workers.values():
@@ -311,21 +325,22 @@ class RowOptimizers(LocalOptimizer):
         return self.shared_plain | {"rows": [self._capture_row(row) for row in range(self.m)]}
 
     def _capture_row(self, row: int, for_file: bool = True) -> dict[str, Any] | None:
-        """The names of a row's buffers, the options that it has changed, and its Python state; None before its first step."""
+        """Return a row's buffer names, the options that it has changed, and its Python state, or None before its first step."""
         if row not in self._workers:
             return None
-        worker, names = self._workers[row], list(self._get_buffers(row))
+        worker = self._workers[row]
+        names = list(self._get_buffers(row))
         changes = find_changes(worker.given, copy_options(worker.optimizer))
         saved = {"buffers": names, "group": {key: value for key, value in changes.items() if is_plain(value)}}
         return saved | capture_python_state(worker.optimizer, names, for_file)
 
     def load(self, tensors: dict[str, Tensor], plain: dict[str, Any]) -> None:
-        """Take over some or all buffers, and the options. Those that `set_progress` has given to rows stay."""
+        """Load some or all buffers, and the options. Options that `set_progress` has given to rows are kept."""
         super().load({}, {key: plain[key] for key in ("group", "scheduler")})
         self._load_rows(tensors, plain)
 
     def _load_rows(self, tensors: dict[str, Tensor], plain: dict[str, Any]) -> None:
-        """Load what belongs to single rows. If it is of an optimizer that all rows shared, each gets its counts."""
+        """Load the per-row state. If it was saved by an optimizer that all rows shared, each row gets that optimizer's counts."""
         saved_rows: list[Any]
         if "rows" in plain:
             saved_rows = plain["rows"]
@@ -357,7 +372,7 @@ class RowOptimizers(LocalOptimizer):
             restore_python_state(worker.optimizer, saved)
 
     def take(self, rows: Tensor) -> "RowOptimizers":
-        """The optimizers of some rows, with copies of all that they remember."""
+        """Return the optimizers for a subset of the rows, with copies of their whole state."""
         taken = rows.tolist()
         new = RowOptimizers(self.factory, self._start.expand(len(taken), -1))
         new.loads_early = self.loads_early
@@ -367,7 +382,7 @@ class RowOptimizers(LocalOptimizer):
 
 
 def _try_step(worker: _WorkerOptimizer, like: Tensor) -> bool:
-    """Let a new optimizer step a made-up row, and tell whether it is certain to remember nothing of it."""
+    """Step a new optimizer on a dummy row, and return whether it is certain to be stateless."""
     optimizer = worker.optimizer
     before = copy_options(optimizer), capture_python_state(optimizer)
     worker.step(torch.ones_like(like), torch.ones_like(like))
@@ -384,21 +399,24 @@ def _try_step(worker: _WorkerOptimizer, like: Tensor) -> bool:
 
 
 class SelectedOptimizers(RowOptimizer):
-    """The optimizers of some rows (k,).
+    """A view of `RowOptimizers` that steps a subset of the rows (k,).
 
     Attributes:
-        push_sum_weights: (k, 1), w. If set, x / w takes the step, as Adam's steps do not grow with g.
-        scales: (k, 1). If set, each row moves so many times as far as its optimizer says.
+        push_sum_weights: the weights w (k, 1). If set, the step is applied to x / w, because Adam's steps do not scale with g.
+        scales: factors (k, 1). If set, each row's update is multiplied by its factor.
     """
 
     push_sum_weights: Tensor | None = None
     scales: Tensor | None = None
 
     def __init__(self, owner: RowOptimizers, rows: Tensor) -> None:
-        self.owner, self.rows, self.factory, self.optimizer = owner, rows, owner.factory, owner.optimizer
+        self.owner = owner
+        self.rows = rows
+        self.factory = owner.factory
+        self.optimizer = owner.optimizer
 
     def step(self, x: Tensor, g: Tensor) -> None:
-        """One step of each of the rows x (k, d) along g, in place."""
+        """Update the rows x (k, d) in place with the gradients g."""
         before = x if self.scales is None else x.clone()
         if self.push_sum_weights is None:
             self.owner.step_rows(self.rows.tolist(), x, g)
@@ -411,7 +429,7 @@ class SelectedOptimizers(RowOptimizer):
 
     @property
     def lr(self) -> Any:
-        """A number if all rows have the same, else (k, 1)."""
+        """The learning rate: a number if all rows have the same, and otherwise a tensor (k, 1)."""
         return self.owner.get_rates(self.rows.tolist())
 
     @property
@@ -428,7 +446,7 @@ class SelectedOptimizers(RowOptimizer):
         self.owner.write_buffers(self.rows.tolist(), tensors)
 
     def make_buffers(self, x: Tensor) -> None:
-        """Nothing is to be made, as `tensors` has zeros for the rows that have not stepped."""
+        """Do nothing, because `tensors` has zeros for the rows that have not stepped."""
 
     def forget(self, rows: list[int] | slice | None = None) -> None:
         self.owner.forget(self.rows[slice(None) if rows is None else rows].tolist())

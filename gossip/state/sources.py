@@ -1,13 +1,14 @@
-"""Whose buffers count in the model of a run. Simulations, the command and `wrap` all ask here."""
+"""Decides whose buffers, such as BatchNorm statistics, belong to a run's averaged model. All three entry points use it."""
 
 from torch import Tensor
 
 
 def is_handed_on(counted: Tensor, stepped: Tensor) -> bool:
-    """Whether the rows of the model were trained by other workers than those that hold them, whose buffers are thus stale.
+    """Return whether the model was last trained by other workers than those that now hold it, whose buffers are then stale.
 
     Args:
-        counted, stepped: (n,) bool, of all workers: whose rows make up the model, and who has taken the last step.
+        counted: a mask (n,) of the workers whose rows make up the model.
+        stepped: a mask (n,) of the workers that took the last step.
 
     >>> import torch
     >>> first, second, both = torch.tensor([[True, False], [False, True], [True, True]])

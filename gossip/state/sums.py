@@ -1,4 +1,4 @@
-"""Several weighted sums of rows. For float32 on a CPU, `sums.cpp` computes them in one pass over memory, with torch's bits."""
+"""Computes several weighted sums of rows. For float32 on a CPU, `sums.cpp` does so in one pass, and rounds exactly like torch."""
 
 import ctypes
 from ctypes import POINTER, c_float, c_int, c_int64
@@ -11,11 +11,11 @@ from torch.autograd.graph import increment_version
 
 from gossip.native import OptionalLibrary, Rows, is_addressable
 
-SMALLEST = 1 << 15  # numbers; for fewer, the call of the kernel costs what it saves
+SMALLEST = 1 << 15  # for fewer elements, calling the kernel costs as much as it saves
 
 
 class Sum(NamedTuple):
-    """out ← α a + β b, for rows (m, d). Any two of all tensors in a call are the same, or do not overlap."""
+    """The operation out ← α a + β b on rows (m, d). Any two tensors in one call must be identical or not overlap."""
 
     out: Tensor
     alpha: float
@@ -34,7 +34,7 @@ LIBRARY = OptionalLibrary(
 
 
 def add_in_turn(*terms: tuple[Tensor, float, Tensor]) -> None:
-    """x ← x + β y for each (x, β, y), one after the other.
+    """Compute x ← x + β y in place for each (x, β, y), one after the other.
 
     >>> x, v = torch.zeros(1, 2), torch.ones(1, 2)
     >>> add_in_turn((v, 2.0, torch.ones(1, 2)), (x, -0.5, v))
@@ -47,9 +47,9 @@ def add_in_turn(*terms: tuple[Tensor, float, Tensor]) -> None:
 
 
 def try_sums(*sums: Sum) -> bool:
-    """Compute the sums one after the other, each as `torch.add(α * a, b, alpha=β)` does, if the kernel takes their rows.
+    """Compute the sums in order with the C++ kernel, each as `torch.add(α * a, b, alpha=β)` does.
 
-    Returns whether it did.
+    Returns False, and computes nothing, if the kernel is not available or cannot take these tensors.
     """
     shape = sums[0].out.shape
     if shape.numel() < SMALLEST or not all(isinstance(f, int | float) for s in sums for f in (s.alpha, s.beta)):

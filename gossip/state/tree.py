@@ -9,14 +9,14 @@ from gossip.state.optimizer import RowOptimizer
 
 
 class MessageCount(NamedTuple):
-    """(m, 1) the number of messages sent, which a restart keeps; and `inner`, another memory of the sender."""
+    """A part of a state that counts each worker's sent `messages` (m, 1) across restarts. `inner` is further sender state."""
 
     messages: Tensor
     inner: Any = None
 
 
 def nodes(state: Any, prefix: str = "") -> dict[str, Tensor | RowOptimizer]:
-    """Every tensor and optimizer of a state by its dotted name.
+    """Return every tensor and optimizer of a state by its dotted name.
 
     >>> import torch
     >>> from gossip.algorithm import ModelState
@@ -41,12 +41,12 @@ def nodes(state: Any, prefix: str = "") -> dict[str, Tensor | RowOptimizer]:
 
 
 def optimizers(state: Any) -> dict[str, RowOptimizer]:
-    """Every optimizer of a state by its dotted name."""
+    """Return every optimizer of a state by its dotted name."""
     return {name: node for name, node in nodes(state).items() if isinstance(node, RowOptimizer)}
 
 
 def counters(state: Any) -> list[MessageCount]:
-    """Every counter of messages in a state.
+    """Return every `MessageCount` in a state.
 
     >>> import torch
     >>> counters((torch.zeros(1, 2), MessageCount(torch.ones(1, 1))))
@@ -59,15 +59,18 @@ def counters(state: Any) -> list[MessageCount]:
 
 
 def leaves(state: Any) -> dict[str, Tensor]:
-    """Every tensor of a state by its dotted name, including the buffers of optimizers."""
+    """Return every tensor of a state by its dotted name, including the buffers of optimizers."""
     tensors: dict[str, Tensor] = {}
     for name, node in nodes(state).items():
-        tensors |= {name: node} if isinstance(node, Tensor) else {f"{name}.{k}": v for k, v in node.tensors.items()}
+        if isinstance(node, Tensor):
+            tensors[name] = node
+        else:
+            tensors |= {f"{name}.{key}": buffer for key, buffer in node.tensors.items()}
     return tensors
 
 
 def map_nodes(change: Callable[..., Any], *states: Any, prefix: str = "") -> Any:
-    """A state with every tensor and optimizer replaced by change(dotted name, node, …), with a node from each of the states."""
+    """Return a state in which each tensor and optimizer is `change(name, *nodes)`, with one node from each of the states."""
     state = states[0]
     if state is None:
         return None
@@ -82,20 +85,23 @@ def map_nodes(change: Callable[..., Any], *states: Any, prefix: str = "") -> Any
 
 
 def take(state: Any, rows: Tensor) -> Any:
-    """The state with copies of some rows of every tensor. Tensors without axes belong to all rows, and are copied whole."""
-    return map_nodes(
-        lambda _, node: (
-            node.take(rows) if isinstance(node, RowOptimizer) else node[rows] if node.ndim else node.clone()
-        ),
-        state,
-    )
+    """Return a state with copies of these rows of every tensor. Scalars belong to all rows, and are copied whole."""
+
+    def take_rows(name: str, node: Tensor | RowOptimizer) -> Tensor | RowOptimizer:
+        if isinstance(node, RowOptimizer):
+            return node.take(rows)
+        if node.ndim:
+            return node[rows]
+        return node.clone()
+
+    return map_nodes(take_rows, state)
 
 
 def clone_tensors(state: Any) -> Any:
-    """The state with copies of its tensors, but with the same optimizers."""
+    """Return a state with copies of the tensors, but with the same optimizers."""
     return map_nodes(lambda _, node: node if isinstance(node, RowOptimizer) else node.clone(), state)
 
 
 def replace_optimizers(state: Any, optimizers: dict[str, RowOptimizer]) -> Any:
-    """The state with the optimizers of these names replaced."""
+    """Return a state in which the optimizers of these names are replaced."""
     return map_nodes(lambda name, node: optimizers.get(name, node) if isinstance(node, RowOptimizer) else node, state)

@@ -172,7 +172,7 @@ def test_consensus_refuses_what_it_cannot_mean():
         consensus(x, RING, 1, gamma=0.5)
     with pytest.raises(ValueError, match="gamma=3 is not in"):
         consensus(x, RING, 1, compressor=gossip.Sign(), gamma=3)
-    with pytest.raises(ValueError, match=r"int64.*rows\.double"):
+    with pytest.raises(ValueError, match=r"int64.*\.double"):
         consensus(torch.arange(16), RING, 1)
     with pytest.raises(gossip.Incompatible, match="doubly stochastic"):
         consensus(torch.zeros(5), graphs.uniform(graphs.star(5)), 1)
@@ -377,7 +377,7 @@ def test_simulate_refuses_what_cannot_run():
         start(Task(), gossip.DPSGD(), graphs.ring(8), 1)
     with pytest.raises(gossip.Incompatible, match="overlap=True, but GradientTracking"):
         start(Task(), gossip.GradientTracking(), graphs.ring(6), 1, overlap=True)
-    with pytest.raises(ValueError, match="local_steps=0"):
+    with pytest.raises(ValueError, match="local_steps must be an integer >= 1, got 0"):
         start(Task(), gossip.DPSGD(), graphs.ring(6), 1, local_steps=0)
     with pytest.raises(
         gossip.Incompatible, match="DPSGD requires a schedule that is doubly stochastic, and column 0 of"

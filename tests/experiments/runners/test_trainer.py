@@ -244,7 +244,7 @@ def refused(overrides, tmp_path, monkeypatch):
         (["compressor=topk", "compressor.ratio=null"], r"compressor.ratio=null, and gossip.TopK needs a number"),
         (["algorithm=choco", "algorithm.gamma=0"], r"gamma=0 is not in \(0, 2\].*consensus step size"),
         (["optimizer.lr=bad"], r"optimizer.lr=bad is text, and torch.optim.SGD takes a number"),
-        (["optimizer.lr=-1"], r"SGD refuses an option. Invalid learning rate: -1. Give it a valid one"),
+        (["optimizer.lr=-1"], r"SGD rejects an option. Invalid learning rate: -1"),
         (
             ["objective=samples"],
             r"objective=samples with task=Quadratic. Only tasks of a model on samples.*Leave it out",

@@ -258,7 +258,7 @@ def test_power_gossip_gets_the_shapes_of_the_model():
     model = torch.nn.Linear(4, 3)
     prepared = gossip.prepare(PowerGossip(), RING, 15, gossip.Layout.of(model))
     assert prepared.layout.shapes == ((3, 4), (3,))
-    with pytest.raises(ValueError, match="row of 16 numbers does not fit the layout of 15"):
+    with pytest.raises(ValueError, match="has 16 elements, but the layout expects 15"):
         prepared.init(torch.zeros(N, 16), Network(RING))
 
 

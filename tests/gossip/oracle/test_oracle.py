@@ -294,7 +294,7 @@ def test_wrong_rows_are_refused_again_and_do_not_disturb_right_ones():
     model, loss, x, inputs, targets, _ = problem("mlp")
     oracle = Oracle(model, loss)
     for _ in range(2):
-        with pytest.raises(ValueError, match="does not fit this layout"):
+        with pytest.raises(ValueError, match="but the layout expects"):
             oracle(x[:, 1:], inputs, targets)
     with pytest.raises(ValueError, match="There are 4 rows, 2 inputs and 4 targets"):
         oracle(x, inputs[:2], targets)

@@ -86,7 +86,7 @@ def test_a_model_without_parameters_and_a_row_of_another_length_are_refused():
         Layout.of(nn.LazyLinear(2))
     with pytest.raises(ValueError, match=r"shapes \[\(2, 1\), \(2,\)\] do not fit"):  # torch would repeat the column
         Layout.of(nn.Linear(2, 2)).flatten(nn.Linear(1, 2))
-    with pytest.raises(ValueError, match="row of 5 numbers does not fit this layout of 6"):
+    with pytest.raises(ValueError, match="has 5 elements, but the layout expects 6"):
         Layout.of(nn.Linear(2, 2)).views(torch.zeros(2, 5))
 
 

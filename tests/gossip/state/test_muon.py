@@ -116,7 +116,7 @@ def test_an_all_reduce_orthogonalises_each_matrix_once(kind):
     "wrong", [{"lr": -1}, {"momentum": "0.9"}, {"ns_steps": 1.5}, {"precision": "half"}, {"adjust_lr_fn": "rms"}]
 )
 def test_a_wrong_option_is_named(wrong):
-    with pytest.raises(ValueError, match=f"^{next(iter(wrong))}="):
+    with pytest.raises(ValueError, match=f"^{next(iter(wrong))} must be"):
         BatchedMuon([torch.zeros(2, 2)], **wrong)
 
 

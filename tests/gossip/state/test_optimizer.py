@@ -203,7 +203,7 @@ def test_rows_of_other_dtypes(dtype):
 
 
 def test_integer_rows_are_refused_by_dtype():
-    with pytest.raises(ValueError, match=r"dtype torch\.int64 cannot.*rows\.double\(\)"):
+    with pytest.raises(ValueError, match=r"floating-point dtype, got torch\.int64.*\.double\(\)"):
         LocalOptimizer(gossip.sgd, torch.zeros(2, 3, dtype=torch.int64))
 
 
